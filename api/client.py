@@ -332,7 +332,7 @@ class Client(
 
     def export(  # noqa: PLR0913
         self, job: str, target: Path, ckpt: bool = False, raw: bool = False, checkpoint: int | str | None = None,
-        *, weights: bool = True, files: bool = True,
+        *, weights: bool = True, files: bool = True, dtype: Literal["bf16"] | None = None,
     ) -> bool:  # fmt: skip
         """Write a job's archive to a file, and return whether it has weights, which a job may not have saved yet.
 
@@ -340,22 +340,27 @@ class Client(
         raise MusterError; `weights=False` and `files=False` omit them.
 
         `checkpoint` is a step, "best" or "latest". All exports default to the best checkpoint if the job has one.
+        `dtype="bf16"` rounds floating-point weights to bfloat16; by default, they keep their training dtype.
         """
-        query = {"ckpt": ckpt, "raw": raw or None, "checkpoint": checkpoint}
+        query = {"ckpt": ckpt, "raw": raw or None, "checkpoint": checkpoint, "dtype": dtype}
         omitted = {name: False for name, is_wanted in (("weights", weights), ("files", files)) if not is_wanted}
         headers = self._download(f"{_job_path(job)}/export", target, **query, **omitted)
         return "none" not in headers.get_list("Muster-Weights")
 
     def export_model(
-        self, job: str, folder: Path | str, format: Literal["hf", "peft"] = "hf", checkpoint: int | str | None = None
-    ) -> None:
+        self, job: str, folder: Path | str, format: Literal["hf", "peft"] = "hf", checkpoint: int | str | None = None,
+        *, dtype: Literal["bf16"] | None = None,
+    ) -> None:  # fmt: skip
         """Write a Hugging Face model with LoRA merged ("hf") or a LoRA adapter ("peft") to a new or empty folder."""
-        route = f"{_job_path(job)}/export"
-        fill_folder(Path(folder), lambda path: self._download(route, path, format=format, checkpoint=checkpoint))
+        route, query = f"{_job_path(job)}/export", {"format": format, "checkpoint": checkpoint, "dtype": dtype}
+        fill_folder(Path(folder), lambda path: self._download(route, path, **query))
 
-    def weights(self, job: str, target: Path, network: int | None = None, checkpoint: int | str | None = None) -> None:
+    def weights(
+        self, job: str, target: Path, network: int | None = None, checkpoint: int | str | None = None,
+        *, dtype: Literal["bf16"] | None = None,
+    ) -> None:  # fmt: skip
         """Write a job's weights as safetensors. `network` selects one of a script's networks, from 0."""
-        self._download(f"{_job_path(job)}/weights", target, network=network, checkpoint=checkpoint)
+        self._download(f"{_job_path(job)}/weights", target, network=network, checkpoint=checkpoint, dtype=dtype)
 
     def link(self) -> str:
         """Return a single-use login URL for the web UI, valid for two minutes."""

@@ -234,6 +234,9 @@ def export(
     checkpoint: Annotated[
         str | None, typer.Option(help="a step, best or latest (default: best if the job has one, else latest)")
     ] = None,
+    dtype: Annotated[
+        Literal["bf16"] | None, typer.Option(help="round the weights to this type (default: as trained, normally fp32)")
+    ] = None,
     ckpt: Annotated[bool, typer.Option(help="include weights.ckpt in MindSpore's format")] = False,
     raw: Annotated[bool, typer.Option(help="weights as stored in the checkpoint, with slices not merged")] = False,
     no_weights: Annotated[bool, typer.Option("--no-weights", help="omit the weights")] = False,
@@ -244,12 +247,16 @@ def export(
         raise ValueError(f"--format {format} cannot be combined with --ckpt or --raw; remove one")
     if no_weights and (format or ckpt or raw or checkpoint):
         raise ValueError("--no-weights cannot be combined with --format, --ckpt, --raw or --checkpoint; remove one")
+    if dtype and (raw or no_weights):
+        raise ValueError(f"--dtype {dtype} cannot be combined with --raw or --no-weights; remove one")
     path = target or Path(f"{job}-{format}" if format else f"{job}.zip")
     client = connect()
     if format:
-        client.export_model(job, path, format, checkpoint)
+        client.export_model(job, path, format, checkpoint, dtype=dtype)
     else:
-        has_weights = client.export(job, path, ckpt, raw, checkpoint, weights=not no_weights, files=not no_files)
+        has_weights = client.export(
+            job, path, ckpt, raw, checkpoint, weights=not no_weights, files=not no_files, dtype=dtype
+        )
         if not (has_weights or no_weights):
             err.print(f"warning: the archive has no weights, because job {job} has no checkpoint")
     out.print(str(path))

@@ -32,7 +32,8 @@ from workers.common.errors import CorruptFile, ExportError, StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Chunk
 from workers.script.outputs import OutputFile, find_lost_output, list_output_files
-from workers.weights.huggingface.folder import encode_folder
+from workers.weights.dtypes import ExportDtype
+from workers.weights.huggingface.folder import encode_folder, measure_folder
 from workers.weights.huggingface.metadata import ModelFormat, load_metadata
 from workers.weights.reading import Weights, measure_weights, read_weights
 
@@ -44,6 +45,7 @@ BINARY = "application/octet-stream"
 DESCRIBED = describe_response("application/zip", "A zip archive")
 WEIGHTS = describe_response(BINARY, "safetensors, or a MindSpore checkpoint")
 Files = dict[str, Iterable[Chunk]]
+Dtype = Annotated[ExportDtype | None, Query(description="round the weights to this type (default: as trained)")]
 Choice = Annotated[
     str | None,
     Query(pattern="^(best|latest|[0-9]{1,15})$", description="a step, best or latest (default: best, if there is one)"),
@@ -62,6 +64,7 @@ def export(
     checkpoint: Choice = None,
     weights: Annotated[bool, Query(description="false omits the weights")] = True,
     files: Annotated[bool, Query(description="false omits a script's output files")] = True,
+    dtype: Dtype = None,
 ) -> Response:
     """Download a zip with the job's spec, generations, events, epochs, metrics, logs, weights and output files.
 
@@ -72,20 +75,20 @@ def export(
         raise Problem(409, Reason.of("export_format_conflict", value=format))
     if not weights and (format or ckpt or raw or checkpoint):
         raise Problem(409, Reason.of("export_weights_conflict"))
+    if dtype and (raw or not weights):
+        raise Problem(409, Reason.of("export_dtype_conflict", value=dtype))
     with ExitStack() as lock:
         lock.enter_context(_export_lock(back, job))
         if format is None:
             entry = select_checkpoint(back, shown, checkpoint) if weights else None
-            tensors = (
-                {} if entry is None else _encode_weights(read_weights(back.storage, entry, raw=raw), has_ckpt=ckpt)
-            )
+            tensors = _encode_weights(read_weights(back.storage, entry, raw=raw), dtype, has_ckpt=ckpt) if entry else {}
             outputs = _find_output_files(back, shown) if files else ()
             write = partial(_write_archive, back, shown, tensors, measure_weights(entry) if entry else 0, outputs)
         else:
             entry = require_checkpoint(back, shown, checkpoint)
-            folder = encode_folder(back.storage, entry, shown["spec"], format)
-            write = partial(_write_folder, folder, measure_weights(entry))
-        name = "-".join(filter(None, (shown["name"], job, format))) + ".zip"
+            folder = encode_folder(back.storage, entry, shown["spec"], format, dtype)
+            write = partial(_write_folder, folder, measure_folder(back.storage, entry))
+        name = "-".join(filter(None, (shown["name"], job, format, dtype))) + ".zip"
         parameter = f'filename="{name}"' if quote(name) == name else f"filename*=utf-8''{quote(name)}"
         headers = {"Content-Disposition": f"attachment; {parameter}", "Muster-Weights": "included" if entry else "none"}
         return start_download(write, lock.pop_all(), "application/zip", headers)
@@ -106,6 +109,7 @@ def weights(
     ckpt: Annotated[bool, Query(description="as MindSpore's .ckpt")] = False,
     network: Annotated[int | None, Query(ge=0, description="which of a script's networks, counted from 0")] = None,
     checkpoint: Choice = None,
+    dtype: Dtype = None,
 ) -> Response:
     """Download the weights of the job's best or latest checkpoint, as safetensors by default."""
     shown = back.queries.job(job)
@@ -116,7 +120,7 @@ def weights(
         if network is not None and network >= count:
             raise Problem(404, Reason.of("export_no_network", value=network, job=job, most=count - 1))
         origins = exported.index.networks[exported.index.main if network is None else network]
-        write = partial(_write_chunks, exported.encode(origins, ckpt=ckpt))
+        write = partial(_write_chunks, exported.encode(origins, ckpt=ckpt, dtype=dtype))
         name = quote(f"{shown['name']}-{job}.{'ckpt' if ckpt else 'safetensors'}")
         headers = {"Content-Disposition": f"attachment; filename*=utf-8''{name}"}
         return start_download(write, lock.pop_all(), BINARY, headers)
@@ -238,9 +242,11 @@ def _format_line(row: dict[str, Any]) -> str:
     return f"{row['at'].isoformat(timespec='milliseconds')} {row['generation']}/{rank}  {row['text']}\n"
 
 
-def _encode_weights(exported: Weights, *, has_ckpt: bool) -> Files:
+def _encode_weights(exported: Weights, dtype: ExportDtype | None, *, has_ckpt: bool) -> Files:
     suffixes = ("safetensors", "ckpt") if has_ckpt else ("safetensors",)
     cells = exported.list_files().items()
     return {
-        f"{name}.{end}": exported.encode(origins, ckpt=end == "ckpt") for name, origins in cells for end in suffixes
+        f"{name}.{end}": exported.encode(origins, ckpt=end == "ckpt", dtype=dtype)
+        for name, origins in cells
+        for end in suffixes
     }

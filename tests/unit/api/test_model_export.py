@@ -1,22 +1,25 @@
 """Hugging Face and peft exports, from a stored checkpoint through REST, the SDK and the CLI."""
 
 import json
+import zipfile
 from types import SimpleNamespace
 
 import httpx
 import numpy as np
 import pytest
-from safetensors.numpy import load_file
+from safetensors import deserialize
+from safetensors.numpy import load_file, save_file
 from typer.testing import CliRunner
 
 import api.cli.__main__  # noqa: F401 - registers the commands
 from api.cli.shell import app
 from api.client import Client, MusterError
 from tests.messages import has_code, pattern
-from workers.common.errors import ProgramError
+from workers.common.errors import ExportError, ProgramError
 from workers.common.storage.checkpoint import Save, Saver
 from workers.common.storage.index import TensorSpec
 from workers.numerics.state import sha256_of
+from workers.weights.dtypes import cast_tensor, read_array
 from workers.weights.formats import LazyTensor
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.lora import check_shapes, extract_adapter, merge_adapter
@@ -53,9 +56,9 @@ def client(bench):
     return client
 
 
-def save(bench, job, step=4, **head):
+def save(bench, job, step=4, tensors=STORED, origins=ORIGINS, **head):
     saver = Saver(bench.storage, lambda *_: None)
-    saver.begin(Save(job, step, 1, 0, 1, head, origins=ORIGINS), STORED | {"optimizer/moment": UP})
+    saver.begin(Save(job, step, 1, 0, 1, head, origins=origins), tensors | {"optimizer/moment": UP})
     saver.wait()
 
 
@@ -184,3 +187,103 @@ def test_an_invalid_declaration_is_refused(base, tmp_path):
     ):
         with pytest.raises(ProgramError, match=pattern(code)):
             resolve_metadata(declared, TENSORS, ())
+
+
+def test_bfloat16_rounds_to_the_nearest_even_value():
+    ties = {0x3F808000: 0x3F80, 0x3F818000: 0x3F82, 0x3F808001: 0x3F81, 0xBF817FFF: 0xBF81, 0x00018000: 0x0002}
+    cases = ties | {0x7F7FFFFF: 0x7F80, 0xFF800000: 0xFF80, 0x7F800001: 0x7FC0, 0xFFFFFFFF: 0x7FC0}
+    rounded = cast_tensor(open_lazily(np.array(list(cases), np.uint32)), "bfloat16")
+    assert np.frombuffer(b"".join(rounded.read_chunks()), np.uint16).tolist() == list(cases.values())
+
+
+@pytest.mark.slow
+def test_every_export_can_be_bfloat16(bench, client, base, tmp_path, monkeypatch):
+    monkeypatch.setattr("api.cli.read.connect", lambda: client)
+    job = create_job(bench, HuggingFace(base, lora_alpha=3))
+    for name, options in (("hf", ["--format=hf"]), ("peft", ["--format=peft"]), ("all.zip", [])):
+        assert CliRunner().invoke(app, ["export", job, str(tmp_path / name), "--dtype=bf16", *options]).exit_code == 0
+    client.weights(job, tmp_path / "alone.safetensors", dtype="bf16")
+    with zipfile.ZipFile(tmp_path / "all.zip") as archive:
+        archive.extractall(tmp_path)
+    for file, name, expected in (
+        ("hf/model", "0.q.weight", WEIGHT + 1.5 * UP @ DOWN),
+        ("peft/adapter_model", "base_model.model.0.q.lora_A.weight", DOWN),
+        ("weights", "0.q.lora_A.weight", DOWN),
+        ("alone", "0.q.weight", WEIGHT),
+    ):
+        tensor = dict(deserialize((tmp_path / f"{file}.safetensors").read_bytes()))[name]
+        values = (np.frombuffer(tensor["data"], np.uint16).astype(np.uint32) << 16).view(np.float32)
+        assert (tensor["dtype"], values) == ("BF16", pytest.approx(expected.ravel(), rel=2**-8))
+    assert read_json(tmp_path / "hf", "config") == CONFIG | {"dtype": "bfloat16"}
+    with pytest.raises(MusterError, match=pattern("export_dtype_conflict")):
+        client.export(job, tmp_path / "raw.zip", raw=True, dtype="bf16")
+
+
+@pytest.mark.parametrize("chunk_bytes", [8, 1024])
+def test_compact_weights_are_exported_as_float32(bench, client, base, tmp_path, monkeypatch, chunk_bytes):
+    monkeypatch.setattr("workers.weights.reading.CHUNK_BYTES", chunk_bytes)
+    job = create_job(bench, HuggingFace(base, lora_alpha=3))
+    narrow = {key: STORED[key].astype(np.float16) for key in ("w", "a0")}
+    save(bench, job, 5, wide := STORED | {key: value.astype(np.float32) for key, value in narrow.items()})
+    save(bench, job, 6, STORED | narrow, {key: item | {"is_compact": key in narrow} for key, item in ORIGINS.items()})
+    for step in "56":
+        client.export_model(job, tmp_path / step, checkpoint=step)
+        assert read_json(tmp_path / step, "muster")["weights_sha256"] == sha256_of(wide)
+    assert (tmp_path / "5/model.safetensors").read_bytes() == (tmp_path / "6/model.safetensors").read_bytes()
+
+
+@pytest.mark.parametrize("targets", [("gate", "up", "down"), ("up",)])
+def test_adapters_of_stacked_experts_are_merged_and_stacked(targets):
+    weights = {"gate_up_proj": RNG.random((4, 6, 5), np.float32), "down_proj": RNG.random((4, 5, 3), np.float32)}
+    expected, factors = {name: value.copy() for name, value in weights.items()}, {}
+    views = {
+        "gate": expected["gate_up_proj"][:, :3],
+        "up": expected["gate_up_proj"][:, 3:],
+        "down": expected["down_proj"],
+    }
+    for target in targets:
+        for expert, matrix in enumerate(views[target]):
+            down, up = RNG.random((2, matrix.shape[1]), np.float32), RNG.random((len(matrix), 2), np.float32)
+            factors |= {f"{expert}.{target}_proj.lora_A.weight": down, f"{expert}.{target}_proj.lora_B.weight": up}
+            matrix[...] += 1.5 * up @ down
+    tensors = {f"mlp.experts.{name}": open_lazily(value, 7) for name, value in (weights | factors).items()}
+    assert check_shapes({name: tensor.spec.shape for name, tensor in tensors.items()}) is None
+    merged = {name: read_array(tensor, "float32") for name, tensor in merge_adapter(tensors, 3.0).items()}
+    assert merged == {f"mlp.experts.{name}": pytest.approx(value) for name, value in expected.items()}
+
+    adapter, config = extract_adapter(tensors, 3.0)
+    module, name = "base_model.model.mlp.experts" + ".base_layer" * ("down" in targets), "mlp.experts.gate_up_proj"
+    down, up = (read_array(adapter[f"{module}.lora_{factor}.weight"], "float32") for factor in "AB")
+    rank, alpha = config["rank_pattern"][name], config["alpha_pattern"][name]
+    update = np.einsum("ore,eri->eoi", up.reshape(6, rank, 4), down.reshape(4, rank, 5))  # peft's layout
+    assert weights["gate_up_proj"] + alpha / rank * update == pytest.approx(expected["gate_up_proj"])
+    with pytest.raises(ExportError, match=pattern("export_uneven_experts")):
+        extract_adapter({name: tensor for name, tensor in tensors.items() if ".2." not in name}, 3.0)
+
+
+def test_a_multimodal_export_has_the_vision_encoder_of_its_base(bench, client, base, tmp_path):
+    text = {"dtype": "bfloat16", "eos_token_id": 2, "tie_word_embeddings": True, "layer_types": ["a", "b"]}
+    (base.folder / "config.json").write_text(json.dumps({"text_config": text}))
+    embedding, others = "model.language_model.embed_tokens.weight", {"model.visual.w": UP, "mtp.w": DOWN}
+    declared = HuggingFace(base, {"text_config": text | {"num_hidden_layers": 1}}, stop_tokens=[9])
+    save_file(others | {embedding: WEIGHT, "lm_head.weight": -WEIGHT}, path := base.folder / "model.safetensors")
+    with pytest.raises(ProgramError, match=pattern("weights_tied_head")):
+        resolve_metadata(declared, [embedding], ())
+
+    save_file(others | {embedding: WEIGHT, "model.language_model.layers.1.w": UP}, path)
+    job = create_job(bench, declared, names=[embedding])
+    save(bench, job, 5, {"w": 2 * WEIGHT}, {"w": {"name": embedding, "shape": [1, 3, 5]}})
+    path.unlink()
+    client.export_model(job, folder := tmp_path / "out")
+    np.testing.assert_equal(found := load_file(folder / "model.safetensors"), others | {embedding: 2 * WEIGHT[None]})
+    assert found[embedding].shape == (1, 3, 5)
+    config = read_json(folder, "config")
+    assert config["tie_word_embeddings"]
+    assert (config["text_config"]["dtype"], config["text_config"]["layer_types"]) == ("float32", ["a"])
+    assert read_json(folder, "generation_config")["eos_token_id"] == [2, 9]
+
+    key = bench.storage.list(f"jobs/{job}/base")[0]
+    for damaged in (bytes(bench.storage.size(key)), b""):
+        bench.storage.replace(key, [damaged])
+        with pytest.raises(MusterError, match=pattern("export_weights_damaged")):
+            client.export_model(job, tmp_path / "damaged")
