@@ -11,7 +11,7 @@ import numpy as np
 from service.planning.devices import Device
 from service.planning.host_path import ELEMENT_BYTES, HostPath
 from service.planning.search import pipelined
-from service.planning.spread import Cut, Recompute, Spread, count_parameters
+from service.planning.spread import WEIGHT, Cut, Recompute, Spread, count_feed_forward_bytes, count_parameters
 from service.planning.transformer import Transformer
 
 LINKS = 0.75
@@ -136,11 +136,15 @@ def layer_seconds(model: Transformer, of: Spread, recompute: Recompute, cluster:
     scores = cluster.product_seconds(4 * tokens * model.length * width / of.tensor)
     if not model.flash:
         scores += cluster.moving_seconds(10 * tokens * model.heads * model.length / of.tensor)
-    depth = 2 * model.hidden + (width + model.inner) / of.tensor
-    products = cluster.product_seconds(2 * tokens * model.products / of.tensor, depth)
+    scores *= model.full_share
+    depth = 2 * model.hidden + (width + model.active_inner) / of.tensor
+    operations = 2 * model.products + (1 - model.full_share) * model.linear.operations
+    products = cluster.product_seconds(tokens * operations / of.tensor, depth)
+    # A micro-batch reads every expert's weights, although each token is multiplied by only a few.
+    products += cluster.moving_seconds(WEIGHT * model.inactive / model.layers / of.tensor)
     # Memory traffic of norms and residuals, and of the elementwise operators between the partitioned matmuls.
     whole = 22 * model.hidden / (of.tensor if of.sequence else 1)
-    between = (12 * model.hidden + (6 if model.gated else 4) * model.inner) / of.tensor
+    between = (12 * model.hidden + count_feed_forward_bytes(model)) / of.tensor
     forward = products + scores + cluster.moving_seconds(tokens * (whole + between))
     again = {"none": scores / 2 if model.flash else 0.0, "selective": scores, "full": forward}[recompute]
     sums, passes = (6, 4) if recompute == "full" else (4, 3)

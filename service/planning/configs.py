@@ -8,16 +8,18 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from service.planning.families import (
+    EXPERT_SIZES,
     FAMILIES,
     HEAD_DIM,
     INNER,
     KV_HEADS,
+    LINEAR_SIZES,
     MODEL_TYPES,
     TIED,
     VISION_LANGUAGE,
     Family,
 )
-from service.planning.transformer import Transformer
+from service.planning.transformer import Experts, LinearAttention, Transformer
 from workers.common.jobfolder.names import did_you_mean
 from workers.recipes.finetune.models.family import Bias
 
@@ -44,6 +46,7 @@ COMMON_ALIASES: Final[Aliases] = {
 """The fields that an approximation reads, with the names they commonly have."""
 UNTESTED_OPTIONS: Final = "add_cross_attention", "per_layer_config"
 LAYER_TYPES: Final = "full_attention", "sliding_attention"
+HYBRID_LAYER_TYPES: Final = "full_attention", "linear_attention"
 LANGUAGE_HEADS: Final = "ForCausalLM", "LMHeadModel", "ForConditionalGeneration"
 
 
@@ -70,8 +73,9 @@ def parse_config(
     text = _extract_language_model(config)
     family = FAMILIES.get(str(text.get("model_type")))
     fields = _read_fields(text, overrides, family)
-    _reject_unsupported(config["model_type"], {**config, **text})
-    untested = _find_untested(config, text)
+    if "num_experts" not in fields:
+        _reject_unsupported(config["model_type"], {**config, **text})
+    untested = _find_untested(config, text, fields)
     if untested and not approximate:
         raise ValueError(
             f"{untested}. Pass --approximate to plan it as a dense GPT or Llama model. "
@@ -110,6 +114,8 @@ def _read_fields(text: Config, overrides: Config, family: Family | None) -> Conf
     for name, names in aliases.items():
         if values := [text[alias] for alias in names if alias in text]:
             fields[name] = next((value for value in values if value is not None), None)
+    if "full_attention_interval" in overrides:  # the config's list would take precedence
+        fields["layer_types"] = None
     return fields | {standard[name]: value for name, value in overrides.items()}
 
 
@@ -130,12 +136,13 @@ def _reject_unsupported(model_type: object, config: Config) -> None:
         if isinstance(value, Mapping):
             _reject_unsupported(model_type, value)
         elif value and "expert" in name:
-            raise ValueError(f"{subject} has {name}={value}; the planner does not support mixture-of-experts models")
+            known = ", ".join(key for key, family in FAMILIES.items() if "num_experts" in family.options)
+            raise ValueError(f"{subject} has {name}={value}; the supported mixture-of-experts models are {known}")
         elif value and name == "is_encoder_decoder":
             raise ValueError(f"{subject} has {name}={value}; the planner supports only decoder-only models")
 
 
-def _find_untested(config: Config, text: Config) -> str:
+def _find_untested(config: Config, text: Config, fields: Config) -> str:
     """Return what makes the parameter count untested, or an empty string."""
     if config["model_type"] is None:
         return "the config has no model_type (set one with --set model_type=NAME)"
@@ -143,7 +150,8 @@ def _find_untested(config: Config, text: Config) -> str:
     if str(text.get("model_type")) not in FAMILIES:
         untested.append(f"text_config.model_type {text.get('model_type')!r}")
     untested += [f"a model with {name}" for name in UNTESTED_OPTIONS if text.get(name)]
-    untested += [f"layer_types {kind!r}" for kind in _get_names(text, "layer_types") if kind not in LAYER_TYPES]
+    known = HYBRID_LAYER_TYPES if "layer_types" in fields else LAYER_TYPES
+    untested += [f"layer_types {kind!r}" for kind in _get_names({**text, **fields}, "layer_types") if kind not in known]
     untested += [
         f"architectures {name!r}" for name in _get_names(config, "architectures") if not name.endswith(LANGUAGE_HEADS)
     ]
@@ -177,14 +185,43 @@ def _build_exact(fields: Config, length: int, family: Family) -> Transformer:
     if family.options.get(INNER) is not None:
         _get_size(fields, INNER)  # Null means four times the hidden size only where it is the default.
     model = _build_shape(fields, length, gated=family.gated)
+    experts, linear = _read_experts(fields, model.layers), _read_linear_attention(fields, model.layers)
+    model = replace(model, output_gate=family.output_gate, experts=experts, linear=linear)
     norm = model.hidden * (1 if family.gated else 2)
-    layer_norms = _count_norms(fields, family) * norm + 2 * model.head * family.qk_norm
+    norms = model.layers * _count_norms(fields, family) * norm
+    norms += (model.layers - linear.layers) * 2 * model.head * family.qk_norm
     positions = _get_size(fields, POSITIONS) if family.learned_positions else 0
     return replace(
         model,
-        layer_vectors=layer_norms + _count_biases(fields, family, model),
+        vectors=norms + _count_biases(fields, family, model) + linear.layers * linear.vectors,
         outer_parameters=(1 + family.embedding_norm) * norm + positions * model.hidden,
     )
+
+
+def _read_experts(fields: Config, layers: int) -> Experts:
+    if "num_experts" not in fields or (fields["num_experts"] == 0 and INNER in fields):
+        return Experts()
+    step = _get_size({"decoder_sparse_step": 1, **fields}, "decoder_sparse_step")
+    dense = [] if fields.get("mlp_only_layers") is None else fields["mlp_only_layers"]
+    if not isinstance(dense, list) or not all(isinstance(index, int) for index in dense):
+        raise ValueError(f"mlp_only_layers is {dense!r}; it must be a list of layer indices")
+    sparse = layers // step - sum(index in range(step - 1, layers, step) for index in set(dense))
+    experts = Experts(sparse, *(_get_size(fields, name) for name in EXPERT_SIZES if name in fields))
+    if experts.active > experts.count:
+        raise ValueError(f"num_experts_per_tok is {experts.active}; it must be at most num_experts, {experts.count}")
+    return experts
+
+
+def _read_linear_attention(fields: Config, layers: int) -> LinearAttention:
+    if "layer_types" not in fields:
+        return LinearAttention()
+    if not (kinds := _get_names(fields, "layer_types")):
+        count = layers - layers // _get_size(fields, "full_attention_interval")
+    elif len(kinds) >= layers:
+        count = kinds[:layers].count("linear_attention")
+    else:
+        raise ValueError(f"layer_types lists {len(kinds)} of the {layers} layers; add --set full_attention_interval=4")
+    return LinearAttention(count, *(_get_size(fields, name) for name in LINEAR_SIZES))
 
 
 def _count_norms(fields: Config, family: Family) -> int:
@@ -197,11 +234,12 @@ def _count_norms(fields: Config, family: Family) -> int:
 
 
 def _count_biases(fields: Config, family: Family, model: Transformer) -> int:
-    """Return the number of bias parameters in a layer's projections."""
+    """Return the number of bias parameters in the projections of all layers."""
+    full, queries = model.layers - model.linear.layers, (1 + model.output_gate) * model.heads
     sizes: list[tuple[Bias, int]] = [
-        (family.qkv_bias or family.attention_bias, model.head * (model.heads + 2 * model.groups)),
-        (family.attention_bias, model.hidden),
-        (family.mlp_bias, (2 if model.gated else 1) * model.inner + model.hidden),
+        (family.qkv_bias or family.attention_bias, full * model.head * (queries + 2 * model.groups)),
+        (family.attention_bias, full * model.hidden),
+        (family.mlp_bias, model.layers * ((2 if model.gated else 1) * model.inner + model.hidden)),
     ]
     return sum(size for bias, size in sizes if (_get_flag(fields, bias) if isinstance(bias, str) else bias))
 

@@ -14,6 +14,15 @@ from workers.recipes.finetune.models.family import Family as RecipeFamily
 
 SIZES: Final = "num_hidden_layers", "hidden_size", "num_attention_heads", "vocab_size", "max_position_embeddings"
 INNER, KV_HEADS, HEAD_DIM, TIED = "intermediate_size", "num_key_value_heads", "head_dim", "tie_word_embeddings"
+EXPERT_SIZES: Final = "num_experts", "num_experts_per_tok", "moe_intermediate_size", "shared_expert_intermediate_size"
+LINEAR_SIZES: Final = {
+    "linear_num_key_heads": 16,
+    "linear_num_value_heads": 32,
+    "linear_key_head_dim": 128,
+    "linear_value_head_dim": 128,
+    "linear_conv_kernel_dim": 4,
+}
+"""The fields of linear attention, with Qwen3.5's defaults."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +43,7 @@ class Family:
     mlp_bias: Bias = False
     norms_per_layer: int = 2
     qk_norm: bool = False
+    output_gate: bool = False
     embedding_norm: bool = False
     learned_positions: bool = False
 
@@ -78,6 +88,20 @@ GLM = Family(
     (40, 4096, 32, 151552, 131072),
     {INNER: 13696, KV_HEADS: 2, HEAD_DIM: 128, TIED: False, ATTENTION_BIAS: True},
     qkv_bias=ATTENTION_BIAS,
+)
+QWEN3_5 = Family(
+    (32, 4096, 16, 248320, 32768),
+    {
+        **LINEAR_SIZES,
+        "layer_types": None,
+        "full_attention_interval": 4,
+        HEAD_DIM: 256,
+        TIED: False,
+        ATTENTION_BIAS: False,
+    },
+    attention_bias=ATTENTION_BIAS,
+    qk_norm=True,
+    output_gate=True,
 )
 GPT_ALIASES = {
     "num_hidden_layers": ("num_hidden_layers", "n_layer"),
@@ -153,12 +177,29 @@ FAMILIES: Final[Mapping[str, Family]] = {
     ),
     "phi3": Family((32, 3072, 32, 32064, 4096), {INNER: 8192, KV_HEADS: None, HEAD_DIM: None, TIED: False}),
     "qwen2_5_vl_text": Family((80, 8192, 64, 152064, 32768), {INNER: 29568, KV_HEADS: 8, TIED: False}, qkv_bias=True),
+    "qwen3_5_moe_text": replace(
+        QWEN3_5,
+        sizes=(40, 2048, 16, 248320, 32768),
+        options={**QWEN3_5.options, KV_HEADS: 2, **dict(zip(EXPERT_SIZES, (256, 8, 512, 512), strict=True))},
+    ),
+    "qwen3_5_text": replace(QWEN3_5, options={**QWEN3_5.options, KV_HEADS: 4, INNER: 12288}),
+    "qwen3_moe": Family(
+        (24, 2048, 32, 151936, 32768),
+        {INNER: 6144, KV_HEADS: 4, HEAD_DIM: None, TIED: False, ATTENTION_BIAS: False}
+        | {"num_experts": 128, "num_experts_per_tok": 8, "moe_intermediate_size": 768}
+        | {"decoder_sparse_step": 1, "mlp_only_layers": None},
+        {"num_experts": ("num_local_experts", "num_experts")},
+        attention_bias=ATTENTION_BIAS,
+        qk_norm=True,
+    ),
     "qwen3_vl_text": replace(TRAINABLE["qwen3"], sizes=(32, 4096, 32, 151936, 128000)),
 }
 VISION_LANGUAGE: Final[Mapping[str, VisionLanguage]] = {
     "gemma3": VisionLanguage("gemma3_text", tied=True),
     "llava": VisionLanguage("llama", inherits_tying=True),
     "qwen2_5_vl": VisionLanguage("qwen2_5_vl_text", inherits_tying=True),
+    "qwen3_5": VisionLanguage("qwen3_5_text"),
+    "qwen3_5_moe": VisionLanguage("qwen3_5_moe_text"),
     "qwen3_vl": VisionLanguage("qwen3_vl_text"),
 }
 MODEL_TYPES: Final = tuple(sorted(name for name in (*FAMILIES, *VISION_LANGUAGE) if not name.endswith("_vl_text")))

@@ -5,6 +5,7 @@ Assumes mixed precision, Adam and a 1F1B schedule.
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from math import gcd
 from typing import Final, Literal, Self, get_args
 
 from service.planning.needs import Needs
@@ -56,7 +57,8 @@ class Cut:
 
 def spreads(model: Transformer, count: int, batch: int) -> Iterator[Spread]:
     """Yield the valid configurations for `count` devices and global batch size `batch`."""
-    for tensor in _common_divisors(count, model.groups):
+    # Each tensor-parallel rank holds whole heads and whole experts.
+    for tensor in _common_divisors(count, gcd(model.groups, model.linear.key_heads, model.experts.count)):
         for stages in _common_divisors(count // tensor, count // tensor):
             copies = count // tensor // stages
             for samples in SIZES:
@@ -85,10 +87,17 @@ def activation_bytes(model: Transformer, of: Spread, recompute: Recompute) -> fl
         return 2 * tokens * model.hidden / apart
     # Replicated: both norms, both block inputs and their dropout masks. The rest is tensor-parallel.
     whole = (8 if model.gated else 10) * model.hidden
-    shared = 4 * model.head * (model.heads + model.groups) + (6 if model.gated else 4) * model.inner
+    attention = 4 * model.head * ((1 + model.output_gate) * model.heads + model.groups)
+    shared = model.full_share * attention + (1 - model.full_share) * 2 * model.linear.activations
+    shared += count_feed_forward_bytes(model)
     # Attention scores per token: softmax and dropout.
-    scores = 0 if model.flash or recompute == "selective" else 5 * model.heads * model.length
+    scores = 0 if model.flash or recompute == "selective" else 5 * model.heads * model.length * model.full_share
     return tokens * (whole / apart + (shared + scores) / of.tensor)
+
+
+def count_feed_forward_bytes(model: Transformer) -> float:
+    """Return the bytes per token and layer of the hidden units, and of each active expert's input and output."""
+    return (6 if model.gated else 4) * model.active_inner + 4 * model.sparse_share * model.experts.active * model.hidden
 
 
 def count_in_flight(of: Spread, stage: int, runs: int = 1) -> float:

@@ -2,10 +2,75 @@
 
 from dataclasses import dataclass
 
+CHUNK_TOKENS = 64
+"""The chunk size of linear attention in transformers."""
+
+
+@dataclass(frozen=True, slots=True)
+class Experts:
+    """The mixture of gated experts that replaces the feed-forward block in `layers` layers."""
+
+    layers: int = 0
+    count: int = 0
+    active: int = 0
+    """Number of experts that each token is routed to."""
+    inner: int = 0
+    shared_inner: int = 0
+    """The width of an expert that all tokens use; 0: none."""
+
+    @property
+    def active_inner(self) -> int:
+        """Number of feed-forward units per token."""
+        return self.active * self.inner + self.shared_inner
+
+    @property
+    def projected(self) -> int:
+        """Matmul parameters per layer and hidden unit, including the router and the shared expert's gate."""
+        return 3 * (self.count * self.inner + self.shared_inner) + self.count + bool(self.shared_inner)
+
+
+@dataclass(frozen=True, slots=True)
+class LinearAttention:
+    """The Gated DeltaNet that replaces softmax attention in `layers` layers."""
+
+    layers: int = 0
+    key_heads: int = 0
+    value_heads: int = 0
+    key_dim: int = 0
+    value_dim: int = 0
+    kernel: int = 0
+    """The length of the depthwise convolution, in tokens."""
+
+    @property
+    def channels(self) -> int:
+        """The total width of the queries, keys and values."""
+        return 2 * self.key_heads * self.key_dim + self.value_heads * self.value_dim
+
+    @property
+    def projected(self) -> int:
+        """Matmul parameters per layer and hidden unit: the channels, the output, its gate, and two gates per head."""
+        return self.channels + 2 * self.value_heads * (self.value_dim + 1)
+
+    @property
+    def vectors(self) -> int:
+        """Parameters per layer of the convolution, the decay and the output norm."""
+        return self.channels * self.kernel + 2 * self.value_heads + self.value_dim
+
+    @property
+    def operations(self) -> int:
+        """FLOPs per token and layer: three products with the state, and five within a chunk."""
+        within = CHUNK_TOKENS * (3 * self.key_dim + 2 * self.value_dim)
+        return 2 * self.value_heads * (3 * self.key_dim * self.value_dim + within)
+
+    @property
+    def activations(self) -> float:
+        """Elements saved per token and layer: the projections, the convolution's output and one state per chunk."""
+        return self.projected + self.channels + self.value_heads * self.key_dim * self.value_dim / CHUNK_TOKENS
+
 
 @dataclass(frozen=True, slots=True)
 class Transformer:
-    """A language model with identical layers, each with attention and a feed-forward block."""
+    """A language model whose layers have attention and a feed-forward block. Costs are those of the mean layer."""
 
     layers: int
     hidden: int
@@ -26,10 +91,14 @@ class Transformer:
     """Whether the embedding and the output head share weights."""
     flash: bool = False
     """Whether attention is fused (FlashAttention), recomputing the scores instead of saving them."""
-    layer_vectors: int | None = None
-    """Bias and norm parameters per layer. None: as in Llama if `gated`, otherwise as in GPT-2."""
+    vectors: int | None = None
+    """Bias, norm and convolution parameters of all layers. None: as in Llama if `gated`, otherwise as in GPT-2."""
     outer_parameters: int | None = None
     """Norm and position-embedding parameters outside the layers. None: likewise."""
+    output_gate: bool = False
+    """Whether softmax attention also projects a gate for its output."""
+    experts: Experts = Experts()
+    linear: LinearAttention = LinearAttention()
 
     def __post_init__(self) -> None:
         """Derive the default sizes."""
@@ -38,19 +107,35 @@ class Transformer:
             object.__setattr__(self, name, getattr(self, name) or value)
 
     @property
-    def products(self) -> int:
-        """Number of matmul parameters per layer."""
-        attention = 2 * self.hidden * self.head * (self.heads + self.groups)
-        return attention + (3 if self.gated else 2) * self.hidden * self.inner
+    def full_share(self) -> float:
+        """The fraction of layers with softmax attention."""
+        return 1 - self.linear.layers / self.layers
 
     @property
-    def of_layer(self) -> int:
-        """Number of parameters per layer."""
-        if self.layer_vectors is not None:
-            return self.products + self.layer_vectors
-        if self.gated:
-            return self.products + 2 * self.hidden
-        return self.products + 6 * self.hidden + self.head * (self.heads + 2 * self.groups) + self.inner
+    def sparse_share(self) -> float:
+        """The fraction of layers with experts."""
+        return self.experts.layers / self.layers
+
+    @property
+    def active_inner(self) -> float:
+        """Mean number of feed-forward units that a token passes through in a layer."""
+        return (1 - self.sparse_share) * self.inner + self.sparse_share * self.experts.active_inner
+
+    @property
+    def inactive(self) -> int:
+        """Number of parameters in the experts that a token is not routed to."""
+        experts = self.experts
+        return experts.layers * (experts.count - experts.active) * 3 * self.hidden * experts.inner
+
+    @property
+    def products(self) -> float:
+        """Mean number of matmul parameters that a token uses in a layer."""
+        return (self._count_matrices() - self.inactive) / self.layers
+
+    @property
+    def of_layer(self) -> float:
+        """Mean number of parameters per layer."""
+        return (self._count_matrices() + self._count_vectors()) / self.layers
 
     @property
     def table(self) -> int:
@@ -62,4 +147,18 @@ class Transformer:
         """Total number of parameters."""
         norm, positions = (1, 0) if self.gated else (2, self.length)
         outer = (norm + positions) * self.hidden if self.outer_parameters is None else self.outer_parameters
-        return self.layers * self.of_layer + self.table * (1 if self.tied else 2) + outer
+        return self._count_matrices() + self._count_vectors() + self.table * (1 if self.tied else 2) + outer
+
+    def _count_matrices(self) -> int:
+        """Return the number of matmul parameters in all layers."""
+        attention = self.head * ((2 + self.output_gate) * self.heads + 2 * self.groups)
+        rows = (self.layers - self.linear.layers) * attention + self.linear.layers * self.linear.projected
+        rows += (self.layers - self.experts.layers) * (3 if self.gated else 2) * self.inner
+        return self.hidden * (rows + self.experts.layers * self.experts.projected)
+
+    def _count_vectors(self) -> int:
+        if self.vectors is not None:
+            return self.vectors
+        if self.gated:
+            return self.layers * 2 * self.hidden
+        return self.layers * (6 * self.hidden + self.head * (self.heads + 2 * self.groups) + self.inner)

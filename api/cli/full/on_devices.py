@@ -47,6 +47,11 @@ def read_model(config: Path, changes: Sequence[str], length: int, *, approximate
 def describe_model(parsed: ParsedModel) -> str:
     """Return the model's size, and the limits of that count."""
     lines = [f"{parsed.model.weights:,} parameters, sequence length {parsed.model.length:,}"]
+    if inactive := parsed.model.inactive:
+        active = parsed.model.weights - inactive
+        lines.append(
+            f"{active:,} are active per token. Experts are split over the tensor-parallel ranks, with even load."
+        )
     if parsed.untested:
         lines.append(f"Approximation: {parsed.untested}. Size, memory and step time may be far off.")
     if parsed.is_multimodal:

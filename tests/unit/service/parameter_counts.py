@@ -3,7 +3,7 @@
 Run `python -m tests.unit.service.parameter_counts` in a separate environment with torch==2.13.0 and
 transformers==5.27.1. Models are built on the meta device; nothing is downloaded.
 
-Every family gets every option, including those that the planner believes it ignores.
+Every family gets every general option, including those that the planner believes it ignores.
 """
 
 import copy
@@ -34,20 +34,33 @@ FALCON_OPTIONS = {
     "parallel_attn": (True, False),
     "num_ln_in_parallel_attn": (None, 1, 2),
 }
+EXPERT_OPTIONS = [
+    {"num_experts": 7, "num_experts_per_tok": 3, "moe_intermediate_size": 19, "shared_expert_intermediate_size": 23},
+    {"num_local_experts": 11},
+    {"num_local_experts": 11, "num_experts": 13},
+    {"num_hidden_layers": 7, "decoder_sparse_step": 2, "mlp_only_layers": [0, 3, 3, 9]},
+]
+LINEAR_OPTIONS = [
+    {"layer_types": ["full_attention", "linear_attention", "full_attention"], "attention_bias": True, "head_dim": 24},
+    {"num_hidden_layers": 7, "full_attention_interval": 3, "linear_conv_kernel_dim": 3, "num_key_value_heads": 5},
+    {"linear_num_key_heads": 3, "linear_num_value_heads": 9, "linear_key_head_dim": 10, "linear_value_head_dim": 14},
+]
 VISION = {"vision_config": {"depth": 1, "num_hidden_layers": 1}}
 
 
 def generate_configs():
     for name in MODEL_TYPES:
         base = {"model_type": name}
+        options = OPTIONS + EXPERT_OPTIONS * ("moe" in name) + LINEAR_OPTIONS * ("qwen3_5" in name)
         yield base
         if name in VISION_LANGUAGE:
-            yield from (base | VISION | {"text_config": ODD | option} for option in OPTIONS)
+            yield from (base | VISION | {"text_config": ODD | option} for option in options)
             for outer, inner in itertools.product((True, False), ({}, {TIED: True}, {TIED: False})):
                 yield base | VISION | {TIED: outer, "text_config": ODD | inner}
             yield base | VISION | ODD | {TIED: True}
         else:
-            yield from (base | ODD | option for option in OPTIONS)
+            yield from (base | ODD | option for option in options)
+    yield {"model_type": "qwen3_moe", "num_experts": 0} | ODD
     for values in itertools.product(*FALCON_OPTIONS.values()):
         yield {"model_type": "falcon", "num_kv_heads": 5} | ODD | dict(zip(FALCON_OPTIONS, values, strict=True))
     for name in ("gemma2", "mistral", "qwen2"):

@@ -1,16 +1,22 @@
 """Parameter counts of Hugging Face configs, compared with those of transformers (see parameter_counts.py)."""
 
 import json
+from dataclasses import replace
 
 import pytest
 from typer.testing import CliRunner
 
 from api.cli.__main__ import app
+from service.planning.accelerators import Cluster, layer_seconds
 from service.planning.configs import parse_config
+from service.planning.devices import devices
 from service.planning.families import MODEL_TYPES
+from service.planning.plan import REACHED
+from service.planning.spread import Spread, activation_bytes, count_parameters, spreads
 from tests.unit.service.parameter_counts import FIXTURE
 
 REFERENCES = [json.loads(line) for line in FIXTURE.read_text().splitlines()]
+SPREAD = Spread(tensor=2, stages=1, copies=1, samples=16, shards=1)
 LLAMA = {"model_type": "llama"}
 CHATGLM = {
     "model_type": "chatglm",
@@ -47,7 +53,7 @@ def test_every_accepted_family_matches_transformers_exactly(model_type):
     [
         (CHATGLM, "model_type 'chatglm'"),
         (CHATGLM | {"model_type": None}, "no model_type"),
-        ({"model_type": "qwen3_5", "text_config": LLAMA}, "model_type 'qwen3_5'"),
+        ({"model_type": "idefics3", "text_config": LLAMA}, "model_type 'idefics3'"),
         ({"model_type": "llava", "text_config": CHATGLM}, "text_config.model_type 'chatglm'"),
         ({"model_type": "gpt2", "add_cross_attention": True}, "add_cross_attention"),
         (LLAMA | {"per_layer_config": {"1": {"intermediate_size": 8}}}, "per_layer_config"),
@@ -75,6 +81,9 @@ def test_an_approximation_reads_common_field_names():
         ({"model_type": "gpt2", "n_head": 7}, "768 is not divisible by num_attention_heads 7"),
         ({"model_type": "ernie4_5_moe", "moe_num_experts": 64}, "ernie4_5_moe config has moe_num_experts=64"),
         ({"model_type": "dbrx", "ffn_config": {"moe_num_experts": 16}}, "mixture-of-experts"),
+        ({"model_type": "qwen3_moe", "num_experts": 4}, "num_experts_per_tok is 8"),
+        ({"model_type": "qwen3_moe", "mlp_only_layers": 0}, "mlp_only_layers is 0"),
+        ({"model_type": "qwen3_5_text", "layer_types": ["full_attention"]}, "1 of the 32 layers"),
         ({"is_encoder_decoder": True, "d_model": 512}, "decoder-only"),
     ],
 )
@@ -101,6 +110,29 @@ def test_the_output_labels_approximations_only(tmp_path):
         assert ("Approximation" in run_plan(tmp_path, config, "--approximate").stdout) is expected
         rows = json.loads(run_plan(tmp_path, config, "--approximate", "--json").stdout)
         assert {row["approximate"] for row in rows} == {expected}
+
+
+def test_experts_cost_memory_by_their_number_and_time_by_the_active_ones(tmp_path):
+    config = {"model_type": "qwen3_moe", "num_hidden_layers": 48, "head_dim": 128}  # Qwen3-30B-A3B
+    assert "3,353,032,704 are active" in run_plan(tmp_path, config).stdout
+    changes = {}, {"num_experts": 256}, {"num_experts_per_tok": 16}
+    base, more, busier = (replace(parse_config(config, change, 2048).model, flash=True) for change in changes)
+    assert measure_layer(more) < 1.1 * measure_layer(base) < 0.9 * measure_layer(busier)
+    added = count_parameters(more, SPREAD, 0, 1) - count_parameters(base, SPREAD, 0, 1)
+    assert added == pytest.approx(128 / SPREAD.tensor * 3 * 2048 * 768, rel=1e-3)
+    assert {item.tensor for item in spreads(parse_config(config, {"num_experts": 10}).model, 4, 4)} == {1, 2}
+
+
+def test_linear_attention_is_linear_in_the_sequence_length():
+    config = {"model_type": "qwen3_5_text", "layer_types": ["linear_attention"] * 32}
+    for overrides, growth in (({}, 2), ({"full_attention_interval": 1}, 4)):
+        short, long = (parse_config(config, overrides, length).model for length in (2**19, 2**20))
+        for measure in (measure_layer, lambda model: activation_bytes(model, SPREAD, "none")):
+            assert measure(long) / measure(short) == pytest.approx(growth, rel=0.05)
+
+
+def measure_layer(model):
+    return layer_seconds(model, SPREAD, "none", Cluster(devices()["A100"], 1e10, REACHED))
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
