@@ -171,6 +171,15 @@ class Context:
         """
         return self._hooks.make_sum(parts)
 
+    def eager(self, cell: Any) -> Any:
+        """Keep a cell and its children uncompiled and within one block, and return it. Graph mode is not affected.
+
+        Use it where shapes depend on the data, as in a mixture of experts. The rest of its block is still compiled.
+        """
+        for _, each in cell.cells_and_names():
+            each.muster_eager = True
+        return cell
+
     def slice(self, cell: Any, parts: int) -> Any:
         """Mark an existing cell for automatic tensor parallelism with `parts` partitions, and return it.
 

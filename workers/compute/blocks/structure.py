@@ -71,7 +71,7 @@ class Block:
     @cached_property
     def is_compilable(self) -> bool:
         """Whether it can run as one graph. All-reduces, hooks and tile loops run between the graphs of its children."""
-        return not self.has_hooks and not any(isinstance(cell, Sum | TiledOperator) for cell in self.cells)
+        return not self.has_hooks and not any(map(_runs_as_python, self.cells))
 
     @cached_property
     def initial_state(self) -> PythonState:
@@ -197,9 +197,14 @@ def _set_modes(cells: Sequence[Any], modes: Sequence[bool]) -> None:
             cell.add_flags(training=mode)
 
 
+def _runs_as_python(cell: nn.Cell) -> bool:
+    """Return whether a cell is neither compiled nor divided into blocks. `ctx.eager` sets the attribute."""
+    return isinstance(cell, Sum | TiledOperator) or "muster_eager" in vars(cell)
+
+
 def _find_outer(cell: nn.Cell) -> Iterator[nn.Cell]:
     """Yield the cell and those that lead to lists of layers. A layer is entered if it has most of the weights."""
-    if cell.has_bprop or has_backward_hook(cell) or isinstance(cell, Sum):
+    if cell.has_bprop or has_backward_hook(cell) or _runs_as_python(cell):
         return
     yield cell
     least = _count_bytes(cell) / 2 if isinstance(cell, CONTAINERS) else -1
@@ -209,7 +214,7 @@ def _find_outer(cell: nn.Cell) -> Iterator[nn.Cell]:
 
 
 def _has_container(cell: nn.Cell) -> bool:
-    return isinstance(cell, CONTAINERS) or (not isinstance(cell, Sum) and any(map(_has_container, cell.cells())))
+    return isinstance(cell, CONTAINERS) or (not _runs_as_python(cell) and any(map(_has_container, cell.cells())))
 
 
 def _count_bytes(cell: nn.Cell) -> int:
