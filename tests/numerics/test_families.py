@@ -15,6 +15,7 @@ from workers.weights.reading import write_files
 
 pytestmark = pytest.mark.mindspore
 REFERENCES = {"mistral": 0, "gemma3_text": 0, "qwen2-sliding": 3, "qwen3-sliding": 0}
+REFERENCES |= {"qwen3_moe": 0, "qwen3_5_text": 0, "qwen3_5_moe": 0}
 """For each model, a LoRA rank that has a reference."""
 TOLERANCE = 1e-4
 

@@ -25,6 +25,6 @@ for model in sys.argv[2:]:
     work = work_of(validate(read_spec(FOLDER) | {"params": params}), FOLDER, 0, str(output / model))
     program = load_program(work, TensorParallelGroup()).program
     load_parameters(program, find_file_sources(program))
-    hidden = program.network(*(Tensor(np.array([each], np.int32)) for each in (ids, range(LENGTH))))
+    hidden = program.network.set_train(False)(*(Tensor(np.array([each], np.int32)) for each in (ids, range(LENGTH))))
     [head] = program.loss.get_parameters()
     np.save(output / f"{model}.npy", hidden.asnumpy() @ head.asnumpy().T)

@@ -13,6 +13,8 @@ if TYPE_CHECKING:
     from muster import Context
 
 ATTENTION, MLP = ("q_proj", "k_proj", "v_proj", "o_proj"), ("gate_proj", "up_proj", "down_proj")
+DELTA_NET = ("in_proj_qkv", "in_proj_z", "in_proj_b", "in_proj_a", "out_proj")
+PROJECTIONS = (*ATTENTION, *MLP, *DELTA_NET, "shared_expert_gate")
 LEARNING_RATE, LORA_LEARNING_RATE = 2e-5, 1e-3
 MAX_SHORT_LENGTH, LOSS_CHUNK_SIZE = 256, 1024
 POSITIVE = (lambda value: value > 0, "a positive number")
@@ -46,7 +48,7 @@ class Params:
     lora_targets: Annotated[Sequence[str], Option(
         "Model", ("LoRA targets", "LoRA 目标层"),
         ("comma-separated projections, or all-linear", "以英文逗号分隔的投影层名称，或 all-linear"),
-        choices=(*ATTENTION, *MLP, "all-linear"), is_fixed=True,
+        choices=(*PROJECTIONS, "all-linear"), is_fixed=True,
     )] = ("q_proj", "v_proj")
     lora_dropout: Annotated[float, Option(
         "Model", ("LoRA dropout", "LoRA dropout"),
@@ -133,8 +135,8 @@ class Params:
     )] = 1.0
     parts: Annotated[int, Option(
         "Parallelism", ("Tensor-parallel partitions", "张量并行分区数"),
-        ("tensor-parallel partitions, at most one per key-value head; changes the rounding",
-         "不超过键值头的数量，会改变舍入结果"),
+        ("tensor-parallel partitions, at most one per key-value head or expert; changes the rounding",
+         "不超过键值头或专家的数量，会改变舍入结果"),
         minimum=1, is_fixed=True,
     )] = 1
 # fmt: on
@@ -206,5 +208,5 @@ def _apply_lora(values: dict[str, Any]) -> dict[str, Any]:
             require(rank, "params.lora", rank, f"a LoRA rank, because params.{name} is set")
         return values | {"lora_targets": ()}
     if "all-linear" in values.get("lora_targets", ()):
-        values = values | {"lora_targets": (*ATTENTION, *MLP)}
+        values = values | {"lora_targets": PROJECTIONS}
     return {"learning_rate": LORA_LEARNING_RATE, "lora_alpha": 2.0 * rank} | values

@@ -4,9 +4,10 @@ import json
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from .models import read_config
-from .models.decoder import Scope, list_saved_modules
+from .models import expand_overrides, read_config
 from .models.family import Family
+from .models.load_balancing import add_load_balancing
+from .models.scope import Scope
 from .objectives import select_objective
 from .objectives.objective import Model
 from .settings import create_optimizer, read_params
@@ -25,20 +26,22 @@ def build(ctx: "Context") -> Any:
     family, config = read_config(base_config, params)
     options = objective.select_text_options(config.vocab_size, ctx.batch)
     data = ctx.text_dataset(params.data, folder, validation_files=params.validation_data or (), **options)
+    root = Scope(ctx, config, params, base.list_tensors() if base else ())
+    training = objective.create_training(ctx, data, create_model(family, root))
 
     export = None
     if base:
         export = ctx.HuggingFace(
             base,
-            config=family.expand_overrides(base_config, params.config),
+            config=expand_overrides(base_config, params),
             lora_alpha=params.lora_alpha or None,
             chat_template=data.chat_template,
             stop_tokens=data.stop_tokens,
             data_digest=data.digest,
-            modules_to_save=list_saved_modules(config, params),
+            modules_to_save=root.list_saved_modules(),
         )
     return ctx.Program(
-        **objective.create_training(ctx, data, create_model(family, Scope(ctx, config, params))),
+        **add_load_balancing(ctx, config.experts, training),
         optimizer=partial(create_optimizer, ctx, params),
         clip_norm=params.clip_norm or None,
         weights=folder,
@@ -49,6 +52,6 @@ def build(ctx: "Context") -> Any:
 
 def create_model(family: Family, root: Scope) -> Model:
     """Create the embedding and the output head. The objective creates the layers."""
-    table = root.create_table("model.embed_tokens")
+    table = root.create_table(f"{root.trunk}.embed_tokens")
     head = table if root.config.tie_word_embeddings else root.create_table("lm_head")
     return Model(partial(family.create_network, root, table), head, lambda: create_model(family, root.as_reference()))

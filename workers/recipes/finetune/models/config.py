@@ -6,12 +6,40 @@ from typing import Any
 
 from ..options import require, require_choice, require_integer
 
-FULL, SLIDING = "full_attention", "sliding_attention"
+FULL, SLIDING, LINEAR = "full_attention", "sliding_attention", "linear_attention"
 """The values in `layer_types`."""
 LAYER_SELECTORS = ("use_sliding_window", "max_window_layers", "sliding_window_pattern")
 """Fields that select the sliding-window layers unless config.json has `layer_types`."""
 Window = tuple[Any, Container[int]]
 """The size of the sliding window or None, and the layers that use it unless config.json has `layer_types`."""
+
+
+@dataclass(frozen=True)
+class ExpertsConfig:
+    """The mixture of experts that replaces the MLP in `layers`."""
+
+    layers: tuple[int, ...]
+    count: int
+    top_k: int
+    width: int
+    normalizes: bool
+    """Whether the weights of a token's experts are scaled to a sum of 1."""
+    loss_weight: float
+    """The coefficient of the load-balancing loss."""
+    shared_width: int = 0
+    """The width of a further expert that gets every token."""
+
+
+@dataclass(frozen=True)
+class DeltaNetConfig:
+    """The Gated DeltaNet that replaces the attention in `layers`."""
+
+    layers: tuple[int, ...]
+    num_key_heads: int
+    num_value_heads: int
+    key_head_dim: int
+    value_head_dim: int
+    conv_kernel_dim: int
 
 
 @dataclass(frozen=True)
@@ -32,6 +60,8 @@ class Config:
     rope: Mapping[str, Any]
     sliding_rope: Mapping[str, Any]
     """Replaces `rope` in the layers that have a window."""
+    rotary_dim: int
+    """RoPE rotates this many of a head's first dimensions."""
     windows: tuple[int | None, ...]
     """For each layer, the number of tokens that a token attends to, including itself. None is unlimited."""
     attention_scale: float
@@ -42,6 +72,9 @@ class Config:
     post_norms: bool
     zero_centered_norms: bool
     scales_embeddings: bool
+    gates_attention: bool
+    experts: ExpertsConfig | None
+    delta_net: DeltaNetConfig | None
     values: Mapping[str, Any]
     """All fields, including those that only one family has."""
 

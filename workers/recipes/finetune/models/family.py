@@ -5,18 +5,26 @@ from dataclasses import dataclass, field, fields
 from typing import Any
 
 from ..options import drop_nulls, read_number, require, require_choice, require_integer
-from ..settings import ATTENTION, MLP, Params
-from .config import Config, Window, list_windows
-from .rope_config import ROPE_KEYS, SLIDING_THETA, merge_rope, merge_split_rope, read_rope, split_rope
+from ..settings import ATTENTION, DELTA_NET, MLP, PROJECTIONS, Params
+from .config import Config, DeltaNetConfig, ExpertsConfig, Window, list_windows
+from .rope_config import (
+    PARTIAL,
+    ROPE_KEYS,
+    SLIDING_THETA,
+    merge_rope,
+    merge_split_rope,
+    read_rope,
+    read_rotary_dim,
+    split_rope,
+)
 
 SIZES = ("vocab_size", "hidden_size", "intermediate_size", "num_hidden_layers", "num_attention_heads")
-REAL_FIELDS = ("rms_norm_eps", "initializer_range")
+REAL_FIELDS = ("rms_norm_eps", "initializer_range", "router_aux_loss_coef")
 DEFAULTS = {"rms_norm_eps": 1e-6, "initializer_range": 0.02, "tie_word_embeddings": False, "pad_token_id": None}
 FIXED = {
     "attention_dropout": 0,
     "is_causal": True,
     "rope_interleaved": False,
-    "partial_rotary_factor": 1,
     "quantization_config": None,
     "auto_map": None,
 }
@@ -66,6 +74,15 @@ class Family:
     """Whether embeddings are multiplied by the square root of the hidden size."""
     splits_rope: bool = False
     """Whether sliding-window layers have their own RoPE parameters."""
+    gates_attention: bool = False
+    """Whether the query projection also returns a sigmoid gate for each head's output."""
+    wrapper: tuple[str, str] | None = None
+    """The `model_type` and architecture of a multimodal model that has this one as its `text_config`."""
+    aliases: Mapping[str, str] = field(default_factory=dict)
+    """Fields of config.json that transformers also saves under a second name."""
+    read_experts: Callable[[Mapping[str, Any]], ExpertsConfig | None] = lambda _: None
+    read_delta_net: Callable[[Mapping[str, Any], Mapping[str, Any]], DeltaNetConfig | None] = lambda *_: None
+    """Takes config.json and the job's overrides."""
     read_window: Callable[[Mapping[str, Any]], Window] = lambda _: (None, ())
     create_network: Callable[[Any, Sequence[Any], Sequence[int]], Any] = create_decoder
 
@@ -77,26 +94,34 @@ class Family:
         numbers = {key: read_number(f"params.config.{key}", overrides[key]) for key in REAL_FIELDS if key in overrides}
         merge = merge_split_rope if self.splits_rope else merge_rope
         rope = merge({**self.defaults, **given}, overrides) if overrides.keys() & {*ROPE_KEYS, SLIDING_THETA} else {}
-        return {**overrides, **numbers, **rope}
+        aliases = {alias: overrides[name] for name, alias in self.aliases.items() if name in overrides}
+        return {**aliases, **overrides, **numbers, **rope}
 
     def parse(self, given: Mapping[str, Any], params: Params) -> Config:
         """Return the configuration with its defaults. Raises ValueError for anything unsupported."""
         config: dict[str, Any] = DEFAULTS | drop_nulls({**self.defaults, **given})
+        config |= {name: config[alias] for name, alias in self.aliases.items() if alias in config}
         self._check_architecture(config)
         config.setdefault("num_key_value_heads", heads := config["num_attention_heads"])
         config.setdefault("head_dim", self.defaults.get("head_dim") or config["hidden_size"] // heads)
         _check_sizes(config, params)
-        config |= {name: read_number(f"config.json: {name}", config[name]) for name in REAL_FIELDS}
+        config |= {name: read_number(f"config.json: {name}", config[name]) for name in REAL_FIELDS if name in config}
         values = {**config, **vars(self), **self._read_attention(config, params.config)}
-        values |= {"biased": self._list_biased(config), "values": config}
-        return Config(**{item.name: values[item.name] for item in fields(Config)})
+        values |= {"biased": self._list_biased(config), "experts": self.read_experts(config), "values": config}
+        parsed = Config(**{item.name: values[item.name] for item in fields(Config)})
+        _check_parts(parsed, params.parts)
+        _check_lora_targets(parsed, params)
+        return parsed
 
     def _read_attention(self, config: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
-        rope, sliding_rope = map(read_rope, split_rope("config.json: ", config) if self.splits_rope else [config] * 2)
+        kinds = split_rope("config.json: ", config) if self.splits_rope else [config] * 2
+        [rotary_dim] = {read_rotary_dim(each, config["head_dim"], PARTIAL in self.defaults) for each in kinds}
+        ropes = {"rope": read_rope(kinds[0]), "sliding_rope": read_rope(kinds[1]), "rotary_dim": rotary_dim}
         require_integer(f"config.json: {self.attention_scalar}", config.get(self.attention_scalar))
-        scale = config[self.attention_scalar] ** -0.5
-        windows = list_windows(config, overrides, self.read_window(config))
-        return {"rope": rope, "sliding_rope": sliding_rope, "windows": windows, "attention_scale": scale}
+        scale, delta_net = config[self.attention_scalar] ** -0.5, self.read_delta_net(config, overrides)
+        unlimited = (None,) * config["num_hidden_layers"]
+        windows = unlimited if delta_net else list_windows(config, overrides, self.read_window(config))
+        return {**ropes, "windows": windows, "attention_scale": scale, "delta_net": delta_net}
 
     def _check_architecture(self, config: Mapping[str, Any]) -> None:
         own = {self.activation_field: self.activation, "architectures": [self.architecture]}
@@ -116,5 +141,21 @@ def _check_sizes(config: Mapping[str, Any], params: Params) -> None:
     heads, groups, layers = config["num_attention_heads"], config["num_key_value_heads"], config["num_hidden_layers"]
     require(heads % groups == 0, "config.json: num_key_value_heads", groups, f"a divisor of the {heads} heads")
     require(config["head_dim"] % 2 == 0, "config.json: head_dim", config["head_dim"], "an even number")
-    require(params.parts <= groups, "params.parts", params.parts, f"at most {groups}, the number of key-value heads")
     require(params.frozen_layers < layers, "params.frozen_layers", params.frozen_layers, f"fewer than {layers}")
+
+
+def _check_parts(config: Config, parts: int) -> None:
+    """Experts have most of the weights, so their partitions may outnumber the heads. Attention is then replicated."""
+    most, what = (
+        (config.experts.count, "experts") if config.experts else (config.num_key_value_heads, "key-value heads")
+    )
+    require(parts <= most, "params.parts", parts, f"at most {most}, the number of {what}")
+
+
+def _check_lora_targets(config: Config, params: Params) -> None:
+    """Raise ValueError for a target that no trained layer has."""
+    trained, linear = range(params.frozen_layers, config.num_hidden_layers), config.delta_net
+    found = {*MLP, *["shared_expert_gate"] * bool(config.experts and config.experts.shared_width)}
+    found.update(*(DELTA_NET if linear and index in linear.layers else ATTENTION for index in trained))
+    for name in () if params.lora_targets == PROJECTIONS else params.lora_targets:
+        require_choice("params.lora_targets", name, [*filter(found.__contains__, PROJECTIONS), "all-linear"])

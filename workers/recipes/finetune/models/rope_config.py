@@ -16,15 +16,19 @@ ROPE_FIELDS = {
 }
 ROPE_KEYS = ("rope_theta", "rope_parameters", "rope_scaling")
 SLIDING_THETA = "rope_local_base_freq"
+PARTIAL = "partial_rotary_factor"
+UNSCALED_FIELDS = ("rope_theta", PARTIAL, "mrope_section", "mrope_interleaved")
+"""The fields that apply to every type. Those of multimodal RoPE do not affect text."""
 
 
 def merge_rope(given: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
-    """Return all RoPE fields, since transformers 4 and 5 read different ones. A new type keeps only theta."""
+    """Return all RoPE fields, since transformers 4 and 5 read different ones. A new type resets the scaling."""
     base, changes = collect_rope("config.json: ", given), collect_rope("params.config.", overrides)
     removes_scaling = any(overrides.get(key, True) is None for key in ROPE_KEYS[1:])
     if removes_scaling or changes.get("rope_type") not in (None, base.get("rope_type")):
-        base = {name: base[name] for name in ("rope_theta", "partial_rotary_factor") if name in base}
+        base = {name: base[name] for name in UNSCALED_FIELDS if name in base}
     rope = {"rope_type": "default", "rope_theta": 10000} | base | changes
+    changes = {name: value for name, value in changes.items() if name not in base.keys() & UNSCALED_FIELDS[1:]}
     check_rope_overrides(overrides, changes, str(rope["rope_type"]))
     for name in rope.keys() & {"rope_theta"}.union(*ROPE_FIELDS.values()):
         number = read_number(f"params.config: {name}", rope[name])
@@ -47,7 +51,7 @@ def split_rope(prefix: str, config: Mapping[str, Any]) -> tuple[dict[str, Any], 
     is_split = is_split and all(isinstance(each or {}, Mapping) for each in nested.values())
     require(is_split, f"{prefix}rope_parameters", nested, f"parameters under {FULL!r} and {SLIDING!r}")
     require(isinstance(scaling, Mapping), f"{prefix}rope_scaling", scaling, "a mapping")
-    context = {"max_position_embeddings": config.get("max_position_embeddings")}
+    context = {name: config[name] for name in ("max_position_embeddings", PARTIAL) if name in config}
     full, sliding = (
         context | {"rope_theta": config.get(theta), "rope_parameters": (nested.get(kind) or {}) | update}
         for kind, theta, update in ((FULL, "rope_theta", scaling), (SLIDING, SLIDING_THETA, {}))
@@ -85,7 +89,6 @@ def read_rope(config: Mapping[str, Any]) -> dict[str, Any]:
     nested, where = collect_rope("config.json: ", config), f"config.json: {select_rope_key(config)}"
     kind = nested.get("rope_type", "default")
     require_choice(f"{where}.rope_type", kind, list(ROPE_FIELDS))
-    require_choice(f"{where}.partial_rotary_factor", nested.get("partial_rotary_factor", 1), [1])
     values = {"rope_theta": 10000, CONTEXT: config.get(CONTEXT, config.get("max_position_embeddings")), **nested}
     if kind == "yarn":
         require_choice(f"{where}.truncate", nested.get("truncate", True), [True])
@@ -93,6 +96,16 @@ def read_rope(config: Mapping[str, Any]) -> dict[str, Any]:
         return read_yarn(where, values)
     names = ("rope_theta", *ROPE_FIELDS[kind])
     return {"rope_type": kind, **{name: read_number(f"{where}.{name}", values.get(name)) for name in names}}
+
+
+def read_rotary_dim(config: Mapping[str, Any], head_dim: int, may_be_partial: bool) -> int:
+    """Return the number of a head's dimensions that RoPE rotates."""
+    nested = collect_rope("config.json: ", config)
+    name = f"config.json: {select_rope_key(config)}.{PARTIAL}" if PARTIAL in nested else f"config.json: {PARTIAL}"
+    size = int(head_dim * read_number(name, factor := nested.get(PARTIAL, config.get(PARTIAL, 1))))
+    require(may_be_partial or factor == 1, name, factor, "1")
+    require(size in range(2, head_dim + 1, 2), name, factor, f"an even number of the {head_dim} dimensions of a head")
+    return size
 
 
 def read_yarn(where: str, values: Mapping[str, Any]) -> dict[str, Any]:

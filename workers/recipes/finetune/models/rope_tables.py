@@ -9,12 +9,16 @@ from mindspore import Tensor
 from .rope_config import CONTEXT
 
 
-def create_rotary_tables(rope: Mapping[str, Any], size: int, length: int) -> list[Tensor]:
-    """Return cos, sin and the matrix that swaps a head's halves. RoPE is relative, so packing does not affect them."""
+def create_rotary_tables(rope: Mapping[str, Any], size: int, length: int, head_dim: int) -> list[Tensor]:
+    """Return cos, sin and the matrix that swaps the halves of a head's first `size` dimensions. The rest is unchanged.
+
+    RoPE is relative, so packing does not affect the tables.
+    """
     angles = np.tile(np.outer(np.arange(length), compute_frequencies(rope, size)), (1, 1, 2))
     rotate_half = np.eye(size, k=size // 2) - np.eye(size, k=-size // 2)
-    scale = rope.get("attention_factor", 1)
-    return [Tensor(table.astype(np.float32)) for table in (scale * np.cos(angles), scale * np.sin(angles), rotate_half)]
+    scale, rest = rope.get("attention_factor", 1), ((0, 0), (0, 0), (0, head_dim - size))
+    cos, sin = np.pad(scale * np.cos(angles), rest, constant_values=1), np.pad(scale * np.sin(angles), rest)
+    return [Tensor(table.astype(np.float32)) for table in (cos, sin, np.pad(rotate_half, rest[2]))]
 
 
 def compute_frequencies(rope: Mapping[str, Any], size: int) -> Any:

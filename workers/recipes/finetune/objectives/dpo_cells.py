@@ -15,11 +15,11 @@ class PairedNetwork(nn.Cell):  # type: ignore[misc]
         super().__init__()
         self.reference, self.policy = reference, policy  # shared weights are named after the last
 
-    def construct(self, ids: Tensor, positions: Tensor) -> States:
+    def construct(self, ids: Tensor, positions: Tensor, *loads: list[Tensor]) -> States:
         """Return the hidden states."""
         inputs = [column.reshape(-1, column.shape[2]) for column in (ids, positions)]
         reference = self.reference(*inputs)
-        return self.policy(*inputs), reference
+        return self.policy(*inputs, *loads), reference
 
 
 class PreferenceLoss(nn.Cell):  # type: ignore[misc]

@@ -37,5 +37,6 @@ class Objective(ABC):
     def create_training(self, ctx: "Context", data: Any, model: Model) -> dict[str, Any]:
         """Return the arguments of `ctx.Program` for the network, loss, batches and evaluation.
 
-        `data` is the result of `ctx.text_dataset`.
+        `data` is the result of `ctx.text_dataset`. With a mixture of experts, the network gets one further argument
+        in training, which it must pass on to the model's.
         """

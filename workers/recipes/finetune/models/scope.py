@@ -1,0 +1,155 @@
+"""Creation of parameters under their Hugging Face names, with tensor-parallel partitions and LoRA adapters."""
+
+import zlib
+from collections.abc import Collection, Sequence
+from copy import copy
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from mindspore import Parameter, ParameterTuple, Tensor, nn
+from mindspore.common.initializer import Normal, initializer
+
+from ..settings import Params
+from .config import Config
+from .layers import MLP, RMSNorm
+from .linear import Linear, LoRA
+
+if TYPE_CHECKING:
+    from muster import Context
+
+COLUMN_PARALLEL, ROW_PARALLEL = 0, 1
+"""The axis along which a weight of shape (outputs, inputs) is partitioned."""
+MULTIMODAL_TRUNK = "model.language_model"
+
+
+def initialize_norm(config: Config, width: int) -> Any:
+    """Return the weight with which a norm multiplies by 1."""
+    return initializer("zeros" if config.zero_centered_norms else "ones", width)
+
+
+class Scope:
+    """Creates the parameters whose names in the weight files start with `prefix`. `stored` has all those names."""
+
+    def __init__(self, ctx: "Context", config: Config, params: Params, stored: Collection[str] = ()) -> None:
+        self.ctx, self.config, self.params, self.stored = ctx, config, params, stored
+        self.trunk = MULTIMODAL_TRUNK if f"{MULTIMODAL_TRUNK}.norm.weight" in stored else "model"
+        """The module that has the embedding and the layers."""
+        self.prefix, self.is_frozen, self.is_reference = "", False, False
+        self.shared: list[Parameter] = []
+        self.frozen: dict[str, list[Parameter]] = {}
+        """The frozen weights of all scopes, by name."""
+
+    def enter(self, name: str, is_frozen: bool = False) -> "Scope":
+        """Return the scope of a submodule."""
+        scope = copy(self)
+        scope.prefix, scope.is_frozen, scope.shared = f"{self.prefix}{name}.", self.is_frozen or is_frozen, []
+        return scope
+
+    def as_reference(self) -> "Scope":
+        """Return the scope of a second, frozen model without adapters."""
+        scope = copy(self)
+        scope.is_frozen = scope.is_reference = True
+        return scope
+
+    def list_saved_modules(self) -> list[str]:
+        """Return the modules that a LoRA job trains in full."""
+        tied = [f"{self.trunk}.embed_tokens"] * self.config.tie_word_embeddings
+        return ["lm_head", *tied] if self.params.lora_head else []
+
+    def bind(self, name: str, parameters: list[Parameter], axis: int = 0, shape: Any = None) -> list[Parameter]:
+        """Bind slices to the tensor `name` and return them. A reference gets the model's own, if those are frozen."""
+        if (name := self.prefix + name) not in self.frozen:
+            self.ctx.bind_weight(name, parameters, axis, is_reference=self.is_reference, shape=shape)
+        return parameters if parameters[0].requires_grad else self.frozen.setdefault(name, parameters)
+
+    def split(self, count: int) -> Any:
+        """Return each partition's share of `count`. If there is too little to share, every rank has all of it."""
+        parts = self.params.parts if self.params.parts <= count else 1
+        return (count + np.arange(parts)) // parts
+
+    def create_weight(self, name: str, slices: Sequence[Any], axis: int = 0, shape: Any = None) -> list[Parameter]:
+        """Return one parameter for each slice of the tensor `name`."""
+        is_trained = not self.is_frozen and (not self.params.lora or ".lora_" in name)
+        parameters = [Parameter(values, requires_grad=is_trained) for values in slices]
+        return self.bind(name, parameters, axis, shape)
+
+    def share(self, name: str, values: Any) -> int:
+        """Create a parameter that all partitions use, and return its index in `shared`."""
+        self.shared += self.create_weight(name, [values])
+        self.shared[-1].name = name.replace(".", "_")
+        return len(self.shared) - 1
+
+    def create_table(self, name: str) -> list[Parameter]:
+        """Return the partitions of an embedding or output head."""
+        config, params = self.config, self.params
+        init = Normal(config.initializer_range)
+        table = self.ctx.vocab_table(config.vocab_size, config.hidden_size, params.parts, init)
+        is_trained = name in self.list_saved_modules() or not (params.lora or params.frozen_layers)
+        for parameter in table:
+            parameter.requires_grad = is_trained and not self.is_frozen
+        return self.bind(f"{name}.weight", table)
+
+    def create_norm(self, name: str) -> RMSNorm:
+        """Return a norm of the hidden states."""
+        [weight] = self.create_weight(f"{name}.weight", [initialize_norm(self.config, self.config.hidden_size)])
+        return RMSNorm(weight, self.config)
+
+    def create_matrices(self, name: str, widths: Any, axis: int, stacked: Any = None) -> list[Parameter]:
+        """Return weights that have `widths` along `axis`, and the hidden size otherwise.
+
+        They are the slices of the tensor `name` or, if it has the shape `stacked`, its consecutive matrices.
+        """
+        hidden, init = self.config.hidden_size, partial(Normal, self.config.initializer_range)
+        shapes = [(width, hidden) if axis == COLUMN_PARALLEL else (hidden, width) for width in map(int, widths)]
+        return self.create_weight(name, [initializer(init(), each) for each in shapes], 0 if stacked else axis, stacked)
+
+    def create_linear(self, name: str, widths: Any, axis: int, weights: Sequence[Parameter] = ()) -> list[Linear]:
+        """Return the partitions of a projection, with `weights` or else with those of `create_matrices`."""
+        weights = weights or self.create_matrices(f"{name}.weight", widths, axis)
+        shapes = [weight.shape for weight in weights]
+        biases: list[Parameter | None] = [None] * len(shapes)
+        adapters: Sequence[LoRA | None] = [None] * len(shapes)
+        if name in self.config.biased:
+            count = len(shapes) if axis == COLUMN_PARALLEL else 1  # row-parallel outputs are summed
+            biases[:count] = self.create_weight(f"{name}.bias", [initializer("zeros", n) for n, _ in shapes[:count]])
+        if name in self.params.lora_targets and not self.is_frozen:
+            adapters = self.create_lora(name, widths, axis)
+        return [Linear(*each) for each in zip(weights, biases, adapters, strict=True)]
+
+    def create_lora(self, name: str, widths: Any, axis: int) -> list[LoRA]:
+        """Return the partitions of an adapter. As in peft, A is uniform within ±1/sqrt(inputs), and B is zero."""
+        rank, hidden, shares_a = self.params.lora, self.config.hidden_size, axis == COLUMN_PARALLEL
+        inputs, outputs = (hidden, sum(widths)) if shares_a else (sum(widths), hidden)
+        rng = np.random.default_rng([self.ctx.seed, zlib.crc32((self.prefix + name).encode())])
+        a = f"{name}.lora_A.weight", (rng.uniform(-1, 1, (rank, inputs)) / inputs**0.5).astype(np.float32)
+        b = f"{name}.lora_B.weight", np.zeros((outputs, rank), np.float32)
+        whole, (sliced, values) = (a, b) if shares_a else (b, a)
+        slices = [each.copy() for each in np.split(values, np.cumsum(widths)[:-1], axis)]
+        index, scale = self.share(*whole), self.params.lora_alpha / rank
+        factors = self.create_weight(sliced, slices, axis)
+        return [LoRA(factor, index, shares_a, scale, self.params.lora_dropout) for factor in factors]
+
+
+class TensorParallel(nn.Cell):  # type: ignore[misc]
+    """The sum of partitions. Their shared weights are arguments of `ctx.Sum`, which all-reduces the gradients."""
+
+    def __init__(self, scope: Scope, partitions: Sequence[nn.Cell]) -> None:
+        super().__init__()
+        self.shared = ParameterTuple(scope.shared) if scope.shared else ()
+        self.partitions = scope.ctx.Sum(partitions) if len(partitions) > 1 else partitions[0]
+
+    def construct(self, *inputs: Tensor) -> Tensor:
+        return self.partitions(*inputs, self.shared)
+
+
+def create_mlp(scope: Scope, width: int) -> TensorParallel:
+    """Return an MLP that is partitioned by hidden units."""
+    widths = scope.split(width)
+    projections = zip(
+        scope.create_linear("gate_proj", widths, COLUMN_PARALLEL),
+        scope.create_linear("up_proj", widths, COLUMN_PARALLEL),
+        scope.create_linear("down_proj", widths, ROW_PARALLEL),
+        strict=True,
+    )
+    return TensorParallel(scope, [MLP(each, scope.config.activation) for each in projections])
