@@ -29,6 +29,7 @@ class RankHooks:
     make_adamw: Callable[..., Any] = _require_rank
     make_attention: Callable[..., Any] = _require_rank
     bind_weight: Callable[..., None] = _require_rank
+    request_compact: Callable[..., None] = _require_rank
     digest_files: Callable[..., str] = _require_rank
     open_cache: Callable[..., Path] = _require_rank
     fetch_model: Callable[..., "PretrainedModel"] = _require_rank

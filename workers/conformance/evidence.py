@@ -141,9 +141,10 @@ def expand_sketch(values: Array, shape: tuple[int, ...]) -> Array:
     return flat.reshape(shape)
 
 
-def take_fingerprint(array: Array) -> int:
-    """Return a digest of evenly spaced elements."""
-    return xxhash.xxh3_64_intdigest(array.flat[:: array.size // FINGERPRINT_ELEMENTS + 1].tobytes())
+def take_fingerprint(array: Array, *, is_compact: bool = False) -> int:
+    """Return a digest of evenly spaced elements. The reference holds a compact weight in float32."""
+    sample = array.flat[:: array.size // FINGERPRINT_ELEMENTS + 1]
+    return xxhash.xxh3_64_intdigest((sample.astype(np.float32) if is_compact else sample).tobytes())
 
 
 def digest_samples(arrays: Sequence[Array]) -> int:

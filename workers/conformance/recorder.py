@@ -148,7 +148,8 @@ class Recorder:
                 array, info = self.model.transfer.read(name), get_slice_info(self.model.parameters[name])
                 start = size if index > 0 and name in self._changing else None
                 place = (info.axis, info.offset) if info else (0, 0)
-                pieces.append(Piece(number, array.shape, *place, evidence.take_fingerprint(array), start))
+                fingerprint = evidence.take_fingerprint(array, is_compact=name in self.model.compact)
+                pieces.append(Piece(number, array.shape, *place, fingerprint, start))
                 if start is not None:
                     self.weights.append(array.tobytes())
                     size += array.nbytes

@@ -3,6 +3,8 @@
 Tensors are always updated in place, because compiled graphs keep using the original memory.
 """
 
+from collections.abc import Collection
+from workers.numerics.widening import widen_chunks
 import hashlib
 from abc import abstractmethod
 from collections.abc import Mapping
@@ -60,6 +62,8 @@ class State:
     """The names of the optimizer's tensors without any sharding or slicing."""
     settings: Mapping[str, Setting] = field(default_factory=dict)
     """The tensors of all ranks that a resumed job may change, by name."""
+    compact: frozenset[str] = frozenset()
+    """The float32 weights that are stored in 16 bits."""
     names: tuple[str, ...] = field(init=False)
     """All names, sorted."""
 
@@ -106,7 +110,7 @@ class State:
 
     def weights_sha256(self) -> str:
         """Return the hash of the network's parameters, as docs/concepts/reproducibility.md defines it."""
-        return sha256_of({name: self.read(name) for name in self.weights})
+        return sha256_of({name: self.read(name) for name in self.weights}, self.compact)
 
     def feed(self, records: tuple[tuple[int, bytes], ...], ends_epoch: bool) -> bytes | None:
         """Add a step's (shard, digest of fed ids) to the ledgers; return the epoch's ledger if this step ends it."""
@@ -124,12 +128,16 @@ def ids_digest(ids: NDArray[np.int64]) -> bytes:
     return hashlib.sha256(np.ascontiguousarray(ids, dtype="<i8").tobytes()).digest()
 
 
-def sha256_of(tensors: Mapping[str, Array]) -> str:
-    """Return the SHA-256 over tensors in name order: name, dtype, shape, bytes, each text ended by a zero byte."""
+def sha256_of(tensors: Mapping[str, Array], compact: Collection[str] = ()) -> str:
+    """Return the SHA-256 over tensors in name order: name, dtype, shape, bytes, each text ended by a zero byte.
+
+    The tensors in `compact` count as float32.
+    """
     total = hashlib.sha256()
     for name, array in sorted(tensors.items()):
-        total.update(encode_hash_prefix(name, array.dtype.name, array.shape))
-        total.update(array.ravel().view(np.uint8).data)
+        total.update(encode_hash_prefix(name, "float32" if name in compact else array.dtype.name, array.shape))
+        for chunk in widen_chunks(array, array.dtype.name) if name in compact else [array.ravel()]:
+            total.update(chunk.view(np.uint8).data)
     return total.hexdigest()
 
 

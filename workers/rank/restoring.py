@@ -23,6 +23,7 @@ from workers.numerics.numeric_class import REPEATED_CELL
 from workers.numerics.optimizer_state import map_stored_tensors
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State
+from workers.rank.converting import list_compact, load_converted
 from workers.rank.resuming import describe_sampling_change
 from workers.weights.index import Origins
 
@@ -50,7 +51,11 @@ def restore(  # noqa: PLR0913
 
     def select(checkpoint: Checkpoint) -> dict[str, Array]:
         _refuse_altered_network(checkpoint, numeric_class)
-        return _select_targets(state, sampling, origins, checkpoint, is_whole=plan.layout.ranks == 1)
+        targets = _select_targets(state, sampling, origins, checkpoint, is_whole=plan.layout.ranks == 1)
+        stored = read_specs(checkpoint)
+        converted = [name for name, array in targets.items() if array.dtype.name != stored[name].dtype]
+        load_converted(storage, checkpoint, {name: targets.pop(name) for name in converted})
+        return targets
 
     loaded = load_newest(storage, plan.job, plan.restore.below, select, verify_all=verify_all)
     if loaded.number:
@@ -80,8 +85,10 @@ def _select_targets(
     unexpected = stored.keys() - targets.keys() - ignored if is_whole else set()
     if odd := sorted(unexpected | (targets.keys() - stored.keys())):
         raise DivergenceError(Reason.of("refused_tensors", names=", ".join(odd[:3])))
+    compact = list_compact(checkpoint)
     for name, array in targets.items():
-        found, expected = f"{stored[name].dtype}{stored[name].shape}", f"{array.dtype.name}{array.shape}"
+        found = f"{'float32' if name in compact else stored[name].dtype}{stored[name].shape}"
+        expected = f"{'float32' if name in state.compact else array.dtype.name}{array.shape}"
         if found != expected:
             raise DivergenceError(Reason.of("refused_tensor", name=name, stored=found, mine=expected))
     return targets

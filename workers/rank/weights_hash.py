@@ -4,6 +4,7 @@ Rank 0 streams the tensors through one hash in name order, holding one remote ch
 digest.
 """
 
+from workers.numerics.widening import widen
 import hashlib
 import sys
 from collections.abc import Iterator
@@ -38,10 +39,18 @@ def weights_sha256(state: State, group: Group, reduce: Reduce, header: Header, r
     elif group.rank < ranks:
         group.exchange({0: Outgoing(encode(_named(state)))}, {})
         for name in decode(list[str], group.exchange({}, {0: ()})[0].header):
-            data = as_bytes(state.read(name))
-            for begin in range(0, max(len(data), 1), limit):
-                group.exchange({0: Outgoing(b"", [data[begin : begin + limit]])}, {})
+            for chunk in _split_weight(state, name, limit):
+                group.exchange({0: Outgoing(b"", [chunk])}, {})
     return reduce.gather_headers(msgspec.structs.replace(header, state=total.hexdigest().encode()))[0].state.decode()
+
+
+def _split_weight(state: State, name: str, limit: int) -> Iterator[memoryview]:
+    """Yield the hashed bytes of a weight in chunks of `limit` bytes. A compact weight counts as float32."""
+    flat, is_compact = state.read(name).ravel(), name in state.compact
+    count = limit // (4 if is_compact else flat.itemsize)
+    for begin in range(0, max(flat.size, 1), count):
+        values = flat[begin : begin + count]
+        yield as_bytes(widen(values, flat.dtype.name) if is_compact else values)
 
 
 def _stream_weights(state: State, group: Group, holders: list[tuple[int, Named]], limit: int) -> Iterator[Chunk]:
@@ -49,7 +58,7 @@ def _stream_weights(state: State, group: Group, holders: list[tuple[int, Named]]
     for rank, (name, dtype, shape) in holders:
         yield encode_hash_prefix(name, dtype, shape)
         if rank == group.rank:
-            yield as_bytes(state.read(name).ravel())
+            yield from _split_weight(state, name, limit)
             continue
         size = prod(shape) * np.dtype(dtype).itemsize
         for begin in range(0, max(size, 1), limit):
@@ -72,4 +81,4 @@ def _holders(state: State, group: Group, ranks: int) -> list[tuple[int, Named]]:
 
 def _named(state: State) -> list[Named]:
     arrays = ((name, state.read(name)) for name in state.weights)  # on an accelerator, each read is a download
-    return [(name, array.dtype.name, array.shape) for name, array in arrays]
+    return [(name, "float32" if name in state.compact else array.dtype.name, array.shape) for name, array in arrays]

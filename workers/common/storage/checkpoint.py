@@ -11,8 +11,6 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 
-import numpy as np
-
 from workers.common.errors import LossNotFinite, StorageError, StorageUnavailable
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Storage
@@ -20,7 +18,7 @@ from workers.common.storage.lineage import Json, publish, save_folder
 from workers.common.storage.retrying import RETRY_SECONDS, is_vague, poll_intervals
 from workers.common.storage.shards import FrozenStore, read_sha256, write_file
 from workers.common.storage.staging import LazySnapshot
-from workers.common.storage.tensors import Array, is_float
+from workers.common.storage.tensors import Array, is_finite, is_float
 
 POLL_SECONDS = 0.02
 MAX_WAIT_SECONDS = 2.0
@@ -282,6 +280,6 @@ class Saver:
 
 
 def _refuse_not_finite(save: Save, name: str, values: Array) -> None:
-    if name in save.weights and is_float(values) and not np.isfinite(values).all():
+    if name in save.weights and is_float(values) and not is_finite(values):
         parameter = save.origins[name]["name"] if save.origins else name
         raise LossNotFinite(Reason.of("refused_parameter", name=parameter, step=save.step))

@@ -65,8 +65,8 @@ def load_newest(
         if isinstance(entry, Broken):
             skipped.append(entry.why)
         elif isinstance(entry, Checkpoint):
-            targets = select(entry)
             try:
+                targets = select(entry)
                 _load(storage, entry, targets, verify_all=verify_all)
             except CorruptFile as error:
                 skipped.append(Reason.from_error(error))

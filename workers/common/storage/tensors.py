@@ -15,11 +15,19 @@ library: Any = safetensors
 Array = NDArray[Any]
 HALF = "bfloat16"
 """The name of the type that MindSpore adds to numpy."""
+HALF_EXPONENT = 0x7F80
 
 
 def is_float(array: Array) -> bool:
     """Return whether an array holds floating-point numbers; numpy alone does not know that bfloat16 does."""
     return array.dtype.kind == "f" or array.dtype.name == HALF
+
+
+def is_finite(array: Array) -> bool:
+    """Return whether all floating-point values are finite. MindSpore's own test for bfloat16 is not vectorized."""
+    if array.dtype.name == HALF:
+        return bool((array.view(np.uint16) & HALF_EXPONENT).max(initial=0) < HALF_EXPONENT)
+    return bool(np.isfinite(array).all())
 
 
 def pack(tensors: Mapping[str, Array]) -> bytes:

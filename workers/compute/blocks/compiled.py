@@ -18,6 +18,7 @@ from workers.compute.blocks.memory import generate_values
 from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.trees import Tree, flatten
+from workers.compute.blocks.widening import WideningBuffers
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import Value, digest_arrays, make_tensor, read_tensor, to_device, view_tensor
 from workers.compute.device.runtime import is_cpu_target
@@ -36,12 +37,19 @@ Builder = Callable[[Any], Any]
 class CompiledBlock:
     """One kind of block, compiled for the arguments `tree` and `inputs`. `known` has all parameters by name."""
 
-    def __init__(self, template: Block, tree: Tree, inputs: Sequence[Variable], known: Mapping[str, Parameter]) -> None:
+    def __init__(
+        self,
+        template: Block,
+        tree: Tree,
+        inputs: Sequence[Variable],
+        known: Mapping[str, Parameter],
+        buffers: WideningBuffers | None = None,
+    ) -> None:
         # With a Parameter among its arguments, the runtime looks up the addresses of all weights in every run.
         self._marker = Parameter(Tensor([0.0]), "muster_marker", requires_grad=False)
         self._compile(template, tree, inputs, known)
         graph, has_branches = self._inspect(template, known)
-        self.has_branches = has_branches
+        self.has_branches, self._buffers = has_branches, buffers or WideningBuffers()
         self.assigned: Collection[int] = ()
         """The positions of the inputs whose items the block assigns. The graph changes only its own copy."""
         self._parameters = [known[item.name] for item in graph.parameters if item.name in known]
@@ -54,12 +62,13 @@ class CompiledBlock:
         """Samples of the outputs for the template's weights and `inputs`."""
         # The test suite covers Muster's own vocabulary layers on CPUs, and their logits take long to compute.
         is_tested = isinstance(template.function, TablePartition) and is_cpu_target()
-        if has_branches or not (is_tested or self._supports_rebinding(inputs)):
-            self._staging = [allocate_like(item) for item in self._parameters]
-            if not has_branches:  # the graph has kept the addresses of the test
-                self._compile(template, tree, inputs, known)
-        if has_branches or not self._parameters:
-            self._run_once(inputs)
+        with self._buffers.binding(self._parameters, self._written):
+            if has_branches or not (is_tested or self._supports_rebinding(inputs)):
+                self._staging = [allocate_like(item) for item in self._parameters]
+                if not has_branches:  # the graph has kept the addresses of the test
+                    self._compile(template, tree, inputs, known)
+            if has_branches or not self._parameters:
+                self._run_once(inputs)
 
     def select_parameters(self, block: Block) -> list[Parameter]:
         """Return the parameters that the graph reads when it runs as `block`."""
@@ -75,7 +84,7 @@ class CompiledBlock:
         sources, leaves = self.select_parameters(block), [item.make_leaf() for item in inputs]
         with self._bound(sources):
             tensors = self._graph(*leaves, self._marker)
-            outputs = [Variable(view_tensor(item), autograd.is_recording()) for item in tensors]
+            outputs = [Variable(self._buffers.read_output(item), autograd.is_recording()) for item in tensors]
         tape.note_uses(item.name for item in sources)
         pairs = (*zip(inputs, leaves, strict=True), *zip(sources, self._parameters, strict=True))
         if autograd.is_recording():
@@ -85,6 +94,11 @@ class CompiledBlock:
     @contextmanager
     def _bound(self, sources: Sequence[Parameter]) -> Iterator[None]:
         """Give the template's parameters the values of `sources`."""
+        with self._buffers.binding(sources, self._written), self._sharing(sources):
+            yield
+
+    @contextmanager
+    def _sharing(self, sources: Sequence[Parameter]) -> Iterator[None]:
         if self._staging is None:
             with self._aliasing([share_memory(item) for item in sources]):
                 yield

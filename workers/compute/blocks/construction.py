@@ -1,5 +1,8 @@
 """Construction of a rank's block executor. The program is traced once; another layout needs no recompilation."""
 
+from workers.compute.tensor_parallel.vocabulary import TablePartition
+from workers.compute.blocks.widening import list_compactable
+from workers.numerics.widening import HALF_TYPES
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
@@ -61,6 +64,7 @@ class BlockProgram:
         self.optimizers = OptimizerSharder(program, unsharded)
         for name, item in store.parameters.items():
             set_trained(item, name in self.optimizers.trained)
+        self._select_compact(self._initial)
 
     def trace(self, arrays: Sequence[Array]) -> None:
         """Trace the first micro-batch."""
@@ -117,6 +121,16 @@ class BlockProgram:
         """Free the weights and the optimizer state of all other executors."""
         self.blocks.store.retain({*model.weight_names(), *self._replicated})
         self.optimizers.release_except(model.update)
+
+    def _select_compact(self, initial: InitialWeights) -> None:
+        blocks = self.blocks
+        changing = {*blocks.buffers, *(item.name for item in blocks.network.program.extra_state)}
+        for item in list_compactable(blocks.structure):
+            if item.name not in changing and (dtype := initial.get_file_dtype(item)) in HALF_TYPES:
+                blocks.store.make_compact(item.name, dtype)
+        for cell in blocks.structure.cells:
+            if isinstance(cell, TablePartition) and cell.weight.name in blocks.store.compact:
+                cell.is_compact = cell.muster_eager = True  # a graph would need the whole table in float32
 
     def _add_dependencies(self, batch: MicroBatch, examples: Sequence[Example]) -> None:
         self.traced = replace(self.traced, trace=order_calls(self._dependencies.amend(self.traced, batch, examples)))

@@ -1,5 +1,8 @@
 """Differentiation of uncompiled code on MindSpore's autograd tape, with Muster's arrays as inputs and gradients."""
 
+from functools import partial
+from contextlib import AbstractContextManager
+from collections.abc import Callable
 import inspect
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -15,6 +18,10 @@ from workers.compute.internals import autograd
 from workers.compute.internals.runtime import share_memory
 from workers.compute.optimizers.eager.update import without_jit
 
+Packer = Callable[[Tensor], Callable[[], Tensor] | None]
+"""Returns a function that gives the backward pass a saved tensor's values, or None to save the tensor itself."""
+_packers = list[Packer]()
+
 
 @contextmanager
 def running_eagerly(*, records: bool) -> Iterator[None]:
@@ -27,16 +34,33 @@ def running_eagerly(*, records: bool) -> Iterator[None]:
 
 
 @contextmanager
-def copying_saved(parameters: Sequence[Parameter]) -> Iterator[None]:
+def replacing_saved(pack: Packer) -> Iterator[None]:
+    """Let `pack` replace the tensors that the tape saves. Unlike with MindSpore's hooks, outer contexts still apply."""
+    _packers.append(pack)
+    try:
+        with ms.saved_tensors_hooks(_pack, _unpack):
+            yield
+    finally:
+        _packers.pop()
+
+
+def _pack(tensor: Tensor) -> Any:
+    return next(filter(None, (pack(tensor) for pack in _packers)), tensor)
+
+
+def _unpack(packed: Any) -> Tensor:
+    return packed if isinstance(packed, Tensor) else packed()
+
+
+def copying_saved(parameters: Sequence[Parameter]) -> AbstractContextManager[None]:
     """Make the tape save copies of these parameters, and of their views, instead of referring to their memory."""
 
-    def pack(tensor: Tensor) -> Tensor:
+    def pack(tensor: Tensor) -> Callable[[], Tensor] | None:
         addresses = map(autograd.get_address, parameters)  # `set_data` moves a parameter
         is_shared = autograd.get_address(tensor) in addresses
-        return make_tensor(view_tensor(share_memory(tensor)).copy()) if is_shared else tensor
+        return partial(make_tensor, view_tensor(share_memory(tensor)).copy()) if is_shared else None
 
-    with ms.saved_tensors_hooks(pack, lambda tensor: tensor):
-        yield
+    return replacing_saved(pack)
 
 
 def make_input(array: Value, is_tracked: bool = False) -> Tensor:

@@ -1,5 +1,7 @@
 """The forward pass of the block executor: runs the user's `construct` and intercepts its calls of blocks."""
 
+from workers.compute.cells.compact import is_compact
+from workers.compute.blocks.widening import WideningBuffers, call_widened
 import inspect
 import random
 from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
@@ -77,6 +79,7 @@ class BlockNetwork:
     """For each kind of call, its graph or the reason why it runs as Python."""
     fallbacks: dict[str, Reason] = field(default_factory=dict)
     """The blocks that have run as Python in blocks mode, each with the first reason."""
+    widening: WideningBuffers = field(default_factory=WideningBuffers)
 
 
 class ForwardPass:
@@ -160,10 +163,13 @@ class ForwardPass:
         return self._call_cell(cell, *args, **kwargs)
 
     def _call_cell(self, cell: nn.Cell, /, *args: Any, **kwargs: Any) -> Any:
+        call = partial(CALL_CELL, cell, *args, **kwargs)
+        if self.blocks.store.compact:
+            call = partial(call_widened, cell, call)
         if not (self._compiles and has_backward_hook(cell)):
-            return CALL_CELL(cell, *args, **kwargs)
+            return call()
         with self._interpreting():
-            return CALL_CELL(cell, *args, **kwargs)
+            return call()
 
     @contextmanager
     def _interpreting(self) -> Iterator[None]:
@@ -282,7 +288,8 @@ class ForwardPass:
 
     def _compile(self, block: Block, inputs: Sequence[Variable], tree: Tree, records: bool) -> CompiledBlock | Reason:
         seed_sample(self.blocks.seed)
-        create, before = partial(CompiledBlock, block, tree, inputs, self.blocks.store.parameters), read_generators()
+        create = partial(CompiledBlock, block, tree, inputs, self.blocks.store.parameters, self.blocks.widening)
+        before = read_generators()
         try:
             with autograd.recording(records):
                 graph = create()
@@ -316,12 +323,14 @@ class ForwardPass:
 
     def watch(self, parameters: Sequence[Parameter]) -> None:
         """Have `check_side_effects` verify that these parameters keep their values, unless they are buffers."""
-        for name in (item.name for item in parameters):
+        for name in (item.name for item in parameters if not is_compact(item)):  # widening.py checks those
             if not (name in self._watched or name in self.blocks.buffers or name in self.blocks.keys):
                 self._watched[name] = take_snapshot(self.blocks.store.arrays[name])
 
     def _watch_assigned(self, target: Tensor) -> None:
         """An assignment that changed nothing during the trace may do so for later samples."""
+        if is_compact(target):
+            refuse_undeclared([target.name])
         if isinstance(target, Parameter) and target.name in self.blocks.store.arrays:
             self.watch([target])
 

@@ -4,6 +4,7 @@ Cells with equal signatures compute the same function of their parameters. A sig
 constants such as a layer index. Unknown objects compare by identity.
 """
 
+from workers.compute.cells.compact import is_compact
 from collections.abc import Hashable, Iterable, Sequence
 from functools import partial
 from types import FunctionType, MethodType, ModuleType
@@ -35,7 +36,8 @@ class Signature:
         if isinstance(value, (*PLAIN, np.generic)):
             return type(value), repr(value)
         if isinstance(value, Parameter):
-            return self._positions.get(id(value), id(value)), value.shape, value.dtype, needs_gradient(value)
+            position = self._positions.get(id(value), id(value))
+            return position, value.shape, value.dtype, needs_gradient(value), is_compact(value)
         if isinstance(value, Tensor | np.ndarray):
             array = value if isinstance(value, np.ndarray) else value.asnumpy()
             return type(value), array.shape, array.dtype, xxhash.xxh3_128_digest(array.tobytes())

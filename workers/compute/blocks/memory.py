@@ -3,6 +3,8 @@
 The others alias a placeholder of NaNs, so that reading one by mistake cannot go unnoticed.
 """
 
+from workers.numerics.widening import narrow
+from workers.compute.cells.compact import attach_storage, get_storage
 import ctypes
 import math
 import mmap
@@ -87,19 +89,20 @@ class ResidentValues:
 
 def get_placeholders() -> RepeatedValues | ResidentValues:
     """Return memory with all bits set, which is NaN in every floating-point type."""
-    return _create_values(is_noise=False, is_uploaded=LINK.is_copying)
+    return _create_values(None, is_uploaded=LINK.is_copying)
 
 
-def get_noise() -> RepeatedValues | ResidentValues:
-    """Return small pseudo-random float32 values."""
-    return _create_values(is_noise=True, is_uploaded=LINK.is_copying)
+def get_noise(dtype: str = "float32") -> RepeatedValues | ResidentValues:
+    """Return small pseudo-random values."""
+    return _create_values(dtype, is_uploaded=LINK.is_copying)
 
 
 @cache
-def _create_values(*, is_noise: bool, is_uploaded: bool) -> RepeatedValues | ResidentValues:
+def _create_values(noise_type: str | None, *, is_uploaded: bool) -> RepeatedValues | ResidentValues:
     kind = ResidentValues if is_uploaded else RepeatedValues
-    if is_noise:
-        return kind(np.random.RandomState(0).uniform(-0.04, 0.04, TILE_BYTES // 4).astype(np.float32))
+    if noise_type:
+        count = TILE_BYTES // np.dtype(noise_type).itemsize
+        return kind(narrow(np.random.RandomState(0).uniform(-0.04, 0.04, count).astype(np.float32), noise_type))
     return kind(np.full(TILE_BYTES, 0xFF, np.uint8))
 
 
@@ -108,27 +111,40 @@ def generate_values(shape: tuple[int, ...], dtype: Any, number: int = 0) -> Arra
     return get_noise().view(shape, np.float32, 64 * (number % 4096)).astype(dtype, copy=False)
 
 
+def generate_weight(like: Array, number: int) -> Array:
+    """Return pseudo-random values for a float32 or compact weight. They take no memory in either type."""
+    return get_noise(like.dtype.name).view(like.shape, like.dtype, 64 * (number % 4096))
+
+
 class ParameterStore:
     """The memory of `parameters`. At first all of them are placeholders."""
 
     def __init__(self, parameters: Mapping[str, Parameter]) -> None:
         self.parameters = parameters
         self.arrays = dict[str, Value]()
+        self.compact = dict[str, str]()
+        """The stored type of each compact weight. Its array has that type, and the parameter stays a placeholder."""
         self._addresses = dict[str, int]()
         for name, item in parameters.items():
             item.init = item.init_mode = None  # or MindSpore would initialize it on first use
             self._bind(name, borrow(self.make_placeholder(name)))
 
+    def make_compact(self, name: str, dtype: str) -> None:
+        """Store a parameter, which has no memory yet, in a 16-bit type."""
+        self.compact[name] = dtype
+        attach_storage(self.parameters[name])
+        self._bind(name, borrow(self.make_placeholder(name)))
+
     def make_placeholder(self, name: str) -> Array:
-        """Return NaNs with a parameter's shape and type."""
+        """Return NaNs with a parameter's shape and stored type."""
         item = self.parameters[name]
-        return get_placeholders().view(item.shape, to_numpy_type(item.dtype))
+        return get_placeholders().view(item.shape, self.compact.get(name) or to_numpy_type(item.dtype))
 
     def allocate(self, names: Collection[str]) -> None:
         """Give these parameters memory, unless they have it. Host memory is not resident until it is written."""
         for name in names:
             if name not in self.arrays:
-                self._bind(name, self.arrays.setdefault(name, allocate_like(self.parameters[name])))
+                self._bind(name, self.arrays.setdefault(name, allocate_like(get_storage(self.parameters[name]))))
 
     def retain(self, names: Collection[str]) -> None:
         """Drop the memory of all other parameters."""
@@ -150,7 +166,7 @@ class ParameterStore:
         """Undo `set_data`, which replaces a parameter's memory. Buffers keep the new values; return the others."""
         # An accelerator moves borrowed values when an operator first reads them.
         owned = (name for name, array in self.arrays.items() if not isinstance(array, BorrowedArray))
-        moved = [name for name in owned if self.parameters[name].data_ptr() != self._addresses[name]]
+        moved = [name for name in owned if get_storage(self.parameters[name]).data_ptr() != self._addresses[name]]
         for name in moved:
             if name in buffers:
                 self.arrays[name][...] = view_tensor(self.parameters[name])
@@ -163,6 +179,6 @@ class ParameterStore:
             self._bind(name, arrays[name] if name in arrays else borrow(self.make_placeholder(name)))
 
     def _bind(self, name: str, array: Value) -> None:
-        item = self.parameters[name]
+        item = get_storage(self.parameters[name])
         autograd.track(item.assign_value(make_tensor(array)), needs_gradient(item))
         self._addresses[name] = item.data_ptr()

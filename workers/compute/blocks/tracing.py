@@ -4,6 +4,12 @@ Small parameters have their initial values, and large ones alias generated value
 and return the first one's outputs.
 """
 
+from workers.compute.blocks.memory import generate_weight
+from workers.compute.device.arrays import make_tensor
+from bisect import bisect_left
+from math import isfinite
+from mindspore import float32
+from workers.compute.cells.compact import get_storage, is_compact
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -199,8 +205,8 @@ def generate_weights(blocks: BlockNetwork, fill: Callable[[Parameter, Array], No
     weights = {}
     for number, (name, item) in enumerate(blocks.store.parameters.items()):
         like = blocks.store.make_placeholder(name)
-        if like.size > MAX_WATCHED_SIZE and like.dtype == np.float32 and name not in blocks.buffers:
-            weights[name] = generate_values(like.shape, like.dtype, number)
+        if like.size > MAX_WATCHED_SIZE and item.dtype == float32 and name not in blocks.buffers:
+            weights[name] = generate_weight(like, number)
             continue
         weights[name] = np.zeros_like(like)
         if name not in blocks.keys:
@@ -225,6 +231,7 @@ def trace_network(blocks: BlockNetwork, batch: MicroBatch, weights: Mapping[str,
     else:
         raise ProgramError(Reason.of("refused_gradients"))
     _check_recomputation(blocks, tracing)
+    _check_compact_reads(blocks, tracing, weights)
     weight = float(tracing.results[1].array.item())
     return Traced(_summarize(blocks, tracing), batch, tuple(tracing.examples), weights, digest, weight, logs)
 
@@ -236,6 +243,20 @@ def _check_recomputation(blocks: BlockNetwork, tracing: TracingPass) -> None:
     for block in filter(blocks.structure.is_recomputed, blocks.structure.list_called()):
         if stale := [change for change in tracing.overwritten if change.target in block.initial_state.arrays]:
             raise ProgramError(Reason.of("blocks_assigned_attribute", name=join_names(stale[:1])))
+
+
+def _check_compact_reads(blocks: BlockNetwork, tracing: TracingPass, weights: Mapping[str, Array]) -> None:
+    """Raise ProgramError if the loss is NaN because a compact weight is read while its cell is not running."""
+    compact = [blocks.store.parameters[name] for name in blocks.store.compact]
+
+    def is_finite_with(count: int) -> bool:
+        values = (make_tensor(borrow(generate_values(item.shape, np.float32))) for item in compact[:count])
+        with autograd.rebinding(compact[:count], values):
+            return isfinite(run_trace(blocks, tracing.batch, weights).results[0].array.item())
+
+    if compact and not isfinite(tracing.results[0].array.item()) and is_finite_with(len(compact)):
+        needed = bisect_left(range(len(compact)), True, key=is_finite_with)
+        raise ProgramError(Reason.of("compact_foreign_read", name=compact[needed - 1].name))
 
 
 def _select_fallbacks(blocks: BlockNetwork, changes: Sequence[Change], written: Collection[Hashable]) -> None:
@@ -333,7 +354,7 @@ def run_trace(blocks: BlockNetwork, batch: MicroBatch, weights: Mapping[str, Arr
     tracing = TracingPass(blocks, batch)
     with substituting_weights(blocks, weights), nullcontext() if tracing.is_training else blocks.network.evaluating():
         for name, item in blocks.store.parameters.items():
-            autograd.track(item, item.is_floating_point() and name not in blocks.buffers)
+            autograd.track(item, item.is_floating_point() and name not in blocks.buffers and not is_compact(item))
         tracing.run()
         tracing.check_side_effects()
         changed = [
@@ -354,7 +375,8 @@ def substituting_weights(blocks: BlockNetwork, weights: Mapping[str, Array]) -> 
         with blocks.structure.state.restoring(), blocks.store.substituting(arrays):
             yield
     finally:
-        get_noise().reset()
+        for dtype in {"float32", *blocks.store.compact.values()}:
+            get_noise(dtype).reset()
 
 
 def _place_weight(array: Array, is_buffer: bool) -> Value:
@@ -379,7 +401,7 @@ def _summarize(blocks: BlockNetwork, tracing: TracingPass) -> Trace:
     outer = {item.name for cell in structure.outer.values() for item in cell.get_parameters(expand=False)}
     parameters = {
         name: ParameterInfo(
-            item.nbytes,
+            get_storage(item).nbytes,
             item.requires_grad,
             name in blocks.buffers,
             None if name in crossing else next(iter(partitions[name])),

@@ -270,6 +270,11 @@ def make_zeros(shape: tuple[int, ...], dtype: Any) -> Value:
     return np.zeros(shape, dtype)
 
 
+def allocate_tensor(shape: tuple[int, ...], dtype: Any) -> Tensor:
+    """Return a tensor with undefined values from MindSpore's memory pool."""
+    return _find_allocator()(shape, dtype=dtype)
+
+
 def are_equal(left: Value, right: Value) -> bool:
     """Return whether two values are equal. NaNs are compared by their bits, which needs a download."""
     if isinstance(left, DeviceArray) and not download(_not_equal(left.tensor, _get_tensor(right)).any()):
@@ -318,7 +323,7 @@ def _get_tensor(value: Value) -> Tensor:
 
 
 def _allocate(shape: tuple[int, ...], dtype: Any) -> DeviceArray:
-    return DeviceArray(_find_allocator()(shape, dtype=dtype))
+    return DeviceArray(allocate_tensor(shape, dtype))
 
 
 @cache

@@ -1,5 +1,6 @@
 """A rank's share of the model in any execution mode: its parameters, gradient buffers, loss scale and optimizer."""
 
+from workers.compute.cells.compact import get_storage, is_compact
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
@@ -80,7 +81,9 @@ class Model:
         """Each weight's total gradient within `reduced`."""
         self.parameters = dict(self._list_state())
         """The parameters of the training state, by their keys in it."""
-        self.transfer = create_transfer(self.parameters, [cell.key for cell in network.generators])
+        self.compact = frozenset(name for name, item in self._held.items() if is_compact(item))
+        stored = {name: get_storage(item) for name, item in self.parameters.items()}
+        self.transfer = create_transfer(stored, [cell.key for cell in network.generators])
         self.views = self.transfer.views
         self.read_learning_rate = create_rate_reader(update, self.parameters, self.transfer)
         self.device_kinds = find_device_kinds(self.layout) if LINK.is_copying else frozenset[Kind]()

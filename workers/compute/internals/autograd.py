@@ -227,6 +227,11 @@ def rebinding(parameters: Sequence[Parameter], memories: Iterable[Tensor]) -> It
             rebind(item, memory)
 
 
+def view_strided(tensor: Tensor, shape: Sequence[int], strides: Sequence[int], offset: int) -> Tensor:
+    """Return a view of a tensor's memory. Strides and offset are in elements."""
+    return ops.auto_generate.as_strided(tensor, tuple(shape), tuple(strides), offset)
+
+
 def get_version(tensor: Tensor) -> int:
     """Return a counter that in-place operators increment."""
     return int(tensor._version)

@@ -1,5 +1,6 @@
 """Program loading: imports the user's module, calls `build` with seeded RNGs, and validates the result."""
 
+from workers.compute.cells.compact import request_compact
 import importlib
 import random
 import sys
@@ -65,6 +66,7 @@ def build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Program
         steps=work.steps, data_paths=work.data_paths, make_sum=make_sum, make_adamw=AdamW, bind_weight=bind_weight,
         digest_files=digest_files, open_cache=partial(open_user_cache, code), fetch_model=models.fetch,
         make_attention=BlockwiseAttention, vocabulary=vocabulary, text_loader=loader,
+        request_compact=request_compact,
     )  # fmt: skip
     configure_transfer()
     install_seeding(hooks.aside)

@@ -10,6 +10,7 @@ import mindspore as ms
 import numpy as np
 from mindspore import Parameter, Tensor, ops
 
+from workers.compute.cells.compact import read_rows
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import make_tensor, read_tensor
 from workers.compute.internals.runtime import is_tracked
@@ -66,7 +67,7 @@ class ChunkedLogits(TiledOperator):
         """Return the gradients of the hidden states and the table, given those of the outputs."""
         d_hidden = d_table = None
         if wanted[0]:
-            d_hidden = _scale_rows(convert(take_rows(table, np.maximum(read_tensor(rows)[:, 0], 0))), d[1])
+            d_hidden = _scale_rows(convert(read_rows(table, np.maximum(read_tensor(rows)[:, 0], 0))), d[1])
             d_hidden = convert(d_hidden + _scale_rows(out[2], d[0]), hidden.dtype)
         if wanted[1]:
             d_table = convert(ops.concat([*self._differentiate_table(hidden, table, rows, out[0], d)]), table.dtype)
@@ -111,7 +112,7 @@ class ChunkedLogits(TiledOperator):
 
     def _split_table(self, table: Tensor, like: Tensor) -> Iterator[tuple[int, Tensor]]:
         for begin in range(0, table.shape[0], self.chunk_size):
-            yield begin, convert(table[begin : begin + self.chunk_size], like.dtype)
+            yield begin, convert(read_rows(table, slice(begin, begin + self.chunk_size)), like.dtype)
 
 
 def _select_tokens(rows: Array) -> Array:

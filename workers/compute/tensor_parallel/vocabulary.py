@@ -4,6 +4,7 @@ Each partition holds a range of rows of the table. The loss all-reduces `parts +
 logits. Operands are tiled explicitly, because MindSpore's CPU kernels do not vectorize a broadcast.
 """
 
+from workers.compute.cells.compact import read_rows
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import Any
@@ -36,6 +37,8 @@ class TablePartition(nn.Cell):  # type: ignore[misc]
         sizes = [table.shape[0] for table in tables]
         self.weight = tables[index]
         self.begin, self.size, self.vocab_size = sum(sizes[:index]), sizes[index], sum(sizes)
+        self.is_compact = False
+        """Set by the block executor, which then runs the cell as Python."""
 
     def locate(self, ids: Tensor) -> tuple[Tensor, Tensor]:
         """Return each id's local row and a factor: 1 in this partition, 0 in another, NaN outside the vocabulary."""
@@ -55,7 +58,9 @@ class EmbeddingPartition(TablePartition):
         """Return the embeddings, with zeros for the ids of other partitions."""
         rows, factor = self.locate(_cast(ids, ms.int32).reshape(-1, 1))
         width = self.weight.shape[1]
-        found = ops.gather(self.weight, rows.reshape(-1), 0) * ops.tile(factor, (1, width))
+        flat = rows.reshape(-1)
+        found = read_rows(self.weight, flat) if self.is_compact else ops.gather(self.weight, flat, 0)
+        found = found * ops.tile(factor, (1, width))
         if self.padding_idx is not None:
             is_padding = ops.tile(rows + self.begin == self.padding_idx, (1, width))
             found = ops.select(is_padding, ops.stop_gradient(found), found)

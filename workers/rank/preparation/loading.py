@@ -1,5 +1,6 @@
 """Program loading for all execution modes: calls `build`, and creates the step loop and the training state."""
 
+from dataclasses import replace
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
@@ -162,8 +163,10 @@ def assemble(
         others=model.others,
         unsharded_optimizer=model.unsharded_optimizer,
         settings=model.settings,
+        compact=model.compact,
     )
     origins = find_origins(model.program, model.views, loaded.loss_names)
+    origins = {key: replace(origin, is_compact=key in model.compact) for key, origin in origins.items()}
     return Prepared(
         step, state, numerics, [*notes, *model.notes], origins, loaded.inventory, probe, export=loaded.export
     )

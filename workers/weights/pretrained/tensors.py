@@ -67,6 +67,8 @@ class StoredTensor:
     def _convert(self, tile: NDArray[Any], target: NDArray[Any]) -> None:
         if self.dtype != "bfloat16":
             target[...] = tile
+        elif target.dtype.name == self.dtype:
+            target.view(np.uint16)[...] = tile
         elif target.dtype == np.float32:
             np.left_shift(tile, 16, out=target.view(np.uint32), dtype=np.uint32)
         else:

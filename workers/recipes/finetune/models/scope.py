@@ -88,6 +88,7 @@ class Scope:
         is_trained = name in self.list_saved_modules() or not (params.lora or params.frozen_layers)
         for parameter in table:
             parameter.requires_grad = is_trained and not self.is_frozen
+        self.ctx.keep_stored_dtype(table)
         return self.bind(f"{name}.weight", table)
 
     def create_norm(self, name: str) -> RMSNorm:
@@ -107,6 +108,7 @@ class Scope:
     def create_linear(self, name: str, widths: Any, axis: int, weights: Sequence[Parameter] = ()) -> list[Linear]:
         """Return the partitions of a projection, with `weights` or else with those of `create_matrices`."""
         weights = weights or self.create_matrices(f"{name}.weight", widths, axis)
+        self.ctx.keep_stored_dtype(weights)
         shapes = [weight.shape for weight in weights]
         biases: list[Parameter | None] = [None] * len(shapes)
         adapters: Sequence[LoRA | None] = [None] * len(shapes)
