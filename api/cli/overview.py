@@ -14,6 +14,8 @@ SECTIONS = {
     },
     "Train": {
         "finetune": "Fine-tune a language model.",
+        "chat": "Chat with a fine-tuned model.",
+        "generate": "Answer a file of prompts with a fine-tuned model.",
         "run": "Run an unmodified MindSpore script.",
         "submit": "Submit a job folder, which has a job.yaml.",
         "clone": "Resubmit a job with changes, or from its checkpoint.",

@@ -138,6 +138,7 @@ ERROR_SECTIONS = {
     "programs.json": "Program errors and warnings",
     "scripts.json": "Running and resuming scripts",
     "finetuning.json": "Fine-tuning: models, weights and text data",
+    "inference.json": "Text generation",
     "storage.json": "Storage, uploaded data and export",
     "requests.json": "Rejected API requests",
     "validation.json": "Invalid fields and spec warnings",

@@ -1,0 +1,64 @@
+"""Conversion of prompts to tokens with a model's chat template, and of generated tokens to a stream of text."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
+from pathlib import Path
+
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.inference.prompts import Prompt
+from workers.text.readers.record import SURROGATE
+from workers.text.sandbox import GENERATION_END, GENERATION_START, Sandbox
+from workers.text.templates import select_template
+from workers.text.tokenizer import Tokenizer, read_eos_ids, unmask
+
+
+class Codec:
+    """The tokenizer, chat template and stop tokens of a folder."""
+
+    def __init__(self, folder: Path, *, is_raw: bool = False, thinks: bool | None = None) -> None:
+        tokenizer = self._tokenizer = Tokenizer(folder)
+        self.is_raw = is_raw or not tokenizer.templates
+        """Whether prompts are continued as plain text."""
+        self._variables = {"documents": None, "add_generation_prompt": True, **tokenizer.special_tokens}
+        if thinks is not None:
+            if self.is_raw or not any("enable_thinking" in source for source in tokenizer.templates.values()):
+                raise ProgramError(Reason.of("generate_no_thinking"))
+            self._variables["enable_thinking"] = thinks
+        eos = tokenizer.added_tokens.get(tokenizer.special_tokens.get("eos_token", ""))
+        self.stop_tokens = read_eos_ids(folder) | (set() if eos is None else {eos})
+
+    def encode(self, prompt: Prompt) -> list[int]:
+        """Return the tokens that precede the answer."""
+        if not self.is_raw:
+            return self._tokenize(self._render(prompt))
+        if len(prompt.messages) > 1 or prompt.tools:
+            raise ProgramError(Reason.of("generate_needs_template"))
+        ids, bos = self._tokenize(prompt.text), self._tokenizer.prefix
+        return ids if ids[: len(bos)] == bos else bos + ids
+
+    def stream_text(self, prompt: Sequence[int], tokens: Iterable[int]) -> Iterator[str]:
+        """Yield text as soon as its characters are complete: a Chinese character may span three tokens.
+
+        Tokens are decoded after the preceding ones, because SentencePiece drops the space at the start of a text.
+        """
+        before, pending, text = list(prompt), [], ""
+        for token in tokens:
+            pending.append(token)
+            text = self._tokenizer.decode(before + pending)[len(self._tokenizer.decode(before)) :]
+            if text and not text.endswith("\N{REPLACEMENT CHARACTER}"):
+                yield text
+                before, pending = pending, []
+        if pending and (text := text.rstrip("\N{REPLACEMENT CHARACTER}")):  # the token limit has split a character
+            yield text
+
+    def _tokenize(self, text: str) -> list[int]:
+        if SURROGATE.search(text):  # Python reads invalid bytes from a terminal as surrogates
+            raise ProgramError(Reason.of("generate_encoding"))
+        return list(map(int, unmask(self._tokenizer.encode_chat(text, ()))))
+
+    def _render(self, prompt: Prompt) -> str:
+        source = select_template(None, self._tokenizer.templates, bool(prompt.tools), adds_bos=False)
+        with closing(Sandbox(source, self._variables)) as sandbox:
+            [text] = sandbox.render({"messages": prompt.messages, "tools": prompt.tools})
+        return text.replace(GENERATION_START, "").replace(GENERATION_END, "")

@@ -1,0 +1,60 @@
+"""The autoregressive loop, from a prompt to its streamed answer."""
+
+from collections.abc import Container, Iterator, Sequence
+from typing import Protocol
+
+import numpy as np
+
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.inference.codec import Codec
+from workers.inference.prompts import Prompt
+from workers.inference.sampling import Sampling
+from workers.numerics.state import Array
+
+
+class Model(Protocol):
+    """What the loop needs of `LanguageModel`, whose module loads MindSpore."""
+
+    context: int
+    """The maximum length of a prompt and its answer, in tokens."""
+
+    def compute_logits(self, ids: Sequence[int]) -> Array:
+        """Return the logits of the token after `ids`."""
+
+
+def generate_tokens(
+    model: Model, prompt: Sequence[int], sampling: Sampling, stop_tokens: Container[int] = (), number: int = 0
+) -> Iterator[int]:
+    """Yield new tokens, up to and including a stop token. Each `number` has its own random numbers."""
+    if not 0 < len(prompt) < model.context:
+        raise ProgramError(Reason.of("generate_context", tokens=len(prompt), most=model.context - 1))
+    ids, rng = list(prompt), np.random.default_rng([sampling.seed, number])
+    for _ in range(min(sampling.max_new_tokens, model.context - len(prompt))):
+        ids.append(sampling.select_token(model.compute_logits(ids), rng))
+        yield ids[-1]
+        if ids[-1] in stop_tokens:
+            return
+
+
+class Completion:
+    """An answer, which is generated while it is iterated."""
+
+    def __init__(self, model: Model, codec: Codec, prompt: Prompt, sampling: Sampling, number: int = 0) -> None:
+        self._codec, self._prompt = codec, codec.encode(prompt)
+        self._source = generate_tokens(model, self._prompt, sampling, codec.stop_tokens, number)
+        self.text, self.tokens, self.is_truncated = "", 0, True
+
+    def __iter__(self) -> Iterator[str]:
+        """Yield the pieces of `text`."""
+        for piece in self._codec.stream_text(self._prompt, self._count_tokens()):
+            self.text += piece
+            yield piece
+
+    def _count_tokens(self) -> Iterator[int]:
+        for token in self._source:
+            if token in self._codec.stop_tokens:
+                self.is_truncated = False
+                return
+            self.tokens += 1
+            yield token

@@ -1,0 +1,44 @@
+"""Loading of a model folder's weights, and of an adapter, into parameters that have no memory yet."""
+
+from collections.abc import Mapping, Sequence
+from itertools import accumulate
+from math import prod
+
+import numpy as np
+from mindspore import Parameter, from_numpy, nn
+
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.compute.internals import autograd
+from workers.compute.loading.pretrained import find_file_sources, list_parameters
+from workers.inference.adapter import Adapter
+from workers.inference.folder import ModelFiles
+from workers.memory.system import read_available_memory
+from workers.numerics.flat_buffer import aligned_empty
+from workers.numerics.state import Array
+from workers.program import Program
+from workers.weights.pretrained.binding import get_binding
+
+
+def load_weights(network: nn.Cell, head: Sequence[Parameter], files: ModelFiles) -> None:
+    """Make each parameter a view of its whole tensor in fp32. Raises ProgramError."""
+    program = Program(network, optimizer=list, dataset=(), extra_state=head, weights=files.weights)
+    sources = find_file_sources(program)
+    bound = [(item, origin, sources[id(item)]) for item in list_parameters(program) if (origin := get_binding(item))]
+    weights = _allocate({origin.name: origin.shape or source.tensor.shape for _, origin, source in bound})
+    for item, origin, source in bound:
+        assert source.axis == 0, "without tensor parallelism, a slice is a range of rows"
+        source(rows := weights[origin.name].reshape(source.tensor.shape)[source.offset :][: item.shape[0]])
+        item.init, item.init_mode, item.requires_grad = None, None, False
+        autograd.rebind(item, from_numpy(rows))
+    if files.adapter:
+        Adapter(files.adapter).merge(weights)
+
+
+def _allocate(shapes: Mapping[str, tuple[int, ...]]) -> dict[str, Array]:
+    """Return aligned views of one array. Each token reads all weights, and only large arrays get huge pages."""
+    *starts, total = accumulate((size + -size % 16 for size in map(prod, shapes.values())), initial=0)
+    if (needed := 4 * total) > (available := read_available_memory()):
+        raise ProgramError(Reason.of("generate_memory", needed=f"{needed / 1e9:.1f}", free=f"{available / 1e9:.1f}"))
+    memory, places = aligned_empty((total,), np.float32), zip(shapes.items(), starts, strict=True)
+    return {name: memory[start : start + prod(shape)].reshape(shape) for (name, shape), start in places}

@@ -1,0 +1,77 @@
+"""A recipe's decoder outside a rank, with incremental computation of logits."""
+
+from collections.abc import Sequence
+from functools import cache
+from pathlib import Path
+
+import numpy as np
+from mindspore import Tensor, ops
+from mindspore.nn.utils import no_init_parameters
+
+from workers.compute.device.runtime import choose_device, set_mode
+from workers.compute.internals.thread_pools import run_kernels_inline
+from workers.compute.operators.attention import BlockwiseAttention
+from workers.compute.tensor_parallel import vocabulary
+from workers.inference.folder import ModelFiles, read_json
+from workers.inference.graphs import Compiler
+from workers.inference.loading import load_weights
+from workers.numerics.state import Array
+from workers.program import Context
+from workers.rank_hooks import RankHooks
+from workers.recipes.finetune.models import read_config
+from workers.recipes.finetune.settings import MAX_SHORT_LENGTH, Params
+from workers.weights.pretrained.binding import bind_weight
+from workers.weights.pretrained.files import index_weights
+
+MAX_CONTEXT = 32768
+PREFILL_CHUNK = 256
+"""Prompt tokens per forward pass, which bounds the memory of the attention scores."""
+
+
+@cache
+def start_runtime(threads: int) -> None:
+    """Select the CPU. Call this once, before loading a model."""
+    choose_device(threads)
+    if threads == 1:
+        run_kernels_inline()
+    set_mode("blocks")
+
+
+class LanguageModel:
+    """A model in fp32, and the cache of the last sequence that it has seen."""
+
+    def __init__(self, files: ModelFiles) -> None:
+        # The recipe selects its operators by the device when it is imported.
+        from workers.inference.cells import Cache, LocalSum
+        from workers.recipes.finetune.models.scope import Scope
+        from workers.recipes.finetune.training import create_model
+
+        params, stored = Params(lora_targets=()), index_weights([files.weights])
+        family, config = read_config(read_json(files.weights / "config.json"), params)
+        self.context: int = min(config.values.get("max_position_embeddings", MAX_CONTEXT), MAX_CONTEXT)
+        hooks = RankHooks(
+            make_sum=LocalSum, make_attention=BlockwiseAttention, bind_weight=bind_weight, vocabulary=vocabulary,
+            request_compact=lambda parameters: None,  # widening them for each token would be slow
+        )  # fmt: skip
+        with no_init_parameters():
+            model = create_model(family, Scope(Context(0, {}, Path(), hooks), config, params, stored))
+            # For long sequences, the decoder gives its layers positions instead of a square mask.
+            network = self._network = model.create_network([max(self.context, MAX_SHORT_LENGTH + 1)])
+        [self._head] = model.head
+        load_weights(network, model.head, files)
+        self._cache, self._seen, self._project = Cache(network), list[int](), ops.MatMul(transpose_b=True)
+        for number, item in enumerate(network.get_parameters()):
+            item.name = f"weight_{number}"  # a graph needs distinct names
+        vars(network)["layers"] = list(map(Compiler().compile_layer, network.layers))
+
+    def compute_logits(self, ids: Sequence[int]) -> Array:
+        """Return the logits of the next token. If `ids` extend those of the last call, only the new ones are run."""
+        done = len(self._seen) if list(ids[:-1][: len(self._seen)]) == self._seen else 0
+        if not done:
+            self._cache.reset()
+        self._seen = []  # in case the pass is interrupted
+        for begin in range(done, len(ids), PREFILL_CHUNK):
+            chunk = np.array([ids[begin : begin + PREFILL_CHUNK]], np.int32)
+            hidden = self._network(Tensor(chunk), Tensor(begin + np.arange(chunk.size, dtype=np.int32)[None]))
+        self._seen = list(ids)
+        return np.array(self._project(hidden[-1:], self._head).asnumpy()[0])

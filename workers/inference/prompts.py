@@ -1,0 +1,63 @@
+"""Reading of prompts, in the formats and schemas of the training data."""
+
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.text import schemas
+from workers.text.readers.files import read_file
+from workers.text.readers.record import Record, find_field
+from workers.text.schemas import Message
+
+PROMPT_FIELDS = (*schemas.PROMPT_FIELDS, "problem", "input")
+MAX_EVALUATION_PROMPTS = 16
+
+
+@dataclass(frozen=True, slots=True)
+class Prompt:
+    """A conversation that awaits an answer."""
+
+    messages: list[Message]
+    tools: list[Any] | None = None
+
+    @property
+    def text(self) -> str:
+        """The last message."""
+        return str(self.messages[-1]["content"])
+
+    def with_system(self, text: str | None) -> "Prompt":
+        """Return the prompt with another system message, unless `text` is None."""
+        others = [message for message in self.messages if message["role"] != "system"]
+        return self if text is None else Prompt([{"role": "system", "content": text}, *others], self.tools)
+
+
+def read_prompts(path: Path, limit: int | None = None) -> list[Prompt]:
+    """Return the first prompts of a file. A text file has one per line. Raises ProgramError."""
+    return [_parse_prompt(record) for record in islice(read_file(path, schemas.FIELDS), limit)]
+
+
+def read_evaluation_prompts(path: Path) -> list[Prompt]:
+    """Return the prompts that a job answers at each evaluation, while training waits."""
+    if len(prompts := read_prompts(path, MAX_EVALUATION_PROMPTS + 1)) > MAX_EVALUATION_PROMPTS:
+        raise ProgramError(Reason.of("answers_too_many", file=path.name, most=MAX_EVALUATION_PROMPTS))
+    return prompts
+
+
+def _parse_prompt(record: Record) -> Prompt:
+    """Return a record's conversation without its final answer."""
+    messages: list[Message] = []
+    if field := find_field(record, schemas.CONVERSATION_FIELDS):
+        messages = schemas.parse_messages(record, field)
+    elif field := find_field(record, PROMPT_FIELDS):
+        messages = schemas.parse_history(record) + schemas.parse_prompt(record, field)
+    elif find_field(record, ("text",)):
+        messages = [{"role": "user", "content": record.text("text")}]
+    while messages and messages[-1]["role"] == "assistant":
+        messages.pop()
+    if not any(message["role"] == "user" for message in messages):
+        raise ProgramError(Reason.of("generate_no_prompt", where=record.location, found=record.list_fields()))
+    conversation = schemas.build_conversation(record, messages)
+    return Prompt(conversation.messages, conversation.tools)
