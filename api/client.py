@@ -25,6 +25,8 @@ from .model_folder import fill_folder
 from .responses import (
     TERMINAL_PHASES,
     Advice,
+    Answer,
+    Answers,
     Checkpoint,
     Drill,
     DryRun,
@@ -85,14 +87,15 @@ if TYPE_CHECKING:
     from typing_extensions import Self
 
 __all__ = [
-    "Advice", "AllowedPrefix", "AuditRecord", "Autoscaling", "Checkpoint", "Client", "DeletedJob", "Delivery", "Drill",
-    "DryRun", "DueJob", "Epoch", "Event", "Failure", "Fault", "Generation", "Grouping", "HeldBy", "Identity", "Job",
-    "JobOnNode", "JobStorage", "JobWish", "JoinToken", "LayoutChoice", "Line", "Member", "MusterError", "NewJoinToken",
-    "NewToken", "NewWebhook", "Newcomer", "Node", "NodeWish", "NotReachable", "Part", "Phase", "Point", "Policy",
-    "Priority", "Profile", "Queue", "QueuedJob", "Rank", "Result", "Retention", "RetentionLimits", "RetentionRule",
-    "SchedulerSettings", "Secret", "StorageUsage", "Stretch", "Strike", "Submission", "Team", "TeamRole", "TeamStorage",
-    "Token", "UsageReport", "UsageRow", "User", "Webhook", "WebhookEvent", "WebhookFormat", "WebhookLanguage",
-    "WorkerGroup", "changed", "of_script", "read_spec", "with_field",
+    "Advice", "AllowedPrefix", "Answer", "Answers", "AuditRecord", "Autoscaling", "Checkpoint", "Client", "DeletedJob",
+    "Delivery", "Drill", "DryRun", "DueJob", "Epoch", "Event", "Failure", "Fault", "Generation", "Grouping", "HeldBy",
+    "Identity", "Job", "JobOnNode", "JobStorage", "JobWish", "JoinToken", "LayoutChoice", "Line", "Member",
+    "MusterError", "NewJoinToken", "NewToken", "NewWebhook", "Newcomer", "Node", "NodeWish", "NotReachable", "Part",
+    "Phase", "Point", "Policy", "Priority", "Profile", "Queue", "QueuedJob", "Rank", "Result", "Retention",
+    "RetentionLimits", "RetentionRule", "SchedulerSettings", "Secret", "StorageUsage", "Stretch", "Strike",
+    "Submission", "Team", "TeamRole", "TeamStorage", "Token", "UsageReport", "UsageRow", "User", "Webhook",
+    "WebhookEvent", "WebhookFormat", "WebhookLanguage", "WorkerGroup", "changed", "of_script", "read_spec",
+    "with_field",
 ]  # fmt: skip
 """The public names of `muster.client`."""
 
@@ -326,6 +329,8 @@ class Client(
     def rows(self, job: str, part: Literal["checkpoints"]) -> list[Checkpoint]: ...
     @overload
     def rows(self, job: str, part: Literal["epochs"]) -> list[Epoch]: ...
+    @overload
+    def rows(self, job: str, part: Literal["answers"], **query: Any) -> list[Answers]: ...
     def rows(self, job: str, part: Part, **query: Any) -> list[Any]:
         """Return one of a job's list resources, such as "events", "metrics" or "logs", filtered by `query`."""
         return self._call("GET", f"{_job_path(job)}/{part}", params=query)["items"]

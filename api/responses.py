@@ -9,8 +9,9 @@ from typing import Annotated, Any, Literal, TypedDict
 Phase = Literal["WAITING", "LAUNCHING", "RUNNING", "REGROUPING", "DRAINING", "SUCCEEDED", "FAILED", "CANCELLED"]
 TERMINAL_PHASES = frozenset({"SUCCEEDED", "FAILED", "CANCELLED"})
 Part = Literal[
-    "generations", "ranks", "layouts", "advice", "newcomers", "events", "metrics", "logs", "checkpoints", "epochs"
-]
+    "generations", "ranks", "layouts", "advice", "newcomers", "events", "metrics", "logs", "checkpoints", "epochs",
+    "answers",
+]  # fmt: skip
 """The list resources of a job."""
 JobWish = Literal["pause", "resume", "checkpoint", "cancel"]
 NodeWish = Literal["drain", "cordon", "uncordon"]
@@ -415,6 +416,26 @@ class Checkpoint(TypedDict):
     generation: int
     at: Timestamp
     is_deleted: bool
+
+
+class Answer(TypedDict):
+    """The model's greedy answer to an evaluation prompt."""
+
+    prompt: str
+    """The last message of the prompt."""
+    answer: str
+    is_truncated: bool
+    """Whether the token limit ended the answer."""
+
+
+class Answers(TypedDict):
+    """The answers of one evaluation."""
+
+    step: int
+    answers: list[Answer]
+    error: str
+    """Why answers are missing. Empty if none are."""
+    error_parts: SentenceParts | None
 
 
 class Epoch(TypedDict):

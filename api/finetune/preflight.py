@@ -12,6 +12,7 @@ from workers.common.errors import WorkerError
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
 from workers.common.wire.hub_access import HubAccess
+from workers.inference.prompts import read_evaluation_prompts
 from workers.numerics.lr_schedule import check_warmup
 from workers.numerics.sampling import Sampling
 from workers.recipes.finetune.models import read_config
@@ -38,6 +39,9 @@ def run_preflight(spec: JobFields, files: Mapping[str, Path], hub: HubAccess, ma
         if model.revision is None:
             index_weights([model.folder])
             check_tied_head(model.folder, config.values, params.config)
+    if params.eval_prompts in files:
+        with _refusing("eval_prompts"):
+            read_evaluation_prompts(files[params.eval_prompts])
     held_out = [params.validation_data] if params.validation_data else []
     if {*params.data, *held_out} - files.keys() or is_template_file(params.template or ""):
         return Report(revision=model.revision, notes=[Message.of(Reason.of("finetune_data_unchecked"))])

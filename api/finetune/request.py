@@ -39,7 +39,7 @@ class FinetuneRequest(Options):
     """A Hugging Face model id, or the absolute path of a model folder on every node."""
     data: Annotated[dict[str, str] | list[str], Field(min_length=1)]
     """The SHA-256 of each uploaded file by its name, or a list of absolute paths that exist on every node.
-    The file that `validation_data` names is not trained on."""
+    The files that `validation_data` and `eval_prompts` name are not trained on."""
     team: Name | None = None
     priority: Priority | None = None
     max_runtime: Timeout | None = None

@@ -44,6 +44,24 @@ def test_two_commands_give_a_fine_tuned_model(muster, tmp_path):
     assert any(summary in event["text"] for event in muster.client.rows(job, "events"))
 
 
+@pytest.mark.parametrize("layout", ["tensor", pytest.param("pipeline", marks=pytest.mark.endurance)])
+def test_recorded_answers_are_those_of_the_checkpoints_and_keep_the_hash(muster, tmp_path, layout):
+    (tmp_path / "prompts.txt").write_text("Q1\n你好\n")
+    common = "finetune base chats.jsonl --lora 2 --lora-head --parts 2 --steps 6 --lr 0.1 --set execution=eager"
+    plain = run(muster.home, f"{common} --detach").split()[0]
+    job = run(muster.home, f"{common} --eval-prompts prompts.txt --ranks 2 --{layout}-parallel 2").split()[0]
+    results = [muster.client.wait(each)["result"] for each in (plain, job)]
+    assert results[0]["weights_sha256"] == results[1]["weights_sha256"]
+
+    first, last = muster.client.rows(job, "answers")
+    assert [(row["step"], row["error"]) for row in (first, last)] == [(0, ""), (6, "")]
+    assert first["answers"] != last["answers"]
+    output = run(muster.home, f"generate {plain} prompts.txt --base --json --max-new-tokens 128")
+    answers = [json.loads(line) for line in output.splitlines()]
+    assert [item.pop("is_base") for item in answers] == [False, True] * 2
+    assert (answers[1::2], answers[::2]) == (first["answers"], last["answers"])
+
+
 @pytest.mark.endurance
 def test_ranks_download_from_the_operators_mirror_and_retry_after_an_outage(tmp_path, monkeypatch):
     home, files = tmp_path / "m", {path.name: path.read_bytes() for path in (tmp_path / "base").iterdir()}

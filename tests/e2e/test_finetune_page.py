@@ -12,6 +12,8 @@ from service.control.state.job import Phase
 from tests.e2e.served import chromium, enter, served
 from tests.e2e.test_page import assert_accessible
 from tests.tiny_chat_model import ANSWER, write_chats, write_model
+from workers.common.messages.reason import NOTHING, Reason
+from workers.common.storage.answers import put_answers
 from workers.common.wire.progress import Progress
 from workers.common.wire.reports import RankReport
 
@@ -74,3 +76,23 @@ def test_the_job_page_follows_startup_progress(site):
         expect(page.get_by_text(str(progress.describe()))).to_be_visible(timeout=TIMEOUT_MS)
     page.locator("#language").click()
     expect(page.locator("#reason")).to_contain_text("加载权重（0 / 100 MB）", timeout=TIMEOUT_MS)
+
+
+def test_the_job_page_shows_answers_as_text(site):
+    bench, open_page = site
+    job = bench.submit(params={"eval_prompts": "prompts.txt"}).json()["id"]
+
+    def record(step, *texts, error=NOTHING):
+        answers = [{"prompt": "<i>Q</i>", "answer": text, "is_truncated": False} for text in texts]
+        put_answers(bench.backend.storage, job, step, answers, error)
+
+    record(0, "before")
+    record(9, error=Reason.of("answers_timeout", seconds=600))
+    page = open_page("zh", f"/jobs/{job}")
+    expect(page.locator("#answers-errors")).to_contain_text("600 秒", timeout=TIMEOUT_MS)
+    record(10, ANSWER)
+    expect(page.locator("#answers td")).to_have_text(["<i>Q</i>", "before", ANSWER], timeout=TIMEOUT_MS)
+    assert_accessible(page, "answers")
+    page.locator("#answers-step").select_option("0")
+    expect(page.locator("#answers td")).to_have_text(["<i>Q</i>", "before"])
+    page.close()

@@ -50,7 +50,7 @@ def test_only_supported_model_formats_have_links(tmp_path: Path) -> None:
         page.route("**/checkpoints", lambda route: route.fulfill(json=checkpoints))
         page.goto(f"{url}/jobs/{job}")
         with page.expect_download() as download:
-            page.get_by_role("link", name="Hugging Face model").click()
+            page.get_by_role("link", name="Hugging Face model (.zip)").click()
         assert download.value.suggested_filename == f"job-{job}-hf.zip"
         expect(page.locator("#export-peft")).to_be_hidden()
 

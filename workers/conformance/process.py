@@ -1,5 +1,6 @@
 """Supervision of the reference process. It gets no accelerator, and is killed before the node runs short of memory."""
 
+import ctypes
 import logging
 import math
 import os
@@ -25,6 +26,7 @@ VERDICT_FILE = "verdict.json"
 RESERVE = 0.1
 """The fraction of the node's memory that must stay available."""
 MAX_CPU_SECONDS, MAX_SECONDS = 600, 1800
+PR_SET_PDEATHSIG, NICENESS = 1, 5
 POLL_SECONDS = 0.05
 MAX_OUTPUT_CHARACTERS = 4000
 NO_MEMORY = Reason.of("conformance_no_memory")
@@ -33,6 +35,20 @@ NO_MEMORY = Reason.of("conformance_no_memory")
 def measure_spare_memory() -> int:
     """Return the bytes that the check may use: half of the node's available memory above the reserve."""
     return max(0, read_available_memory() - int(RESERVE * read_node_memory())) // 2
+
+
+def create_cpu_environment() -> dict[str, str]:
+    """Return the variables of a child process that must not use the rank's accelerator."""
+    hidden = (DEVICE_VARIABLE, SIMULATION_VARIABLE, "MUSTER_ROAD")
+    return {name: value for name, value in os.environ.items() if name not in hidden} | NO_ACCELERATORS
+
+
+def yield_to_ranks() -> None:
+    """Run at a lower priority than the ranks, be the first to be killed for memory, and end with the leader."""
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+    os.nice(NICENESS)
+    with suppress(OSError):  # some sandboxes lack the file; the leader also watches the memory
+        Path("/proc/self/oom_score_adj").write_text("1000")
 
 
 def check_recording(work: Work, recording: str, parts: list[Evidence]) -> Verdict:
@@ -67,8 +83,7 @@ def _count_bytes(shapes: list[tuple[int, ...]]) -> int:
 
 def _run_reference(request: Request) -> Verdict:
     """Run a reference process. One that is stopped leaves its verdict on the passes that it has compared."""
-    hidden = (DEVICE_VARIABLE, SIMULATION_VARIABLE, "MUSTER_ROAD")
-    environment = {name: value for name, value in os.environ.items() if name not in hidden} | NO_ACCELERATORS
+    environment = create_cpu_environment()
     command = [sys.executable, "-P", "-m", "workers.conformance.reference"]
     with tempfile.TemporaryDirectory(prefix="conformance-", dir=".") as name, tempfile.TemporaryFile(dir=name) as log:
         with subprocess.Popen(command, cwd=name, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log) as run:

@@ -6,10 +6,17 @@ from workers.common.wire.protocol import Monitor
 from workers.compute.engine.evaluation import evaluate
 from workers.numerics.early_stopping import observe
 from workers.numerics.metrics import EVALUATION_PREFIX, aggregate_metrics, collect_records
+from workers.rank.answers import record_answers
 from workers.rank.generation import Generation
 
 
 def run_evaluation(generation: Generation) -> None:
+    """Report the metrics of the current weights, and their answers to the evaluation prompts."""
+    _report_metrics(generation)
+    record_answers(generation)
+
+
+def _report_metrics(generation: Generation) -> None:
     """Evaluate the current weights and report the metrics, if the program has an evaluation."""
     local, groups = generation.local, generation.groups
     if local.step.model.program.evaluate is None:

@@ -10,6 +10,7 @@ from service.planning.advice import advice as advise
 from service.store.logs import Wanted
 from service.store.metrics import Series, split_non_finite
 from workers.common.spec.coercion import MAX_NUMBER
+from workers.common.storage.answers import list_answers
 
 router = APIRouter()
 After = Annotated[int, Query(ge=0, lt=1 << 53, description="return rows after this id")]
@@ -101,3 +102,15 @@ def checkpoints(job: str, back: Back) -> Rows:
 def epochs(job: str, back: Back) -> Rows:
     """List completed epochs, each with the digest of the samples it consumed."""
     return Rows(items=back.queries.epochs(job))
+
+
+@router.get("/v1/jobs/{job}/answers")
+def answers(
+    job: str,
+    back: Back,
+    after: Annotated[int, Query(ge=-1, lt=MAX_NUMBER, description="return evaluations after this step")] = -1,
+    limit: Annotated[int, Query(ge=1, le=1000)] = 100,
+) -> Rows:
+    """List the model's answers to the job's evaluation prompts, with one row per evaluation."""
+    back.queries.etag(job)  # raises for an unknown job
+    return Rows(items=list_answers(back.storage, job, after, limit))

@@ -4,6 +4,7 @@ import { fill, words } from "./i18n.js";
 import { cell, copyText, el, formatMetric, formatNumber, number, patch, percent, poll, progressBar, request, rows, statusBadge, statusOf, TERMINAL, timestamp, warnIfStale } from "./muster.js";
 import { byName, drawCurves, drawThroughput } from "./charts.js";
 import { fillLayouts, offerLayouts } from "./layouts.js";
+import { refreshAnswers } from "./answers.js";
 import { showProfile } from "./profile.js";
 import { sanitize, translateMessage } from "./messages.js";
 import { stepClock, formatEpoch, marks, findUserFrame, progressLine, summarizeHistory } from "./history.js";
@@ -165,6 +166,7 @@ async function refreshDetails() {
   hasCheckpoint = kept.length > 0;
   rows("checkpoints", kept.map((item) => [number(item.number), number(item.step === bestStep() ? fill(words.best_step, item) : item.step), cell(timestamp(item.at))]));
   if (hasCheckpoint) await showExportFormats(kept[0].number);
+  if (job.spec.params?.eval_prompts) await refreshAnswers(path);
   byId("saved").hidden = !hasCheckpoint;
   showDrills();
   drawTimeline(byId("timeline"), generations, new Date(job.as_of).getTime());
@@ -179,6 +181,7 @@ async function showExportFormats(checkpoint) {
   if (checkpoint === formatsKey || !byId("export-hf").hidden) return;
   formatsKey = checkpoint;
   for (const { format } of (await request(`${path}/export/formats`)).items) byId(`export-${format}`).hidden = false;
+  byId("export-bf16").hidden = byId("export-hf").hidden;
 }
 
 /** Refetch the performance advice only when the rank timings have changed. */

@@ -44,7 +44,7 @@ POLICIES = {
 }
 
 JOB_READS = (
-    "advice checkpoints drills epochs events export export/formats generations layouts logs metrics newcomers "
+    "advice answers checkpoints drills epochs events export export/formats generations layouts logs metrics newcomers "
     "profiles profiles/{number} ranks stream weights"
 )
 ROUTES = {

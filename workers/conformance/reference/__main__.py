@@ -1,11 +1,8 @@
 """Entry point of the reference process. It reads a Request from standard input, and writes its verdict to a file."""
 
-import ctypes
 import gc
 import os
-import signal
 import sys
-from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -16,18 +13,7 @@ from workers.common.wire.protocol import decode
 from workers.common.wire.reports import Verdict
 from workers.compute.internals.lazy_imports import deferring_scipy
 from workers.conformance.evidence import Request, get_layout, skip
-from workers.conformance.process import VERDICT_FILE
-
-PR_SET_PDEATHSIG = 1
-NICENESS = 5
-
-
-def yield_to_ranks() -> None:
-    """Run at a lower priority than the ranks, be the first to be killed for memory, and end with the leader."""
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
-    os.nice(NICENESS)
-    with suppress(OSError):  # some sandboxes lack the file; the leader also watches the memory
-        Path("/proc/self/oom_score_adj").write_text("1000")
+from workers.conformance.process import VERDICT_FILE, yield_to_ranks
 
 
 def check(request: Request, target: Path) -> None:

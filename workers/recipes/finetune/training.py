@@ -39,6 +39,7 @@ def build(ctx: "Context") -> Any:
             stop_tokens=data.stop_tokens,
             data_digest=data.digest,
             modules_to_save=root.list_saved_modules(),
+            eval_prompts=ctx.asset(path) if (path := params.eval_prompts) and not path.startswith("/") else path,
         )
     return ctx.Program(
         **add_load_balancing(ctx, config.experts, training),

@@ -18,6 +18,8 @@ class HuggingFace:
     - `stop_tokens` are token ids that end generation, in addition to the base's.
     - `data_digest` identifies the training data in the export's record.
     - `modules_to_save` are modules that are trained in full beside LoRA, such as lm_head. An adapter includes them.
+    - `eval_prompts` is the path of a file of prompts, which the exported model answers at each evaluation.
+      The job page shows the answers if the job's `params` have `eval_prompts`.
     """
 
     base: Any
@@ -27,6 +29,7 @@ class HuggingFace:
     stop_tokens: Sequence[int] = ()
     data_digest: str | None = None
     modules_to_save: Sequence[str] = ()
+    eval_prompts: str | Path | None = None
 
     def locate_base(self) -> tuple[Path, str, str | None]:
         """Return the folder, name and revision of the base model."""

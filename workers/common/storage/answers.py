@@ -1,0 +1,29 @@
+"""Storage of the answers that a job generates at its evaluations, as one JSON object per step."""
+
+import json
+from collections.abc import Sequence
+
+from workers.common.messages.reason import Reason
+from workers.common.storage.interface import Storage
+from workers.common.storage.lineage import Json, folder
+
+
+def _get_key(job: str, step: int) -> str:
+    return f"{folder(job)}/answers/{step:016d}.json"
+
+
+def has_answers(storage: Storage, job: str, step: int) -> bool:
+    """Return whether a step's answers are stored."""
+    return storage.size(_get_key(job, step)) is not None
+
+
+def put_answers(storage: Storage, job: str, step: int, answers: Sequence[Json], error: Reason) -> None:
+    """Store a step's answers, and the reason why any are missing."""
+    record = {"step": step, "answers": answers, "error": str(error), "error_parts": error.parts}
+    storage.put(_get_key(job, step), json.dumps(record).encode())
+
+
+def list_answers(storage: Storage, job: str, after: int, limit: int) -> list[Json]:
+    """Return the first records after step `after`."""
+    keys = [key for key in storage.list(f"{folder(job)}/answers") if key >= _get_key(job, after + 1)]
+    return [json.loads(data) for data in map(storage.read, keys[:limit]) if data]

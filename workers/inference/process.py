@@ -1,0 +1,68 @@
+"""Supervision of the process that answers a job's evaluation prompts. It cannot change or crash the rank."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from workers.common.messages.reason import NOTHING, Reason
+from workers.common.storage.lineage import Json
+from workers.common.wire.protocol import Work, encode
+from workers.conformance.process import create_cpu_environment, measure_spare_memory
+
+RESULT_FILE = "answers.json"
+MAX_SECONDS, POLL_SECONDS = 600, 0.1
+
+
+class Request(msgspec.Struct, frozen=True):
+    """The step whose checkpoint answers a file of prompts."""
+
+    work: Work
+    step: int
+    prompts: str
+
+
+def generate_answers(request: Request, poll: Callable[[], object]) -> tuple[list[Json], Reason]:
+    """Return the completed answers, and why any are missing. `poll` is polled, and may raise to abort."""
+    with tempfile.TemporaryDirectory(prefix="answers-", dir=".") as name:
+        command = [sys.executable, "-P", "-m", "workers.inference", os.path.abspath(name)]
+        with subprocess.Popen(command, env=create_cpu_environment() | {"GLOG_v": "3"}, stdin=subprocess.PIPE) as run:
+            try:
+                with suppress(BrokenPipeError), run.stdin as pipe:  # type: ignore[union-attr]
+                    pipe.write(encode(request))
+                why = _watch(run, poll)
+            finally:
+                run.kill()
+        path = Path(name, RESULT_FILE)
+        answers, *error = json.loads(path.read_bytes()) if path.exists() else ([], "")
+    return answers, Reason(*error) or why
+
+
+def write_result(folder: Path, answers: list[Json], error: Reason = NOTHING) -> None:
+    """Replace the result atomically, because the process may be killed at any time."""
+    partial = folder / f"{RESULT_FILE}.partial"
+    partial.write_text(json.dumps([answers, error, error.parts]))
+    partial.replace(folder / RESULT_FILE)
+
+
+def _watch(run: "subprocess.Popen[bytes]", poll: Callable[[], object]) -> Reason:
+    """Wait until the process ends or exceeds a limit, and return what went wrong."""
+    deadline = time.monotonic() + MAX_SECONDS
+    while run.poll() is None:
+        if not measure_spare_memory():
+            return Reason.of("answers_no_memory")
+        if time.monotonic() > deadline:
+            return Reason.of("answers_timeout", seconds=MAX_SECONDS)
+        poll()
+        time.sleep(POLL_SECONDS)
+    if not run.returncode:
+        return NOTHING
+    return Reason.of("answers_no_memory" if run.returncode == -signal.SIGKILL else "answers_failed")

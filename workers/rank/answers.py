@@ -1,0 +1,38 @@
+"""Answers to a program's evaluation prompts. Rank 0 generates them from a checkpoint, so any layout works alike."""
+
+import logging
+import os
+
+from workers.common.errors import StorageError
+from workers.common.storage.answers import has_answers, put_answers
+from workers.inference.process import Request, generate_answers
+from workers.rank.generation import Generation
+
+
+def record_answers(generation: Generation) -> None:
+    """Save this step, and store its answers. Training waits, or retention could delete the checkpoint."""
+    local, export = generation.local, generation.local.step.model.program.export
+    if export is None or not export.eval_prompts:
+        return
+    generation.commit(generation.gather_headers())
+    if not local.saving.has(local.state.step):
+        generation.begin_save()
+    generation.wait_saved()
+    generation.commit(generation.gather_headers())
+    local.channel.update_report(state="evaluating")
+    if generation.group.rank == 0:
+        _store_answers(generation, os.path.abspath(str(export.eval_prompts)))
+    # Until it is done, rank 0 sends heartbeats with `save` set. One long wait would look like a hang.
+    while (headers := generation.gather_headers(save=False))[0].save:
+        pass
+    generation.commit(headers)
+
+
+def _store_answers(generation: Generation, prompts: str) -> None:
+    work, storage, step = generation.local.work, generation.local.storage, generation.local.state.step
+    try:
+        if not has_answers(storage, work.job, step):  # a regroup repeats the evaluation
+            result = generate_answers(Request(work, step, prompts), lambda: generation.gather_headers(save=True))
+            put_answers(storage, work.job, step, *result)
+    except (OSError, StorageError) as error:
+        logging.getLogger(__name__).warning("The answers of step %d were not recorded: %s", step, error)
