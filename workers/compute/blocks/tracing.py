@@ -4,19 +4,15 @@ Small parameters have their initial values, and large ones alias generated value
 and return the first one's outputs.
 """
 
-from workers.compute.blocks.memory import generate_weight
-from workers.compute.device.arrays import make_tensor
 from bisect import bisect_left
-from math import isfinite
-from mindspore import float32
-from workers.compute.cells.compact import get_storage, is_compact
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
+from math import isfinite
 
 import numpy as np
 import xxhash
-from mindspore import Parameter, Tensor, nn
+from mindspore import Parameter, Tensor, float32, nn
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.errors import ProgramError
@@ -30,15 +26,16 @@ from workers.compute.blocks.carried_state import (
     refuse_carried,
 )
 from workers.compute.blocks.forward import MAX_WATCHED_SIZE, BlockNetwork, ForwardPass, Outputs
-from workers.compute.blocks.memory import generate_values, get_noise
+from workers.compute.blocks.memory import generate_values, generate_weight, get_noise
 from workers.compute.blocks.metering import CallMeter
 from workers.compute.blocks.python_state import Change, join_names
 from workers.compute.blocks.reachable import MAX_COPIED_SIZE
 from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.trees import Tree
+from workers.compute.cells.compact import get_storage, is_compact
 from workers.compute.cells.parameters import needs_gradient
-from workers.compute.device.arrays import Value, borrow, digest_arrays, is_floating, to_device, to_host
+from workers.compute.device.arrays import Value, borrow, digest_arrays, is_floating, make_tensor, to_device, to_host
 from workers.compute.device.runtime import read_clock
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.internals import autograd
@@ -158,6 +155,7 @@ class TracingPass(ForwardPass):
         record, state = self.tape.records[-1], block.capture_state(MAX_COPIED_SIZE, tree)
         outer_uses, record.uses, begin, sources = record.uses, set(), len(record.segments), set(record.sources)
         self.watch(block.parameters)
+        shared = len(self.tape.shared)
         self._meter, began = CallMeter(), read_clock()
         outputs = self.compute(index, block, inputs, tree)
         self._meter.end_forward(sum(item.array.nbytes for item in outputs[0]))
@@ -166,7 +164,11 @@ class TracingPass(ForwardPass):
         self._note_values(outputs[0])
         # Later code may read the tape of a block through a side channel.
         seconds += (PASSES - 1) * seconds if has_channels else self._differentiate(inputs, outputs[0], begin)
-        measured = Measured(block, outputs, frozenset(record.uses), seconds, self._meter.end_backward())
+        cost = self._meter.end_backward()
+        if not has_channels:  # the block's tensors, and the arrays that alias them, keep its activations
+            self.tape.refuse_overwrites(shared)
+            outputs = [Variable(item.array.copy(), item.requires_grad) for item in outputs[0]], outputs[1]
+        measured = Measured(block, outputs, frozenset(record.uses), seconds, cost)
         record.uses = outer_uses
         if not block.writes_state and record.sources == sources:  # otherwise it has read outputs from Python state
             self._measured[key] = measured
