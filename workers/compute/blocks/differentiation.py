@@ -1,12 +1,12 @@
 """Differentiation of uncompiled code on MindSpore's autograd tape, with Muster's arrays as inputs and gradients."""
 
-from functools import partial
-from contextlib import AbstractContextManager
-from collections.abc import Callable
+import dis
 import inspect
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from functools import cache
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import cache, partial
+from itertools import pairwise
+from types import CodeType, SimpleNamespace
 from typing import Any
 
 import mindspore as ms
@@ -20,6 +20,7 @@ from workers.compute.optimizers.eager.update import without_jit
 
 Packer = Callable[[Tensor], Callable[[], Tensor] | None]
 """Returns a function that gives the backward pass a saved tensor's values, or None to save the tensor itself."""
+INTROSPECTION = frozenset({"locals", "vars", "eval", "exec", "f_locals"})
 _packers = list[Packer]()
 
 
@@ -94,21 +95,48 @@ class CustomGradient(autograd.Function):  # type: ignore[misc]
     @staticmethod
     def forward(ctx: Any, call: tuple[nn.Cell, Sequence[Any]], *tensors: Tensor) -> Any:
         """Run `construct`. `tensors` are those among the arguments, followed by the cell's `internal_params`."""
-        ctx.cell, ctx.args = call
+        ctx.cell, args = call
         ctx.needs_input_grad = _intern(ctx.needs_input_grad)
-        outputs, ctx.tree = flatten(ctx.cell.construct(*ctx.args))
-        ctx.outputs = [share_memory(item) for item in outputs]
+        outputs, ctx.tree = flatten(ctx.cell.construct(*args))
+        ctx.counts = [len(flatten(arg)[0]) for arg in args]
+        ctx.saved = _drop_unread(ctx.cell.bprop, [*args, unflatten(ctx.tree, map(share_memory, outputs))])
         return unflatten(ctx.tree, map(share_memory, outputs))
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> Any:
         """Run `bprop`."""
-        found = ctx.cell.bprop(*ctx.args, unflatten(ctx.tree, ctx.outputs), unflatten(ctx.tree, gradients))
+        found = ctx.cell.bprop(*ctx.saved, unflatten(ctx.tree, gradients))
         weights = getattr(ctx.cell, "internal_params", ())
         found, of_weights = found if weights else (found, {})
-        pairs = zip(ctx.args, (found,) if isinstance(found, Tensor) else found, strict=False)
-        of_args = [x for arg, each in pairs if (n := len(flatten(arg)[0])) for x in flatten(each)[0] or [None] * n]
+        pairs = zip(ctx.counts, (found,) if isinstance(found, Tensor) else found, strict=False)
+        of_args = [x for n, each in pairs if n for x in flatten(each)[0] or [None] * n]
         return None, *of_args, *(of_weights[item] for item in weights)
+
+
+def _drop_unread(bprop: Any, values: Sequence[Any]) -> Sequence[Any]:
+    """Return the inputs and the output for `bprop`. As in a graph, a tensor whose values it ignores is not kept."""
+    code = getattr(bprop, "__code__", None)
+    if code is None or not inspect.ismethod(bprop) or code.co_argcount != len(values) + 2:
+        return values
+    read = _list_read_variables(code)
+    return [
+        SimpleNamespace(shape=x.shape, dtype=x.dtype) if isinstance(x, Tensor) and name not in read else x
+        for name, x in zip(code.co_varnames[1:], values, strict=False)
+    ]
+
+
+@cache
+def _list_read_variables(code: CodeType) -> frozenset[str]:
+    """Return the local variables of which a function may use more than `shape` and `dtype`."""
+    if not INTROSPECTION.isdisjoint(code.co_names):
+        return frozenset(code.co_varnames)
+    read = set(code.co_cellvars)
+    for access, following in pairwise(dis.get_instructions(code)):
+        if access.opcode in dis.haslocal:
+            names = access.argval if isinstance(access.argval, tuple) else (access.argval,)  # Python 3.13 fuses loads
+            is_metadata = following.opname == "LOAD_ATTR" and following.argval in ("shape", "dtype")
+            read.update(names[:-1] if is_metadata else names)
+    return frozenset(read)
 
 
 @cache
