@@ -1,15 +1,22 @@
-"""Mistral, Gemma 3, sliding windows and YaRN, compared with transformers and peft (finetune/generate.py)."""
+"""The model families, compared with transformers and peft (finetune/generate.py and generate_qwen.py)."""
 
+import os
+import signal
 import subprocess
 import sys
 
 import numpy as np
 import pytest
-from safetensors.numpy import load_file
+from safetensors import safe_open
 
 from service.settings import ROOT
+from tests.fork_servers import SERVERS
+from tests.numerics.runs import train
 from tests.numerics.test_export import open_checkpoint, slow
-from tests.numerics.test_finetune import FIXTURES, LORA, fine_tune
+from tests.numerics.test_finetune import FIXTURES, LORA, PROGRAM, describe_job
+from tests.numerics.test_resharding import REPLICATED, STAGES, change_layout, wait_steps
+from workers.common.local_spec import read_spec
+from workers.local import LocalRun
 from workers.weights.huggingface.folder import encode_folder
 from workers.weights.reading import write_files
 
@@ -29,14 +36,27 @@ def test_logits_match_transformers(tmp_path):
             np.testing.assert_allclose(logits, expected["logits"], rtol=0, atol=TOLERANCE, err_msg=model)
 
 
+def describe_reference_job(model, params, **spec):
+    if model.startswith("qwen3_"):  # the load-balancing loss depends on the documents in a micro-batch
+        params = {
+            "data": str(FIXTURES / "few_tokens.jsonl"),
+            "learning_rate": 0.002,
+            "pack": "moe" not in model,
+        } | params
+        spec |= {"shards": 3, "shard_batch": 1}
+    return describe_job(model, params, epochs=20, **spec)
+
+
 def train_and_compare(scratch, model, params, ranks=1, **spec):
     """Compare 20 losses and the exported weights with the reference, and return the hash."""
-    run = fine_tune(scratch, model, params, ranks, epochs=20, **spec)
+    run = train(PROGRAM, ranks, scratch, **describe_reference_job(model, params, **spec))
     write_files(scratch / "hf", encode_folder(*open_checkpoint(scratch), {}, "hf"))
-    found = load_file(scratch / "hf" / "model.safetensors")
+    with safe_open(scratch / "hf" / "model.safetensors", "numpy") as file:
+        names = file.keys()
+        found = {name: file.get_tensor(name) for name in names if ".visual." not in name}
     found["losses"] = [record.value for record in run.records if record.name == "loss"][:20]  # the first rank's
     with np.load(FIXTURES / f"{model}-{params.get('lora', 0)}.npz") as expected:
-        assert found.keys() == expected.keys() - {"logits"}
+        assert set(names) == expected.keys() - {"logits", "losses"}
         for name, values in found.items():
             np.testing.assert_allclose(values, expected[name], rtol=0, atol=TOLERANCE, err_msg=name)
     return run.result.weights_sha256
@@ -46,6 +66,7 @@ def train_and_compare(scratch, model, params, ranks=1, **spec):
     ("model", "params", "spec"),
     [
         ("mistral", LORA, {}),
+        ("qwen3_5_text", {}, {"execution": "eager"}),
         slow("qwen3-sliding", {"length": 1024}, {"execution": "eager"}),
         slow("gemma3_text", {"pack": False}, {"execution": "eager"}),
     ],
@@ -54,25 +75,48 @@ def test_training_matches_transformers(tmp_path, model, params, spec):
     train_and_compare(tmp_path, model, params, **spec)
 
 
+def train_with_disruptions(scratch, model, params):
+    """Change from tensor to pipeline to data parallelism, lose one of the two ranks, and return the hash."""
+    spec = describe_reference_job(model, params, layout={"tensor": 2}, pace_ms=60)
+    run = LocalRun(read_spec(PROGRAM) | spec, PROGRAM, 2, scratch, SERVERS)
+    try:
+        run.wait_all(("ready",))
+        run.send_plan(1)
+        wait_steps(run, 1)
+        change_layout(run, STAGES)
+        change_layout(run, REPLICATED)
+        os.kill(run.ranks[0].report.pid, signal.SIGKILL)
+        assert run.wait_all(("parked", "finished"), 3, [1]) == "parked"
+        run.send_plan(4, [1])
+        run.wait_all(("finished",), 4, [1])
+    finally:
+        run.end()
+    return run.ranks[1].report.result.weights_sha256
+
+
 @pytest.mark.parametrize(
     ("model", "params"),
     [
         ("gemma3_text", {}),
+        ("qwen3_5_moe", LORA),
+        ("qwen3_moe", {"parts": 3}),  # more partitions than key-value heads
         slow("gemma3_text", LORA),
         slow("mistral", {}),
         slow("mistral", LORA),
         slow("qwen2-sliding", LORA),
         slow("qwen3-sliding", {}),
+        slow("qwen3_moe", LORA),
+        slow("qwen3_5_text", LORA),
+        slow("qwen3_5_moe", {}),
     ],
 )
-def test_model_parallelism_keeps_the_hash(tmp_path, model, params):
-    params, layout = params | {"parts": 2}, {"tensor": 2, "stages": 2}
-    single = train_and_compare(tmp_path / "single", model, params)
-    assert train_and_compare(tmp_path / "parallel", model, params, 4, layout=layout) == single
+def test_layout_changes_and_a_lost_rank_keep_the_hash(tmp_path, model, params):
+    single = train_and_compare(tmp_path / "single", model, params := {"parts": 2} | params)
+    assert train_with_disruptions(tmp_path / "disrupted", model, params) == single
 
 
 @pytest.mark.endurance
-@pytest.mark.parametrize("model", ["mistral", "gemma3_text"])
+@pytest.mark.parametrize("model", ["mistral", "gemma3_text", "qwen3_5_moe"])
 def test_optimizer_sharding_and_recomputation_keep_the_hash(tmp_path, model):
     single = train_and_compare(tmp_path / "single", model, {})
     assert train_and_compare(tmp_path / "sharded", model, {}, 2, layout={"optimizer": 2}, recompute="all") == single
