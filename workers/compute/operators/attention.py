@@ -1,42 +1,60 @@
 """Blockwise causal attention, which skips the blocks of keys that a block of queries cannot see.
 
-A tile holds the scores of one block of queries, for one key-value head, against all blocks of keys that it sees. Whole
-rows fit MindSpore's fused softmax, and need no running maximum. The backward pass recomputes each tile.
+A tile holds the scores of one block of queries, for some key-value heads, against all blocks of keys that it sees.
+Whole rows fit MindSpore's fused softmax, and need no running maximum. The backward pass recomputes each tile.
 """
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
-from mindspore import Tensor, ops
+from mindspore import Tensor, float32, int32, ops
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.device.arrays import make_tensor, read_tensor
-from workers.compute.operators.tiles import (
-    AB,
-    ABT,
-    ATB,
-    MASKED,
-    TiledOperator,
-    check_tile_size,
-    convert,
-    expand_column,
-    multiply,
-    take_rows,
-)
+from workers.compute.device.runtime import is_cpu_target
+from workers.compute.operators.tiles import MASKED, TiledOperator, check_tile_size, convert, multiply, take_rows
 from workers.numerics.state import Array
 
+CPU_TILE_SCORES, DEVICE_TILE_SCORES = 1 << 20, 1 << 26
+"""A tile takes several key-value heads up to this size, because each operator call has a fixed cost."""
+AB, ABT, ATB = ops.BatchMatMul(), ops.BatchMatMul(transpose_b=True), ops.BatchMatMul(transpose_a=True)
 _softmax = ops.Softmax()
 
 
 @dataclass(frozen=True, slots=True)
 class Tile:
-    """Rows of the queries and of the keys, each flattened to a matrix, and the mask that is added to their scores."""
+    """The rows of the flattened queries and keys for some key-value heads, and the mask that their scores add."""
 
+    first_head: int
     queries: Array
-    keys: slice
+    keys: Array
     mask: Tensor
+
+
+class KeyGradient:
+    """Sums the tiles' gradients of the keys or values. A head's range of keys never moves backwards."""
+
+    def __init__(self) -> None:
+        self._open, self._finished = dict[int, tuple[Array, Tensor]](), list[tuple[Array, Tensor]]()
+
+    def add(self, tile: Tile, gradient: Tensor) -> None:
+        """Add a tile's gradient, and set aside that of the keys before it."""
+        if tile.first_head in self._open:
+            rows, total = self._open[tile.first_head]
+            passed, count = int(tile.keys[0, 0] - rows[0, 0]), rows.shape[1]
+            if passed:
+                self._finished.append((rows[:, :passed], _take_keys(total, 0, passed)))
+            if passed < count:
+                heads, keys, size = gradient.shape
+                zeros = ops.zeros((heads, keys - count + passed, size), float32)
+                gradient = gradient + ops.concat((_take_keys(total, passed, count), zeros), 1)
+        self._open[tile.first_head] = tile.keys, gradient
+
+    def join(self) -> Tensor:
+        """Return the gradient of all rows."""
+        return _join_rows([*self._finished, *self._open.values()])
 
 
 class BlockwiseAttention(TiledOperator):
@@ -49,61 +67,80 @@ class BlockwiseAttention(TiledOperator):
 
     def construct(self, queries: Tensor, keys: Tensor, values: Tensor, positions: Tensor) -> Tensor:
         """Return the weighted values for each query."""
-        _check_shapes(queries.shape, keys.shape, values.shape, positions.shape)
-        q, k, v = map(_flatten, (queries, keys, values))
-        outputs, rows, scale = [], [], self._get_scale(queries)
+        check_shapes(queries.shape, keys.shape, values.shape, positions.shape)
+        q, k, v, outputs = _flatten(queries), _flatten(keys) * self.get_scale(queries), _flatten(values), []
         for tile in self._list_tiles(positions, queries.shape[1], keys.shape[1]):
-            weights = _compute_weights(take_rows(q, tile.queries) * scale, k[tile.keys], tile.mask)
-            outputs.append(multiply(AB, weights, v[tile.keys]))
-            rows.append(tile.queries)
-        return convert(_restore_order(outputs, rows), values.dtype).reshape((*queries.shape[:3], -1))
+            weights = _compute_weights(take_rows(q, tile.queries), take_rows(k, tile.keys), tile.mask)
+            outputs.append((tile.queries, multiply(AB, weights, take_rows(v, tile.keys))))
+        return convert(_join_rows(outputs), values.dtype).reshape((*queries.shape[:3], -1))
 
     def bprop(
         self, queries: Tensor, keys: Tensor, values: Tensor, positions: Tensor, out: Tensor, gradient: Tensor
     ) -> tuple[Tensor | None, ...]:
         """Return the gradients of the queries, keys and values. They are computed in float32."""
-        q, k, v, d_out = map(_flatten, (queries, keys, values, gradient))
-        means, scale = (d_out * _flatten(out)).sum(1, keepdims=True), self._get_scale(queries)
-        d_q, rows, d_k, d_v = [], [], dict[int, Tensor](), dict[int, Tensor]()
+        scale = self.get_scale(queries)
+        q, k, v, d_out = _flatten(queries), _flatten(keys) * scale, _flatten(values), _flatten(gradient)
+        # The softmax's gradient subtracts each row's mean. As one more column of a matrix product, that is free.
+        means = (d_out * _flatten(out)).sum(1, keepdims=True)
+        v = ops.concat((v, -ops.ones((v.shape[0], 1), float32)), 1)
+        d_q, d_k, d_v = [], KeyGradient(), KeyGradient()
         for tile in self._list_tiles(positions, queries.shape[1], keys.shape[1]):
-            scaled, seen, d_tile = take_rows(q, tile.queries) * scale, k[tile.keys], take_rows(d_out, tile.queries)
-            weights = _compute_weights(scaled, seen, tile.mask)
-            d_scores = multiply(ABT, d_tile, v[tile.keys]) - expand_column(take_rows(means, tile.queries), weights)
-            d_scores = d_scores * weights
-            d_q.append(multiply(AB, d_scores, seen) * scale)
-            rows.append(tile.queries)
-            self._add_blocks(d_k, tile.keys.start, multiply(ATB, d_scores, scaled))
-            self._add_blocks(d_v, tile.keys.start, multiply(ATB, weights, d_tile))
-        found = _restore_order(d_q, rows), _join_blocks(d_k), _join_blocks(d_v)
+            q_tile, d_tile, mean = (take_rows(x, tile.queries) for x in (q, d_out, means))
+            weights = _compute_weights(q_tile, k_tile := take_rows(k, tile.keys), tile.mask)
+            d_v.add(tile, multiply(ATB, weights, d_tile))
+            d_scores = multiply(ABT, ops.concat((d_tile, mean), 2), take_rows(v, tile.keys)) * weights
+            d_q.append((tile.queries, multiply(AB, d_scores, k_tile)))
+            d_k.add(tile, multiply(ATB, d_scores, q_tile))
+        found = _join_rows(d_q), d_k.join() * scale, d_v.join()
         pairs = zip(found, (queries, keys, values), strict=True)
         return *(convert(each, like.dtype).reshape(like.shape) for each, like in pairs), None
 
-    def _get_scale(self, queries: Tensor) -> float:
+    def get_scale(self, queries: Tensor) -> float:
+        """Return the factor of the scores."""
         return float(queries.shape[3] ** -0.5 if self.scale is None else self.scale)
 
     def _list_tiles(self, positions: Tensor, heads: int, groups: int) -> Iterator[Tile]:
         """Yield the tiles. The query heads that share a key-value head are stacked, which avoids repeating its keys."""
-        length, repeats, size = positions.shape[1], heads // groups, self.block_size
-        tokens = np.arange(length)
-        firsts = np.clip(np.subtract(tokens, read_tensor(positions), dtype=np.int64), 0, tokens)
-        for sample in range(len(firsts)):
-            for begin in range(0, length, size):
-                own, first = tokens[begin : begin + size], firsts[sample, begin : begin + size]
-                start, stop = int(first.min()) // size * size, begin + len(own)
-                is_visible = (tokens[start:stop] >= first[:, None]) & (tokens[start:stop] <= own[:, None])
-                mask = ops.tile(make_tensor(np.where(is_visible, np.float32(0), MASKED)), (repeats, 1))
-                for group in range(sample * groups, (sample + 1) * groups):
-                    rows = np.arange(group * repeats, (group + 1) * repeats)[:, None] * length + own
-                    yield Tile(rows.ravel(), slice(group * length + start, group * length + stop), mask)
-
-    def _add_blocks(self, totals: dict[int, Tensor], start: int, gradient: Tensor) -> None:
-        """Add the gradient of the keys from row `start` on to the totals, which hold each block by its first row."""
-        for offset in range(0, gradient.shape[0], self.block_size):
-            block, row = gradient[offset : offset + self.block_size], start + offset
-            totals[row] = block + totals.get(row, 0.0)  # a view would keep the whole gradient in memory
+        (samples, length), repeats = positions.shape, heads // groups
+        list_masks = _list_host_masks if is_cpu_target() else _list_device_masks
+        limit = (CPU_TILE_SCORES if is_cpu_target() else DEVICE_TILE_SCORES) // (repeats * self.block_size * length)
+        count = max((each for each in range(1, min(limit, groups) + 1) if groups % each == 0), default=1)
+        for sample in range(samples):
+            for own, seen, mask in list_masks(positions[sample], self.block_size):
+                repeated = ops.tile(mask, (count, repeats, 1))
+                for first in range(sample * groups, (sample + 1) * groups, count):
+                    queries = np.arange(first * repeats, (first + count) * repeats)[:, None] * length + own
+                    keys = np.arange(first, first + count)[:, None] * length + seen
+                    yield Tile(first, queries.reshape(count, -1), keys, repeated)
 
 
-def _check_shapes(queries: Sequence[int], keys: Sequence[int], values: Sequence[int], positions: Sequence[int]) -> None:
+def _list_host_masks(positions: Tensor, size: int) -> Iterator[tuple[Array, Array, Tensor]]:
+    """Yield each block's tokens, the tokens from the first block that it or a later one sees, and their mask."""
+    tokens = np.arange(positions.shape[0], dtype=np.int32)
+    firsts = np.clip(np.subtract(tokens, read_tensor(positions), dtype=np.int64), 0, tokens).astype(np.int32)
+    for begin in range(0, len(tokens), size):
+        own, seen = tokens[begin : begin + size], tokens[firsts[begin:].min() // size * size : begin + size]
+        is_hidden = (seen < firsts[own, None]) | (seen > own[:, None])
+        yield own, seen, make_tensor(is_hidden[None] * MASKED)
+
+
+def _list_device_masks(positions: Tensor, size: int) -> Iterator[tuple[Array, Array, Tensor]]:
+    """Yield the same with all earlier blocks. To read the positions, the host would have to wait for the device."""
+    tokens = np.arange(positions.shape[0])
+    for begin in range(0, len(tokens), size):
+        is_hidden = find_hidden_keys(positions[None, begin : begin + size], begin)
+        yield tokens[begin : begin + size], tokens[: begin + size], convert(is_hidden) * float(MASKED)
+
+
+def find_hidden_keys(positions: Tensor, begin: int = 0) -> Tensor:
+    """Return the Boolean mask (samples, queries, keys) for the positions of the tokens from `begin` on."""
+    keys = ops.arange(begin + positions.shape[1], dtype=int32)
+    queries = keys[begin:].reshape(-1, 1)
+    return ops.logical_or(keys > queries, keys < queries - ops.maximum(convert(positions, int32), 0).expand_dims(2))
+
+
+def check_shapes(queries: Sequence[int], keys: Sequence[int], values: Sequence[int], positions: Sequence[int]) -> None:
+    """Raise ProgramError unless the shapes of the attention's arguments match."""
     is_valid = len(queries) == len(keys) == len(values) == 4 and keys[:3] == values[:3] and queries[3] == keys[3]
     if not (is_valid and queries[::2] == keys[::2] == positions and queries[1] % keys[1] == 0):
         shapes = ", ".join(map(str, (queries, keys, values, positions)))
@@ -111,16 +148,19 @@ def _check_shapes(queries: Sequence[int], keys: Sequence[int], values: Sequence[
 
 
 def _flatten(x: Tensor) -> Tensor:
-    return convert(x).reshape(-1, x.shape[3])
+    return convert(x).reshape(-1, x.shape[-1])
 
 
 def _compute_weights(queries: Tensor, keys: Tensor, mask: Tensor) -> Tensor:
     return _softmax(multiply(ABT, queries, keys) + mask)
 
 
-def _restore_order(parts: Sequence[Tensor], rows: Sequence[Array]) -> Tensor:
-    return take_rows(ops.concat(parts), np.argsort(np.concatenate(rows)))
+def _take_keys(x: Tensor, start: int, stop: int) -> Tensor:
+    """Return x[:, start:stop]. A view would keep all of `x` in memory."""
+    return x if stop - start == x.shape[1] else ops.gather(x, make_tensor(np.arange(start, stop, dtype=np.int32)), 1)
 
 
-def _join_blocks(blocks: dict[int, Tensor]) -> Tensor:
-    return ops.concat([blocks[row] for row in sorted(blocks)])
+def _join_rows(parts: Sequence[tuple[Array, Tensor]]) -> Tensor:
+    """Return the matrix of which each part holds some rows."""
+    joined = ops.concat([values for _, values in parts], 1)
+    return take_rows(_flatten(joined), np.argsort(np.hstack([rows for rows, _ in parts]), None, "stable"))

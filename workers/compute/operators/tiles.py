@@ -33,7 +33,7 @@ def convert(x: Tensor, dtype: Any = ms.float32) -> Tensor:
     return x if x.dtype == dtype else _cast(x, dtype)
 
 
-def multiply(product: ops.MatMul, left: Tensor, right: Tensor) -> Tensor:
+def multiply(product: ops.Primitive, left: Tensor, right: Tensor) -> Tensor:
     """Return a matrix product in float32, also if mixed precision computes it in 16 bits."""
     return convert(product(left, right))
 
