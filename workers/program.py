@@ -212,7 +212,7 @@ class Context:
         The cell returns the summed loss and the number of counted labels. With `reduction="none"`, it returns each
         label's negative log-probability in the shape of the labels, and 0 for `ignore_index`.
 
-        With `chunk_size`, it skips ignored labels and holds only `chunk_size` × `chunk_size` logits at a time.
+        With `chunk_size`, it holds only `chunk_size` × `chunk_size` logits at a time, and on CPUs skips ignored labels.
         """
         return self._hooks.vocabulary.VocabCrossEntropy(self.Sum, table, ignore_index, reduction, chunk_size)
 
@@ -224,6 +224,10 @@ class Context:
         documents and sliding windows. Keys and values may have fewer heads. `scale` defaults to 1 / sqrt(head size).
         """
         return self._hooks.make_attention(block_size, scale)
+
+    def select_rms_norm(self, portable: Callable[..., Any]) -> Any:
+        """Return the NPU's fused RMSNorm if it matches `portable(x, weight, eps)` at startup, or else `portable`."""
+        return self._hooks.select_rms_norm(portable)
 
     def pretrained(self, model: str | Path, revision: str | None = None) -> "PretrainedModel":
         """Return the `folder`, `name` and `revision` of a model, given its Hugging Face id or its folder.

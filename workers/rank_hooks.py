@@ -28,6 +28,7 @@ class RankHooks:
     make_sum: Callable[..., Any] = _require_rank
     make_adamw: Callable[..., Any] = _require_rank
     make_attention: Callable[..., Any] = _require_rank
+    select_rms_norm: Callable[..., Any] = field(default=lambda portable: portable)
     bind_weight: Callable[..., None] = _require_rank
     request_compact: Callable[..., None] = _require_rank
     digest_files: Callable[..., str] = _require_rank
@@ -39,6 +40,8 @@ class RankHooks:
     """The module behind `text_dataset` and `records`."""
     notes: list[str] = field(default_factory=list)
     """Messages from `build` that become job events."""
+    numeric_class: dict[str, str] = field(default_factory=dict)
+    """The choices of kernels during `build`, on which all ranks must agree."""
     marked: list[tuple[Any, int]] = field(default_factory=list)
     """The cells passed to `slice`, with their partition counts."""
     metrics: Metrics = field(default_factory=dict)

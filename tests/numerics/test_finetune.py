@@ -44,6 +44,7 @@ def describe_job(model, params, **spec):
     """Train for four steps. The documents fit one batch, in micro-batches with different label counts."""
     common = {"model": model and str(FIXTURES / model), "data": str(FIXTURES / "tokens.jsonl"), "validation": 0}
     common |= {"learning_rate": 0.01, "warmup": 1, "weight_decay": 0.1, "length": 141, "pack": True}
+    common["blockwise_above"] = 256
     return {"params": common | params, "epochs": 4, "shards": 4, "shard_batch": 2} | spec
 
 

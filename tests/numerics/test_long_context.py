@@ -13,6 +13,8 @@ from tests.numerics.runs import train
 from tests.numerics.test_vocabulary import PlainSum
 from workers.common.errors import ProgramError
 from workers.compute.internals.memory_pool import PEAK, RESET_PEAK, USED, read_pool
+from workers.compute.loading.error_hints import of_graph
+from workers.compute.operators import attention, logits
 from workers.compute.operators.attention import BlockwiseAttention
 from workers.compute.tensor_parallel import vocabulary
 from workers.compute.tensor_parallel.vocabulary import VocabCrossEntropy
@@ -45,6 +47,15 @@ def differentiate(function, inputs, gradient):
     return function(*inputs), *found
 
 
+@pytest.fixture(params=["cpu", "accelerator"])
+def each_device(request, monkeypatch):
+    """The accelerator's path must read no tensor. On the CPU, each key-value head gets its own tiles."""
+    monkeypatch.setattr(attention, "CPU_TILE_SCORES", 1)
+    for module in (attention, logits) if request.param == "accelerator" else ():
+        monkeypatch.setattr(module, "is_cpu_target", lambda: False)
+        monkeypatch.delattr(module, "read_tensor")
+
+
 @contextmanager
 def limiting_memory(limit):
     read_pool(RESET_PEAK)
@@ -54,6 +65,7 @@ def limiting_memory(limit):
 
 
 @pytest.mark.parametrize(("case", "block_size", "scale"), [("causal", 4, None), ("packed", 3, 9), ("window", 2, 0.3)])
+@pytest.mark.usefixtures("each_device")
 def test_attention_and_its_gradients(case, block_size, scale):
     positions, distance = np.array(POSITIONS[case]), TOKENS[:, None] - TOKENS
     mask = Tensor(np.where((distance >= 0) & (distance <= positions[:, None, :, None]), 0, -1e9), ms.float32)
@@ -93,6 +105,7 @@ def create_loss(table, parts, is_trained=True, **options):
     ("parts", "chunk_size", "masked", "scale"),
     [(1, 7, 0.0, 1.0), (3, 5, 0.6, 1.0), (2, 64, 0.3, 6.0), (2, 8, 1.0, 1.0), (2, None, 0.3, 1.0)],
 )
+@pytest.mark.usefixtures("each_device")
 def test_token_losses_and_their_gradients(parts, chunk_size, masked, scale):
     hidden, table, gradient = draw((3, 15, 6), (23, 6), (3, 15), scale=scale)
     rng = np.random.default_rng(1)
@@ -127,6 +140,20 @@ def test_a_frozen_head_needs_neither_all_logits_nor_its_gradient(chunk_size, mon
     loss(hidden, labels)  # moves the table into the pool
     with limiting_memory(8 << 20):
         assert ms.grad(lambda x: loss(x, labels)[0])(hidden).asnumpy().any()
+
+
+def test_kernels_that_fail_from_2_gib_on_get_a_remedy():
+    """The zeros take no memory, because no kernel writes them."""
+    x, ids = ms.from_numpy(np.zeros((1 << 15, 1 << 14), np.float32)), ops.zeros(1 << 15, ms.int32)
+    for select in (
+        lambda x: ops.gather_nd(x, ids.reshape(-1, 2)),
+        lambda x: ops.gather_elements(x, 1, ids.reshape(-1, 1)),
+        lambda x: x[:2],
+        lambda x: ops.NLLLoss()(x, ids, ops.ones(1 << 14))[0],
+    ):
+        with pytest.raises(RuntimeError) as caught:
+            ms.grad(select)(x).asnumpy()
+        assert has_code(of_graph(caught.value, [], 1), "advice_large_tensor")
 
 
 def test_invalid_arguments_are_refused():

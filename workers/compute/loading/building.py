@@ -1,6 +1,5 @@
 """Program loading: imports the user's module, calls `build` with seeded RNGs, and validates the result."""
 
-from workers.compute.cells.compact import request_compact
 import importlib
 import random
 import sys
@@ -16,10 +15,11 @@ from workers.common.errors import ProgramError, StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.protocol import Layout, Work
+from workers.compute.cells.compact import request_compact
 from workers.compute.device.transfer import configure_transfer
 from workers.compute.internals.transforms import seed_transforms
 from workers.compute.loading.user_modules import apply_python_path, prioritize_user_modules
-from workers.compute.operators.attention import BlockwiseAttention
+from workers.compute.operators.fused import OperatorSelector
 from workers.compute.optimizers.adamw import AdamW
 from workers.compute.tensor_parallel import vocabulary
 from workers.data.cache import digest_files
@@ -62,10 +62,12 @@ def build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Program
     """Import and call the user's `build`. Raise ProgramError from any exception that it raises."""
     entry, code = work.entry, Path(work.code)
     models = ModelSource(work.hub, code.absolute(), open_job_storage(work.storage), work.job)
+    operators = OperatorSelector(work.precision.compute)
     hooks = RankHooks(
         steps=work.steps, data_paths=work.data_paths, make_sum=make_sum, make_adamw=AdamW, bind_weight=bind_weight,
         digest_files=digest_files, open_cache=partial(open_user_cache, code), fetch_model=models.fetch,
-        make_attention=BlockwiseAttention, vocabulary=vocabulary, text_loader=loader,
+        make_attention=operators.create_attention, select_rms_norm=operators.select_rms_norm, notes=operators.notes,
+        numeric_class=operators.numeric_class, vocabulary=vocabulary, text_loader=loader,
         request_compact=request_compact,
     )  # fmt: skip
     configure_transfer()

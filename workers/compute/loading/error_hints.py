@@ -29,6 +29,8 @@ UNCOMPILABLE = re.compile(
     r"must be a Primitive ValueNode|TupleGetItem evaluator|pointer\[seq_abs\]"
 )
 """Matches the compiler's errors for code that runs in PyNative mode."""
+LARGE_TENSOR = re.compile(r"For '(\w+)', .*mem(?:set|cpy).*\b34\b|Launch kernel failed.*/(\w*SliceGrad)-")
+"""Matches the CPU kernels whose `memset_s` or `memcpy_s` refuses 2 GiB. The gradient of a slice only logs the cause."""
 
 
 def of_build(error: BaseException, brought: Callable[[str], str]) -> str:
@@ -62,6 +64,8 @@ def of_graph(error: BaseException, batch: Sequence[Array], batch_size: int) -> s
     text = str(error)
     if own := parse_graph_error(text):
         return own
+    if large := LARGE_TENSOR.search(text):
+        return Reason.of("advice_large_tensor", kernel=large[1] or large[2])
     if CONTEXT.search(text):
         return Reason.of("advice_metric")
     if "Can not modify tensor id of input tensor" in text:

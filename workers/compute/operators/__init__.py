@@ -1,1 +1,1 @@
-"""Operators whose memory is linear in the sequence length: blockwise attention and chunked logits."""
+"""Blockwise attention and chunked logits, whose memory is linear in the sequence length, and fused kernels."""

@@ -17,7 +17,7 @@ from workers.compute.device.runtime import is_cpu_target
 from workers.compute.operators.tiles import MASKED, TiledOperator, check_tile_size, convert, multiply, take_rows
 from workers.numerics.state import Array
 
-CPU_TILE_SCORES, DEVICE_TILE_SCORES = 1 << 20, 1 << 26
+CPU_TILE_SCORES, DEVICE_TILE_SCORES = 1 << 22, 1 << 26
 """A tile takes several key-value heads up to this size, because each operator call has a fixed cost."""
 AB, ABT, ATB = ops.BatchMatMul(), ops.BatchMatMul(transpose_b=True), ops.BatchMatMul(transpose_a=True)
 _softmax = ops.Softmax()

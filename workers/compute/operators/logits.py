@@ -12,7 +12,8 @@ from mindspore import Parameter, Tensor, ops
 
 from workers.compute.cells.compact import read_rows
 from workers.compute.cells.parameters import needs_gradient
-from workers.compute.device.arrays import make_tensor, read_tensor
+from workers.compute.device.arrays import read_tensor
+from workers.compute.device.runtime import is_cpu_target
 from workers.compute.internals.runtime import is_tracked
 from workers.compute.operators.tiles import (
     AB,
@@ -51,8 +52,8 @@ class ChunkedLogits(TiledOperator):
         return self(convert(hidden, dtype), table, (rows + 1) * counted - 1, wanted)[:2]  # type: ignore[no-any-return]
 
     def construct(self, hidden: Tensor, table: Tensor, rows: Tensor, wanted: Wanted) -> tuple[Tensor, ...]:
-        """Return the results of `_reduce_chunk` for all tokens. It skips those whose row is negative."""
-        tokens = _select_tokens(read_tensor(rows))
+        """Return the results of `_reduce_chunk` for all tokens. On CPUs, it skips those whose row is negative."""
+        tokens = _select_tokens(rows)
         results = [
             self._reduce_chunk(take_rows(hidden, chunk), table, take_rows(rows, chunk), wanted[0])
             for chunk in self._split_tokens(tokens)
@@ -67,7 +68,7 @@ class ChunkedLogits(TiledOperator):
         """Return the gradients of the hidden states and the table, given those of the outputs."""
         d_hidden = d_table = None
         if wanted[0]:
-            d_hidden = _scale_rows(convert(read_rows(table, np.maximum(read_tensor(rows)[:, 0], 0))), d[1])
+            d_hidden = _scale_rows(convert(read_rows(table, ops.maximum(rows.reshape(-1), 0))), d[1])
             d_hidden = convert(d_hidden + _scale_rows(out[2], d[0]), hidden.dtype)
         if wanted[1]:
             d_table = convert(ops.concat([*self._differentiate_table(hidden, table, rows, out[0], d)]), table.dtype)
@@ -92,16 +93,16 @@ class ChunkedLogits(TiledOperator):
         self, hidden: Tensor, table: Tensor, rows: Tensor, logsumexps: Tensor, d: Sequence[Tensor]
     ) -> Iterator[Tensor]:
         """Yield the gradient of each part of the table."""
-        tokens = _select_tokens(labels := read_tensor(rows))
+        tokens = _select_tokens(rows)
         by_logsumexp, by_target = (_scale_rows(convert(hidden), each) for each in d[:2])
         chunks = [
             [take_rows(x, chunk) for x in (hidden, logsumexps, by_logsumexp)] for chunk in self._split_tokens(tokens)
         ]
-        by_target, labels = take_rows(by_target, tokens), labels[tokens, 0]
+        by_target, labels = take_rows(by_target, tokens), take_rows(rows, tokens).reshape(-1)
         for begin, part in self._split_table(table, hidden):
             size = part.shape[0]
-            segments = np.where((labels >= begin) & (labels < begin + size), labels - begin, size)
-            total = _sum_segments(by_target, make_tensor(segments.astype(np.int32)), size + 1)[:size]
+            is_inside = convert(ops.logical_and(labels >= begin, labels < begin + size), ms.int32)
+            total = _sum_segments(by_target, (labels - begin - size) * is_inside + size, size + 1)[:size]
             for inputs, shift, scaled in chunks:
                 logits = multiply(ABT, inputs, part)
                 total = total + multiply(ATB, ops.exp(logits - expand_column(shift, logits)), scaled)
@@ -115,9 +116,11 @@ class ChunkedLogits(TiledOperator):
             yield begin, convert(read_rows(table, slice(begin, begin + self.chunk_size)), like.dtype)
 
 
-def _select_tokens(rows: Array) -> Array:
+def _select_tokens(rows: Tensor) -> Array:
     """Return the indexes of the tokens to compute, of which there is at least one."""
-    is_skipped = rows[:, 0] < 0
+    if not is_cpu_target():  # to read the labels, the host would have to wait for the device
+        return np.arange(len(rows))
+    is_skipped = read_tensor(rows)[:, 0] < 0
     count = max(1, len(rows) - int(is_skipped.sum()))
     return np.argsort(is_skipped, kind="stable")[: count + -count % TOKEN_MULTIPLE]
 

@@ -1,10 +1,9 @@
 """Program loading for all execution modes: calls `build`, and creates the step loop and the training state."""
 
-from dataclasses import replace
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -78,7 +77,7 @@ class LoadedProgram:
         found = numeric_class(code, self.feed, self.sampling, self.work.threads)
         if path := find_noted_repeat(get_root_cells(self.program)):
             found[REPEATED_CELL] = path
-        return {**found, "mode": self.work.execution, **self.device}
+        return {**found, "mode": self.work.execution, **self.device, **self.hooks.numeric_class}
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,9 @@ ATTENTION, MLP = ("q_proj", "k_proj", "v_proj", "o_proj"), ("gate_proj", "up_pro
 DELTA_NET = ("in_proj_qkv", "in_proj_z", "in_proj_b", "in_proj_a", "out_proj")
 PROJECTIONS = (*ATTENTION, *MLP, *DELTA_NET, "shared_expert_gate")
 LEARNING_RATE, LORA_LEARNING_RATE = 2e-5, 1e-3
-MAX_SHORT_LENGTH, LOSS_CHUNK_SIZE = 256, 1024
+MAX_SHORT_LENGTH, LOSS_CHUNK_SIZE = 768, 2048
+MAX_WHOLE_LENGTH, MAX_WHOLE_LOGITS = 256, 1 << 25
+"""A short sequence's logits are chunked too if it exceeds both."""
 POSITIVE = (lambda value: value > 0, "a positive number")
 FRACTION = (lambda value: value < 1, "a fraction below 1")
 
@@ -133,6 +135,11 @@ class Params:
         "Training", ("Gradient clipping", "梯度裁剪"),
         ("maximum gradient norm; 0 disables", "梯度范数上限，0 表示不裁剪"),
     )] = 1.0
+    blockwise_above: Annotated[int, Option(
+        "Training", ("Blockwise attention above", "分块注意力的长度阈值"),
+        ("length in tokens above which attention and logits are tiled; lower saves memory, and may be slower",
+         "序列超过该 token 数时分块计算注意力和 logits；调低可节省内存，但可能变慢"),
+    )] = MAX_SHORT_LENGTH
     parts: Annotated[int, Option(
         "Parallelism", ("Tensor-parallel partitions", "张量并行分区数"),
         ("tensor-parallel partitions, at most one per key-value head or expert; changes the rounding",
@@ -152,14 +159,17 @@ def create_optimizer(ctx: "Context", params: Params, parameters: Sequence[Any]) 
     return ctx.AdamW([group for group in groups if group["params"]], rates)
 
 
-def is_long_context(lengths: Iterable[int]) -> bool:
+def is_long_context(params: Params, lengths: Iterable[int]) -> bool:
     """Return whether attention and logits are computed in tiles. Short sequences are faster as whole graphs."""
-    return max(lengths) > MAX_SHORT_LENGTH
+    return max(lengths) > params.blockwise_above
 
 
-def create_loss(ctx: "Context", head: Sequence[Any], lengths: Sequence[int], reduction: str = "sum") -> Any:
+def create_loss(
+    ctx: "Context", params: Params, head: Sequence[Any], lengths: Sequence[int], reduction: str = "sum"
+) -> Any:
     """Return the output head and its cross-entropy, for sequences that are padded to `lengths`."""
-    chunk_size = LOSS_CHUNK_SIZE if is_long_context(lengths) else None
+    is_large = max(lengths) > max(MAX_WHOLE_LENGTH, MAX_WHOLE_LOGITS // sum(part.shape[0] for part in head))
+    chunk_size = LOSS_CHUNK_SIZE if is_large or is_long_context(params, lengths) else None
     return ctx.VocabCrossEntropy(head, reduction=reduction, chunk_size=chunk_size)
 
 

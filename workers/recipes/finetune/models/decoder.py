@@ -11,7 +11,7 @@ from .delta_net import create_delta_net
 from .experts import MixtureOfExperts
 from .layers import Attention, DotProductAttention, HeadNorm, RotaryHeads, RotaryTables
 from .linear import Shared
-from .operators import create_mask
+from .operators import create_mask, rms_norm
 from .rope_tables import create_rotary_tables
 from .scope import COLUMN_PARALLEL, ROW_PARALLEL, Scope, TensorParallel, create_mlp, initialize_norm
 
@@ -28,7 +28,7 @@ class Decoder(nn.Cell):  # type: ignore[misc]
         self.embed_tokens = root.ctx.VocabEmbedding(table, padding_idx=config.pad_token_id)
         self.windows, self.scales_embeddings = config.windows, config.scales_embeddings
         self.layers = nn.CellList([create_layer(root, index, tables[each]) for index, each in enumerate(self.windows)])
-        self.norm, self.is_blockwise = root.create_norm(f"{root.trunk}.norm"), is_long_context(lengths)
+        self.norm, self.is_blockwise = root.create_norm(f"{root.trunk}.norm"), is_long_context(root.params, lengths)
         self.linear_layers = config.delta_net.layers if config.delta_net else ()
 
     def construct(self, ids: Tensor, positions: Tensor, loads: list[Tensor] | None = None) -> Tensor:
@@ -131,11 +131,13 @@ def create_attention(scope: Scope, rotary_tables: RotaryTables) -> TensorParalle
     )
     names = "qk" if config.qk_norm else ""
     norms = [scope.share(f"{name}_norm.weight", initialize_norm(config, config.head_dim)) for name in names]
-    create_attend = scope.ctx.BlockwiseAttention if is_long_context(rotary_tables) else DotProductAttention
+    create_attend = (
+        scope.ctx.BlockwiseAttention if is_long_context(scope.params, rotary_tables) else DotProductAttention
+    )
     partitions = [
         (GatedAttention if config.gates_attention else Attention)(
             each,
-            [HeadNorm(config, index) for index in norms],
+            [HeadNorm(config, index, scope.ctx.select_rms_norm(rms_norm)) for index in norms],
             RotaryHeads(config.head_dim, rotary_tables),
             create_attend(scale=config.attention_scale),
         )

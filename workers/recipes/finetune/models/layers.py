@@ -4,7 +4,7 @@ Hidden states have the shape (tokens, width), and heads (samples, heads, length,
 that all tensor-parallel partitions use. Everything that depends on the device is in operators.py.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from mindspore import Parameter, Tensor, nn
 
@@ -12,6 +12,8 @@ from .config import Config
 from .linear import Linear, Shared
 from .operators import GeGLU, Rotary, Softmax, SwapAxes, SwiGLU, add_mask, bmm, bmm_transposed, rms_norm
 
+Normalize = Callable[[Tensor, Tensor, float], Tensor]
+"""`rms_norm`, or the kernel that `ctx.select_rms_norm` returns for it."""
 RotaryTables = Mapping[int, Sequence[Tensor]]
 """The result of `create_rotary_tables` for each padded length."""
 GATES: Mapping[str, type[nn.Cell]] = {"silu": SwiGLU, "gelu_pytorch_tanh": GeGLU}
@@ -21,25 +23,26 @@ GATES: Mapping[str, type[nn.Cell]] = {"silu": SwiGLU, "gelu_pytorch_tanh": GeGLU
 class RMSNorm(nn.Cell):  # type: ignore[misc]
     """Computes x / sqrt(mean(x²) + eps) × weight. A zero-centered weight is stored as its difference from 1."""
 
-    def __init__(self, weight: Parameter, config: Config) -> None:
+    def __init__(self, weight: Parameter, config: Config, normalize: Normalize = rms_norm) -> None:
         super().__init__()
-        self.weight, self.eps, self.is_centered = weight, config.rms_norm_eps, config.zero_centered_norms
+        self.weight, self.normalize = weight, normalize
+        self.eps, self.is_centered = config.rms_norm_eps, config.zero_centered_norms
 
     def construct(self, x: Tensor) -> Tensor:
-        return rms_norm(x, self.weight + 1 if self.is_centered else self.weight, self.eps)
+        return self.normalize(x, self.weight + 1 if self.is_centered else self.weight, self.eps)
 
 
 class HeadNorm(nn.Cell):  # type: ignore[misc]
     """Normalizes each head of the queries or keys with the weight `shared[index]`."""
 
-    def __init__(self, config: Config, index: int) -> None:
+    def __init__(self, config: Config, index: int, normalize: Normalize = rms_norm) -> None:
         super().__init__()
-        self.index, self.size = index, config.head_dim
+        self.index, self.size, self.normalize = index, config.head_dim, normalize
         self.eps, self.is_centered = config.rms_norm_eps, config.zero_centered_norms
 
     def construct(self, x: Tensor, shared: Shared) -> Tensor:
         weight = shared[self.index] + 1 if self.is_centered else shared[self.index]
-        return rms_norm(x.reshape(-1, self.size), weight, self.eps).reshape(x.shape)
+        return self.normalize(x.reshape(-1, self.size), weight, self.eps).reshape(x.shape)
 
 
 class RotaryHeads(nn.Cell):  # type: ignore[misc]

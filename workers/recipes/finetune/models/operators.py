@@ -1,7 +1,8 @@
 """The operators of the decoder's layers, each in its plain form and, where that is slow, in a form for CPUs.
 
-MindSpore's CPU kernels vectorize neither broadcasts nor transposes. `benchmarks.long_context` times both forms.
-A change to a CPU form changes the rounding, and so the hash of a job.
+MindSpore's CPU kernels are slow for most broadcasts and transposes. `benchmarks.long_context` times both forms.
+RoPE's matrix product and SwiGLU's gradient gain no speed: the first also expresses partial RoPE, and the second
+determines the rounding, and so the hashes of existing jobs.
 """
 
 from collections.abc import Sequence

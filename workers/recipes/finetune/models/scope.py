@@ -14,6 +14,7 @@ from ..settings import Params
 from .config import Config
 from .layers import MLP, RMSNorm
 from .linear import Linear, LoRA
+from .operators import rms_norm
 
 if TYPE_CHECKING:
     from muster import Context
@@ -94,7 +95,7 @@ class Scope:
     def create_norm(self, name: str) -> RMSNorm:
         """Return a norm of the hidden states."""
         [weight] = self.create_weight(f"{name}.weight", [initialize_norm(self.config, self.config.hidden_size)])
-        return RMSNorm(weight, self.config)
+        return RMSNorm(weight, self.config, self.ctx.select_rms_norm(rms_norm))
 
     def create_matrices(self, name: str, widths: Any, axis: int, stacked: Any = None) -> list[Parameter]:
         """Return weights that have `widths` along `axis`, and the hidden size otherwise.

@@ -29,7 +29,7 @@ class Preference(Objective):
 
         lengths = list_padded_lengths(data.counts, sequences=2)
         network, reference = model.create_network(lengths), model.create_reference()
-        heads = [create_loss(ctx, each.head, lengths, "none") for each in (model, reference)]
+        heads = [create_loss(ctx, self.params, each.head, lengths, "none") for each in (model, reference)]
         loss = PreferenceLoss(*heads, beta=self.params.dpo_beta)
         return describe_batches(data, lengths) | {
             "loss": loss,

@@ -28,7 +28,7 @@ class Supervised(Objective):
         """Minimize the mean cross-entropy of the trained tokens."""
         lengths = list_padded_lengths(data.counts) if self.params.pack is None else [data.counts.length]
         return describe_batches(data, lengths) | {
-            "loss": create_loss(ctx, model.head, lengths),
+            "loss": create_loss(ctx, self.params, model.head, lengths),
             "network": model.create_network(lengths),
             "evaluate": ctx.Evaluation(data.validation) if data.validation else None,
         }
