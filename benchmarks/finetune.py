@@ -6,6 +6,9 @@ adapter. The Qwen models are small and random. Peak RSS is that of one rank with
 covers startup, training, evaluation and a checkpoint for Muster, and startup and training for peft.
 
 AutoTokenizer replaces the pre-tokenizer in SmolLM2's `tokenizer.json`. With that put back, all chats must match.
+
+Generation is greedy, for 128 tokens after a warm-up, and its time includes the prompt. Muster computes in fp32; the
+baseline is transformers' `generate` in the faster of fp32 and bf16.
 """
 
 import os
@@ -13,6 +16,7 @@ import sys
 from pathlib import Path
 
 from benchmarks.finetuning.classifiers import compare_classifiers
+from benchmarks.finetuning.generation import compare_generation
 from benchmarks.finetuning.parity import compare_parity
 from benchmarks.finetuning.quickstart import compare_quickstart
 from benchmarks.finetuning.throughput import CORES
@@ -26,6 +30,7 @@ SECTIONS = {
     "parity": compare_parity,
     "tokenization": compare_tokenization,
     "classifiers": compare_classifiers,
+    "generation": compare_generation,
 }
 
 
