@@ -23,6 +23,7 @@ nav:
   - tutorial.md
   - User guides:
       - guides/finetune.md
+      - guides/generate.md
       - guides/classifiers.md
       - guides/pretrained.md
       - guides/programs.md
