@@ -39,7 +39,7 @@ def run_preflight(spec: JobFields, files: Mapping[str, Path], hub: HubAccess, ma
         if model.revision is None:
             index_weights([model.folder])
             check_tied_head(model.folder, config.values, params.config)
-    if params.eval_prompts in files:
+    if params.eval_prompts and params.eval_prompts in files:
         with _refusing("eval_prompts"):
             read_evaluation_prompts(files[params.eval_prompts])
     held_out = [params.validation_data] if params.validation_data else []

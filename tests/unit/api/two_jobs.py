@@ -14,6 +14,8 @@ from service.store.drills import DrillStore
 from service.store.jobs import RankRow
 from tests.builders import NOW, at, failed, host, live
 from tests.fakes.world import SURVEY
+from workers.common.messages.reason import Reason
+from workers.common.storage.answers import put_answers
 from workers.common.storage.lineage import survey_key
 from workers.common.wire.reports import Best, Record, Result, Verdict
 
@@ -47,3 +49,5 @@ def add_two_jobs(made):
     stores.jobs.show_ranks("j1", shown)
     stores.bulk.take("j1", 1, len(RECORDS), RECORDS, NOW)
     made.storage.put(survey_key("j1"), msgspec.json.encode(SURVEY))
+    answers = [{"prompt": "Q", "answer": "A", "is_truncated": False}]
+    put_answers(made.backend.storage, "j1", 0, answers, Reason.of("answers_timeout", seconds=600))
