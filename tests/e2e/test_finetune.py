@@ -1,12 +1,15 @@
 """`muster finetune`, then `muster export`, on a real service."""
 
 import json
+from contextlib import suppress
 
 import numpy as np
+import psutil
 import pytest
 from safetensors.numpy import load_file
 
 from api.client import Client
+from tests.eventually import eventually
 from tests.messages import has_code
 from tests.mock_hub import replace_hub_variables, serve_hub
 from tests.service_fixture import cli
@@ -60,6 +63,27 @@ def test_recorded_answers_are_those_of_the_checkpoints_and_keep_the_hash(muster,
     answers = [json.loads(line) for line in output.splitlines()]
     assert [item.pop("is_base") for item in answers] == [False, True] * 2
     assert (answers[1::2], answers[::2]) == (first["answers"], last["answers"])
+
+
+@pytest.mark.endurance
+def test_a_rescale_or_a_pause_does_not_wait_for_the_answers(muster, tmp_path):
+    (tmp_path / "prompts.txt").write_text("Q1\n")
+    client = muster.client
+    job = client.finetune("base", "chats.jsonl", steps=4, max_ranks=2, eval_prompts="prompts.txt")["id"]
+
+    def find_process():
+        pids = [rank["pid"] for rank in client.rows(job, "ranks") if rank["pid"]]
+        with suppress(psutil.NoSuchProcess):
+            return [x for pid in pids for x in psutil.Process(pid).children() if "workers.inference" in x.cmdline()]
+
+    for interrupt in (lambda: client.scale(job, 2), lambda: run(muster.home, f"pause {job}")):
+        process = eventually(find_process, 180)[0]
+        process.suspend()
+        interrupt()
+        process.wait(100)
+    run(muster.home, f"resume {job}")
+    assert client.wait(job)["phase"] == "SUCCEEDED"
+    assert [(row["step"], len(row["answers"])) for row in client.rows(job, "answers")] == [(0, 1), (4, 1)]
 
 
 @pytest.mark.endurance

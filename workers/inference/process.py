@@ -65,4 +65,4 @@ def _watch(run: "subprocess.Popen[bytes]", poll: Callable[[], object]) -> Reason
         time.sleep(POLL_SECONDS)
     if not run.returncode:
         return NOTHING
-    return Reason.of("answers_no_memory" if run.returncode == -signal.SIGKILL else "answers_failed")
+    return Reason.of("answers_killed" if run.returncode == -signal.SIGKILL else "answers_failed")

@@ -3,10 +3,15 @@
 import logging
 import os
 
-from workers.common.errors import StorageError
+from workers.common.errors import StorageError, WorkerError
 from workers.common.storage.answers import has_answers, put_answers
 from workers.inference.process import Request, generate_answers
 from workers.rank.generation import Generation
+from workers.rank.regroup import LeaveFor, after_step
+
+
+class Superseded(WorkerError):
+    """All members leave for a newer plan, whose generation repeats the evaluation."""
 
 
 def record_answers(generation: Generation) -> None:
@@ -22,17 +27,25 @@ def record_answers(generation: Generation) -> None:
     local.channel.update_report(state="evaluating")
     if generation.group.rank == 0:
         _store_answers(generation, os.path.abspath(str(export.eval_prompts)))
-    # Until it is done, rank 0 sends heartbeats with `save` set. One long wait would look like a hang.
-    while (headers := generation.gather_headers(save=False))[0].save:
+    while _exchange_heartbeat(generation, is_busy=False):
         pass
-    generation.commit(headers)
+    generation.commit(generation.gather_headers())
+
+
+def _exchange_heartbeat(generation: Generation, is_busy: bool) -> bool:
+    """Return whether rank 0 is busy. One long wait would look like a hang, and would delay a pause or a rescale."""
+    headers = generation.gather_headers(save=is_busy)
+    if headers[0].save and isinstance(after_step(generation.plan.generation, headers), LeaveFor):
+        generation.commit(headers)
+        raise Superseded
+    return headers[0].save
 
 
 def _store_answers(generation: Generation, prompts: str) -> None:
     work, storage, step = generation.local.work, generation.local.storage, generation.local.state.step
     try:
         if not has_answers(storage, work.job, step):  # a regroup repeats the evaluation
-            result = generate_answers(Request(work, step, prompts), lambda: generation.gather_headers(save=True))
+            result = generate_answers(Request(work, step, prompts), lambda: _exchange_heartbeat(generation, True))
             put_answers(storage, work.job, step, *result)
     except (OSError, StorageError) as error:
         logging.getLogger(__name__).warning("The answers of step %d were not recorded: %s", step, error)

@@ -20,6 +20,7 @@ from workers.compute.engine.step import Clock, Computed
 from workers.numerics.early_stopping import should_stop
 from workers.numerics.mesh import find_groups
 from workers.numerics.metrics import check_finite_losses, check_nonzero_weight, collect_records, sum_tokens
+from workers.rank.answers import Superseded
 from workers.rank.evaluating import run_evaluation
 from workers.rank.generation import Generation
 from workers.rank.rank_state import RankState
@@ -47,6 +48,12 @@ class Trainer:
 
     def run(self, before_step: Callable[[], None]) -> Outcome:
         """Train until the generation ends. Raise PeerLost if a peer is lost: the state stays as last applied."""
+        try:
+            return self._train(before_step)
+        except Superseded:
+            return "left"
+
+    def _train(self, before_step: Callable[[], None]) -> Outcome:
         local, generation, plan = self.local, self.generation, self.generation.plan
         self._enter()
         if plan.is_closing:

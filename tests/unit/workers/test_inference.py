@@ -129,7 +129,7 @@ def test_bad_prompts_are_refused(tmp_path, text, code):
     ("script", "seconds", "code"),
     [
         ("exit 1", 60, "answers_failed"),
-        ("kill -9 $$", 60, "answers_no_memory"),
+        ("kill -9 $$", 60, "answers_killed"),
         ("exec sleep 60", 0, "answers_timeout"),
     ],
 )
