@@ -1,18 +1,22 @@
 """LoRA on long sequences, compared with TRL's SFTTrainer.
 
 The model has Qwen3-0.6B's shapes, 4 of its 28 layers, and generated weights. Both frameworks train rank-8 adapters in
-fp32 on one thread, for three steps of one document in which every token has a label. A step time is the median, and
-the peak RSS includes startup. Each setting runs once, or three times with `--full`.
+fp32 on one thread, on one document in which every token has a label. The peak RSS includes startup. Each setting runs
+once, or three times with `--full`.
 
-Each framework runs with and without activation recomputation, and TRL also with its unchunked loss. The goals compare
-the lowest peak and the highest throughput of each, which may come from different settings. Only Muster runs 16,384
-tokens, for one step. The run needs 16 GB of memory.
+Each framework runs one step with activation recomputation, and two without. TRL's step time is its shortest, and
+Muster's the mean. The goals compare the lowest peak and the highest throughput of each, which may come from different
+settings. Only Muster runs 16,384 tokens, for one step: on a second core during the comparison, or after it with
+`--full`. The run needs 16 GB of memory.
+
+The first rows time each of the recipe's operators against its plain form, for a forward and a backward pass.
 """
 
 import json
 import sys
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
@@ -20,6 +24,7 @@ from pathlib import Path
 
 import numpy as np
 
+from benchmarks.finetuning.cpu_forms import TOKENS, measure_speedups
 from benchmarks.finetuning.single_rank import LOSS_TOLERANCE, POLL_SECONDS, read_memory
 from benchmarks.finetuning.workload import LEARNING_RATE, PEERS, PLAIN_ADAMW, PROGRAM
 from benchmarks.peers.torch_run import run_torch
@@ -31,14 +36,11 @@ from workers.local import LocalRun
 QWEN3 = {"vocab_size": 151936, "hidden_size": 1024, "intermediate_size": 3072, "num_hidden_layers": 4}
 QWEN3 |= {"num_attention_heads": 16, "num_key_value_heads": 8, "head_dim": 128, "tie_word_embeddings": True}
 SMALL = QWEN3 | {"vocab_size": 2000, "hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "head_dim": 8}
-LORA, STEPS, TIMEOUT = 8, 3, timedelta(minutes=30)
+LORA, STEPS, TIMEOUT = 8, 2, timedelta(minutes=30)
 MAX_MEMORY_RATIO, MIN_THROUGHPUT_RATIO, MAX_LONGEST_GB = 0.5, 1.1, 4
-MUSTER_SETTINGS = {"recomputation": {"recompute": "all"}, "no recomputation": {}}
-TRL_SETTINGS = {
-    "recomputation": {},
-    "no recomputation": {"gradient_checkpointing": False},
-    "no recomputation, unchunked loss": {"gradient_checkpointing": False, "loss_type": "nll"},
-}
+MUSTER_SETTINGS = {"recomputation": {"recompute": "all", "epochs": 1}, "no recomputation": {}}
+TRL_SETTINGS = {"recomputation": {"max_steps": 1}, "no recomputation": {"gradient_checkpointing": False}}
+"""TRL 1.20 always computes its loss in chunks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +69,7 @@ def train_trl(model: Path, length: int, settings: Json) -> Run:
     settings = {"max_steps": STEPS, "learning_rate": LEARNING_RATE} | settings
     data = f"--model={model}", f"--tokens={write_tokens(model, length)}"
     found = call_peer(*data, f"--lora={LORA}", f"--settings={json.dumps(settings)}")
-    return Run(found["peak"] / 1e9, median(found["seconds"]), found["losses"][0])
+    return Run(found["peak"] / 1e9, min(found["seconds"]), found["losses"][0])
 
 
 def train_muster(model: Path, length: int, settings: Json) -> Run:
@@ -98,7 +100,7 @@ def compare_frameworks(report: Report, model: Path, length: int, rounds: int) ->
     peaks = {key: [run.peak_gb for run in each] for key, each in runs.items()}
     seconds = {key: [run.step_seconds for run in each] for key, each in runs.items()}
     for key in runs:
-        report.row(", ".join(key), length, median(peaks[key]), length / median(seconds[key]))
+        report.row(", ".join(key), length, median(peaks[key]), length / median(seconds[key]), "")
     memory = compare_best(report, f"LoRA on {length:,} tokens, peak memory", "GB", peaks)
     speed = 1 / compare_best(report, f"LoRA on {length:,} tokens, step", "s", seconds)
     error = float(np.ptp([run.first_loss for each in runs.values() for run in each]))
@@ -114,10 +116,9 @@ def compare_best(report: Report, name: str, unit: str, costs: dict[tuple[str, st
     return median(ours) / median(theirs)
 
 
-def measure_longest(report: Report, model: Path, length: int) -> None:
-    """Run one step with recomputation."""
-    run = train_muster(model, length, MUSTER_SETTINGS["recomputation"] | {"epochs": 1})
-    report.row("Muster, recomputation", length, run.peak_gb, length / run.step_seconds)
+def report_longest(report: Report, run: Run, length: int) -> None:
+    """Report the run on the longest sequence."""
+    report.row("Muster, recomputation", length, run.peak_gb, length / run.step_seconds, "")
     goal = f"peak memory at {length:,} tokens at most {MAX_LONGEST_GB} GB"
     report.goal(goal, run.peak_gb, run.peak_gb <= MAX_LONGEST_GB)
 
@@ -127,13 +128,17 @@ def main() -> int:
     parser = create_parser(__doc__)
     parser.add_argument("--small", action="store_true", help="try a tiny model; the result is not published")
     options = parser.parse_args()
-    columns = ("setting", "tokens", "peak RSS, GB", "tokens/s")
+    columns = ("setting", "tokens", "peak RSS, GB", "tokens/s", "speedup over the plain form")
     report = Report("long_context" + "_small" * options.small, columns)
-    config, length = (SMALL, 300) if options.small else (QWEN3, 4096)
-    with tempfile.TemporaryDirectory(prefix="muster-long-context-") as scratch:
+    config, length = (SMALL, 1100) if options.small else (QWEN3, 4096)
+    for name, speedup in measure_speedups().items():
+        report.row(name, TOKENS, "", "", speedup)
+    with tempfile.TemporaryDirectory(prefix="muster-long-context-") as scratch, ThreadPoolExecutor(1) as pool:
         call_peer(f"--model={(model := Path(scratch, 'model'))}", f"--config={json.dumps(config)}")
+        train_longest = partial(train_muster, model, 4 * length, MUSTER_SETTINGS["recomputation"])
+        finish_longest = train_longest if options.full else pool.submit(train_longest).result
         compare_frameworks(report, model, length, 3 if options.full else 1)
-        measure_longest(report, model, 4 * length)
+        report_longest(report, finish_longest(), 4 * length)
     return report.end(options.check)
 
 
