@@ -171,6 +171,13 @@ class Context:
         """
         return self._hooks.make_sum(parts)
 
+    def GroupedLinear(self, weights: Sequence[Any]) -> Any:  # noqa: N802
+        """Return a cell that projects each group of rows with its own weight of shape (outputs, inputs), as experts do.
+
+        It takes a matrix and a list with the size of each consecutive group. Any further rows give zeros.
+        """
+        return self._hooks.make_grouped_linear(weights)
+
     def eager(self, cell: Any) -> Any:
         """Keep a cell and its children uncompiled and within one block, and return it. Graph mode is not affected.
 

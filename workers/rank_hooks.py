@@ -26,6 +26,7 @@ class RankHooks:
     data_paths: Mapping[str, str] = field(default_factory=dict)
     """In a local run, the paths of the spec's `data` by name. On the service, the files are in the code folder."""
     make_sum: Callable[..., Any] = _require_rank
+    make_grouped_linear: Callable[..., Any] = _require_rank
     make_adamw: Callable[..., Any] = _require_rank
     make_attention: Callable[..., Any] = _require_rank
     select_rms_norm: Callable[..., Any] = field(default=lambda portable: portable)

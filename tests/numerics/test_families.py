@@ -43,7 +43,7 @@ def describe_reference_job(model, params, **spec):
             "learning_rate": 0.002,
             "pack": "moe" not in model,
         } | params
-        spec |= {"shards": 3, "shard_batch": 1}
+        spec |= {"shards": 2, "shard_batch": 1}
     return describe_job(model, params, epochs=20, **spec)
 
 

@@ -224,3 +224,47 @@ def test_an_export_keeps_the_windows_of_a_shortened_model(tmp_path):
     (tmp_path / "config.json").write_text(json.dumps(base))
     exported = resolve_metadata(HuggingFace(tmp_path, overrides), (), ()).metadata.config
     assert read_config(base, config=overrides).windows == read_config(exported).windows == (None,)
+
+
+MOE = {"model_type": "qwen3_moe", "num_experts": 8, "num_hidden_layers": 6}
+QWEN3_5 = {"model_type": "qwen3_5_text", "num_hidden_layers": 5}
+MROPE = {"rope_theta": 1e7, "partial_rotary_factor": 0.5, "mrope_section": [11, 11, 10], "mrope_interleaved": True}
+WRAPPER = {"model_type": "qwen3_5", "text_config": CONFIG | QWEN3_5 | {"rope_parameters": MROPE}}
+
+
+def test_sparse_and_linear_layers_follow_the_config():
+    assert read_config(MOE | {"decoder_sparse_step": 2, "mlp_only_layers": [3]}).experts.layers == (1, 5)
+    assert read_config(MOE | {"num_local_experts": 9}, config={"num_experts": 10}, parts=10).experts.count == 10
+    assert read_config(QWEN3_5).delta_net.layers == (0, 1, 2, 4)
+    assert read_config(QWEN3_5).rotary_dim == 64
+
+
+@pytest.mark.parametrize(
+    ("changes", "params", "name"),
+    [
+        (MOE | {"num_experts_per_tok": 9}, {}, "num_experts_per_tok"),
+        (MOE, {"parts": 9}, "params.parts"),
+        (MOE, {"config": {"router_aux_loss_coef": -1}}, "router_aux_loss_coef"),
+        (MOE, {"lora": 2, "lora_targets": "q_proj,in_proj_qkv"}, "params.lora_targets"),
+        (QWEN3_5, {"lora": 2, "frozen_layers": 4}, "params.lora_targets"),
+        (QWEN3_5 | {"linear_num_key_heads": 5}, {}, "linear_num_key_heads"),
+        (QWEN3_5 | {"layer_types": [SLIDING] * 5}, {}, "layer_types"),
+        (QWEN3_5 | {"layer_types": [FULL] * 5}, {"config": {"full_attention_interval": 2}}, "full_attention_interval"),
+        (QWEN3_5 | {"partial_rotary_factor": 2}, {}, "partial_rotary_factor"),
+        (WRAPPER | {"quantization_config": {"quant_method": "fp8"}}, {}, "quantization_config"),
+        (WRAPPER | {"text_config": None}, {}, "text_config"),
+        (WRAPPER, {"config": {"text_config": {"rope_theta": 5}}}, "params.config.text_config"),
+    ],
+)
+def test_an_invalid_sparse_or_hybrid_model_is_refused_by_name(changes, params, name):
+    with pytest.raises(ValueError, match=f"{name} is"):
+        read_config(changes, **params)
+
+
+@pytest.mark.parametrize("rope", [YARN, YARN | MROPE])
+def test_overrides_of_a_multimodal_model_go_to_its_language_model(rope):
+    params = read_params(config={"rope_parameters": rope, "tie_word_embeddings": True})
+    config, exported = models.read_config(WRAPPER, params)[1], models.expand_overrides(WRAPPER, params)
+    assert (config.rope["rope_type"], config.rotary_dim, config.tie_word_embeddings) == ("yarn", 128, True)
+    assert exported["text_config"]["rope_parameters"] == YARN | MROPE
+    assert exported["tie_word_embeddings"] is exported["text_config"]["tie_word_embeddings"] is True

@@ -11,6 +11,7 @@ from mindspore.nn.utils import no_init_parameters
 from workers.compute.device.runtime import choose_device, set_mode
 from workers.compute.internals.thread_pools import run_kernels_inline
 from workers.compute.operators.attention import BlockwiseAttention
+from workers.compute.operators.grouped import GroupedLinear
 from workers.compute.tensor_parallel import vocabulary
 from workers.inference.folder import ModelFiles, read_json
 from workers.inference.graphs import Compiler
@@ -51,6 +52,7 @@ class LanguageModel:
         self.context: int = min(config.values.get("max_position_embeddings", MAX_CONTEXT), MAX_CONTEXT)
         hooks = RankHooks(
             make_sum=LocalSum, make_attention=BlockwiseAttention, bind_weight=bind_weight, vocabulary=vocabulary,
+            make_grouped_linear=GroupedLinear,
             request_compact=lambda parameters: None,  # widening them for each token would be slow
         )  # fmt: skip
         with no_init_parameters():

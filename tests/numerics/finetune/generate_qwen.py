@@ -128,9 +128,9 @@ def train(name, rank):
 
 torch.set_num_threads(1)
 torch.manual_seed(0)
-lines = (FOLDER / "tokens.jsonl").read_text().splitlines(keepends=True)[:3]
-(FOLDER / "few_tokens.jsonl").write_text("".join(lines))
-documents = [torch.tensor([json.loads(line)["input_ids"]]) for line in lines]
+first = torch.tensor([json.loads((FOLDER / "tokens.jsonl").read_text().splitlines()[0])["input_ids"]])
+documents = first[:, :45], first[:, 45:73]  # when they are packed, the second crosses a chunk of Gated DeltaNet
+(FOLDER / "few_tokens.jsonl").write_text("".join(json.dumps({"input_ids": x[0].tolist()}) + "\n" for x in documents))
 for name in MODELS:
     save_random_model(name)
     for rank in (0, 3):

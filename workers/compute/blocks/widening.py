@@ -20,6 +20,7 @@ from workers.compute.device.arrays import Value, make_tensor, may_share_memory, 
 from workers.compute.engine.side_effects import has_changed, refuse_undeclared, take_snapshot
 from workers.compute.internals import autograd
 from workers.compute.internals.cells import get_own_parameters
+from workers.compute.operators.grouped import GroupedLinear
 from workers.compute.optimizers.memory import allocate_like
 from workers.compute.tensor_parallel.vocabulary import TablePartition, VocabCrossEntropy
 
@@ -37,9 +38,9 @@ def list_compactable(structure: Structure) -> list[Parameter]:
 
 
 def call_widened(cell: nn.Cell, call: Callable[[], Any]) -> Any:
-    """Run a cell as Python, with values in its own compact weights. A vocabulary layer widens its rows itself."""
+    """Run a cell as Python, with values in its own compact weights. Some layers widen only what they read."""
     weights = [item for item in get_own_parameters(cell).values() if is_compact(item)]
-    if not weights or isinstance(cell, TablePartition):
+    if not weights or isinstance(cell, TablePartition | GroupedLinear):
         return call()
     copies = [*map(_widen, weights)]
     by_address = dict(zip(map(autograd.get_address, copies), weights, strict=True))

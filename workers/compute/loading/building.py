@@ -20,6 +20,7 @@ from workers.compute.device.transfer import configure_transfer
 from workers.compute.internals.transforms import seed_transforms
 from workers.compute.loading.user_modules import apply_python_path, prioritize_user_modules
 from workers.compute.operators.fused import OperatorSelector
+from workers.compute.operators.grouped import GroupedLinear
 from workers.compute.optimizers.adamw import AdamW
 from workers.compute.tensor_parallel import vocabulary
 from workers.data.cache import digest_files
@@ -68,7 +69,7 @@ def build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Program
         digest_files=digest_files, open_cache=partial(open_user_cache, code), fetch_model=models.fetch,
         make_attention=operators.create_attention, select_rms_norm=operators.select_rms_norm, notes=operators.notes,
         numeric_class=operators.numeric_class, vocabulary=vocabulary, text_loader=loader,
-        request_compact=request_compact,
+        make_grouped_linear=GroupedLinear, request_compact=request_compact,
     )  # fmt: skip
     configure_transfer()
     install_seeding(hooks.aside)

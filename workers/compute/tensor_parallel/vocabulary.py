@@ -4,7 +4,6 @@ Each partition holds a range of rows of the table. The loss all-reduces `parts +
 logits. Operands are tiled explicitly, because MindSpore's CPU kernels do not vectorize a broadcast.
 """
 
-from workers.compute.cells.compact import read_rows
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import Any
@@ -16,8 +15,10 @@ from mindspore.common.initializer import initializer
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.compute.cells.compact import read_rows
 from workers.compute.device.runtime import is_cpu_target
 from workers.compute.operators.attention import BlockwiseAttention
+from workers.compute.operators.grouped import GroupedLinear
 from workers.compute.operators.logits import ChunkedLogits
 from workers.program import Program
 
@@ -155,6 +156,8 @@ def refuse_uncompilable_cells(program: Program) -> None:
             raise ProgramError(Reason.of("vocabulary_graph"))
         if isinstance(cell, BlockwiseAttention):
             raise ProgramError(Reason.of("attention_graph"))
+        if isinstance(cell, GroupedLinear):
+            raise ProgramError(Reason.of("grouped_graph"))
 
 
 def create_tables(vocab_size: int, width: int, parts: int, init: Any) -> list[Parameter]:

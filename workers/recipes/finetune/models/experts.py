@@ -4,21 +4,23 @@ Each partition of a `ctx.Sum` holds some experts and gets all tokens, so expert 
 An expert computes only the tokens of one micro-batch that chose it, which no layout changes.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Mapping, Sequence
+from functools import reduce
+from itertools import accumulate, pairwise, starmap
+from operator import add
 from typing import Any
 
 import numpy as np
-from mindspore import Tensor, float32, from_numpy, nn, ops
+from mindspore import Parameter, Tensor, float32, from_numpy, nn, ops
 
 from .config import ExpertsConfig
-from .layers import MLP
+from .layers import GATES
 from .linear import Linear
-from .operators import IS_CPU, broadcast, cast, softmax
+from .operators import broadcast, cast, softmax
 from .scope import COLUMN_PARALLEL, ROW_PARALLEL, Scope, TensorParallel, create_mlp
 
 AXES = {"gate_proj": COLUMN_PARALLEL, "up_proj": COLUMN_PARALLEL, "down_proj": ROW_PARALLEL}
 Tensors = tuple[Tensor, ...]
-scatter_add = ops.ScatterAdd()
 
 
 class MixtureOfExperts(nn.Cell):  # type: ignore[misc]
@@ -27,10 +29,10 @@ class MixtureOfExperts(nn.Cell):  # type: ignore[misc]
     def __init__(self, scope: Scope, config: ExpertsConfig) -> None:
         super().__init__()
         [gate] = scope.create_linear("gate", [config.count], COLUMN_PARALLEL)
-        experts, sizes = create_experts(scope.enter("experts"), config), scope.split(config.count).tolist()
-        spans = [range(sum(sizes[:index]), sum(sizes[: index + 1])) for index in range(len(sizes))]
+        weights = create_expert_weights(inner := scope.enter("experts"), config.count, config.width)
+        spans = starmap(range, pairwise(accumulate(scope.split(config.count).tolist(), initial=0)))
         self.router = scope.ctx.eager(Router(gate, config))
-        partitions = [scope.ctx.eager(ExpertPartition(experts, span)) for span in spans]
+        partitions = [scope.ctx.eager(ExpertPartition(inner, weights, span)) for span in spans]
         self.experts = scope.ctx.Sum(partitions) if len(partitions) > 1 else partitions[0]
         self.shared_expert = SharedExpert(scope, config.shared_width) if config.shared_width else None
 
@@ -68,61 +70,64 @@ def measure_load(choices: Tensor, probabilities: Tensor, positions: Tensor) -> T
 
 
 class ExpertPartition(nn.Cell):  # type: ignore[misc]
-    """Returns the terms of the weighted sum that the experts in `span` contribute."""
+    """Returns the terms of the weighted sum that the experts in `span` contribute. Each is a gated MLP."""
 
-    def __init__(self, experts: Sequence[nn.Cell], span: range) -> None:
+    def __init__(self, scope: Scope, weights: Mapping[str, Sequence[Parameter]], span: range) -> None:
         super().__init__()
-        self.first, self.experts = span.start, nn.CellList([experts[number] for number in span])
-        self.dispatch, self.combine = Dispatch(), Combine()
+        self.gate_proj, self.up_proj, self.down_proj = (ExpertLinear(scope, name, weights[name], span) for name in AXES)
+        self.first, self.count = span.start, len(span)
+        self.glu, self.move = GATES[scope.config.activation](), MoveRows()
 
     def construct(self, x: Tensor, weights: Tensor, choices: Tensor) -> Tensor:
-        groups = group_choices(choices.asnumpy().ravel() - self.first, len(self.experts))
-        if not groups:
-            return ops.zeros(x.shape, float32)
-        tokens = tuple(from_numpy(each // choices.shape[1]) for each in groups.values())
-        outputs = tuple(self.experts[at](rows) for at, rows in zip(groups, self.dispatch(x, tokens), strict=True))
-        factors = self.dispatch(weights.reshape(-1, 1), tuple(map(from_numpy, groups.values())))
-        return self.combine(outputs, factors, tokens, x.shape[0])
+        sizes, sources, rows = sort_choices(choices.asnumpy().ravel() - self.first, self.count)
+        tokens, by_token = to_indexes([sources // choices.shape[1]]), to_indexes(rows.reshape(choices.shape).T)
+        x = self.move(x, tokens, by_token)
+        weights = self.move(weights.reshape(-1, 1), to_indexes([sources]), to_indexes([rows]))
+        # The hidden units are weighted, because they are fewer than the outputs.
+        hidden = scale_rows(self.glu(self.gate_proj(x, sizes), self.up_proj(x, sizes)), weights)
+        return self.move(self.down_proj(hidden, sizes), by_token, tokens)
 
 
-def group_choices(choices: Any, count: int) -> dict[int, Any]:
-    """Return the indexes of the choices of each active expert below `count`, padded with the index after the last."""
-    order, groups = np.argsort(choices, kind="stable"), {}
-    bounds = np.searchsorted(choices[order], np.arange(count + 1)).tolist()
-    for expert in np.flatnonzero(np.diff(bounds)).tolist():
-        own = order[bounds[expert] : bounds[expert + 1]]
-        groups[expert] = np.full(round_rows(len(own)), len(choices), np.int32)
-        groups[expert][: len(own)] = own
-    return groups
+def sort_choices(choices: Any, count: int) -> tuple[list[int], Any, Any]:
+    """Give each choice of an expert below `count` a row, in one padded group per expert.
+
+    Return the sizes of the groups, the choice of each row, and the row of each choice. One past the last means none.
+    """
+    order = np.argsort(choices, kind="stable")
+    groups = np.split(order, np.searchsorted(choices[order], np.arange(count + 1)))[1:-1]
+    sizes = [round_rows(len(group)) for group in groups]
+    sources = np.full(round_rows(max(1, sum(sizes))), len(choices))
+    rows = np.full(len(choices), len(sources))
+    for group, begin in zip(groups, accumulate(sizes, initial=0), strict=False):
+        rows[group] = np.arange(begin, begin + len(group))
+        sources[rows[group]] = group
+    return sizes, sources, rows
 
 
 def round_rows(count: int) -> int:
     """Round up to one of eight sizes per doubling, because MindSpore caches kernels for each shape."""
-    return count if count == 1 else count + -count % max(8, 1 << count.bit_length() >> 4)
+    return count + -count % max(1, 1 << count.bit_length() >> 4)
 
 
-class Dispatch(nn.Cell):  # type: ignore[misc]
-    """Returns each expert's rows. The built-in gradient would allocate the whole matrix once per expert."""
+class MoveRows(nn.Cell):  # type: ignore[misc]
+    """Returns `sum_rows`. Its gradient gathers the `inverse` rows, since a scatter has no fixed order of additions."""
 
-    def construct(self, x: Tensor, rows: Tensors) -> Tensors:
-        return take_rows(x, rows)
+    def construct(self, x: Tensor, rows: Tensors, inverse: Tensors) -> Tensor:
+        return sum_rows(x, rows)
 
-    def bprop(self, x: Tensor, rows: Tensors, out: Tensors, gradients: Tensors) -> tuple[Tensor, None]:
-        return cast(add_rows(x.shape, gradients, rows), x.dtype), None
+    def bprop(self, x: Tensor, rows: Tensors, inverse: Tensors, out: Tensor, gradient: Tensor) -> Any:
+        return sum_rows(gradient, inverse), None, None
 
 
-class Combine(nn.Cell):  # type: ignore[misc]
-    """Adds the experts' weighted outputs to their rows among `count` tokens, in the order of the experts."""
+def sum_rows(x: Tensor, rows: Tensors) -> Tensor:
+    """Return the sum of several selections of rows. The row after the last is zero."""
+    padded = ops.concat((x, ops.zeros((1, x.shape[1]), x.dtype)))
+    return reduce(add, (ops.gather(padded, each, 0) for each in rows))
 
-    def construct(self, outputs: Tensors, weights: Tensors, rows: Tensors, count: int) -> Tensor:
-        return add_rows((count, outputs[0].shape[1]), map(scale_rows, outputs, weights), rows)
 
-    def bprop(
-        self, outputs: Tensors, weights: Tensors, rows: Tensors, count: int, out: Tensor, gradient: Tensor
-    ) -> Any:
-        terms = list(zip(take_rows(gradient, rows), outputs, weights, strict=True))
-        d_outputs = tuple(scale_rows(d, weight).astype(y.dtype, copy=False) for d, y, weight in terms)
-        return d_outputs, tuple((d * y).sum(1, keepdims=True) for d, y, _ in terms), None, None
+def to_indexes(arrays: Any) -> Tensors:
+    """Return integer arrays as tensors."""
+    return tuple(from_numpy(each.astype(np.int32)) for each in arrays)
 
 
 def scale_rows(x: Tensor, column: Tensor) -> Tensor:
@@ -130,23 +135,24 @@ def scale_rows(x: Tensor, column: Tensor) -> Tensor:
     return x * broadcast(column, (1, x.shape[1]))
 
 
-def take_rows(x: Tensor, rows: Tensors) -> Tensors:
-    """Return groups of rows. Padding reads zeros."""
-    padded = ops.concat((x, ops.zeros((1, x.shape[1]), x.dtype)))
-    return tuple(ops.gather(padded, each, 0) for each in rows)
+class ExpertLinear(nn.Cell):  # type: ignore[misc]
+    """One projection of the experts in `span`, each with its own LoRA adapter if the projection is a target."""
 
+    def __init__(self, scope: Scope, name: str, weights: Sequence[Parameter], span: range) -> None:
+        super().__init__()
+        self.base, params = scope.ctx.GroupedLinear([weights[at] for at in span]), scope.params
+        self.scale = params.lora_alpha / params.lora if scope.has_lora(name) else 0
+        if self.scale:
+            initial = (scope.initialize_lora(f"{at}.{name}", *weights[at].shape) for at in span)
+            factors = [scope.create_weight(key, [values])[0] for each in initial for key, values in each.items()]
+            self.lora_a, self.lora_b = scope.ctx.GroupedLinear(factors[::2]), scope.ctx.GroupedLinear(factors[1::2])
+            self.dropout = nn.Dropout(p=params.lora_dropout) if params.lora_dropout else None
 
-def add_rows(shape: Sequence[int], groups: Iterable[Tensor], rows: Tensors) -> Tensor:
-    """Return the sums of groups of rows. Only padding repeats within a group, so the order of additions is fixed."""
-    if IS_CPU:  # each scatter kernel would copy the whole matrix
-        sums = np.zeros((shape[0] + 1, shape[1]), np.float32)
-        for group, each in zip(groups, rows, strict=True):
-            sums[each.asnumpy()] += group.asnumpy()
-        return Tensor(sums[:-1])
-    total = ops.zeros((shape[0] + 1, shape[1]), float32)
-    for group, each in zip(groups, rows, strict=True):
-        total = scatter_add(total, each, cast(group, float32))
-    return total[:-1]
+    def construct(self, x: Tensor, sizes: Sequence[int]) -> Tensor:
+        y = self.base(x, sizes)
+        if self.scale:
+            y = y + self.lora_b(self.lora_a(x if self.dropout is None else self.dropout(x), sizes) * self.scale, sizes)
+        return y
 
 
 class SharedExpert(nn.Cell):  # type: ignore[misc]
@@ -161,18 +167,11 @@ class SharedExpert(nn.Cell):  # type: ignore[misc]
         return scale_rows(self.mlp(x), ops.sigmoid(self.gate(x)))
 
 
-def create_experts(scope: Scope, config: ExpertsConfig) -> list[nn.Cell]:
-    """Return the MLPs. Weight files have either three tensors for each expert, or two that stack all experts."""
-    count, width, hidden = config.count, config.width, scope.config.hidden_size
-    gate_up = down = []
-    if f"{scope.prefix}gate_up_proj" in scope.stored:
-        gate_up = scope.create_matrices(
-            "gate_up_proj", [width] * 2 * count, COLUMN_PARALLEL, (count, 2 * width, hidden)
-        )
-        down = scope.create_matrices("down_proj", [width] * count, ROW_PARALLEL, (count, hidden, width))
-    stacks, experts = {"gate_proj": gate_up[::2], "up_proj": gate_up[1::2], "down_proj": down}, []
-    for at in range(count):
-        own = scope.enter(str(at))
-        projections = [own.create_linear(name, [width], AXES[name], stacks[name][at : at + 1])[0] for name in AXES]
-        experts.append(TensorParallel(own, [MLP(projections, scope.config.activation)]))
-    return experts
+def create_expert_weights(scope: Scope, count: int, width: int) -> dict[str, list[Parameter]]:
+    """Return the weights by projection. Files have either three tensors per expert, or two that stack all experts."""
+    create, hidden = scope.create_matrices, scope.config.hidden_size
+    if f"{scope.prefix}gate_up_proj" not in scope.stored:
+        return {name: [create(f"{at}.{name}.weight", [width], AXES[name])[0] for at in range(count)] for name in AXES}
+    gate_up = create("gate_up_proj", [width] * 2 * count, COLUMN_PARALLEL, (count, 2 * width, hidden))
+    down = create("down_proj", [width] * count, ROW_PARALLEL, (count, hidden, width))
+    return {"gate_proj": gate_up[::2], "up_proj": gate_up[1::2], "down_proj": down}

@@ -104,29 +104,38 @@ class Scope:
         """
         hidden, init = self.config.hidden_size, partial(Normal, self.config.initializer_range)
         shapes = [(width, hidden) if axis == COLUMN_PARALLEL else (hidden, width) for width in map(int, widths)]
-        return self.create_weight(name, [initializer(init(), each) for each in shapes], 0 if stacked else axis, stacked)
+        slices = [initializer(init(), shape) for shape in shapes]
+        self.ctx.keep_stored_dtype(weights := self.create_weight(name, slices, 0 if stacked else axis, stacked))
+        return weights
 
-    def create_linear(self, name: str, widths: Any, axis: int, weights: Sequence[Parameter] = ()) -> list[Linear]:
-        """Return the partitions of a projection, with `weights` or else with those of `create_matrices`."""
-        weights = weights or self.create_matrices(f"{name}.weight", widths, axis)
-        self.ctx.keep_stored_dtype(weights)
+    def create_linear(self, name: str, widths: Any, axis: int) -> list[Linear]:
+        """Return the partitions of a projection. See `create_matrices`."""
+        weights = self.create_matrices(f"{name}.weight", widths, axis)
         shapes = [weight.shape for weight in weights]
         biases: list[Parameter | None] = [None] * len(shapes)
         adapters: Sequence[LoRA | None] = [None] * len(shapes)
         if name in self.config.biased:
             count = len(shapes) if axis == COLUMN_PARALLEL else 1  # row-parallel outputs are summed
             biases[:count] = self.create_weight(f"{name}.bias", [initializer("zeros", n) for n, _ in shapes[:count]])
-        if name in self.params.lora_targets and not self.is_frozen:
+        if self.has_lora(name):
             adapters = self.create_lora(name, widths, axis)
         return [Linear(*each) for each in zip(weights, biases, adapters, strict=True)]
 
+    def has_lora(self, name: str) -> bool:
+        """Return whether a projection gets an adapter."""
+        return name in self.params.lora_targets and not self.is_frozen
+
+    def initialize_lora(self, name: str, outputs: int, inputs: int) -> dict[str, Any]:
+        """Return an adapter's factors by name. As in peft, A is uniform within ±1/sqrt(inputs), and B is zero."""
+        rank, rng = self.params.lora, np.random.default_rng([self.ctx.seed, zlib.crc32((self.prefix + name).encode())])
+        a = (rng.uniform(-1, 1, (rank, inputs)) / inputs**0.5).astype(np.float32)
+        return {f"{name}.lora_A.weight": a, f"{name}.lora_B.weight": np.zeros((outputs, rank), np.float32)}
+
     def create_lora(self, name: str, widths: Any, axis: int) -> list[LoRA]:
-        """Return the partitions of an adapter. As in peft, A is uniform within ±1/sqrt(inputs), and B is zero."""
+        """Return the partitions of an adapter."""
         rank, hidden, shares_a = self.params.lora, self.config.hidden_size, axis == COLUMN_PARALLEL
         inputs, outputs = (hidden, sum(widths)) if shares_a else (sum(widths), hidden)
-        rng = np.random.default_rng([self.ctx.seed, zlib.crc32((self.prefix + name).encode())])
-        a = f"{name}.lora_A.weight", (rng.uniform(-1, 1, (rank, inputs)) / inputs**0.5).astype(np.float32)
-        b = f"{name}.lora_B.weight", np.zeros((outputs, rank), np.float32)
+        a, b = self.initialize_lora(name, outputs, inputs).items()
         whole, (sliced, values) = (a, b) if shares_a else (b, a)
         slices = [each.copy() for each in np.split(values, np.cumsum(widths)[:-1], axis)]
         index, scale = self.share(*whole), self.params.lora_alpha / rank
