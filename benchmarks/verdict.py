@@ -47,7 +47,7 @@ TRACKED_COLUMNS = {
     "goodput": (1, {"stalled, %": "%"}),
     "preemption": (1, {"submission to launch, s": "s"}),
     "memory": (1, {"peak per rank above an idle rank, MB": "MB"}),
-    "memory_wall": (2, {"peak RSS, MB": "MB"}),
+    "memory_wall": (1, {"peak RSS, MB": "MB"}),
     "data": (1, {"private memory, MB": "MB", "indexing, s": "s"}),
     "compress": (1, {"step, ms": "ms"}),
     "control": (1, {"decision, ms": "ms", "memory, MB": "MB"}),

@@ -14,7 +14,7 @@ from benchmarks.report import Json, Report
 from benchmarks.service import Service
 from workers.common.local_spec import validate, work_of
 
-STEPS, TOLERANCE, MAX_MEMORY_RATIO = 20, 1e-3, 1.2
+STEPS, TOLERANCE, MAX_MEMORY_RATIO = 20, 1e-3, 0.8
 SPEC = {"program": "program:build", "execution": "blocks", "seed": SEED, "steps": STEPS, "shards": 2, "shard_batch": 1}
 COMMON = {"data": "chats.jsonl", "pack": True, "warmup": 2, "weight_decay": 0.01}
 FULL, LORA = COMMON | {"lora": 0, "learning_rate": 1e-4}, COMMON | {"lora": 8, "learning_rate": 1e-3}
