@@ -49,7 +49,7 @@ class Run:
 
     peak_gb: float
     step_seconds: float
-    first_loss: float
+    losses: list[float]
 
 
 def call_peer(*arguments: str) -> Json:
@@ -69,7 +69,7 @@ def train_trl(model: Path, length: int, settings: Json) -> Run:
     settings = {"max_steps": STEPS, "learning_rate": LEARNING_RATE} | settings
     data = f"--model={model}", f"--tokens={write_tokens(model, length)}"
     found = call_peer(*data, f"--lora={LORA}", f"--settings={json.dumps(settings)}")
-    return Run(found["peak"] / 1e9, min(found["seconds"]), found["losses"][0])
+    return Run(found["peak"] / 1e9, min(found["seconds"]), found["losses"])
 
 
 def train_muster(model: Path, length: int, settings: Json) -> Run:
@@ -88,8 +88,8 @@ def train_muster(model: Path, length: int, settings: Json) -> Run:
             run.wait_all(("finished",), 1)
         finally:
             run.end()
-    first_loss = next(record.value for record in rank.records if record.name == "loss")
-    return Run(peak / 1e9, rank.report.seconds["step_whole"], first_loss)
+    losses = [record.value for record in rank.records if record.name == "loss"]
+    return Run(peak / 1e9, rank.report.seconds["step_whole"], losses)
 
 
 def compare_frameworks(report: Report, model: Path, length: int, rounds: int) -> None:
@@ -103,7 +103,7 @@ def compare_frameworks(report: Report, model: Path, length: int, rounds: int) ->
         report.row(", ".join(key), length, median(peaks[key]), length / median(seconds[key]), "")
     memory = compare_best(report, f"LoRA on {length:,} tokens, peak memory", "GB", peaks)
     speed = 1 / compare_best(report, f"LoRA on {length:,} tokens, step", "s", seconds)
-    error = float(np.ptp([run.first_loss for each in runs.values() for run in each]))
+    error = float(np.ptp([run.losses[0] for each in runs.values() for run in each]))
     report.goal(f"peak memory at most {MAX_MEMORY_RATIO} × TRL's", memory, memory <= MAX_MEMORY_RATIO)
     report.goal(f"throughput at least {MIN_THROUGHPUT_RATIO} × TRL's", speed, speed >= MIN_THROUGHPUT_RATIO)
     report.goal(f"first losses within {LOSS_TOLERANCE:g} of each other", error, error <= LOSS_TOLERANCE)
