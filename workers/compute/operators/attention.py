@@ -2,6 +2,7 @@
 
 A tile holds the scores of one block of queries, for some key-value heads, against all blocks of keys that it sees.
 Whole rows fit MindSpore's fused softmax, and need no running maximum. The backward pass recomputes each tile.
+The last block comes first, because tiles of growing size would fragment MindSpore's memory pool.
 """
 
 from collections.abc import Iterator, Sequence
@@ -34,22 +35,22 @@ class Tile:
 
 
 class KeyGradient:
-    """Sums the tiles' gradients of the keys or values. A head's range of keys never moves backwards."""
+    """Sums the tiles' gradients of the keys or values. A head's range of keys only moves backwards."""
 
     def __init__(self) -> None:
         self._open, self._finished = dict[int, tuple[Array, Tensor]](), list[tuple[Array, Tensor]]()
 
     def add(self, tile: Tile, gradient: Tensor) -> None:
-        """Add a tile's gradient, and set aside that of the keys before it."""
+        """Add a tile's gradient, and set aside that of the keys after it."""
         if tile.first_head in self._open:
             rows, total = self._open[tile.first_head]
-            passed, count = int(tile.keys[0, 0] - rows[0, 0]), rows.shape[1]
-            if passed:
-                self._finished.append((rows[:, :passed], _take_keys(total, 0, passed)))
-            if passed < count:
-                heads, keys, size = gradient.shape
-                zeros = ops.zeros((heads, keys - count + passed, size), float32)
-                gradient = gradient + ops.concat((_take_keys(total, passed, count), zeros), 1)
+            shared, (heads, keys, size) = int(tile.keys[0, -1] + 1 - rows[0, 0]), gradient.shape
+            self._finished.append((rows[:, shared:], _take_keys(total, shared, rows.shape[1])))
+            if shared:
+                total = _take_keys(total, 0, shared)
+                if shared < keys:
+                    total = ops.concat((ops.zeros((heads, keys - shared, size), float32), total), 1)
+                gradient = gradient + total
         self._open[tile.first_head] = tile.keys, gradient
 
     def join(self) -> Tensor:
@@ -118,7 +119,7 @@ def _list_host_masks(positions: Tensor, size: int) -> Iterator[tuple[Array, Arra
     """Yield each block's tokens, the tokens from the first block that it or a later one sees, and their mask."""
     tokens = np.arange(positions.shape[0], dtype=np.int32)
     firsts = np.clip(np.subtract(tokens, read_tensor(positions), dtype=np.int64), 0, tokens).astype(np.int32)
-    for begin in range(0, len(tokens), size):
+    for begin in reversed(range(0, len(tokens), size)):
         own, seen = tokens[begin : begin + size], tokens[firsts[begin:].min() // size * size : begin + size]
         is_hidden = (seen < firsts[own, None]) | (seen > own[:, None])
         yield own, seen, make_tensor(is_hidden[None] * MASKED)
@@ -127,7 +128,7 @@ def _list_host_masks(positions: Tensor, size: int) -> Iterator[tuple[Array, Arra
 def _list_device_masks(positions: Tensor, size: int) -> Iterator[tuple[Array, Array, Tensor]]:
     """Yield the same with all earlier blocks. To read the positions, the host would have to wait for the device."""
     tokens = np.arange(positions.shape[0])
-    for begin in range(0, len(tokens), size):
+    for begin in reversed(range(0, len(tokens), size)):
         is_hidden = find_hidden_keys(positions[None, begin : begin + size], begin)
         yield tokens[begin : begin + size], tokens[: begin + size], convert(is_hidden) * float(MASKED)
 
