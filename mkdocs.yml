@@ -99,6 +99,7 @@ nav:
           - decisions/hangs.md
           - decisions/scripts.md
           - decisions/hub.md
+          - decisions/experts.md
           - decisions/forks.md
           - decisions/convolutions.md
           - decisions/devices.md
