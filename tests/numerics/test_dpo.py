@@ -60,3 +60,13 @@ def test_full_training_is_bitwise_identical_across_layouts(tmp_path):
     single = train_pairs(tmp_path / "single", "llama")
     parallel = train_pairs(tmp_path / "parallel", "llama", 4, layout={"tensor": 2, "stages": 2}, recompute="all")
     assert parallel.result.weights_sha256 == single.result.weights_sha256
+
+
+@pytest.mark.endurance
+def test_a_mixture_of_experts_starts_at_ln_2_plus_its_load_balancing_loss(tmp_path):
+    (data := tmp_path / "pairs.jsonl").write_text("".join(f"{json.dumps(pair)}\n" for pair in list_pairs()))
+    params = PARAMS | {"model": str(write_model("qwen3_5_moe", tmp_path)), "lora": 2, "lora_targets": "all-linear"}
+    params |= {"data": str(data), "validation_data": str(data), "blockwise_above": 8}
+    run = train(PROGRAM, 1, tmp_path, params=params, epochs=3, shards=1, shard_batch=8, execution="eager")
+    assert list_values(run, "loss")[0] == pytest.approx(math.log(2) + 0.3 * list_values(run, "aux_loss")[0])
+    assert run.result.evaluation["eval_loss"] < math.log(2)

@@ -66,7 +66,7 @@ def train_and_compare(scratch, model, params, ranks=1, **spec):
     ("model", "params", "spec"),
     [
         ("mistral", LORA, {}),
-        ("qwen3_5_text", {}, {"execution": "eager"}),
+        ("qwen3_5_text", {}, {}),
         slow("qwen3-sliding", {"length": 1024}, {"execution": "eager"}),
         slow("gemma3_text", {"pack": False}, {"execution": "eager"}),
     ],
@@ -75,9 +75,9 @@ def test_training_matches_transformers(tmp_path, model, params, spec):
     train_and_compare(tmp_path, model, params, **spec)
 
 
-def train_with_disruptions(scratch, model, params):
+def train_with_disruptions(scratch, model, params, **spec):
     """Change from tensor to pipeline to data parallelism, lose one of the two ranks, and return the hash."""
-    spec = describe_reference_job(model, params, layout={"tensor": 2}, pace_ms=60)
+    spec = describe_reference_job(model, params, layout={"tensor": 2}, pace_ms=60, **spec)
     run = LocalRun(read_spec(PROGRAM) | spec, PROGRAM, 2, scratch, SERVERS)
     try:
         run.wait_all(("ready",))
@@ -95,24 +95,24 @@ def train_with_disruptions(scratch, model, params):
 
 
 @pytest.mark.parametrize(
-    ("model", "params"),
+    ("model", "params", "execution"),
     [
-        ("gemma3_text", {}),
-        ("qwen3_5_moe", LORA),
-        ("qwen3_moe", {"parts": 3}),  # more partitions than key-value heads
-        slow("gemma3_text", LORA),
-        slow("mistral", {}),
-        slow("mistral", LORA),
-        slow("qwen2-sliding", LORA),
-        slow("qwen3-sliding", {}),
-        slow("qwen3_moe", LORA),
-        slow("qwen3_5_text", LORA),
-        slow("qwen3_5_moe", {}),
+        ("gemma3_text", {}, "blocks"),
+        ("qwen3_5_moe", LORA, "eager"),
+        ("qwen3_moe", {"parts": 3}, "blocks"),  # more partitions than key-value heads
+        slow("gemma3_text", LORA, "blocks"),
+        slow("mistral", {}, "blocks"),
+        slow("mistral", LORA, "blocks"),
+        slow("qwen2-sliding", LORA, "blocks"),
+        slow("qwen3-sliding", {}, "blocks"),
+        slow("qwen3_moe", LORA, "blocks"),
+        slow("qwen3_5_text", LORA, "blocks"),
+        slow("qwen3_5_moe", {}, "blocks"),
     ],
 )
-def test_layout_changes_and_a_lost_rank_keep_the_hash(tmp_path, model, params):
-    single = train_and_compare(tmp_path / "single", model, params := {"parts": 2} | params)
-    assert train_with_disruptions(tmp_path / "disrupted", model, params) == single
+def test_layout_changes_and_a_lost_rank_keep_the_hash(tmp_path, model, params, execution):
+    single = train_and_compare(tmp_path / "single", model, params := {"parts": 2} | params, execution=execution)
+    assert train_with_disruptions(tmp_path / "disrupted", model, params, execution=execution) == single
 
 
 @pytest.mark.endurance
@@ -120,3 +120,20 @@ def test_layout_changes_and_a_lost_rank_keep_the_hash(tmp_path, model, params):
 def test_optimizer_sharding_and_recomputation_keep_the_hash(tmp_path, model):
     single = train_and_compare(tmp_path / "single", model, {})
     assert train_and_compare(tmp_path / "sharded", model, {}, 2, layout={"optimizer": 2}, recompute="all") == single
+
+
+@pytest.mark.endurance
+@pytest.mark.parametrize(
+    ("params", "spec", "tolerance"),
+    [
+        ({}, {"precision": {"compute": "fp16", "loss_scale": 8}}, 0.03),
+        ({"blockwise_above": 16}, {"environment": {"MUSTER_ROAD": "copied"}, "recompute": "all"}, TOLERANCE),
+        ({"lora_dropout": 1e-3}, {}, 0.03),
+    ],
+    ids=["fp16", "copying mode", "dropout"],
+)
+def test_sparse_hybrid_losses_follow_transformers_in_other_modes(tmp_path, params, spec, tolerance):
+    job = describe_reference_job("qwen3_5_moe", LORA | params, execution="eager", **spec) | {"epochs": 3}
+    losses = [record.value for record in train(PROGRAM, 1, tmp_path, **job).records if record.name == "loss"]
+    with np.load(FIXTURES / "qwen3_5_moe-3.npz") as expected:
+        np.testing.assert_allclose(losses, expected["losses"][:3], rtol=0, atol=tolerance)
