@@ -20,7 +20,7 @@ pytestmark = pytest.mark.mindspore
 
 
 @pytest.mark.parametrize("is_copying", [False, True])
-@pytest.mark.parametrize("sizes", [[3, 0, 6], [0, 1, 4]])
+@pytest.mark.parametrize("sizes", [[3, 0, 6], [0, 1, 4], [0, 0, 4]])
 def test_grouped_products_and_gradients_match_masked_products(monkeypatch, sizes, is_copying):
     monkeypatch.setattr(LINK, "is_copying", is_copying)
     x, gradient, *weights = draw((9, 5), (9, 7), *[(7, 5)] * 3)

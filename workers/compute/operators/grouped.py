@@ -52,7 +52,7 @@ class FrozenProduct(TiledOperator):
 
     def bprop(self, x: Tensor, weights: Weights, sizes: Sizes, out: Tensor, gradient: Tensor) -> Any:
         """Return the gradient of the input."""
-        return _multiply_groups(AB, gradient, weights, sizes), None, None
+        return _multiply_groups(AB, gradient, weights, sizes), (None,) * len(weights), (None,) * len(sizes)
 
 
 class TrainedProduct(FrozenProduct):
@@ -61,7 +61,7 @@ class TrainedProduct(FrozenProduct):
     def bprop(self, x: Tensor, weights: Weights, sizes: Sizes, out: Tensor, gradient: Tensor) -> Any:
         """Return the gradients of the input and the weights."""
         d_weights = tuple(map(ATB, _split_rows(gradient, sizes), _split_rows(x, sizes)))
-        return _multiply_groups(AB, gradient, weights, sizes), d_weights, None
+        return _multiply_groups(AB, gradient, weights, sizes), d_weights, (None,) * len(sizes)
 
 
 def _check_sizes(shape: Sequence[int], sizes: Any, weights: Sequence[Parameter]) -> None:

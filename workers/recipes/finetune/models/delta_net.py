@@ -12,7 +12,7 @@ from mindspore.common.initializer import Normal, initializer
 
 from .config import DeltaNetConfig
 from .linear import Linear, Shared
-from .operators import SwapAxes, SwiGLU, bmm, bmm_transposed, broadcast, cast, rms_norm, tile
+from .operators import SwapAxes, SwiGLU, bmm, bmm_transposed, broadcast, cast, tile
 from .scope import COLUMN_PARALLEL, ROW_PARALLEL, Scope, TensorParallel
 
 CHUNK_SIZE = 64
@@ -48,8 +48,13 @@ class Features(nn.Cell):  # type: ignore[misc]
         x = self.convolve(cast(self.projection(x, shared), float32), self.kernel, positions).reshape(-1, self.size)
         x = x * ops.sigmoid(x)
         if self.norm:
-            x = x * broadcast(ops.rsqrt((x * x).sum(1, keepdims=True) + L2_EPS) * self.norm, (1, self.size))
+            x = normalize(x, self.norm, L2_EPS)
         return self.swap_axes(x.reshape((*positions.shape, -1, self.size)))
+
+
+def normalize(x: Tensor, norm: float, eps: float) -> Tensor:
+    """Scale each row to an L2 norm."""
+    return scale(x, ops.rsqrt((x * x).sum(1, keepdims=True) + eps) * norm)
 
 
 class CausalConvolution(nn.Cell):  # type: ignore[misc]
@@ -97,7 +102,7 @@ class DeltaRule(nn.Cell):  # type: ignore[misc]
             queries, keys = tile(queries, (1, 1, repeats, 1)), tile(keys, (1, 1, repeats, 1))
         inputs = [each.reshape(samples * heads, length, -1) for each in (queries, keys, values, log_alpha, beta)]
         state, outputs = ops.zeros((samples * heads, keys.shape[3], size), float32), []
-        for chunk in zip(*map(self.split, inputs), strict=True):
+        for chunk in zip(*map(self.split, inputs), strict=True) if length > CHUNK_SIZE else [inputs]:
             output, state = self.advance(state, chunk)
             outputs.append(output)
         return ops.concat(outputs, 1).reshape(values.shape)
@@ -161,8 +166,10 @@ class GatedOutput(nn.Cell):  # type: ignore[misc]
         self.swap_axes, self.glu = SwapAxes(), SwiGLU()
 
     def construct(self, x: Tensor, heads: Tensor, shared: Shared) -> Tensor:
-        heads = rms_norm(self.swap_axes(heads).reshape(-1, heads.shape[3]), shared[self.index], self.eps)
-        gate = self.z_proj(x, shared)
+        gate, size = self.z_proj(x, shared), heads.shape[3]
+        # RMSNorm in fp32: a head can be so small that the gradient of `rms_norm` overflows in fp16.
+        heads = normalize(self.swap_axes(heads).reshape(-1, size), size**0.5, size * self.eps)
+        heads = heads * broadcast(shared[self.index].reshape(1, -1), (heads.shape[0], 1))
         return self.out_proj(self.glu(gate, cast(heads.reshape(gate.shape), gate.dtype)), shared)
 
 

@@ -116,7 +116,7 @@ class MoveRows(nn.Cell):  # type: ignore[misc]
         return sum_rows(x, rows)
 
     def bprop(self, x: Tensor, rows: Tensors, inverse: Tensors, out: Tensor, gradient: Tensor) -> Any:
-        return sum_rows(gradient, inverse), None, None
+        return sum_rows(gradient, inverse), (None,) * len(rows), (None,) * len(inverse)
 
 
 def sum_rows(x: Tensor, rows: Tensors) -> Tensor:
