@@ -118,11 +118,14 @@ def run(channel: HostChannel, work: Work) -> None:
     if work.layout.ranks > 1 and work.execution == "graph":  # these digests depend on the partition
         digests = {f"{name} of seat {work.seat}": digest for name, digest in digests.items()}
     watch.lap("probe")
+    storage = open_job_storage(work.storage)
+    if prepared.export is not None:  # this may copy a vision encoder, for which peers must not wait in a collective
+        prepared.export.store(storage, work.job)
     if work.is_newcomer:
         restore_priority()
     channel.update_report(state="ready", address=listener.address, probe=digests, numeric_class=prepared.numeric_class,
                           load=prepared.step.load)  # fmt: skip
-    session = Session(work, prepared, channel, open_job_storage(work.storage), page)
+    session = Session(work, prepared, channel, storage, page)
     del prepared  # the session frees it after a layout change
     plan = session.wait_plan(0)
     while not _run_generation(session, plan, listener, channel):

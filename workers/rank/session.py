@@ -45,8 +45,6 @@ class Session:
         self._partitions: Partitions[Prepared] | None = None
         if prepared.partitioner is not None:
             self._partitions = Partitions(prepared.partitioner, Mesh(work.layout, work.seat), prepared)
-        if prepared.export is not None:
-            prepared.export.store(storage, work.job)
         if prepared.notes:
             channel.update_report(notes=tuple(prepared.notes))
 
