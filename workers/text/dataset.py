@@ -9,7 +9,6 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 import numpy as np
-import xxhash
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
@@ -17,14 +16,14 @@ from workers.common.wire.progress import STARTUP
 from workers.data.cache import cached_folder, digest_files
 from workers.data.ragged import RaggedArray, RaggedWriter
 from workers.memory.system import count_cores
-from workers.text.documents import IGNORE_INDEX, DocumentEncoder, Summary, split_pair
+from workers.text.documents import IGNORE_INDEX, DocumentEncoder, Summary, hash_document, split_pair
 from workers.text.documents import TextOptions as TextOptions
 from workers.text.packing import pack_documents, select_training, select_validation, split_distinct
 from workers.text.readers.files import detect_format
 from workers.text.templates import is_template_file, read_source
 from workers.text.tokenizer import Tokenizer, Tokens, list_tokenizer_files, read_eos_ids, unmask
 
-CACHE_VERSION = 4
+CACHE_VERSION = 5
 """Increment when the same input would give different cache files."""
 TOKENIZATION_OPTIONS = ("length", "template", "vocab_size", "strict", "columns", "pairs", "mask_empty_think")
 SHRINK_MULTIPLE = 8
@@ -214,7 +213,7 @@ def _split_documents(
         return range(count - summary.held_out), range(count - summary.held_out, count)
     if not (options.group_duplicates and fraction):
         return select_training(count, fraction), select_validation(count, fraction)
-    digests = (xxhash.xxh3_64_intdigest(unmask(documents[index]).tobytes()) for index in range(count))
+    digests = (hash_document(documents[index]) for index in range(count))
     return split_distinct(digests, fraction)
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import xxhash
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
@@ -165,9 +166,15 @@ class DocumentEncoder(ExitStack):
         self, training: Sequence[Path], validation: Sequence[Path], limit: int | None = None
     ) -> Iterator[Tokens]:
         """Yield the documents of both lists of files. Raise ProgramError if the files of one have none."""
+        trained = set[int]()
         for paths in filter(None, (training, validation)):
-            before = self.summary.documents
-            yield from self.encode_files(paths, limit)
+            before, reported = self.summary.documents, None
+            for record, tokens in self._encode_files(paths, limit):
+                if validation and not before:
+                    trained.add(hash_document(tokens))
+                elif before and record is not reported and hash_document(tokens) in trained:
+                    self.summary.warn("text_validation_overlap", reported := record)
+                yield tokens
             if self.summary.documents == before:
                 why = self.summary.describe_warnings(self._options.length)
                 raise ProgramError(
@@ -175,7 +182,7 @@ class DocumentEncoder(ExitStack):
                 )
             self.summary.held_out = self.summary.documents - before if before else 0
 
-    def encode_files(self, paths: Iterable[Path], limit: int | None = None) -> Iterator[Tokens]:
+    def _encode_files(self, paths: Iterable[Path], limit: int | None) -> Iterator[tuple[Record, Tokens]]:
         """Yield the documents of all files. Leave a file after `limit` candidates, once any document was kept."""
         summary, length, before = self.summary, self._options.length, self.summary.documents
         for path in paths:
@@ -191,7 +198,7 @@ class DocumentEncoder(ExitStack):
                     self._check_ids(record, unmask(tokens))
                 if summary.count_document(record, sequences, length):
                     kept = [tokens[: length + 1] for tokens in sequences]
-                    yield join_pair(*kept) if self._options.pairs else kept[0]
+                    yield record, join_pair(*kept) if self._options.pairs else kept[0]
 
     def _encode_file(self, path: Path) -> Iterator[tuple[Record, Document]]:
         match detect_format(path, self._options.fields):
@@ -330,6 +337,11 @@ class DocumentEncoder(ExitStack):
         if len(invalid := ids[(ids < 0) | (ids >= size)]):
             raise ProgramError(Reason.of("text_token_id", where=record.location, value=invalid[0], limit=size - 1))
         return np.asarray(ids, np.int32)
+
+
+def hash_document(tokens: Tokens) -> int:
+    """Return a hash of the token ids, whichever of them are trained on."""
+    return xxhash.xxh3_64_intdigest(unmask(tokens).tobytes())
 
 
 def join_pair(chosen: Tokens, rejected: Tokens) -> Tokens:

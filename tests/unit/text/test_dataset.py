@@ -47,6 +47,13 @@ def test_validation_files_are_kept_apart_and_share_the_length(ctx, tmp_path):
         ctx.text_dataset(path, length=99, validation_files=held_out)
 
 
+def test_validation_records_that_are_trained_on_become_a_note(ctx, tmp_path):
+    one, two, three = ({"input_ids": [1, 2, last]} for last in (3, 4, 5))
+    held_out = write_records(tmp_path, three, three, one | {"labels": [-100, -100, 3]}).rename(tmp_path / "held.jsonl")
+    [_, note] = ctx.text_dataset(write_records(tmp_path, one, two, two), length=9, validation_files=held_out).notes
+    assert has_code(note, "text_validation_overlap", count=1, where=pattern("text_line", file="held.jsonl", line=3))
+
+
 def test_every_document_is_in_exactly_one_split(ctx, tmp_path, monkeypatch):
     monkeypatch.setattr(packing, "PACKING_WINDOW", 100)
     sizes = np.random.default_rng(0).integers(2, 39, 333).tolist()
