@@ -1,0 +1,76 @@
+"""Loading of Muster's exports in transformers and peft.
+
+Launched by torch_run. --cases is a JSON list of the arguments of `check_exports`; the results are written to --out.
+"""
+
+import argparse
+import json
+from pathlib import Path
+from typing import Any
+
+import torch
+import transformers
+from peft import AutoPeftModelForCausalLM, get_peft_model_state_dict
+from safetensors.torch import load_file
+from torch import nn
+
+Json = dict[str, Any]
+OPTIONS = {"experts_implementation": "eager"}
+"""The default kernel refuses the odd widths of the test models."""
+
+
+def check_exports(records: list[Json], base: str, folder: str, loss: float) -> Json:
+    """Compare the exports in a folder with each other, with their base, and with Muster's loss on the records."""
+    adapted = AutoPeftModelForCausalLM.from_pretrained(f"{folder}/peft", dtype=torch.float32, **OPTIONS)
+    expected = get_peft_model_state_dict(adapted, save_embedding_layers=False)
+    bad_keys = sorted(expected.keys() ^ load_file(f"{folder}/peft/adapter_model.safetensors").keys())
+    logits = [compute_logits(adapted, records)]
+    # For a multimodal model, the first class loads only the language model.
+    [architecture] = transformers.AutoConfig.from_pretrained(f"{folder}/hf").architectures
+    for kind in (transformers.AutoModelForCausalLM, getattr(transformers, architecture)):
+        model, problems = kind.from_pretrained(f"{folder}/hf", output_loading_info=True, **OPTIONS)
+        bad_keys += [str(key) for keys in problems.values() for key in keys]
+        logits.append(compute_logits(model, records))
+    labels = torch.tensor([label for record in records for label in record.get("labels", record["input_ids"])[1:]])
+    initial = compute_logits(kind.from_pretrained(base, dtype=torch.float32, **OPTIONS), records)
+    return {
+        "bad_keys": bad_keys,
+        "misrounded": list_misrounded(model, kind.from_pretrained(f"{folder}/bf16")),
+        "loss_error": abs(nn.functional.cross_entropy(logits[-1], labels).item() - loss),
+        "logits_error": (torch.stack(logits) - logits[-1]).abs().max().item(),
+        "change": (initial - logits[-1]).abs().max().item(),
+    }
+
+
+def compute_logits(model: nn.Module, records: list[Json]) -> torch.Tensor:
+    """Return the logits of all tokens that have a successor."""
+    inputs = [torch.tensor([record["input_ids"]]) for record in records]
+    return torch.cat([model(input_ids=ids, use_cache=False).logits[0, :-1] for ids in inputs])
+
+
+def list_misrounded(model: nn.Module, rounded: nn.Module) -> list[str]:
+    """Return the weights of `rounded` that are not those of `model` in bfloat16."""
+    exact = model.state_dict()
+    return [
+        name
+        for name, values in rounded.state_dict().items()
+        if values.dtype != torch.bfloat16 or not torch.equal(values, exact[name].bfloat16())
+    ]
+
+
+def main() -> None:
+    """Check all cases."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--cases", type=json.loads, required=True)
+    parser.add_argument("--data", type=Path, required=True)
+    parser.add_argument("--out", type=Path, required=True)
+    options, _ = parser.parse_known_args()
+    torch.set_num_threads(1)
+    records = [json.loads(line) for line in options.data.read_text(encoding="utf-8").splitlines()]
+    with torch.no_grad():
+        results = [check_exports(records, **case) for case in options.cases]
+    options.out.write_text(json.dumps({"results": results}), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()
