@@ -109,7 +109,7 @@ def test_small_data_is_packed_only_on_request():
 def test_the_preference_sample_is_previewed_as_pairs():
     shown = json.loads(run_dry(f"base {PROGRAM / 'preferences.jsonl'} --objective dpo --beta 0.5 --json").stdout)
     chosen, rejected = (span["text"] for span in shown["preview"]["sample"] if span["is_trained"])
-    assert len(chosen) < len(rejected)
+    assert len(chosen) > len(rejected)
     assert (shown["spec"]["params"]["dpo_beta"], shown["preview"]["counts"]["documents"]) == (0.5, 64)
 
 
