@@ -9,6 +9,8 @@ AutoTokenizer replaces the pre-tokenizer in SmolLM2's `tokenizer.json`. With tha
 
 Generation is greedy, for 128 tokens after a warm-up, and its time includes the prompt. Muster computes in fp32; the
 baseline is transformers' `generate` in the faster of fp32 and bf16.
+
+Exports are loaded for the small random models of the tests. DPO runs on the shipped pairs with a learning rate of 4e-4.
 """
 
 import os
@@ -16,8 +18,10 @@ import sys
 from pathlib import Path
 
 from benchmarks.finetuning.classifiers import compare_classifiers
+from benchmarks.finetuning.exports import compare_exports
 from benchmarks.finetuning.generation import compare_generation
 from benchmarks.finetuning.parity import compare_parity
+from benchmarks.finetuning.preferences import compare_preferences
 from benchmarks.finetuning.quickstart import compare_quickstart
 from benchmarks.finetuning.throughput import CORES
 from benchmarks.finetuning.tokenization import compare_tokenization
@@ -31,6 +35,8 @@ SECTIONS = {
     "tokenization": compare_tokenization,
     "classifiers": compare_classifiers,
     "generation": compare_generation,
+    "exports": compare_exports,
+    "dpo": compare_preferences,
 }
 
 
