@@ -55,7 +55,8 @@ class KeyGradient:
 
     def join(self) -> Tensor:
         """Return the gradient of all rows."""
-        return _join_rows([*self._finished, *self._open.values()])
+        self._finished += self._open.values()
+        return _join_rows(self._finished)
 
 
 class BlockwiseAttention(TiledOperator):
@@ -69,9 +70,10 @@ class BlockwiseAttention(TiledOperator):
     def construct(self, queries: Tensor, keys: Tensor, values: Tensor, positions: Tensor) -> Tensor:
         """Return the weighted values for each query."""
         check_shapes(queries.shape, keys.shape, values.shape, positions.shape)
-        q, k, v, outputs = _flatten(queries), _flatten(keys) * self.get_scale(queries), _flatten(values), []
+        q, k, v = map(_flatten, (queries, keys, values))
+        outputs, scale = [], self.get_scale(queries)
         for tile in self._list_tiles(positions, queries.shape[1], keys.shape[1]):
-            weights = _compute_weights(take_rows(q, tile.queries), take_rows(k, tile.keys), tile.mask)
+            weights = _compute_weights(take_rows(q, tile.queries) * scale, take_rows(k, tile.keys), tile.mask)
             outputs.append((tile.queries, multiply(AB, weights, take_rows(v, tile.keys))))
         return convert(_join_rows(outputs), values.dtype).reshape((*queries.shape[:3], -1))
 
@@ -79,20 +81,11 @@ class BlockwiseAttention(TiledOperator):
         self, queries: Tensor, keys: Tensor, values: Tensor, positions: Tensor, out: Tensor, gradient: Tensor
     ) -> tuple[Tensor | None, ...]:
         """Return the gradients of the queries, keys and values. They are computed in float32."""
-        scale = self.get_scale(queries)
-        q, k, v, d_out = _flatten(queries), _flatten(keys) * scale, _flatten(values), _flatten(gradient)
-        # The softmax's gradient subtracts each row's mean. As one more column of a matrix product, that is free.
-        means = (d_out * _flatten(out)).sum(1, keepdims=True)
-        v = ops.concat((v, -ops.ones((v.shape[0], 1), float32)), 1)
-        d_q, d_k, d_v = [], KeyGradient(), KeyGradient()
+        matrices = [_flatten(x) for x in (queries, out, gradient, keys, values)]
+        d_q, d_k, d_v, scale = [], KeyGradient(), KeyGradient(), self.get_scale(queries)
         for tile in self._list_tiles(positions, queries.shape[1], keys.shape[1]):
-            q_tile, d_tile, mean = (take_rows(x, tile.queries) for x in (q, d_out, means))
-            weights = _compute_weights(q_tile, k_tile := take_rows(k, tile.keys), tile.mask)
-            d_v.add(tile, multiply(ATB, weights, d_tile))
-            d_scores = multiply(ABT, ops.concat((d_tile, mean), 2), take_rows(v, tile.keys)) * weights
-            d_q.append((tile.queries, multiply(AB, d_scores, k_tile)))
-            d_k.add(tile, multiply(ATB, d_scores, q_tile))
-        found = _join_rows(d_q), d_k.join() * scale, d_v.join()
+            d_q.append((tile.queries, _differentiate_tile(tile, matrices, scale, d_k, d_v)))
+        found = _join_rows(d_q), d_k.join(), d_v.join()
         pairs = zip(found, (queries, keys, values), strict=True)
         return *(convert(each, like.dtype).reshape(like.shape) for each, like in pairs), None
 
@@ -113,6 +106,22 @@ class BlockwiseAttention(TiledOperator):
                     queries = np.arange(first * repeats, (first + count) * repeats)[:, None] * length + own
                     keys = np.arange(first, first + count)[:, None] * length + seen
                     yield Tile(first, queries.reshape(count, -1), keys, repeated)
+
+
+def _differentiate_tile(
+    tile: Tile, matrices: Sequence[Tensor], scale: float, d_k: KeyGradient, d_v: KeyGradient
+) -> Tensor:
+    """Add a tile's gradients of the keys and values, and return that of its queries."""
+    q, out, d_out = (take_rows(x, tile.queries) for x in matrices[:3])
+    k, v = (take_rows(x, tile.keys) for x in matrices[3:])
+    weights = _compute_weights(q := q * scale, k, tile.mask)
+    d_v.add(tile, multiply(ATB, weights, d_out))
+    # The softmax's gradient subtracts each row's mean. As one more column of a matrix product, that is nearly free.
+    means = _flatten(d_out * out).sum(1).reshape((*tile.queries.shape, 1))
+    ones = ops.ones((*tile.keys.shape, 1), float32)
+    d_scores = multiply(ABT, ops.concat((d_out, -means), 2), ops.concat((v, ones), 2)) * weights
+    d_k.add(tile, multiply(ATB, d_scores, q))
+    return multiply(AB, d_scores, k) * scale
 
 
 def _list_host_masks(positions: Tensor, size: int) -> Iterator[tuple[Array, Array, Tensor]]:
@@ -161,7 +170,9 @@ def _take_keys(x: Tensor, start: int, stop: int) -> Tensor:
     return x if stop - start == x.shape[1] else ops.gather(x, make_tensor(np.arange(start, stop, dtype=np.int32)), 1)
 
 
-def _join_rows(parts: Sequence[tuple[Array, Tensor]]) -> Tensor:
-    """Return the matrix of which each part holds some rows."""
+def _join_rows(parts: list[tuple[Array, Tensor]]) -> Tensor:
+    """Return the matrix of which each part holds some rows. It frees the parts, by emptying the list."""
+    order = np.argsort(np.hstack([rows for rows, _ in parts]), None, "stable")
     joined = ops.concat([values for _, values in parts], 1)
-    return take_rows(_flatten(joined), np.argsort(np.hstack([rows for rows, _ in parts]), None, "stable"))
+    parts.clear()
+    return take_rows(_flatten(joined), order)
