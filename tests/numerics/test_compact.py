@@ -84,6 +84,10 @@ def test_results_equal_those_of_float32_storage(trainer, execution, case, dtype,
         assert 0 < found["saved_bytes"] < 4 * WIDTH * WIDTH, "the tape keeps no widened weight"
 
 
+def test_the_tape_keeps_no_tensor_that_a_custom_gradient_ignores(trainer):
+    assert 0 < trainer("unread", "bfloat16", {"execution": "eager"})["saved_bytes"] < 4 * WIDTH * WIDTH
+
+
 @pytest.mark.endurance
 def test_copying_mode_gives_the_results_of_float32_storage(tmp_path):
     with open_trainer(tmp_path, MUSTER_ROAD="copied") as copying:
@@ -143,7 +147,7 @@ def test_a_checkpoint_is_never_rounded(tmp_path):
         resume(tmp_path, 1, params={"weights": write_weights(tmp_path, "bfloat16")}, steps=3)
 
 
-@pytest.mark.parametrize(("length", "table_type"), [(1024, "bfloat16"), slow(141, "float32")])
+@pytest.mark.parametrize(("length", "table_type"), [(2048, "bfloat16"), slow(141, "float32")])
 def test_the_recipe_has_the_hash_of_a_float32_model(tmp_path, length, table_type):
     folder, params = shutil.copytree(FIXTURES / "llama", tmp_path / "model"), LORA | {"length": length}
     tensors = {}

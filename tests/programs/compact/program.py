@@ -32,11 +32,30 @@ class Written(Frozen):
         return ops.matmul(x, self.weight)
 
 
+class Scale(nn.Cell):
+    def construct(self, x):
+        return x * 0.5
+
+    def bprop(self, x, out, gradient):
+        return ((gradient * 0.5).reshape(x.shape),)
+
+
+class Unread(Frozen):
+    """Has intermediate results of the size of its weight, which the backward pass does not need."""
+
+    def __init__(self):
+        super().__init__()
+        self.scale = Scale()
+
+    def construct(self, x):
+        return self.scale(ops.tile(x, (100, 1)))[: x.shape[0]].copy()
+
+
 class Network(nn.Cell):
     def __init__(self, embedding, case):
         super().__init__()
         self.embedding, self.trained, self.case = embedding, nn.Dense(WIDTH, WIDTH), case
-        kind = {"views": Views, "returned": Returned, "written": Written}.get(case, Frozen)
+        kind = {"unread": Unread, "views": Views, "returned": Returned, "written": Written}.get(case, Frozen)
         self.layers = nn.CellList([kind() for _ in range(LAYERS)])
 
     def construct(self, ids):
