@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from .models import expand_overrides, read_config
 from .models.family import Family
 from .models.load_balancing import add_load_balancing
+from .models.long_context import reduce_activations
 from .models.scope import Scope
 from .objectives import select_objective
 from .objectives.objective import Model
@@ -41,6 +42,7 @@ def build(ctx: "Context") -> Any:
             modules_to_save=root.list_saved_modules(),
             eval_prompts=ctx.asset(path) if (path := params.eval_prompts) and not path.startswith("/") else path,
         )
+    reduce_activations(ctx, training["network"])
     return ctx.Program(
         **add_load_balancing(ctx, config.experts, training),
         optimizer=partial(create_optimizer, ctx, params),

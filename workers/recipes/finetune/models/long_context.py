@@ -1,0 +1,74 @@
+"""Forms of the layers that need less activation memory, for sequences with blockwise attention."""
+
+from typing import TYPE_CHECKING
+
+from mindspore import Tensor, float32, nn, ops
+
+from .decoder import Decoder
+from .layers import MLP, HeadNorm, RMSNorm
+from .operators import broadcast, cast, matmul, rms_norm
+
+if TYPE_CHECKING:
+    from muster import Context
+
+CHUNK_ELEMENTS = 1 << 19
+
+
+def reduce_activations(ctx: "Context", network: nn.Cell) -> None:
+    """Give blockwise decoders these forms, and keep them uncompiled: a graph holds the operands of its last run."""
+    for _, decoder in list(network.cells_and_names()):
+        if isinstance(decoder, Decoder) and decoder.is_blockwise:
+            for layer in (*decoder.layers, decoder.norm):
+                replace_operators(layer)
+                ctx.eager(layer)
+
+
+def replace_operators(layer: nn.Cell) -> None:
+    """Replace the portable norms and the gates within a layer."""
+    for _, cell in list(layer.cells_and_names()):
+        if isinstance(cell, RMSNorm | HeadNorm) and cell.normalize is rms_norm:
+            cell.normalize = RecomputedNorm()
+        elif isinstance(cell, MLP):
+            cell.glu = ChunkedGate(cell.glu)
+
+
+def split_rows(*matrices: Tensor) -> list[list[Tensor]]:
+    """Return views of equal ranges of the matrices' rows."""
+    rows, step = matrices[0].shape[0], max(1, CHUNK_ELEMENTS // matrices[0].shape[1])
+    return [[x[begin : begin + step] for x in matrices] for begin in range(0, rows, step)]
+
+
+class RecomputedNorm(nn.Cell):  # type: ignore[misc]
+    """`rms_norm`, which saves only its input for the backward pass."""
+
+    def construct(self, x: Tensor, weight: Tensor, eps: float) -> Tensor:
+        return rms_norm(x, weight, eps)
+
+    def bprop(self, x: Tensor, weight: Tensor, eps: float, out: Tensor, gradient: Tensor) -> tuple[Tensor | None, ...]:
+        d_x, d_weight = zip(*(differentiate_norm(*rows, weight, eps) for rows in split_rows(x, gradient)), strict=True)
+        return cast(ops.concat(d_x), x.dtype), ops.stack(d_weight).sum(0), None
+
+
+def differentiate_norm(x: Tensor, gradient: Tensor, weight: Tensor, eps: float) -> tuple[Tensor, Tensor]:
+    """Return the gradients of the input and the weight of `rms_norm`, in float32."""
+    (rows, width), x, gradient = x.shape, cast(x, float32), cast(gradient, float32)
+    scale = broadcast(ops.rsqrt((x * x).sum(1, keepdims=True) / width + eps), (1, width))
+    unit, d_unit = x * scale, gradient * broadcast(weight.reshape(1, -1), (rows, 1))
+    along = broadcast((unit * d_unit).sum(1, keepdims=True) / width, (1, width))
+    return (d_unit - unit * along) * scale, matmul(ops.ones((1, rows), float32), gradient * unit)[0]
+
+
+class ChunkedGate(nn.Cell):  # type: ignore[misc]
+    """A gated linear unit whose gradient has temporaries for only a few tokens at a time."""
+
+    def __init__(self, glu: nn.Cell) -> None:
+        super().__init__()
+        self.glu = glu
+
+    def construct(self, gate: Tensor, up: Tensor) -> Tensor:
+        return self.glu.construct(gate, up)
+
+    def bprop(self, gate: Tensor, up: Tensor, out: Tensor, gradient: Tensor) -> tuple[Tensor, Tensor]:
+        d_gate, d_up = zip(*(self.glu.bprop(g, u, None, d) for g, u, d in split_rows(gate, up, gradient)), strict=True)
+        d_gate = ops.concat(d_gate)  # frees its chunks before the others are joined
+        return d_gate, ops.concat(d_up)
