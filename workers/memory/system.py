@@ -4,6 +4,7 @@ import ctypes
 import mmap
 import os
 import re
+import resource
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -43,6 +44,16 @@ def read_available_memory(root: Path = Path("/")) -> int:
             cache = sum(int(counts.get(f"total_{name}", counts.get(name, 0))) for name in PAGE_CACHE)
             available.append(limit - int(path.with_name(usage).read_text()) + cache)
     return min(available)
+
+
+def read_reservable_memory() -> int:
+    """Return the bytes that a process can map without using them and still fork, or 0 if mappings are limited."""
+    with suppress(OSError):  # hidden from a container
+        is_strict = Path("/proc/sys/vm/overcommit_memory").read_text().strip() == "2"
+        limits = {resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA)}
+        if not is_strict and limits == {resource.RLIM_INFINITY}:
+            return read_counters(Path("/proc/meminfo"))["MemTotal"] // 2
+    return 0
 
 
 def count_oom_kills() -> int:

@@ -1,8 +1,5 @@
 """Construction of a rank's block executor. The program is traced once; another layout needs no recompilation."""
 
-from workers.compute.tensor_parallel.vocabulary import TablePartition
-from workers.compute.blocks.widening import list_compactable
-from workers.numerics.widening import HALF_TYPES
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
@@ -18,20 +15,26 @@ from workers.compute.blocks.forward import BlockNetwork
 from workers.compute.blocks.memory import ParameterStore, generate_values
 from workers.compute.blocks.structure import Structure
 from workers.compute.blocks.tracing import Example, Traced, generate_weights, run_trace, trace_network
+from workers.compute.blocks.widening import list_compactable
 from workers.compute.cells.parameters import buffers, set_trained
+from workers.compute.device.runtime import is_cpu_target
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.engine.model import Model
 from workers.compute.engine.network import Network
 from workers.compute.internals.autograd import check_autograd
+from workers.compute.internals.memory_pool import enlarge_pool_blocks
 from workers.compute.loading.initialization import InitialWeights
 from workers.compute.loading.recomputing import find_recomputed
 from workers.compute.optimizers.eager.sharder import OptimizerSharder
 from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.compute.rng.substitution import replace_eager_operators
+from workers.compute.tensor_parallel.vocabulary import TablePartition
+from workers.memory.system import read_reservable_memory
 from workers.numerics.mesh import Mesh
 from workers.numerics.placement import Use, order_calls, place_parameters
 from workers.numerics.stage_partition import StageRanges
 from workers.numerics.state import Array
+from workers.numerics.widening import HALF_TYPES
 from workers.program import Program
 
 Table = Mapping[str, Sequence[Use]]
@@ -44,6 +47,8 @@ class BlockProgram:
 
     def __init__(self, program: Program, work: Work) -> None:
         check_autograd()
+        if is_cpu_target():
+            enlarge_pool_blocks(read_reservable_memory())
         program.network.check_names_and_refresh_name()
         self._initial: InitialWeights | None = InitialWeights(program, work.seed)
         self.initial_bytes = self._initial.nbytes

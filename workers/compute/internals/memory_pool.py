@@ -25,6 +25,8 @@ ON_ACCELERATORS = {
     HIGH_WATER_MARK: "max_memory_allocated",
 }  # fmt: skip
 """The functions of `ms.runtime` that replace the accessors."""
+SET_BLOCK_SIZES = "_ZN9mindspore6device21DynamicMemPoolBestFit19SetMemAllocUintSizeEmm"
+DEFAULT_BLOCK_BYTES = 1 << 30
 PT_LOAD, PF_X, PF_W = 1, 1, 2
 
 
@@ -35,6 +37,19 @@ def read_pool(accessor: str) -> int:
     if (found := _find_pool()) is None or not hasattr(found[0], accessor):
         return 0
     return int(ctypes.CFUNCTYPE(ctypes.c_size_t, ctypes.c_void_p)((accessor, found[0]))(found[1]))
+
+
+def enlarge_pool_blocks(size: int) -> None:
+    """Make the CPU pool grow by `size` bytes after its first block. Pages take memory only once they are used.
+
+    With its default of equal 1 GiB blocks, a second pass fills them in another order, and so touches all their pages.
+    The public `set_memory` can be called only once, which is left to the program.
+    """
+    if (found := _find_pool()) is not None and hasattr(found[0], SET_BLOCK_SIZES):
+        signature = ctypes.CFUNCTYPE(None, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_size_t)
+        signature((SET_BLOCK_SIZES, found[0]))(
+            found[1], max(1, size // DEFAULT_BLOCK_BYTES) * DEFAULT_BLOCK_BYTES, DEFAULT_BLOCK_BYTES
+        )
 
 
 def probe_pool() -> bool:
