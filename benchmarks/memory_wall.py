@@ -1,7 +1,7 @@
 """LoRA on a model with Qwen3-4B's shapes, on 4 tensor-parallel ranks of at most 3.5 GB each.
 
 The weights are generated, and take 8 GB in bf16. All projections of all 36 layers have rank-8 adapters. A job trains
-for two steps of one 512-token sequence each, with activation recomputation.
+for two steps of one 512-token sequence each, with activation recomputation and blockwise attention.
 
 One job loses a rank after its first checkpoint, and must end with the hash of an undisturbed job. A rank's peak RSS is
 the higher of both jobs, and includes startup, saving and restoring. `muster plan` runs first, in its own process.
@@ -57,7 +57,7 @@ def build_spec(folder: Path, config: Json) -> Json:
     tokens = np.random.default_rng(0).integers(0, config["vocab_size"], STEPS * (LENGTH + 1), np.int32)
     np.save(folder / "tokens.npy", tokens)
     params = PLAIN_ADAMW | {"model": str(write_model(folder / "model", config)), "data": str(folder / "tokens.npy")}
-    params |= {"lora": 8, "lora_targets": "all-linear", "length": LENGTH, "parts": RANKS}
+    params |= {"lora": 8, "lora_targets": "all-linear", "length": LENGTH, "parts": RANKS, "blockwise_above": 256}
     spec = {"params": params, "resources": {"memory": LIMIT_BYTES}, "steps": STEPS, "recompute": "all"}
     return spec | {"execution": "blocks", "shards": 1, "shard_batch": 1, "limits": TIMEOUTS}
 
