@@ -30,7 +30,7 @@ def compare_exports(service: Service, workload: Workload, report: Report) -> Non
     for key, goal in (("bad_keys", "no missing or unexpected key"), ("misrounded", "bf16 is rounded as in PyTorch")):
         count = sum(len(found[key]) for found in results)
         report.goal(f"{subject}: {goal}", count, not count)
-    for key, goal in (("loss_error", "Muster's evaluation loss"), ("logits_error", "equal logits in hf and peft")):
+    for key, goal in (("loss_error", "Muster's evaluation loss"), ("logits_error", "equal fp64 logits in peft")):
         errors = [found[key] for found in results]
         report.goal(f"{subject}: {goal}, within {TOLERANCE:g}", max(errors), all(item <= TOLERANCE for item in errors))
 

@@ -44,6 +44,7 @@ def check_exports(records: list[Json], base: str, folder: str, loss: float) -> J
 
 def compute_logits(model: nn.Module, records: list[Json]) -> torch.Tensor:
     """Return the logits of all tokens that have a successor."""
+    model.double()  # in float32, PyTorch's own rounding error on the random Qwen3.5 MoE is about the tolerance
     inputs = [torch.tensor([record["input_ids"]]) for record in records]
     return torch.cat([model(input_ids=ids, use_cache=False).logits[0, :-1] for ids in inputs])
 
