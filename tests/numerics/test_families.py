@@ -1,6 +1,7 @@
 """The model families, compared with transformers and peft (finetune/generate.py and generate_qwen.py)."""
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -137,3 +138,12 @@ def test_sparse_hybrid_losses_follow_transformers_in_other_modes(tmp_path, param
     losses = [record.value for record in train(PROGRAM, 1, tmp_path, **job).records if record.name == "loss"]
     with np.load(FIXTURES / "qwen3_5_moe-3.npz") as expected:
         np.testing.assert_allclose(losses, expected["losses"][:3], rtol=0, atol=tolerance)
+
+
+@pytest.mark.endurance
+def test_an_edited_recipe_with_experts_passes_the_conformance_check(tmp_path, monkeypatch):
+    monkeypatch.delenv("MUSTER_CONFORMANCE")
+    with (shutil.copytree(PROGRAM, tmp_path / "code") / "training.py").open("a") as file:
+        file.write("# edited\n")
+    job = describe_reference_job("qwen3_5_moe", LORA, execution="eager") | {"epochs": 3}
+    assert train(tmp_path / "code", 1, tmp_path / "run", **job).result.conformance[0].outcome == "passed"
