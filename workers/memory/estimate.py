@@ -198,7 +198,9 @@ def _estimate_activations(
         runs[run][1] + sum(count * saved for count, (saved, _) in zip(counts, runs, strict=True))
         for run, *counts in _count_in_flight(layout.schedule, layout.stages, mesh.stage, len(micro_batches))
     )
-    return max([profile.process.pool, *peaks])
+    # The outputs that recomputation keeps are NumPy's copies, so they cannot reuse the pool's pages.
+    kept = sum(sum(call.output_bytes) for call in _list_calls(trace, mesh, stages) if call.cost.is_recomputed)
+    return max([profile.process.pool + kept, *peaks])
 
 
 def _estimate_pass(trace: Trace, calls: tuple[int, int], remote: float, trained: Mapping[str, int]) -> tuple[int, int]:
