@@ -3,11 +3,9 @@
 Tensors are always updated in place, because compiled graphs keep using the original memory.
 """
 
-from collections.abc import Collection
-from workers.numerics.widening import widen_chunks
 import hashlib
 from abc import abstractmethod
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -17,6 +15,7 @@ from numpy.typing import NDArray
 
 from workers.common.errors import DivergenceError
 from workers.common.messages.reason import Reason
+from workers.numerics.widening import widen_chunks
 
 Array = NDArray[Any]
 EMPTY = b"\0" * 32

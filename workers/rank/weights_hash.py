@@ -4,7 +4,6 @@ Rank 0 streams the tensors through one hash in name order, holding one remote ch
 digest.
 """
 
-from workers.numerics.widening import widen
 import hashlib
 import sys
 from collections.abc import Iterator
@@ -20,6 +19,7 @@ from workers.common.storage.interface import CHUNK_BYTES, Chunk
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import decode, encode
 from workers.numerics.state import State, encode_hash_prefix
+from workers.numerics.widening import widen
 
 Named = tuple[str, str, tuple[int, ...]]
 """A weight's name, type and shape."""

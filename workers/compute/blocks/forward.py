@@ -1,7 +1,5 @@
 """The forward pass of the block executor: runs the user's `construct` and intercepts its calls of blocks."""
 
-from workers.compute.cells.compact import is_compact
-from workers.compute.blocks.widening import WideningBuffers, call_widened
 import inspect
 import random
 from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
@@ -38,7 +36,9 @@ from workers.compute.blocks.python_state import Change, join_names
 from workers.compute.blocks.structure import LOSS, Block, Structure, restoring_modes
 from workers.compute.blocks.tape import Record, Tape, Variable
 from workers.compute.blocks.trees import Tree, flatten, unflatten
+from workers.compute.blocks.widening import WideningBuffers, call_widened
 from workers.compute.cells.chain import is_chain
+from workers.compute.cells.compact import is_compact
 from workers.compute.cells.graphs import describe_loss, weigh_loss
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.cells.precision import COMPUTE_DTYPES

@@ -4,7 +4,6 @@ Cells with equal signatures compute the same function of their parameters. A sig
 constants such as a layer index. Unknown objects compare by identity.
 """
 
-from workers.compute.cells.compact import is_compact
 from collections.abc import Hashable, Iterable, Sequence
 from functools import partial
 from types import FunctionType, MethodType, ModuleType
@@ -15,6 +14,7 @@ import xxhash
 from mindspore import Parameter, Tensor, nn, ops
 
 from workers.compute.blocks.trees import PLAIN
+from workers.compute.cells.compact import is_compact
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.internals.cells import CONTENTS, HOOKS
 from workers.compute.rng.dropout import Hashing

@@ -3,8 +3,6 @@
 The others alias a placeholder of NaNs, so that reading one by mistake cannot go unnoticed.
 """
 
-from workers.numerics.widening import narrow
-from workers.compute.cells.compact import attach_storage, get_storage
 import ctypes
 import math
 import mmap
@@ -18,12 +16,14 @@ from typing import Any
 import numpy as np
 from mindspore import Parameter
 
+from workers.compute.cells.compact import attach_storage, get_storage
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import LINK, BorrowedArray, Value, borrow, make_tensor, to_numpy_type, view_tensor
 from workers.compute.internals import autograd
 from workers.compute.internals.linking import LIBC
 from workers.compute.optimizers.memory import allocate_like
 from workers.numerics.state import Array
+from workers.numerics.widening import narrow
 
 TILE_BYTES = 257 * mmap.PAGESIZE
 """A prime number of pages, so that the rows of a matrix do not repeat early."""

@@ -128,7 +128,7 @@ class Structure:
             for path, cell in root.cells_and_names()
         }
         """Every cell and function as a block, by id."""
-        self.cells = [block.function for block in self.blocks.values()]
+        self.cells: list[Any] = [block.function for block in self.blocks.values()]
         for function in (program.loss, program.evaluate.sums if program.evaluate else None):
             if function is not None:
                 self.blocks.setdefault(id(function), Block(LOSS, function, kinds))

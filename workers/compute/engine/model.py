@@ -1,6 +1,5 @@
 """A rank's share of the model in any execution mode: its parameters, gradient buffers, loss scale and optimizer."""
 
-from workers.compute.cells.compact import get_storage, is_compact
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
@@ -10,6 +9,7 @@ from mindspore import Parameter
 from workers.collectives.tied import TiedWeight
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Precision
+from workers.compute.cells.compact import get_storage, is_compact
 from workers.compute.cells.loss_scale import LOSS_SCALE_KEY, LossScale
 from workers.compute.cells.parameters import buffers
 from workers.compute.device.arrays import LINK, Value, wait_for

@@ -16,7 +16,8 @@ from workers.compute.device.arrays import LINK, allocate_tensor, make_tensor, re
 from workers.compute.internals.cells import get_own_parameters
 from workers.compute.operators.tiles import AB, ABT, ATB, TiledOperator, convert, multiply
 
-Weights, Sizes = tuple[Tensor, ...], tuple[int, ...]
+Weights = tuple[Tensor, ...]
+Sizes = tuple[int, ...]
 
 
 class GroupedLinear(TiledOperator):

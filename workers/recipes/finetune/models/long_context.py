@@ -45,7 +45,7 @@ class RecomputedNorm(nn.Cell):  # type: ignore[misc]
         return rms_norm(x, weight, eps)
 
     def bprop(self, x: Tensor, weight: Tensor, eps: float, out: Tensor, gradient: Tensor) -> tuple[Tensor | None, ...]:
-        d_x, d_weight = zip(*(differentiate_norm(*rows, weight, eps) for rows in split_rows(x, gradient)), strict=True)
+        d_x, d_weight = zip(*(differentiate_norm(a, d, weight, eps) for a, d in split_rows(x, gradient)), strict=True)
         return cast(ops.concat(d_x), x.dtype), ops.stack(d_weight).sum(0), None
 
 
