@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -268,3 +269,20 @@ def test_overrides_of_a_multimodal_model_go_to_its_language_model(rope):
     assert (config.rope["rope_type"], config.rotary_dim, config.tie_word_embeddings) == ("yarn", 128, True)
     assert exported["text_config"]["rope_parameters"] == YARN | MROPE
     assert exported["tie_word_embeddings"] is exported["text_config"]["tie_word_embeddings"] is True
+
+
+@pytest.mark.parametrize(
+    ("params", "rows", "length", "is_chunked"),
+    [
+        ({}, 151936, 256, False),
+        ({}, 151936, 264, True),
+        ({}, 37, 776, True),
+        ({"lora": 8}, 49152, 64, True),
+        ({"lora": 8}, 37, 64, False),
+        ({"lora": 8, "lora_head": True}, 49152, 64, False),
+    ],
+)
+def test_large_logits_and_large_frozen_heads_are_chunked(params, rows, length, is_chunked):
+    ctx = SimpleNamespace(VocabCrossEntropy=lambda head, reduction, chunk_size: bool(chunk_size))
+    head = [SimpleNamespace(shape=(rows, 576), size=rows * 576)]
+    assert settings.create_loss(ctx, read_params(**params), head, [length]) == is_chunked

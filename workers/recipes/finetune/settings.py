@@ -19,6 +19,8 @@ LEARNING_RATE, LORA_LEARNING_RATE = 2e-5, 1e-3
 MAX_SHORT_LENGTH, LOSS_CHUNK_SIZE = 768, 2048
 MAX_WHOLE_LENGTH, MAX_WHOLE_LOGITS = 256, 1 << 25
 """A short sequence's logits are chunked too if it exceeds both."""
+MAX_WIDENED_HEAD = 1 << 24
+"""With LoRA, so are those of a frozen head with more elements, which can then stay in 16 bits."""
 POSITIVE = (lambda value: value > 0, "a positive number")
 FRACTION = (lambda value: value < 1, "a fraction below 1")
 
@@ -169,6 +171,7 @@ def create_loss(
 ) -> Any:
     """Return the output head and its cross-entropy, for sequences that are padded to `lengths`."""
     is_large = max(lengths) > max(MAX_WHOLE_LENGTH, MAX_WHOLE_LOGITS // sum(part.shape[0] for part in head))
+    is_large |= params.lora > 0 and not params.lora_head and sum(part.size for part in head) > MAX_WIDENED_HEAD
     chunk_size = LOSS_CHUNK_SIZE if is_large or is_long_context(params, lengths) else None
     return ctx.VocabCrossEntropy(head, reduction=reduction, chunk_size=chunk_size)
 
