@@ -1,10 +1,10 @@
 """Step time and losses of a mixture of experts and of Qwen3.5, compared with transformers and peft.
 
 The models have two layers of width 1,024 and generated weights. Their vocabulary is small, so the layers take nearly
-all the time. The Qwen3-MoE has 64 experts of width 384 and top-4 routing; transformers runs it with and without grouped
-products. The Qwen3.5 has one Gated DeltaNet layer and one attention layer. Both frameworks train in fp32 on one thread,
-for five steps of one document of 1,024 tokens. A step time is the median. Each setting runs once, or three times with
-`--full`.
+all the time. The Qwen3-MoE has 64 experts of width 384 and top-4 routing; transformers runs it with grouped products.
+The Qwen3.5 has one Gated DeltaNet layer and one attention layer. Both frameworks train in fp32 on one thread, for five
+steps of one document of 1,024 tokens. A step time is the median. Each setting runs once. With `--full`, it runs three
+times, and transformers also tries its slower loop over the experts.
 """
 
 import json
@@ -42,20 +42,20 @@ def train_transformers(params: Json, experts: str) -> Run:
     return Run(found["peak"] / 1e9, median(found["seconds"]), found["losses"])
 
 
-def compare_case(report: Report, name: str, model: Path, method: Json, rounds: int) -> None:
+def compare_case(report: Report, name: str, model: Path, method: Json, is_full: bool) -> None:
     """Run both frameworks in turns, and compare Muster with the faster setting of transformers."""
     data, has_experts = write_tokens(model, LENGTH), "num_experts" in MODELS[model.name]
     params = PLAIN_ADAMW | method | {"model": str(model), "data": str(data), "length": LENGTH, "weight_decay": 0}
     sides = {"Muster": partial(train_muster, model, LENGTH, {"params": params, "epochs": STEPS})}
-    for experts in ("grouped_mm", "eager") if has_experts else ("",):
+    for experts in ("grouped_mm", *["eager"] * is_full) if has_experts else ("",):
         sides[f"transformers {experts}".strip()] = partial(train_transformers, params, experts)
-    runs = alternate(sides, rounds)
+    runs = alternate(sides, 3 if is_full else 1)
     seconds = {side: [run.step_seconds for run in each] for side, each in runs.items()}
     for side, each in runs.items():
         report.row(name, side, median(seconds[side]), median([run.peak_gb for run in each]))
     ours, theirs = seconds.pop("Muster"), min(seconds.values(), key=median)
     report.compare(f"{name}, step of {LENGTH:,} tokens", "s", ours, {"transformers": theirs})
-    error = float(np.ptp([each[0].losses for each in runs.values()], 0).max())
+    error = float(np.ptp([each[0].losses for each in runs.values()][:2], 0).max())
     report.goal(f"{name}: losses within {LOSS_TOLERANCE:g} of transformers'", error, error <= LOSS_TOLERANCE)
     if has_experts:
         ratio = median(ours) / median(theirs)
@@ -68,7 +68,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="muster-families-") as scratch:
         call_reference(*(("save_random_model", Path(scratch, x), x, SIZES | MODELS[x], "2GB") for x in MODELS))
         for name, (model, method) in CASES.items():
-            compare_case(report, name, Path(scratch, model), method, 3 if given.full else 1)
+            compare_case(report, name, Path(scratch, model), method, given.full)
     return report.end(given.check)
 
 
