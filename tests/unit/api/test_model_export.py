@@ -287,3 +287,12 @@ def test_a_multimodal_export_has_the_vision_encoder_of_its_base(bench, client, b
         bench.storage.replace(key, [damaged])
         with pytest.raises(MusterError, match=pattern("export_weights_damaged")):
             client.export_model(job, tmp_path / "damaged")
+
+
+def test_bfloat16_keeps_the_float32_weights_of_linear_attention(bench, client, base, tmp_path):
+    dtypes = {"0.linear_attn.A_log": "F32", "0.linear_attn.norm.weight": "F32", "0.linear_attn.dt_bias": "BF16"}
+    job = create_job(bench, HuggingFace(base), names=(tensors := dict.fromkeys(dtypes, WEIGHT)))
+    save(bench, job, 5, tensors, {name: {"name": name} for name in dtypes})
+    client.export_model(job, folder := tmp_path / "model", dtype="bf16")
+    assert {name: item["dtype"] for name, item in deserialize((folder / "model.safetensors").read_bytes())} == dtypes
+    assert read_json(folder, "config")["dtype"] == "bfloat16"

@@ -18,6 +18,8 @@ from workers.weights.reading import explain_errors, hash_weights, measure_weight
 FILE_NAMES = {"hf": ("config.json", "model.safetensors"), "peft": ("adapter_config.json", "adapter_model.safetensors")}
 """An adapter folder has no config.json, so that transformers fails without peft instead of ignoring the adapter."""
 MAX_NAMED = 3
+UNROUNDED = (".linear_attn.A_log", ".linear_attn.norm.weight")
+"""Suffixes of the weights that published Qwen3.5 checkpoints keep in float32."""
 
 
 def encode_folder(
@@ -36,7 +38,8 @@ def encode_folder(
     config_name, weights_name = FILE_NAMES[format]
     small = metadata.files | {config_name: encode_json(config)}
     files: dict[str, Iterable[Chunk]] = {name: [data] for name, data in small.items()}
-    files[weights_name] = explain_errors(encode_safetensors(cast_weights(tensors, dtype), {"format": "pt"}))
+    kept = {name: tensor for name, tensor in tensors.items() if name.endswith(UNROUNDED)}
+    files[weights_name] = explain_errors(encode_safetensors({**cast_weights(tensors, dtype), **kept}, {"format": "pt"}))
     return files | {"muster.json": _encode_record(storage, checkpoint, spec, metadata)}
 
 
