@@ -1,4 +1,4 @@
-"""Normalization of TRL's and LLaMA-Factory's preference records to two conversations with a common prompt."""
+"""Normalization of TRL, LLaMA-Factory and ms-swift preference records to two conversations with a common prompt."""
 
 import re
 from itertools import takewhile
@@ -25,7 +25,7 @@ from workers.text.schemas import (
 )
 
 PAIR_FIELDS = ("chosen", "chosen_messages"), ("rejected", "rejected_messages")
-PREFERENCE_FIELDS = FIELDS.union(*PAIR_FIELDS)
+PREFERENCE_FIELDS = FIELDS.union(*PAIR_FIELDS, ["rejected_response"])
 SERIALIZED_MESSAGES = re.compile(
     r"""\s*(\[\s*)?\{(?=.*["'](content|value)["']\s*:).*["'](role|from)["']\s*:\s*["'](assistant|gpt|user|human)["']""",
     re.DOTALL,
@@ -35,8 +35,10 @@ SERIALIZED_MESSAGES = re.compile(
 
 def parse_preference(record: Record, *, is_plain: bool) -> list[Conversation]:
     """Return the chosen and the rejected conversation. `is_plain` if the template only concatenates the messages."""
-    fields = [find_field(record, names) or names[0] for names in PAIR_FIELDS]
+    fields = _select_fields(record)
     answers = [_parse_answer(record, field) for field in fields]
+    if fields[0] == "messages" and answers[1][0]["role"] == "assistant":  # an alternative to the last message
+        answers[1] = [dict(message) for message in answers[0][:-1]] + answers[1]
     if any(each[0]["role"] != "assistant" for each in answers):  # whole conversations, which include the prompt
         shared = _count_common(answers[0][:-1], answers[1][:-1])
         prompt, answers = answers[0][:shared], [each[shared:] for each in answers]
@@ -53,6 +55,14 @@ def parse_preference(record: Record, *, is_plain: bool) -> list[Conversation]:
     if answers[0] == answers[1]:
         record.warnings.append("text_pair_equal")
     return [build_conversation(record, mask_answers(prompt) + each) for each in answers]
+
+
+def _select_fields(record: Record) -> list[str]:
+    """Return the fields of the chosen and the rejected side. ms-swift adds the latter to a supervised record."""
+    chosen, rejected = (find_field(record, names) for names in PAIR_FIELDS)
+    if not chosen and (added := find_field(record, ("rejected_response", "rejected_messages"))):
+        chosen, rejected = find_field(record, ("response", "messages")), added
+    return [chosen or "chosen", rejected or "rejected"]
 
 
 def _parse_answer(record: Record, field: str) -> list[Message]:
