@@ -1,5 +1,6 @@
 """Reading of prompts, in the formats and schemas of the training data."""
 
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -8,6 +9,7 @@ from typing import Any
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.text import schemas
+from workers.text.preferences import PAIR_FIELDS, PREFERENCE_FIELDS, parse_preference
 from workers.text.readers.files import read_file
 from workers.text.readers.record import Record, find_field
 from workers.text.schemas import Message
@@ -36,7 +38,7 @@ class Prompt:
 
 def read_prompts(path: Path, limit: int | None = None) -> list[Prompt]:
     """Return the first prompts of a file. A text file has one per line. Raises ProgramError."""
-    return [_parse_prompt(record) for record in islice(read_file(path, schemas.FIELDS), limit)]
+    return [_parse_prompt(record) for record in islice(read_file(path, PREFERENCE_FIELDS), limit)]
 
 
 def read_evaluation_prompts(path: Path) -> list[Prompt]:
@@ -55,6 +57,9 @@ def _parse_prompt(record: Record) -> Prompt:
         messages = schemas.parse_history(record) + schemas.parse_prompt(record, field)
     elif find_field(record, ("text",)):
         messages = [{"role": "user", "content": record.text("text")}]
+    elif all(find_field(record, names) for names in PAIR_FIELDS):
+        with suppress(ProgramError):  # its advice is about training
+            messages = parse_preference(record, is_plain=False)[0].messages
     while messages and messages[-1]["role"] == "assistant":
         messages.pop()
     if not any(message["role"] == "user" for message in messages):

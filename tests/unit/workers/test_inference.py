@@ -108,6 +108,7 @@ def test_invalid_or_ineffective_sampling_options_are_refused(temperature, option
         ("a.txt", "\ufeff你好, a\r\n\r\n"),
         ("a.csv", 'Question;answer\n"你好, a";x\n'),
         ("a.jsonl", json.dumps({"prompt": USER["content"], "chosen": "x", "rejected": "y"})),
+        ("a.jsonl", json.dumps({x: [USER, {"role": "assistant", "content": x}] for x in ("chosen", "rejected")})),
         ("a.json", json.dumps([{"messages": [USER, {"role": "assistant", "content": "x"}]}])),
     ],
 )
