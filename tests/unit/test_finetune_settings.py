@@ -286,3 +286,8 @@ def test_large_logits_and_large_frozen_heads_are_chunked(params, rows, length, i
     ctx = SimpleNamespace(VocabCrossEntropy=lambda head, reduction, chunk_size: bool(chunk_size))
     head = [SimpleNamespace(shape=(rows, 576), size=rows * 576)]
     assert settings.create_loss(ctx, read_params(**params), head, [length]) == is_chunked
+
+
+def test_a_quantized_model_is_refused_without_listing_its_modules():
+    with pytest.raises(ValueError, match="is 'fp8'; expected no value; use the unquantized model"):
+        read_config({"quantization_config": {"quant_method": "fp8", "modules_to_not_convert": ["lm_head"]}})

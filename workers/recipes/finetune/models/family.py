@@ -25,7 +25,6 @@ FIXED = {
     "attention_dropout": 0,
     "is_causal": True,
     "rope_interleaved": False,
-    "quantization_config": None,
     "auto_map": None,
 }
 """Options of which the decoder implements one value."""
@@ -124,6 +123,9 @@ class Family:
         return {**ropes, "windows": windows, "attention_scale": scale, "delta_net": delta_net}
 
     def _check_architecture(self, config: Mapping[str, Any]) -> None:
+        quantization, expected = config.get("quantization_config"), "no value; use the unquantized model"
+        method = quantization.get("quant_method", quantization) if isinstance(quantization, dict) else quantization
+        require(quantization is None, "config.json: quantization_config", method, expected)
         own = {self.activation_field: self.activation, "architectures": [self.architecture]}
         for name, supported in {**FIXED, **self.fixed, **own}.items():
             require_choice(f"config.json: {name}", config.get(name, supported), [supported])
