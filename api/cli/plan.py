@@ -86,6 +86,8 @@ def plan(
         candidates = [layout | labels for layout in layouts]
         limit = on_devices.usable_memory(cluster)
         note = f"{on_devices.describe_model(parsed)}\n{on_devices.describe_transports(host_path, transport)}"
+        if not length and not any(layout["fits"] for layout in layouts):
+            note += "\nNo layout fits at the model's maximum sequence length; set --length to the training length."
     elif not model.exists() and JOB.fullmatch(str(model)):
         _reject_options(
             context, (*DEVICE_OPTIONS, *LOCAL_OPTIONS, "changes"), "for a job, which is planned from its stored profile"

@@ -74,3 +74,12 @@ def test_a_misspelt_field_of_a_config_is_refused(tmp_path: Path) -> None:
 def test_job_is_planned_from_its_cost_profile() -> None:
     code, shown = planned("a1b2c3d4e5", "--ranks", "4", "--set", "shards=8")
     assert (code, "--set has no effect for a job" in shown) == (3, True)
+
+
+def test_length_is_suggested_if_the_maximum_does_not_fit(tmp_path: Path) -> None:
+    config = {"model_type": "qwen3", "hidden_size": 1024, "num_hidden_layers": 2, "num_attention_heads": 32}
+    config |= {"vocab_size": 151936, "intermediate_size": 3072, "max_position_embeddings": 262144}
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    arguments = str(tmp_path), "--device", "A100", "--ranks", "1"
+    assert "set --length" in planned(*arguments)[1]
+    assert "set --length" not in planned(*arguments, "--length", "262144")[1]
