@@ -37,7 +37,7 @@ from workers.common.local_spec import (
 )
 from workers.common.spec.model import JobFields
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import Checkpoint, read_lineage, retire
+from workers.common.storage.lineage import Checkpoint, read_lineage, retire, select_kept
 from workers.common.storage.verifying import find, find_best_step
 from workers.common.wire.frames import read_frame, send_frame, unpack
 from workers.common.wire.protocol import Layout, Member, MemoryBudget, Plan, Restore, encode
@@ -181,8 +181,9 @@ class LocalRun:
         storage = FolderStorage(self.scratch / "storage")
         try:
             saved = [entry for entry in read_lineage(storage, "local") if isinstance(entry, Checkpoint)]
+            needed = select_kept(saved, {saved[-1].number}, self.spec.checkpoint.keep_every)
             for entry in saved[: -self.spec.checkpoint.keep]:
-                if entry.step != saved[-1].best_step:
+                if entry.number not in needed:
                     retire(storage, "local", entry.number)
         except (OSError, WorkerError) as error:
             self.wrote(self.ranks.index(rank), f"Muster: cannot delete old checkpoints: {error}")
@@ -254,6 +255,8 @@ def _raise_failures(ranks: Sequence[LocalRank], folder: Path) -> None:
     for number, rank in enumerate(ranks):
         if (failure := rank.report.failure) is not None:
             why = f"{own_line(failure, folder)}{failure.summary}"
+            if failure.kind == "corruption":  # every rank reports it, with the last trusted step
+                raise LocalFailed(why)
             raise LocalFailed(f"rank {number} failed at step {failure.step}: {why}\n{failure.traceback}")
         if rank.exit is not None and rank.report.state not in ("finished", "stopped"):
             how = f"by signal {rank.exit.signal}" if rank.exit.signal else f"with exit code {rank.exit.code}"

@@ -249,7 +249,7 @@ def test_cancelled_job_leaves_no_processes(muster: Muster, tmp_path: Path) -> No
     [
         ("import", "there_is_no_such_module"),
         pytest.param("build", pattern("refused_returned"), marks=pytest.mark.endurance),
-        ("nan", pattern("refused_loss")),
+        ("nan", pattern("anomaly_failed")),
         ("raise", "ValueError: sample 50 is bad"),
         pytest.param("exit", pattern("crashed", how=pattern("by_code", number=0)), marks=pytest.mark.endurance),
         ("segv", pattern("crashed", how=pattern("by_signal", number=11))),

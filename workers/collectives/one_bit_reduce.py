@@ -65,8 +65,7 @@ class OneBitReduce:
     ) -> None:
         self._group, self._shards = group, range(*groups.shards)
         self._slots = {slot.name: slot for slot in layout.slots}
-        sizes = {slot.name: slot.end - slot.begin for slot in layout.gradients}
-        sizes = {name: size for name, size in sizes.items() if size >= one_bit.MIN_VALUES}
+        sizes = one_bit.select_quantized(layout)
         self.names = frozenset(sizes)
         """The quantized slots, whose ranges in the partial sums are ignored."""
         bounds = pairwise(accumulate(map(one_bit.count_blocks, sizes.values()), initial=0))

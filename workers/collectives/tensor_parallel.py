@@ -58,6 +58,8 @@ class TensorParallelGroup:
         self._inbox: dict[int, Floats] = {}
         self.seconds = 0.0
         """Seconds spent in tensor-parallel all-reduces, including waits."""
+        self.on_arrays: Callable[[Sequence[Array], bool], None] | None = None
+        """During an audit, it gets this rank's partial sums with False, and their total with True."""
 
     def parts(self, parts: int) -> tuple[int, int]:
         """Register a cell with `parts` partitions and return this rank's range [begin, end)."""
@@ -132,6 +134,9 @@ class TensorParallelGroup:
                 added[node] = np.frombuffer(buffer, like.dtype).reshape(like.shape)
         total = combine(parts, added, np.add)
         group.confirm()
+        if self.on_arrays is not None:
+            self.on_arrays([*mine.values()], False)
+            self.on_arrays([total], True)
         return total
 
     def _lend(self, sums: Sequence[Array]) -> list[memoryview]:

@@ -36,6 +36,18 @@ class LossNotFinite(ProgramError):
     """The reduced loss is NaN or infinite."""
 
 
+class BadStep(ProgramError):
+    """A step was not applied, and `on_anomaly` does not allow the job to continue."""
+
+
+class Corruption(WorkerError):
+    """Two computations of the same work differ. States after step `trusted` are void, and `hosts` are faulty."""
+
+    def __init__(self, why: str, trusted: int, hosts: tuple[int, ...] = ()) -> None:
+        super().__init__(why)
+        self.trusted, self.hosts = trusted, hosts
+
+
 class DivergenceError(WorkerError):
     """Two ranks hold different states at the same step. This violates reproducibility and fails the job."""
 

@@ -16,6 +16,7 @@ from workers.common.wire.activity import Activity
 from workers.compute.device.arrays import Value, is_floating, read_tensor, to_host
 from workers.compute.engine.executor import BackwardResult, MicroBatch
 from workers.compute.engine.step import Step
+from workers.compute.engine.taps import Tap
 from workers.compute.loading.pretrained import list_parameters
 from workers.compute.rng.dropout import Hashing, keys
 from workers.compute.rng.substitution import REPLACED
@@ -54,12 +55,12 @@ class Inventory:
         return self._indices[id(parameter)] if id(parameter) in self._alive else None
 
 
-class Recorder:
+class Recorder(Tap):
     """Records consecutive steps of one rank. `spare_bytes` is the memory that it may use for copies of weights."""
 
     def __init__(self, step: Step, inventory: Inventory, spare_bytes: int, *, is_graph: bool) -> None:
-        self._step, self._executor, self._inventory, self._is_graph = step, step.executor, inventory, is_graph
-        self.model, self.load, self._spare_bytes = step.model, step.executor.load, spare_bytes
+        super().__init__(step)
+        self._inventory, self._is_graph, self._spare_bytes = inventory, is_graph, spare_bytes
         found = {name: inventory.find(item) for name, item in self.model.parameters.items()}
         self._indices = {name: index for name, index in found.items() if index is not None}
         self._changing = {*(item.name for item in self.model.weights), *self.model.buffers}
@@ -88,18 +89,11 @@ class Recorder:
             yield
             return
         pieces, self._observers = self._copy_weights(index), {}
-        self._step.executor = self
-        try:
+        with self.attached():
             yield
-        finally:
-            self._step.executor = self._executor
         self._steps.append(StepRecord(index, pieces, [item.record for item in self._observers.values()]))
         is_full = sum(map(len, self.weights)) + self._step_bytes > min(MAX_WEIGHT_BYTES, self._spare_bytes)
         self.is_complete = is_full or len(self._steps) == STEPS
-
-    def needs_samples(self, run: int) -> bool:
-        """See Executor.needs_samples."""
-        return self._executor.needs_samples(run)
 
     def forward(self, batch: MicroBatch, run: int, received: Array | None) -> Array | None:
         """See Executor.forward."""
@@ -124,14 +118,6 @@ class Recorder:
         if self.model.mesh.virtual_stages[run] == self.model.mesh.stage_count - 1:
             observer.record.loss = result.loss, result.weight
         return result
-
-    def evaluate(self, batch: MicroBatch, run: int, received: Array | None) -> Array:
-        """See Executor.evaluate."""
-        return self._executor.evaluate(batch, run, received)
-
-    def discard(self) -> None:
-        """See Executor.discard."""
-        self._executor.discard()
 
     def _find_obstacle(self, index: int) -> Reason | None:
         if unknown := sorted(self._changing - self._indices.keys()):

@@ -5,6 +5,9 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Sequence
+from pathlib import Path
+
+from workers.common.wire.forks import CORRUPTION_FILE
 
 CUT_SECONDS = 15
 """Duration of a network partition. Longer than Ray's node failure timeout."""
@@ -28,6 +31,8 @@ def strike(fault: str, pid: int, others: Sequence[str]) -> str:
             os.kill(pid, signal.SIGSTOP)
         case "drain":
             os.kill(pid, signal.SIGTERM)
+        case "corrupt":
+            Path(f"/proc/{pid}/cwd", CORRUPTION_FILE).touch()
         case "node":
             os.kill(os.getppid(), signal.SIGKILL)  # a worker's parent is its raylet
         case "partition":

@@ -3,6 +3,7 @@
 It is computed from the sampler alone, independently of ranks, datasets and logs.
 """
 
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
 from workers.numerics.sampling import Sampling
@@ -14,21 +15,21 @@ STEPS_PER_CHUNK = 500
 """Cache granularity in steps. A running job is audited repeatedly."""
 
 
-def expected_ledger(sampling: Sampling, steps: int) -> str | None:
-    """Return the expected ledger after `steps` steps, or None if it is too expensive to compute."""
+def expected_ledger(sampling: Sampling, steps: int, dropped: Iterable[Sequence[int]] = ()) -> str | None:
+    """Return the expected ledger after `steps` steps, or None if it is too expensive. See History.dropped."""
     if steps * sampling.shards > MAX_SHARDS_AUDITED:
         return None
-    ledger = EMPTY
+    ledger, pairs = EMPTY, tuple((step, kept) for step, kept in dropped)
     for begin in range(0, steps, STEPS_PER_CHUNK):
-        ledger = _fed(sampling, ledger, begin, min(begin + STEPS_PER_CHUNK, steps))
+        ledger = _fed(sampling, ledger, begin, min(begin + STEPS_PER_CHUNK, steps), pairs)
     return ledger.hex()
 
 
 @lru_cache(maxsize=1 << 14)
-def _fed(sampling: Sampling, ledger: bytes, begin: int, end: int) -> bytes:
+def _fed(sampling: Sampling, ledger: bytes, begin: int, end: int, dropped: tuple[tuple[int, int], ...]) -> bytes:
     """Return the ledger after the steps from `begin` up to `end`, given the ledger before them."""
-    state = State({}, (), ledger=ledger)
+    state, kept = State({}, (), ledger=ledger), dict(dropped)
     for step in range(begin, end):
         shards = range(sampling.occupied(step))
-        state.feed(tuple((shard, ids_digest(sampling.ids(step, shard))) for shard in shards), False)
+        state.feed(tuple((shard, ids_digest(sampling.ids(step, shard))) for shard in shards), False, kept.get(step + 1))
     return state.ledger

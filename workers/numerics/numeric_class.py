@@ -2,6 +2,8 @@
 
 from collections.abc import Mapping
 
+PLATFORM_KEYS = "mindspore", "numpy", "device", "instructions", "numpy_dispatch", "cores", "cann"
+"""The entries that depend on the machine rather than the program."""
 SOFTWARE_KEYS = frozenset({"code", "data", "rows", "mindspore", "numpy", "mode", "threads"})
 """All other entries describe the hardware. Library versions can change more than rounding, such as the sample order."""
 REPEATED_CELL = "repeated_cell"
@@ -11,3 +13,9 @@ REPEATED_CELL = "repeated_cell"
 def drop_hardware(numeric_class: Mapping[str, str]) -> dict[str, str]:
     """Return the entries that do not depend on the hardware."""
     return {key: value for key, value in numeric_class.items() if key in SOFTWARE_KEYS}
+
+
+def list_platform_changes(before: Mapping[str, str], after: Mapping[str, str]) -> list[str]:
+    """Describe the differences in hardware, libraries and numerics version."""
+    keys = (key for key in (*PLATFORM_KEYS, "rules", "thread_pool", "kernels") if key in before and key in after)
+    return [f"{key} {before[key]} → {after[key]}" for key in keys if before[key] != after[key]]

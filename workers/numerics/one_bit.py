@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from workers.numerics.flat_buffer import Floats
+from workers.numerics.flat_buffer import FlatLayout, Floats
 from workers.numerics.rounding import pack_bf16, rounded, unpack_bf16
 
 Codes = NDArray[np.uint16]
@@ -41,6 +41,11 @@ CACHED_KEYS = 128
 _HADAMARD_16: Floats = reduce(np.kron, [np.array([[1, 1], [1, -1]], np.float32)] * 4)
 _BYTE_SIGNS = 1 - 2 * np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1).astype(np.float32)
 _SPLITMIX_STEPS = np.arange(1, BLOCK // 64 + 1, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
+
+
+def select_quantized(layout: FlatLayout) -> dict[str, int]:
+    """Return the sizes of the slots that are quantized."""
+    return {slot.name: size for slot in layout.gradients if (size := slot.end - slot.begin) >= MIN_VALUES}
 
 
 def count_blocks(size: int) -> int:

@@ -111,9 +111,13 @@ class State:
         """Return the hash of the network's parameters, as docs/concepts/reproducibility.md defines it."""
         return sha256_of({name: self.read(name) for name in self.weights}, self.compact)
 
-    def feed(self, records: tuple[tuple[int, bytes], ...], ends_epoch: bool) -> bytes | None:
-        """Add a step's (shard, digest of fed ids) to the ledgers; return the epoch's ledger if this step ends it."""
+    def feed(self, records: tuple[tuple[int, bytes], ...], ends_epoch: bool, kept: int | None = None) -> bytes | None:
+        """Add a step's (shard, digest of fed ids) to the ledgers; return the epoch's ledger if this step ends it.
+
+        With `kept`, the samples after that step, including these, have no effect on the weights.
+        """
         text = b"".join(shard.to_bytes(4, "big") + ids for shard, ids in records)
+        text += b"" if kept is None else b"kept %d" % kept
         self.ledger = hashlib.sha256(self.ledger + text).digest()
         self.epoch_ledger = hashlib.sha256(self.epoch_ledger + text).digest()
         if not ends_epoch:

@@ -3,9 +3,10 @@
 Ranks of two releases may share a group, so the order of collective operations is part of the wire format.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec.structs import replace
 
@@ -13,12 +14,16 @@ from workers.collectives.group import Group
 from workers.collectives.reduce import Reduce
 from workers.common.wire.activity import Activity
 from workers.common.wire.headers import Header, ShardRecord
-from workers.common.wire.protocol import Plan
+from workers.common.wire.protocol import Plan, decode, encode
 from workers.numerics.mesh import RankGroups, find_groups
+from workers.numerics.state import Array
 from workers.rank.weights_hash import weights_sha256
 
 if TYPE_CHECKING:  # it imports MindSpore
+    from workers.compute.engine.step import Computed
     from workers.rank.rank_state import RankState
+
+Value = TypeVar("Value")
 
 
 @dataclass(frozen=True)
@@ -50,6 +55,14 @@ class Generation:
         headers = self.reduce.gather_headers(replace(self.make_header(), **fields))
         self.local.page.enter(Activity.IDLE, self.local.state.step)
         return headers
+
+    def all_gather(self, value: Value, kind: type[Value]) -> list[Value]:
+        """Return all members' values in rank order."""
+        return [decode(kind, header.state) for header in self.gather_headers(state=encode(value))]
+
+    def recompute(self, shards: tuple[int, int], arrays: Sequence[Array] | None = None) -> "Computed":
+        """Compute micro-batches of the next step on this replica, without applying them. See Step.recompute."""
+        return self.local.step.recompute(self.local.state.step, shards, self.local.page, self.group.poll, arrays)
 
     def commit(self, headers: tuple[Header, ...]) -> None:
         """Report the steps that all members have applied, and read their profile requests."""

@@ -31,8 +31,8 @@ from workers.common.wire.protocol import (
 )
 from workers.common.wire.reports import RankReport, Record
 
-MAX_RECORDS_PER_FRAME = 5000
-"""A backlog, as after a long host stall, is split into frames of this many records."""
+MAX_RECORDS_PER_FRAME, MAX_CHARACTERS_PER_FRAME = 5000, 4_000_000
+"""A backlog, as after a long host stall, is split into frames of this size."""
 MIN_REPORT_INTERVAL_SECONDS = 0.1
 """Minimum interval between reports of routine training progress."""
 
@@ -101,9 +101,11 @@ class HostChannel:
             with self._report_lock:  # a concurrently added record must not be lost
                 records, self._records = tuple(self._records), []
             self._sent_at = time.monotonic()
+            longest = max((len(record.name) for record in records), default=0)
+            count = min(MAX_RECORDS_PER_FRAME, MAX_CHARACTERS_PER_FRAME // (longest + 1) + 1)
             try:
-                for begin in range(0, len(records), MAX_RECORDS_PER_FRAME):
-                    send_frame(self._sock, b"B" + encode(records[begin : begin + MAX_RECORDS_PER_FRAME]))
+                for begin in range(0, len(records), count):
+                    send_frame(self._sock, b"B" + encode(records[begin : begin + count]))
                 send_frame(self._sock, b"R" + encode(self.report))
             except OSError:
                 self._host_gone()

@@ -17,7 +17,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from workers.common.error_text import format_traceback, log_error, summarize
-from workers.common.errors import PartitionReleased, PeerLost, ProgramError, StepAborted, StorageError, WorkerError
+from workers.common.errors import (
+    BadStep,
+    Corruption,
+    PartitionReleased,
+    PeerLost,
+    ProgramError,
+    StepAborted,
+    StorageError,
+    WorkerError,
+)
 from workers.common.messages.reason import Reason
 from workers.common.storage.retrying import DELAYS, open_job_storage
 from workers.common.wire.activity import ActivityPage
@@ -157,6 +166,8 @@ def classify_error(error: WorkerError) -> str:
 
 
 def _failure(error: BaseException, channel: HostChannel, text: str) -> Failure:
+    if isinstance(error, Corruption):
+        return Failure("corruption", Reason.from_error(error), "", error.trusted, error.hosts)
     if isinstance(error, WorkerError):
         kind = classify_error(error)
     elif channel.report.state == "importing":
@@ -167,7 +178,9 @@ def _failure(error: BaseException, channel: HostChannel, text: str) -> Failure:
     summary = Reason.from_error(error) if isinstance(error, WorkerError) else f"{type(error).__name__}: {error}"
     if cause is not None and str(cause) not in summary and summary not in str(cause):
         summary = Reason.of("caused", what=summary, cause=f" ({type(cause).__name__}: {cause})")
-    return failure_of(kind, summary, DUMP_FILE_REFERENCE.sub("", text), channel.report.applied)
+    return failure_of(
+        kind, summary, DUMP_FILE_REFERENCE.sub("", text), channel.report.applied + isinstance(error, BadStep)
+    )
 
 
 def failure_of(kind: str, summary: str, text: str, step: int) -> Failure:

@@ -5,28 +5,35 @@ Nothing here communicates with peers.
 
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 
 import msgspec
+import numpy as np
 
+from workers.common.errors import RestoreError
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Json, is_at_branch
-from workers.common.wire.activity import ActivityPage
+from workers.common.storage.lineage import Json, find_rewound_step, is_at_branch, number_of
+from workers.common.storage.replays import read_request
+from workers.common.storage.tensors import is_finite, is_float
+from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.headers import ShardRecord
-from workers.common.wire.protocol import Plan, Work
+from workers.common.wire.protocol import Plan, Restore, Work
 from workers.common.wire.reports import Record, Restored
 from workers.compute.device.transfer import CopyTransfer
 from workers.compute.engine.step import UpdateStats
 from workers.conformance.checker import Checker
+from workers.numerics.anomalies import Anomaly, History
 from workers.numerics.early_stopping import MonitorState
 from workers.numerics.metrics import aggregate_metrics, is_sampled_step
 from workers.rank.host_channel import HostChannel
+from workers.rank.journal import Journal
 from workers.rank.preparation import Prepared
 from workers.rank.reporting import Reporting
 from workers.rank.restoring import describe_numeric_changes, restore
 from workers.rank.resuming import apply_settings, digest_tensors
 from workers.rank.saving import Checkpointing
-from workers.rank.state_sync import StateExtras
+from workers.rank.state_sync import StateExtras, undoing
 from workers.rank.step_commit import StepCommit
 from workers.rank.step_profiler import Profiling
 
@@ -39,7 +46,9 @@ class RankState:
     ) -> None:
         self.work, self.channel, self.storage, self.page = work, channel, storage, page
         self.step, self.state, sampling = prepared.step, prepared.state, prepared.step.sampling
-        self.steps_total = sampling.steps_total(*work.duration)
+        self.replay = read_request(storage, work.job) if work.replay else None
+        self.steps_total = sampling.steps_total(*work.duration) if self.replay is None else self.replay.step
+        self.journal = Journal(work.anomaly)
         self.checkpointing = Checkpointing(work, sampling, channel, storage, page)
         self.checkpointing.numeric_class, self.checkpointing.origins = prepared.numeric_class, prepared.origins
         self.saving = self.checkpointing.saving
@@ -62,12 +71,23 @@ class RankState:
             self.saving.note_restored(loaded.step)
             self.monitor = msgspec.convert(loaded.head.get("monitor", {}), MonitorState)
             self.is_reproducible &= loaded.head.get("bitwise_reproducible", True)
+            self.journal.history = self._read_history(loaded.head)
+        if not loaded.step:
+            self.journal.note_initial_weights(self.state)
         self.holds_state, report = True, self.channel.report
         self.channel.update_report(
             restored=Restored(loaded.number, loaded.step, loaded.skipped), applied=loaded.step, step=loaded.step,
             seconds=report.seconds | {"load": time.monotonic() - began},
             notes=report.notes + tuple(note for note in found if note not in report.notes),
         )  # fmt: skip
+
+    def _read_history(self, head: Json) -> History:
+        history, step = msgspec.convert(head.get("history", {}), History), self.state.step
+        if "source" in head:
+            return history.start_job(step)
+        # The audit that vouches for this checkpoint came after it was saved.
+        rewound = min(step, find_rewound_step(self.storage, self.work.job)) if self.work.audit else 0
+        return msgspec.structs.replace(history, audited=max(history.audited, rewound))
 
     def describe_checkpoint(self) -> tuple[frozenset[str], frozenset[str], Json]:
         """Return a checkpoint's stable and frozen tensors, and the metadata that `load` reads."""
@@ -76,6 +96,8 @@ class RankState:
         # An accelerator's state does not compete for host memory, so a snapshot is cheaper than waiting for storage.
         stable = frozenset() if isinstance(model.transfer, CopyTransfer) else stable
         extras = {"evaluation": self.evaluation, "monitor": msgspec.to_builtins(self.monitor)}
+        pinned = self.journal.history.list_pinned(self.work.anomaly, is_audited=self.work.audit > 0)
+        extras |= {"history": msgspec.to_builtins(self.journal.history), "pinned": pinned}
         return stable, self.list_frozen(), extras if self.is_reproducible else extras | {"bitwise_reproducible": False}
 
     def list_frozen(self) -> frozenset[str]:
@@ -95,24 +117,78 @@ class RankState:
         """Return this rank's statistics for the next optimizer update."""
         is_sampled = is_sampled_step(self.state.step) or self.state.step + 1 == self.steps_total
         # Ranks of earlier releases would not send their part of the norm.
-        return self.step.measure_update(is_sampled=is_sampled and not self.work.legacy_numerics)
+        is_sampled &= not self.work.legacy_numerics
+        stats = self.step.measure_update(is_sampled=is_sampled, needs_norm=self.work.anomaly.action != "fail")
+        return stats if stats.is_finite else replace(stats, is_finite=self._repairs_gradients())
 
-    def update_weights(self) -> None:
-        """Apply the reduced gradients, unless an interrupted step has. ZeRO-1 shards are not all-gathered yet."""
-        commit = self.step_commit
-        if not commit.is_begun:
-            self.step.apply(self.state.step, commit.stats if commit.records else self.measure_update())
-            commit.is_begun = self.step.shares_weights
+    def _repairs_gradients(self) -> bool:
+        """Return whether the program's own update, such as `nan_to_num` in on_gradients, keeps the state finite."""
+        model, state = self.step.model, self.state
+        if model.scaler is not None or not model.has_custom_update:
+            return False
+        names = sorted(set(state.names) - self.list_frozen())
+
+        def count_non_finite() -> int:
+            return sum(is_float(array) and not is_finite(array) for array in map(state.read, names))
+
+        before = count_non_finite()
+        with undoing(lambda: [model.reduced, *(state.arrays[name] for name in names)]), np.errstate(invalid="ignore"):
+            model.reseed(self.work.seed, state.step, -1)
+            model.apply(np.float32(model.program.clip_norm is None))  # an infinite norm clips with the factor 0
+            return count_non_finite() <= before
+
+    def judge_step(self) -> Anomaly | None:
+        """Decide whether `update_weights` applies the reduced gradients."""
+        return self.journal.judge(self.state.step + 1, self.step_commit.stats, self.step.model)
+
+    def update_weights(self, plan: Plan) -> None:
+        """Apply or drop the judged step, unless an interrupted call has. ZeRO-1 shards are not all-gathered yet."""
+        commit, anomaly = self.step_commit, self.journal.anomaly
+        if commit.is_begun:
+            return
+        if anomaly is None:
+            self.step.apply(self.state.step, commit.stats)
+        else:
+            self.step.note_update(commit.stats)
+            if anomaly.action == "rollback":
+                self._roll_back(plan, anomaly.kept)
+        commit.is_begun = self.step.shares_weights
+
+    def _roll_back(self, plan: Plan, step: int) -> None:
+        """Restore the tensors of a checkpoint. The step count and the data position stay."""
+        self.page.enter(Activity.SAVE, self.state.step)
+        plan = msgspec.structs.replace(plan, restore=Restore(number_of(self.storage, plan.job, step) + 1))
+        tensors, origins, numerics = replace(self.state), self.checkpointing.origins, self.checkpointing.numeric_class
+        loaded = restore(tensors, self.storage, plan, self.step.sampling, origins, numerics, verify_all=False)
+        if not loaded.number or loaded.step != step:
+            raise RestoreError(Reason.of("rollback_checkpoint_lost", step=step))
+        apply_settings(tensors, loaded.head, {})
 
     def complete_step(self, plan: Plan, records: tuple[ShardRecord, ...]) -> None:
         """Count the step and its samples, and record its metrics."""
         sampling, index = self.step.sampling, self.state.step
         self.step_commit.end()
-        epoch = self.state.feed(tuple((record.shard, record.ids) for record in records), sampling.ends_epoch(index))
+        self.journal.end()
+        for entry in self.list_journal_records(plan):
+            self.reporting.later(entry)
+        kept = None if self.journal.anomaly is None else self.journal.anomaly.kept
+        epoch = self.state.feed(tuple((each.shard, each.ids) for each in records), sampling.ends_epoch(index), kept)
         self.state.step, self.moved_at = index + 1, time.monotonic()
         self.record_metrics(plan, self.step.model.metrics() | self.step.update_metrics | aggregate_metrics(records))
         if epoch is not None:
             self.record(plan, "epoch", epoch.hex(), float(sampling.epoch_of(index)))
+
+    def list_journal_records(self, plan: Plan) -> list[Record]:
+        """Return the fingerprint of the judged step, and its event if it is not applied."""
+        journal, place, records = self.journal, (plan.generation, self.state.step + 1), []
+        if journal.is_shared and not self.work.is_relaxed:
+            records.append(
+                Record("fingerprint", *place, journal.take_fingerprint(self.step_commit.stats).to_text(), 0.0)
+            )
+        if journal.anomaly is not None:
+            text = journal.describe_anomaly()
+            records.append(Record("anomaly", *place, str(text), 0.0, text.parts))
+        return records
 
     def record_metrics(self, plan: Plan, metrics: Mapping[str, float]) -> None:
         """Record metrics. The controller reports one that differs between ranks or repeated steps, unless relaxed."""
@@ -127,12 +203,12 @@ class RankState:
         """Return the state other than tensors, for a rank that is behind."""
         return StateExtras(
             self.state.step, self.state.ledger, self.state.epoch_ledger, self.evaluation, self.reporting.pending(),
-            self.saving.records(), self.monitor, self.is_reproducible,
+            self.saving.records(), self.monitor, self.is_reproducible, self.journal.history,
         )  # fmt: skip
 
     def adopt_extras(self, received: StateExtras, applied: int) -> None:
         """Adopt another rank's evaluation, and its records for the steps after `applied`."""
-        self.evaluation, self.monitor = received.evaluation, received.monitor
+        self.evaluation, self.monitor, self.journal.history = received.evaluation, received.monitor, received.history
         self.is_reproducible &= received.is_reproducible
         self.reporting.take_over(received.pending, applied)
         for record in received.unsaved:

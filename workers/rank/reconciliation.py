@@ -72,7 +72,9 @@ def _settle_step(generation: Generation, has_peers: bool, headers: tuple[Header,
     local = generation.local
     if find_partial_step(headers) is not None:
         if local.step_commit.must_complete(headers, local.state.step):
-            local.update_weights()  # `reconcile` all-gathers the ZeRO-1 shards
+            if not local.step_commit.is_begun:
+                local.judge_step()
+            local.update_weights(generation.plan)  # `reconcile` all-gathers the ZeRO-1 shards
             local.complete_step(generation.plan, local.step_commit.records)
         headers = _gather_states(generation, has_peers)
     local.step_commit.end()

@@ -15,6 +15,8 @@ from workers.rank.saving import SaveScheduler
 from workers.rank.step_times import StepTimes
 
 METRIC_KINDS = "metric", "reading"
+SHARED_KINDS = *METRIC_KINDS, "fingerprint", "anomaly"
+"""The records that all ranks have, and only some report."""
 MAX_REPORTERS = 16
 """Maximum number of ranks that report each step's metrics. The redundancy covers rank failures."""
 
@@ -58,9 +60,9 @@ class Reporting:
         step = committed(headers)
         self._saving.take_published(max(header.saved for header in headers))
         due = [record for at, record in self._pending if at <= step]
-        self._channel.record(*(record for record in due if self._is_reporter or record.kind not in METRIC_KINDS))
+        self._channel.record(*(record for record in due if self._is_reporter or record.kind not in SHARED_KINDS))
         # Reporters may die before sending, so keep the metrics until the next step shows that they survived.
-        latest = [item for item in self._pending if item[0] == step and item[1].kind in METRIC_KINDS]
+        latest = [item for item in self._pending if item[0] == step and item[1].kind in SHARED_KINDS]
         kept = [] if self._is_reporter else latest
         self._pending = kept + [item for item in self._pending if item[0] > step]
         metrics = {record.name: record.value for record in due if record.kind in METRIC_KINDS}

@@ -19,7 +19,7 @@ from workers.common.storage.lineage import Checkpoint
 from workers.common.storage.loading import Loaded, load_newest
 from workers.common.wire.protocol import Plan
 from workers.common.wire.reports import Restored
-from workers.numerics.numeric_class import REPEATED_CELL
+from workers.numerics.numeric_class import PLATFORM_KEYS, REPEATED_CELL
 from workers.numerics.optimizer_state import map_stored_tensors
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State
@@ -27,8 +27,6 @@ from workers.rank.converting import list_compact, load_converted
 from workers.rank.resuming import describe_sampling_change
 from workers.weights.index import Origins
 
-PLATFORM_KEYS = "mindspore", "numpy", "device", "instructions", "numpy_dispatch", "cores", "cann"
-"""The entries of a numeric class that depend on the machine rather than the program."""
 FIRST_VERSION_WITH_REPEATS = 4
 
 

@@ -7,10 +7,10 @@ announces no tensors and skips none, so a mixed generation may write duplicates 
 """
 
 import time
-import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from itertools import accumulate
 
 import msgspec
 
@@ -19,8 +19,9 @@ from workers.common.storage.checkpoint import Save, Saver
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Json
 from workers.common.wire.activity import Activity, ActivityPage
+from workers.common.wire.fingerprints import pack_names, unpack_names
 from workers.common.wire.headers import Header
-from workers.common.wire.protocol import Cadence, Layout, Plan, Work, decode, encode
+from workers.common.wire.protocol import Cadence, Layout, Plan, Work
 from workers.common.wire.reports import Record
 from workers.numerics.mesh import find_groups
 from workers.numerics.sampling import Sampling
@@ -31,7 +32,7 @@ from workers.weights.index import Origins
 
 Poll = Callable[[], None]
 """Polled during a wait. Raises to abort it, for example when a peer is lost."""
-MAX_CARRIED_RECORDS = 10_000
+MAX_CARRIED_RECORDS, MAX_CARRIED_CHARACTERS = 20_000, 4_000_000
 """Maximum records embedded in a checkpoint. Older ones have already reached the store."""
 
 
@@ -136,7 +137,9 @@ class SaveScheduler:
 
     def records(self) -> tuple[Record, ...]:
         """Return the records for the next save, including those of the current one, which may never be published."""
-        return (*self._in_save, *self._unsaved)[-MAX_CARRIED_RECORDS:]
+        records = (*self._in_save, *self._unsaved)[-MAX_CARRIED_RECORDS:]
+        sizes = accumulate(len(record.name) for record in reversed(records))
+        return records[sum(size > MAX_CARRIED_CHARACTERS for size in sizes) :]
 
     def is_busy(self, step: int, plan: Plan, poll: Poll = lambda: None) -> bool:
         """Return whether this rank's previous save is still running after a brief wait. `poll`: see `wait`."""
@@ -263,10 +266,10 @@ class Checkpointing:
 
 def announce_keys(keys: Iterable[str], layout: Layout, rank: int) -> bytes:
     """Return a rank's `Header.tensor_keys`; empty if no other rank needs them."""
-    return zlib.compress(encode(sorted(keys))) if rank < layout.ranks - 1 else b""
+    return pack_names(keys) if rank < layout.ranks - 1 else b""
 
 
 def find_duplicates(keys: Iterable[str], headers: Sequence[Header], layout: Layout, rank: int) -> frozenset[str]:
     """Return those of a rank's keys that an earlier position in the layout writes."""
     announced = filter(None, (header.tensor_keys for header in headers[: rank % layout.ranks]))
-    return frozenset(keys).intersection(key for data in announced for key in decode(list[str], zlib.decompress(data)))
+    return frozenset(keys).intersection(key for data in announced for key in unpack_names(data))

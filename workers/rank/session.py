@@ -26,6 +26,7 @@ from workers.rank.host_channel import HostChannel
 from workers.rank.preparation import Prepared
 from workers.rank.rank_state import RankState
 from workers.rank.regroup import aborts_generation
+from workers.rank.replaying import Replayer
 from workers.rank.resharding import Partitions
 from workers.rank.trainer import Trainer
 
@@ -81,7 +82,7 @@ class Session:
                 detect=self._left_at - self._local.moved_at, decide=time.monotonic() - self._left_at
             )
         with self._connected(plan, rank, listener) as group:
-            outcome = Trainer(self._local, plan, group).run(self._before_step)
+            outcome = (Replayer if self.work.replay else Trainer)(self._local, plan, group).run(self._before_step)
         if outcome == "left":
             return False
         self._local.profiling.end()

@@ -7,7 +7,7 @@ connected peers that hold it, one slice from each. Different digests for the sam
 import io
 import logging
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
@@ -22,6 +22,7 @@ from workers.common.storage.staging import STAGING_BYTES
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import Plan, decode, encode
 from workers.common.wire.reports import Record
+from workers.numerics.anomalies import History
 from workers.numerics.early_stopping import MonitorState
 from workers.numerics.flat_buffer import slices
 from workers.numerics.grid import peers_of
@@ -50,6 +51,7 @@ class StateExtras(msgspec.Struct, frozen=True, array_like=True):
     monitor: MonitorState = MonitorState()
     is_reproducible: bool = True
     """False if any step so far ran with `determinism: relaxed`."""
+    history: History = History()
 
 
 def synchronize_state(
@@ -136,6 +138,16 @@ def rollback_on_error(arrays: Sequence[Array]) -> Iterator[None]:
             for view in views:
                 file.readinto(view)
             raise
+
+
+@contextmanager
+def undoing(get_arrays: Callable[[], Sequence[Array]]) -> Iterator[None]:
+    """Restore the values of some arrays on exit. They are looked up again, since a graph invalidates host copies."""
+    with _write_log([as_bytes(array) for array in get_arrays()]) as file:
+        yield
+        file.seek(0)
+        for array in get_arrays():
+            file.readinto(as_bytes(array))
 
 
 def _write_log(views: Sequence[memoryview]) -> io.BufferedIOBase:

@@ -38,6 +38,8 @@ class StepCommit:
             "is_summed": bool(self.records),
             "is_begun": self.is_begun,
             "learning_rate": self._local_stats.learning_rate,
+            "digests": self._local_stats.digests,
+            "is_finite": self._local_stats.is_finite,
         }
         return msgspec.structs.replace(header, **status, squares=self._local_stats.squares, squares_of=self._index)
 
@@ -57,4 +59,6 @@ class StepCommit:
         self.stats = UpdateStats(
             {name: value for header in current for name, value in header.squares.items()},
             next((header.learning_rate for header in current if header.learning_rate is not None), None),
+            {name: digest for header in current for name, digest in header.digests.items()},
+            all(header.is_finite for header in current),
         )

@@ -6,23 +6,31 @@ generation and leaves the state at the last applied step.
 
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from typing import Literal
 
 from workers.collectives.group import Group
 from workers.collectives.reduce import create_all_reduce
+from workers.common.errors import BadStep, DivergenceError
+from workers.common.messages.reason import Reason, kind_of
 from workers.common.storage.lineage import number_of
 from workers.common.wire.activity import Activity
 from workers.common.wire.headers import Header, ShardRecord
 from workers.common.wire.protocol import Plan
 from workers.common.wire.reports import Result
 from workers.compute.engine.step import Clock, Computed
+from workers.compute.engine.taps import TraceTap
+from workers.numerics.anomalies import Anomaly, add_restore_point
 from workers.numerics.early_stopping import should_stop
 from workers.numerics.mesh import find_groups
 from workers.numerics.metrics import check_finite_losses, check_nonzero_weight, collect_records, sum_tokens
+from workers.numerics.voting import Blame
 from workers.rank.answers import Superseded
+from workers.rank.auditing import Auditor, summarize
 from workers.rank.evaluating import run_evaluation
 from workers.rank.generation import Generation
+from workers.rank.inspecting import find_samples
 from workers.rank.rank_state import RankState
 from workers.rank.reconciliation import create_step_sync, reconcile
 from workers.rank.regroup import Continue, LeaveFor, Verdict, after_step
@@ -45,6 +53,7 @@ class Trainer:
         self.local, self.generation = local, Generation(local, plan, group, reduce)
         self._replica_sync: ReplicaSync | None = None
         """Set if the generation spans numeric classes."""
+        self._auditor = Auditor(self.generation)
 
     def run(self, before_step: Callable[[], None]) -> Outcome:
         """Train until the generation ends. Raise PeerLost if a peer is lost: the state stays as last applied."""
@@ -52,6 +61,10 @@ class Trainer:
             return self._train(before_step)
         except Superseded:
             return "left"
+        except DivergenceError as error:
+            if self.local.work.audit and kind_of(Reason.from_error(error)) == "refused_states":
+                raise self._auditor.accuse(Blame(), Reason.of("audit_state", step=self.local.state.step)) from error
+            raise
 
     def _train(self, before_step: Callable[[], None]) -> Outcome:
         local, generation, plan = self.local, self.generation, self.generation.plan
@@ -66,11 +79,11 @@ class Trainer:
         while not self._is_done():
             before_step()
             match self._run_step():
-                case LeaveFor():
+                case LeaveFor() if self._auditor.allows_leaving():
                     generation.commit(generation.gather_headers())
                     return "left"
-                case Continue(save):
-                    self._after_step(is_save_requested=save)
+                case verdict:
+                    self._after_step(is_save_requested=verdict == Continue(save=True))
         return self._finish()
 
     def _enter(self) -> None:
@@ -93,27 +106,61 @@ class Trainer:
 
     def _run_step(self) -> Verdict:
         local, generation, step, index = self.local, self.generation, self.local.step, self.local.state.step
+        auditor = self._auditor
+        tap = auditor.create_tap() if auditor.is_due(index, may_be_last=self._may_end_after(index + 1)) else None
+        recomputed = () if tap is None else auditor.recompute()
         watch = StepWatch(step.clock, generation.reduce, generation.group)
-        computed = self._compute_gradients(index)
+        computed = self._compute_gradients(index, tap)
         try:
             headers, records = self._reduce_gradients(index, computed)
         finally:
             step.release(list(computed.sums.values()))
+        if tap is not None:
+            auditor.compare((*tap.entries, *summarize(computed)), recomputed)
+        self._review_step()
+        if (anomaly := local.judge_step()) is not None:
+            self._explain_anomaly(anomaly, records, computed)
         local.page.enter(Activity.APPLY, index)
-        local.update_weights()
+        local.update_weights(generation.plan)
         generation.share_weights()
         local.complete_step(generation.plan, records)
         self._synchronize_replicas()
         local.page.enter(Activity.IDLE, local.state.step)
         self._record_throughput(watch.end(), records)
+        if tap is not None:
+            auditor.conclude()
         return after_step(generation.plan.generation, headers)
 
-    def _compute_gradients(self, index: int) -> Computed:
+    def _may_end_after(self, step: int) -> bool:
+        monitor = self.local.work.monitor
+        is_last_chance = monitor is not None and monitor.patience == self.local.monitor.stale + 1
+        return step == self.local.steps_total or (is_last_chance and self._evaluates_after(step))
+
+    def _review_step(self) -> None:
+        """Let a subclass see the reduced gradients before they are judged."""
+
+    def _explain_anomaly(self, anomaly: Anomaly, records: tuple[ShardRecord, ...], computed: Computed) -> None:
+        """Rule out the hardware, and find the samples. Raise BadStep, after a checkpoint, if the job must fail."""
+        local, generation, plan = self.local, self.generation, self.generation.plan
+        if not local.journal.is_shared:  # ranks of earlier releases would join none of these exchanges
+            raise BadStep(Reason.of("anomaly_unexplained", step=anomaly.step, why=anomaly.why))
+        generation.gather_headers()  # peers may still read the gradient buffers
+        if len(plan.members) > plan.layout.network and not local.work.is_relaxed:
+            claimed = summarize(computed)
+            self._auditor.compare(claimed, self._auditor.recompute()[-len(claimed) :])
+        local.journal.samples = find_samples(generation, anomaly, records)
+        if anomaly.action == "fail":
+            local.step_commit.end()
+            local.channel.record(*local.list_journal_records(plan))
+            self._save_durably()
+            raise BadStep(local.journal.describe_anomaly())
+
+    def _compute_gradients(self, index: int, tap: TraceTap | None) -> Computed:
         """Run this rank's micro-batches. The all-reduce may already send gradients during the backward passes."""
         generation, step = self.generation, self.local.step
         key, occupied = (step.sampling.seed, index), step.sampling.occupied(index)
         begin = partial(generation.reduce.begin, key, occupied, step.model.reduced)
-        with self.local.conformance.recording(index):
+        with self.local.conformance.recording(index), nullcontext() if tap is None else tap.attached():
             return step.compute(index, generation.groups.shards, self.local.page, generation.group.poll, begin)
 
     def _reduce_gradients(self, index: int, computed: Computed) -> tuple[tuple[Header, ...], tuple[ShardRecord, ...]]:
@@ -121,18 +168,23 @@ class Trainer:
         local, generation, step, reduce = self.local, self.generation, self.local.step, self.generation.reduce
         generation.fence()  # it may raise, so it precedes the exchange after which a peer may apply the step
         header = generation.make_header(computed.records if generation.groups.reports_loss else ())
+        header = local.journal.annotate_header(header, generation.plan, step.model, computed.digests)
         local.page.enter(Activity.SEND, index)
         totals = reduce.collect(header, step.sampling.occupied(index), computed.sums)
         generation.commit(totals.headers)
         records = collect_records(totals.headers)
-        if not step.model.may_overflow():
+        local.journal.begin(generation.plan, totals.headers, records)
+        if not (local.journal.is_shared or step.model.may_overflow()):
             check_finite_losses(index, records, generation.plan, generation.group.rank)
-        check_nonzero_weight(index, totals.weight)
+        if local.work.anomaly.action == "fail":  # otherwise the loss is NaN, and the step is dropped
+            check_nonzero_weight(index, totals.weight)
         local.page.enter(Activity.GATHER, index)
         reduce.finish(totals, step.model.reduced)
         step.sum_tied(generation.group, generation.groups)
         if generation.plan.layout.ranks > 1:
             local.step_commit.agree(generation.make_header(), reduce, records, local.measure_update())
+        else:
+            local.step_commit.stats = local.measure_update()
         return totals.headers, records
 
     def _synchronize_replicas(self) -> None:
@@ -156,10 +208,12 @@ class Trainer:
     def _after_step(self, *, is_save_requested: bool) -> None:
         """Evaluate and save if due. All members decide identically, and the call is safe to repeat."""
         local, step = self.local, self.local.state.step
-        every = local.work.evaluate_every or (0 if local.work.monitor is None else local.step.sampling.steps_per_epoch)
-        is_due = every > 0 and step % every == 0 if step else local.work.eval_on_start
-        if is_due and step < local.steps_total:
+        history = local.journal.history = add_restore_point(local.journal.history, local.work.anomaly, step)
+        if self._evaluates_after(step) and step < local.steps_total:
             run_evaluation(self.generation)
+        every = local.work.checkpoint.keep_every
+        if (step in history.restore_points or (every and step and step % every == 0)) and not self._is_done():
+            self._save_durably()
         # The last step's state is saved by _finish, together with its evaluation.
         if self._is_done() or not (is_save_requested or local.saving.is_due_after(step)):
             return
@@ -167,6 +221,11 @@ class Trainer:
             local.saving.postpone()
         else:
             self._save()
+
+    def _evaluates_after(self, step: int) -> bool:
+        work = self.local.work
+        every = work.evaluate_every or (0 if work.monitor is None else self.local.step.sampling.steps_per_epoch)
+        return every > 0 and step % every == 0 if step else work.eval_on_start
 
     def _is_done(self) -> bool:
         local = self.local
@@ -185,9 +244,12 @@ class Trainer:
         """Save the state that all members hold, and end once it is published."""
         self.generation.commit(self.generation.gather_headers())
         self.local.channel.update_report(state="saving")
+        self._save_durably()
+
+    def _save_durably(self) -> None:
         self._save()
         self.generation.wait_saved()
-        self.generation.gather_headers()  # no member exits before rank 0 has published the checkpoint
+        self.generation.gather_headers()  # no member continues before rank 0 has published the checkpoint
 
     def _finish(self) -> Result:
         """Evaluate and save the last step, and wait for the conformance check."""

@@ -1,5 +1,6 @@
 """Fixed-length training samples over a memory-mapped cache of tokenized documents, and their preview."""
 
+import struct
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, replace
 from itertools import groupby
@@ -14,19 +15,23 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.progress import STARTUP
 from workers.data.cache import cached_folder, digest_files
-from workers.data.ragged import RaggedArray, RaggedWriter
+from workers.data.ragged import RaggedArray, RaggedWriter, map_array
 from workers.memory.system import count_cores
+from workers.numerics.state import Array
 from workers.text.documents import IGNORE_INDEX, DocumentEncoder, Summary, hash_document, split_pair
 from workers.text.documents import TextOptions as TextOptions
 from workers.text.packing import pack_documents, select_training, select_validation, split_distinct
 from workers.text.readers.files import detect_format
+from workers.text.readers.record import Record
 from workers.text.templates import is_template_file, read_source
 from workers.text.tokenizer import Tokenizer, Tokens, list_tokenizer_files, read_eos_ids, unmask
 
-CACHE_VERSION = 5
+CACHE_VERSION = 6
 """Increment when the same input would give different cache files."""
 TOKENIZATION_OPTIONS = ("length", "template", "vocab_size", "strict", "columns", "pairs", "mask_empty_think")
 SHRINK_MULTIPLE = 8
+LOCATION = struct.Struct("<3q")
+"""A document's file, its line or row, and whether that is a row."""
 
 
 class Samples:
@@ -35,14 +40,26 @@ class Samples:
     Labels are shifted. Positions restart with each document, and padding has position 0.
     """
 
-    def __init__(self, documents: RaggedArray, index: RaggedArray, length: int) -> None:
+    def __init__(
+        self, documents: RaggedArray, index: RaggedArray | Array, length: int, locations: Array, files: Sequence[str]
+    ) -> None:
         self._documents, self._index, self.length = documents, index, length
+        self._locations, self._files = locations, files
 
     def __len__(self) -> int:
         return len(self._index)
 
     def __getitem__(self, sample: int) -> tuple[Tokens, Tokens, Tokens]:
         return self._pack(self._documents[document] for document in self._index[sample])
+
+    def locate_sample(self, sample: int) -> list[Reason]:
+        """Return the file and line of each record in a sample."""
+        rows = self._locations[self._index[sample]].tolist()
+        return [Record({}, self._files[file], number, bool(is_row)).location for file, number, is_row in rows]
+
+    def unpack_sample(self, sample: int) -> "Samples":
+        """Return a dataset in which each document of a packed sample is a sample of its own."""
+        return type(self)(self._documents, self._index[sample][:, None], self.length, self._locations, self._files)
 
     def _pack(self, sequences: Iterable[Tokens]) -> tuple[Tokens, Tokens, Tokens]:
         ids, positions = np.zeros(self.length, np.int32), np.zeros(self.length, np.int32)
@@ -168,10 +185,12 @@ def _prepare_inputs(paths: Sequence[Path], held_out: Sequence[Path], options: Te
     return replace(options, template=source)
 
 
-def _write_documents(folder: Path, documents: Iterable[Tokens], summary: Summary) -> None:
-    with RaggedWriter(folder / "documents", np.int32) as writer:
-        for tokens in documents:
+def _write_documents(folder: Path, documents: Iterable[tuple[Record, Tokens]], summary: Summary) -> None:
+    with RaggedWriter(folder / "documents", np.int32) as writer, (folder / "locations").open("wb") as locations:
+        for record, tokens in documents:
             writer.append(tokens)
+            file = summary.files.setdefault(record.file, len(summary.files))
+            locations.write(LOCATION.pack(file, record.number, record.is_row))
     (folder / "summary.json").write_bytes(msgspec.json.encode(summary))
 
 
@@ -221,8 +240,9 @@ def _open_dataset(tokens: Path, index: Path, tokenizer: Path | None, options: Te
     documents, summary = _open_documents(tokens), _read_summary(tokens)
     (is_packed, length), warnings = _choose_packing(summary, options), summary.warnings
     kind = PairSamples if options.pairs else Samples
+    sources = map_array(tokens / "locations", "<i8").reshape(-1, 3), [*summary.files]
     train, validation = (
-        kind(documents, RaggedArray(index / name, np.int64), length) for name in ("train", "validation")
+        kind(documents, RaggedArray(index / name, np.int64), length, *sources) for name in ("train", "validation")
     )
     counts = Counts(
         records=summary.records,

@@ -100,6 +100,8 @@ class Summary:
     stop_tokens: dict[str, int] = field(default_factory=dict)
     ignored_fields: list[str] = field(default_factory=list)
     ignored_flags: list[str] = field(default_factory=list)
+    files: dict[str, int] = field(default_factory=dict)
+    """The number by which the documents' locations refer to each file."""
 
     def count_record(self, record: Record) -> None:
         """Count a record and its warnings."""
@@ -164,7 +166,7 @@ class DocumentEncoder(ExitStack):
 
     def encode_splits(
         self, training: Sequence[Path], validation: Sequence[Path], limit: int | None = None
-    ) -> Iterator[Tokens]:
+    ) -> Iterator[tuple[Record, Tokens]]:
         """Yield the documents of both lists of files. Raise ProgramError if the files of one have none."""
         trained = set[int]()
         for paths in filter(None, (training, validation)):
@@ -174,7 +176,7 @@ class DocumentEncoder(ExitStack):
                     trained.add(hash_document(tokens))
                 elif before and record is not reported and hash_document(tokens) in trained:
                     self.summary.warn("text_validation_overlap", reported := record)
-                yield tokens
+                yield record, tokens
             if self.summary.documents == before:
                 why = self.summary.describe_warnings(self._options.length)
                 raise ProgramError(

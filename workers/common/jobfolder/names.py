@@ -35,8 +35,8 @@ def describe_unknown_field(place: Sequence[str], fields: Fields) -> Reason:
 def suggest_field(place: Sequence[str], fields: Fields) -> str | None:
     """Return the path of the field most similar to an unknown one, or None."""
     *outer, name = place
-    if near := get_close_matches(name, _section_fields(outer, fields), n=1, cutoff=WITHIN):
-        return ".".join([*outer, *near])
+    if near := get_close_matches(name, _section_fields(outer, fields), cutoff=WITHIN):
+        return ".".join([*outer, next((each for each in near if each.startswith(name)), near[0])])
     if not outer and name not in SYNONYMS and (near := get_close_matches(name, ALIASES, n=1, cutoff=0.75)):
         return near[0]
     return SYNONYMS.get(name) or _find_closest_field(name, fields)

@@ -140,3 +140,9 @@ def _serialize(value: object) -> Any:
 def in_ranks(count: int) -> Reason:
     """Return a rank count with its unit."""
     return Reason.of("one_rank") if count == 1 else Reason.of("ranks", count=count)
+
+
+def abridge(names: Sequence[str], limit: int = 8) -> str:
+    """Return the first `limit` names for a message, and the number of the others."""
+    text = ", ".join(names[:limit])
+    return Reason.of("and_more", names=text, count=len(names) - limit) if len(names) > limit else text

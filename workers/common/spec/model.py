@@ -42,7 +42,7 @@ UNIT = 10_000
 """Ray counts resources in multiples of 1/UNIT."""
 PROGRAM = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")
 DIGEST = re.compile(r"[0-9a-f]{64}")
-FailureKind = Literal["USER", "RANK_CRASH", "MEMORY", "NODE_LOST", "PREEMPTED", "HANG", "STARTUP"]
+FailureKind = Literal["USER", "RANK_CRASH", "MEMORY", "NODE_LOST", "PREEMPTED", "HANG", "STARTUP", "CORRUPTION"]
 FAILURES: tuple[str, ...] = get_args(FailureKind)
 Priority = Literal["low", "normal", "high", "urgent"]
 PRIORITIES: tuple[str, ...] = get_args(Priority)
@@ -257,6 +257,8 @@ class Placement(Section):
     """
     labels: dict[str, Names] = {}
     """Node labels (`muster serve node --label`), each with one acceptable value or a list of them."""
+    exclude_nodes: Names = []
+    """Names of nodes that the job must not use."""
 
 
 class CheckpointPolicy(Section):
@@ -268,6 +270,30 @@ class CheckpointPolicy(Section):
     """Checkpoint interval, in seconds or as a duration such as 10m. 0 disables time-based checkpoints."""
     keep: PositiveInt = 3
     """Number of most recent checkpoints to keep."""
+    keep_every: Count = 0
+    """Also save and keep a checkpoint at every multiple of this step count, for `muster replay` and `muster verify`."""
+
+
+class AnomalyLimits(Section):
+    """Spike detection and the limits of `on_anomaly: skip` and `rollback`."""
+
+    budget: Annotated[int, Field(gt=0, le=10_000), BeforeValidator(to_int)] = 10
+    """Number of skips or rollbacks that the job tolerates. At the next bad step, it saves its state and fails."""
+    window: Annotated[int, Field(gt=0, le=10_000), BeforeValidator(to_int)] = 100
+    """Number of recent steps with which a step is compared."""
+    loss_factor: NonNegative = 3
+    """A loss above this multiple of the window's highest loss is a spike. 0 disables the test."""
+    gradient_factor: NonNegative = 5
+    """A gradient norm above this multiple of the window's highest norm is a spike. 0 disables the test."""
+    rollback_steps: PositiveInt = 100
+    """Interval of the checkpoints for rollbacks, in steps. A rollback returns to the last but one."""
+
+    @field_validator("loss_factor", "gradient_factor")
+    @classmethod
+    def _check_factor(cls, value: float) -> float:
+        if 0 < value <= 1:
+            raise ValueError(Reason.of("anomaly_factor_too_low"))
+        return value
 
 
 class KeepBest(Section):
@@ -349,6 +375,7 @@ class Limits(Section):
 
 
 BUDGETS = {"USER": 1, "RANK_CRASH": 5, "MEMORY": 5, "HANG": 5, "STARTUP": 5, "NODE_LOST": 20, "PREEMPTED": None}
+BUDGETS |= {"CORRUPTION": 3}
 """Default retry budget per failure kind. None means unlimited."""
 PROGRAM_FIELDS = {"program": "", "shard_batch": 1}
 """Fields that programs require, with the placeholder values that script jobs get."""
@@ -356,7 +383,7 @@ SCRIPT_ARGUMENT_FIELDS = ("params", "epochs", "steps", "seed", "evaluate_every")
 """Settings that a script takes from its own command line."""
 PROGRAM_ONLY_FIELDS = (
     "program", "layout", "redundancy", "precision", "compress", "recompute", "shards", "shard_batch", "balance",
-    "pace_ms", "execution", "keep_best", "early_stopping", "eval_on_start",
+    "pace_ms", "execution", "keep_best", "early_stopping", "eval_on_start", "on_anomaly", "anomaly", "audit",
 )  # fmt: skip
 """Features that require Muster to run the training loop."""
 
@@ -466,6 +493,16 @@ class JobFields(Section):
     """Save a checkpoint whenever an evaluation is the best so far, and keep the best in addition to checkpoint.keep."""
     early_stopping: EarlyStopping | None = None
     """Stop when the metric of `keep_best` no longer improves. Implies `keep_best`, by default with eval_loss."""
+    on_anomaly: Literal["fail", "skip", "rollback"] = "fail"
+    """Response to a non-finite loss or gradient. fail saves the last good state. skip drops the step, and rollback also
+    undoes the steps before it; both respond to spikes too.
+    """
+    anomaly: AnomalyLimits = AnomalyLimits()
+    """Spike thresholds, and the budget of skips and rollbacks."""
+    audit: Annotated[float, Field(ge=0, le=1), BeforeValidator(to_float)] = 0
+    """Fraction of the micro-batches that another replica recomputes to detect faulty hardware, such as 0.02."""
+    replay_of: Annotated[Text | None, HIDDEN] = None
+    """The job that this one recomputes. Only `muster replay` and `muster verify` set it."""
     budgets: dict[FailureKind, Count | None] = {}
     """Retry budget: the number of failures of each kind that the job tolerates. null: unlimited."""
     backoff: dict[FailureKind, Backoff] = {}
@@ -650,12 +687,25 @@ def _hardware_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reas
         yield ("determinism", "script", "ranks"), Reason.of("script_relaxed_ranks")
 
 
+def _diagnosis_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reason]]:
+    if spec.script:
+        if spec.checkpoint.keep_every:
+            yield ("script", "checkpoint"), Reason.of("script_program_field", field="checkpoint.keep_every")
+        return
+    for name, is_used in (("on_anomaly", spec.on_anomaly != "fail"), ("audit", spec.audit > 0)):
+        if is_used and spec.determinism == "relaxed":
+            yield ("determinism", name), Reason.of("diagnosis_field_relaxed", field=name, value=getattr(spec, name))
+    if spec.on_anomaly == "fail" and spec.anomaly != AnomalyLimits():
+        yield ("on_anomaly", "anomaly"), Reason.of("anomaly_limits_unused")
+
+
 def find_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reason]]:
     """Yield each cross-field error as (the fields involved, message)."""
     spec = _without_auto_layout(spec)
     yield from _script_conflicts(spec) if spec.script else _length_conflicts(spec)
     yield from _resume_conflicts(spec)
     yield from _hardware_conflicts(spec)
+    yield from _diagnosis_conflicts(spec)
     low, first, most = spec.ranks.min, spec.ranks.initial, spec.ranks.most
     if low > most:
         yield ("ranks",), Reason.of("ranks_min_above_max", least=low, most=most)

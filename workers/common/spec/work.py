@@ -6,7 +6,7 @@ from typing import Any, Literal
 import msgspec
 
 from workers.common.spec.model import JobFields, KeepBest
-from workers.common.wire.protocol import Cadence, MemoryBudget, Monitor, Precision, Work
+from workers.common.wire.protocol import AnomalyPolicy, Cadence, MemoryBudget, Monitor, Precision, Work
 
 
 def build_work(spec: JobFields, job: str, host: int, storage: str, **overrides: Any) -> Work:
@@ -19,7 +19,9 @@ def build_work(spec: JobFields, job: str, host: int, storage: str, **overrides: 
         script=tuple(spec.script), resume=spec.resume, goal=spec.goal, python=spec.python or "",
         seed=spec.seed, shards=spec.shard_count, shard_batch=spec.shard_batch, steps=spec.steps,
         epochs=math.ceil(spec.epochs) if spec.epochs else None, exact_epochs=spec.epochs,
-        checkpoint=Cadence(spec.checkpoint.every_steps, spec.checkpoint.every_seconds),
+        checkpoint=Cadence(spec.checkpoint.every_steps, spec.checkpoint.every_seconds, spec.checkpoint.keep_every),
+        anomaly=AnomalyPolicy(spec.on_anomaly, **spec.anomaly.model_dump()), audit=spec.audit,
+        replay="check" if spec.replay_of else "",
         evaluate_every=spec.evaluate_every, pace_seconds=spec.pace_ms / 1000, patience=spec.limits.step,
         threads=spec.threads, npu=spec.resources.npu, environment=spec.environment, legacy_numerics=False,
         eval_on_start=spec.eval_on_start, gpu=spec.resources.gpu, is_relaxed=spec.determinism == "relaxed",

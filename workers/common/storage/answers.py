@@ -25,5 +25,14 @@ def put_answers(storage: Storage, job: str, step: int, answers: Sequence[Json], 
 
 def list_answers(storage: Storage, job: str, after: int, limit: int) -> list[Json]:
     """Return the first records after step `after`."""
-    keys = [key for key in storage.list(f"{folder(job)}/answers") if key >= _get_key(job, after + 1)]
-    return [json.loads(data) for data in map(storage.read, keys[:limit]) if data]
+    return [json.loads(data) for data in map(storage.read, _list_keys(storage, job, after)[:limit]) if data]
+
+
+def delete_answers(storage: Storage, job: str, after: int) -> None:
+    """Delete the records after a step."""
+    for key in _list_keys(storage, job, after):
+        storage.delete(key)
+
+
+def _list_keys(storage: Storage, job: str, after: int) -> list[str]:
+    return [key for key in storage.list(f"{folder(job)}/answers") if key >= _get_key(job, after + 1)]

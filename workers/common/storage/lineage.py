@@ -6,7 +6,7 @@ also defines a job's storage keys and stores its end record. It uses no third-pa
 """
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -32,6 +32,11 @@ class Checkpoint:
         best = self.manifest.get("head", {}).get("monitor", {}).get("best")
         return None if best is None else int(best["step"])
 
+    @property
+    def pinned_steps(self) -> list[int]:
+        """The steps to which a rollback or a failed audit may return."""
+        return [*self.manifest.get("head", {}).get("pinned", ())]
+
 
 @dataclass(frozen=True, slots=True)
 class Seal:
@@ -40,6 +45,8 @@ class Seal:
     number: int
     generation: int
     ended: int
+    is_rewind: bool = False
+    """Whether it voids published checkpoints, after a failed audit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +134,7 @@ def _entry(storage: Storage, job: str, number: int) -> Entry | None:
     try:
         body = json.loads(data)
         if body["kind"] == "seal":
-            return Seal(number, body["generation"], body["ended"])
+            return Seal(number, body["generation"], body["ended"], body.get("is_rewind", False))
         return Checkpoint(number, body["generation"], body["step"], body)
     except (ValueError, KeyError, TypeError) as error:
         return Broken(number, Reason.of("invalid_manifest", key=key(job, number), why=repr(error)))
@@ -200,11 +207,11 @@ def number_of(storage: Storage, job: str, step: int) -> int:
     return next((item.number for item in entries if isinstance(item, Checkpoint) and item.step == step), 0)
 
 
-def seal(storage: Storage, job: str, generation: int, reported: int) -> Seal:
+def seal(storage: Storage, job: str, generation: int, reported: int, *, is_rewind: bool = False) -> Seal:
     """Add the seal before `generation` and return it, or the one that is there already.
 
     `reported`: the last committed step that the controller knows of. If a newer checkpoint was published before the
-    seal, the seal ends at that one's step.
+    seal, the seal ends at that one's step, unless `is_rewind`.
     """
     while True:
         numbers = _numbers(storage, job)
@@ -213,29 +220,60 @@ def seal(storage: Storage, job: str, generation: int, reported: int) -> Seal:
             if isinstance(entry, Seal) and entry.generation >= generation:
                 return entry
         published = [entry.step for entry in counting(entries) if isinstance(entry, Checkpoint)]
-        ended = max([reported, *published])
+        ended = reported if is_rewind else max([reported, *published])
         number = max(numbers, default=0) + 1
-        body = {"kind": "seal", "generation": generation, "ended": ended}
+        body = {"kind": "seal", "generation": generation, "ended": ended} | ({"is_rewind": True} if is_rewind else {})
         # If a checkpoint took the number meanwhile, the seal may have to end at its step: check again.
         if storage.put(key(job, number), json.dumps(body, sort_keys=True).encode()):
-            return Seal(number, generation, ended)
+            return Seal(number, generation, ended, is_rewind)
+
+
+def find_rewound_step(storage: Storage, job: str) -> int:
+    """Return the highest step to which a failed audit has returned the job, or 0."""
+    seals = (entry for entry in read_lineage(storage, job) if isinstance(entry, Seal))
+    return max((entry.ended for entry in seals if entry.is_rewind), default=0)
+
+
+def select_kept(checkpoints: Sequence[Checkpoint], recent: Container[int], keep_every: int) -> set[int]:
+    """Return the numbers of the checkpoints to keep: the `recent` ones, those that they need, and periodic ones."""
+    kept = {entry.number: entry for entry in checkpoints if entry.number in recent}
+    for step in {step for entry in kept.values() for step in entry.pinned_steps}:
+        if before := [entry for entry in checkpoints if entry.step <= step]:
+            latest = max(before, key=lambda entry: (entry.step, entry.number))
+            kept[latest.number] = latest
+    # A restart may fall back to any of these, and then needs its best step and its restore points.
+    histories = (entry.manifest.get("head", {}).get("history", {}) for entry in kept.values())
+    steps = {entry.best_step for entry in kept.values()}.union(*(each.get("restore_points", ()) for each in histories))
+    periodic = (entry for entry in checkpoints if keep_every and not (entry.step % keep_every and entry.generation))
+    return {*kept, *(entry.number for entry in checkpoints if entry.step in steps), *(each.number for each in periodic)}
 
 
 def branch(storage: Storage, start: Checkpoint, job: str) -> None:
     """Begin a new job's lineage with a copy of another job's checkpoint, which may be deleted later."""
     # The pins are listed first, and `abandon` removes them last. If all pieces can be copied, no pin is missing.
-    for pin in storage.list(revisions_folder(start.manifest["job"])):
-        storage.copy(pin, f"{revisions_folder(job)}/{pin.rpartition('/')[2]}")
-    pieces = []
+    manifest, files = relocate(start, job)
+    for target, source in (relocate_revisions(storage, start.manifest["job"], job) | files).items():
+        storage.copy(source, target)
+    # The early stopping state belongs to the other job.
+    publish(storage, job, manifest | {"head": manifest["head"] | {"monitor": {}, "source": start.manifest["job"]}})
+
+
+def relocate_revisions(storage: Storage, source: str, job: str) -> dict[str, str]:
+    """Return the keys of a job's hub pins by their keys in another job."""
+    return {f"{revisions_folder(job)}/{pin.rpartition('/')[2]}": pin for pin in storage.list(revisions_folder(source))}
+
+
+def relocate(start: Checkpoint, job: str) -> tuple[Json, dict[str, str]]:
+    """Return a checkpoint's manifest for another job, without records, and the keys of its files by their new keys."""
+    pieces, files = [], {}
     for piece in start.manifest["pieces"]:
         source, _, file = piece["key"].rpartition("/")
         is_frozen = source == frozen_folder(start.manifest["job"])
         name = f"{frozen_folder(job) if is_frozen else save_folder(job, start.step, 0)}/{file}"
-        storage.copy(piece["key"], name)
+        files[name] = piece["key"]
         pieces.append(piece | {"key": name})
-    # The records and the early stopping state belong to the other job.
-    head = start.manifest["head"] | {"records": [], "monitor": {}, "source": start.manifest["job"]}
-    publish(storage, job, start.manifest | {"job": job, "generation": 0, "pieces": pieces, "head": head})
+    head = start.manifest["head"] | {"records": []}
+    return start.manifest | {"job": job, "generation": 0, "pieces": pieces, "head": head}, files
 
 
 def is_at_branch(storage: Storage, job: str) -> bool:

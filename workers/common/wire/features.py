@@ -33,6 +33,8 @@ class Feature(StrEnum):
     INITIAL_EVALUATION = "initial_evaluation"
     """`eval_on_start`. The fine-tuning recipe sets it, and needs the `ctx` of the same release."""
     FRACTIONAL_EPOCHS = "fractional_epochs"
+    DIAGNOSIS = "diagnosis"
+    """`on_anomaly`, `audit`, `checkpoint.keep_every` and replays."""
 
 
 LEGACY_FLAGS = {

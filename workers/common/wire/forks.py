@@ -6,6 +6,8 @@ import msgspec
 
 SOCKET = "socket"
 """The listening socket in a fork server's directory."""
+CORRUPTION_FILE = ".muster-corrupt"
+"""A drill creates this file in a rank's folder, which makes the rank fail its next audit."""
 GROUP_FILE = "group"
 """The file in the folder of a server, or of a rank, that names its process group."""
 MARK_PADDING = "MUSTER_ROOM"

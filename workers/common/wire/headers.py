@@ -50,3 +50,13 @@ class Header(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The order in which its gradient buckets became ready, in a generation's first step (collectives/buckets.py)."""
     learning_rate: float | None = None
     """The learning rate of step `squares_of`, from the ranks that update the optimizer's first weight."""
+    digests: dict[str, int] = {}
+    """The digest of each reduced gradient of step `squares_of`."""
+    is_finite: bool = True
+    """Whether these gradients may be applied."""
+    contribution: int | None = None
+    """In an all-reduce, the digest of the rank's partial sums. None from a release without fingerprints."""
+    slots: bytes = b""
+    """The names of these sums, in a generation's first step."""
+    weights: dict[str, int] = {}
+    """The digests of the initial weights, in step 1."""

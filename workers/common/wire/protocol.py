@@ -172,6 +172,7 @@ class Cadence(msgspec.Struct, frozen=True):
 
     every_steps: int
     every_seconds: float
+    keep_every: int = 0
 
 
 class Monitor(msgspec.Struct, frozen=True):
@@ -182,6 +183,17 @@ class Monitor(msgspec.Struct, frozen=True):
     patience: int | None = None
     """None disables early stopping."""
     min_delta: float = 0.0
+
+
+class AnomalyPolicy(msgspec.Struct, frozen=True):
+    """The spec's `on_anomaly` and `anomaly` (workers/numerics/anomalies.py)."""
+
+    action: Literal["fail", "skip", "rollback"] = "fail"
+    budget: int = 0
+    window: int = 1
+    loss_factor: float = 0.0
+    gradient_factor: float = 0.0
+    rollback_steps: int = 1
 
 
 Execution = Literal["graph", "blocks", "eager"]
@@ -247,6 +259,10 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     evaluate_every: int
     eval_on_start: bool = False
     monitor: Monitor | None = None
+    anomaly: AnomalyPolicy = AnomalyPolicy()
+    audit: float = 0.0
+    replay: Literal["", "check", "debug"] = ""
+    """Whether the job recomputes another (workers/rank/replaying.py), and whether it then enters pdb."""
     pace_seconds: float
     storage: str
     listen: str

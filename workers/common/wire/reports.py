@@ -23,11 +23,13 @@ class Failure(msgspec.Struct, frozen=True):
     - 'step': an exception during a step.
     - 'storage': full or unavailable storage, or a node that cannot start ranks; retried.
     - 'rendezvous': a script's ranks could not form their process group; retried.
+    - 'corruption': a failed audit; the job restarts from a state of at most `step`.
     - 'muster': an internal error; never retried.
     """
     summary: str
     traceback: str
     step: int
+    faulty_hosts: tuple[int, ...] = ()
 
 
 class Lost(msgspec.Struct, frozen=True):
@@ -156,6 +158,8 @@ class Record(msgspec.Struct, frozen=True, tag="record", omit_defaults=True):
     - 'checkpoint': no name, and the lineage number.
     - 'resume', 'rerun': the text of an event about how a script continues after a restart.
     - 'conformance': the text of an event about the conformance check.
+    - 'anomaly': the text of an event about a step that was not applied.
+    - 'fingerprint': the step's fingerprint as text (fingerprints.py).
     - 'line': a log line and its Unix time.
     """
 

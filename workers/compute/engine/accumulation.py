@@ -4,6 +4,7 @@ Gradients are merged as they arrive, so only about log2(micro-batches) partial s
 mode they stay on the device, and only the sum of each subtree is downloaded.
 """
 
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 
@@ -13,6 +14,7 @@ from workers.collectives.memory import discard_pages
 from workers.compute.device.arithmetic import FLOAT32, adds_like_host, round_on_device, rounds_like_host
 from workers.compute.device.arrays import DeviceArray, Value, to_host
 from workers.compute.device.downloads import CopyStream, Downloads
+from workers.numerics.digests import digest_array
 from workers.numerics.flat_buffer import FlatLayout, Floats, Kind, merge
 from workers.numerics.reduction import Subtree, merges_after
 from workers.numerics.rounding import round_to_bf16, rounded
@@ -63,6 +65,9 @@ class GradientAccumulator:
         self.on_ready: Callable[[str], None] = lambda name: None
         """Called when a slot has got its last micro-batch."""
         self._diverted = dict[str, Callable[[int, str, Array], None]]()
+        self.digested: Collection[str] = ()
+        self.digests = Counter[str]()
+        """For each slot in `digested`, a digest of what the all-reduce gets."""
 
     def divert(self, names: Collection[str], consume: Callable[[int, str, Array], None]) -> None:
         """Pass each micro-batch of these slots to `consume` instead of accumulating it."""
@@ -72,11 +77,19 @@ class GradientAccumulator:
     def push(self, shard: int, name: str, value: Value) -> None:
         """Accumulate a slot's next micro-batch."""
         if name in self._diverted:
-            self._diverted[name](shard, name, to_host(value))
+            self._diverted[name](shard, name, array := to_host(value))
+            if name in self.digested:
+                self.digests[name] ^= digest_array(array.astype(np.float32, copy=False), f"{name} {shard}")
             return
         self._merge(shard, name, to_host(value))
         if shard == self._nodes[-1][1] - 1:
-            self.on_ready(name)
+            self._complete(name)
+
+    def _complete(self, name: str) -> None:
+        """Hash a slot's sums before an overlapping all-reduce overwrites them."""
+        for node, flat in self.sums.items() if name in self.digested else ():
+            self.digests[name] ^= digest_array(self._pool.slots[name].cut(flat), f"{name} {node[0]}")
+        self.on_ready(name)
 
     def _merge(self, shard: int, name: str, value: Array) -> None:
         """Push a slot's next micro-batch on its stack. If a merge is due, add it directly to the top."""
@@ -151,7 +164,7 @@ class DeviceAccumulator(GradientAccumulator):
     def _count_subtree(self, name: str) -> None:
         self._depths[name] += 1
         if self._depths[name] == len(self._nodes):
-            self.on_ready(name)
+            self._complete(name)
 
 
 def find_device_kinds(layout: FlatLayout) -> frozenset[Kind]:

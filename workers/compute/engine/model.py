@@ -69,6 +69,9 @@ class Model:
         self.tied = tuple(tied)
         uses = {item.name: [item.name] for item in self.weights}
         uses |= {item.name: [name for name, stage in item.uses + item.copies if stage == mesh.stage] for item in tied}
+        copies = {name for item in tied for name, _ in item.copies}
+        self.owners = {slot: item.name for item in self.weights for slot in uses[item.name] if slot not in copies}
+        """The weight of each gradient slot that all layouts have."""
         gradient = GRADIENTS[precision.gradients]
         self.layout = lay_out(
             [(name, gradient, tuple(item.shape)) for item in self.weights for name in uses[item.name]]
@@ -100,6 +103,12 @@ class Model:
     def may_overflow(self) -> bool:
         """Return whether a non-finite loss can still be handled by lowering the loss scale."""
         return self.scaler is not None and self.scaler.follows and self._read_scale() > MIN_SCALE
+
+    @property
+    def has_custom_update(self) -> bool:
+        """Whether user code sees the gradients before they reach the weights."""
+        is_stock = type(self.optimizer).__module__.startswith(("mindspore.", "workers.compute."))
+        return self.program.on_gradients is not None or not is_stock
 
     def metrics(self) -> dict[str, float]:
         """Return the built-in metrics."""

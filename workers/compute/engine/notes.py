@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from mindspore import Parameter, nn
 
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Reason, abridge
 from workers.program import Program
 from workers.weights.pretrained.binding import get_binding
 
@@ -31,9 +31,3 @@ def describe_fallbacks(reasons: Mapping[str, Reason]) -> list[str]:
     for path, reason in reasons.items():
         blocks.setdefault(reason, []).append(path)
     return [Reason.of("heard_note_python", blocks=abridge(paths), reason=reason) for reason, paths in blocks.items()]
-
-
-def abridge(names: Sequence[str], limit: int = 8) -> str:
-    """Return the first `limit` names for a message, and the number of the others."""
-    text = ", ".join(names[:limit])
-    return Reason.of("and_more", names=text, count=len(names) - limit) if len(names) > limit else text

@@ -7,7 +7,7 @@ statistics are captured and reset after each micro-batch. The trainer runs the a
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from numbers import Real
 
@@ -29,8 +29,10 @@ from workers.compute.engine.executor import BackwardResult, Executor, MicroBatch
 from workers.data.feed import Feed
 from workers.data.prefetch.loader import Loader
 from workers.numerics.clipping import compute_clip_factor, compute_norm, overflows, square_sum
+from workers.numerics.digests import NON_FINITE, digest_gradients
 from workers.numerics.flat_buffer import Floats
 from workers.numerics.mesh import RankGroups
+from workers.numerics.one_bit import select_quantized
 from workers.numerics.reduction import Subtree, count_partial_sums, cover
 from workers.numerics.sampling import Sampling
 from workers.numerics.schedules import FORWARD, Backward, Forward, schedule_passes
@@ -40,6 +42,8 @@ from workers.rank_hooks import RankHooks
 EVALUATION = -1
 """The micro-batch index of evaluation batches in transfers between stages."""
 DATA_CHECK_STEPS = 100
+Fetch = Callable[[int, int], Sequence[Array]]
+"""Returns the sample columns of a step's micro-batch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +52,8 @@ class Computed:
 
     sums: Mapping[Subtree, Floats]
     records: tuple[ShardRecord, ...]
+    digests: Mapping[str, int]
+    """The digests of the sums by slot, if the rank has peers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +63,8 @@ class UpdateStats:
     squares: dict[str, float]
     """The sum of squares of each reduced gradient. Empty if the step needs no norm."""
     learning_rate: float | None = None
+    digests: dict[str, int] = field(default_factory=dict)
+    is_finite: bool = True
 
 
 @dataclass(slots=True)
@@ -124,6 +132,7 @@ class Step:
         """Kept for error messages."""
         self.update_metrics = dict[str, float]()
         """The learning rate and gradient norm of the latest update, where known."""
+        self.digests_sums = False
         self._stages, self._last_stage = model.mesh.virtual_stages, model.mesh.stage_count - 1
         self._pace = pace / len(self._stages)
         self._hooks = hooks
@@ -143,16 +152,45 @@ class Step:
 
         This overwrites `model.reduced`. `on_begin` receives the accumulator before the first micro-batch.
         """
-        occupied = self.sampling.occupied(step)
         self.loader.begin_step(range(*shards))
         if (step + 1) % DATA_CHECK_STEPS == 0 or step + 1 == self._hooks.steps:
             page.enter(Activity.FETCH, step)
             self.feed.verify_first_batch()
-        sums = self._create_accumulator(cover(occupied, *shards))
+        sums = self._create_accumulator(step, shards)
         on_begin(sums)
+        return self._accumulate(step, shards, sums, partial(self._load, step, sums, page, self._fetch), poll)
+
+    def recompute(
+        self,
+        step: int,
+        shards: tuple[int, int],
+        page: ActivityPage,
+        poll: Callable[[], None],
+        arrays: Sequence[Array] | None = None,
+    ) -> Computed:
+        """Compute any micro-batches as `compute` does, but release the sums. `arrays` replaces their samples."""
+
+        def fetch(step: int, shard: int) -> Sequence[Array]:
+            return arrays or self.feed.fetch(self.sampling.ids(step, shard), self.sampling.epoch_of(step)).arrays
+
+        sums = self._create_accumulator(step, shards)
+        if self.model.precision.is_one_bit:
+            sums.divert(select_quantized(self.model.layout), lambda *_: None)
+        computed = self._accumulate(step, shards, sums, partial(self._load, step, sums, page, fetch), poll)
+        self.release(list(computed.sums.values()))
+        return computed
+
+    def _accumulate(
+        self,
+        step: int,
+        shards: tuple[int, int],
+        sums: GradientAccumulator,
+        load: Callable[[int, int], MicroBatch],
+        poll: Callable[[], None],
+    ) -> Computed:
+        end = min(shards[1], self.sampling.occupied(step))
         try:
-            load = partial(self._load, step, sums, page)
-            records = tuple(self._run_schedule(range(shards[0], min(shards[1], occupied)), load, poll))
+            records = tuple(self._run_schedule(range(shards[0], end), load, poll))
             self.end_exchanges()
             self._time_accumulation(sums.finish)
         except BaseException:
@@ -161,7 +199,7 @@ class Step:
             raise
         finally:
             self.clock.row = self.tp_group.seconds
-        return Computed(sums.sums, records)
+        return Computed(sums.sums, records, sums.digests)
 
     def evaluate(self, arrays: Sequence[Array], number: int) -> tuple[float, ...] | None:
         """Do this rank's part of evaluation batch `number`. Only the last stage returns the user's sums."""
@@ -188,6 +226,7 @@ class Step:
         """Attach model-parallel communication to a generation's process group."""
         self.tp_group.enter(group, groups.tp_group, page)
         self._pipe.enter(group, groups.before, groups.after, page)
+        self.digests_sums = group.size > 1
         self._pool.trim(count_partial_sums(self.sampling.shards, *groups.shards))
 
     def end_exchanges(self) -> None:
@@ -231,19 +270,23 @@ class Step:
         """Discard metrics that user code recorded outside a step, such as during evaluation."""
         self._hooks.take_metrics()
 
-    def measure_update(self, *, is_sampled: bool = False) -> UpdateStats:
+    def measure_update(self, *, is_sampled: bool = False, needs_norm: bool = False) -> UpdateStats:
         """Return this rank's statistics for the next update. `is_sampled` adds those that only metrics need."""
         model = self.model
-        needs_norm = is_sampled or model.program.clip_norm is not None or model.scaler is not None
+        needs_norm |= is_sampled or model.program.clip_norm is not None or model.scaler is not None
         squares = {name: square_sum(gradient) for name, gradient in model.gradients.items()} if needs_norm else {}
-        return UpdateStats(squares, model.read_learning_rate(is_sampled))
+        digests = digest_gradients(model.gradients)
+        return UpdateStats(squares, model.read_learning_rate(is_sampled), digests, NON_FINITE not in digests.values())
 
-    def apply(self, step: int = 0, stats: UpdateStats | None = None) -> None:
-        """Apply the reduced buffers and gradients. `stats` covers all partitions, and defaults to this rank's."""
-        stats = stats or self.measure_update()
+    def note_update(self, stats: UpdateStats) -> None:
+        """Set `update_metrics`."""
         self.update_metrics = {} if stats.learning_rate is None else {"learning_rate": stats.learning_rate}
         if stats.squares:
             self.update_metrics["gradient_norm"] = compute_norm(stats.squares, self.model.loss_scale)
+
+    def apply(self, step: int = 0, stats: UpdateStats | None = None) -> None:
+        """Apply the reduced buffers and gradients. `stats` covers all partitions, and defaults to this rank's."""
+        self.note_update(stats := stats or self.measure_update())
         if (factor := self._find_factor(stats.squares)) is None:
             return
         for slot in self.model.layout.buffers:
@@ -273,10 +316,14 @@ class Step:
         model.update_loss_scale(overflows=False)
         return by
 
-    def _create_accumulator(self, nodes: Sequence[Subtree]) -> GradientAccumulator:
+    def _create_accumulator(self, step: int, shards: tuple[int, int]) -> GradientAccumulator:
+        nodes = cover(self.sampling.occupied(step), *shards)
         if self._copy_stream is None:
-            return GradientAccumulator(self._pool, nodes)
-        return DeviceAccumulator(self._pool, nodes, self.model.device_kinds, self._copy_stream)
+            sums = GradientAccumulator(self._pool, nodes)
+        else:
+            sums = DeviceAccumulator(self._pool, nodes, self.model.device_kinds, self._copy_stream)
+        sums.digested = self.model.owners if self.digests_sums else ()
+        return sums
 
     def _run_schedule(
         self, shards: range, load: Callable[[int, int], MicroBatch], poll: Callable[[], None]
@@ -299,15 +346,20 @@ class Step:
                         self.clock.shards += 1
                         yield self._make_record(batch, result)
 
-    def _load(self, step: int, sums: GradientAccumulator, page: ActivityPage, shard: int, run: int) -> MicroBatch:
+    def _fetch(self, step: int, shard: int) -> Sequence[Array]:
+        fed, ids = self.loader.fetch(step, shard), self.sampling.ids(step, shard)
+        if fed.ids.tobytes() != ids.tobytes():
+            raise ValueError(Reason.of("sample_order_mismatch", found=str(fed.ids[:4]), wanted=str(ids[:4])))
+        return fed.arrays
+
+    def _load(
+        self, step: int, sums: GradientAccumulator, page: ActivityPage, fetch: Fetch, shard: int, run: int
+    ) -> MicroBatch:
         page.enter(Activity.FETCH, step)
         began, ids = time.perf_counter(), self.sampling.ids(step, shard)
         self.last_batch = ()
         if self.executor.needs_samples(run):
-            fed = self.loader.fetch(step, shard)
-            if fed.ids.tobytes() != ids.tobytes():
-                raise ValueError(Reason.of("sample_order_mismatch", found=str(fed.ids[:4]), wanted=str(ids[:4])))
-            self.last_batch = fed.arrays
+            self.last_batch = fetch(step, shard)
         self.clock.fetch += time.perf_counter() - began
         return MicroBatch(
             (self.sampling.seed, step, shard),

@@ -10,9 +10,8 @@ from mindspore import nn
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.errors import ProgramError
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Reason, abridge
 from workers.compute.cells.parameters import discarding_buffer_updates
-from workers.compute.engine.notes import abridge
 from workers.compute.internals.cells import get_children, get_own_parameters
 from workers.compute.rng.substitution import replace_cell
 from workers.compute.tensor_parallel.sliced_layers import (

@@ -1,0 +1,81 @@
+"""The stored form of a step's fingerprint. Databases keep it, so fields may only be appended."""
+
+import base64
+import struct
+import zlib
+from collections.abc import Iterable
+
+import msgspec
+
+ITEM = struct.Struct("<I")
+"""One entry of a fingerprint's `losses`, `blocks` or `contributions`."""
+
+
+class Share(msgspec.Struct, frozen=True, array_like=True):
+    """What one rank computes: micro-batches [begin, end) of an entry in `Roster.partitions`."""
+
+    host: int
+    begin: int
+    end: int
+    partition: int
+
+
+class Roster(msgspec.Struct, frozen=True, array_like=True):
+    """The meaning of the entries in a generation's fingerprints."""
+
+    generation: int
+    blocks: tuple[str, ...]
+    ranks: tuple[Share, ...]
+    partitions: tuple[bytes, ...]
+    """The packed names of gradient slots."""
+    initial_weights: int | None
+    """Their digest, if the generation computed step 1."""
+
+
+class Fingerprint(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The digests of one step. Only `contributions` and `roster` depend on the layout."""
+
+    gradients: int
+    """63 bits over all reduced gradients."""
+    losses: bytes
+    """Each micro-batch's mean loss in float32."""
+    blocks: bytes
+    """A digest of each block's reduced gradients."""
+    contributions: bytes
+    """A digest of each rank's input to the all-reduce."""
+    roster: Roster | None = None
+    """Present in the first step of each generation."""
+
+    def to_text(self) -> str:
+        """Return the form that records and databases hold."""
+        return base64.b64encode(msgspec.msgpack.encode(self)).decode()
+
+    @classmethod
+    def from_text(cls, text: str) -> "Fingerprint":
+        """Parse the result of `to_text`."""
+        return msgspec.msgpack.decode(base64.b64decode(text), type=cls)
+
+    def list_losses(self) -> list[float]:
+        """Return each micro-batch's loss."""
+        return [loss for (loss,) in struct.iter_unpack("<f", self.losses)]
+
+
+def pack_digests(digests: Iterable[int]) -> bytes:
+    """Concatenate the low bits of digests."""
+    return b"".join(ITEM.pack(digest & 0xFFFFFFFF) for digest in digests)
+
+
+def list_unequal(one: bytes, other: bytes) -> list[int]:
+    """Return the indices of the entries that both have, with different values."""
+    pairs = zip(ITEM.iter_unpack(one), ITEM.iter_unpack(other), strict=False)
+    return [index for index, (first, second) in enumerate(pairs) if first != second]
+
+
+def pack_names(names: Iterable[str]) -> bytes:
+    """Compress a set of tensor names."""
+    return zlib.compress(msgspec.msgpack.encode(sorted(names)))
+
+
+def unpack_names(data: bytes) -> list[str]:
+    """Return the names that `pack_names` got."""
+    return msgspec.msgpack.decode(zlib.decompress(data), type=list[str])

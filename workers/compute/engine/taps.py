@@ -1,0 +1,130 @@
+"""Observation of a rank's passes, by executors that wrap the rank's own. They download every gradient."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+
+import numpy as np
+
+from workers.compute.device.arrays import Value, is_floating, to_host
+from workers.compute.engine.executor import BackwardResult, MicroBatch
+from workers.compute.engine.step import Step
+from workers.compute.rng.dropout import Hashing
+from workers.numerics.clipping import square_sum
+from workers.numerics.digests import add_digests, digest_array
+from workers.numerics.state import Array
+
+
+class Tap:
+    """An executor that passes all calls on. See Executor."""
+
+    def __init__(self, step: Step) -> None:
+        self._step, self._executor = step, step.executor
+        self.model, self.load = step.model, step.executor.load
+
+    @contextmanager
+    def attached(self) -> Iterator[None]:
+        """Observe the passes within the context."""
+        self._executor, self._step.executor = self._step.executor, self
+        try:
+            yield
+        finally:
+            self._step.executor = self._executor
+
+    def needs_samples(self, run: int) -> bool:
+        """See Executor.needs_samples."""
+        return self._executor.needs_samples(run)
+
+    def forward(self, batch: MicroBatch, run: int, received: Array | None) -> Array | None:
+        """See Executor.forward."""
+        return self._executor.forward(self._wrap(batch), run, received)
+
+    def backward(self, batch: MicroBatch, run: int, received: Array | None) -> BackwardResult:
+        """See Executor.backward."""
+        return self._executor.backward(self._wrap(batch), run, received)
+
+    def evaluate(self, batch: MicroBatch, run: int, received: Array | None) -> Array:
+        """See Executor.evaluate."""
+        return self._executor.evaluate(batch, run, received)
+
+    def discard(self) -> None:
+        """See Executor.discard."""
+        self._executor.discard()
+
+    def _wrap(self, batch: MicroBatch) -> MicroBatch:
+        return replace(batch, accumulate=partial(self._take_gradient, batch))
+
+    def _take_gradient(self, batch: MicroBatch, slot: str, value: Value) -> None:
+        batch.accumulate(slot, value)
+
+
+class TraceTap(Tap):
+    """Records a trace (workers/numerics/voting.py). With `flips`, it sees gradients whose lowest bit is wrong."""
+
+    def __init__(self, step: Step, *, flips: bool = False) -> None:
+        super().__init__(step)
+        self.entries, self._gradients, self._flips = list[int](), list[int](), flips
+
+    @contextmanager
+    def attached(self) -> Iterator[None]:
+        """See Tap.attached."""
+        self._step.tp_group.on_arrays = self._note
+        try:
+            with super().attached():
+                yield
+        finally:
+            self._step.tp_group.on_arrays = None
+
+    def forward(self, batch: MicroBatch, run: int, received: Array | None) -> Array | None:
+        """See Executor.forward."""
+        self._note([*batch.arrays, received], True)
+        self._note([output := super().forward(batch, run, received)], False)
+        return output
+
+    def backward(self, batch: MicroBatch, run: int, received: Array | None) -> BackwardResult:
+        """See Executor.backward."""
+        self._note([received], True)
+        result = super().backward(batch, run, received)
+        self._note([result.boundary, np.array(add_digests(self._gradients))], False)
+        self._gradients.clear()
+        return result
+
+    def _note(self, arrays: Sequence[Array | None], is_received: bool) -> None:
+        digests = (digest_array(array, str(index)) for index, array in enumerate(arrays) if array is not None)
+        self.entries.append(add_digests(digests) & ~1 | is_received)
+
+    def _take_gradient(self, batch: MicroBatch, slot: str, value: Value) -> None:
+        """Hash a gradient before it is accumulated, since a sum can round a small error away."""
+        data = np.ascontiguousarray(to_host(value)).reshape(-1).view(np.uint8)
+        self._gradients.append(digest_array(np.append(data[:1] ^ 1, data[1:]) if self._flips else data, slot))
+        batch.accumulate(slot, value)
+
+
+class NormTap(Tap):
+    """Measures one micro-batch's gradients, and finds the calls with non-finite outputs. See also PassObserver."""
+
+    def __init__(self, step: Step) -> None:
+        super().__init__(step)
+        self.squares, self.non_finite = dict[str, float](), dict[int, str]()
+
+    def note_reseed(self, position: Sequence[int], keys: Mapping[Hashing, int], seed: int) -> None:
+        """See PassObserver.note_reseed."""
+
+    def note_outputs(self, index: int, block: str, outputs: Sequence[Value]) -> None:
+        """See PassObserver.note_outputs."""
+        if any(is_overflow(to_host(item)) for item in outputs if is_floating(item.dtype)):
+            self.non_finite[index] = block
+
+    def _wrap(self, batch: MicroBatch) -> MicroBatch:
+        return replace(super()._wrap(batch), observer=self)
+
+    def _take_gradient(self, batch: MicroBatch, slot: str, value: Value) -> None:
+        if slot in self.model.owners:
+            self.squares[slot] = square_sum(to_host(value).astype(np.float32, copy=False))
+        batch.accumulate(slot, value)
+
+
+def is_overflow(array: Array) -> bool:
+    """Return whether an array has a NaN or +inf. Attention masks and log probabilities may hold -inf."""
+    return array.dtype.kind not in "biuc" and not (array.astype(np.float32, copy=False) < np.inf).all()

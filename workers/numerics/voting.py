@@ -1,0 +1,58 @@
+"""Attribution of a wrong result to a rank, by majority vote over repeated computations.
+
+A trace lists the digests of what a rank received and produced, in order. A fault spreads to all ranks of a
+model-parallel replica, but only on the faulty rank is the first wrong entry one that the rank produced.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+Trace = tuple[int, ...]
+"""The lowest bit of an entry is set if the rank received the value. A short trace has only the last entries."""
+REPEATS, MIN_RECURRENCES = 8, 6
+"""A fault is permanent if it recurs in this many of the repeats, while all other ranks always agree."""
+
+
+@dataclass(frozen=True, slots=True)
+class Testimony:
+    """One rank's computations of the same work."""
+
+    group: int
+    """Equal for the ranks that must get equal results."""
+    repeats: tuple[Trace, ...]
+    disputed: tuple[Trace, ...] = ()
+    """The results that caused the vote."""
+
+
+@dataclass(frozen=True, slots=True)
+class Blame:
+    """The outcome of a vote. Without `ranks`, it is undecided."""
+
+    ranks: tuple[int, ...] = ()
+    is_permanent: bool = False
+    is_random: bool = False
+    """Whether no rank of some group can repeat its own result."""
+
+
+def assign_blame(testimonies: Sequence[Testimony]) -> Blame:
+    """Return the ranks at which wrong results originate. `testimonies` is in rank order."""
+    recurrences = dict[int, int]()
+    for group in {each.group for each in testimonies}:
+        members = {rank: each for rank, each in enumerate(testimonies) if each.group == group}
+        votes = Counter(each.repeats[0] for each in members.values() if len(set(each.repeats)) == 1).most_common(2)
+        if not votes:
+            return Blame(is_random=True)
+        (correct, count), *others = votes
+        if 2 * count < len(members) or any(other == count for _, other in others):
+            return Blame()
+        for rank, each in members.items():
+            if _count_faults(each.repeats + each.disputed, correct):
+                recurrences[rank] = _count_faults(each.repeats, correct)
+    return Blame(tuple(sorted(recurrences)), len(recurrences) == 1 and max(recurrences.values()) >= MIN_RECURRENCES)
+
+
+def _count_faults(traces: Iterable[Trace], correct: Trace) -> int:
+    """Count the traces whose first wrong entry is an output."""
+    pairs = (zip(trace, correct[-len(trace) :], strict=False) for trace in traces)
+    return sum(next((not found & 1 for found, wanted in each if found != wanted), False) for each in pairs)

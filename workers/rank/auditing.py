@@ -1,0 +1,141 @@
+"""Detection of silent data corruption: each data-parallel replica recomputes the micro-batches of the next one.
+
+After a mismatch, all replicas repeat the disputed work and vote. Every rank then fails, because the error may have
+entered the all-reduce of earlier steps. See docs/decisions/diagnosis.md.
+"""
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import numpy as np
+from msgspec.structs import replace
+
+from workers.common.errors import Corruption
+from workers.common.messages.reason import Reason
+from workers.common.wire.activity import Activity
+from workers.common.wire.forks import CORRUPTION_FILE
+from workers.compute.engine.step import Computed
+from workers.compute.engine.taps import TraceTap
+from workers.numerics.digests import add_digests, digest_array
+from workers.numerics.voting import REPEATS, Blame, Testimony, Trace, assign_blame
+from workers.rank.generation import Generation
+
+
+class Auditor:
+    """The audits of one generation. All members must make the same calls."""
+
+    def __init__(self, generation: Generation) -> None:
+        self._generation, self._local, groups = generation, generation.local, generation.groups
+        place = (groups.dp_group.index(generation.group.rank) + 1) % len(groups.dp_group)
+        self._neighbour, self._shards = groups.dp_group[place], groups.ranges[place]
+        self._has_passed = False
+        self._is_requested = True
+
+    def is_due(self, index: int, *, may_be_last: bool) -> bool:
+        """Return whether to audit the step with this index."""
+        fraction = self._local.work.audit
+        is_sampled = math.floor((index + 1) * fraction) > math.floor(index * fraction)
+        return fraction > 0 and (is_sampled or may_be_last or self._is_requested)
+
+    def allows_leaving(self) -> bool:
+        """Return whether the state has been audited, or else request that. No later audit sees a rank that left."""
+        local = self._local
+        self._is_requested = local.work.audit > 0 and local.journal.history.audited < local.state.step
+        return not self._is_requested
+
+    def create_tap(self) -> TraceTap:
+        """Return a tap for one computation. A drill corrupts only what the tap sees, and never the weights."""
+        return TraceTap(self._local.step, flips=Path(CORRUPTION_FILE).exists())
+
+    def recompute(self, shards: tuple[int, int] | None = None) -> Trace:
+        """Compute micro-batches of the next step, by default the next replica's. This overwrites the gradients."""
+        with (tap := self.create_tap()).attached():
+            computed = self._generation.recompute(shards or self._shards)
+        return *tap.entries, *summarize(computed)
+
+    def compare(self, claimed: Trace, recomputed: Trace) -> None:
+        """Raise Corruption unless each rank's recomputation matches the training pass of its neighbour."""
+        generation = self._generation
+        found = generation.all_gather((_fold(claimed), _fold(recomputed), self._neighbour), tuple[int, int, int])
+        if (owner := next((other for _, again, other in found if found[other][0] != again), None)) is None:
+            return
+        shards = generation.plan.members[owner].begin, generation.plan.members[owner].end
+        results = (claimed, generation.groups.shards), (recomputed, self._shards)
+        with self._investigating():
+            self._compare_states()
+            repeats = tuple(self.recompute(shards) for _ in range(REPEATS))
+            disputed = tuple(trace for trace, its in results if its == shards)
+            blame = self._vote(Testimony(generation.groups.dp_group[0], repeats, disputed))
+        # Without audits, a nondeterministic program is allowed, and its bad step is not the hardware's fault.
+        if self._local.work.audit or not blame.is_random:
+            raise self.accuse(blame, Reason.of("audit_gradients", step=self._local.state.step + 1))
+
+    def conclude(self) -> None:
+        """Compare the updated states, and note that the audit has passed."""
+        self._compare_states()
+        journal, self._has_passed, self._is_requested = self._local.journal, True, False
+        journal.history = replace(journal.history, audited=self._local.state.step)
+
+    def _compare_states(self) -> None:
+        peers = self._generation.groups.state_peers
+        with self._local.page.within(Activity.SAVE):
+            digest = int.from_bytes(self._local.state.digest()[:7]) << 1 if len(peers) > 1 else 0
+        states = self._generation.all_gather(Testimony(peers[0], ((digest,),)), Testimony)
+        if all(each == states[each.group] for each in states):
+            return
+        with self._investigating():
+            blame = self._vote(Testimony(peers[0], tuple(self._update_constants() for _ in range(REPEATS))))
+        what = Reason.of("audit_state", step=self._local.state.step)
+        raise self.accuse(blame if blame.ranks or blame.is_random else assign_blame(states), what)
+
+    def _update_constants(self) -> Trace:
+        """Run the optimizer on constants, since the inputs of the wrong update are gone. This destroys the state."""
+        local, model = self._local, self._local.step.model
+        self._generation.fence()
+        names = set(local.state.names) - local.list_frozen() - local.state.others
+        for array in map(local.state.arrays.__getitem__, names):
+            array[...] = 1 if array.dtype.kind in "biu" else 0.3
+        model.reduced.fill(0.7)
+        model.reseed(0, 0, -1)
+        with local.page.within(Activity.APPLY):
+            model.apply()
+        return (add_digests(digest_array(local.state.read(name), name) for name in names) & ~1,)
+
+    def _vote(self, testimony: Testimony) -> Blame:
+        return assign_blame(self._generation.all_gather(testimony, Testimony))
+
+    @contextmanager
+    def _investigating(self) -> Iterator[None]:
+        """Keep a lost peer or another error from hiding a mismatch."""
+        try:
+            yield
+        except Corruption:
+            raise
+        except Exception as error:
+            raise self.accuse(Blame(), Reason.of("audit_state", step=self._local.state.step)) from error
+
+    def accuse(self, blame: Blame, what: Reason) -> Corruption:
+        """Return the error that makes the controller discard the steps after the latest passed audit."""
+        local = self._local
+        trusted = local.journal.history.audited if local.work.audit else local.state.step
+        if not blame.ranks:
+            code = "corruption_random" if blame.is_random else "corruption_undecided"
+            return Corruption(Reason.of(code, what=what, trusted=trusted), trusted)
+        # A rank that never agreed with these peers may differ from them in Python state.
+        is_faulty = blame.is_permanent and (self._has_passed or not local.work.audit)
+        hosts = tuple(self._generation.plan.members[rank].host for rank in blame.ranks)
+        names = {"ranks": ", ".join(map(str, blame.ranks)), "hosts": ", ".join(map(str, hosts))}
+        code = "corruption_permanent" if is_faulty else "corruption_transient"
+        return Corruption(Reason.of(code, what=what, trusted=trusted, **names), trusted, hosts if is_faulty else ())
+
+
+def summarize(computed: Computed) -> Trace:
+    """Return the last entries of a trace, which need no tap: the losses and the partial sums."""
+    losses = np.array([(record.loss, record.weight) for record in computed.records])
+    return digest_array(losses) & ~1, add_digests(computed.digests.values()) & ~1
+
+
+def _fold(trace: Trace) -> int:
+    return digest_array(np.array(trace, np.uint64))

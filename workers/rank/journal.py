@@ -1,0 +1,96 @@
+"""A rank's account of the step in progress: its fingerprint, and whether it is applied. Nothing here communicates."""
+
+import math
+from collections import Counter
+from collections.abc import Mapping
+
+import numpy as np
+from msgspec.structs import replace
+
+from workers.common.messages.reason import Reason
+from workers.common.wire.fingerprints import Fingerprint, Roster, Share, pack_digests, pack_names
+from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.protocol import AnomalyPolicy, Plan
+from workers.compute.engine.model import Model
+from workers.compute.engine.step import UpdateStats
+from workers.numerics.anomalies import Anomaly, History, Reading, add_step, find_anomaly
+from workers.numerics.clipping import compute_norm
+from workers.numerics.digests import add_digests, digest_array, find_block
+from workers.numerics.metrics import aggregate_metrics
+from workers.numerics.state import State
+
+
+class Journal:
+    """Outlives generations, because the next one may have to complete the step."""
+
+    def __init__(self, policy: AnomalyPolicy) -> None:
+        self.policy, self.history = policy, History()
+        self.anomaly: Anomaly | None = None
+        self.samples = ""
+        """The samples that caused the anomaly, once they are known."""
+        self.is_shared = False
+        """Whether all members run a release that has fingerprints."""
+        self._initial_weights = dict[str, int]()
+        self._reading: Reading | None = None
+        self._headers, self._records = tuple[Header, ...](), tuple[ShardRecord, ...]()
+        self._plan: Plan | None = None
+
+    def note_initial_weights(self, state: State) -> None:
+        """Hash the weights before step 1."""
+        self._initial_weights = {name: digest_array(state.read(name), name) for name in state.weights}
+
+    def annotate_header(self, header: Header, plan: Plan, model: Model, digests: Mapping[str, int]) -> Header:
+        """Add this rank's part of the fingerprint to the header of an all-reduce."""
+        slots = b"" if plan is self._plan else pack_names(model.owners)
+        weights = {} if header.step else self._initial_weights
+        return replace(header, contribution=add_digests(digests.values()), slots=slots, weights=weights)
+
+    def begin(self, plan: Plan, headers: tuple[Header, ...], records: tuple[ShardRecord, ...]) -> None:
+        """Take the headers of a step's all-reduce."""
+        self._plan, self._headers, self._records, self.samples = plan, headers, records, ""
+        self.is_shared = all(header.contribution is not None for header in headers)
+
+    def judge(self, step: int, stats: UpdateStats, model: Model) -> Anomaly | None:
+        """Decide whether to apply the step. Overflows are left to the loss scale, if there is one."""
+        loss = aggregate_metrics(self._records)["loss"]
+        norm = compute_norm(stats.squares, model.loss_scale) if stats.squares else math.nan
+        is_finite = stats.is_finite or model.scaler is not None
+        reading = Reading(step, loss, norm if math.isfinite(norm) else None, is_finite)
+        self._reading = None if not math.isfinite(loss) and model.may_overflow() else reading
+        self.anomaly = None if self._reading is None else find_anomaly(self.history, self.policy, reading)
+        return self.anomaly
+
+    def describe_anomaly(self) -> Reason:
+        """Return the event of the judged step."""
+        assert self.anomaly is not None
+        return self.anomaly.describe(self.samples or Reason.of("anomaly_samples_unknown"), self.policy)
+
+    def end(self) -> None:
+        """Add the judged step to the history."""
+        if self._reading is not None:
+            self.history = add_step(self.history, self.policy, self._reading, self.anomaly)
+
+    def take_fingerprint(self, stats: UpdateStats) -> Fingerprint:
+        """Return the step's fingerprint."""
+        blocks = Counter[str]()
+        for name, digest in stats.digests.items():
+            blocks[find_block(name)] += digest
+        names = sorted(blocks)
+        with np.errstate(over="ignore"):
+            losses = np.array([record.loss / (record.weight or 1) for record in self._records], "<f4").tobytes()
+        contributions = pack_digests(header.contribution or 0 for header in self._headers)
+        roster = self._build_roster(tuple(names)) if self._headers[0].slots else None
+        digests = [blocks[name] for name in names]
+        return Fingerprint(add_digests(digests), losses, pack_digests(digests), contributions, roster)
+
+    def _build_roster(self, blocks: tuple[str, ...]) -> Roster:
+        assert self._plan is not None, "the step has begun"
+        partitions = tuple(dict.fromkeys(header.slots for header in self._headers))
+        members = zip(self._plan.members, self._headers, strict=True)
+        ranks = tuple(
+            Share(each.host, each.begin, each.end, partitions.index(header.slots)) for each, header in members
+        )
+        weights = {name: digest for header in self._headers for name, digest in header.weights.items()}
+        is_complete = bool(weights) and self._plan.restore is not None
+        initial = add_digests(weights.values()) if is_complete else None
+        return Roster(self._plan.generation, blocks, ranks, partitions, initial)

@@ -1,0 +1,188 @@
+"""The training loop of a replay: recomputes another job's steps in any layout, and compares their fingerprints."""
+
+import logging
+import math
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+
+import xxhash
+
+from workers.collectives.buffers import as_bytes
+from workers.collectives.group import Group
+from workers.common.messages.reason import NOTHING, Reason, abridge
+from workers.common.storage.lineage import Json, number_of
+from workers.common.storage.replays import complete_report, describe
+from workers.common.wire.fingerprints import Fingerprint, Roster, list_unequal, pack_digests, unpack_names
+from workers.common.wire.protocol import Plan
+from workers.common.wire.reports import Result
+from workers.compute.checks.debugging import find_non_finite_cell, run_as_python, stopping_in
+from workers.compute.engine.executor import MicroBatch
+from workers.compute.engine.taps import is_overflow
+from workers.numerics.clipping import square_sum
+from workers.numerics.digests import add_digests, find_block
+from workers.numerics.numeric_class import list_platform_changes
+from workers.rank.inspecting import Measurement, measure_step, name_samples, name_worst, score_gradient
+from workers.rank.rank_state import RankState
+from workers.rank.trainer import Outcome, Trainer
+
+MAX_LISTED = 256
+"""The most samples that a report lists for one micro-batch."""
+log = logging.getLogger(__name__)
+
+
+class _Stopped(Exception):
+    """Ends the loop before a reduced step is applied."""
+
+
+class Replayer(Trainer):
+    """Trains up to the requested step, or the first one that differs."""
+
+    def __init__(self, local: RankState, plan: Plan, group: Group) -> None:
+        super().__init__(local, plan, group)
+        assert local.replay is not None
+        self._request = local.replay
+        self._changes = list_platform_changes(local.replay.numeric_class, local.checkpointing.numeric_class)
+        self._suspect = 0
+
+    def run(self, before_step: Callable[[], None]) -> Outcome:
+        """See Trainer.run."""
+        try:
+            return super().run(before_step)
+        except _Stopped:
+            pass
+        self.local.step_commit.end()
+        norms = self._measure_blocks()
+        findings = self._explain_difference() if self._differs() else self._confirm(has_equal_state=False)
+        if self._request.inspects:
+            self.local.channel.update_report(state="saving")
+            self._save_durably()
+            findings |= self._inspect(norms)
+        return self._report(findings)
+
+    def _review_step(self) -> None:
+        if self._differs() or (self._request.inspects and self.local.state.step + 1 == self._request.step):
+            raise _Stopped
+
+    def _get_recorded(self, step: int) -> Fingerprint | None:
+        return Fingerprint.from_text(text) if (text := self._request.fingerprints.get(step)) else None
+
+    def _differs(self) -> bool:
+        recorded, digests = self._get_recorded(self.local.state.step + 1), self.local.step_commit.stats.digests
+        return not self._changes and recorded is not None and recorded.gradients != add_digests(digests.values())
+
+    def _finish(self) -> Result:
+        """Compare the state with the job's checkpoint, from which the verification of the next steps starts."""
+        state, step, found = self.local.state, self.local.state.step, dict[str, bool]()
+        for name in self._request.tensors.keys() & state.arrays.keys() - state.others:
+            array, stored = state.read(name), self._request.tensors[name]
+            if "xxh3" in stored and (stored["dtype"], tuple(stored["shape"])) == (array.dtype.name, array.shape):
+                found[name] = xxhash.xxh3_128_hexdigest(as_bytes(array)) == stored["xxh3"]
+        parts = self.generation.all_gather(found, dict[str, bool])
+        wrong = sorted({name for part in parts for name, is_equal in part.items() if not is_equal})
+        if self._changes or not wrong:
+            return self._report(self._confirm(has_equal_state=any(parts)))
+        text = Reason.of("replay_state_differs", step=step, names=abridge(wrong))
+        return self._report({"outcome": "differs", "differs_at": step, **describe(text)})
+
+    def _confirm(self, *, has_equal_state: bool) -> Json:
+        request = self._request
+        steps = {"first": request.start + 1, "last": request.step}
+        if self._changes:
+            return {"outcome": "approximate", **describe(Reason.of("replay_approximate", changes=self._changes))}
+        if (missing := request.step - request.start - len(request.fingerprints)) and not has_equal_state:
+            return {"outcome": "unconfirmed", **describe(Reason.of("replay_unconfirmed", count=missing, **steps))}
+        return {"outcome": "confirmed", **describe(Reason.of("replay_confirmed", **steps))}
+
+    def _explain_difference(self) -> Json:
+        """Name the ranks whose input to the all-reduce was not the one that this replay computes."""
+        step = self.local.state.step + 1
+        earlier = filter(None, map(self._get_recorded, range(step, self._request.start, -1)))
+        roster = next((each.roster for each in earlier if each.roster), self._request.roster)
+        recorded, text, ranks = self._get_recorded(step), Reason.of("replay_differs", step=step), []
+        if recorded is not None and roster is not None:
+            ranks = [0] if len(roster.ranks) == 1 else list_unequal(recorded.contributions, self._contribute(roster))
+            nodes = {self._request.nodes.get(roster.ranks[rank].host, "?") for rank in ranks}
+            names = {"ranks": abridge([*map(str, ranks)]), "node": abridge(sorted(nodes))}
+            text = Reason.of("replay_rank_differs", step=step, generation=roster.generation, **names) if ranks else text
+        return {"outcome": "differs", "differs_at": step, "ranks": ranks, **describe(text)}
+
+    def _contribute(self, roster: Roster) -> bytes:
+        """Return the contributions that the roster's ranks should have made."""
+        generation, digests = self.generation, defaultdict[tuple[int, int], dict[str, int]](dict)
+        self.local.step.digests_sums = True
+        for shards in sorted({(each.begin, each.end) for each in roster.ranks}):
+            for part in generation.all_gather(dict(generation.recompute(shards).digests), dict[str, int]):
+                digests[shards] |= part
+        slots = [*map(unpack_names, roster.partitions)]
+        sums = ([digests[each.begin, each.end].get(name, 0) for name in slots[each.partition]] for each in roster.ranks)
+        return pack_digests(map(add_digests, sums))
+
+    def _measure_blocks(self) -> dict[str, float]:
+        """Return the norm of each block's reduced gradients, in the order of the network's parameters."""
+        model, blocks = self.local.step.model, defaultdict[str, float](float)
+        parts = self.generation.all_gather({k: square_sum(v) for k, v in model.gradients.items()}, dict[str, float])
+        for name, squares in {name: value for part in parts for name, value in part.items()}.items():
+            blocks[find_block(name)] += squares
+        return {name: math.sqrt(squares) / model.loss_scale for name, squares in blocks.items()}
+
+    def _inspect(self, norms: dict[str, float]) -> Json:
+        measurements = measure_step(self.generation)
+        self._suspect = max(measurements, key=score_gradient).shard
+        return {
+            "micro_batches": [self._describe_micro_batch(each) for each in measurements],
+            "blocks": [{"block": name, "gradient_norm": _to_json(norm)} for name, norm in norms.items()],
+            **describe(name_worst(self.generation, measurements, score_gradient), "largest_gradient"),
+            **describe(self._find_non_finite(measurements, norms), "non_finite"),
+        }
+
+    def _describe_micro_batch(self, item: Measurement) -> Json:
+        step, weight = self.local.step, item.weight or 1
+        ids = step.sampling.ids(self.local.state.step, item.shard).tolist()
+        values = {
+            "loss": _to_json(item.loss / weight),
+            "gradient_norm": _to_json(item.norm / weight / step.model.loss_scale),
+        }
+        return {"micro_batch": item.shard, **values, **describe(name_samples(step.feed, ids, MAX_LISTED), "samples")}
+
+    def _find_non_finite(self, measurements: Sequence[Measurement], norms: dict[str, float]) -> Reason:
+        """Return where the first non-finite value appears: in the samples, the forward pass or the backward pass."""
+        if score_gradient(item := measurements[self._suspect]) < math.inf:
+            return NOTHING
+        if math.isfinite(item.loss):
+            blocks = [name for name, norm in norms.items() if not math.isfinite(norm)]
+            return Reason.of("replay_backward", shard=item.shard, name=blocks[-1]) if blocks else NOTHING
+        batch = self._load_suspect()
+        if columns := [index for index, array in enumerate(batch.arrays) if is_overflow(array)]:
+            return Reason.of("replay_input", shard=item.shard, column=columns[0])
+        block = item.non_finite[min(item.non_finite)] if item.non_finite else None
+        if self.local.work.execution == "graph" and self.generation.plan.layout.network == 1:
+            try:
+                block = find_non_finite_cell(self.local.step, batch)
+            except Exception:  # the rest of the report is still of use
+                log.exception("the network cannot run in PyNative mode, so no block is named")
+        if block is None:
+            return Reason.of("replay_loss", shard=item.shard)
+        return Reason.of("replay_forward", shard=item.shard, name=block)
+
+    def _load_suspect(self) -> MicroBatch:
+        step, index = self.local.step, self.local.state.step
+        fed = step.feed.fetch(step.sampling.ids(index, self._suspect), step.sampling.epoch_of(index))
+        return MicroBatch((step.sampling.seed, index, self._suspect), len(fed.ids), fed.arrays)
+
+    def _report(self, findings: Json) -> Result:
+        local, generation, step = self.local, self.generation, self.local.state.step
+        generation.wait_saved()
+        if generation.group.rank == 0:
+            complete_report(local.storage, self._request.source, local.work.job, findings)
+        generation.commit(generation.gather_headers())
+        digest, number = generation.hash_weights(), number_of(local.storage, local.work.job, step)
+        if local.work.replay == "debug":
+            log.info("%s\nentering micro-batch %d of step %d", findings["text"], self._suspect, step + 1)
+            batch = self._load_suspect()
+            with stopping_in(local.step, local.work.code):
+                run_as_python(local.step, batch)
+        return Result(step, local.step.sampling.samples_before(step), {}, digest, local.state.ledger.hex(), number)
+
+
+def _to_json(value: float) -> float | str:
+    return value if math.isfinite(value) else str(value)
