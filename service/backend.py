@@ -14,6 +14,7 @@ from service.store.cleanup import CleanupStore
 from service.store.cordons import CordonStore
 from service.store.drills import DrillStore
 from service.store.engine import Engines
+from service.store.fingerprints import FingerprintStore
 from service.store.identity import IdentityStore
 from service.store.profiles import ProfileStore
 from service.store.queries import Queries
@@ -53,6 +54,7 @@ class Backend:
     webhooks: WebhookStore
     outbox: Outbox
     cleanup: CleanupStore
+    fingerprints: FingerprintStore
     home: Path
     storage: Storage
     now: Callable[[], datetime]
@@ -70,7 +72,7 @@ class Backend:
             Queries(*engines), RequestStore(truth), CordonStore(truth), AutoscalingStore(truth), DrillStore(truth),
             ProfileStore(truth), TeamStore(truth), QueueStore(truth), UsageStore(truth), IdentityStore(truth),
             AuditStore(truth), SecretStore(truth, home), WebhookStore(truth), Outbox(truth), CleanupStore(engines),
-            home, **others,
+            FingerprintStore(engines[1]), home, **others,
         )  # fmt: skip
 
     @property

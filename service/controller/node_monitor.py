@@ -13,6 +13,7 @@ from service.control.health.nodes import (
     apply_cordons,
     find_failing_nodes,
     find_faulty_devices,
+    find_miscomputing_nodes,
     find_unhealthy_nodes,
 )
 from service.control.state.observation import Capacity, Reporting, Seen
@@ -45,7 +46,8 @@ class NodeMonitor:
         return Capacity(apply_cordons(capacity.nodes, self._cordons, now))
 
     def invalidate(self) -> None:
-        """Make the next refresh read the cordons."""
+        """Make the next refresh evaluate the nodes and read the cordons."""
+        self._health_timer.reset()
         self._reading.reset()
 
     def record_health_checks(self, job: str, seen: Seen) -> None:
@@ -77,7 +79,8 @@ class NodeMonitor:
         nodes = apply_cordons(capacity.nodes, self._store.list_active(), now)
         there = {node.id: node for node in nodes if node.is_alive}
         self._healths = {node: health for node, health in self._healths.items() if node in there}
-        unhealthy = find_failing_nodes(self._store.list_host_outcomes(now)) | find_unhealthy_nodes(self._healths)
+        convicted = find_miscomputing_nodes(outcomes := self._store.list_host_outcomes(now))
+        unhealthy = find_failing_nodes(outcomes) | find_unhealthy_nodes(self._healths) | convicted
         new = [there[node] for node in unhealthy if node in there and not there[node].closed]
         if len(new) >= sum(node.is_schedulable for node in there.values()):
             new = []
@@ -85,9 +88,8 @@ class NodeMonitor:
         new = [node for node in new if node.id not in faulty] + [there[node] for node in faulty]
         unhealthy |= faulty
         if new:
-            cordons = [
-                Cordon(node.id, node.name, QUARANTINE, unhealthy[node.id], now + QUARANTINE_DURATION) for node in new
-            ]
+            ends = {node.id: None if node.id in convicted else now + QUARANTINE_DURATION for node in new}
+            cordons = [Cordon(node.id, node.name, QUARANTINE, unhealthy[node.id], ends[node.id]) for node in new]
             self._store.add(cordons, self._term, now)
             log.warning("nodes quarantined", nodes={cordon.name: cordon.why for cordon in cordons})
             # Discard the measurements behind the quarantine, so that only new ones count afterwards.

@@ -26,6 +26,7 @@ from service.control.effects import (
     required_effects,
     work_of,
 )
+from service.control.health.nodes import MISCOMPUTES
 from service.control.scheduling.claims import claim_of_unreadable
 from service.control.state.job import Event, Phase, Snapshot
 from service.control.state.observation import Capacity, Reporting, SealSeen
@@ -214,6 +215,8 @@ class Reconciler:
             self._records.close_generation(before.snapshot, now)
         after = self._stores.jobs.commit(before, decision, now)
         cache.known[job] = after
+        if any(host.fault == MISCOMPUTES for host in decision.hosts):
+            self._nodes.invalidate()  # the quarantine must precede the restart
         if not _is_progress_only(before.snapshot, after.snapshot):
             self._queue.add_now(job)
         self._status.show_ranks(after.snapshot, seen)

@@ -14,11 +14,13 @@ import msgspec
 from service.clock import IntervalTimer
 from service.cluster.names import HostName
 from service.cluster.port import Cluster
+from service.control.health.failure import CORRUPTION
 from service.control.state.job import Job, Snapshot
 from service.control.state.observation import Reporting, Seen
 from service.controller.stores import Stores
+from workers.common.storage.answers import delete_answers
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Checkpoint, Entry, counting, read_lineage, sweep_debris
+from workers.common.storage.lineage import Checkpoint, Entry, counting, read_lineage, retire, seal, sweep_debris
 from workers.common.wire.reports import Record
 
 RECORDS_INTERVAL = timedelta(seconds=1)
@@ -73,16 +75,27 @@ class Records:
 
         Call this only after all of its hosts have exited. Raises StoragePending until the storage has responded.
         """
-        job = snapshot.job
-        sweep = partial(_sweep_and_read_lineage, self._stores.storage, job.id, job.generation)
+        job, ended = snapshot.job, snapshot.generation
+        trusted = int(ended.seconds["cause_step"]) if ended is not None and ended.outcome == CORRUPTION else None
+        if trusted is not None:
+            self._stores.bulk.rewind(job.id, trusted)
+        sweep = partial(_sweep_and_read_lineage, self._stores.storage, snapshot, trusted)
         for entry in counting(self._stores.tasks.poll(job.id, "sweep", job.generation, sweep)):
             if isinstance(entry, Checkpoint):
                 published = Record("checkpoint", entry.generation, entry.step, "", float(entry.number))
                 store_embedded_records(self._stores, job, entry, now, published)
 
 
-def _sweep_and_read_lineage(storage: Storage, job: str, generation: int) -> list[Entry]:
-    sweep_debris(storage, job, generation)
+def _sweep_and_read_lineage(storage: Storage, snapshot: Snapshot, trusted: int | None) -> list[Entry]:
+    """After a failed audit, also void the checkpoints beyond step `trusted`, even if the job does not restart."""
+    job = snapshot.job.id
+    sweep_debris(storage, job, snapshot.job.generation)
+    if trusted is not None:
+        fence = seal(storage, job, snapshot.last + 1, trusted, is_rewind=True)
+        delete_answers(storage, job, trusted)
+        for entry in read_lineage(storage, job, fence.number):
+            if isinstance(entry, Checkpoint) and entry.step > trusted:
+                retire(storage, job, entry.number)
     return read_lineage(storage, job)
 
 

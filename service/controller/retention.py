@@ -1,7 +1,7 @@
 """Checkpoint retention (`checkpoint.keep`).
 
 An old checkpoint is deleted only after a newer one has been verified, and the metrics that the old one embeds have been
-written to the database. The best checkpoint (`keep_best`) is never deleted.
+written to the database. `select_kept` lists those that stay in addition.
 """
 
 from collections.abc import Collection
@@ -18,7 +18,7 @@ from service.errors import LeaseLost, StoreUnavailable
 from workers.common.errors import StorageUnavailable
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Checkpoint, read_lineage, retire
+from workers.common.storage.lineage import Checkpoint, read_lineage, retire, select_kept
 from workers.common.storage.verifying import why_broken
 
 log = structlog.get_logger()
@@ -88,12 +88,11 @@ class Retention:
             return
         entries = {item.number: item for item in stored}
         started_from = snapshot.generation.from_step if snapshot.generation is not None else None
-        # A restart may fall back to any kept checkpoint, and then needs the best step as of that one.
         surplus = {number for number, _ in old if number < whole}
-        best = {entry.best_step for number, entry in entries.items() if number not in surplus}
+        surplus -= select_kept(stored, entries.keys() - surplus, job.spec.checkpoint.keep_every)
         for number, step in old:
             # A rank may still read the checkpoint from which the generation started.
-            if number in surplus and step != started_from and step not in best:
+            if number in surplus and step != started_from:
                 if number in entries:  # after a host failure, this may be the only copy of its records
                     store_embedded_records(self._stores, job, entries[number], now)
                 self._stores.bulk.forget_checkpoint(job.id, number)

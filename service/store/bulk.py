@@ -15,11 +15,13 @@ from sqlalchemy import Connection, Engine
 
 from service.control.state.job import Event
 from service.store import tables as t
-from service.store.bulk_tables import points
+from service.store.bulk_tables import blocks, fingerprints, points
 from service.store.engine import insert_many, reading, writing
+from service.store.fingerprints import put_fingerprints
 from service.store.lease import writing_as_leader
 from service.store.logs import put_lines
-from service.store.metrics import update_aggregates
+from service.store.metrics import find_names, update_aggregates
+from service.store.rows import columns_of
 from workers.common.messages.reason import Reason
 from workers.common.wire.reports import Record
 
@@ -67,6 +69,8 @@ class BulkStore:
                     events += _put_epoch(connection, job, record)
                 case "checkpoint":
                     _put_checkpoint(connection, job, record, now)
+                case "anomaly":
+                    _put_anomaly(connection, job, record, now)
                 case "resume":
                     events.append(Event("RESUMABLE", Reason(record.name, record.name_parts)))
                 case "rerun" | "conformance":
@@ -93,7 +97,18 @@ class BulkStore:
             if fresh:
                 insert_many(connection, points, fresh)
                 update_aggregates(connection, job, {row["name"] for row in fresh}, [row["step"] for row in fresh])
-        return events
+            return events + put_fingerprints(connection, job, records)
+
+    def rewind(self, job: str, step: int) -> None:
+        """Discard what the job has recorded after a step, except for its log and its events."""
+        with writing_as_leader(self._engine, self._term) as connection:
+            connection.execute(sa.delete(t.epochs).where(t.epochs.c.job == job, t.epochs.c.step > step))
+            later = sa.update(t.checkpoints).where(t.checkpoints.c.job == job, t.checkpoints.c.step > step)
+            connection.execute(later.values(is_deleted=True))
+        with writing(self._bulk) as connection:
+            for column in (points.c.step, fingerprints.c.step, blocks.c.last):
+                connection.execute(sa.delete(column.table).where(column.table.c.job == job, column > step))
+            update_aggregates(connection, job, find_names(connection, job), [step])
 
     def checkpoints(self, job: str) -> list[tuple[int, int]]:
         """Return (number, step) of the checkpoints not deleted, oldest first."""
@@ -135,6 +150,15 @@ def _put_epoch(connection: Connection, job: str, record: Record) -> list[Event]:
     elif known != record.name:
         return [Event("DIVERGENCE", Reason.of("fed_otherwise", epoch=epoch, generation=record.generation))]
     return []
+
+
+def _put_anomaly(connection: Connection, job: str, record: Record, now: datetime) -> None:
+    """Add the event of a bad step once. Several ranks report it, and so do checkpoints and restarts."""
+    same_step = t.events.c.text_parts["values", "step"].as_string().cast(sa.Text) == str(record.step)
+    if not connection.execute(sa.select(t.events.c.id).filter_by(job=job, kind="ANOMALY").where(same_step)).first():
+        text = columns_of("text", Reason(record.name, record.name_parts))
+        values = {"job": job, "generation": record.generation, "at": now, "kind": "ANOMALY"}
+        connection.execute(sa.insert(t.events).values(**values, **text))
 
 
 def _put_checkpoint(connection: Connection, job: str, record: Record, now: datetime) -> None:

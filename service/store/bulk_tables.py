@@ -31,6 +31,16 @@ blocks = Table(
     Column("count", sa.Integer, nullable=False),
 )  # fmt: skip
 
+fingerprints = Table(
+    "fingerprints", bulk_metadata,
+    Column("job", sa.String(40), primary_key=True),
+    Column("step", sa.Integer, primary_key=True, autoincrement=False),
+    Column("generation", sa.Integer, nullable=False),
+    Column("gradients", sa.BigInteger, nullable=False),
+    Column("has_roster", sa.Boolean, nullable=False),
+    Column("text", sa.Text, nullable=False),  # workers/common/wire/fingerprints.py
+)  # fmt: skip
+
 lines = Table(
     "lines", bulk_metadata,
     Column("id", sa.BigInteger().with_variant(sa.Integer, "sqlite"), primary_key=True, autoincrement=True),

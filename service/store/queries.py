@@ -10,7 +10,7 @@ from sqlalchemy import Connection, Engine
 
 from service.control.lifecycle.goodput import measure_throughput, summarize_goodput
 from service.control.scheduling.holders import held_by, waits_for_capacity
-from service.control.state.job import TRAINS, Generation, GenerationState, Phase
+from service.control.state.job import TRAINS, Generation, GenerationState, Job, Phase
 from service.control.state.replicas import locate_partition
 from service.errors import NotFound
 from service.store import tables as t
@@ -21,7 +21,7 @@ from service.store.listing import Listing, cursor_of, select_page
 from service.store.logs import Wanted, find_lines
 from service.store.metrics import Series, find_points, split_non_finite
 from service.store.repository import Repository, Rows, load_generations
-from service.store.rows import STORED_DEFAULTS, columns_of, layout_from, message_from, spec_in_layout
+from service.store.rows import STORED_DEFAULTS, columns_of, job_from, layout_from, message_from, spec_in_layout
 from service.store.summary import Summary, summarize
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import Layout
@@ -62,6 +62,12 @@ class Queries(Repository):
                 raise NotFound(Reason.of("job_not_found", job=job))
             (annotated,) = _with_holders(connection, [dict(row)])
             return _build_status(annotated, load_generations(connection, [job])[job])
+
+    def load(self, job: str) -> Job:
+        """Return a job as the controller sees it. Raises NotFound for an unknown job."""
+        if not (rows := self._read_rows(sa.select(t.jobs, TROUBLE_PARTS).where(t.jobs.c.id == job))):
+            raise NotFound(Reason.of("job_not_found", job=job))
+        return job_from(rows[0])
 
     def etag(self, job: str) -> str:
         """Return an ETag that changes whenever the job does. Raises NotFound for an unknown job."""

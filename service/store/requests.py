@@ -32,24 +32,24 @@ USED_LINK_RETENTION = timedelta(hours=1)
 class RequestStore(Repository):
     """The API's writes."""
 
-    def submit(
+    def submit(  # noqa: PLR0913
         self, job: str, spec: JobSpec, now: datetime, key: str | None = None, *,
-        owner: str = SHARED_USER, team: str | None = None,
+        owner: str = SHARED_USER, team: str | None = None, node_class: str = "",
     ) -> str:  # fmt: skip
         """Store a new job and return its id, or the existing job's id if the owner has used the idempotency key.
 
         `team` defaults to the spec's. Raises Conflict if the key was used with a different spec.
         """
-        team = team or spec.team or DEFAULT_TEAM
+        columns = {"team": team or spec.team or DEFAULT_TEAM, "node_class": node_class}
         try:
-            return self._submit(job, spec, now, key, owner, team)
+            return self._submit(job, spec, now, key, owner, **columns)
         except IntegrityError:
             if key is None:
                 raise
             # A concurrent request with this key won the race, so its job now exists.
-            return self._submit(job, spec, now, key, owner, team)
+            return self._submit(job, spec, now, key, owner, **columns)
 
-    def _submit(self, job: str, spec: JobSpec, now: datetime, key: str | None, owner: str, team: str) -> str:
+    def _submit(self, job: str, spec: JobSpec, now: datetime, key: str | None, owner: str, **columns: str) -> str:
         body = spec.model_dump(mode="json")
         with writing_in_turn(self._engine) as connection:
             if key is not None and (known := _find_by_key(connection, key, owner, spec)) is not None:
@@ -59,7 +59,7 @@ class RequestStore(Repository):
                     id=job, name=spec.name, spec=body, created=now, changed=now, desired_run="run",
                     phase=Phase.WAITING.value, metrics={}, probe={}, numeric_class={},
                     idempotency_key=None if key is None else _scope_key(key, owner),
-                    is_tracked=False if spec.track else None, owner=owner, team=team,
+                    is_tracked=False if spec.track else None, owner=owner, **columns,
                     **columns_of("reason", SUBMITTED),
                 )
             )  # fmt: skip

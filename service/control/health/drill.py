@@ -10,7 +10,7 @@ from service.control.state.job import Generation, GenerationState, Host, Phase, 
 from service.control.state.replicas import has_full_state
 from workers.common.messages.reason import Reason
 
-Fault = Literal["kill", "stop", "drain", "node", "partition", "controller"]
+Fault = Literal["kill", "stop", "drain", "node", "partition", "controller", "corrupt"]
 FAULTS: tuple[Fault, ...] = get_args(Fault)
 NODE_FAULTS = frozenset({"node", "partition"})
 """Node-level faults, injected only if the job also has ranks on other nodes."""
@@ -65,14 +65,15 @@ class FaultOutcome:
     back: float | None
     """Recovery time in seconds."""
     redone: int
-    """Number of committed steps that were replayed. The drill passes only if it is 0."""
+    """Number of committed steps that were replayed. The drill passes only if it is 0, except after `corrupt`."""
     said: str
     """Why the fault was skipped; empty if it was injected."""
 
 
 def is_over(strike: Strike, snapshot: Snapshot, term: int, now: datetime) -> bool:
     """Return whether the job has recovered from the fault, or the fault was skipped or has timed out."""
-    if strike.said or now >= strike.at + MAX_WAIT_FOR_OUTCOME:
+    # The next audit may be far away.
+    if strike.said or (now >= strike.at + MAX_WAIT_FOR_OUTCOME and strike.fault != "corrupt"):
         return True
     if snapshot.job.phase is not Phase.RUNNING or snapshot.next is not None:
         return False
@@ -106,6 +107,8 @@ def _find_skip_reason(fault: str, victim: int, members: Sequence[Host], each: in
         return ""
     if len(members) == 1:
         return Reason.of("only_rank")
+    if fault == "corrupt":
+        return "" if len(members) >= 2 * each and len(members) % each == 0 else Reason.of("drill_no_witness")
     if fault in NODE_FAULTS and len({host.node for host in members}) < 2:
         return Reason.of("one_node")
     nodes = {host.node for host in members if host.number == victim} if fault in NODE_FAULTS else set()
@@ -121,9 +124,8 @@ def has_passed(results: Iterable[FaultOutcome], phase: Phase, proofs: Collection
     if not injected or None in proofs:
         return None
     trains_again = all(outcome.back is not None for outcome in injected) or phase is Phase.SUCCEEDED
-    return (
-        phase is not Phase.FAILED and trains_again and all(proofs) and not any(outcome.redone for outcome in injected)
-    )
+    is_handled = all(each.found is not None if each.fault == "corrupt" else not each.redone for each in injected)
+    return phase is not Phase.FAILED and trains_again and all(proofs) and is_handled
 
 
 def outcomes(drill: Drill, generations: Iterable[Generation]) -> tuple[FaultOutcome, ...]:

@@ -17,6 +17,8 @@ from workers.common.wire.reports import Exit, RankReport
 
 DONE = ("finished", "stopped")
 REPORTED_KINDS = {"user": "USER", "step": "STEP", "storage": "STORAGE", "rendezvous": "RENDEZVOUS"}
+CORRUPTION = "CORRUPTION"
+"""A failed audit. Its step is the last trusted one, and no rank's state may be used any more."""
 EXTERNAL_SIGNALS = (9, 15)
 EXTERNAL_HANGS = ("hangs_stopped", "hangs_silent", "hangs_idle")
 MEMORY_BACKOFF = Backoff(initial=5)
@@ -34,6 +36,7 @@ class Cause:
     traceback: str = ""
     is_final: bool = False
     """Whether a retry would fail the same way."""
+    faulty_hosts: tuple[int, ...] = ()
 
 
 def find_causes(
@@ -59,10 +62,11 @@ def find_causes(
 def select_most_severe(causes: Iterable[Cause], past: Iterable[PastFailure]) -> Cause:
     """Return the most severe cause, reclassified by the job's failure history."""
     order = (
-        "USER", "STEP", "MUSTER", "STORAGE", "RENDEZVOUS", "MEMORY", "PREEMPTED", "NODE_LOST", "HANG", "STARTUP",
-        "RANK_CRASH",
+        CORRUPTION, "USER", "STEP", "MUSTER", "STORAGE", "RENDEZVOUS", "MEMORY", "PREEMPTED", "NODE_LOST", "HANG",
+        "STARTUP", "RANK_CRASH",
     )  # fmt: skip
-    return _classify_repeat(min(causes, key=lambda cause: order.index(cause.kind)), tuple(past))
+    worst = min(causes, key=lambda cause: (order.index(cause.kind), -cause.step if cause.kind == CORRUPTION else 0))
+    return _classify_repeat(worst, tuple(past))
 
 
 def symptoms(generation: Generation, seen: Seen) -> Reason | None:
@@ -97,6 +101,8 @@ def _of_host(rank: int, number: int, seen: Seen, was_there: bool) -> Cause | Non
 
 def _of_rank(rank: int, report: RankReport, end: Exit | None) -> Cause | None:
     failure = report.failure
+    if failure is not None and failure.kind == "corruption":  # all ranks report it, so it names the faulty ones
+        return Cause(CORRUPTION, Reason.recognize(failure.summary), failure.step, faulty_hosts=failure.faulty_hosts)
     if failure is not None:
         kind = REPORTED_KINDS.get(failure.kind, "MUSTER")
         is_final = kind in ("USER", "MUSTER")

@@ -32,6 +32,8 @@ MIN_JOBS_AFFECTED = 3
 """Quarantine threshold: the number of jobs that lost a rank on the node within an hour but run on other nodes."""
 UNREACHABLE: Final = "UNREACHABLE"
 """Fault of a host that cannot be terminated although Ray considers its node alive."""
+MISCOMPUTES: Final = "MISCOMPUTES"
+"""Fault of a host that an audit has convicted. Its node stays in quarantine until an operator uncordons it."""
 NODE_FAILURE_KINDS = frozenset({"RANK_CRASH", "MEMORY", "HANG", "STARTUP"})
 """Kinds of failure that may be the node's fault."""
 SLOW_THRESHOLDS = {"compute": (4.0, 0.0), "memory": (4.0, 0.0), "disk": (20.0, 2.0), "storage": (20.0, 2.0)}
@@ -128,6 +130,11 @@ def find_unhealthy_nodes(healths: Mapping[str, Health]) -> dict[str, Reason]:
 def find_faulty_devices(nodes: Iterable[Node]) -> dict[str, Reason]:
     """Return the nodes with an accelerator that reports a fault. Ray cannot exclude a single device."""
     return {node.id: fault for node in nodes if (fault := describe_faults(node.devices))}
+
+
+def find_miscomputing_nodes(outcomes: Iterable[HostOutcome]) -> dict[str, Reason]:
+    """Return the nodes on which a rank has repeatedly computed wrong results in an audit."""
+    return {item.node: Reason.of("miscomputing_node", job=item.job) for item in outcomes if item.fault == MISCOMPUTES}
 
 
 def find_failing_nodes(outcomes: Iterable[HostOutcome]) -> dict[str, Reason]:

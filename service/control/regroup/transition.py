@@ -8,7 +8,15 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import replace
 from datetime import timedelta
 
-from service.control.health.failure import Cause, delay, describe_budget, find_causes, is_last, select_most_severe
+from service.control.health.failure import (
+    CORRUPTION,
+    Cause,
+    delay,
+    describe_budget,
+    find_causes,
+    is_last,
+    select_most_severe,
+)
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.ending import emit_evidence, fail, reap_hosts
 from service.control.policies.balance import propose_rebalance
@@ -138,7 +146,7 @@ def _handle_failures(draft: Draft, newest_plan: Generation, secret: Callable[[],
     causes = _find_lost_members(draft, newest_plan)
     if causes:
         cause = select_most_severe(causes.values(), draft.snapshot.past)
-        is_over = is_last(draft.snapshot, cause)
+        is_over = is_last(draft.snapshot, cause) or cause.kind == CORRUPTION
         members = {*newest_plan.hosts, *_waiting(draft, newest_plan)}
         holders = members & set(draft.live.hosts) & set(draft.wanted()) - set(causes)
         if is_over or not has_full_state(draft.hosts, holders, draft.job.spec.layout.ranks):

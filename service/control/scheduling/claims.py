@@ -55,6 +55,8 @@ class Constraint(NamedTuple):
     """Whether they must have the same package versions, because the job uses Muster's own environment."""
     node_class: str = ""
     """The class label of the nodes on which the job has trained."""
+    excluded: tuple[str, ...] = ()
+    """Node names."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,7 +185,9 @@ def constraint_of(spec: JobSpec, node_class: str = "") -> Constraint:
     """Return the node constraint of a spec."""
     placement, same = spec.placement, (spec.determinism == "strict", spec.python is None)
     labels = tuple((name, tuple(values)) for name, values in placement.labels.items())
-    return Constraint(spec.resources.device, tuple(placement.device_types), labels, *same, node_class)
+    return Constraint(
+        spec.resources.device, tuple(placement.device_types), labels, *same, node_class, tuple(placement.exclude_nodes)
+    )
 
 
 def claim_of_unreadable(job: str, team: str, resources: Resources, nodes: tuple[str, ...]) -> Claim:

@@ -35,10 +35,11 @@ class Binding:
 
 
 def matches_placement(constraint: Constraint, node: Node) -> bool:
-    """Return whether a node has an acceptable device type and the required labels."""
+    """Return whether a node is not excluded, and has an acceptable device type and the required labels."""
     kind = node.labels.get(f"{constraint.device}-type", "").casefold()
     has_type = not constraint.device_types or any(name.casefold() in kind for name in constraint.device_types)
-    return has_type and all(node.labels.get(name) in values for name, values in constraint.labels)
+    has_labels = all(node.labels.get(name) in values for name, values in constraint.labels)
+    return has_type and has_labels and node.name not in constraint.excluded
 
 
 def bind_constraints(claims: Iterable[Claim], capacity: Capacity) -> Binding:

@@ -26,6 +26,8 @@ def _list_required(job: Job, seen: Seen) -> Iterator[tuple[Feature, Reason]]:
         yield Feature.INITIAL_EVALUATION, Reason.of("evaluation_node_too_old")
     if spec.epochs and spec.epochs % 1:
         yield Feature.FRACTIONAL_EPOCHS, Reason.of("epochs_node_too_old")
+    if spec.on_anomaly != "fail" or spec.audit or spec.checkpoint.keep_every or spec.replay_of:
+        yield Feature.DIAGNOSIS, Reason.of("diagnosis_node_too_old")
     if spec.secrets:
         yield Feature.SECRETS, Reason.of("secrets_node_too_old")
     if spec.determinism == "relaxed":

@@ -1,0 +1,1 @@
+"""Planning of replays and verifications, and the comparison of two jobs."""

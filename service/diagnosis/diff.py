@@ -1,0 +1,109 @@
+"""Comparison of two jobs: the first step whose gradients differ, and the inputs that explain it."""
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from service.admission.submission import read_bundle
+from service.backend import Backend
+from service.control.state.job import Job, Json
+from service.diagnosis.replays import require_reproducible
+from workers.common.jobfolder import bundle
+from workers.common.messages.reason import Reason, abridge
+from workers.common.storage.replays import describe
+from workers.common.wire.fingerprints import Fingerprint, list_unequal
+from workers.numerics.numeric_class import list_platform_changes
+
+RESULT_FIELDS = {
+    "program", "params", "seed", "shard_batch", "steps", "epochs", "execution", "precision", "compress", "threads",
+    "environment", "secrets", "python", "start_from", "on_anomaly", "anomaly", "early_stopping",
+}  # fmt: skip
+"""The spec fields that can change the weights, besides the code, the data and the number of micro-batches."""
+MAX_VALUE_CHARACTERS = 60
+
+
+def compare_jobs(back: Backend, first: str, second: str) -> Json:
+    """Return the first difference between two jobs, with its possible causes. Raises NotFound or Conflict."""
+    one, other = back.queries.load(first), back.queries.load(second)
+    for job in (one, other):
+        require_reproducible(job)
+    count, step = back.fingerprints.compare(first, second)
+    causes = dict(_find_causes(back, one, other))
+    shards, blocks = ([], []) if step is None else _locate(back, first, second, step)
+    hashes = {job.result["weights_sha256"] for job in (one, other) if job.result}
+    if step is not None:
+        text = Reason.of("diff_gradients", step=step, name=abridge(blocks) or "-")
+        text = Reason.of("diff_losses", what=text, shards=abridge([*map(str, shards)])) if shards else text
+    elif count:
+        text = Reason.of("diff_weights" if len(hashes) > 1 else "diff_none", count=count)
+    else:
+        text = Reason.of("diff_no_steps")
+    if not causes and (step is not None or len(hashes) > 1):
+        causes["computation"] = Reason.of("diff_computation")
+    listed = [{"kind": kind, **describe(why)} for kind, why in causes.items()]
+    return {
+        "step": step,
+        "compared": count,
+        "micro_batches": shards,
+        "blocks": blocks,
+        "causes": listed,
+        **describe(text),
+    }
+
+
+def _find_causes(back: Backend, one: Job, other: Job) -> Iterator[tuple[str, Reason]]:
+    before, after = _read_fields(one), _read_fields(other)
+    if fields := _list_changed(before, after):
+        changes = [f"{name}: {_format(before.get(name))} → {_format(after.get(name))}" for name in fields]
+        yield "spec", Reason.of("diff_spec", value=abridge(changes))
+    files = (
+        [] if one.spec.bundle == other.spec.bundle else _list_changed(_read_files(back, one), _read_files(back, other))
+    )
+    if code := [name for name in files if name.endswith(".py")]:
+        yield "code", Reason.of("diff_code", file=abridge(code))
+    if data := sorted({*files, *_list_changed(one.spec.data, other.spec.data)} - {*code, "job.yaml"}):
+        yield "data", Reason.of("diff_data_files", file=abridge(data))
+    elif _have_other_samples(one, other):
+        yield "data", Reason.of("diff_samples")
+    rosters = filter(None, (back.fingerprints.find_roster(job.id, 1) for job in (one, other)))
+    if len({roster.initial_weights for roster in rosters} - {None}) > 1:
+        yield "initial_weights", Reason.of("diff_initial_weights")
+    if changes := list_platform_changes(one.numeric_class, other.numeric_class):
+        yield "numeric_class", Reason.of("diff_numeric_class", changes=changes)
+
+
+def _have_other_samples(one: Job, other: Job) -> bool:
+    keys = {"rows", "data"} if one.spec.seed == other.spec.seed else {"rows"}  # the seed may change `data`
+    keys &= one.numeric_class.keys() & other.numeric_class.keys()
+    return not keys.isdisjoint(_list_changed(one.numeric_class, other.numeric_class))
+
+
+def _locate(back: Backend, first: str, second: str, step: int) -> tuple[list[int], list[str]]:
+    """Return the micro-batches whose losses differ in a step, and the blocks whose gradients do."""
+    losses, blocks = [], []
+    for job in (first, second):
+        found = Fingerprint.from_text(back.fingerprints.list_texts(job, step - 1, step)[step])
+        roster = back.fingerprints.find_roster(job, step)
+        losses.append(found.losses)
+        blocks.append(dict(zip(roster.blocks if roster else (), memoryview(found.blocks).cast("I"), strict=False)))
+    return list_unequal(*losses), _list_changed(*blocks)
+
+
+def _read_fields(job: Job) -> Json:
+    fields = {"shards": job.spec.shard_count}
+    for name, value in job.spec.model_dump(mode="json", include=RESULT_FIELDS).items():
+        fields |= {f"{name}.{key}": item for key, item in value.items()} if isinstance(value, dict) else {name: value}
+    return fields
+
+
+def _read_files(back: Backend, job: Job) -> Mapping[str, bytes]:
+    return bundle.files(data) if (data := read_bundle(job.spec.bundle, back)) else {}
+
+
+def _list_changed(one: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:
+    return sorted(name for name in one.keys() | other.keys() if one.get(name) != other.get(name))
+
+
+def _format(value: Any) -> str:
+    text = json.dumps(value, ensure_ascii=False)
+    return text if len(text) <= MAX_VALUE_CHARACTERS else f"…{text[-MAX_VALUE_CHARACTERS:]}"

@@ -1,0 +1,178 @@
+"""Planning of replay jobs: their steps, spec and nodes, and the files that they start from."""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+import msgspec
+
+from service.backend import Backend
+from service.control.scheduling.claims import constraint_of
+from service.control.scheduling.constraints import matches_placement
+from service.control.scheduling.placement import count_fitting_ranks
+from service.control.state.job import Job, Json, Phase
+from service.control.state.observation import Capacity, Node
+from service.errors import Conflict, InvalidFields
+from workers.common.messages.reason import Reason
+from workers.common.spec.errors import field_error
+from workers.common.spec.model import JobSpec, Layout
+from workers.common.storage.lineage import Checkpoint, counting, key, read_lineage, relocate, relocate_revisions
+from workers.common.storage.replays import ReplayRequest, describe, report_key, request_key
+
+MAX_SEGMENTS = 16
+"""The most jobs that one verification submits."""
+OMITTED_FIELDS = {
+    "start_from", "evaluate_every", "eval_on_start", "keep_best", "early_stopping", "audit", "track", "redundancy",
+    "labels", "max_runtime", "pace_ms", "balance", "priority", "checkpoint",
+}  # fmt: skip
+"""The fields that a replay resets. None changes the steps that it recomputes."""
+Files = dict[str, bytes | str]
+"""By storage key, in the order of writing: the contents, or the key of the file to copy."""
+
+
+@dataclass(frozen=True, slots=True)
+class Segment:
+    """The steps (start, step] of one replay job."""
+
+    start: int
+    step: int
+    inspects: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """A job that is to be replayed."""
+
+    job: Job
+    checkpoints: Mapping[int, Checkpoint]
+    """By step."""
+    generations: Sequence[Json]
+
+    @property
+    def origin(self) -> int:
+        """The step at which the job began."""
+        return next((int(row["from_step"]) for row in self.generations if row["from_step"] is not None), 0)
+
+    @property
+    def starts(self) -> list[int]:
+        """The steps whose state is available. The program itself creates that of step 0."""
+        return sorted({*self.checkpoints, *(() if self.job.spec.start_from else (0,))})
+
+    def find_start(self, field: str, step: int) -> int:
+        """Return the latest state before a step. Raises InvalidFields."""
+        if not (earlier := [start for start in self.starts if start < step]):
+            raise InvalidFields(field_error(field, step, Reason.of("replay_no_checkpoint", job=self.job.id)))
+        return earlier[-1]
+
+
+def require_reproducible(job: Job) -> None:
+    """Raise Conflict for a job that has no fingerprints."""
+    if job.spec.script or job.spec.goal != "train":
+        raise Conflict(Reason.of("diagnosis_script", job=job.id))
+    if job.spec.determinism == "relaxed":
+        raise Conflict(Reason.of("diagnosis_relaxed", job=job.id))
+
+
+def load_source(back: Backend, name: str) -> Source:
+    """Read what a replay needs to know. Raises NotFound or Conflict."""
+    require_reproducible(job := back.queries.load(name))
+    if job.spec.replay_of:
+        raise Conflict(Reason.of("replay_of_replay", job=job.spec.replay_of))
+    if not job.steps_total:
+        raise Conflict(Reason.of("replay_not_started", job=name))
+    saved = {entry.step: entry for entry in counting(read_lineage(back.storage, name)) if isinstance(entry, Checkpoint)}
+    return Source(job, saved, back.queries.generations(name))
+
+
+def plan_replay(source: Source, step: int) -> Segment:
+    """Return the segment that ends with `step`, which may be the one in which the job failed."""
+    job = source.job
+    reached = max([job.step, *source.checkpoints])
+    _check_step("step", step, 1, min(reached + (job.phase is not Phase.SUCCEEDED), job.steps_total))
+    return Segment(source.find_start("step", step), step, inspects=True)
+
+
+def plan_verification(source: Source, first: int | None, last: int | None) -> list[Segment]:
+    """Split the steps of an ended job at its checkpoints, into segments of similar length."""
+    if not source.job.phase.is_terminal:
+        raise Conflict(Reason.of("verify_not_ended", job=source.job.id))
+    reached, begin = max([source.job.step, *source.checkpoints]), min(source.starts, default=0)
+    if reached <= begin:
+        raise Conflict(Reason.of("replay_no_checkpoint" if reached else "replay_not_started", job=source.job.id))
+    _check_step("first", first := first or begin + 1, 1, reached)
+    _check_step("last", last := last or reached, first, reached)
+    bounds = [source.find_start("first", first)]
+    for step in source.starts:
+        if step < last and (step - bounds[-1]) * MAX_SEGMENTS >= last - bounds[0]:
+            bounds.append(step)
+    return [Segment(start, end, inspects=False) for start, end in pairwise([*bounds, last])]
+
+
+def _check_step(field: str, step: int, low: int, high: int) -> None:
+    if not low <= step <= high:
+        raise InvalidFields(field_error(field, step, Reason.of("replay_step_outside", first=low, last=high)))
+
+
+def build_spec(source: Source, segment: Segment, layout: Layout | None) -> Json:
+    """Return the spec of a replay job, which has one replica."""
+    spec = source.job.whole or source.job.spec
+    layout = (layout or spec.layout).model_copy(update={"choice": "given", "min": None})
+    suffix = f"-replay-{segment.step}" if segment.inspects else f"-verify-{segment.start + 1}-{segment.step}"
+    return spec.model_dump(mode="json", exclude=OMITTED_FIELDS) | {
+        "name": spec.name[: 63 - len(suffix)] + suffix, "replay_of": source.job.id, "team": source.job.team,
+        "layout": layout.model_dump(), "ranks": {"initial": layout.ranks}, "shards": spec.shard_count,
+        "conformance": "off", "priority": "normal" if segment.inspects and spec.priority != "low" else "low",
+    }  # fmt: skip
+
+
+def choose_nodes(source: Source, segment: Segment, spec: JobSpec, capacity: Capacity) -> tuple[JobSpec, str]:
+    """Prefer the job's numeric class, and nodes that did not compute these steps. Return the spec and the class."""
+
+    def fits(nodes: Sequence[Node]) -> bool:
+        return count_fitting_ranks(spec.resources, spec.least_ranks, Capacity(tuple(nodes))) >= spec.least_ranks
+
+    wanted, label = source.job.node_class, f"{spec.resources.device}-class"
+    nodes = [node for node in capacity.nodes if node.is_schedulable and matches_placement(constraint_of(spec), node)]
+    if not fits(nodes := [node for node in nodes if not wanted or node.labels.get(label, wanted) == wanted]):
+        return spec, ""
+    lived = (row for row in source.generations if row["from_step"] is not None and row["from_step"] < segment.step)
+    used = {node for row in lived if (row["ended_step"] or segment.step) >= segment.start for node in row["nodes"]}
+    if not fits([node for node in nodes if node.name not in used]):
+        return spec, wanted
+    excluded = sorted({*spec.placement.exclude_nodes, *filter(None, used)})
+    return spec.model_copy(update={"placement": spec.placement.model_copy(update={"exclude_nodes": excluded})}), wanted
+
+
+def list_files(back: Backend, source: Source, segment: Segment, job: str) -> Files:
+    """Return the files of the replay job `job`: its checkpoints, its request, and its pending report."""
+    files: Files = {**relocate_revisions(back.storage, source.job.id, job)}
+    if (start := source.checkpoints.get(segment.start)) is not None:
+        points = start.manifest["head"].get("history", {}).get("restore_points", ())
+        for number, step in enumerate(sorted({*points, start.step} & source.checkpoints.keys()), 1):
+            manifest, pieces = relocate(source.checkpoints[step], job)
+            files |= {**pieces, key(job, number): json.dumps(manifest).encode()}
+    report: Json = {
+        "id": job, "kind": "replay" if segment.inspects else "verify", "created": back.now().isoformat(),
+        "origin": source.origin, "start": segment.start, "step": segment.step, "outcome": "pending",
+        "differs_at": None, "ranks": [], "micro_batches": [], "blocks": [],
+    }  # fmt: skip
+    for name in ("text", "largest_gradient", "non_finite"):
+        report |= describe(Reason(""), name)
+    files[request_key(job)] = msgspec.msgpack.encode(_build_request(back, source, segment))
+    return files | {report_key(source.job.id, job): json.dumps(report).encode()}
+
+
+def _build_request(back: Backend, source: Source, segment: Segment) -> ReplayRequest:
+    job, end = source.job, source.checkpoints.get(segment.step)
+    tensors = {
+        name: entry for piece in (end.manifest["pieces"] if end else ()) for name, entry in piece["tensors"].items()
+    }
+    nodes = {
+        host: node for row in source.generations for host, node in zip(row["hosts"], row["nodes"], strict=True) if node
+    }
+    return ReplayRequest(
+        job.id, segment.start, segment.step, segment.inspects, job.numeric_class,
+        back.fingerprints.list_texts(job.id, segment.start, segment.step),
+        back.fingerprints.find_roster(job.id, segment.start), tensors, nodes,
+    )  # fmt: skip
