@@ -31,6 +31,7 @@ nav:
       - guides/scripts.md
       - guides/environments.md
       - guides/jobs.md
+      - guides/diagnosis.md
       - guides/export.md
       - guides/parallelism.md
       - guides/memory.md
@@ -96,6 +97,7 @@ nav:
           - decisions/compression.md
           - decisions/regroup.md
           - decisions/checkpoints.md
+          - decisions/diagnosis.md
           - decisions/hangs.md
           - decisions/scripts.md
           - decisions/hub.md

@@ -43,6 +43,7 @@ from .responses import (
     Newcomer,
     Node,
     NodeWish,
+    NonFinite,
     Part,
     Phase,
     Point,
@@ -64,6 +65,17 @@ from .sdk.cleanup import (
     RetentionRule,
     StorageUsage,
     TeamStorage,
+)
+from .sdk.diagnosis import (
+    BlockReport,
+    DiagnosisMethods,
+    Diff,
+    DiffCause,
+    MicroBatchReport,
+    Replay,
+    Replays,
+    StepFingerprint,
+    Verification,
 )
 from .sdk.join_tokens import JoinToken, JoinTokensMethods, NewJoinToken
 from .sdk.queue import HeldBy, Priority, Queue, QueuedJob, QueueMethods
@@ -87,14 +99,15 @@ if TYPE_CHECKING:
     from typing_extensions import Self
 
 __all__ = [
-    "Advice", "AllowedPrefix", "Answer", "Answers", "AuditRecord", "Autoscaling", "Checkpoint", "Client", "DeletedJob",
-    "Delivery", "Drill", "DryRun", "DueJob", "Epoch", "Event", "Failure", "Fault", "Generation", "Grouping", "HeldBy",
-    "Identity", "Job", "JobOnNode", "JobStorage", "JobWish", "JoinToken", "LayoutChoice", "Line", "Member",
-    "MusterError", "NewJoinToken", "NewToken", "NewWebhook", "Newcomer", "Node", "NodeWish", "NotReachable", "Part",
-    "Phase", "Point", "Policy", "Priority", "Profile", "Queue", "QueuedJob", "Rank", "Result", "Retention",
-    "RetentionLimits", "RetentionRule", "SchedulerSettings", "Secret", "StorageUsage", "Stretch", "Strike",
-    "Submission", "Team", "TeamRole", "TeamStorage", "Token", "UsageReport", "UsageRow", "User", "Webhook",
-    "WebhookEvent", "WebhookFormat", "WebhookLanguage", "WorkerGroup", "changed", "of_script", "read_spec",
+    "Advice", "AllowedPrefix", "Answer", "Answers", "AuditRecord", "Autoscaling", "BlockReport", "Checkpoint", "Client",
+    "DeletedJob", "Delivery", "Diff", "DiffCause", "Drill", "DryRun", "DueJob", "Epoch", "Event", "Failure", "Fault",
+    "Generation", "Grouping", "HeldBy", "Identity", "Job", "JobOnNode", "JobStorage", "JobWish", "JoinToken",
+    "LayoutChoice", "Line", "Member", "MicroBatchReport", "MusterError", "NewJoinToken", "NewToken", "NewWebhook",
+    "Newcomer", "Node", "NodeWish", "NonFinite", "NotReachable", "Part", "Phase", "Point", "Policy", "Priority",
+    "Profile", "Queue", "QueuedJob", "Rank", "Replay", "Replays", "Result", "Retention", "RetentionLimits",
+    "RetentionRule", "SchedulerSettings", "Secret", "StepFingerprint", "StorageUsage", "Stretch", "Strike",
+    "Submission", "Team", "TeamRole", "TeamStorage", "Token", "UsageReport", "UsageRow", "User", "Verification",
+    "Webhook", "WebhookEvent", "WebhookFormat", "WebhookLanguage", "WorkerGroup", "changed", "of_script", "read_spec",
     "with_field",
 ]  # fmt: skip
 """The public names of `muster.client`."""
@@ -117,6 +130,7 @@ class Client(
     WebhooksMethods,
     CleanupMethods,
     JoinTokensMethods,
+    DiagnosisMethods,
 ):
     """A client for one Muster service.
 

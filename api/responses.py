@@ -15,7 +15,7 @@ Part = Literal[
 """The list resources of a job."""
 JobWish = Literal["pause", "resume", "checkpoint", "cancel"]
 NodeWish = Literal["drain", "cordon", "uncordon"]
-Fault = Literal["kill", "stop", "drain", "node", "partition", "controller"]
+Fault = Literal["kill", "stop", "drain", "node", "partition", "controller", "corrupt"]
 Timestamp = Annotated[str, "ISO 8601, in UTC"]
 NonFinite = Literal["inf", "-inf", "nan"]
 """A number that JSON cannot represent. `float()` parses it."""

@@ -9,6 +9,7 @@ import typer
 import api.cli.autoscaling
 import api.cli.begin
 import api.cli.cleanup
+import api.cli.diagnosis
 import api.cli.finetune
 import api.cli.jobs
 import api.cli.join_tokens

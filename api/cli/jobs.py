@@ -276,7 +276,8 @@ def cancel(
 def drill(
     job: Job,
     faults: Annotated[
-        str, typer.Option(help="comma-separated faults: kill, stop, drain (a rank); node, partition; controller")
+        str,
+        typer.Option(help="comma-separated faults: kill, stop, drain, corrupt (a rank); node, partition; controller"),
     ] = "kill,stop,drain",
     count: Annotated[int | None, typer.Option(help="total number of faults (default: one of each)")] = None,
     seed: Annotated[int | None, typer.Option(help="random seed for the order of faults")] = None,

@@ -41,6 +41,9 @@ SECTIONS = {
     "Debug and tune": {
         "local": "Train a job folder without the service.",
         "check": "Compare a job's first steps with plain MindSpore.",
+        "replay": "Recompute and explain one step of a job.",
+        "diff": "Find the first step at which two jobs differ.",
+        "verify": "Recompute a job to detect faulty hardware.",
         "plan": "Estimate step time and memory of parallel layouts.",
         "profile": "Record a trace of a running job.",
     },

@@ -19,6 +19,7 @@ from api.rest.routes import (
     audit,
     autoscaling,
     cleanup,
+    diagnosis,
     drills,
     examples,
     export,
@@ -48,7 +49,7 @@ from service.backend import Backend
 
 RESOURCES = (
     submit, finetune, uploads, examples, jobs, job_parts, layouts, nodes, autoscaling, join, drills, profiles, stream,
-    export, users, tokens, oidc, audit, teams, queue, usage, secrets, webhooks, cleanup, prometheus, login,
+    export, users, tokens, oidc, audit, teams, queue, usage, secrets, webhooks, cleanup, diagnosis, prometheus, login,
 )  # fmt: skip
 """The route modules, each with a `router`."""
 PAGE_ROUTERS = pages.files, login.files

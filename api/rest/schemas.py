@@ -112,10 +112,11 @@ class DrillWish(RequestBody):
 
     `kill` and `stop` send SIGKILL and SIGSTOP to a rank. `drain` sends it SIGTERM as a preemption notice, without
     cordoning its node. `node` kills Ray on its node. `partition` disconnects its node for 15 s and requires root there.
-    `controller` kills the controller. `twin` also runs a fault-free baseline for comparison.
+    `controller` kills the controller. `corrupt` makes a rank fail its next audit, without changing its weights.
+    `twin` also runs a fault-free baseline for comparison.
     """
 
-    faults: Annotated[list[Fault], Field(min_length=1, max_length=6)]
+    faults: Annotated[list[Fault], Field(min_length=1, max_length=7)]
     count: Annotated[int, Field(ge=1, le=1000)] | None = None
     seed: Annotated[int, Field(ge=0, lt=1 << 31)] | None = None
     twin: bool = False

@@ -1,6 +1,8 @@
-"""Local runs without the service: `muster local`, `muster check` and `muster submit --graphs`."""
+"""Runs on this machine: `muster local`, `muster check`, `muster replay --local` and `muster submit --graphs`."""
 
 import os
+import signal
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -8,9 +10,11 @@ from typing import Annotated, Any
 
 import msgspec
 import typer
+from rich.progress import Progress
 
 from api.cli.render import result_text, sanitize
 from api.cli.shell import JOB_FAILED, AsJson, Changes, command, err, fail, out, print_json, read_hub_variables
+from api.client import Client
 from service.clock import utc_now
 from workers.common.local_spec import LocalFailed, LocalRefused
 
@@ -56,6 +60,23 @@ def check(
         out.print(sanitize(f"{verdict.outcome}: {verdict.text}"))
     if verdict.outcome != "passed":
         raise typer.Exit(JOB_FAILED)
+
+
+def replay_locally(client: Client, job: str, step: int, progress: Progress, *, debugs: bool) -> Any:
+    """Download what a replay needs, run it, and return its report."""
+    from workers.tools.replay import replay_archive  # deferred to keep CLI startup fast
+
+    def show(report: Any) -> None:
+        progress.update(bar, completed=report.step, description=report.state)
+        if debugs and report.state == "saving":  # pdb is about to take the terminal, and Ctrl-C with it
+            progress.stop()
+            signal.signal(signal.SIGINT, signal.SIG_IGN)
+
+    os.environ.update(read_hub_variables())
+    with _reporting_failure(), tempfile.TemporaryDirectory(prefix="muster-replay-") as scratch, progress:
+        bar = progress.add_task("downloading", total=step)
+        client.replay_inputs(job, step, archive := Path(scratch, "inputs.zip"))
+        return replay_archive(archive, show, debugs=debugs)
 
 
 @contextmanager

@@ -35,6 +35,8 @@ def drill(job: str, body: DrillWish, back: Back, by: Submitting) -> DrillView:
         raise Conflict(Reason.of("drill_not_training", job=job, phase=row["phase"]))
     if row["spec"].get("script"):
         raise Conflict(Reason.of("drill_script", job=job))
+    if "corrupt" in body.faults and not row["spec"].get("audit"):
+        raise Conflict(Reason.of("drill_needs_audit", job=job))
     _require_second_node(body.faults, back)
     seed = body.seed if body.seed is not None else secrets.randbelow(1 << 31)
     faults = sample_faults(body.faults, body.count or len(body.faults), seed)
@@ -111,7 +113,7 @@ def _verify_samples(item: Drill, row: Json, back: Backend) -> bool | None:
     if not saved:
         return None
     head, step = saved[-1].manifest["head"], saved[-1].step
-    expected = expected_ledger(Sampling(**head["sampling"]), step)
+    expected = expected_ledger(Sampling(**head["sampling"]), step, head.get("history", {}).get("dropped", ()))
     return None if expected is None else bool(expected == head["ledger"])
 
 

@@ -31,6 +31,7 @@ from service.store.metrics import Series
 from workers.common.errors import CorruptFile, ExportError, StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Chunk
+from workers.common.storage.replays import judge_verification, list_reports
 from workers.script.outputs import OutputFile, find_lost_output, list_output_files
 from workers.weights.dtypes import ExportDtype
 from workers.weights.huggingface.folder import encode_folder, measure_folder
@@ -78,7 +79,7 @@ def export(
     if dtype and (raw or not weights):
         raise Problem(409, Reason.of("export_dtype_conflict", value=dtype))
     with ExitStack() as lock:
-        lock.enter_context(_export_lock(back, job))
+        lock.enter_context(export_lock(back, job))
         if format is None:
             entry = select_checkpoint(back, shown, checkpoint) if weights else None
             tensors = _encode_weights(read_weights(back.storage, entry, raw=raw), dtype, has_ckpt=ckpt) if entry else {}
@@ -114,7 +115,7 @@ def weights(
     """Download the weights of the job's best or latest checkpoint, as safetensors by default."""
     shown = back.queries.job(job)
     with ExitStack() as lock:
-        lock.enter_context(_export_lock(back, job))
+        lock.enter_context(export_lock(back, job))
         exported = read_weights(back.storage, require_checkpoint(back, shown, checkpoint))
         count = len(exported.index.networks)
         if network is not None and network >= count:
@@ -127,7 +128,7 @@ def weights(
 
 
 @contextmanager
-def _export_lock(back: Backend, job: str) -> Iterator[None]:
+def export_lock(back: Backend, job: str) -> Iterator[None]:
     """Build one export at a time, and report why weights cannot be exported."""
     if not back.exporting.acquire(blocking=False):
         raise Problem(503, Reason.of("export_busy"))
@@ -160,26 +161,28 @@ def _write_archive(
     with zipfile.ZipFile(target, "w") as archive:
         for part in ("job", "generations", "events", "epochs", "checkpoints"):
             data = json.dumps(shown if part == "job" else jsonable_encoder(_rows(back, job, part)), indent=2).encode()
-            _add_stream(archive, f"{part}.json", [data], len(data))
+            add_stream(archive, f"{part}.json", [data], len(data))
+        if (verdict := judge_verification(list_reports(back.storage, job), shown["step"]))["outcome"] != "unverified":
+            add_stream(archive, "verification.json", [json.dumps(verdict, indent=2).encode()], 0)
         series = back.queries.metrics(job, Series(buckets=1))
         size = sum(row["count"] * (2 * len(row["name"].encode()) + MAX_ROW_OVERHEAD_BYTES) for row in series)
-        _add_stream(archive, "metrics.csv", _encode_metrics(back, job, {row["name"] for row in series}), size)
-        _add_stream(archive, "logs.txt", _encode_logs(back, job), back.cleanup.measure_log(job, MAX_ROW_OVERHEAD_BYTES))
+        add_stream(archive, "metrics.csv", _encode_metrics(back, job, {row["name"] for row in series}), size)
+        add_stream(archive, "logs.txt", _encode_logs(back, job), back.cleanup.measure_log(job, MAX_ROW_OVERHEAD_BYTES))
         for name, chunks in tensors.items():  # floating-point weights barely compress
-            _add_stream(archive, name, chunks, weight_bytes, zlib.Z_NO_COMPRESSION)
+            add_stream(archive, name, chunks, weight_bytes, zlib.Z_NO_COMPRESSION)
         for name, file, chunks in outputs:
-            _add_stream(archive, f"files/{name}", chunks, file.size, mode=file.mode, modified=file.mtime_ns / 1e9)
+            add_stream(archive, f"files/{name}", chunks, file.size, mode=file.mode, modified=file.mtime_ns / 1e9)
 
 
 def _write_folder(files: Files, weight_bytes: int, target: Spool) -> None:
     with zipfile.ZipFile(target, "w") as archive:
         for name, chunks in files.items():
-            _add_stream(
+            add_stream(
                 archive, name, chunks, weight_bytes if name.endswith(".safetensors") else 0, zlib.Z_NO_COMPRESSION
             )
 
 
-def _add_stream(
+def add_stream(
     archive: zipfile.ZipFile, name: str, chunks: Iterable[Chunk], expected_bytes: int,
     level: int = zlib.Z_DEFAULT_COMPRESSION, *, mode: int = 0o644, modified: float | None = None,
 ) -> None:  # fmt: skip

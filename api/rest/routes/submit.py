@@ -140,7 +140,7 @@ def clone(
     if dry_run:
         skip_audit(by.request)
     source = back.queries.job(job)
-    stored = {name: value for name, value in source["spec"].items() if name != "start_from"}
+    stored = {name: value for name, value in source["spec"].items() if name not in ("start_from", "replay_of")}
     merged = drop_derived_batch_field(override_fields(stored, changes), changes)
     wanted = {name: value for name, value in merged.items() if value is not None}
     team = None if "team" in changes else source["team"]
@@ -160,6 +160,8 @@ def submit_draft(
         back.cleanup.inputs.keep([spec.bundle, *spec.data.values()], back.now())
     team, team_errors = _choose_team(draft, by.caller, back, default_team)
     start, errors = check_submission(draft, by.caller.can_see, back)
+    if spec.replay_of is not None:
+        errors.append(field_error("replay_of", spec.replay_of, Reason.of("replay_field_reserved")))
     if start is not None:  # with other fine-tuning data, the step count would be wrong
         errors += [*_check_finetune_options(draft, start, back)] or check_steps_remain(draft, start)
     if team is not None:

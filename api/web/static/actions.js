@@ -3,6 +3,7 @@
 import { fill, words } from "./i18n.js";
 import { attempt, choose, confirm, el, idempotencyHeader, once, request, role, TERMINAL } from "./muster.js";
 import { canChange } from "./caller.js";
+import { isReproducible } from "./diagnosis.js";
 import { openPage, siteUrl } from "./urls.js";
 
 const PRIORITIES = ["low", "normal", "high", "urgent"];
@@ -49,7 +50,12 @@ async function deleteJob(job, path) {
 async function drill(job, path) {
   // A job that is not bitwise reproducible cannot be compared with a baseline run.
   const options = await confirm(words.confirm_drill, null, job.spec.determinism === "relaxed" ? null : words.with_baseline);
-  if (options !== null) await attempt(() => request(`${path}/drill`, { method: "POST", body: { faults: ["kill", "stop", "drain"], twin: options.isTicked ?? false } }));
+  if (options !== null) await attempt(() => request(`${path}/drill`, { method: "POST", body: { faults: ["kill", "stop", "drain", ...(job.spec.audit ? ["corrupt"] : [])], twin: options.isTicked ?? false } }));
+}
+
+async function replay(job, start) {
+  const step = await confirm(words.confirm_replay, { min: 1, max: job.steps_total, value: Math.max(1, job.step + Number(job.phase === "FAILED")) });
+  if (step !== null) await start("replay", { step });
 }
 
 const rerun = (path) => attempt(async () => {
@@ -58,17 +64,23 @@ const rerun = (path) => attempt(async () => {
 });
 
 /** Return the buttons for a job. `show` is called with the job as the API returns it after a click; `latest` returns the newest one. */
-export function actions(job, { path, hasCheckpoint, show, latest }) {
+export function actions(job, { path, hasCheckpoint, show, latest, followReplays }) {
   const send = (what, body) => attempt(async () => show(await request(`${path}/${what}`, { method: "POST", body })));
   const confirmThen = (text, what) => async () => ((await confirm(text)) ? send(what) : null);
   const changed = link(words.clone_changed, `/submit?from=${encodeURIComponent(job.id)}`);
   const saved = hasCheckpoint ? link(words.download, `${path}/weights`, { download: true }) : null;
+  const start = (what, body) => attempt(async () => {
+    await request(`${path}/${what}`, { method: "POST", body });
+    followReplays();
+  });
+  const replayed = isReproducible(job) && job.steps_total && !job.spec.replay_of ? button(words.replay, () => replay(latest(), start)) : null;
   if (TERMINAL.includes(job.phase)) {
+    const verify = replayed && job.step && canChange(job) ? button(words.verify, async () => (await confirm(words.confirm_verify)) && start("verify", {})) : null;
     const remove = canChange(job) ? button(words.delete, () => attempt(() => deleteJob(job, path)), "danger") : null;
     // A user error would recur with the same spec, so offer only "Edit and rerun".
-    return [job.failure?.kind === "USER" ? null : button(words.clone, () => rerun(path)), changed, saved, remove].filter(Boolean);
+    return [job.failure?.kind === "USER" ? null : button(words.clone, () => rerun(path)), changed, saved, replayed, verify, remove].filter(Boolean);
   }
-  if (!canChange(job)) return [changed];
+  if (!canChange(job)) return [changed, replayed].filter(Boolean);
   const isOperator = role === "operator", trains = ["RUNNING", "REGROUPING"].includes(job.phase);
   return [
     isOperator && job.spec.shards !== 1 ? button(words.scale, () => scale(latest(), send)) : null,
@@ -79,6 +91,6 @@ export function actions(job, { path, hasCheckpoint, show, latest }) {
     trains && !job.spec.script?.length ? button(words.profile, () => attempt(() => request(`${path}/profile`, { method: "POST", body: {} }))) : null,
     trains ? button(words.checkpoint, () => send("checkpoint")) : null,
     button(words.priority_change, () => attempt(async () => show((await changePriority(latest(), path)) ?? latest()))),
-    changed, button(words.cancel, confirmThen(words.confirm_cancel, "cancel"), "danger"),
+    changed, replayed, button(words.cancel, confirmThen(words.confirm_cancel, "cancel"), "danger"),
   ].filter(Boolean);
 }

@@ -5,7 +5,7 @@ import { el, formatNumber } from "./muster.js";
 import { smooth } from "./history.js";
 import { view } from "./view.js";
 
-const SYMBOLS = { lost: "x", left: "circle-open", came: "triangle-up", restarted: "square" };
+const SYMBOLS = { lost: "x", left: "circle-open", came: "triangle-up", restarted: "square", anomaly: "hexagram" };
 const UNITS = [["day", 86400], ["hour", 3600], ["minute", 60], ["second", 1]];
 /** Beyond this many markers, vertical lines would hide the curve, so only the symbols are drawn. */
 const MAX_DRAWN_MARKS = 30;
@@ -60,14 +60,17 @@ function curve(line, scale, isAlone, index) {
   // A value without a finite neighbor has no line segment, so it is drawn as a dot.
   const sizes = y.map((value, at) => (value !== null && (y[at - 1] ?? y[at + 1] ?? null) === null ? 7 : 0));
   const kept = line.marks.filter((mark) => mark.step <= line.points.at(-1).step);
-  const near = kept.map((mark) => y[line.points.findIndex((point) => point.step >= mark.step)]);
+  const near = kept.map((mark) => {
+    const at = line.points.findIndex((point) => point.step >= mark.step);
+    return y[at] ?? y[at - 1] ?? y[at + 1];  // a skipped step may have no finite value
+  });
   return [
     ...(isAlone ? [shadeRange(line.points, x, ink)] : []),
     { x, y, mode: sizes.some(Boolean) ? "lines+markers" : "lines", marker: { size: sizes, opacity: 1 }, line: { color: ink, width: 2, dash: index % 2 ? "dash" : "solid" }, name: line.label, hovertemplate: `%{y:.4g}<extra>${line.label}</extra>` },
     {
       x: kept.map((mark) => scale.of(line, mark.step)), y: near, mode: "markers", hovertemplate: "%{text}<extra></extra>",
       text: kept.map((mark) => wrapText(`${words.step} ${mark.step}: ${mark.text}`)),
-      marker: { size: 9, color: kept.map((mark) => color(mark.kind === "lost" ? "bad" : "ink")), symbol: kept.map((mark) => SYMBOLS[mark.kind]), line: { width: 1.5 } },
+      marker: { size: 9, color: kept.map((mark) => color(["lost", "anomaly"].includes(mark.kind) ? "bad" : "ink")), symbol: kept.map((mark) => SYMBOLS[mark.kind]), line: { width: 1.5 } },
     },
     ...markNonFinite(line, scale, isAlone ? color("bad") : ink),
   ];

@@ -4,6 +4,8 @@ import { fill, words } from "./i18n.js";
 import { cell, el, formatDuration, formatMetric, now, number, patch, poll, progressBar, request, rows, statusBadge, TERMINAL } from "./muster.js";
 import { byName, drawCurves, lossFirst } from "./charts.js";
 import { stepClock, marks } from "./history.js";
+import { isReproducible } from "./diagnosis.js";
+import { translateMessage } from "./messages.js";
 import { siteUrl } from "./urls.js";
 import { showChartOptions } from "./view.js";
 
@@ -11,6 +13,7 @@ const ids = [...new Set(new URLSearchParams(location.search).getAll("job"))];
 const TONES = ["accent", "warn", "plum", "busy", "bad", "ink", "idle", "good"];
 const toneOf = (index) => TONES[index % TONES.length];
 const NOT_COMPARED = ["name", "labels", "bundle", "pace_ms", "track"];
+const diffs = new Map();
 const byId = (name) => document.getElementById(name);
 
 /** Flatten a spec to its non-null fields, keyed by dotted path. Entries of `params` have no prefix. */
@@ -71,6 +74,17 @@ async function fetchJob(id) {
   return { job, generations: generations.items, metrics: byName(points.items) };
 }
 
+/** Compare the first job's steps with each other's. A difference, once found, is not requested again. */
+async function showDiffs([first, ...others]) {
+  const translate = (item) => translateMessage(item.text, item.text_parts);
+  for (const { id } of others) if (!diffs.get(id)?.step) diffs.set(id, await request(`/v1/jobs/${first.id}/diff?other=${id}`));
+  patch(byId("diffs"), others.flatMap(({ id, name }) => [
+    el("p", {}, el("b", {}, `${first.name} → ${name}`), " ", translate(diffs.get(id))),
+    el("ul", {}, diffs.get(id).causes.map((cause) => el("li", {}, translate(cause)))),
+  ]));
+  byId("differences").hidden = !others.length;
+}
+
 async function refresh() {
   const found = await Promise.all(ids.map(fetchJob));
   show(found);
@@ -80,6 +94,7 @@ async function refresh() {
     Object.entries(metrics).forEach(([name, points]) => (curves[name] ??= []).push({ ...line, points }));
   });
   drawCurves(curves);
+  await showDiffs(found.map(({ job }) => job).filter(isReproducible));
   return found.every(({ job }) => TERMINAL.includes(job.phase)) ? "done" : null;
 }
 

@@ -5,6 +5,7 @@ import { cell, copyText, el, formatMetric, formatNumber, number, patch, percent,
 import { byName, drawCurves, drawThroughput } from "./charts.js";
 import { fillLayouts, offerLayouts } from "./layouts.js";
 import { refreshAnswers } from "./answers.js";
+import { isReproducible, refreshReplays } from "./diagnosis.js";
 import { showProfile } from "./profile.js";
 import { sanitize, translateMessage } from "./messages.js";
 import { stepClock, formatEpoch, marks, findUserFrame, progressLine, summarizeHistory } from "./history.js";
@@ -21,6 +22,7 @@ const MAX_LINES = 2000;
 const MAX_EVENTS = 1000;
 const ENDED_POLL_SECONDS = 5;
 let job = null, isGone = false, isQuiet = false, lastEventId = 0, generations = [], drills = [], profiles = [], hasCheckpoint = false;
+const anomalies = [];
 let lastLogId = 0, searches = 0, isReading = false, adviceKey = "[]", formatsKey = null;
 
 const fact = (name, value, className = "") => el("div", { className }, el("span", {}, name), el("strong", {}, value));
@@ -79,7 +81,7 @@ function show(found) {
   document.title = `${job.name} · ${words[statusOf(job)]} · Muster`;
   patch(byId("name"), [job.name, " ", statusBadge(job)]);
   patch(byId("reason"), [translateMessage(job.reason, job.reason_parts)]);
-  const wanted = actions(job, { path, hasCheckpoint, show, latest: () => job });
+  const wanted = actions(job, { path, hasCheckpoint, show, latest: () => job, followReplays });
   // Rebuild the buttons only when the set changes, to preserve focus and pending clicks.
   const named = wanted.map((item) => item.textContent).join("|");
   if (byId("actions").dataset.named !== named) byId("actions").replaceChildren(...wanted);
@@ -151,6 +153,8 @@ async function refreshDetails() {
     await showProfile(profiles, path);
   }
   append(byId("events"), events.items.map(eventOf), MAX_EVENTS);
+  anomalies.push(...events.items.filter((item) => item.kind === "ANOMALY").map(({ text, text_parts }) => (
+    { kind: "anomaly", step: text_parts.values.step, text: translateMessage(text, text_parts) })));
   lastEventId = events.items.at(-1)?.id ?? lastEventId;
   const nodes = new Map(generations.flatMap((item) => item.hosts.map((host, index) => [host, item.nodes[index]])));
   const nodeOf = (rank) => cell(nodes.get(rank.host) ?? rank.node_name.slice(0, 12));
@@ -228,7 +232,7 @@ async function refreshLogs() {
 
 async function refreshCharts() {
   const wasOver = isOver(), metrics = byName((await request(`${path}/metrics?buckets=400`)).items);
-  const line = { label: job.name, tone: "accent", marks: marks(generations), clock: stepClock(generations, job) };
+  const line = { label: job.name, tone: "accent", marks: [...marks(generations), ...anomalies], clock: stepClock(generations, job) };
   drawCurves(Object.fromEntries(Object.entries(metrics).map(([name, points]) => [name, [{ ...line, points }]])));
   drawThroughput(generations, job);
   byId("view").hidden = !Object.keys(metrics).length;
@@ -260,6 +264,8 @@ const pollJob = (act, seconds) => poll(async () => {
   }
 }, seconds);
 
+const followReplays = () => pollJob(() => refreshReplays(job), 2);
+
 async function begin() {
   const found = await findJob(id);
   if (found === null) {
@@ -273,6 +279,7 @@ async function begin() {
   pollJob(refreshDetails, 1);
   pollJob(refreshLogs, 1);
   pollJob(refreshCharts, 2);
+  if (isReproducible(job)) followReplays();
   return "done";
 }
 

@@ -13,7 +13,7 @@ const GROUPS = {
   scheduling: ["priority", "max_runtime", "placement", "determinism"],
   saving: ["checkpoint", "resume", "evaluate_every", "eval_on_start", "keep_best", "early_stopping"],
   growth: ["scaling", "balance"],
-  failure: ["budgets", "backoff", "limits"],
+  failure: ["on_anomaly", "anomaly", "audit", "budgets", "backoff", "limits"],
   more: [],
 };
 

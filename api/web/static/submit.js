@@ -48,7 +48,7 @@ function showOrigin(job) {
 async function originOf(id) {
   if (!id) return null;
   try {
-    const job = await call(`/v1/jobs/${encodeURIComponent(id)}`), { bundle, start_from, ...spec } = job.spec;
+    const job = await call(`/v1/jobs/${encodeURIComponent(id)}`), { bundle, start_from, replay_of, ...spec } = job.spec;
     showOrigin(job);
     form.show(withoutDefaults(schema, { ...spec, team: job.team }));
     return job;

@@ -53,7 +53,7 @@ const CONFLICT_FIELDS = {
   steps_or_epochs: "epochs", script_conformance: "conformance", resume_needs_script: "resume", resume_ignores_source: "resume",
   precision_bf16_on_cpu: "precision.compute", script_relaxed_ranks: "determinism", ranks_min_above_max: "ranks.min",
   ranks_initial_outside: "ranks.initial", layout_min_unused: "layout.min", redundancy_one_replica: "redundancy",
-  shards_below_ranks: "shards", batch_too_large: "shards",
+  shards_below_ranks: "shards", batch_too_large: "shards", anomaly_limits_unused: "on_anomaly",
 };
 
 /** Return the name of the field to correct for an error of the API, or "" if there is none. */

@@ -45,7 +45,7 @@ POLICIES = {
 
 JOB_READS = (
     "advice answers checkpoints drills epochs events export export/formats generations layouts logs metrics newcomers "
-    "profiles profiles/{number} ranks stream weights"
+    "profiles profiles/{number} ranks stream weights diff fingerprints replays replay/inputs"
 )
 ROUTES = {
     "public": [
@@ -73,6 +73,7 @@ ROUTES = {
     ],
     "team member": [
         "GET /v1/jobs/{job}", *(f"GET /v1/jobs/{{job}}/{part}" for part in JOB_READS.split()),
+        "POST /v1/jobs/{job}/replay",
         "POST /v1/jobs/{job}/clone", "GET /v1/teams/{team}", "GET /v1/teams/{team}/members",
         "GET /v1/teams/{team}/secrets", "GET /v1/teams/{team}/retention",
     ],
@@ -84,7 +85,7 @@ ROUTES = {
     "team manager": ["PUT /v1/teams/{team}/members/{user}", "DELETE /v1/teams/{team}/members/{user}"],
     "job owner": [
         *(f"POST /v1/jobs/{{job}}/{verb}" for verb in ("pause", "resume", "checkpoint", "cancel", "profile")),
-        "POST /v1/jobs/{job}/priority", "DELETE /v1/jobs/{job}",
+        "POST /v1/jobs/{job}/priority", "POST /v1/jobs/{job}/verify", "DELETE /v1/jobs/{job}",
     ],
     "job operator": [f"POST /v1/jobs/{{job}}/{verb}" for verb in ("scale", "layout", "drill", "ranks/{rank}/leave")],
     "team submission": ["POST /v1/jobs", "POST /v1/finetune", "POST /v1/examples/{name}"],

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.slow
 NAME = "confidential"
 HOOK = "http://127.0.0.1:9/hook"
 """Only stored: no process sends deliveries in this test."""
-ENDED_JOB_ROUTES = {"GET /v1/jobs/{job}/stream", "DELETE /v1/jobs/{job}"}
+ENDED_JOB_ROUTES = {"GET /v1/jobs/{job}/stream", "POST /v1/jobs/{job}/verify", "DELETE /v1/jobs/{job}"}
 STATUS_IF_ALLOWED = {
     "GET /login/oidc": 404,  # OIDC is off
     "GET /login/oidc/callback": 404,
@@ -60,9 +60,13 @@ class World:
 
     def _start_jobs(self, stores):
         running, cancelled = (stores.jobs.load(job) for job in self.jobs[:2])
-        trains = replace(running.snapshot.job, phase=Phase.RUNNING, generation=1, next_host=3)
+        trains = replace(running.snapshot.job, phase=Phase.RUNNING, generation=1, next_host=3, steps_total=9)
         stores.jobs.commit(running, Decision(trains, live(), (host(1), host(2))), NOW)
-        stores.jobs.commit(cancelled, Decision(replace(cancelled.snapshot.job, phase=Phase.CANCELLED), None, ()), NOW)
+        stores.jobs.commit(
+            cancelled,
+            Decision(replace(cancelled.snapshot.job, phase=Phase.CANCELLED, step=2, steps_total=9), None, ()),
+            NOW,
+        )
         stores.jobs.show_nodes([Node("a", "node-a", {"CPU": 4.0})], NOW)
         stores.jobs.show_ranks(self.jobs[0], [RankRow(1, 0, 1, 0, 4, "a", 7, "training", 0.1)])
 
@@ -98,6 +102,8 @@ class World:
                 "content": data, "params": {"size": len(data)}, "headers": {"content-type": "application/octet-stream"}
             },
             "POST /v1/examples/{name}": {"params": {"team": self.team}},
+            "GET /v1/jobs/{job}/diff": {"params": {"other": self.jobs[1]}},
+            "GET /v1/jobs/{job}/replay/inputs": {"params": {"step": 5}},
             "POST /login": {"data": {"token": "u" * 64}},
         }  # fmt: skip
         bodies = {
@@ -107,6 +113,7 @@ class World:
             "POST /v1/jobs/{job}/scale": {"ranks": 2},
             "POST /v1/jobs/{job}/drill": {"faults": ["kill"], "twin": True},
             "POST /v1/jobs/{job}/priority": {"priority": "low"},
+            "POST /v1/jobs/{job}/replay": {"step": 5},
             "POST /v1/users": {"name": "new"},
             "POST /v1/tokens": {"name": "new", "user": "owner"},
             "POST /v1/join-tokens": {"name": "new"},

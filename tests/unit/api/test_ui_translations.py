@@ -7,7 +7,7 @@ from typing import Any
 from api.rest.routes.pages import WEB
 from workers.common.spec.model import JobSpec
 
-HIDDEN = {"bundle", "pace_ms"}
+HIDDEN = {"bundle", "pace_ms", "replay_of"}
 
 
 def words(part: str = "submit") -> dict[str, list[str]]:

@@ -89,6 +89,7 @@ event kinds. Lowercase names are activities, states, drill faults or health chec
 | `CHECKPOINT_KEPT` | Retention kept old checkpoints, because no newer one passed verification. |
 | `RESUMABLE`, `RERUN` | After a failure, a script resumes from its checkpoint, or starts again. |
 | `CONFORMANCE` | The [comparison with plain MindSpore](../concepts/conformance.md) has begun, ended or been skipped. |
+| `ANOMALY` | A [bad step](../guides/diagnosis.md#handling-bad-steps) was not applied. |
 | `DIVERGENCE` | A repeated step gave another result or read other samples. |
 | `UPGRADED` | The job continues under the numerics of a newer release. |
 | `NOTE`, `DRILL`, `TRACKING` | A warning, an injected fault, or a problem with metric export. |
@@ -118,6 +119,7 @@ event kinds. Lowercase names are activities, states, drill faults or health chec
 | `stop` | Freezes a rank with SIGSTOP, to simulate a hang. |
 | `drain` | Sends a rank SIGTERM, to simulate a preemption notice. The rank is evicted between steps. |
 | `node` | Kills a node's raylet, to simulate a node failure. |
+| `corrupt` | Makes a rank fail its next audit. |
 | `partition` | Cuts a node off from the other nodes for 15 s (a network partition). |
 | `controller` | Kills the controller. Training continues while another one takes over. |
 
@@ -147,6 +149,10 @@ ERROR_SECTIONS = {
 }
 """The heading of each catalog, in page order."""
 NESTED = {
+    "anomaly_skipped.why": "anomaly_(loss|gradient)(_spike)?",
+    "anomaly_skipped.samples": "anomaly_(samples|everywhere|samples_unknown)",
+    "anomaly_samples.samples": "sample_indices",
+    "corruption_permanent.what": "audit_(gradients|state)",
     "conformance_skipped.why": "conformance_(off|node_off|verified)",
     "conformance_mismatch.difference": "conformance_(difference|missing_parameter)",
     "conformance_mismatch.remedy": "conformance_remedy_.*",
@@ -212,7 +218,7 @@ NESTED = {
 """Space-separated regexes of the codes that appear in each `code.argument`."""
 CONTEXTS = {
     "*A damaged checkpoint is skipped in favor of an earlier one:* {}": "heard_skipped",
-    "*A drill skips a fault:* {}": "only_rank last_holder one_node",
+    "*A drill skips a fault:* {}": "only_rank last_holder one_node drill_no_witness",
     "*A hang is detected:* {}": "hangs",
     "*A node is quarantined:* {}": "slow_node unreachable_node deadly_node",
     "*A node is released:* {}": "worker_(unneeded|underused|over_maximum)",

@@ -1,0 +1,186 @@
+"""Endpoints for step fingerprints, replays, verifications and the comparison of two jobs."""
+
+import json
+import math
+import zipfile
+import zlib
+from collections.abc import Sequence
+from contextlib import ExitStack
+from functools import partial
+from typing import Annotated
+
+from fastapi import APIRouter, Query, Response
+from pydantic import Field
+
+from api.rest.access import Caller, Principal
+from api.rest.backend import Back
+from api.rest.routes.export import DESCRIBED, add_stream, export_lock
+from api.rest.schemas import Items, RequestBody, derive_model
+from api.rest.spooling import Spool, start_download
+from api.sdk import diagnosis as sdk
+from service.admission.submission import check_submission, check_team
+from service.backend import Backend
+from service.control.state.job import TERMINAL, Json
+from service.diagnosis import replays
+from service.diagnosis.diff import compare_jobs
+from service.errors import InvalidFields, NotFound
+from workers.common.errors import StorageError
+from workers.common.jobfolder import bundle
+from workers.common.messages.reason import Reason
+from workers.common.spec.coercion import MAX_NUMBER
+from workers.common.spec.model import JobSpec, Layout
+from workers.common.spec.validation import Draft
+from workers.common.storage.lineage import abandon
+from workers.common.storage.replays import describe, judge_verification, list_reports, report_key
+from workers.common.storage.uploads import data_key
+from workers.common.wire.fingerprints import Fingerprint
+
+router = APIRouter()
+Step = Annotated[int, Field(ge=1, lt=MAX_NUMBER)]
+
+
+class ReplayBody(RequestBody):
+    """The step to explain. `layout` defaults to the job's; {} is one rank."""
+
+    step: Step
+    layout: Layout | None = None
+
+
+class VerifyBody(RequestBody):
+    """The steps to recompute, by default all. `layout` defaults to the job's."""
+
+    first: Step | None = None
+    last: Step | None = None
+    layout: Layout | None = None
+
+
+class FingerprintList(Items[Json]):
+    """The fingerprints of consecutive steps."""
+
+
+class ReplayView(derive_model(sdk.Replay)):  # type: ignore[misc]
+    """A recomputation of some steps, and its findings."""
+
+
+class ReplayList(Items[ReplayView]):
+    """A job's replays, and the combined verdict of its verifications."""
+
+    verification: Json
+
+
+class DiffView(derive_model(sdk.Diff)):  # type: ignore[misc]
+    """The first difference between two jobs."""
+
+
+@router.get("/v1/jobs/{job}/fingerprints")
+def fingerprints(
+    job: str,
+    back: Back,
+    after: Annotated[int, Query(ge=0, lt=MAX_NUMBER, description="return steps after this one")] = 0,
+    limit: Annotated[int, Query(ge=1, le=10000)] = 1000,
+) -> FingerprintList:
+    """List each step's gradient digest and micro-batch losses."""
+    replays.require_reproducible(back.queries.load(job))
+    rows = []
+    for step, text in back.fingerprints.list_texts(job, after, MAX_NUMBER - 1, limit).items():
+        found = Fingerprint.from_text(text)
+        losses = [loss if math.isfinite(loss) else str(loss) for loss in found.list_losses()]
+        rows.append({"step": step, "gradients": f"{found.gradients:016x}", "losses": losses})
+    return FingerprintList(items=rows)
+
+
+@router.get("/v1/jobs/{job}/diff")
+def diff(job: str, other: Annotated[str, Query(description="a job id")], back: Back, caller: Caller) -> DiffView:
+    """Get the first step at which two jobs differ, and why."""
+    head = back.queries.heads([other]).get(other)
+    if head is None or not caller.can_see(head.team):
+        raise NotFound(Reason.of("job_not_found", job=other))
+    return DiffView(**compare_jobs(back, job, other))
+
+
+@router.post("/v1/jobs/{job}/replay", status_code=201)
+def replay(job: str, body: ReplayBody, back: Back, caller: Caller) -> ReplayView:
+    """Submit a job that recomputes and explains a step. The caller owns it."""
+    source = replays.load_source(back, job)
+    return _submit(back, caller, source, [replays.plan_replay(source, body.step)], body.layout).items[0]
+
+
+@router.post("/v1/jobs/{job}/verify", status_code=201)
+def verify(job: str, body: VerifyBody, back: Back, caller: Caller) -> ReplayList:
+    """Submit low-priority jobs that recompute an ended job between its checkpoints, and list these."""
+    source = replays.load_source(back, job)
+    return _submit(back, caller, source, replays.plan_verification(source, body.first, body.last), body.layout)
+
+
+@router.get("/v1/jobs/{job}/replays")
+def list_replays(job: str, back: Back) -> ReplayList:
+    """List the job's replays and verifications with their findings."""
+    step, reports = back.queries.load(job).step, list_reports(back.storage, job)
+    items = [ReplayView(**report | (_read_status(back, report["id"]) if report["outcome"] == "pending" else {}))
+             for report in reports]  # fmt: skip
+    return ReplayList(items=items, verification=judge_verification(reports, step))
+
+
+@router.get("/v1/jobs/{job}/replay/inputs", response_class=Response, responses=DESCRIBED)
+def replay_inputs(job: str, step: Annotated[int, Query(ge=1, lt=MAX_NUMBER)], back: Back) -> Response:
+    """Download the code, data, checkpoint and fingerprints that `muster replay --local` needs."""
+    source = replays.load_source(back, job)
+    segment, spec = replays.plan_replay(source, step), source.job.spec
+    files = replays.list_files(back, source, segment, "local")
+    files |= {key: key for key in (bundle.key(spec.bundle), *map(data_key, spec.data.values()))}
+    files["spec.json"] = json.dumps(replays.build_spec(source, segment, Layout())).encode()
+    with ExitStack() as lock:
+        lock.enter_context(export_lock(back, job))
+        return start_download(partial(_write_archive, back, files), lock.pop_all(), "application/zip", {})
+
+
+def _write_archive(back: Backend, files: replays.Files, target: Spool) -> None:
+    with zipfile.ZipFile(target, "w") as archive:
+        for name, content in files.items():
+            if isinstance(content, bytes):
+                add_stream(archive, name, [content], len(content))
+            elif (size := back.storage.size(content)) is None:
+                raise StorageError(Reason.of("because", what=content, why=Reason.of("missing_piece")))
+            else:
+                add_stream(archive, name, back.storage.read_stream(content, 0, size), size, zlib.Z_NO_COMPRESSION)
+
+
+def _read_status(back: Backend, job: str) -> Json:
+    """Explain a report that has no findings yet."""
+    if not back.queries.heads([job]):
+        return {"outcome": "failed", **describe(Reason.of("job_not_found", job=job))}
+    found = back.queries.load(job)
+    return {
+        "outcome": "failed" if found.phase in TERMINAL and not found.result else "pending",
+        **describe(found.reason),
+    }
+
+
+def _submit(
+    back: Backend, caller: Principal, source: replays.Source, segments: Sequence[replays.Segment], layout: Layout | None
+) -> ReplayList:
+    team, made = source.job.team, []
+    for segment in segments:
+        draft = Draft.of(replays.build_spec(source, segment, layout))
+        errors = [*check_submission(draft, caller.can_see, back)[1], *check_team(draft, team, back)]
+        if errors or not isinstance(draft.fields, JobSpec):
+            raise InvalidFields(*errors)
+        spec, node_class = replays.choose_nodes(source, segment, draft.fields, back.capacity())
+        made.append(job := back.new_id())
+        _store_files(back, source, segment, job)
+        back.requests.submit(job, spec, back.now(), owner=caller.name, team=team, node_class=node_class)
+    listed = list_replays(source.job.id, back)
+    return listed.model_copy(update={"items": [item for item in listed.items if item.id in made]})
+
+
+def _store_files(back: Backend, source: replays.Source, segment: replays.Segment, job: str) -> None:
+    try:
+        for key, content in replays.list_files(back, source, segment, job).items():
+            if isinstance(content, bytes):
+                back.storage.put(key, content)
+            else:
+                back.storage.copy(content, key)
+    except StorageError:  # for example, retention has just deleted the checkpoint
+        abandon(back.storage, job)
+        back.storage.delete(report_key(source.job.id, job))
+        raise
