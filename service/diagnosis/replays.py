@@ -166,7 +166,9 @@ def list_files(back: Backend, source: Source, segment: Segment, job: str) -> Fil
 def _build_request(back: Backend, source: Source, segment: Segment) -> ReplayRequest:
     job, end = source.job, source.checkpoints.get(segment.step)
     tensors = {
-        name: entry for piece in (end.manifest["pieces"] if end else ()) for name, entry in piece["tensors"].items()
+        name: entry
+        for piece in (end.manifest["pieces"] if end else ())
+        for name, entry in piece.get("tensors", {}).items()
     }
     nodes = {
         host: node for row in source.generations for host, node in zip(row["hosts"], row["nodes"], strict=True) if node

@@ -1,13 +1,15 @@
-"""The controller's response to a failed audit, with crashes around its calls."""
+"""The controller's response to failed audits and bad steps, with crashes around its calls."""
 
 import pytest
 
 from service.control.state.observation import Node
 from service.store.cordons import CordonStore
+from service.store.queries import Queries
 from service.store.requests import RequestStore
 from tests.builders import spec
 from tests.control_plane.simulation import databases, run_schedule
 from workers.common.messages.reason import Reason
+from workers.common.storage.verifying import find
 from workers.common.wire.reports import Failure
 
 
@@ -37,6 +39,30 @@ def test_the_job_returns_to_a_trusted_checkpoint_without_the_faulty_node(seed, f
             (node, None) for node in nodes
         ]
         assert run.phases["j0"] == "SUCCEEDED"
+
+    with databases() as folder:
+        run_schedule(folder, seed, schedule)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("seed", "action"), [(0, "skip"), (1, "rollback")])
+def test_each_bad_step_has_one_event_despite_lost_hosts_and_crashes(seed, action):
+    def schedule(run):
+        run.jobs.append("j0")
+        fields = spec(
+            on_anomaly=action, steps=16, checkpoint={"every_steps": 2, "keep": 1}, budgets={"RANK_CRASH": None}
+        )
+        RequestStore(run.engine).submit("j0", fields, run.now)
+        for _ in range(12):
+            run.burn()
+            run.advance(3)
+            if run.trains("j0") and run.random.random() < 0.5:
+                run.world.kill_host(min(name for name, host in run.world.hosts.items() if host.is_well))
+        run.settle()
+        events = Queries(run.engine, run.engine).events("j0", 0, 10_000)
+        steps = sorted(each["text_parts"]["values"]["step"] for each in events if each["kind"] == "ANOMALY")
+        assert steps == [5, 10, 15]
+        assert (find(run.world.storage, "j0", 2) is not None) == (action == "rollback")
 
     with databases() as folder:
         run_schedule(folder, seed, schedule)

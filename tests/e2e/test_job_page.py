@@ -14,10 +14,12 @@ from service.settings import ROOT
 from service.store.jobs import RankRow
 from tests.builders import live
 from tests.e2e.served import chromium, enter, served
+from tests.unit.api.test_diagnosis import train
 from tests.unit.api.test_model_export import create_job
 from tests.unit.api.test_non_finite_metrics import store_metrics
 from tests.unit.api.test_profiles import end, running
 from workers.common.storage.profiles import put_part
+from workers.common.storage.replays import complete_report
 from workers.common.wire.activity import Activity
 from workers.common.wire.reports import Record
 from workers.rank.trace import Mark, StepSpan, clock_events
@@ -213,3 +215,21 @@ def test_a_drill_whose_baseline_was_cancelled_is_inconclusive(tmp_path: Path) ->
         expect(page.locator("#story")).not_to_contain_text("comparison pending")
         page.get_by_role("button", name="Rerun").click()  # over plain HTTP, which is not a secure context
         expect(page.locator(".pill")).to_have_text("waiting")
+
+
+def test_bad_steps_replays_and_differences_are_shown(tmp_path):
+    with served(tmp_path) as (bench, url), chromium() as browser:
+        page, job = enter(browser.new_page(locale="zh-CN"), bench.user, url), train(bench)
+        page.goto(f"{url}/jobs/{job}")
+        expect(page.locator("#events")).to_contain_text(
+            "已跳过第 2 步：梯度不是有限值（<b>x</b>.jsonl）", timeout=30_000
+        )
+        expect(page.locator("#charts .shapelayer path")).to_have_count(1, timeout=30_000)
+        page.get_by_role("button", name="重放某一步").click()
+        page.get_by_role("button", name="确定").click()
+        expect(page.locator("#replays a")).to_have_text("重放第 12 步", timeout=30_000)
+        rows = [{"micro_batch": 0, "loss": 0.5, "gradient_norm": "nan", "samples": "<b>x</b>"}]
+        complete_report(bench.storage, job, "j2", {"outcome": "confirmed", "micro_batches": rows})
+        expect(page.locator("#replays td")).to_have_text(["0", "0.5", "nan", "<b>x</b>"], timeout=30_000)
+        page.goto(f"{url}/compare?job={job}&job={train(bench, 7, seed=1)}")
+        expect(page.locator("#diffs")).to_contain_text(re.compile("第 7 步.*head.*seed: 0 → 1"), timeout=30_000)

@@ -45,6 +45,7 @@ from workers.common.wire.reports import (
     Standby,
 )
 from workers.host.outbox import Outbox
+from workers.numerics.anomalies import Anomaly
 from workers.numerics.mesh import list_dp_replicas
 from workers.rank.reporting import is_reporter
 
@@ -351,13 +352,16 @@ class World:
 
     def _commit(self, plan: Plan, group: list[FakeHost], step: int) -> None:
         self.done.setdefault((plan.job, step), set()).add(plan.generation)
-        point = Record("metric", plan.generation, step, "loss", 1.0 / step)
+        records = [Record("metric", plan.generation, step, "loss", 1.0 / step)]
+        if (policy := group[0].order.work.anomaly).action != "fail" and step % 5 == 0:
+            text = Anomaly(step, "gradient", Reason.of("anomaly_gradient"), policy.action, 2).describe("", policy)
+            records.append(Record("anomaly", plan.generation, step, str(text), 0.0, text.parts))
         profiled = max(host.wanted_profile for host in group)
         seconds = float(-(-group[0].order.work.shards // len(group))) if self.scales else 8.0
         for rank, host in enumerate(group):
-            host.unsaved.append(point)
+            host.unsaved += records
             if is_reporter(rank, len(group)):
-                host.outbox.add((point,))
+                host.outbox.add(tuple(records))
             shard = 1.0 if self.scales else self.random.choice((1.0, 2.0, 4.0))
             host.update_report(step=step, applied=step, samples=step * 32, step_seconds=seconds, shard_seconds=shard,
                                load=0.5, profiled=profiled)  # fmt: skip
@@ -368,7 +372,8 @@ class World:
     def _save(self, plan: Plan, group: list[FakeHost]) -> None:
         step = group[0].rank.step
         body = {"kind": "checkpoint", "job": plan.job, "step": step, "generation": plan.generation, "pieces": []}
-        body["head"] = {"records": msgspec.to_builtins(group[0].unsaved)}
+        pinned = [2] if group[0].order.work.anomaly.action == "rollback" else []
+        body["head"] = {"records": msgspec.to_builtins(group[0].unsaved), "pinned": pinned}
         for host in group:
             host.unsaved = []
         number = publish(self.storage, plan.job, body)

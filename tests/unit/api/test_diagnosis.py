@@ -1,0 +1,80 @@
+"""The endpoints for diffs, replays and verifications, on stored fingerprints."""
+
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+
+from service.control.decide import Decision
+from service.control.state.job import Phase
+from service.control.state.observation import Node
+from tests.builders import NOW, host, live
+from tests.unit.api.bench import Bench
+from workers.common.messages.reason import Reason
+from workers.common.wire.fingerprints import Fingerprint, Roster, pack_digests
+from workers.common.wire.reports import Record
+
+SKIPPED = Reason.of("anomaly_skipped", step=2, why=Reason.of("anomaly_gradient"), samples="<b>x</b>.jsonl")
+
+
+def train(bench, wrong=99, initial=0, numerics=(), **spec):
+    """Store a finished job that skipped step 2, and whose block `head` deviates from step `wrong` on."""
+    job, stores = bench.submit(**spec).json()["id"], bench.lead()
+    stores.jobs.show_nodes([Node(name, f"node-{name}", {"CPU": 4.0}) for name in "ab"], NOW)
+    known, numeric_class = stores.jobs.load(job), {"device": "CPU", "data": "0", **dict(numerics)}
+    done = replace(known.snapshot.job, phase=Phase.SUCCEEDED, step=12, steps_total=12, numeric_class=numeric_class)
+    done = replace(done, generation=1, result={"weights_sha256": str(wrong)})
+    stores.jobs.commit(known, Decision(done, live(from_step=0), (host(1), host(2))), NOW)
+    records = [Record("anomaly", 1, 2, str(SKIPPED), 0.0, SKIPPED.parts)]
+    for step in range(1, 13):
+        parts, roster = pack_digests([0, step >= wrong]), Roster(1, ("body", "head"), (), (), initial)
+        text = Fingerprint((step >= wrong) << 62, parts, parts, b"", roster if step == 1 else None).to_text()
+        records += [Record("fingerprint", 1, step, text, 0.0), Record("metric", 1, step, "loss", 1 / step)]
+    assert stores.bulk.keep(job, records * 2, NOW) == []
+    return job
+
+
+@pytest.mark.parametrize(
+    ("change", "cause"),
+    [
+        ({"params": {"rate": 2}}, "spec"),
+        ({"numerics": {"data": "1"}}, "data"),
+        ({"initial": 1}, "initial_weights"),
+        ({"numerics": {"device": "NPU"}}, "numeric_class"),
+        ({"layout": {"stages": 2}}, "computation"),
+    ],
+)
+def test_a_diff_names_the_step_and_the_cause(bench, change, cause):
+    found = bench.user.get(f"/v1/jobs/{train(bench)}/diff?other={train(bench, 7, **change)}").json()
+    assert (found["step"], found["micro_batches"], found["blocks"]) == (7, [1], ["head"])
+    assert [each["kind"] for each in found["causes"]] == [cause]
+
+
+def test_a_diff_does_not_reveal_another_teams_job(bench):
+    theirs = bench.submit(by=bench.member("outsider", "other")).json()["id"]
+    assert bench.user.get(f"/v1/jobs/{train(bench)}/diff?other={theirs}").status_code == 404
+
+
+def test_a_verification_runs_between_checkpoints_at_low_priority_on_other_nodes(bench):
+    bench.save(job := train(bench))
+    items = bench.user.post(f"/v1/jobs/{job}/verify", json={}).json()["items"]
+    assert [(item["start"], item["step"], item["outcome"]) for item in items] == [(0, 4, "pending"), (4, 12, "pending")]
+    spec = bench.user.get(f"/v1/jobs/{items[1]['id']}").json()["spec"]
+    assert (spec["priority"], spec["placement"]["exclude_nodes"]) == ("low", ["node-a"])
+
+
+def test_impossible_and_forged_replays_are_refused(bench):
+    job, relaxed = train(bench), train(bench, determinism="relaxed")
+    assert "replay_step_outside" in bench.user.post(f"/v1/jobs/{job}/replay", json={"step": 13}).text
+    assert "diagnosis_relaxed" in bench.user.post(f"/v1/jobs/{relaxed}/replay", json={"step": 1}).text
+    assert "diagnosis_field_relaxed" in bench.submit(determinism="relaxed", audit=0.1).text
+    assert "replay_field_reserved" in bench.submit(replay_of=job).text
+
+
+def test_records_are_stored_once_and_a_rewind_discards_later_steps(tmp_path, database):
+    with closing(Bench(tmp_path, database)) as bench:
+        job, other = train(bench), train(bench, 3)
+        bench.lead().bulk.rewind(job, 5)
+        assert bench.backend.fingerprints.compare(job, other) == (5, 3)
+        assert bench.user.get(f"/v1/jobs/{job}/metrics").json()["items"][-1]["step"] == 5
+        assert [item["kind"] for item in bench.backend.queries.events(job, 0, 99)].count("ANOMALY") == 1
