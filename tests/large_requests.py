@@ -88,6 +88,8 @@ def list_routes(operator: httpx.Client) -> dict[str, Route]:
         "POST /v1/jobs": Route("/v1/jobs", spec),
         "POST /v1/jobs/{job}/clone": Route(f"{job}/clone", {}),
         "POST /v1/jobs/{job}/drill": Route(f"{job}/drill", {"faults": ["kill"]}),
+        "POST /v1/jobs/{job}/replay": Route(f"{job}/replay", {"step": 1}),
+        "POST /v1/jobs/{job}/verify": Route(f"{job}/verify", {}),
         "POST /v1/jobs/{job}/layout": Route(f"{job}/layout", {}),
         "POST /v1/jobs/{job}/priority": Route(f"{job}/priority", {"priority": "low"}),
         "POST /v1/jobs/{job}/profile": Route(f"{job}/profile", {}),

@@ -68,14 +68,14 @@ def prepare_graph_ranks(work, fields):
 def run_passes(pipeline, index, page):
     """Accumulate a step's micro-batches on each pipeline rank, and return their results."""
     shards, count = range(pipeline[0][0].sampling.shards), pipeline[0][0].model.mesh.stage_count
-    sums = [step._create_accumulator([(0, len(shards))]) for step, _ in pipeline]
+    sums = [step._create_accumulator(index, (0, len(shards))) for step, _ in pipeline]
     passed, results = [None for _ in shards], []
     for name, stages in (("forward", range(count)), ("backward", reversed(range(count)))):
         for run, rank in (divmod(stage, len(pipeline)) for stage in stages):
             step, activate = pipeline[rank]
             with activate():
                 for shard in shards:
-                    batch = step._load(index, sums[rank], page, shard, run)
+                    batch = step._load(index, sums[rank], page, step._fetch, shard, run)
                     found = getattr(step.executor, name)(batch, run, passed[shard])
                     results += [found] if name == "backward" else []
                     found = found.boundary if name == "backward" else found
