@@ -6,9 +6,9 @@ from pathlib import Path
 
 import numpy as np
 from mindspore import Tensor, ops
-from mindspore.nn.utils import no_init_parameters
 
 from workers.compute.device.runtime import choose_device, set_mode
+from workers.compute.internals.deferral import defer_initialization
 from workers.compute.internals.thread_pools import run_kernels_inline
 from workers.compute.operators.attention import BlockwiseAttention
 from workers.compute.operators.grouped import GroupedLinear
@@ -55,7 +55,7 @@ class LanguageModel:
             make_grouped_linear=GroupedLinear,
             request_compact=lambda parameters: None,  # widening them for each token would be slow
         )  # fmt: skip
-        with no_init_parameters():
+        with defer_initialization():
             model = create_model(family, Scope(Context(0, {}, Path(), hooks), config, params, stored))
             # For long sequences, the decoder gives its layers positions instead of a square mask.
             network = self._network = model.create_network([max(self.context, MAX_SHORT_LENGTH + 1)])

@@ -146,7 +146,7 @@ def find_hidden_keys(positions: Tensor, begin: int = 0) -> Tensor:
     """Return the Boolean mask (samples, queries, keys) for the positions of the tokens from `begin` on."""
     keys = ops.arange(begin + positions.shape[1], dtype=int32)
     queries = keys[begin:].reshape(-1, 1)
-    return ops.logical_or(keys > queries, keys < queries - ops.maximum(convert(positions, int32), 0).expand_dims(2))
+    return ops.logical_or(keys > queries, keys < queries - ops.maximum(convert(positions, int32), 0).unsqueeze(2))
 
 
 def check_shapes(queries: Sequence[int], keys: Sequence[int], values: Sequence[int], positions: Sequence[int]) -> None:

@@ -48,7 +48,7 @@ class FusedAttention(nn.Cell):  # type: ignore[misc]
         out = ops.flash_attention_score(
             *(convert(x, self.dtype) for x in (queries, keys, values)),
             heads,
-            attn_mask=find_hidden_keys(positions).expand_dims(1),
+            attn_mask=find_hidden_keys(positions).unsqueeze(1),
             scalar_value=self.portable.get_scale(queries),
             next_tokens=0,
             input_layout="BNSD",
@@ -58,7 +58,7 @@ class FusedAttention(nn.Cell):  # type: ignore[misc]
 
 def fused_rms_norm(x: Tensor, weight: Tensor, eps: float) -> Tensor:
     """Normalize each row in float32."""
-    return ops.rms_norm(ops.cast(x, ms.float32), ops.cast(weight, ms.float32), eps)[0]
+    return ops.rms_norm(x.to(ms.float32), weight.to(ms.float32), eps)[0]
 
 
 class OperatorSelector:

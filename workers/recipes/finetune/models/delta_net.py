@@ -61,7 +61,7 @@ class CausalConvolution(nn.Cell):  # type: ignore[misc]
     """Convolves each channel over the tokens of a document. The kernel has the shape (channels, 1, taps)."""
 
     def construct(self, x: Tensor, kernel: Tensor, positions: Tensor) -> Tensor:
-        count, taps = x.shape[0], ops.unstack(kernel, 2)
+        count, taps = x.shape[0], ops.unbind(kernel, 2)
         padded, rows = ops.concat((ops.zeros((1, x.shape[1]), x.dtype), x)), ops.arange(1, count + 1)
         y = x * broadcast(taps[-1].reshape(1, -1), (count, 1))
         for lag in range(1, len(taps)):

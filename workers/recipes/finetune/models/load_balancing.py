@@ -56,7 +56,7 @@ class LoadPenalty(nn.Cell):  # type: ignore[misc]
         self.ctx, self.weight = ctx, weight
 
     def construct(self, loads: Tensor) -> Tensor:
-        fractions, probabilities = ops.unstack(loads.mean(0))
+        fractions, probabilities = ops.unbind(loads.mean(0))
         loss = (fractions * probabilities).sum() * loads.shape[2]
         if (by_layer := loads.asnumpy()[:, 0]).any():
             self.ctx.metric("aux_loss", float(loss.asnumpy()))

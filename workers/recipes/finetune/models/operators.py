@@ -54,7 +54,7 @@ def rms_norm(x: Tensor, weight: Tensor, eps: float) -> Tensor:
 def add_mask(scores: Tensor, mask: Tensor) -> Tensor:
     """Add each sample's mask (samples, queries, keys) to the scores of all its heads."""
     if not IS_CPU:
-        return (scores.reshape((mask.shape[0], -1, *mask.shape[1:])) + mask.expand_dims(1)).reshape(scores.shape)
+        return (scores.reshape((mask.shape[0], -1, *mask.shape[1:])) + mask.unsqueeze(1)).reshape(scores.shape)
     return scores + tile(mask, (1, scores.size // mask.size, 1)).reshape(scores.shape)
 
 
@@ -128,7 +128,7 @@ def create_mask(positions: Tensor) -> Tensor:
     """Return the causal mask (samples, length, length) in which token i sees the `positions[i]` tokens before it."""
     index = ops.arange(positions.shape[1], dtype=positions.dtype)
     distance = index.reshape(-1, 1) - index
-    return cast(ops.logical_or(distance < 0, distance > positions.expand_dims(2)), float32) * -1e9
+    return cast(ops.logical_or(distance < 0, distance > positions.unsqueeze(2)), float32) * -1e9
 
 
 class SwiGLU(nn.Cell):  # type: ignore[misc]
