@@ -16,7 +16,7 @@ from workers.numerics.flat_buffer import Floats
 from workers.numerics.state import Array
 
 CHUNK = 1 << 16
-"""Floats per pass, so that the hash finds them in the L2 cache after the check for non-finite values."""
+"""Floats per pass, so that the check for non-finite values finds them in the L2 cache after the hash."""
 NON_FINITE = 0
 """The digest of a non-finite gradient. The bits of a NaN depend on the order of an addition's operands."""
 NUMBERED = re.compile(r"(?:[^.]+\.)*?\d+(?=\.)")

@@ -41,7 +41,7 @@ class Journal:
 
     def annotate_header(self, header: Header, plan: Plan, model: Model, digests: Mapping[str, int]) -> Header:
         """Add this rank's part of the fingerprint to the header of an all-reduce."""
-        slots = b"" if plan is self._plan else pack_names(model.owners)
+        slots = b"" if plan is self._plan else pack_names(model.gradient_slots)
         weights = {} if header.step else self._initial_weights
         return replace(header, contribution=add_digests(digests.values()), slots=slots, weights=weights)
 

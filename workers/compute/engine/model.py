@@ -70,8 +70,8 @@ class Model:
         uses = {item.name: [item.name] for item in self.weights}
         uses |= {item.name: [name for name, stage in item.uses + item.copies if stage == mesh.stage] for item in tied}
         copies = {name for item in tied for name, _ in item.copies}
-        self.owners = {slot: item.name for item in self.weights for slot in uses[item.name] if slot not in copies}
-        """The weight of each gradient slot that all layouts have."""
+        self.gradient_slots = {slot for item in self.weights for slot in uses[item.name]} - copies
+        """The names of the gradient slots that do not depend on the layout."""
         gradient = GRADIENTS[precision.gradients]
         self.layout = lay_out(
             [(name, gradient, tuple(item.shape)) for item in self.weights for name in uses[item.name]]

@@ -322,7 +322,7 @@ class Step:
             sums = GradientAccumulator(self._pool, nodes)
         else:
             sums = DeviceAccumulator(self._pool, nodes, self.model.device_kinds, self._copy_stream)
-        sums.digested = self.model.owners if self.digests_sums else ()
+        sums.digested = self.model.gradient_slots if self.digests_sums else ()
         return sums
 
     def _run_schedule(

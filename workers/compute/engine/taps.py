@@ -120,7 +120,7 @@ class NormTap(Tap):
         return replace(super()._wrap(batch), observer=self)
 
     def _take_gradient(self, batch: MicroBatch, slot: str, value: Value) -> None:
-        if slot in self.model.owners:
+        if slot in self.model.gradient_slots:
             self.squares[slot] = square_sum(to_host(value).astype(np.float32, copy=False))
         batch.accumulate(slot, value)
 
