@@ -1,16 +1,20 @@
 """Fingerprints, bad steps and audits with real ranks."""
 
+import numpy as np
 import pytest
 
+from benchmarks.service import MLP
 from service.settings import ROOT
+from tests.fork_servers import SERVERS
 from tests.messages import has_code, pattern
 from tests.numerics.runs import train
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.verifying import find
 from workers.common.wire.fingerprints import Fingerprint
-from workers.local import LocalFailed
+from workers.local import LocalFailed, run_local
 from workers.numerics.audit import expected_ledger
 from workers.numerics.sampling import Sampling
+from workers.weights.reading import read_weights
 
 pytestmark = [pytest.mark.mindspore]
 FAULTY, SAMPLING = ROOT / "tests" / "programs" / "faulty", Sampling(570, 6, 4, 0)
@@ -51,6 +55,39 @@ def test_bad_steps_are_dropped_alike_in_any_layout(tmp_path, action, kept, layou
         one.result.ledger == expected_ledger(SAMPLING, 24, zip(bad, kept, strict=True)) != expected_ledger(SAMPLING, 24)
     )
     assert read_history(train(FAULTY, 4, tmp_path / "four", layout=layout, audit=0.2, **spec)) == history
+
+
+def train_plainly(steps):
+    """Return the weights after these steps' batches in plain MindSpore, starting from zeros."""
+    import mindspore as ms
+
+    x = np.random.default_rng(0).normal(size=(570, 8)).astype(np.float32)
+    network = ms.nn.Dense(8, 1, "zeros", "zeros")
+    train_step = ms.nn.TrainOneStepCell(
+        ms.nn.WithLossCell(network, ms.nn.MSELoss()), ms.nn.Adam(network.trainable_params(), 0.01)
+    )
+    for step in steps:
+        batch = x[np.concatenate([SAMPLING.ids(step - 1, shard) for shard in range(6)])]
+        train_step(ms.Tensor(batch), ms.Tensor(batch[:, :1].copy()))
+    return network.weight.asnumpy()
+
+
+@pytest.mark.parametrize(("action", "applied"), [("skip", (1, 2, 3, 4, 5, 7, 8)), ("rollback", (1, 2, 7, 8))])
+def test_the_weights_are_those_of_plain_mindspore_without_the_dropped_batches(tmp_path, action, applied):
+    params = {"bad": [["nan", sample_of(6)]], "linear": True}
+    train(FAULTY, 1, tmp_path, steps=8, params=params, on_anomaly=action, anomaly={"rollback_steps": 2})
+    storage = FolderStorage(tmp_path / "storage")
+    found = b"".join(read_weights(storage, find(storage, "local", 8)).open_key("weight").read_chunks())
+    np.testing.assert_allclose(np.frombuffer(found, np.float32), train_plainly(applied)[0], atol=1e-6)
+
+
+def test_ranks_that_share_the_hashing_of_large_gradients_record_the_same_fingerprints(tmp_path):
+    """The gradients span two buckets, and the ranks' slices end within chunks."""
+    spec = {"program": "program:build", "execution": "eager", "shards": 5, "shard_batch": 2, "steps": 2}
+    spec["params"] = {"width": 1001, "samples": 20}
+    one = run_local(spec, MLP, 1, tmp_path / "one", servers=SERVERS)
+    copied = spec | {"audit": 1, "environment": {"MUSTER_ROAD": "copied"}}
+    assert read_history(run_local(copied, MLP, 3, tmp_path / "three", servers=SERVERS)) == read_history(one)
 
 
 def test_a_program_that_repairs_its_gradients_trains_on(tmp_path):

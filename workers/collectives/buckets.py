@@ -98,7 +98,7 @@ class BucketedReduce:
         summed = sum(reduce.times.adding for reduce in self._distinct)
         self._reduces[last].finish(totals, result[self._cuts[last]])
         for bucket in self._order[self._started : -1]:
-            self._reduce_bucket(bucket, totals.weight, totals.samples)
+            self._reduce_bucket(bucket, totals)
         for bucket in self._order[: self._started]:
             self._normalize(bucket, totals, result)
         self._adopt_order(totals.headers)
@@ -112,9 +112,11 @@ class BucketedReduce:
             self._group.submit(partial(self._reduce_bucket, self._order[self._started]))
             self._started += 1
 
-    def _reduce_bucket(self, bucket: int, weight: float = 1.0, samples: float = 1.0) -> None:
+    def _reduce_bucket(self, bucket: int, step: Totals | None = None) -> None:
         reduce, (shards, mine, result) = self._reduces[bucket], self._step
-        totals = replace(reduce.scatter(shards, self._cut(mine, bucket)), weight=weight, samples=samples)
+        totals = reduce.scatter(shards, self._cut(mine, bucket))
+        if step is not None:
+            totals = replace(step, mine=totals.mine, theirs=totals.theirs)
         reduce.finish(totals, result[self._cuts[bucket]])
 
     def _normalize(self, bucket: int, totals: Totals, result: Floats) -> None:

@@ -6,6 +6,7 @@ so the result does not depend on the slice boundaries.
 """
 
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
@@ -16,6 +17,7 @@ from workers.collectives.buffers import GradientCodec, copy_received
 from workers.collectives.group import Group, Outgoing, Received
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import decode, encode
+from workers.numerics.digests import GradientHasher
 from workers.numerics.flat_buffer import FlatLayout, Floats, Kind, average, merged, slices
 from workers.numerics.metrics import collect_records
 from workers.numerics.reduction import Subtree, combine_below, cover, tree_sum
@@ -54,6 +56,8 @@ class Totals:
     """The sums of this rank's subtrees."""
     theirs: Mapping[Subtree, Floats]
     """The first piece of the peers' sums for this rank's slice."""
+    hasher: GradientHasher | None = None
+    """With it, each rank hashes its slice of the result while that is in the cache, and sends the digests along."""
 
 
 @dataclass(slots=True)
@@ -133,10 +137,11 @@ class TreeReduce:
 
     def finish(self, totals: Totals, result: Floats) -> None:
         """Reduce this rank's slice and all-gather the slices into `result`."""
-        theirs = totals.theirs
+        theirs, self._digests = totals.theirs, dict[int, int]()
         for turn in range(1, self._pieces + 2):
             load = self._load(turn, totals.shards, totals.mine, result)
-            received = self._exchange(b"", load, self._add(turn - 1, theirs, totals, result))
+            digests = encode(self._digests) if turn > self._pieces and self._digests else b""
+            received = self._exchange(digests, load, self._add(turn - 1, theirs, totals, result))
             began = time.perf_counter()
             if turn < self._pieces:
                 theirs = self._sums(totals.shards, received, turn)
@@ -145,9 +150,12 @@ class TreeReduce:
                     copy_received(Received(b"", arrival.buffers[-1:]), load[peer][1][-1:])
                     cut = self._cuts[peer][turn - 2]
                     self._packing.open(peer, result[cut], cut.start)
+                    self._digests |= decode(dict[int, int], arrival.header) if arrival.header else {}
             # Validate shared-memory reads before sending or applying anything derived from them.
             self._group.confirm()
             self.times.exchanging += time.perf_counter() - began
+        if totals.hasher is not None:
+            totals.hasher.known |= self._digests
 
     def _load(self, turn: int, shards: int, mine: Mapping[Subtree, Floats], result: Floats | None = None) -> Load:
         """Return one round's buffers: the partial sums of piece `turn` and the result of piece `turn - 2`."""
@@ -197,6 +205,7 @@ class TreeReduce:
         base = self._cuts[self._group.rank][0].start
         for cut in self._cuts[self._group.rank][piece : piece + 1]:
             parts = {node: flat[cut] for node, flat in totals.mine.items()} | dict(theirs)
+            unhashed = deque(totals.hasher.list_chunks(result[cut]) if totals.hasher else ())
             for kind, begin, end in self._stretches(cut.start, cut.stop):
                 began = time.perf_counter()
                 pieces = {node: part[begin - cut.start : end - cut.start] for node, part in parts.items()}
@@ -207,6 +216,9 @@ class TreeReduce:
                 average(kind, total, totals.weight, totals.samples, scratch)
                 if self._peers:
                     np.copyto(target, scratch)
+                while totals.hasher and unhashed and unhashed[0][1] <= end - cut.start:
+                    offset, _ = unhashed.popleft()
+                    self._digests[offset] = totals.hasher.hash_chunk(offset)
                 self.times.adding += time.perf_counter() - began
                 yield
 

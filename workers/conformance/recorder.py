@@ -15,8 +15,8 @@ from workers.common.messages.reason import Reason
 from workers.common.wire.activity import Activity
 from workers.compute.device.arrays import Value, is_floating, read_tensor, to_host
 from workers.compute.engine.executor import BackwardResult, MicroBatch
+from workers.compute.engine.observers import ExecutorWrapper
 from workers.compute.engine.step import Step
-from workers.compute.engine.taps import Tap
 from workers.compute.loading.pretrained import list_parameters
 from workers.compute.rng.dropout import Hashing, keys
 from workers.compute.rng.substitution import REPLACED
@@ -55,7 +55,7 @@ class Inventory:
         return self._indices[id(parameter)] if id(parameter) in self._alive else None
 
 
-class Recorder(Tap):
+class Recorder(ExecutorWrapper):
     """Records consecutive steps of one rank. `spare_bytes` is the memory that it may use for copies of weights."""
 
     def __init__(self, step: Step, inventory: Inventory, spare_bytes: int, *, is_graph: bool) -> None:

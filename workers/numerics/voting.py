@@ -15,7 +15,7 @@ REPEATS, MIN_RECURRENCES = 8, 6
 
 
 @dataclass(frozen=True, slots=True)
-class Testimony:
+class Ballot:
     """One rank's computations of the same work."""
 
     group: int
@@ -35,11 +35,11 @@ class Blame:
     """Whether no rank of some group can repeat its own result."""
 
 
-def assign_blame(testimonies: Sequence[Testimony]) -> Blame:
-    """Return the ranks at which wrong results originate. `testimonies` is in rank order."""
+def assign_blame(ballots: Sequence[Ballot]) -> Blame:
+    """Return the ranks at which wrong results originate. `ballots` is in rank order."""
     recurrences = dict[int, int]()
-    for group in {each.group for each in testimonies}:
-        members = {rank: each for rank, each in enumerate(testimonies) if each.group == group}
+    for group in {each.group for each in ballots}:
+        members = {rank: each for rank, each in enumerate(ballots) if each.group == group}
         votes = Counter(each.repeats[0] for each in members.values() if len(set(each.repeats)) == 1).most_common(2)
         if not votes:
             return Blame(is_random=True)

@@ -16,10 +16,10 @@ from workers.common.errors import Corruption
 from workers.common.messages.reason import Reason
 from workers.common.wire.activity import Activity
 from workers.common.wire.forks import CORRUPTION_FILE
+from workers.compute.engine.observers import TracingExecutor
 from workers.compute.engine.step import Computed
-from workers.compute.engine.taps import TraceTap
 from workers.numerics.digests import add_digests, digest_array
-from workers.numerics.voting import REPEATS, Blame, Testimony, Trace, assign_blame
+from workers.numerics.voting import REPEATS, Ballot, Blame, Trace, assign_blame
 from workers.rank.generation import Generation
 
 
@@ -45,15 +45,15 @@ class Auditor:
         self._is_requested = local.work.audit > 0 and local.journal.history.audited < local.state.step
         return not self._is_requested
 
-    def create_tap(self) -> TraceTap:
-        """Return a tap for one computation. A drill corrupts only what the tap sees, and never the weights."""
-        return TraceTap(self._local.step, flips=Path(CORRUPTION_FILE).exists())
+    def create_tracer(self) -> TracingExecutor:
+        """Return a tracer for one computation. A drill corrupts only what the tracer sees, and never the weights."""
+        return TracingExecutor(self._local.step, flips=Path(CORRUPTION_FILE).exists())
 
     def recompute(self, shards: tuple[int, int] | None = None) -> Trace:
         """Compute micro-batches of the next step, by default the next replica's. This overwrites the gradients."""
-        with (tap := self.create_tap()).attached():
+        with (tracer := self.create_tracer()).attached():
             computed = self._generation.recompute(shards or self._shards)
-        return *tap.entries, *summarize(computed)
+        return *tracer.entries, *summarize(computed)
 
     def compare(self, claimed: Trace, recomputed: Trace) -> None:
         """Raise Corruption unless each rank's recomputation matches the training pass of its neighbour."""
@@ -67,7 +67,7 @@ class Auditor:
             self._compare_states()
             repeats = tuple(self.recompute(shards) for _ in range(REPEATS))
             disputed = tuple(trace for trace, its in results if its == shards)
-            blame = self._vote(Testimony(generation.groups.dp_group[0], repeats, disputed))
+            blame = self._vote(Ballot(generation.groups.dp_group[0], repeats, disputed))
         # Without audits, a nondeterministic program is allowed, and its bad step is not the hardware's fault.
         if self._local.work.audit or not blame.is_random:
             raise self.accuse(blame, Reason.of("audit_gradients", step=self._local.state.step + 1))
@@ -82,11 +82,11 @@ class Auditor:
         peers = self._generation.groups.state_peers
         with self._local.page.within(Activity.SAVE):
             digest = int.from_bytes(self._local.state.digest()[:7]) << 1 if len(peers) > 1 else 0
-        states = self._generation.all_gather(Testimony(peers[0], ((digest,),)), Testimony)
+        states = self._generation.all_gather(Ballot(peers[0], ((digest,),)), Ballot)
         if all(each == states[each.group] for each in states):
             return
         with self._investigating():
-            blame = self._vote(Testimony(peers[0], tuple(self._update_constants() for _ in range(REPEATS))))
+            blame = self._vote(Ballot(peers[0], tuple(self._update_constants() for _ in range(REPEATS))))
         what = Reason.of("audit_state", step=self._local.state.step)
         raise self.accuse(blame if blame.ranks or blame.is_random else assign_blame(states), what)
 
@@ -103,8 +103,8 @@ class Auditor:
             model.apply()
         return (add_digests(digest_array(local.state.read(name), name) for name in names) & ~1,)
 
-    def _vote(self, testimony: Testimony) -> Blame:
-        return assign_blame(self._generation.all_gather(testimony, Testimony))
+    def _vote(self, ballot: Ballot) -> Blame:
+        return assign_blame(self._generation.all_gather(ballot, Ballot))
 
     @contextmanager
     def _investigating(self) -> Iterator[None]:
@@ -132,7 +132,7 @@ class Auditor:
 
 
 def summarize(computed: Computed) -> Trace:
-    """Return the last entries of a trace, which need no tap: the losses and the partial sums."""
+    """Return the last entries of a trace, which need no tracer: the losses and the partial sums."""
     losses = np.array([(record.loss, record.weight) for record in computed.records])
     return digest_array(losses) & ~1, add_digests(computed.digests.values()) & ~1
 

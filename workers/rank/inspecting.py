@@ -12,7 +12,7 @@ import numpy as np
 
 from workers.common.messages.reason import Reason, abridge
 from workers.common.wire.headers import ShardRecord
-from workers.compute.engine.taps import NormTap
+from workers.compute.engine.observers import MeasuringExecutor
 from workers.data.feed import Feed
 from workers.numerics.anomalies import Anomaly
 from workers.numerics.state import Array
@@ -50,10 +50,10 @@ def measure_step(generation: Generation) -> list[Measurement]:
 
 
 def _measure_locally(generation: Generation, shard: int, arrays: Sequence[Array] | None = None) -> Measurement:
-    with (tap := NormTap(generation.local.step)).attached():
+    with (observer := MeasuringExecutor(generation.local.step)).attached():
         [record] = generation.recompute((shard, shard + 1), arrays).records
     loss, weight = (record.loss, record.weight) if generation.groups.reports_loss else (0.0, 0.0)
-    return Measurement(shard, loss, weight, tap.squares, tap.non_finite)
+    return Measurement(shard, loss, weight, observer.squares, observer.non_finite)
 
 
 def _merge(parts: Sequence[Measurement]) -> Measurement:

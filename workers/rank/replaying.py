@@ -17,7 +17,7 @@ from workers.common.wire.protocol import Plan
 from workers.common.wire.reports import Result
 from workers.compute.checks.debugging import find_non_finite_cell, run_as_python, stopping_in
 from workers.compute.engine.executor import MicroBatch
-from workers.compute.engine.taps import is_overflow
+from workers.compute.engine.observers import is_overflow
 from workers.numerics.clipping import square_sum
 from workers.numerics.digests import add_digests, find_block
 from workers.numerics.numeric_class import list_platform_changes

@@ -7,6 +7,7 @@ generation and leaves the state at the last applied step.
 import time
 from collections.abc import Callable
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 from typing import Literal
 
@@ -19,8 +20,8 @@ from workers.common.wire.activity import Activity
 from workers.common.wire.headers import Header, ShardRecord
 from workers.common.wire.protocol import Plan
 from workers.common.wire.reports import Result
+from workers.compute.engine.observers import TracingExecutor
 from workers.compute.engine.step import Clock, Computed
-from workers.compute.engine.taps import TraceTap
 from workers.numerics.anomalies import Anomaly, add_restore_point
 from workers.numerics.early_stopping import should_stop
 from workers.numerics.mesh import find_groups
@@ -103,20 +104,21 @@ class Trainer:
             **local.reporting.position(step), **local.reporting.times.get_report_fields(),
         )  # fmt: skip
         local.step.enter(generation.group, generation.groups, local.page)
+        local.step.digests_sums = generation.group.size > 1 and not local.work.is_relaxed
 
     def _run_step(self) -> Verdict:
         local, generation, step, index = self.local, self.generation, self.local.step, self.local.state.step
         auditor = self._auditor
-        tap = auditor.create_tap() if auditor.is_due(index, may_be_last=self._may_end_after(index + 1)) else None
-        recomputed = () if tap is None else auditor.recompute()
+        tracer = auditor.create_tracer() if auditor.is_due(index, may_be_last=self._may_end_after(index + 1)) else None
+        recomputed = () if tracer is None else auditor.recompute()
         watch = StepWatch(step.clock, generation.reduce, generation.group)
-        computed = self._compute_gradients(index, tap)
+        computed = self._compute_gradients(index, tracer)
         try:
             headers, records = self._reduce_gradients(index, computed)
         finally:
             step.release(list(computed.sums.values()))
-        if tap is not None:
-            auditor.compare((*tap.entries, *summarize(computed)), recomputed)
+        if tracer is not None:
+            auditor.compare((*tracer.entries, *summarize(computed)), recomputed)
         self._review_step()
         if (anomaly := local.judge_step()) is not None:
             self._explain_anomaly(anomaly, records, computed)
@@ -127,7 +129,7 @@ class Trainer:
         self._synchronize_replicas()
         local.page.enter(Activity.IDLE, local.state.step)
         self._record_throughput(watch.end(), records)
-        if tap is not None:
+        if tracer is not None:
             auditor.conclude()
         return after_step(generation.plan.generation, headers)
 
@@ -155,12 +157,12 @@ class Trainer:
             self._save_durably()
             raise BadStep(local.journal.describe_anomaly())
 
-    def _compute_gradients(self, index: int, tap: TraceTap | None) -> Computed:
+    def _compute_gradients(self, index: int, tracer: TracingExecutor | None) -> Computed:
         """Run this rank's micro-batches. The all-reduce may already send gradients during the backward passes."""
         generation, step = self.generation, self.local.step
         key, occupied = (step.sampling.seed, index), step.sampling.occupied(index)
         begin = partial(generation.reduce.begin, key, occupied, step.model.reduced)
-        with self.local.conformance.recording(index), nullcontext() if tap is None else tap.attached():
+        with self.local.conformance.recording(index), nullcontext() if tracer is None else tracer.attached():
             return step.compute(index, generation.groups.shards, self.local.page, generation.group.poll, begin)
 
     def _reduce_gradients(self, index: int, computed: Computed) -> tuple[tuple[Header, ...], tuple[ShardRecord, ...]]:
@@ -179,7 +181,8 @@ class Trainer:
         if local.work.anomaly.action == "fail":  # otherwise the loss is NaN, and the step is dropped
             check_nonzero_weight(index, totals.weight)
         local.page.enter(Activity.GATHER, index)
-        reduce.finish(totals, step.model.reduced)
+        step.model.hasher.known.clear()  # an interrupted all-reduce may have left some
+        reduce.finish(replace(totals, hasher=step.model.hasher), step.model.reduced)
         step.sum_tied(generation.group, generation.groups)
         if generation.plan.layout.ranks > 1:
             local.step_commit.agree(generation.make_header(), reduce, records, local.measure_update())

@@ -1,6 +1,7 @@
 """A regression network for any layout, with optional bad samples and simulated hardware faults.
 
 `bad` lists [kind, index]: `nan` is a NaN input, `zero` has no finite gradient, and `spike` has a huge label.
+`huge` overflows in the first block.
 """
 
 import numpy as np
@@ -39,9 +40,10 @@ def build(ctx):
     x = np.random.default_rng(0).normal(size=(SAMPLES, WIDTH)).astype(np.float32)
     y = x[:, :1].copy()
     for kind, index in ctx.params.get("bad", ()):
-        (y if kind == "spike" else x)[index] = {"nan": np.nan, "zero": 0, "spike": 1000}[kind]
+        (y if kind == "spike" else x)[index] = {"nan": np.nan, "zero": 0, "spike": 1000, "huge": 1e30}[kind]
+    network = nn.SequentialCell(Embed(), Block(ctx), Block(ctx), nn.Dense(WIDTH, 1))
     return ctx.Program(
-        network=nn.SequentialCell(Embed(), Block(ctx), Block(ctx), nn.Dense(WIDTH, 1)),
+        network=nn.Dense(WIDTH, 1, "zeros", "zeros") if ctx.params.get("linear") else network,
         loss=nn.MSELoss(),
         dataset=(x, y),
         on_gradients=drop_nans if ctx.params.get("repairs") else None,

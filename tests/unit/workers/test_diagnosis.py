@@ -11,14 +11,23 @@ from workers.common.wire.protocol import AnomalyPolicy
 from workers.data.cache import FOLDER_VARIABLE
 from workers.numerics import voting
 from workers.numerics.anomalies import History, Reading, find_anomaly
-from workers.numerics.digests import CHUNK, NON_FINITE, add_digests, digest_gradients
+from workers.numerics.digests import CHUNK, NON_FINITE, GradientHasher, add_digests
+from workers.numerics.flat_buffer import lay_out
 from workers.text.dataset import TextOptions, load_dataset
 
 POLICY = AnomalyPolicy("skip", budget=1, window=10, loss_factor=3, gradient_factor=5)
 
 
+def digest_gradients(gradients):
+    layout = lay_out([(name, "gradient", value.shape) for name, value in gradients.items()])
+    flat = layout.empty()
+    for slot in layout.slots:
+        slot.view(flat)[...] = gradients[slot.name]
+    return GradientHasher(flat, {slot.name: slot for slot in layout.slots}).finish()
+
+
 def test_a_digest_changes_with_the_order_of_elements_and_tensors():
-    one, two = np.float32([1, 2]), np.float32([2, 1])
+    one, two = np.float32([1, 2]).repeat(CHUNK), np.float32([2, 1]).repeat(CHUNK)
     cases = {"a": one, "b": two}, {"a": two, "b": one}, {"a": one, "b": one}, {"b": two, "a": one}
     assert len({add_digests(digest_gradients(case).values()) for case in cases}) == 3
 
@@ -54,8 +63,8 @@ def test_the_budget_ends_the_job_and_a_resumed_job_has_its_own():
     ids=["permanent", "once", "coin flip", "other samples"],
 )
 def test_only_a_recurring_error_from_correct_inputs_is_permanent(repeats, disputed, expected):
-    good = voting.Testimony(0, ((1, 2),) * 8)
-    assert voting.assign_blame([good, good, voting.Testimony(0, (*repeats,), (*disputed,))]) == expected
+    good = voting.Ballot(0, ((1, 2),) * 8)
+    assert voting.assign_blame([good, good, voting.Ballot(0, (*repeats,), (*disputed,))]) == expected
 
 
 def test_retention_keeps_periodic_checkpoints_and_the_last_before_an_audit():

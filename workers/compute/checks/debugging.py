@@ -15,8 +15,8 @@ from workers.compute.cells.graphs import make_loss_function
 from workers.compute.device.arrays import make_tensor, read_tensor
 from workers.compute.device.runtime import set_graph_mode
 from workers.compute.engine.executor import MicroBatch
+from workers.compute.engine.observers import is_overflow
 from workers.compute.engine.step import Step
-from workers.compute.engine.taps import is_overflow
 from workers.compute.graph.executor import GraphExecutor
 
 

@@ -14,7 +14,7 @@ from workers.collectives.memory import discard_pages
 from workers.compute.device.arithmetic import FLOAT32, adds_like_host, round_on_device, rounds_like_host
 from workers.compute.device.arrays import DeviceArray, Value, to_host
 from workers.compute.device.downloads import CopyStream, Downloads
-from workers.numerics.digests import digest_array
+from workers.numerics.digests import CHUNK, digest_array, start_digest
 from workers.numerics.flat_buffer import FlatLayout, Floats, Kind, merge
 from workers.numerics.reduction import Subtree, merges_after
 from workers.numerics.rounding import round_to_bf16, rounded
@@ -83,30 +83,28 @@ class GradientAccumulator:
             return
         self._merge(shard, name, to_host(value))
         if shard == self._nodes[-1][1] - 1:
-            self._complete(name)
-
-    def _complete(self, name: str) -> None:
-        """Hash a slot's sums before an overlapping all-reduce overwrites them."""
-        for node, flat in self.sums.items() if name in self.digested else ():
-            self.digests[name] ^= digest_array(self._pool.slots[name].cut(flat), f"{name} {node[0]}")
-        self.on_ready(name)
+            self.on_ready(name)
 
     def _merge(self, shard: int, name: str, value: Array) -> None:
         """Push a slot's next micro-batch on its stack. If a merge is due, add it directly to the top."""
         slot, depth = self._pool.slots[name], self._depths[name]
-        merges = merges_after(next(node for node in self._nodes if shard < node[1]), shard)
+        merges = merges_after(node := next(node for node in self._nodes if shard < node[1]), shard)
         self._depths[name] = depth + 1 - merges
-        if merges == 0:
-            if depth == len(self._stack):
-                self._stack.append(self._pool.take())
-            np.copyto(top := slot.view(self._stack[depth]), value)
-            if slot.kind == "rounded":
-                round_to_bf16(top)
+        if merges == 0 and depth == len(self._stack):
+            self._stack.append(self._pool.take())
+        write = _add_down if merges else _copy_to
+        tops = [slot.view(flat) for flat in self._stack[depth - merges : depth + (not merges)]]
+        if shard < node[1] - 1 or name not in self.digested:
+            write(slot.kind, tops, value)
             return
-        value = rounded(value) if slot.kind == "rounded" else value
-        for flat in reversed(self._stack[depth - merges : depth]):
-            merge(slot.kind, top := slot.view(flat), value)
-            value = top
+        # A subtree's sum is hashed piece by piece as it forms, because reading it from memory again takes longer.
+        digest = start_digest(f"{name} {node[0]}")
+        source = (value if value.shape == slot.shape else np.broadcast_to(value, slot.shape)).reshape(-1)
+        tops = [top.reshape(-1) for top in tops]
+        for begin in range(0, source.size, CHUNK):
+            write(slot.kind, pieces := [top[begin : begin + CHUNK] for top in tops], source[begin : begin + CHUNK])
+            digest.update(pieces[0].data)
+        self.digests[name] ^= digest.intdigest()
 
     def advance(self) -> None:
         """Use the time in which the device computes. There is nothing to do on the host."""
@@ -142,7 +140,7 @@ class DeviceAccumulator(GradientAccumulator):
         for _ in range(merges_after(node, shard)):
             total = _round(slot.kind, stack.pop() + total)
         if shard == node[1] - 1:
-            self._downloads.request(total, slot.view(self.sums[node]), partial(self._count_subtree, name))
+            self._downloads.request(total, slot.view(self.sums[node]), partial(self._count_subtree, name, node))
         else:
             stack.append(total)
 
@@ -161,10 +159,12 @@ class DeviceAccumulator(GradientAccumulator):
         self._partial_sums.clear()
         super().release()
 
-    def _count_subtree(self, name: str) -> None:
+    def _count_subtree(self, name: str, node: Subtree) -> None:
+        if name in self.digested:
+            self.digests[name] ^= digest_array(self._pool.slots[name].cut(self.sums[node]), f"{name} {node[0]}")
         self._depths[name] += 1
         if self._depths[name] == len(self._nodes):
-            self._complete(name)
+            self.on_ready(name)
 
 
 def find_device_kinds(layout: FlatLayout) -> frozenset[Kind]:
@@ -174,6 +174,20 @@ def find_device_kinds(layout: FlatLayout) -> frozenset[Kind]:
     """
     kinds = {slot.kind for slot in layout.slots if slot.kind != "max" and adds_like_host(FLOAT32)}
     return frozenset(kind for kind in kinds if kind != "rounded" or rounds_like_host())
+
+
+def _copy_to(kind: Kind, tops: Sequence[Floats], value: Array) -> None:
+    np.copyto(tops[0], value)
+    if kind == "rounded":
+        round_to_bf16(tops[0])
+
+
+def _add_down(kind: Kind, tops: Sequence[Floats], value: Array) -> None:
+    """Add a value to the last partial sum, and each partial sum to the one before it."""
+    value = rounded(value) if kind == "rounded" else value
+    for top in reversed(tops):
+        merge(kind, top, value)
+        value = top
 
 
 def _round(kind: Kind, value: DeviceArray) -> DeviceArray:

@@ -20,6 +20,7 @@ from workers.compute.engine.notes import notes_of
 from workers.compute.optimizers.learning_rate import create_rate_reader
 from workers.compute.optimizers.sharding import RankOptimizer
 from workers.compute.rng.dropout import keys
+from workers.numerics.digests import GradientHasher
 from workers.numerics.flat_buffer import Floats, Kind, lay_out
 from workers.numerics.loss_scale import MIN_SCALE, resolve_loss_scale, update_loss_scale
 from workers.numerics.mesh import Mesh
@@ -82,6 +83,8 @@ class Model:
         """The result of the all-reduce. The next step accumulates in it."""
         self.gradients = {item.name: self.slots[uses[item.name][0]].view(self.reduced) for item in self.weights}
         """Each weight's total gradient within `reduced`."""
+        totals = {item.name: self.slots[uses[item.name][0]] for item in self.weights}
+        self.hasher = GradientHasher(self.reduced, totals, {item.name for item in tied})
         self.parameters = dict(self._list_state())
         """The parameters of the training state, by their keys in it."""
         self.compact = frozenset(name for name, item in self._held.items() if is_compact(item))

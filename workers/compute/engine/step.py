@@ -29,7 +29,7 @@ from workers.compute.engine.executor import BackwardResult, Executor, MicroBatch
 from workers.data.feed import Feed
 from workers.data.prefetch.loader import Loader
 from workers.numerics.clipping import compute_clip_factor, compute_norm, overflows, square_sum
-from workers.numerics.digests import NON_FINITE, digest_gradients
+from workers.numerics.digests import NON_FINITE
 from workers.numerics.flat_buffer import Floats
 from workers.numerics.mesh import RankGroups
 from workers.numerics.one_bit import select_quantized
@@ -226,7 +226,6 @@ class Step:
         """Attach model-parallel communication to a generation's process group."""
         self.tp_group.enter(group, groups.tp_group, page)
         self._pipe.enter(group, groups.before, groups.after, page)
-        self.digests_sums = group.size > 1
         self._pool.trim(count_partial_sums(self.sampling.shards, *groups.shards))
 
     def end_exchanges(self) -> None:
@@ -275,7 +274,7 @@ class Step:
         model = self.model
         needs_norm |= is_sampled or model.program.clip_norm is not None or model.scaler is not None
         squares = {name: square_sum(gradient) for name, gradient in model.gradients.items()} if needs_norm else {}
-        digests = digest_gradients(model.gradients)
+        digests = model.hasher.finish()
         return UpdateStats(squares, model.read_learning_rate(is_sampled), digests, NON_FINITE not in digests.values())
 
     def note_update(self, stats: UpdateStats) -> None:

@@ -16,7 +16,7 @@ from workers.numerics.digests import add_digests, digest_array
 from workers.numerics.state import Array
 
 
-class Tap:
+class ExecutorWrapper:
     """An executor that passes all calls on. See Executor."""
 
     def __init__(self, step: Step) -> None:
@@ -59,7 +59,7 @@ class Tap:
         batch.accumulate(slot, value)
 
 
-class TraceTap(Tap):
+class TracingExecutor(ExecutorWrapper):
     """Records a trace (workers/numerics/voting.py). With `flips`, it sees gradients whose lowest bit is wrong."""
 
     def __init__(self, step: Step, *, flips: bool = False) -> None:
@@ -68,7 +68,7 @@ class TraceTap(Tap):
 
     @contextmanager
     def attached(self) -> Iterator[None]:
-        """See Tap.attached."""
+        """See ExecutorWrapper.attached."""
         self._step.tp_group.on_arrays = self._note
         try:
             with super().attached():
@@ -101,7 +101,7 @@ class TraceTap(Tap):
         batch.accumulate(slot, value)
 
 
-class NormTap(Tap):
+class MeasuringExecutor(ExecutorWrapper):
     """Measures one micro-batch's gradients, and finds the calls with non-finite outputs. See also PassObserver."""
 
     def __init__(self, step: Step) -> None:
