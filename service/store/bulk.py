@@ -153,9 +153,13 @@ def _put_epoch(connection: Connection, job: str, record: Record) -> list[Event]:
 
 
 def _put_anomaly(connection: Connection, job: str, record: Record, now: datetime) -> None:
-    """Add the event of a bad step once. Several ranks report it, and so do checkpoints and restarts."""
+    """Add the event of a bad step once. Several ranks report it, and so do checkpoints and restarts.
+
+    After a failed audit, the same step may be bad for another reason.
+    """
     same_step = t.events.c.text_parts["values", "step"].as_string().cast(sa.Text) == str(record.step)
-    if not connection.execute(sa.select(t.events.c.id).filter_by(job=job, kind="ANOMALY").where(same_step)).first():
+    known = connection.scalars(sa.select(t.events.c.text_parts).filter_by(job=job, kind="ANOMALY").where(same_step))
+    if (record.name_parts or {}).get("values", {}).get("why") not in [parts["values"].get("why") for parts in known]:
         text = columns_of("text", Reason(record.name, record.name_parts))
         values = {"job": job, "generation": record.generation, "at": now, "kind": "ANOMALY"}
         connection.execute(sa.insert(t.events).values(**values, **text))

@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 import sqlalchemy as sa
 from sqlalchemy import Connection
 
-from service.control.health.nodes import CORDON, DRAIN, QUARANTINE, RELEASE, Cordon, HostOutcome
+from service.control.health.nodes import CORDON, DRAIN, MISCOMPUTES, QUARANTINE, RELEASE, Cordon, HostOutcome
 from service.errors import Conflict, NotFound
 from service.store import tables as t
 from service.store.engine import reading, writing
@@ -63,20 +63,17 @@ class CordonStore(Repository):
     def list_host_outcomes(self, now: datetime) -> tuple[HostOutcome, ...]:
         """Return the hosts of all jobs that lost one within the last hour.
 
-        Losses before a node's last cordon was lifted do not count, nor do jobs that had a fire drill.
+        Losses before a node's last cordon was lifted do not count, nor do those that a drill may have caused.
         """
         lifted = sa.select(t.cordons.c.node, sa.func.max(t.cordons.c.lifted).label("at")).group_by(t.cordons.c.node)
         since = lifted.subquery()
-        drilled = sa.select(t.drills.c.job)
-        recent = (
-            sa.select(t.hosts.c.job)
-            .where(t.hosts.c.lost_at > now - LOSS_WINDOW, t.hosts.c.job.not_in(drilled))
-            .distinct()
-        )
+        struck = sa.exists().where(t.strikes.c.job == t.hosts.c.job, t.strikes.c.host == t.hosts.c.number)
+        is_real = t.hosts.c.job.not_in(sa.select(t.drills.c.job)) | ((t.hosts.c.fault == MISCOMPUTES) & ~struck)
+        recent = sa.select(t.hosts.c.job).where(t.hosts.c.lost_at > now - LOSS_WINDOW).distinct()
         wanted = sa.select(t.hosts.c.job, t.hosts.c.node, t.hosts.c.fault, t.hosts.c.lost_at, since.c.at)
         wanted = wanted.select_from(t.hosts.outerjoin(since, since.c.node == t.hosts.c.node))
         with reading(self._engine) as connection:
-            rows = connection.execute(wanted.where(t.hosts.c.job.in_(recent))).all()
+            rows = connection.execute(wanted.where(t.hosts.c.job.in_(recent), is_real)).all()
         return tuple(
             HostOutcome(row.job, row.node, row.fault if _counts(row.lost_at, row.at, now) else "") for row in rows
         )

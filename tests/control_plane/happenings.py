@@ -45,6 +45,7 @@ def happenings(run: Run) -> list[tuple[float, str, Callable[[], None]]]:  # noqa
         balance = random.choice(("even", "measured"))
         limits = {"park_for": random.choice((3, 600))}
         changes["priority"] = random.choice(("low", "normal", "normal", "high"))
+        changes["on_anomaly"] = random.choice(("fail", "skip", "rollback"))
         wishes.submit(job, spec(ranks=ranks, limits=limits, scaling=scaling, balance=balance, **changes), run.now)
 
     def wish(kind: str) -> None:

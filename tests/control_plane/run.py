@@ -338,17 +338,21 @@ class Run:
                 _hold(not found, f"{table.name}.{text} in English alone: {found}")
 
     def check_points(self) -> None:
-        """A job that succeeded has each point of its metric, once, and no divergence."""
+        """A job that succeeded has each point of its metric and each bad step's event, once, and no divergence."""
         bulk = connect(self.folder / "metrics.db")
         with reading(bulk) as connection:
             points = [(row.job, row.step) for row in connection.execute(sa.select(bulk_points))]
         bulk.dispose()
         with reading(self.engine) as connection:
-            totals = {row.id: row.steps_total for row in connection.execute(sa.select(t.jobs))}
+            jobs = {row.id: row for row in connection.execute(sa.select(t.jobs))}
+            anomalies = connection.execute(sa.select(t.events).filter_by(kind="ANOMALY")).all()
         for job in self.jobs:
             if self.phases[job] == "SUCCEEDED":
                 steps = sorted(step for owner, step in points if owner == job)
-                _hold(steps == list(range(1, totals[job] + 1)), f"{job} has the points {steps}")
+                _hold(steps == list(range(1, jobs[job].steps_total + 1)), f"{job} has the points {steps}")
+                dropped = sorted(row.text_parts["values"]["step"] for row in anomalies if row.job == job)
+                expected = [] if jobs[job].spec.get("on_anomaly", "fail") == "fail" else steps[4::5]
+                _hold(dropped == expected, f"{job} has events for the bad steps {dropped}")
         with reading(self.engine) as connection:
             bad = t.events.c.kind.in_(("DIVERGENCE", "TROUBLE"))
             found = connection.execute(sa.select(t.events.c.kind, t.events.c.text).where(bad)).all()

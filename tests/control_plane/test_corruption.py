@@ -4,6 +4,7 @@ import pytest
 
 from service.control.state.observation import Node
 from service.store.cordons import CordonStore
+from service.store.drills import DrillStore
 from service.store.queries import Queries
 from service.store.requests import RequestStore
 from tests.builders import spec
@@ -23,6 +24,7 @@ def test_the_job_returns_to_a_trusted_checkpoint_without_the_faulty_node(seed, f
         RequestStore(run.engine).submit(
             "j0", spec(ranks={"initial": 2}, audit=0.2, steps=12, checkpoint=saves), run.now
         )
+        DrillStore(run.engine).begin("j0", [], 1, None, run.now)  # a drill does not excuse the ranks that it spared
         while run.steps.get("j0", 0) < 8:
             run.advance()
         why, old = Reason.of("audit_gradients", step=9), dict(world.hosts)

@@ -9,6 +9,7 @@ import zipfile
 import pytest
 
 from tests.e2e.jobs import undisturbed
+from tests.eventually import eventually
 from tests.messages import has_code
 from tests.numerics.test_diagnosis import FAULTY, sample_of
 from tests.service_fixture import cli
@@ -60,3 +61,23 @@ def test_an_audit_undoes_a_faulty_rank_and_verify_finds_a_single_flip(muster, tm
     with zipfile.ZipFile(tmp_path / "job.zip") as archive:
         verdict = json.loads(archive.read("verification.json"))
     assert (verdict["outcome"], verdict["ranges"]) == ("differs", [[1, 12]])
+
+
+def test_a_rolled_back_step_replays_as_a_job_and_a_drill_fails_an_audit(muster):
+    client, params = muster.client, {"bad": [["huge", sample_of(8)]]}
+    spec = {"on_anomaly": "rollback", "anomaly": {"rollback_steps": 3, "budget": 1000}, "audit": 0.2, "steps": 5000}
+    job = muster.submit(FAULTY, ranks=THREE, params=params, pace_ms=100, **spec)
+    eventually(lambda: client.job(job)["step"] > 10, 120)
+    client.drill(job, ["corrupt"])
+    client.wait(client.replay(job, 8)["id"], 120)
+    eventually(lambda: client.drills(job)[0]["ended"], 120)
+    assert client.drills(job)[0]["strikes"][0]["found"] is not None
+    assert has_code(client.rows(job, "generations")[0]["cause"], "corruption_permanent")
+    client.cancel(job)
+    client.wait(job, 120)
+    for item in client.verify(job, first=7, last=10):
+        client.wait(item["id"], 120)
+    replay, *verified = client.replays(job)["items"]
+    assert {item["outcome"] for item in [replay, *verified]} == {"confirmed"}
+    assert verified
+    assert has_code(replay["non_finite"], "replay_forward", shard="4", name="0")

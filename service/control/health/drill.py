@@ -1,11 +1,12 @@
 """Fault injection drills: scheduling faults for a running job and evaluating its recovery."""
 
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from itertools import pairwise
 from typing import Literal, get_args
 
+from service.control.health.failure import CORRUPTION
 from service.control.state.job import Generation, GenerationState, Host, Phase, Snapshot
 from service.control.state.replicas import has_full_state
 from workers.common.messages.reason import Reason
@@ -79,6 +80,8 @@ def is_over(strike: Strike, snapshot: Snapshot, term: int, now: datetime) -> boo
         return False
     if strike.fault == "controller":
         return term > strike.term
+    if strike.fault == "corrupt":
+        return snapshot.generation is not None and strike.host not in snapshot.generation.hosts
     return snapshot.generation is not None and snapshot.generation.number > strike.generation
 
 
@@ -141,6 +144,11 @@ def _outcome(strike: Strike, generations: Sequence[Generation]) -> FaultOutcome:
     if strike.fault == "controller" or strike.said:
         noticed = after(strike.noticed)
         return FaultOutcome(strike.fault, strike.host, strike.at, noticed, noticed, 0, strike.said)
+    if strike.fault == "corrupt":  # another failure may come before the audit
+        failed = (item.number for item in generations if item.outcome == CORRUPTION and strike.host in item.hosts)
+        if (number := next(failed, None)) is None:
+            return FaultOutcome(strike.fault, strike.host, strike.at, None, None, 0, "")
+        strike = replace(strike, generation=number)
     later = [item for item in generations if item.number > strike.generation]
     lived = [item for item in generations if item.live_at is not None and item.number >= strike.generation][:2]
     redone = sum(max(0, (one.ended_step or 0) - (other.from_step or 0)) for one, other in pairwise(lived))

@@ -79,6 +79,12 @@ def test_report_has_recovery_times_and_repeated_steps() -> None:
     assert found.redone == 2
 
 
+@pytest.mark.parametrize(("outcome", "found"), [("CORRUPTION", 1.0), ("RANK_CRASH", None)])
+def test_only_a_failed_audit_detects_a_corrupt_rank(outcome, found):
+    generations = [live(1, outcome=outcome), live(2, (3, 4), planned_at=at(11))]
+    assert outcomes(replace(DRILL, strikes=(replace(STRIKE, fault="corrupt"),)), generations)[0].found == found
+
+
 @pytest.fixture
 def bench(tmp_path: Path, database: str | None) -> Iterator[Bench]:
     made = Bench(tmp_path, database)
