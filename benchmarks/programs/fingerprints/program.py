@@ -1,0 +1,73 @@
+"""Runs the program in `params.folder`, and writes rank 0's cost of each step to `params.log`.
+
+With `params.alternates`, every second pair of steps runs without fingerprints and the check for non-finite gradients.
+"""
+
+import json
+import sys
+import time
+from contextlib import ExitStack
+from importlib.machinery import SourceFileLoader
+from types import SimpleNamespace
+from unittest.mock import patch
+
+from workers.compute.engine import accumulation
+from workers.numerics.digests import GradientHasher
+from workers.rank.rank_state import RankState
+from workers.rank.trainer import Trainer
+
+SECONDS = []
+
+
+def timed(call):
+    def run(*arguments):
+        began = time.perf_counter()
+        result = call(*arguments)
+        SECONDS.append(time.perf_counter() - began)
+        return result
+
+    return run
+
+
+def time_hashing():
+    start = accumulation.start_digest
+
+    def start_timed(name):
+        return SimpleNamespace(update=timed((digest := start(name)).update), intdigest=digest.intdigest)
+
+    accumulation.start_digest, GradientHasher.hash_chunk = start_timed, timed(GradientHasher.hash_chunk)
+    RankState.list_journal_records = timed(RankState.list_journal_records)
+
+
+def disable_fingerprints(local, stack):
+    hasher = SimpleNamespace(known={}, list_chunks=lambda part: (), finish=dict)
+    stack.enter_context(patch.object(local.step.model, "hasher", hasher))
+    stack.enter_context(patch.object(local.step, "digests_sums", False))
+    stack.enter_context(patch.object(local, "list_journal_records", lambda plan: []))
+
+
+def build(ctx):
+    folder, log, alternates = (ctx.params.pop(name) for name in ("folder", "log", "alternates"))
+    run_step = Trainer._run_step
+
+    def measure_step(trainer):
+        local, kind = trainer.local, "on"
+        with ExitStack() as stack:
+            if alternates and local.state.step % 4 >= 2:
+                kind = "off"
+                disable_fingerprints(local, stack)
+            SECONDS.clear()
+            transferred, began = local.step.clock.transferred, time.perf_counter()
+            verdict = run_step(trainer)
+            row = {"seconds": time.perf_counter() - began, "bytes": local.step.clock.transferred - transferred}
+        kind = "audited" if local.journal.history.audited == local.state.step else kind
+        if trainer.generation.group.rank == 0:
+            with open(log, "a") as file:
+                print(json.dumps(row | {"kind": kind, "hashing": sum(SECONDS)}), file=file)
+        return verdict
+
+    Trainer._run_step = measure_step
+    if not alternates:
+        time_hashing()
+    sys.path.insert(0, folder)
+    return SourceFileLoader("measured", f"{folder}/program.py").load_module().build(ctx)
