@@ -80,6 +80,10 @@ def find_corrupt_record(workload: Workload, report: Report) -> None:
     with running(2) as service:
         service.finish(job := service.submit(PROGRAM, params=params, ranks={"initial": 2}, on_anomaly="skip", **spec))
         events = [row["text"] for row in service.client.rows(job, "events") if row["kind"] == "ANOMALY"]
+        losses = [row["value"] for row in service.client.rows(job, "metrics", name="loss")]
+    report.row(
+        "SmolLM2: highest loss before the corrupt record, and with it", f"{max(losses[:13]):.3}, {losses[13]:.3}"
+    )
     found = "; ".join(events).replace(f"{workload.scratch}/", "")
     is_named = len(events) == 1 and f"corrupt.jsonl, line {index + 1})" in found
     report.goal(f"SmolLM2: one event names the corrupt record in line {index + 1}", found, is_named)

@@ -281,7 +281,7 @@ class AnomalyLimits(Section):
     """Number of skips or rollbacks that the job tolerates. At the next bad step, it saves its state and fails."""
     window: Annotated[int, Field(gt=0, le=10_000), BeforeValidator(to_int)] = 100
     """Number of recent steps with which a step is compared."""
-    loss_factor: NonNegative = 3
+    loss_factor: NonNegative = 2
     """A loss above this multiple of the window's highest loss is a spike. 0 disables the test."""
     gradient_factor: NonNegative = 5
     """A gradient norm above this multiple of the window's highest norm is a spike. 0 disables the test."""
