@@ -74,7 +74,8 @@ def verify(
     else:
         for report in reports:
             out.print(sanitize(f"{report['id']}  {report['outcome']}: {report['text']}"))
-        out.print(sanitize(f"{verdict['outcome']}: {verdict['text']}"))
+        if all(verdict["text"] != report["text"] for report in reports):
+            out.print(sanitize(f"{verdict['outcome']}: {verdict['text']}"))
     if verdict["outcome"] != "verified" if status else any(report["outcome"] != "confirmed" for report in reports):
         raise typer.Exit(JOB_FAILED)
 

@@ -26,7 +26,9 @@ TYPE_LABELS, CLASS_LABELS = ([f"{kind}-{name}" for kind in ("cpu", "npu", "gpu")
 MAX_JOBS_NAMED = 5
 UNTRUNCATED_WIDTH, MIN_WRAP_WIDTH = 24, 12
 """Width up to which a cell is never truncated, and minimum width of a wrapped column, in characters."""
-WRAPPED_COLUMNS = frozenset({"closed", "reason", "text", "why", "total", "seconds", "types", "labels", "health"})
+WRAPPED_COLUMNS = frozenset(
+    {"closed", "reason", "text", "why", "total", "seconds", "types", "labels", "health", "samples"}
+)
 HEADERS = {
     "why": "start_reason", "from_step": "start_step", "ended_step": "end_step", "at": "time", "text": "message",
     "part": "tp_rank", "reduce_share": "all_reduce", "bubble_share": "bubble", "left": "eta",

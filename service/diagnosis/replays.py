@@ -88,7 +88,7 @@ def load_source(back: Backend, name: str) -> Source:
 def plan_replay(source: Source, step: int) -> Segment:
     """Return the segment that ends with `step`, which may be the one in which the job failed."""
     job = source.job
-    reached = max([job.step, *source.checkpoints])
+    reached = max([job.step, *source.checkpoints, (job.failure or {}).get("step", 0) - 1])
     _check_step("step", step, 1, min(reached + (job.phase is not Phase.SUCCEEDED), job.steps_total))
     return Segment(source.find_start("step", step), step, inspects=True)
 

@@ -90,6 +90,13 @@ def test_ranks_that_share_the_hashing_of_large_gradients_record_the_same_fingerp
     assert read_history(run_local(copied, MLP, 3, tmp_path / "three", servers=SERVERS)) == read_history(one)
 
 
+def test_a_sample_that_overflows_only_the_batch_statistics_is_skipped(tmp_path):
+    params = {"bad": [["huge", sample_of(2)]], "normalizes": True}
+    [event] = read_history(train(FAULTY, 1, tmp_path, steps=3, params=params, on_anomaly="skip"))[0].values()
+    assert has_code(event, "anomaly_buffer")
+    assert f"dataset index {sample_of(2)})" in event
+
+
 def test_a_program_that_repairs_its_gradients_trains_on(tmp_path):
     run = train(FAULTY, 1, tmp_path, steps=4, params={"bad": [["zero", sample_of(2)]], "repairs": True})
     assert (run.result.steps, read_history(run)[0]) == (4, {})

@@ -47,6 +47,7 @@ class Reading:
     loss: float
     norm: float | None
     has_finite_gradients: bool
+    has_finite_buffers: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +87,8 @@ def _find_symptom(
 ) -> tuple[Literal["loss", "gradient"], Reason] | None:
     if not math.isfinite(reading.loss):
         return "loss", Reason.of("anomaly_loss", value=reading.loss)
+    if not reading.has_finite_buffers:
+        return "gradient", Reason.of("anomaly_buffer")
     if not reading.has_finite_gradients:
         return "gradient", Reason.of("anomaly_gradient")
     if policy.action == "fail" or len(history.losses) < min(MIN_HISTORY, policy.window):

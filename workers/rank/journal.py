@@ -15,7 +15,7 @@ from workers.compute.engine.model import Model
 from workers.compute.engine.step import UpdateStats
 from workers.numerics.anomalies import Anomaly, History, Reading, add_step, find_anomaly
 from workers.numerics.clipping import compute_norm
-from workers.numerics.digests import add_digests, digest_array, find_block
+from workers.numerics.digests import NON_FINITE, add_digests, digest_array, find_block
 from workers.numerics.metrics import aggregate_metrics
 from workers.numerics.state import State
 
@@ -54,8 +54,9 @@ class Journal:
         """Decide whether to apply the step. Overflows are left to the loss scale, if there is one."""
         loss = aggregate_metrics(self._records)["loss"]
         norm = compute_norm(stats.squares, model.loss_scale) if stats.squares else math.nan
+        has_finite_buffers = stats.is_finite or NON_FINITE in stats.digests.values()
         is_finite = stats.is_finite or model.scaler is not None
-        reading = Reading(step, loss, norm if math.isfinite(norm) else None, is_finite)
+        reading = Reading(step, loss, norm if math.isfinite(norm) else None, is_finite, has_finite_buffers)
         self._reading = None if not math.isfinite(loss) and model.may_overflow() else reading
         self.anomaly = None if self._reading is None else find_anomaly(self.history, self.policy, reading)
         return self.anomaly

@@ -119,6 +119,8 @@ class RankState:
         # Ranks of earlier releases would not send their part of the norm.
         is_sampled &= not self.work.legacy_numerics
         stats = self.step.measure_update(is_sampled=is_sampled, needs_norm=self.work.anomaly.action != "fail")
+        if stats.is_finite and self.step.model.has_overflowing_buffer():
+            return replace(stats, is_finite=False)
         return stats if stats.is_finite else replace(stats, is_finite=self._repairs_gradients())
 
     def _repairs_gradients(self) -> bool:

@@ -148,9 +148,6 @@ class Replayer(Trainer):
         """Return where the first non-finite value appears: in the samples, the forward pass or the backward pass."""
         if score_gradient(item := measurements[self._suspect]) < math.inf:
             return NOTHING
-        if math.isfinite(item.loss):
-            blocks = [name for name, norm in norms.items() if not math.isfinite(norm)]
-            return Reason.of("replay_backward", shard=item.shard, name=blocks[-1]) if blocks else NOTHING
         batch = self._load_suspect()
         if columns := [index for index, array in enumerate(batch.arrays) if is_overflow(array)]:
             return Reason.of("replay_input", shard=item.shard, column=columns[0])
@@ -160,9 +157,12 @@ class Replayer(Trainer):
                 block = find_non_finite_cell(self.local.step, batch)
             except Exception:  # the rest of the report is still of use
                 log.exception("the network cannot run in PyNative mode, so no block is named")
-        if block is None:
+        if block is not None:  # a ReLU may hide it from the loss
+            return Reason.of("replay_forward", shard=item.shard, name=block)
+        if not math.isfinite(item.loss):
             return Reason.of("replay_loss", shard=item.shard)
-        return Reason.of("replay_forward", shard=item.shard, name=block)
+        blocks = [name for name, norm in norms.items() if not math.isfinite(norm)]
+        return Reason.of("replay_backward", shard=item.shard, name=blocks[-1]) if blocks else NOTHING
 
     def _load_suspect(self) -> MicroBatch:
         step, index = self.local.step, self.local.state.step

@@ -40,8 +40,10 @@ def build(ctx):
     x = np.random.default_rng(0).normal(size=(SAMPLES, WIDTH)).astype(np.float32)
     y = x[:, :1].copy()
     for kind, index in ctx.params.get("bad", ()):
-        (y if kind == "spike" else x)[index] = {"nan": np.nan, "zero": 0, "spike": 1000, "huge": 1e30}[kind]
+        (y if kind == "spike" else x)[index] = {"nan": np.nan, "zero": 0, "spike": 1000, "huge": 1e21}[kind]
     network = nn.SequentialCell(Embed(), Block(ctx), Block(ctx), nn.Dense(WIDTH, 1))
+    if ctx.params.get("normalizes"):
+        network = nn.SequentialCell(nn.BatchNorm1d(WIDTH), nn.Dense(WIDTH, 1))
     return ctx.Program(
         network=nn.Dense(WIDTH, 1, "zeros", "zeros") if ctx.params.get("linear") else network,
         loss=nn.MSELoss(),

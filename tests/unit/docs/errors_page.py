@@ -149,7 +149,7 @@ ERROR_SECTIONS = {
 }
 """The heading of each catalog, in page order."""
 NESTED = {
-    "anomaly_skipped.why": "anomaly_(loss|gradient)(_spike)?",
+    "anomaly_skipped.why": "anomaly_(loss|gradient|buffer)(_spike)?",
     "anomaly_skipped.samples": "anomaly_(samples|everywhere|samples_unknown)",
     "anomaly_samples.samples": "sample_indices",
     "corruption_permanent.what": "audit_(gradients|state)",

@@ -113,6 +113,11 @@ class Model:
         is_stock = type(self.optimizer).__module__.startswith(("mindspore.", "workers.compute."))
         return self.program.on_gradients is not None or not is_stock
 
+    def has_overflowing_buffer(self) -> bool:
+        """Return whether the reduced step would make a finite buffer, such as a moving variance, non-finite."""
+        wrong = (slot.name for slot in self.layout.buffers if not np.isfinite(slot.cut(self.reduced)).all())
+        return any(np.isfinite(self.transfer.read(name)).all() for name in wrong)
+
     def metrics(self) -> dict[str, float]:
         """Return the built-in metrics."""
         return {} if self.scaler is None else {"loss_scale": self._read_scale()}

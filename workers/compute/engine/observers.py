@@ -122,6 +122,8 @@ class MeasuringExecutor(ExecutorWrapper):
     def _take_gradient(self, batch: MicroBatch, slot: str, value: Value) -> None:
         if slot in self.model.gradient_slots:
             self.squares[slot] = square_sum(to_host(value).astype(np.float32, copy=False))
+        elif slot in self.model.buffers and is_overflow(to_host(value)):
+            self.squares[slot] = np.inf  # so that the search for the bad sample follows it
         batch.accumulate(slot, value)
 
 
