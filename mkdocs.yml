@@ -98,6 +98,7 @@ nav:
           - decisions/regroup.md
           - decisions/checkpoints.md
           - decisions/diagnosis.md
+          - decisions/isolation.md
           - decisions/hangs.md
           - decisions/scripts.md
           - decisions/hub.md

@@ -30,6 +30,7 @@ from workers.common.storage.interface import Storage
 from workers.common.storage.object_uploads import ObjectUploads
 from workers.common.storage.uploads import FolderUploads, UploadStore
 from workers.common.wire.hub_access import HubAccess
+from workers.isolation.config import NodeIsolation
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +63,7 @@ class Backend:
     has_mlflow: bool = False
     hub: HubAccess = field(default_factory=lambda: HubAccess({"HF_HUB_OFFLINE": "1"}))
     is_one_machine: bool = True
+    isolation: NodeIsolation | None = None
     exporting: Lock = field(default_factory=Lock)
 
     @classmethod

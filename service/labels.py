@@ -11,6 +11,8 @@ VARIABLE = "MUSTER_NODE_LABELS"
 RAY_PREFIX = "ray.io/"
 TYPE_KEYS = ("cpu-type", "npu-type", "gpu-type")
 CLASS_KEYS = ("cpu-class", "npu-class", "gpu-class")
+ISOLATION_KEY = "muster/isolation"
+"""The label of a node that isolates teams."""
 MAX_LENGTH = 63
 NAME = rf"[a-zA-Z0-9]([a-zA-Z0-9_.-]{{0,{MAX_LENGTH - 2}}}[a-zA-Z0-9])?"
 """The syntax of label names and values in Ray and Kubernetes."""
@@ -37,7 +39,7 @@ def _find_problem(pair: str, earlier: Mapping[str, str]) -> str | None:
     key, separator, value = pair.partition("=")
     if not separator:
         return "must be KEY=VALUE, such as zone=a"
-    if key in (*TYPE_KEYS, *CLASS_KEYS) or key.startswith(RAY_PREFIX):
+    if key in (*TYPE_KEYS, *CLASS_KEYS, ISOLATION_KEY) or key.startswith(RAY_PREFIX):
         return f"the key {key} is reserved for detected properties; choose another"
     if not re.fullmatch(f"({NAME}/)?{NAME}", key) or ".." in key.rpartition("/")[0]:
         return f"the key must be {SYNTAX}"

@@ -13,6 +13,8 @@ from urllib.parse import urlsplit
 
 from pydantic import BaseModel, ConfigDict
 
+from workers.isolation.config import Isolation, NodeIsolation
+
 ROOT = Path(__file__).resolve().parent.parent
 """Package root, added to the import path of every child process."""
 ROLES = ("reader", "user", "operator")
@@ -62,6 +64,14 @@ class Settings(BaseModel):
     """Ray cluster config with the node types that the cluster grows with. If None, node autoscaling is off."""
     joined: str = ""
     """URL of the API from which `muster join` fetched these settings. Such a home directory serves only one node."""
+    isolation: Isolation | None = None
+    ray_tls: bool = False
+
+    @property
+    def node_isolation(self) -> NodeIsolation | None:
+        """The isolation on this machine. The teams cannot enter the home directory, so their files are outside it."""
+        folder = (self.local or Path("/var/tmp")).absolute() / f"muster-teams-{service_mark(self.home)}"
+        return None if self.isolation is None else NodeIsolation(self.isolation, str(folder))
 
     @property
     def hub_variables(self) -> dict[str, str]:
@@ -114,13 +124,14 @@ class Settings(BaseModel):
     def ray_folder(self) -> Path:
         """Ray's session directory: in the first writable temporary directory with a short enough path."""
         usual, name = tempfile.gettempdir(), f"muster-ray-{service_mark(self.home)}"
+        name += "/r" if self.isolation else ""  # Ray opens its directory to all users, so it needs a private parent
         places = [
             Path(place, name) for place in (usual, "/tmp", os.environ.get("XDG_RUNTIME_DIR"), "/var/tmp") if place
         ]
         fitting = (
             place
             for place in places
-            if len(os.fsencode(place)) <= MAX_RAY_PATH_BYTES and os.access(place.parent, os.W_OK)
+            if len(os.fsencode(place)) <= MAX_RAY_PATH_BYTES and os.access(place.parents[name.count("/")], os.W_OK)
         )
         return next(fitting, places[0])
 
@@ -153,7 +164,7 @@ class Settings(BaseModel):
         """Write settings.json."""
         self.home.mkdir(parents=True, exist_ok=True)
         # During an upgrade, older processes reject unknown fields.
-        optional = ("hub", "autoscaler", "joined", "public_url", "tls_cert", "tls_key")
+        optional = ("hub", "autoscaler", "joined", "public_url", "tls_cert", "tls_key", "isolation", "ray_tls")
         unset = {name for name in optional if not getattr(self, name)}
         write_private(self.home / "settings.json", self.model_dump_json(indent=2, exclude=unset))
 

@@ -15,7 +15,7 @@ import yaml
 from api.client import Client
 from service.install.commands import SERVICE
 from service.settings import ROOT, load_settings, service_mark
-from workers.host.environment import MARK
+from workers.common.wire.forks import MARK
 from workers.host.process import marked
 
 TINY = ROOT / "tests" / "programs" / "tiny"

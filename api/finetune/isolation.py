@@ -2,13 +2,15 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, TemporaryFile
 from threading import BoundedSemaphore
+from typing import Any
 
 import psutil
 
@@ -17,22 +19,28 @@ from service.settings import ROOT
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
 from workers.common.wire.hub_access import HubAccess
+from workers.isolation.sandbox import Sandbox
 
 MAX_RECORDS = 1000
 TIMEOUT_SECONDS = 30
 """Below the SDK's request timeout."""
+MAX_COPY_BYTES, MAX_REPORT_BYTES = 256 << 20, 16 << 20
 SLOTS = BoundedSemaphore(4)
 
 
-def run_isolated(spec: JobFields, files: Mapping[str, Path], hub: HubAccess) -> Report:
+def run_isolated(spec: JobFields, files: Mapping[str, Path], hub: HubAccess, box: Sandbox | None = None) -> Report:
     """Check a job. Raises Refusal. A check that cannot finish is skipped with a note, since the job repeats it."""
     if not SLOTS.acquire(blocking=False):
         return report_skipped(Reason.of("finetune_busy"))
     try:
-        with TemporaryDirectory(prefix="muster-preflight-") as folder:
+        with TemporaryDirectory(prefix="muster-preflight-", dir=box.folder if box else None) as folder:
             _link_files(Path(folder), files)
+            if box is not None:
+                if name := _hand_over(Path(folder), files):
+                    return report_skipped(Reason.of("isolation_not_copied", name=name, limit=MAX_COPY_BYTES >> 20))
+                hub = HubAccess(box.build_environment(hub.variables))
             body = {"spec": spec.model_dump(mode="json"), "files": list(files), "hub": hub.variables}
-            return _run_process(folder, json.dumps(body))
+            return _run_process(folder, json.dumps(body), box)
     finally:
         SLOTS.release()
 
@@ -52,18 +60,37 @@ def _link_files(folder: Path, files: Mapping[str, Path]) -> None:
             raise Refusal(Reason.of("data_invalid", name=repr(name), why=error.strerror), "data") from error
 
 
-def _run_process(folder: str, body: str) -> Report:
-    command, pipe = [sys.executable, "-P", "-m", __name__], subprocess.PIPE
-    environ = os.environ | {"PYTHONPATH": str(ROOT), "TMPDIR": folder}
-    with subprocess.Popen(command, cwd=folder, env=environ, stdin=pipe, stdout=pipe, text=True) as process:
+def _hand_over(folder: Path, files: Mapping[str, Path]) -> str:
+    """Replace the links, which the team cannot follow. Return the name of a file that is too large to copy, or ""."""
+    for name, path in files.items():
+        (folder / name).unlink()
         try:
-            output, _ = process.communicate(body, TIMEOUT_SECONDS)
+            os.link(path, folder / name)
+        except OSError:  # another file system
+            if path.stat().st_size > MAX_COPY_BYTES:
+                return name
+            shutil.copyfile(path, folder / name)
+    for path in (folder, *folder.rglob("*")):
+        path.chmod(0o755 if path.is_dir() else 0o644)  # only the team can enter the parent
+    return ""
+
+
+def _run_process(folder: str, body: str, box: Sandbox | None) -> Report:
+    command, environ = [sys.executable, "-P", "-m", __name__], os.environ | {"PYTHONPATH": str(ROOT), "TMPDIR": folder}
+    if box is not None:
+        environ = box.build_environment(os.environ) | {"TMPDIR": str(box.files)}
+        command = box.wrap_python(command[1:], environ)
+    # A team could reopen an inherited log for reading.
+    streams: dict[str, Any] = {"stdin": subprocess.PIPE, "stderr": box and subprocess.DEVNULL}
+    with TemporaryFile() as out, subprocess.Popen(command, cwd=folder, env=environ, stdout=out, **streams) as process:
+        try:
+            process.communicate(body.encode(), TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired:
             _kill_tree(psutil.Process(process.pid))
             return report_skipped(Reason.of("finetune_timeout", seconds=TIMEOUT_SECONDS))
-    if process.returncode:
-        return report_skipped(Reason.of("finetune_crashed", code=process.returncode))
-    result = json.loads(output)
+        if process.returncode:
+            return report_skipped(Reason.of("finetune_crashed", code=process.returncode))
+        result = json.loads(os.pread(out.fileno(), MAX_REPORT_BYTES, 0))
     if "refusal" in result:
         raise Refusal(Reason(**result["refusal"]), result["field"])
     return Report.model_validate(result)

@@ -65,6 +65,7 @@ def run_api(settings: Settings) -> int:
         has_mlflow=bool(settings.mlflow),
         hub=read_hub_access(os.environ),
         is_one_machine=settings.is_one_machine,
+        isolation=settings.node_isolation,
     )
     tokens = {role: read_token(settings.home, role.value) for role in Role}
     app = create_app(backend, AuthConfig(tokens, settings.hosts, utc_now, settings.public_url))

@@ -11,10 +11,29 @@ from pathlib import Path
 import ray
 
 from service.settings import SCRATCH_VARIABLE
-from workers.host import rank_host
-from workers.host.process import marked as marked
+from workers.host import process, rank_host
+from workers.host.isolated_host import IsolatedHost
 from workers.host.rank_host import RankHost
 from workers.host.telemetry import encode_devices as encode_devices
+from workers.isolation.config import read_node_isolation
+from workers.isolation.leases import list_leases
+from workers.isolation.processes import list_processes
+from workers.isolation.sandbox import list_sandboxes
+
+
+def create_host(work: bytes, node: str, folder: str, earlier: tuple[int, ...]) -> RankHost | IsolatedHost:
+    """Start the kind of host that this node's settings require."""
+    if (isolation := read_node_isolation()) is None:
+        return RankHost(work, node, folder, earlier)
+    return IsolatedHost(isolation, work, node, folder, earlier)
+
+
+def marked(mark: str) -> bool:
+    """Return whether a host has processes. Under isolation, those of other teams do not count, whatever their mark."""
+    if (isolation := read_node_isolation()) is None:
+        return bool(process.marked(mark))
+    boxes = (box for box in list_sandboxes(isolation) if mark in list_leases(box))
+    return any(each.mark == mark for box in boxes for each in list_processes(box))
 
 
 def clear(mark: str, folder: Path) -> bool:
@@ -54,7 +73,10 @@ class RankHostActor:
     """
 
     def __init__(self, work: bytes, node: str, folder: str, earlier: tuple[int, ...]) -> None:
-        self._host = RankHost(work, node, os.environ.get(SCRATCH_VARIABLE, folder), earlier)
+        from service.cluster import actors
+
+        create = getattr(actors, "create_host", RankHost)  # earlier releases lack it
+        self._host: RankHost = create(work, node, os.environ.get(SCRATCH_VARIABLE, folder), earlier)
         # Signal handlers must be set in the main thread, which is where Ray constructs an actor.
         signal.signal(signal.SIGTERM, lambda number, frame: self._host.pass_notice())
 

@@ -8,10 +8,11 @@ from collections.abc import Mapping
 from importlib import metadata
 
 from service.control.state.workers import GROUP_LABEL
-from service.labels import MAX_LENGTH, NAME, RAY_PREFIX, TYPE_KEYS
+from service.labels import ISOLATION_KEY, MAX_LENGTH, NAME, RAY_PREFIX, TYPE_KEYS
 from workers.compute.device.cpu import cpu_model, numeric_cpu
 from workers.host.environment import environment
 from workers.host.telemetry import discover_accelerators
+from workers.isolation.config import read_node_isolation
 
 PACKAGES = ("mindspore", "numpy")
 
@@ -21,6 +22,7 @@ def detect_labels() -> dict[str, str]:
     accelerators = {kind: info.numeric_class for kind, info in discover_accelerators().items()}
     cpu = numeric_cpu(environment(os.environ, {}, mark=""))
     labels = build_labels(cpu, accelerators, {name: _read_version(name) for name in PACKAGES})
+    labels |= {ISOLATION_KEY: "teams"} if read_node_isolation() else {}
     group = os.environ.get("RAY_NODE_TYPE_NAME", "")  # set by Ray's autoscaler and by KubeRay
     return labels | ({GROUP_LABEL: group} if re.fullmatch(NAME, group) else {})
 

@@ -11,6 +11,7 @@ from service.control.health.nodes import (
     SLOW_THRESHOLDS,
     Cordon,
     apply_cordons,
+    close_mismatched,
     find_failing_nodes,
     find_faulty_devices,
     find_miscomputing_nodes,
@@ -29,8 +30,8 @@ log = structlog.get_logger()
 class NodeMonitor:
     """Tracks the cordons and health measurements of the nodes."""
 
-    def __init__(self, store: CordonStore, term: int) -> None:
-        self._store, self._term = store, term
+    def __init__(self, store: CordonStore, term: int, *, is_isolated: bool = False) -> None:
+        self._store, self._term, self._is_isolated = store, term, is_isolated
         self._cordons: tuple[Cordon, ...] = ()
         self._reading, self._health_timer = IntervalTimer(READ_INTERVAL), IntervalTimer(HEALTH_CHECK_INTERVAL)
         self._last: dict[str, Health] = {}
@@ -39,6 +40,7 @@ class NodeMonitor:
 
     def refresh_cordons(self, capacity: Capacity, now: datetime) -> Capacity:
         """Return the nodes with their cordons applied. Raises StoreUnavailable if the database is unavailable."""
+        capacity = Capacity(close_mismatched(capacity.nodes, is_isolated=self._is_isolated))
         if self._health_timer.begin_if_due(now):
             self._quarantine_unhealthy(capacity, now)
         if self._reading.begin_if_due(now):

@@ -74,7 +74,10 @@ def run_controller(settings: Settings) -> int:
     cluster = RayCluster(settings.scratch)
     storage = open_home_storage(settings.home)
     stores = Stores.of((engine, bulk), term, storage, find_root(settings.home), settings.home)
-    reconciler = Reconciler(stores, cluster, utc_now, lambda: secrets.token_hex(32), BackgroundExecutor(), provider)
+    reconciler = Reconciler(
+        stores, cluster, utc_now, lambda: secrets.token_hex(32), BackgroundExecutor(), provider,
+        is_isolated=settings.isolation is not None,
+    )  # fmt: skip
     woken: frozenset[str] = frozenset()
     while True:
         try:

@@ -66,16 +66,17 @@ log = structlog.get_logger()
 class Reconciler:
     """The body of the leader's loop. `now` and `secret` are its only sources of time and randomness."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self, stores: Stores, cluster: Cluster, now: Callable[[], datetime], secret: Callable[[], str],
-        background: Executor, provider: Provider | None = None,
+        background: Executor, provider: Provider | None = None, *, is_isolated: bool = False,
     ) -> None:  # fmt: skip
         """`provider` enables node autoscaling."""
         self._stores, self._cluster = stores, cluster
         self._now, self._secret = now, secret
         self._observer, self._retention = Observer(stores, cluster), Retention(stores, background)
         self._records = Records(stores, cluster, self._retention.start_verification)
-        self._status, self._nodes = StatusWriter(stores.jobs), NodeMonitor(stores.cordons, stores.jobs.term)
+        self._status = StatusWriter(stores.jobs)
+        self._nodes = NodeMonitor(stores.cordons, stores.jobs.term, is_isolated=is_isolated)
         self._drills = FireDrills(stores.drills, cluster, stores.jobs.term)
         self._profiles = Profiles(stores.profiles, cluster, stores.jobs.term)
         self._cache, self._queue = Cache(), WorkQueue()

@@ -9,6 +9,7 @@ from service.install.home import own_address
 from service.proxies import bypass_proxies
 from service.settings import LOOPBACK, ROOT, SCRATCH_VARIABLE, Settings, service_mark
 from workers.common.storage.config import CONFIG_FILE, CONFIG_VARIABLE
+from workers.isolation.config import VARIABLE as ISOLATION_VARIABLE
 
 SERVICE = "MUSTER_SERVICE"
 """Environment variable that tags an installation's processes. Ranks carry their host's tag instead."""
@@ -29,8 +30,9 @@ EXCLUDED_VARIABLES = (
     "RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES",
     "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO",
     SCRATCH_VARIABLE,
+    ISOLATION_VARIABLE,
 )
-"""Inherited variables that would override Muster's Ray address, token, accelerator assignment or scratch directory."""
+"""Inherited variables that would override Muster's Ray address, token, accelerators, scratch directory or isolation."""
 
 
 def command_of(settings: Settings, part: Component) -> list[str]:
@@ -50,7 +52,9 @@ def _ray_command(settings: Settings, *, is_head: bool) -> list[str]:
         command += ["--head", "--port", str(port), "--no-monitor", "--temp-dir", str(settings.ray_folder)]
     else:
         command += ["--address", settings.ray_address]
-    if settings.joined:  # the default is the head's path, which this node's supervisor would not clean up
+    if not is_head and (
+        settings.joined or settings.isolation
+    ):  # the default is the head's path, which this node's supervisor would not clean up
         command += ["--temp-dir", str(settings.ray_folder)]
     if settings.is_one_machine:
         command += ["--node-ip-address", LOOPBACK]
@@ -75,6 +79,8 @@ def service_environment(settings: Settings) -> dict[str, str]:
         | {name: value for name, value in os.environ.items() if name not in EXCLUDED_VARIABLES}
         | bypass_proxies(os.environ)
         | settings.hub_variables
+        | (settings.node_isolation.export() if settings.node_isolation else {})
+        | _prepare_tls(settings)
         | ({SCRATCH_VARIABLE: str(settings.scratch)} if settings.joined else {})
         | (_on_loopback() if settings.is_one_machine else _multi_node_health_checks())
         | {
@@ -99,6 +105,14 @@ def service_environment(settings: Settings) -> dict[str, str]:
             "RAY_DEFAULT_PYTHON_VERSION_MATCH_LEVEL": "minor",
         }
     )
+
+
+def _prepare_tls(settings: Settings) -> dict[str, str]:
+    if not settings.ray_tls or not (settings.home / "ray.token").exists():  # a tracker's machine needs no token
+        return {}
+    from service.install.ray_tls import prepare_tls  # it would slow down every CLI command
+
+    return prepare_tls(settings)
 
 
 def _on_loopback() -> dict[str, str]:

@@ -13,6 +13,7 @@ import psutil
 
 from service.cluster.inspection import check_clock, check_nodes
 from service.errors import ClusterUnavailable, ServiceError
+from service.install.isolation import check_isolation, describe_isolation, list_isolation_warnings
 from service.install.reconciliation import compare_files, find_undecryptable
 from service.install.secret_files import RAY_TOKEN, ROLE_TOKENS, is_mounted
 from service.install.storage_setup import SERVICE_TIMEOUTS
@@ -22,6 +23,7 @@ from service.store.identity import IdentityStore, describe_open_oidc
 from service.store.lease import clock
 from service.store.queries import Queries
 from service.store.references import ReferenceStore
+from service.store.teams import TeamStore
 from workers.common.errors import StorageError
 from workers.common.storage.backends import open_home_storage
 from workers.common.storage.config import find_root
@@ -45,6 +47,7 @@ def examine(settings: Settings) -> Iterator[Finding]:
     yield _check_tokens(settings)
     free = shutil.disk_usage(settings.home).free
     yield "disk", free >= MIN_FREE_DISK_BYTES, f"{free >> 30} GiB free in {settings.home}"
+    yield from _check_isolation(settings)
     if settings.joined:  # the other checks need the control plane's settings
         yield _check_port("ray", *settings.ray_endpoint)
         return
@@ -69,6 +72,17 @@ def _check_tokens(settings: Settings) -> Finding:
     if exposed := [path.name for path in paths if stat.S_IMODE(path.stat().st_mode) & 0o077]:
         return "tokens", False, f"{', '.join(exposed)} accessible to other users; run chmod 600"
     return "tokens", True, "accessible only to the owner"
+
+
+def _check_isolation(settings: Settings) -> Iterator[Finding]:
+    if (node := settings.node_isolation) is None:
+        return
+    try:
+        check_isolation(settings, runs_ranks=False)
+        yield "isolation", True, describe_isolation(node)
+    except ServiceError as error:
+        yield "isolation", False, str(error)
+    yield from (("isolation", None, f"warning: {text}") for text in list_isolation_warnings(settings))
 
 
 def _check_port(name: str, host: str, port: int | str) -> Finding:
@@ -107,6 +121,13 @@ def _check_contents(settings: Settings) -> Iterator[Finding]:
     try:
         if warning := describe_open_oidc(IdentityStore(engine).load_oidc()):
             yield "oidc", None, f"warning: {warning}"
+        if settings.isolation is None and (count := len(TeamStore(engine).load_config().teams)) > 1:
+            text = "any job can read all teams' data and the operator's token; restart with `--isolation teams`"
+            yield "isolation", None, f"warning: {count} teams share one OS user, so {text}"
+        if settings.isolation and (
+            unknown := {*settings.isolation.accounts} - {*TeamStore(engine).load_config().teams}
+        ):
+            yield "isolation", None, f"warning: --team-account names no existing team: {', '.join(sorted(unknown))}"
         yield from _check_secrets(ReferenceStore(engine), settings)
         yield from _check_files(ReferenceStore(engine), settings)
     except ServiceError as error:

@@ -23,6 +23,7 @@ from workers.common.messages.reason import Reason
 from workers.common.storage.backends import open_storage
 from workers.common.storage.config import CONFIG_FILE, S3Config, find_root, load_config, save_config
 from workers.common.storage.interface import Storage
+from workers.isolation.config import Isolation
 
 PROBES = "join"
 """The storage prefix of probe objects."""
@@ -53,6 +54,8 @@ class NodeConfig(BaseModel):
     storage: str
     s3: dict[str, Any] | None = Field(repr=False)
     probe: str
+    isolation: Isolation | None = None
+    ray_tls: bool = False
 
 
 def find_release_mismatch(node: Release, cluster: Release) -> Reason | None:
@@ -71,6 +74,7 @@ def issue_config(home: Path, storage: Storage, now: datetime) -> NodeConfig:
     return NodeConfig(
         ray_address=settings.ray_address, ray_token=read_token(home, "ray"), hub=settings.hub, storage=find_root(home),
         s3=None if s3 is None else s3.to_dict(), probe=_write_probe(storage, now),
+        isolation=settings.isolation, ray_tls=settings.ray_tls,
     )  # fmt: skip
 
 

@@ -23,7 +23,7 @@ from workers.common.storage.interface import Storage
 from workers.common.storage.probes import PROBE_PREFIX, select_condition
 from workers.common.storage.threads import map_ahead
 from workers.common.storage.uploads import data_key
-from workers.script.outputs import copy_workspace, is_workspace_file
+from workers.data.outputs import copy_workspace, is_workspace_file
 
 MARKER = "migration"
 CONCURRENT_OBJECTS = 4

@@ -11,6 +11,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,9 +22,13 @@ import structlog
 from service.autoscaling.config import load_provider_config
 from service.install.commands import SERVICE, Component, Part, command_of, service_environment
 from service.install.crash_logs import read_last_error
+from service.install.isolation import describe_isolation, protect_node_folders
 from service.install.lifetime import answers, wait_until
 from service.settings import Settings, service_mark
 from workers.host.process import marked, marks_below, sweep
+from workers.isolation.config import NodeIsolation
+from workers.isolation.leases import end_all_leases, kill_unassigned, list_leases
+from workers.isolation.sandbox import list_sandboxes
 
 BACKOFF = (0.2, 5.0)
 ONE_MACHINE: tuple[Part, ...] = ("ray", "controller", "api", "tracker")
@@ -32,6 +37,7 @@ RAY_CLIENTS: frozenset[Component] = frozenset({"controller", "autoscaler"})
 LOCKS = Path("/tmp")
 """Directory of the locks that prevent duplicate supervisors. It must not depend on TMPDIR."""
 GRACE = 10.0
+TEAM_POLL_SECONDS = 2.0
 STOPPED, HUNG = 20.0, 120.0
 """Controller heartbeat timeouts in seconds: when stopped by a signal, and otherwise."""
 DRAIN_SECONDS = 20.0
@@ -79,6 +85,7 @@ class Supervisor:
             return 2
         # Orphans of a killed supervisor would still hold ports, the lease and memory.
         sweep(self._mark, name=SERVICE)
+        self._prepare_isolation()
         if "node" in self.parts and not answers(self.settings.ray_endpoint):
             log.warning("waiting for the Ray head", address=self.settings.ray_address)
         self.services = [Service(name, command_of(self.settings, name)) for name in self._list_components()]
@@ -91,6 +98,14 @@ class Supervisor:
         finally:
             self._stop()
         return int(self.has_failed)
+
+    def _prepare_isolation(self) -> None:
+        if (node := self.settings.node_isolation) is None or not {*self.parts} & RAY:
+            return
+        end_all_leases(node)
+        protect_node_folders(self.settings)
+        log.info("isolating teams", how=describe_isolation(node))
+        threading.Thread(target=_watch_teams, args=(node,), name="teams", daemon=True).start()
 
     @property
     def _mark(self) -> str:
@@ -161,6 +176,7 @@ class Supervisor:
             if service.name in RAY_CLIENTS and service.popen is not None:
                 service.popen.kill()
         self._sweep_ranks()
+        protect_node_folders(self.settings)
 
     def _drain_node(self) -> None:
         """Drain this node, and wait for its ranks to exit gracefully."""
@@ -182,6 +198,8 @@ class Supervisor:
         wait_until(lambda: not self._has_ranks(), max(0.0, until - time.monotonic()))
 
     def _has_ranks(self) -> bool:
+        if (node := self.settings.node_isolation) is not None:
+            return any(map(list_leases, list_sandboxes(node)))
         return bool(marked(*marks_below(self.settings.scratch)))
 
     def _stop(self) -> None:
@@ -199,8 +217,20 @@ class Supervisor:
 
     def _sweep_ranks(self) -> None:
         """Kill orphaned child processes of ranks, and remove the scratch directory."""
+        if (node := self.settings.node_isolation) is not None:
+            end_all_leases(node)
         sweep(*marks_below(self.settings.scratch), below=self.settings.scratch)
         shutil.rmtree(self.settings.scratch, ignore_errors=True)
+
+
+def _watch_teams(node: NodeIsolation) -> None:
+    while True:
+        time.sleep(TEAM_POLL_SECONDS)
+        try:
+            for team in kill_unassigned(node):
+                log.warning("killed a team's processes that belong to no rank", team=team)
+        except OSError as error:
+            log.warning("cannot check the teams' processes", why=str(error))
 
 
 def _end_session(leader: int) -> None:

@@ -98,3 +98,7 @@ class UnfitNode(WorkerError):
 
 class ForkFailed(WorkerError):
     """The node's fork server failed to start, so no rank can run there."""
+
+
+class CannotIsolate(WorkerError):
+    """This node cannot run a team's code under isolation."""

@@ -12,13 +12,11 @@ from workers.common.wire.devices import (
     DeviceKind,
     is_simulated,
 )
-from workers.common.wire.forks import FIXED, JOB_PYTHONPATH
+from workers.common.wire.forks import FIXED, JOB_PYTHONPATH, MARK
 from workers.common.wire.hub_access import HubAccess
 from workers.common.wire.protocol import CONFORMANCE_VARIABLE
 from workers.data.cache import FOLDER_VARIABLE, LIMIT_VARIABLE
 
-MARK = "MUSTER_HOST"
-"""The marker variable that identifies all processes of one host."""
 ALLOWED = (
     "PATH", "HOME", "LANG", "LC_ALL", "TZ", "TMPDIR", "LD_LIBRARY_PATH", "OPENBLAS_CORETYPE", "OPENBLAS_L2_SIZE",
     "ONEDNN_MAX_CPU_ISA", "DNNL_MAX_CPU_ISA", "NPY_DISABLE_CPU_FEATURES", "NPY_ENABLE_CPU_FEATURES",
@@ -41,7 +39,9 @@ QUIET = {"GLOG_v": "3"}
 """Defaults that a spec may change: MindSpore logs errors only."""
 
 
-LATE = (MARK, *VISIBLE_VARIABLES.values(), "MUSTER_ROAD", FOLDER_VARIABLE, LIMIT_VARIABLE, CONFORMANCE_VARIABLE)
+LATE = (
+    MARK, *VISIBLE_VARIABLES.values(), "MUSTER_ROAD", FOLDER_VARIABLE, LIMIT_VARIABLE, CONFORMANCE_VARIABLE, "TMPDIR",
+)  # fmt: skip
 """Variables that may differ between the ranks of one fork server, because importing MindSpore does not read them."""
 
 
@@ -49,7 +49,8 @@ def environment(
     outer: Mapping[str, str], spec_env: Mapping[str, str], mark: str, device: DeviceKind = "cpu"
 ) -> dict[str, str]:
     """Merge the host's variables (`outer`), the spec's, Muster's own and the marker into a rank's environment."""
-    names = (*ALLOWED, *HUB_SETTINGS, *(() if device == "cpu" else ACCELERATOR_SETTINGS))
+    # USER lets `getpass` work for a uid without an account. Unlike the others, a secret may have this name.
+    names = (*ALLOWED, "USER", *HUB_SETTINGS, *(() if device == "cpu" else ACCELERATOR_SETTINGS))
     kept = {name: value for name, value in outer.items() if name in names or name.startswith(ALLOWED_PREFIXES)}
     kept |= HubAccess({**outer, **spec_env}).mirror_variables
     reserved = (*NO_ACCELERATORS, DEVICE_VARIABLE, SIMULATION_VARIABLE)

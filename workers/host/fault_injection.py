@@ -9,6 +9,7 @@ from pathlib import Path
 
 from workers.common.wire.forks import CORRUPTION_FILE
 
+NODE_FAULTS = "node", "partition"
 CUT_SECONDS = 15
 """Duration of a network partition. Longer than Ray's node failure timeout."""
 PARTITION_SCRIPT = """

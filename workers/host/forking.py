@@ -93,9 +93,9 @@ def fork(request: Fork, files: Sequence[int], env: Mapping[str, str], servers: F
     early = {name: value for name, value in env.items() if name not in LATE} | NO_ACCELERATORS
     if DEVICE_VARIABLE in env:  # an accelerator's runtime does not survive a fork
         servers = replace(servers, kind=Kind(servers.kind.entry, loads=""))
-    place = _get_server_folder(servers, early)
+    place = get_server_folder(servers, early)
     for _ in range(ATTEMPTS):
-        server = _connect(place) or _start(place, early, servers)
+        server = connect(place) or _start(place, early, servers)
         server.settimeout(MAX_LOAD_SECONDS)
         try:
             socket.send_fds(server, [encode(request)], files)
@@ -113,7 +113,7 @@ def _read_log(place: Path) -> str:
     return (place / LOG).read_text("utf-8", "replace")[-MAX_LOG_CHARACTERS:].strip()
 
 
-def _get_server_folder(servers: ForkServers, early: Mapping[str, str]) -> Path:
+def get_server_folder(servers: ForkServers, early: Mapping[str, str]) -> Path:
     """Return the matching server's directory. The key includes the machine, since the file system may be shared."""
     machine = (socket.gethostname(), os.stat("/proc/self/ns/net").st_ino)
     named = repr(
@@ -129,7 +129,7 @@ def _list_code_mtimes(python: str) -> list[tuple[str, int]]:
     return sorted((str(file), file.stat().st_mtime_ns) for file in files)
 
 
-def _connect(place: Path) -> socket.socket | None:
+def connect(place: Path) -> socket.socket | None:
     """Return a connection to a server, or None when it is not up."""
     with contextlib.suppress(OSError):
         folder = os.open(place, os.O_PATH)
@@ -152,10 +152,10 @@ def _start(place: Path, early: Mapping[str, str], servers: ForkServers) -> socke
     env = {**early, MARK_PADDING: "-" * MAX_MARK_LENGTH}
     with (place / LOCK).open("w") as lock, (place / LOG).open("w") as log:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if (other := _connect(place)) is not None:
+        if (other := connect(place)) is not None:
             return other
         # The server daemonizes, because Ray kills the children of a host that exits.
         subprocess.run(command, cwd=place, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=False)
-        if (made := _connect(place)) is None:
+        if (made := connect(place)) is None:
             raise ForkFailed(Reason.of("fork_server_failed", why=_read_log(place)))
         return made

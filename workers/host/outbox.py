@@ -20,17 +20,20 @@ class Outbox:
         self._lock = threading.Lock()
         self._records: deque[Record] = deque()
         self._first = 1
+        self.size = 0
+        """The approximate memory of the records, in bytes."""
 
     def add(self, records: tuple[Record, ...]) -> None:
         """Keep records until they are acknowledged."""
         with self._lock:
             self._records.extend(records)
+            self.size += sum(map(_measure, records))
 
     def after(self, last: int) -> Batch:
         """Drop the records up to number `last`, and return the next batch."""
         with self._lock:
             while self._records and self._first <= last:
-                self._records.popleft()
+                self.size -= _measure(self._records.popleft())
                 self._first += 1
             handed, characters = list[Record](), 0
             for record in islice(self._records, MAX_BATCH_RECORDS):
@@ -43,3 +46,7 @@ class Outbox:
     def __len__(self) -> int:
         with self._lock:
             return len(self._records)
+
+
+def _measure(record: Record) -> int:
+    return 200 + len(record.kind) + len(record.name) + len(str(record.name_parts))

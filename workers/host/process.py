@@ -17,10 +17,10 @@ from pathlib import Path
 
 import psutil
 
-from workers.common.wire.forks import GROUP_FILE, Fork
+from workers.common.wire.forks import GROUP_FILE, MARK, Fork
 from workers.common.wire.reports import Exit
 from workers.host.cann import CACHE_VARIABLE, prepare_kernel_cache
-from workers.host.environment import LATE, MARK
+from workers.host.environment import LATE
 from workers.host.forking import Forked, ForkServers, fork
 from workers.host.output import Output
 from workers.host.redactor import Redactor

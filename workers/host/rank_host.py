@@ -11,56 +11,57 @@ import shutil
 import signal
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
 import msgspec
 
-from workers.common.errors import ForkFailed, ProgramError, StorageError, UnfitNode, WorkerError
+from workers.common.errors import CannotIsolate, ForkFailed, ProgramError, WorkerError
 from workers.common.jobfolder.bundle import unpack
 from workers.common.messages.reason import Reason
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import files_folder
-from workers.common.storage.retrying import DELAYS
 from workers.common.wire.costs import Survey
-from workers.common.wire.devices import VISIBLE_VARIABLES, describe_faults
-from workers.common.wire.features import encode_host_report, list_features
 from workers.common.wire.forks import PROGRAM, SCRIPT
 from workers.common.wire.frames import send_frame
 from workers.common.wire.hub_access import read_hub_access
 from workers.common.wire.protocol import (
+    Command,
     Measure,
     Plan,
     Prepare,
     ProfileCommand,
     SaveCommand,
     Work,
-    decode,
-    decode_command,
     encode,
 )
-from workers.common.wire.reports import Failure, HostReport, RankReport, Refused, Standby
+from workers.common.wire.reports import RankReport, Standby
 from workers.data.cache import FOLDER_VARIABLE
+from workers.data.outputs import has_workspace
 from workers.host.cost_profiler import CostProfiler
-from workers.host.devices import wait_free
 from workers.host.environment import environment
 from workers.host.fault_injection import strike
 from workers.host.forking import ForkServers
+from workers.host.gateway import Gateway
 from workers.host.hang_rules import StartupClock
-from workers.host.health import examine
+from workers.host.host import Host, describe_failed_start
 from workers.host.interpreters import check_imports, has_own_python, has_started, job_interpreter, record_start
-from workers.host.outbox import Outbox
 from workers.host.packages.installer import UnfitPython
-from workers.host.process import RankProcess, folder_of, mark_of, spawn, sweep
-from workers.host.redactor import Redactor
+from workers.host.process import RankProcess, spawn, sweep
 from workers.host.storage_access import export_access, install_uploads, locate_cache, open_host_storage
 from workers.host.supervised_rank import SupervisedRank
-from workers.host.telemetry import read_devices
+from workers.isolation.config import read_node_isolation
+from workers.isolation.leases import end_lease, list_leases
+from workers.isolation.sandbox import list_sandboxes
 
 
 def clear(mark: str, folder: Path) -> bool:
     """Kill all processes of a host and remove its folder; True if no process is left."""
-    is_gone = sweep(mark, below=folder)
+    if (isolation := read_node_isolation()) is None:
+        is_gone = sweep(mark, below=folder)
+    else:
+        is_gone = all(end_lease(box, mark) for box in list_sandboxes(isolation) if mark in list_leases(box))
     shutil.rmtree(folder, ignore_errors=True)
     with contextlib.suppress(OSError):
         folder.parent.rmdir()  # the job's folder, once its last host on this node is gone
@@ -75,71 +76,20 @@ def _locate_workspace(folder: Path) -> Path:
     return folder.parents[1] / "workspaces" / "jobs" / folder.parent.name  # one level below what `marks_below` finds
 
 
-class RankHost:
+class RankHost(Host):
     """Supervises one rank and an optional standby. All methods are thread-safe."""
 
     def __init__(self, work: bytes, node: str, folder: str, earlier: tuple[int, ...]) -> None:
-        self._work = decode(Work, work)
-        self._mark = mark_of(self._work.job, self._work.host)
-        self._folder = folder_of(Path(folder), self._work.job, self._work.host)
+        super().__init__(work, node, folder)
         self._scratch = Path(folder)
         self._servers = ForkServers(self._scratch, kind=SCRIPT if self._work.script else PROGRAM)
-        self._changed = threading.Condition()
-        self._command_lock = threading.Lock()
-        self._outbox = Outbox()
         self._rank: SupervisedRank | None = None
         self._standby: SupervisedRank | None = None
         self._former: SupervisedRank | None = None
         """The rank that a standby replaced, until it exits."""
         self._is_ending = False
-        self._redactor = Redactor(self._work.secrets.values())
         self._surveying = CostProfiler(self._work, lambda: self._localize_work(self._work), self._report_cost_profile)
-        features = list_features(self._work)
-        self._report = HostReport(self._work.host, 1, node, 0, 0, RankReport(), None, 0, features=features)
-        threading.Thread(target=self._start_first_rank, args=(earlier,), name="owner", daemon=True).start()
-
-    def report(self, after: int, wait: float) -> bytes:
-        """Long-poll for a report with a sequence number above `after`, for at most `wait` seconds.
-
-        Routine training progress does not end the wait, but is included in the returned report.
-        """
-        with self._changed:
-            self._changed.wait_for(lambda: self._report.seq > after, timeout=wait)
-            return encode_host_report(msgspec.structs.replace(self._report, pending=len(self._outbox)))
-
-    def drain(self, after: int) -> bytes:
-        """Return the records after number `after`, and drop those up to it, which are thereby acknowledged."""
-        return encode(self._outbox.after(after))
-
-    def tell(self, command: bytes) -> bytes | None:
-        """Forward a command to the rank. Return Refused if its term or generation is stale."""
-        request = decode_command(command)
-        # The term check and the send must be atomic with respect to a newer controller's commands.
-        with self._command_lock:
-            seen = (self._report.term, self._report.generation)
-            if request.term < seen[0] or request.generation < seen[1]:
-                return encode(
-                    Refused(f"term {request.term}, generation {request.generation}: this host has seen {seen}")
-                )
-            if self._rank is None:
-                return encode(Refused("the rank process has not started"))
-            try:
-                match request:
-                    case Prepare():
-                        self._prepare(request)
-                        self._update_report(term=request.term)
-                    case Measure():
-                        self._surveying.begin(request)
-                        self._update_report(term=request.term, is_update=False)
-                    case SaveCommand() | ProfileCommand():
-                        send_frame(self._rank.process.channel, command)
-                        self._update_report(term=request.term, is_update=False)  # the command repeats until it is done
-                    case Plan():
-                        self._forward_plan(request, command)
-                        self._update_report(term=request.term, generation=request.generation)
-            except OSError as error:
-                return encode(Refused(f"the rank process is gone: {error}"))
-        return None
+        self._begin(earlier)
 
     def end(self) -> bool:
         """Kill the rank with everything it started; True if nothing is left."""
@@ -162,50 +112,41 @@ class RankHost:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(self._report.rank.pid, signal.SIGTERM)
 
-    def _update_report(self, *, is_update: bool = True, **changes: object) -> None:
-        # Locked, since reports and commands change it in different threads.
-        with self._changed:
-            self._report = msgspec.structs.replace(self._report, seq=self._report.seq + is_update, **changes)
-            if is_update:
-                self._changed.notify_all()
-
     def _report_cost_profile(self, found: Survey | str) -> None:
         self._update_report(survey=self._redactor.mask_text(found) if isinstance(found, str) else found)
 
-    def _report_storage_delay(self, why: str, request: object) -> None:
-        """Report a storage outage on behalf of a rank that has not started yet."""
-        with self._changed:
-            if self._rank is None:
-                trouble = why and Reason.of("storage_awaited", why=why)
-                self._update_report(rank=msgspec.structs.replace(self._report.rank, trouble=trouble))
+    def _has_started(self) -> bool:
+        return self._rank is not None
 
-    def _start_first_rank(self, earlier: tuple[int, ...]) -> None:
-        # Processes left by earlier hosts may still hold devices.
-        sweep(*(mark_of(self._work.job, host) for host in earlier))
-        DELAYS.handler = self._report_storage_delay
-        try:
-            _require_secrets(self._work)
-            self._check_node_health()
-            self._update_report(listens=self._surveying.listen(), is_update=False)
-            if self._work.python.endswith(".txt"):
-                self._update_report(rank=RankReport(state="installing"))
-            self._rank = self._start(self._work, self._folder)
-        except (OSError, WorkerError) as error:
-            self._update_report(rank=self._redactor.mask_report(_not_started(error)))
-            return
-        self._rank.run()
+    def _deliver(self, request: Command, command: bytes) -> None:
+        assert self._rank is not None, "a command is refused before it has started"
+        match request:
+            case Prepare():
+                self._prepare(request)
+            case Measure():
+                self._surveying.begin(request)
+            case SaveCommand() | ProfileCommand():
+                send_frame(self._rank.process.channel, command)
+            case Plan():
+                self._forward_plan(request, command)
 
-    def _check_node_health(self) -> None:
-        """Run the node health check. Raise UnfitNode if it fails."""
-        self._folder.mkdir(parents=True, exist_ok=True)
-        if self._work.npu == 1:  # a fraction may have other users, and so may a GPU's device file
-            wait_free(os.environ.get(VISIBLE_VARIABLES["npu"], ""))
-        if self._work.device != "cpu" and (fault := describe_faults(read_devices([self._work.device]))):
-            raise UnfitNode(Reason.of("refused_node", why=fault))  # the host sees only its own device
-        health = examine(self._folder, open_host_storage(self._work.storage), self._work.nonce, self._work.peer)
-        self._update_report(health=health)
-        if health.wrong or health.apart:
-            raise UnfitNode(Reason.of("refused_node", why=health.wrong or health.apart))
+    def _launch(self, earlier: list[str]) -> Callable[[], None]:
+        sweep(*earlier)  # their processes may still hold devices
+        self._prepare_node()
+        self._update_report(listens=self._surveying.listen(), is_update=False)
+        if self._work.python.endswith(".txt"):
+            self._update_report(rank=RankReport(state="installing"))
+        self._rank = self._start(self._work, self._folder)
+        return self._rank.run
+
+    def _prepare_node(self) -> None:
+        if read_node_isolation() is not None:
+            raise CannotIsolate(Reason.of("isolation_old_controller"))
+        self._check_node_health()
+        work, storage = self._work, open_host_storage(self._work.storage)
+        if isinstance(storage, FolderStorage) and has_workspace(storage, work.job):  # the script began under isolation
+            self._folder.chmod(0o700)
+            self._work = msgspec.structs.replace(work, storage=Gateway(storage, work, self._folder / "gateway").root)
 
     def _start(self, work: Work, folder: Path) -> SupervisedRank:
         launched_at = time.monotonic()
@@ -287,7 +228,7 @@ class RankHost:
         try:
             rank = self._start(work, folder)
         except (OSError, WorkerError) as error:
-            report = self._redactor.mask_report(_not_started(error))
+            report = self._redactor.mask_report(describe_failed_start(error))
             self._update_report(standby=Standby(work.layout, work.seat, report))
             return
         with self._changed:
@@ -328,16 +269,3 @@ def _update_standby(requested: Standby | None, rank: SupervisedRank) -> Standby 
         return requested
     pending = msgspec.structs.replace(requested.rank, progress_seconds=rank.standby_clock.progress_seconds)
     return msgspec.structs.replace(requested, rank=pending)
-
-
-def _require_secrets(work: Work) -> None:
-    """Raise an error if the controller could not provide a secret. Only an unreadable key file is retried."""
-    if work.secret_errors:
-        why = Reason.all([Reason.of(code, name=name) for name, code in work.secret_errors.items()])
-        raise (StorageError if "secret_key_unreadable" in work.secret_errors.values() else ProgramError)(why)
-
-
-def _not_started(error: Exception) -> RankReport:
-    kind = "user" if isinstance(error, ProgramError) else "storage"
-    failure = Failure(kind, Reason.of("heard_start_failed", why=error), "", 0)
-    return RankReport(state="failed", failure=failure)

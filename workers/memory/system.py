@@ -18,7 +18,12 @@ PAGE_CACHE = ("active_file", "inactive_file")
 
 def read_counters(path: Path) -> dict[str, int]:
     """Return the sizes in a file such as /proc/meminfo, in bytes."""
-    return {name.decode(): 1024 * int(size) for name, size in re.findall(rb"(\w+):\s+(\d+) kB", path.read_bytes())}
+    return parse_counters(path.read_bytes())
+
+
+def parse_counters(text: bytes) -> dict[str, int]:
+    """See read_counters."""
+    return {name.decode(): 1024 * int(size) for name, size in re.findall(rb"(\w+):\s+(\d+) kB", text)}
 
 
 def measure_mapped_data() -> int:

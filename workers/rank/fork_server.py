@@ -13,6 +13,7 @@ import selectors
 import signal
 import socket
 import sys
+import tempfile
 import time
 import traceback
 from collections.abc import Callable
@@ -108,10 +109,11 @@ class ForkServer:
         for name in (MARK_PADDING, *NO_ACCELERATORS):
             os.environ.pop(name, None)
         os.environ.update(request.late)
+        tempfile.tempdir = None  # an import may have chosen the server's
         if not self._can_fork:
             os.set_inheritable(channel, True)
             os.execv(sys.executable, [sys.executable, "-m", self._kind.entry, str(channel)])
-        set_process_title(request.mark, request.host)
+        set_process_title("host" if self._kind.entry.endswith("host") else "rank", request.mark, request.host)
         sys.path[0] = request.folder
         importlib.import_module(self._kind.entry).run_and_exit(channel)
         raise AssertionError("the rank entry point must not return")
@@ -134,7 +136,7 @@ def allow_ptrace(host: int) -> None:
     ctypes.CDLL(None).prctl(PR_SET_PTRACER, ctypes.c_ulong(host))
 
 
-def set_process_title(mark: str, host: int) -> None:
+def set_process_title(role: str, mark: str, host: int) -> None:
     """Overwrite the inherited command line and environment in /proc with this rank's title and marker."""
     fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
     command, command_end, environment, environment_end = (int(field) for field in fields[45:49])
@@ -142,7 +144,7 @@ def set_process_title(mark: str, host: int) -> None:
     begin = given.index(f"{MARK_PADDING}=".encode())
     size = given.index(b"\0", begin) - begin
     ctypes.memmove(environment + begin, mark.encode().ljust(size, b"\0"), size)
-    title = f"muster-rank {mark.partition('=')[2]} host {host}".encode()
+    title = f"muster-{role} {mark.partition('=')[2]} host {host}".encode()
     size = command_end - command - 1  # keep the final NUL, or the kernel appends the environment
     ctypes.memmove(command, title[:size].ljust(size, b"\0"), size)
 

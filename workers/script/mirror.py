@@ -25,8 +25,8 @@ from workers.common.storage.threads import map_ahead
 from workers.common.storage.workspace import FILES, RESUME, Entry, Index, StoredWorkspace
 from workers.common.wire.progress import STARTUP
 from workers.data.cache import locked
+from workers.data.file_tree import Stamp, create_path, describe_path, hash_chunks, make_stamp, read_chunks, scan_tree
 from workers.script.attempt import Attempt
-from workers.script.file_tree import Stamp, create_path, describe_path, hash_chunks, make_stamp, read_chunks, scan_tree
 from workers.script.rank_environment import list_nodes
 from workers.script.snapshots import resume_folder
 from workers.snapshot.files import FileTracker

@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 from workers.common.error_text import log_error
 from workers.common.errors import WorkerError
 from workers.common.messages.reason import Reason
-from workers.common.storage.config import is_s3
+from workers.common.storage.backends import is_remote
 from workers.common.storage.retrying import DELAYS, open_job_storage
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.progress import STARTUP
@@ -93,7 +93,7 @@ def main(channel_number: int) -> int:
         try:
             return _join_generation(work, plan, channel, output, preemption)
         except WorkerError as error:
-            folder = work.workspace if is_s3(work.storage) else work.code
+            folder = work.workspace if is_remote(work.storage) else work.code
             summary, text = Reason.from_error(error), log_error(error, folder)
             kind = "rendezvous" if isinstance(error, RendezvousFailed) else rank_main.classify_error(error)
             return _fail(channel, rank_main.failure_of(kind, summary, text, -1))

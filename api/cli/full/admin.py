@@ -12,6 +12,7 @@ import typer
 
 from api.cli import parsers
 from api.cli.full.address_options import apply_tls_options
+from api.cli.full.isolation_options import IsolationFlags, show_isolation
 from api.cli.full.node_options import (
     LABEL_FILE,
     Cpus,
@@ -32,6 +33,7 @@ from service.autoscaling.config import load_provider_config
 from service.install import lifetime
 from service.install.commands import Part
 from service.install.home import check_database, create_home, is_free, prepare
+from service.install.isolation import check_isolation
 from service.install.secret_files import check_secrets, link_secrets
 from service.install.storage_setup import StorageOptions, build_config, configure_storage, report_as_unsupported
 from service.settings import Settings, load_settings
@@ -56,20 +58,28 @@ def up(
     *,
     flags: ServiceFlags,
     s3: StorageFlags,
+    isolating: IsolationFlags,
+    local: Annotated[Path | None, typer.Option(help="directory for the scratch files of ranks")] = None,
     label: Labels = None,
     foreground: Annotated[bool, typer.Option(help="stay in the foreground")] = False,
 ) -> None:
     """Start Muster on this machine. Omitted options keep their previous values."""
     folder = home()
     if lifetime.pid_of(folder) is not None:
+        if isolating.apply(known := load_settings(folder).isolation) != known:
+            raise ValueError("Muster is running with other isolation settings; run `muster down` first")
         out.print(f"already up: {load_settings(folder).url}; to change options, run `muster down` first")
         return
     if lifetime.is_serving(_load_stored_settings()):
         raise ValueError(f"`muster serve` is running in {folder}; stop it first, or set another MUSTER_HOME")
     flags = replace(flags, port=_choose_port(flags.port, flags.listen))
     node_labels = export_labels(label, load_labels(folder))
-    wanted = _merge_settings(flags, cpus=cpus, database=database, ray_address="")
+    wanted = _merge_settings(
+        flags, isolating, cpus=cpus, database=database, ray_address="", local=local and local.absolute()
+    )
+    check_isolation(wanted)
     settings = _prepare_home(wanted, s3.options)
+    show_isolation(settings)
     if label is not None:
         (folder / LABEL_FILE).write_text(node_labels)
     log_offset = measure_log(settings)
@@ -136,6 +146,7 @@ def configure(
     *,
     flags: ServiceFlags,
     s3: StorageFlags,
+    isolating: IsolationFlags,
     local: Annotated[Path, typer.Option(help="node-local scratch directory for ranks")] = TEMPORARY,
     secrets: Annotated[
         Path | None, typer.Option(help="directory with the tokens and keys, for machines that share no home directory")
@@ -143,7 +154,7 @@ def configure(
     force: Annotated[bool, typer.Option("--force", help="change the settings of a running installation")] = False,
 ) -> None:
     """Prepare the home directory of a multi-node cluster's control plane. Then run `muster serve`."""
-    wanted = _merge_settings(flags, ray_address=ray, database=database, local=local)
+    wanted = _merge_settings(flags, isolating, ray_address=ray, database=database, local=local)
     known = _load_stored_settings()
     changed = ", ".join(_list_changes(known, wanted, s3.options))
     is_running = lifetime.pid_of(wanted.home) is not None or lifetime.is_serving(known)
@@ -189,6 +200,9 @@ def serve(
     check_secrets(home(), parts)
     if "node" in parts:
         check_ray_is_reachable(settings)
+    if {"ray", "node", "api"} & set(parts):
+        check_isolation(settings, runs_ranks=cpus != 0 and bool({"ray", "node"} & set(parts)))
+        show_isolation(settings)
     lifetime.exec_supervisor(home(), "--parts", *parts, *([] if cpus is None else ["--cpus", f"{cpus:g}"]))
 
 
@@ -208,11 +222,12 @@ def _list_changes(known: Settings, wanted: Settings, s3: StorageOptions) -> list
         return [*names, "storage"] if s3.url and build_config(s3, os.environ, stored) != stored else names
 
 
-def _merge_settings(flags: ServiceFlags, **given: Any) -> Settings:
+def _merge_settings(flags: ServiceFlags, isolating: IsolationFlags, **given: Any) -> Settings:
     """Return the stored settings with the given options applied."""
     known = _load_stored_settings()
     changes = drop_none(**given, api_port=flags.port, listen=flags.listen, names=flags.name)
-    changes |= drop_none(public_url=flags.public_url, mlflow=flags.mlflow, hub=flags.hub)
+    changes |= drop_none(public_url=flags.public_url, mlflow=flags.mlflow, hub=flags.hub, ray_tls=flags.ray_tls)
+    changes["isolation"] = isolating.apply(known.isolation, is_new=not (home() / "settings.json").exists())
     if flags.autoscaler in ("", "off"):
         changes["autoscaler"] = None
     elif flags.autoscaler is not None:

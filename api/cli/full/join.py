@@ -12,6 +12,7 @@ import typer
 
 from api import VERSION
 from api.cli import parsers
+from api.cli.full.isolation_options import IsolationFlags, show_isolation
 from api.cli.full.node_options import (
     LABEL_FILE,
     Cpus,
@@ -21,15 +22,18 @@ from api.cli.full.node_options import (
     export_labels,
     load_labels,
 )
+from api.cli.full.option_groups import expand_groups
 from api.cli.full.starting import measure_log, wait_until_node_runs
 from api.cli.login import Ca
 from api.cli.render import sanitize
 from api.cli.shell import command, err, home, out
 from api.connection import Connection, MusterError, NotReachable, is_transient
 from service.install import lifetime
+from service.install.isolation import check_isolation
 from service.install.joining import NodeConfig, Release, check_storage, save_node_config
 from service.proxies import is_local_url
 from service.settings import Settings, load_settings, read_credential
+from workers.isolation.config import Isolation
 
 TOKEN_VARIABLE = "MUSTER_JOIN_TOKEN"  # noqa: S105 - a variable name
 RETRY_SECONDS = 2.0
@@ -46,6 +50,7 @@ class JoinClient(Connection):
 
 
 @command
+@expand_groups
 def join(
     url: Annotated[str, typer.Argument(envvar="MUSTER_JOIN_URL", help="the API's URL")],
     token: Annotated[
@@ -69,6 +74,8 @@ def join(
     configure_only: Annotated[
         bool, typer.Option("--configure-only", help="exit after joining; `muster serve node` then runs the node")
     ] = False,
+    *,
+    isolating: IsolationFlags,
 ) -> None:
     """Add this machine to a cluster, and run its node. A restart needs no valid token."""
     url = _check_url(url)
@@ -85,18 +92,32 @@ def join(
     settings = known.model_copy(update=changes | ({} if local is None else {"local": local.absolute()}))
     secret = _read_token(token, token_file, is_required=not has_joined)
     config = _refresh_config(url, secret, ca) if has_joined else _fetch_config(url, secret, ca, timeout)
+    settings = settings.model_copy(update={"isolation": _choose_isolation(isolating, known, config)})
+    check_isolation(settings)
     if config is None:
         settings.save()
     else:
-        settings = settings.model_copy(update={"ray_address": config.ray_address, "hub": config.hub})
+        settings = settings.model_copy(update=config.model_dump(include={"ray_address", "hub", "ray_tls"}))
         check_ray_is_reachable(settings)
         check_storage(config)
         save_node_config(settings, config)
     if label is not None:
         (settings.home / LABEL_FILE).write_text(labels)
     out.print(sanitize(f"joined {url} (Ray at {settings.ray_address}, logs in {settings.logs})"))
+    show_isolation(settings)
     if not configure_only:
         _run_node(settings, is_detached=detach)
+
+
+def _choose_isolation(flags: IsolationFlags, known: Settings, config: NodeConfig | None) -> Isolation | None:
+    """Return the node's isolation, which begins with the cluster's options and then keeps its own."""
+    if config is None:
+        return flags.apply(known.isolation)
+    chosen = flags.apply(config.isolation and (known.isolation or config.isolation))
+    if (chosen is None) != (config.isolation is None):
+        mode = "off" if config.isolation is None else "teams"
+        raise ValueError(f"--isolation {flags.isolation}: the cluster has --isolation {mode}; change it there first")
+    return chosen
 
 
 def _run_node(settings: Settings, *, is_detached: bool) -> None:

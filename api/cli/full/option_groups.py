@@ -65,6 +65,7 @@ class ServiceFlags:
         str | None,
         typer.Option(metavar="FILE", help="Ray cluster config that enables node autoscaling; off disables it"),
     ] = None
+    ray_tls: Annotated[bool | None, typer.Option(help="encrypt Ray's traffic, with a certificate per node")] = None
 
 
 def _storage_option(flag: str, text: str) -> Any:

@@ -32,7 +32,7 @@ from workers.common.errors import CorruptFile, ExportError, StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Chunk
 from workers.common.storage.replays import judge_verification, list_reports
-from workers.script.outputs import OutputFile, find_lost_output, list_output_files
+from workers.data.outputs import OutputFile, find_lost_output, list_output_files
 from workers.weights.dtypes import ExportDtype
 from workers.weights.huggingface.folder import encode_folder, measure_folder
 from workers.weights.huggingface.metadata import ModelFormat, load_metadata

@@ -8,18 +8,21 @@ from fastapi import APIRouter
 from api.finetune.isolation import report_skipped, run_isolated
 from api.finetune.report import Refusal, Report
 from api.finetune.request import FinetuneRequest, build_spec
+from api.rest.access import Principal, resolve_team
 from api.rest.audit import skip_audit
 from api.rest.backend import Back
 from api.rest.problems import Problem
 from api.rest.routes.submit import NO_NEW_JOB, IdempotencyKey, Submitting, store_bundle, submit_draft
 from api.rest.schemas import Submitted
 from service.backend import Backend
+from workers.common.errors import CannotIsolate
 from workers.common.jobfolder import packing
 from workers.common.jobfolder.aliases import AliasError
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.spec.errors import CROSS_FIELD, field_error
 from workers.common.spec.model import JobSpec
 from workers.common.spec.validation import Draft
+from workers.isolation.sandbox import open_sandbox
 from workers.recipes.finetune import FOLDER
 
 NODE_DEPENDENT = frozenset({"hub_no_folder", "hub_offline", "hub_unavailable", "hub_gated"})
@@ -61,7 +64,7 @@ def finetune(
     is_retry = (
         not dry_run and idempotency_key is not None and back.requests.submitted_with(idempotency_key, by.caller.name)
     )
-    report = Report() if is_retry else _check_job(submit_draft(draft, back, by, dry_run=True).spec, back)
+    report = Report() if is_retry else _check_job(submit_draft(draft, back, by, dry_run=True).spec, back, by.caller)
     done = submit_draft(draft, back, by, dry_run, idempotency_key)
     unchecked = [] if report.sample else report.notes
     return FinetuneSubmitted(
@@ -70,7 +73,7 @@ def finetune(
     )  # fmt: skip
 
 
-def _check_job(spec: JobSpec, back: Backend) -> Report:
+def _check_job(spec: JobSpec, back: Backend, caller: Principal) -> Report:
     with TemporaryDirectory(prefix="muster-data-") as folder:
         files = {}
         for name, digest in spec.data.items():
@@ -79,12 +82,15 @@ def _check_job(spec: JobSpec, back: Backend) -> Report:
             if (path := back.uploads.fetch(digest, Path(folder), MAX_DOWNLOAD_BYTES)) is None:
                 return report_skipped(Reason.of("s3_not_downloaded", name=name, limit=MAX_DOWNLOAD_BYTES >> 20))
             files[name] = path
-        return _check_files(spec, files, back)
+        return _check_files(spec, files, back, resolve_team(caller, spec.team))
 
 
-def _check_files(spec: JobSpec, files: dict[str, Path], back: Backend) -> Report:
+def _check_files(spec: JobSpec, files: dict[str, Path], back: Backend, team: str) -> Report:
     try:
-        return run_isolated(spec, files, back.hub)
+        box = open_sandbox(back.isolation, team) if back.isolation else None
+        return run_isolated(spec, files, back.hub, box)
+    except CannotIsolate as error:
+        return report_skipped(Reason.from_error(error))
     except Refusal as error:
         kinds = kinds_in(error.reason)
         needs_secret = "HF_TOKEN" in spec.secrets and kinds & TOKEN_DEPENDENT

@@ -13,6 +13,7 @@ from typing import Final, Literal
 
 from service.control.state.observation import Node, Notice
 from service.control.state.workers import Provider
+from service.labels import ISOLATION_KEY
 from workers.common.messages.reason import Reason
 from workers.common.wire.devices import describe_faults
 from workers.common.wire.reports import Health
@@ -70,6 +71,12 @@ def apply_cordons(nodes: Iterable[Node], cordons: Iterable[Cordon], now: datetim
     return tuple(
         _cordon_node(node, [item for item in cordons if _applies_to(item, node, there)], now) for node in nodes
     )
+
+
+def close_mismatched(nodes: Iterable[Node], *, is_isolated: bool) -> tuple[Node, ...]:
+    """Close the nodes whose isolation differs from the installation's, such as those of an earlier release."""
+    why = Reason.of("node_not_isolated" if is_isolated else "node_isolated")
+    return tuple(node if (ISOLATION_KEY in node.labels) == is_isolated else replace(node, closed=why) for node in nodes)
 
 
 def _applies_to(item: Cordon, node: Node, there: set[str]) -> bool:

@@ -22,7 +22,7 @@ def test_local_ranks_get_the_same_work_as_in_the_service():
     service = effects.work_of(job(spec=JobSpec.model_validate(fields | {"name": "a", "bundle": "0" * 64})), 0, "/s")
     local = work_of(checked(fields, 2), Path("code"), 0, "/s")
     different = {name for name in local.__struct_fields__ if getattr(service, name) != getattr(local, name)}
-    assert different == {"job", "code", "listen", "checkpoint", "hub"}
+    assert different == {"job", "code", "listen", "checkpoint", "hub", "team"}
     assert (local.execution, local.seed, local.checkpoint.every_seconds) == ("eager", 7, 0)
 
 

@@ -83,7 +83,7 @@ def test_step_of_a_dead_rank_is_known(tmp_path: Path) -> None:
 @pytest.fixture
 def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RankHost]:
     """A host whose rank takes commands and does nothing."""
-    monkeypatch.setattr(RankHost, "_start_first_rank", lambda self, earlier: None)
+    monkeypatch.setattr(RankHost, "_run", lambda self, earlier: None)
     made = RankHost(encode(work_of(job(), 1, str(tmp_path))), "n", str(tmp_path), ())
     mine, theirs = socket.socketpair()
     with closing(mine), closing(theirs):
@@ -92,7 +92,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RankHost]:
 
 
 def test_npu_host_has_no_standby_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RankHost, "_start_first_rank", lambda self, earlier: None)
+    monkeypatch.setattr(RankHost, "_run", lambda self, earlier: None)
     for npu, execution, expected in ((0, "graph", True), (1, "graph", False), (1, "blocks", True)):
         work = msgspec.structs.replace(work_of(job(), 1, str(tmp_path)), npu=npu, execution=execution)
         made = RankHost(encode(work), "n", str(tmp_path), ())

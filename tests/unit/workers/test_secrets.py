@@ -98,7 +98,7 @@ def test_host_reports_an_unavailable_secret(tmp_path, code, kind):
 def test_a_job_replaces_the_hub_token_but_not_the_endpoint(tmp_path, monkeypatch, secrets, token):
     monkeypatch.setenv("HF_TOKEN", "node")
     monkeypatch.setenv("HF_ENDPOINT", "node")
-    monkeypatch.setattr(RankHost, "_start_first_rank", lambda self, earlier: None)
+    monkeypatch.setattr(RankHost, "_run", lambda self, earlier: None)
     monkeypatch.setattr(rank_host, "unpack", lambda storage, digest, place: tmp_path)
     work = msgspec.structs.replace(work_of(job(), 1, str(tmp_path)), secrets=secrets)
     here, fork_server_variables, _ = RankHost(encode(work), "n", str(tmp_path), ())._localize_work(work)

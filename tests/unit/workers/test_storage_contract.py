@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import re
 import secrets
 import ssl
 import threading
@@ -13,6 +14,7 @@ from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from itertools import repeat
 from random import Random
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -30,6 +32,7 @@ from workers.common.storage.backends import open_storage
 from workers.common.storage.config import CONFIG_VARIABLE, S3Config, Timeouts, load_config, save_config
 from workers.common.storage.multipart import abort_uploads
 from workers.common.storage.probes import verify_storage
+from workers.host.gateway import Gateway
 
 slow, endurance = pytest.mark.slow, pytest.mark.endurance
 SERVERS = [pytest.param("moto", marks=slow), pytest.param("seaweedfs", marks=[slow, endurance])]
@@ -68,9 +71,16 @@ def connect(server, timeouts=None):
     return open_storage(config.url, config, timeouts or Timeouts())
 
 
-@pytest.fixture(params=["folder", pytest.param("oss", marks=slow), *SERVERS])
-def storage(request, tmp_path):
-    return open_storage(str(tmp_path)) if request.param == "folder" else connect(request.getfixturevalue(request.param))
+@pytest.fixture(params=["folder", "gateway", pytest.param("oss", marks=slow), *SERVERS])
+def storage(request, tmp_path, monkeypatch):
+    if request.param == "gateway":
+        monkeypatch.setattr("workers.host.gateway.is_allowed", lambda *_: True)
+        monkeypatch.setattr("workers.host.gateway.CHECKED", re.compile("(?!)"))
+        gateway = Gateway(open_storage(str(tmp_path / "storage")), SimpleNamespace(script=()), tmp_path / "socket")
+        yield open_storage(gateway.root)
+        gateway.close()
+        return
+    yield open_storage(str(tmp_path)) if request.param == "folder" else connect(request.getfixturevalue(request.param))
 
 
 @pytest.fixture(params=SERVERS)

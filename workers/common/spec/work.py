@@ -21,7 +21,7 @@ def build_work(spec: JobFields, job: str, host: int, storage: str, **overrides: 
         epochs=math.ceil(spec.epochs) if spec.epochs else None, exact_epochs=spec.epochs,
         checkpoint=Cadence(spec.checkpoint.every_steps, spec.checkpoint.every_seconds, spec.checkpoint.keep_every),
         anomaly=AnomalyPolicy(spec.on_anomaly, **spec.anomaly.model_dump()), audit=spec.audit,
-        replay="check" if spec.replay_of else "",
+        replay="check" if spec.replay_of else "", replay_of=spec.replay_of or "",
         evaluate_every=spec.evaluate_every, pace_seconds=spec.pace_ms / 1000, patience=spec.limits.step,
         threads=spec.threads, npu=spec.resources.npu, environment=spec.environment, legacy_numerics=False,
         eval_on_start=spec.eval_on_start, gpu=spec.resources.gpu, is_relaxed=spec.determinism == "relaxed",

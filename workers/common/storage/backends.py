@@ -1,4 +1,4 @@
-"""Selection of the storage back end from a root: a folder path or an s3:// URL."""
+"""Selection of the storage back end from a root: a folder path, an s3:// URL or a gateway."""
 
 import os
 import sys
@@ -17,6 +17,7 @@ from workers.common.storage.config import (
     load_config,
 )
 from workers.common.storage.folder import FolderStorage
+from workers.common.storage.gateway import LOCAL, REMOTE, GatewayStorage
 from workers.common.storage.interface import Storage
 
 DEFAULT_TIMEOUTS = Timeouts()
@@ -28,6 +29,8 @@ def open_storage(root: str, config: S3Config | Path | None = None, timeouts: Tim
     An s3:// URL needs its configuration, or the file that holds it: by default the one that CONFIG_VARIABLE names.
     The storage then also uses the keys that are later saved in that file.
     """
+    if root.startswith((LOCAL, REMOTE)):
+        return GatewayStorage(root)
     if not is_s3(root):
         return FolderStorage(Path(root))
     if config is None and os.environ.get(CONFIG_VARIABLE):
@@ -38,6 +41,11 @@ def open_storage(root: str, config: S3Config | Path | None = None, timeouts: Tim
     if config is None or config.url != root:
         raise StorageRefused(Reason.of("s3_not_configured", url=root))
     return _open_bucket(config, timeouts, path)
+
+
+def is_remote(root: str) -> bool:
+    """Return `is_remote` of the storage at `root`, without opening it."""
+    return is_s3(root) or root.startswith(REMOTE)
 
 
 def open_home_storage(home: Path, timeouts: Timeouts = DEFAULT_TIMEOUTS) -> Storage:

@@ -212,6 +212,11 @@ class FolderStorage:
         for path in self._path(prefix).rglob(".*.staging"):
             path.unlink(missing_ok=True)
 
+    def make_private(self) -> None:
+        """Close the folder to all but its owner. It may be mounted outside the private home directory."""
+        if (mode := self._root.stat().st_mode) & 0o077:
+            self._root.chmod(mode & 0o7700)
+
     def place(self, prefix: str) -> Path:
         """Return the path of a key or prefix, for ordinary mutable files."""
         return self._path(prefix)

@@ -29,6 +29,8 @@ DTYPES = {
 DTYPE_NAMES = {code: name for name, (code, _) in DTYPES.items()}
 PREFIX_BYTES = 8
 """A safetensors file starts with the size of its JSON header."""
+MAX_HEADER_BYTES = 100_000_000
+"""The limit of the safetensors library."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +161,9 @@ def _parse_spec(entry: Json) -> TensorSpec:
 def _read_header(storage: Storage, key: str) -> dict[str, StoredTensor]:
     prefix = bytearray(PREFIX_BYTES)
     storage.read_into(key, 0, memoryview(prefix))
-    text = bytearray(int.from_bytes(prefix, "little"))
+    if (size := int.from_bytes(prefix, "little")) > MAX_HEADER_BYTES:
+        raise CorruptFile(Reason.of("heard_size", found=size, wanted=MAX_HEADER_BYTES))
+    text = bytearray(size)
     storage.read_into(key, PREFIX_BYTES, memoryview(text))
     found = {}
     for name, entry in json.loads(text).items():

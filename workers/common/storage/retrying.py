@@ -17,8 +17,7 @@ from typing import TypeVar
 
 from workers.common.errors import StorageUnavailable
 from workers.common.messages.reason import Reason, kinds_in
-from workers.common.storage.backends import open_storage
-from workers.common.storage.config import is_s3
+from workers.common.storage.backends import is_remote, open_storage
 from workers.common.storage.interface import Chunk, Storage, StoredObject
 
 Result = TypeVar("Result")
@@ -190,7 +189,7 @@ def _track_progress(request: Request, chunks: Iterable[Chunk]) -> Iterator[Chunk
 
 def open_job_storage(root: str, timeout: float = math.inf) -> Storage:
     """Open a job's storage in a host or rank. Calls to an object store wait out an outage of `timeout` seconds."""
-    if not is_s3(root):
+    if not is_remote(root):
         return open_storage(root)
     _import_client()
     return RetryingStorage(open_storage(root), timeout)

@@ -19,6 +19,7 @@ from workers.common.storage.lineage import workspace_folder
 
 FILES, RESUME, CONFLICTS = "files", "resume", "conflicts"
 """The top-level folders: the working directory, retained file versions, and the versions that lost a merge."""
+MAX_INDEX_READS = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +78,7 @@ class StoredWorkspace:
 
     def read_index(self, below: float = math.inf) -> Index:
         """Return the merged state of the latest generation before `below`."""
-        while True:
+        for _ in range(MAX_INDEX_READS):
             keys = [key for key in self.storage.list(self._indexes) if _parse_generation(key) < below]
             if (base := max((key for key in keys if key.endswith(".base")), default=None)) is None:
                 return {}
@@ -89,6 +90,7 @@ class StoredWorkspace:
             if len(found) > len(latest):  # otherwise a writer has just replaced one
                 changes = {rank: decode_index(found[key]) for rank, key in latest.items()}
                 return merge_changes(decode_index(found[base]), changes)
+        raise CorruptFile(Reason.of("workspace_file_corrupt", name="index", key=self._indexes))
 
     def start_generation(self, generation: int, initial: Index | None = None) -> Index:
         """Return a generation's base, and delete what it does not need. The first caller decides it for all nodes."""
@@ -123,6 +125,8 @@ class StoredWorkspace:
 
     def read_file(self, name: str, entry: Entry) -> Iterator[Chunk]:
         """Yield a file's content. Raises CorruptFile at the end if its checksum differs."""
+        if entry.target.rpartition("/")[0] != self._blobs:  # the job wrote the index
+            raise CorruptFile(Reason.of("workspace_file_corrupt", name=repr(name), key=entry.target))
         checksum = xxhash.xxh3_128()
         for chunk in self.storage.read_stream(entry.target, 0, entry.size):
             checksum.update(chunk)

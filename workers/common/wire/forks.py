@@ -10,6 +10,8 @@ CORRUPTION_FILE = ".muster-corrupt"
 """A drill creates this file in a rank's folder, which makes the rank fail its next audit."""
 GROUP_FILE = "group"
 """The file in the folder of a server, or of a rank, that names its process group."""
+MARK = "MUSTER_HOST"
+"""The marker variable that identifies all processes of one host."""
 MARK_PADDING = "MUSTER_ROOM"
 """A padding variable in the server's environment. Each rank overwrites it to make its marker visible in /proc."""
 FIXED = {

@@ -222,7 +222,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
 
     `build_work` (workers/common/spec/work.py) copies the fields from the spec, except for those that these owners set:
 
-    - The controller's `work_of`: `is_newcomer`, `layout`, `seat`, `npu`, `gpu` and `legacy_numerics`.
+    - The controller's `work_of`: `team`, `is_newcomer`, `layout`, `seat`, `npu`, `gpu` and `legacy_numerics`.
     - The reconciler: `nonce`, `peer`, `memory`, `secrets`, `secret_errors`, `log_mib_per_hour` and `profile_events`.
     - The cluster, at launch: `listen`.
     - The host: `code`, `workspace` and `hub`, and a standby's `is_newcomer`, `layout` and `seat`.
@@ -263,6 +263,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     audit: float = 0.0
     replay: Literal["", "check", "debug"] = ""
     """Whether the job recomputes another (workers/rank/replaying.py), and whether it then enters pdb."""
+    replay_of: str = ""
+    team: str = ""
     pace_seconds: float
     storage: str
     listen: str

@@ -12,6 +12,7 @@ from typing import Any, Literal
 import msgspec
 
 from workers.common.errors import ProgramError, StorageError
+from workers.common.jobfolder.bundle import BundleError, check_name
 from workers.common.messages.reason import Reason
 from workers.common.storage import lineage
 from workers.common.storage.index import TensorSpec
@@ -143,9 +144,12 @@ def load_metadata(storage: Storage, job: str) -> ModelMetadata | None:
     """Return the job's metadata, or None if its program declares none or has not started."""
     data = storage.read(_get_key(job))
     try:
-        return None if data is None else msgspec.msgpack.decode(data, type=ModelMetadata)
-    except msgspec.DecodeError as error:
+        metadata = None if data is None else msgspec.msgpack.decode(data, type=ModelMetadata)
+        for name in metadata.files if metadata else ():
+            check_name(name)
+    except (msgspec.DecodeError, BundleError) as error:
         raise StorageError(Reason.of("refused_read", key=_get_key(job), why=error)) from error
+    return metadata
 
 
 def is_causal_lm(config: Json) -> bool:

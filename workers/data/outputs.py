@@ -7,22 +7,37 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
+from workers.common.errors import CorruptFile
 from workers.common.jobfolder import bundle
+from workers.common.messages.reason import Reason
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.interface import Chunk, Storage
 from workers.common.storage.lineage import files_folder, folder, workspace_folder
 from workers.common.storage.workspace import CONFLICTS, FILES, RESUME, Entry, Index, StoredWorkspace
+from workers.data.cache import locked
+from workers.data.file_tree import describe_path, hash_chunks, make_stamp, read_chunks, scan_tree
 from workers.data.uploaded import list_unchanged_data
-from workers.script.file_tree import describe_path, hash_chunks, make_stamp, read_chunks, scan_tree
 
 WORKSPACE_FILE = re.compile(r"jobs/[^/]+/(files/.+|\.files-.+|resume/[^/]+)", re.DOTALL)
 OutputFile = tuple[str, Entry, Iterable[Chunk]]
 """A file's path relative to the working directory, its metadata and its content."""
 
 
+def has_workspace(storage: FolderStorage, job: str) -> bool:
+    """Return whether a script has run under isolation, which stores its files as in an object store."""
+    return any(key.endswith(".base") for key in storage.list(f"{workspace_folder(job)}/indexes"))
+
+
+def convert_workspace(storage: FolderStorage, job: str, bundle_digest: str) -> None:
+    """Store the working directory of a script that began without isolation, once. The directory itself stays."""
+    if (place := storage.place(files_folder(job))).is_dir():
+        with locked(place.with_name(".files-conversion.lock")):
+            copy_workspace(storage, storage, job, bundle_digest)
+
+
 def list_output_files(storage: Storage, job: str, bundle_digest: str) -> Iterator[OutputFile]:
     """Yield each file that a script created or modified in its working directory."""
-    if not isinstance(storage, FolderStorage):
+    if not isinstance(storage, FolderStorage) or has_workspace(storage, job):
         yield from _list_stored(StoredWorkspace(storage, job))
         return
     place = storage.place(files_folder(job))
@@ -37,7 +52,7 @@ def list_output_files(storage: Storage, job: str, bundle_digest: str) -> Iterato
 
 def find_lost_output(storage: Storage, job: str, *, has_run: bool) -> str | None:
     """Return a key that an ended script's output files need and the storage lacks. A folder has no index to check."""
-    if isinstance(storage, FolderStorage):
+    if isinstance(storage, FolderStorage) and not has_workspace(storage, job):
         return files_folder(job) if has_run and not storage.place(files_folder(job)).is_dir() else None
     keys = set(storage.list(workspace_folder(job)))
     if has_run and not any(key.endswith(".base") for key in keys):
@@ -52,6 +67,8 @@ def _list_stored(stored: StoredWorkspace) -> Iterator[OutputFile]:
         top, _, rest = name.partition("/")
         target = posixpath.normpath(posixpath.join(posixpath.dirname(name), entry.target))
         file = index.get(target, entry) if entry.kind == "link" else entry
+        if {"", ".."} & {*name.split("/")}:  # it would leave the folder into which the export is unpacked
+            raise CorruptFile(Reason.of("workspace_file_corrupt", name=repr(name), key=entry.target))
         if file.kind == "file" and top != RESUME:
             yield rest if top == FILES else f".{CONFLICTS}/{rest}", file, stored.read_file(name, file)
 
@@ -82,7 +99,7 @@ def is_workspace_file(key: str) -> bool:
 def copy_workspace(source: FolderStorage, target: Storage, job: str, bundle_digest: str) -> None:
     """Copy and verify the working directory of a script that is not running. Replaces an earlier copy."""
     root = source.place(folder(job))
-    if not (root / FILES).is_dir():
+    if not (root / FILES).is_dir() or has_workspace(source, job):
         return
     code = _read_bundle(source, bundle_digest)
     inputs = {f"{FILES}/{name}" for name in _find_inputs(root / FILES, code)}

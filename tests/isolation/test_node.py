@@ -1,0 +1,144 @@
+"""A node's device access, limits and cleanup. Ordinary files stand in for devices and cgroups."""
+
+import os
+import shutil
+import subprocess
+from contextlib import contextmanager
+
+import pytest
+
+from api.cli.full.isolation_options import IsolationFlags
+from service.control.health.nodes import close_mismatched
+from service.control.state.observation import Node
+from service.labels import ISOLATION_KEY
+from service.settings import ROOT, Settings
+from tests.eventually import eventually
+from tests.isolation.installation import needs_root, public_folder
+from tests.messages import has_code
+from workers.isolation import leases, limits
+from workers.isolation.config import Isolation, NodeIsolation
+from workers.isolation.processes import list_processes
+from workers.isolation.sandbox import open_sandbox
+
+
+@pytest.fixture
+def folder(monkeypatch):
+    with public_folder() as made:
+        monkeypatch.setattr(leases, "DEVICES", made)
+        yield made
+
+
+def open_teams(folder, **options):
+    return [open_sandbox(NodeIsolation(Isolation(**options), str(folder / "teams")), team) for team in "ab"]
+
+
+def start_as(box, *command, **settings):
+    return subprocess.Popen(command, user=box.uid, group=box.gid, extra_groups=box.groups, cwd="/", **settings)
+
+
+@contextmanager
+def sleeping(box, mark):
+    with start_as(box, "sleep", "60", env={"MUSTER_HOST": mark}) as process:
+        try:
+            eventually(lambda: (process.pid, mark) in [(each.pid, each.mark) for each in list_processes(box)])
+            yield process
+        finally:
+            process.kill()
+
+
+@needs_root
+def test_a_team_opens_only_the_devices_of_its_ranks(folder):
+    teams, devices = open_teams(folder), [folder / "davinci0", folder / "davinci1"]
+    for device in devices:
+        device.touch()
+        device.chmod(0o666)
+
+    def list_usable():
+        return [[each for each in devices if start_as(box, "test", "-w", each).wait() == 0] for box in teams]
+
+    assert list_usable() == [devices, devices]
+    leases.add_lease(teams[0], "j-h1", [str(devices[0])])
+    assert list_usable() == [devices[:1], []]
+    leases.add_lease(teams[1], "k-h1", [str(devices[0])])
+    assert list_usable() == [devices[:1], devices[:1]]
+    leases.end_lease(teams[0], "j-h1")
+    assert list_usable() == [[], devices[:1]]
+
+
+@needs_root
+def test_cleanup_follows_no_link_and_no_forged_mark(folder):
+    one, other = open_teams(folder)
+    (kept := other.files / "scratch/j/h1").mkdir(parents=True)
+    (one.files / "scratch").symlink_to(other.files / "scratch")
+    with sleeping(one, "j-h1") as own, sleeping(other, "j-h1") as foreign:
+        assert leases.end_lease(one, "j-h1")
+        assert (own.wait(), foreign.poll(), kept.exists()) == (-9, None, True)
+    leases.end_lease(other, "j-h1")
+    assert not kept.parent.exists()
+
+
+@needs_root
+def test_processes_outside_a_rank_share_an_allowance(folder):
+    box, _ = open_teams(folder, rank_tasks=1)
+    leases.add_lease(box, "j-h1", ())
+    with sleeping(box, "j-h1") as rank, sleeping(box, "") as first:
+        assert [*leases.kill_unassigned(box.node)] == []
+        with sleeping(box, "forged") as second:
+            assert [*leases.kill_unassigned(box.node)] == ["a"]
+            assert (rank.poll(), first.wait(), second.wait()) == (None, -9, -9)
+
+
+@needs_root
+def test_a_delegated_cgroup_gets_the_limits_and_explains_a_kill(folder):
+    (folder / "cgroup.controllers").write_text("cpu memory pids\n")
+    limits.enable_controllers(folder)
+    assert (folder / "cgroup.subtree_control").read_text() == "+memory +pids"
+    box, _ = open_teams(folder, cgroup=str(folder), rank_tasks=99)
+    rank = limits.Limits(box, "j-h1", 1 << 30)
+    with sleeping(box, "j-h1") as process:
+        assert (rank.check_processes(), rank.explain_failure()) == (None, None)
+    written = {path.name: int(path.read_text()) for path in (folder / "j-h1").iterdir()}
+    assert written == {"memory.max": 1 << 30, "pids.max": 99, "cgroup.procs": process.pid}
+    (folder / "j-h1/memory.events").write_text("oom 1\noom_kill 1\n")
+    assert has_code(rank.explain_failure(), "limit_memory", limit=1024)
+
+
+@needs_root
+def test_a_node_that_runs_low_fails_its_heaviest_users(folder, monkeypatch):
+    heavy, light = (limits.Limits(box, "j-h1", 0) for box in open_teams(folder))
+    box, _ = open_teams(folder)
+    (box.files / "cache").write_bytes(b"x" * 100_000)
+    monkeypatch.setattr(limits, "read_node_memory", lambda: 1000)
+    with sleeping(box, "j-h1"):
+        assert heavy.check_processes() is None
+        monkeypatch.setattr(limits, "read_available_memory", lambda: 0)
+        assert has_code(heavy.check_processes(), "limit_memory_share")
+    full = shutil.disk_usage(folder)._replace(free=0)
+    monkeypatch.setattr(limits, "LOW_DISK_BYTES", 1)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: full)
+    assert has_code(heavy.check_scratch(), "limit_disk")
+    assert (light.check_scratch(), light.check_processes()) == (None, None)
+
+
+@needs_root
+@pytest.mark.parametrize(("isolation", "user"), [(None, "nobody"), (Isolation(), "root")])
+def test_a_compose_container_stays_root_only_with_isolation(folder, isolation, user):
+    Settings(home=folder, isolation=isolation).save()
+    (folder / "python").write_text("#!/bin/sh\nid -un")
+    (folder / "python").chmod(0o755)
+    environ = {"PATH": f"{folder}:{os.defpath}", "MUSTER_HOME": str(folder), "MUSTER_USER": "nobody"}
+    assert subprocess.check_output(["sh", ROOT / "deploy/muster"], env=environ, text=True).strip() == user
+
+
+@pytest.mark.parametrize("is_isolated", [False, True])
+def test_only_nodes_with_the_installations_isolation_get_ranks(is_isolated):
+    nodes = Node("a", "a", {"CPU": 1}), Node("b", "b", {"CPU": 1}, labels={ISOLATION_KEY: "teams"})
+    found = close_mismatched(nodes, is_isolated=is_isolated)
+    assert [node.is_schedulable for node in found] == [not is_isolated, is_isolated]
+
+
+def test_auto_isolates_a_new_installation_and_changes_no_other():
+    auto, known = IsolationFlags("auto"), Isolation(shared=("/data",))
+    assert [auto.apply(None, is_new=True), auto.apply(None), auto.apply(known)] == [Isolation(), None, known]
+    with pytest.raises(ValueError, match="--share applies only"):
+        IsolationFlags(share=["/data"]).apply(None, is_new=True)

@@ -1,0 +1,180 @@
+"""Jobs on an installation that was converted to isolation and TLS."""
+
+import os
+import shutil
+import signal
+import socket
+import ssl
+import zipfile
+from pathlib import Path
+from types import SimpleNamespace
+
+import psutil
+import pytest
+
+from api.client import MusterError
+from service.install.ray_tls import prepare_tls
+from service.settings import load_settings
+from tests.e2e.jobs import AT_MOST_TWO, held, undisturbed, wait_ranks, wait_step
+from tests.eventually import eventually
+from tests.isolation.installation import Installation, needs_root, public_folder
+from tests.isolation.test_boundaries import NEIGHBOUR
+from tests.messages import has_code
+from tests.service_fixture import TINY
+from tests.tiny_chat_model import write_chats, write_model
+from workers.isolation.processes import list_processes
+from workers.isolation.sandbox import IDS, list_sandboxes
+
+pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.cluster, needs_root]
+LONG, FINETUNE = {"steps": 400, "epochs": None}, {"lora": 2, "steps": 2}
+SCRIPT = """
+import os, sys, time
+with open("uids.txt", "a") as file:
+    print(os.getuid(), file=file)
+print("started")
+if os.getuid() == 0:
+    time.sleep(600)
+os.symlink(sys.argv[1], "link")
+"""
+
+
+def finish(muster, job):
+    ended = muster.client.wait(job, 300)
+    assert ended["phase"] == "SUCCEEDED", ended["reason"]
+    return ended["result"]["weights_sha256"]
+
+
+@pytest.fixture(scope="module")
+def converted(environment):
+    with public_folder() as folder:
+        installation, shared = Installation(*environment, folder), folder / "shared"
+        (shared / "script").mkdir(parents=True)
+        (shared / "script/train.py").write_text(SCRIPT)
+        write_model(shared / "base")
+        write_chats(shared / "chats.jsonl")
+        for path in shared.rglob("*"):
+            path.chmod(0o755)
+        with installation.running() as muster:
+            client = muster.client
+            tuned = client.finetune(shared / "base", shared / "chats.jsonl", **FINETUNE)["id"]
+            program = muster.submit(params=held(shared), ranks=AT_MOST_TWO, **LONG)
+            script = client.run(shared / "script/train.py", str(installation.home / "operator.token"))["id"]
+            wait_step(muster, program, 2)
+            eventually(lambda: any(row["text"] == "started" for row in client.rows(script, "logs")), 60)
+            for job in (program, script):
+                client.wish(job, "pause")
+            client.create_team("other")
+            tuned, doctor = finish(muster, tuned), installation.cli("doctor").stdout
+            eventually(lambda: {client.job(job)["phase"] for job in (program, script)} == {"WAITING"}, 60)
+        options = "--isolation=teams", "--ray-tls", f"--share={shared}", "--team-account=other=nobody"
+        with installation.running(*options, "--rank-tasks=256", "--rank-scratch=64MiB") as muster:
+            boxes = lambda: list_sandboxes(load_settings(installation.home).node_isolation)  # noqa: E731
+            yield SimpleNamespace(**locals())
+        assert [each for box in boxes() for each in list_processes(box)] == []
+
+
+def test_a_paused_job_resumes_outlives_greedy_neighbours_and_keeps_its_hash(converted):
+    muster, job, client = converted.muster, converted.program, converted.muster.client
+    client.wish(job, "resume")
+    greedy = {
+        limit: muster.submit(NEIGHBOUR, team="other", params={"exceeds": limit}, resources={"memory": "600MiB"})
+        for limit in ("memory", "tasks", "scratch")
+    }
+    wait_ranks(muster, job, 2)
+    ranks = [row["pid"] for row in client.rows(job, "ranks")]
+    for limit, other in greedy.items():
+        assert has_code(reason := client.wait(other, 120)["reason"], f"limit_{limit}"), reason
+        assert muster.rank_processes(other) == []
+    wait_step(muster, job, client.job(job)["step"] + 2)
+    assert [row["pid"] for row in client.rows(job, "ranks")] == ranks
+    assert psutil.Process(ranks[0]).uids().real in IDS
+    maps = Path(f"/proc/{ranks[0]}/maps").read_text().splitlines()
+    assert any("r--s" in line and "memfd:" in line for line in maps), "it reads its peer's shared memory"
+    os.kill(ranks[1], signal.SIGKILL)
+    eventually(lambda: len({row["pid"] for row in client.rows(job, "ranks")} - {ranks[1]}) == 2, 60)
+    (converted.shared / "held").unlink()
+    assert finish(muster, job) == undisturbed(TINY, **LONG)["weights_sha256"]
+    assert client.job(job)["steps_redone"] == 0
+
+
+def test_a_paused_script_keeps_its_files_and_its_links_are_not_followed(converted, tmp_path):
+    converted.muster.client.wish(converted.script, "resume")
+    finish(converted.muster, converted.script)
+    converted.muster.client.export(converted.script, tmp_path / "job.zip")
+    with zipfile.ZipFile(tmp_path / "job.zip") as archive:
+        files = {Path(name).name: archive.read(name) for name in archive.namelist()}
+    before, after = map(int, files["uids.txt"].split())
+    assert (before, after in IDS, "link" in files) == (0, True, False)
+
+
+def test_a_fine_tune_keeps_its_hash_and_its_preview_runs_as_the_team(converted, tmp_path):
+    client, data = converted.muster.client, converted.shared / "chats.jsonl"
+    made = client.finetune(converted.shared / "base", data, team="other", **FINETUNE)
+    assert made["preview"]["sample"], made["warnings"]
+    assert finish(converted.muster, made["id"]) == converted.tuned
+    client.wait(client.replay(made["id"], 2)["id"], 120)
+    assert client.replays(made["id"])["items"][0]["outcome"] == "confirmed"
+    write_model(private := converted.installation.home / "private")
+    with pytest.raises(MusterError, match="the team must be able to read it"):
+        client.finetune(private, data, dry_run=True, team="other")
+
+
+def test_a_package_is_built_as_the_team(converted, tmp_path):
+    code = shutil.copytree(NEIGHBOUR, tmp_path / "code")
+    (code / "requirements.txt").write_text(".")
+    (code / "pyproject.toml").write_text('[build-system]\nrequires = []\nbuild-backend = "b"\nbackend-path = ["."]')
+    (code / "b.py").write_text(f"open('{converted.installation.home}/operator.token')")
+    job = converted.muster.submit(code, python="requirements.txt", environment={"PIP_NO_INDEX": "1"})
+    reason = converted.muster.client.wait(job, 120)["reason"]
+    assert has_code(reason, "isolation_denied")
+    assert "operator.token" in reason
+
+
+def test_ray_accepts_only_the_certificates_of_its_cluster(converted):
+    settings = load_settings(converted.installation.home)
+    files = prepare_tls(settings)
+    context = ssl.create_default_context(cafile=files["RAY_TLS_CA_CERT"])
+    context.set_alpn_protocols(["h2"])
+
+    def is_greeted():
+        try:
+            plain = socket.create_connection(settings.ray_endpoint, 10)
+            with context.wrap_socket(plain, server_hostname="127.0.0.1") as secure:
+                return bool(secure.recv(1))
+        except (ssl.SSLError, ConnectionError):
+            return False
+
+    assert not is_greeted()
+    context.load_cert_chain(files["RAY_TLS_SERVER_CERT"])
+    assert is_greeted()
+
+
+def test_a_joining_node_takes_over_isolation_and_tls(converted, environment):
+    token = converted.installation.cli("join-token", "create", "node").stdout.split()[0]
+    with public_folder() as folder:
+        node, client = Installation(*environment, folder, {"MUSTER_JOIN_TOKEN": token}), converted.muster.client
+        join = "join", load_settings(converted.installation.home).url, "--local", folder, "--cpus=1", "--detach"
+        try:
+            assert "the cluster has --isolation teams" in node.cli(*join, "--isolation=off").stderr
+            assert "one uid per team" in (done := node.cli(*join)).stderr, done.stderr
+            eventually(lambda: [each["labels"].get("muster/isolation") for each in client.nodes()] == ["teams"] * 2, 60)
+        finally:
+            node.cli("down")
+
+
+def test_doctor_warned_about_the_teams_before_the_conversion(converted):
+    assert "2 teams share one OS user" in converted.doctor
+
+
+@pytest.mark.parametrize(
+    ("options", "why"),
+    [(["--team-account=a=root"], "is root"), (["--team-account=a=no-such-user"], "lacks"),
+     (["--team-account=a=nobody", "--team-account=b=nobody"], "one uid"), (["--cgroup=."], "cgroup v2"),
+     (["--local=home/inner"], "other users cannot enter")],
+)  # fmt: skip
+def test_a_node_that_cannot_isolate_refuses_to_start(environment, options, why):
+    with public_folder() as folder:
+        installation = Installation(*environment, folder)
+        with pytest.raises(AssertionError, match=why), installation.running("--isolation=teams", *options):
+            pass
+        assert not (installation.home / "settings.json").exists()

@@ -1,0 +1,145 @@
+"""The controller's side of a host: its report, its records, the fencing of commands, and the node's health check."""
+
+import os
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from workers.common.errors import ProgramError, StorageError, UnfitNode, WorkerError
+from workers.common.messages.reason import Reason
+from workers.common.storage.retrying import DELAYS
+from workers.common.wire.devices import VISIBLE_VARIABLES, describe_faults
+from workers.common.wire.features import encode_host_report, list_features
+from workers.common.wire.protocol import (
+    Command,
+    Plan,
+    Prepare,
+    Work,
+    decode,
+    decode_command,
+    encode,
+)
+from workers.common.wire.reports import Failure, HostReport, RankReport, Refused
+from workers.host.devices import wait_free
+from workers.host.health import examine
+from workers.host.outbox import Outbox
+from workers.host.process import folder_of, mark_of
+from workers.host.redactor import Redactor
+from workers.host.storage_access import open_host_storage
+from workers.host.telemetry import read_devices
+
+
+class Host(ABC):
+    """What a plain and an isolated host have in common. All methods are thread-safe."""
+
+    def __init__(self, work: bytes, node: str, folder: str) -> None:
+        self._work = decode(Work, work)
+        self._mark = mark_of(self._work.job, self._work.host)
+        self._folder = folder_of(Path(folder), self._work.job, self._work.host)
+        self._changed, self._command_lock = threading.Condition(), threading.Lock()
+        self._outbox = Outbox()
+        self._redactor = Redactor(self._work.secrets.values())
+        features = list_features(self._work)
+        self._report = HostReport(self._work.host, 1, node, 0, 0, RankReport(), None, 0, features=features)
+
+    def report(self, after: int, wait: float) -> bytes:
+        """Long-poll for a report with a sequence number above `after`, for at most `wait` seconds.
+
+        Routine training progress does not end the wait, but is included in the returned report.
+        """
+        with self._changed:
+            self._changed.wait_for(lambda: self._report.seq > after, timeout=wait)
+            return encode_host_report(msgspec.structs.replace(self._report, pending=len(self._outbox)))
+
+    def drain(self, after: int) -> bytes:
+        """Return the records after number `after`, and drop those up to it, which are thereby acknowledged."""
+        return encode(self._outbox.after(after))
+
+    def tell(self, command: bytes) -> bytes | None:
+        """Forward a command to the rank. Return Refused if its term or generation is stale."""
+        request = decode_command(command)
+        # The term check and the send must be atomic with respect to a newer controller's commands.
+        with self._command_lock:
+            seen = (self._report.term, self._report.generation)
+            if request.term < seen[0] or request.generation < seen[1]:
+                return encode(
+                    Refused(f"term {request.term}, generation {request.generation}: this host has seen {seen}")
+                )
+            if not self._has_started():
+                return encode(Refused("the rank process has not started"))
+            try:
+                self._deliver(request, command)
+            except OSError as error:
+                return encode(Refused(f"the rank process is gone: {error}"))
+            generation = request.generation if isinstance(request, Plan) else seen[1]
+            # The other commands repeat until they are done.
+            self._update_report(term=request.term, generation=generation, is_update=isinstance(request, Plan | Prepare))
+        return None
+
+    @abstractmethod
+    def _has_started(self) -> bool:
+        """Return whether the rank can take commands."""
+
+    @abstractmethod
+    def _deliver(self, request: Command, command: bytes) -> None:
+        """Carry out a command that is not stale. Raises OSError if the rank is gone."""
+
+    @abstractmethod
+    def _launch(self, earlier: list[str]) -> Callable[[], None]:
+        """End what the hosts with these marks have left, and start the rank. Return the call that supervises it."""
+
+    def _begin(self, earlier: tuple[int, ...]) -> None:
+        threading.Thread(target=self._run, args=(earlier,), name="owner", daemon=True).start()
+
+    def _run(self, earlier: tuple[int, ...]) -> None:
+        DELAYS.handler = self._report_storage_delay
+        try:
+            _require_secrets(self._work)
+            supervise = self._launch([mark_of(self._work.job, host) for host in earlier])
+        except (OSError, WorkerError) as error:
+            self._update_report(rank=self._redactor.mask_report(describe_failed_start(error)))
+            return
+        supervise()
+
+    def _update_report(self, *, is_update: bool = True, **changes: object) -> None:
+        # Locked, since reports and commands change it in different threads.
+        with self._changed:
+            self._report = msgspec.structs.replace(self._report, seq=self._report.seq + is_update, **changes)
+            if is_update:
+                self._changed.notify_all()
+
+    def _report_storage_delay(self, why: str, request: object) -> None:
+        """Report a storage outage on behalf of a rank that has not started yet."""
+        with self._changed:
+            if not self._has_started():
+                trouble = why and Reason.of("storage_awaited", why=why)
+                self._update_report(rank=msgspec.structs.replace(self._report.rank, trouble=trouble))
+
+    def _check_node_health(self) -> None:
+        """Run the node health check. Raise UnfitNode if it fails."""
+        self._folder.mkdir(parents=True, exist_ok=True)
+        if self._work.npu == 1:  # a fraction may have other users, and so may a GPU's device file
+            wait_free(os.environ.get(VISIBLE_VARIABLES["npu"], ""))
+        if self._work.device != "cpu" and (fault := describe_faults(read_devices([self._work.device]))):
+            raise UnfitNode(Reason.of("refused_node", why=fault))  # the host sees only its own device
+        health = examine(self._folder, open_host_storage(self._work.storage), self._work.nonce, self._work.peer)
+        self._update_report(health=health)
+        if health.wrong or health.apart:
+            raise UnfitNode(Reason.of("refused_node", why=health.wrong or health.apart))
+
+
+def _require_secrets(work: Work) -> None:
+    """Raise an error if the controller could not provide a secret. Only an unreadable key file is retried."""
+    if work.secret_errors:
+        why = Reason.all([Reason.of(code, name=name) for name, code in work.secret_errors.items()])
+        raise (StorageError if "secret_key_unreadable" in work.secret_errors.values() else ProgramError)(why)
+
+
+def describe_failed_start(error: Exception) -> RankReport:
+    """Return the report of a rank that could not start."""
+    kind = "user" if isinstance(error, ProgramError) else "storage"
+    failure = Failure(kind, Reason.of("heard_start_failed", why=error), "", 0)
+    return RankReport(state="failed", failure=failure)

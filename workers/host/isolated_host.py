@@ -1,0 +1,172 @@
+"""The privileged half of a host under `--isolation teams`.
+
+Everything that touches a job's files or processes runs as its team (team_host.py). This half checks the
+node, serves the storage, enforces the limits, and validates what the team reports. It never waits for the team on
+behalf of the controller, opens none of its files, and uses no process id that it names.
+"""
+
+import os
+import queue
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from workers.common.errors import CannotIsolate, WireError
+from workers.common.messages.reason import Reason
+from workers.common.storage.backends import open_storage
+from workers.common.storage.folder import FolderStorage
+from workers.common.wire.devices import VISIBLE_VARIABLES
+from workers.common.wire.frames import read_frame, send_frame
+from workers.common.wire.protocol import Command, encode
+from workers.common.wire.reports import Exit, Failure, HostReport
+from workers.common.wire.untrusted import unpack_untrusted
+from workers.data.outputs import convert_workspace
+from workers.host.devices import list_device_files
+from workers.host.fault_injection import NODE_FAULTS, strike
+from workers.host.gateway import Gateway
+from workers.host.host import Host
+from workers.host.rank_host import clear
+from workers.host.team_server import fork_team_host
+from workers.isolation.config import NodeIsolation
+from workers.isolation.leases import add_lease, end_lease, list_leases
+from workers.isolation.limits import Limits
+from workers.isolation.processes import kill_processes
+from workers.isolation.sandbox import open_sandbox
+
+RELAYED = "rank", "exit", "stuck", "usage", "standby", "survey", "listens"
+"""The fields of a report that the team's half decides."""
+MAX_PENDING_BYTES = 256 << 20
+"""The team's half waits while the controller has not collected this much."""
+SAMPLE_SECONDS, SAMPLING_LOAD = 0.5, 0.05
+"""The shortest interval of a check, and the fraction of a core that it may take."""
+MAX_SAMPLE_SECONDS = 10.0
+
+
+class IsolatedHost(Host):
+    """Runs a rank as its team."""
+
+    def __init__(self, isolation: NodeIsolation, work: bytes, node: str, folder: str, earlier: tuple[int, ...]) -> None:
+        super().__init__(work, node, folder)
+        self._isolation, self._commands = isolation, queue.Queue[bytes](1024)
+        self._is_over, self._launching = threading.Event(), threading.Lock()
+        self._begin(earlier)
+
+    def end(self) -> bool:
+        """See RankHost.end."""
+        with self._launching:
+            self._is_over.set()
+        return clear(self._mark, self._folder)
+
+    def strike(self, fault: str, others: list[str]) -> str:
+        """See RankHost.strike."""
+        if not self._has_started():
+            return "its rank has not started"
+        if fault in NODE_FAULTS:
+            return strike(fault, 0, others)
+        self._send(b"S" + fault.encode())
+        return ""
+
+    def pass_notice(self) -> None:
+        """See RankHost.pass_notice."""
+        threading.Thread(target=self._commands.put, args=(b"N",), name="notice", daemon=True).start()
+
+    def _has_started(self) -> bool:
+        return self._report.rank.pid != 0
+
+    def _deliver(self, request: Command, command: bytes) -> None:
+        self._send(b"C" + command)
+
+    def _send(self, frame: bytes) -> None:
+        if self._report.exit is not None or self._commands.full():
+            raise BrokenPipeError
+        self._commands.put_nowait(frame)
+
+    def _launch(self, earlier: list[str]) -> Callable[[], None]:
+        if not (work := self._work).team:
+            raise CannotIsolate(Reason.of("isolation_old_controller"))
+        self._box = box = open_sandbox(self._isolation, work.team)
+        for mark in list_leases(box).keys() & earlier:
+            end_lease(box, mark)
+        self._check_node_health()
+        if isinstance(storage := open_storage(work.storage), FolderStorage):
+            storage.make_private()
+            convert_workspace(storage, work.job, work.code)
+        with self._launching:
+            if self._is_over.is_set():
+                return lambda: None
+            add_lease(box, self._mark, self._list_devices())
+            self._limits = Limits(box, self._mark, work.memory.limit)
+            self._gateway = Gateway(storage, work, box.folder / f"{self._mark}.socket")
+        channel, server = fork_team_host(box, self._mark)
+        return lambda: self._supervise(channel, server)
+
+    def _list_devices(self) -> set[str]:
+        kind = self._work.device
+        return set() if kind == "cpu" else list_device_files(os.environ.get(VISIBLE_VARIABLES[kind], ""), kind=kind)
+
+    def _supervise(self, channel: socket.socket, server: socket.socket) -> None:
+        threading.Thread(target=self._write, args=(channel,), name="commands", daemon=True).start()
+        for check in (self._limits.check_processes, self._limits.check_scratch):
+            threading.Thread(target=self._enforce, args=(check,), name="limits", daemon=True).start()
+        with channel, server:
+            try:
+                self._read(channel)
+            except WireError as error:
+                self._terminate(Reason.of("invalid_report", why=str(error)[:300]))
+            finally:
+                self._terminate(None)
+
+    def _write(self, channel: socket.socket) -> None:
+        with suppress(OSError):  # `_read` notices it too
+            send_frame(channel, encode(replace(self._work, storage=self._gateway.root)))
+            while True:
+                send_frame(channel, self._commands.get())
+
+    def _read(self, channel: socket.socket) -> None:
+        seq = 0
+        while not self._is_over.is_set() and (frame := read_frame(channel)) is not None:
+            if isinstance(message := unpack_untrusted(frame), HostReport):
+                self._relay(message, is_update=message.seq != seq)
+                seq = message.seq
+            else:
+                self._outbox.add(message)
+            while self._outbox.size > MAX_PENDING_BYTES and not self._is_over.wait(SAMPLE_SECONDS):
+                pass
+
+    def _relay(self, report: HostReport, *, is_update: bool) -> None:
+        has_failed = report.rank.failure is not None or (report.exit is not None and report.exit.code != 0)
+        if has_failed and (why := self._limits.explain_failure()):
+            self._terminate(why)
+        if (failure := report.rank.failure) and "Permission denied" in failure.summary:
+            summary = Reason.of("isolation_denied", why=failure.summary)
+            report = replace(report, rank=replace(report.rank, failure=replace(failure, summary=summary)))
+        with self._changed:
+            if not self._is_over.is_set():
+                self._update_report(is_update=is_update, **{name: getattr(report, name) for name in RELAYED})
+
+    def _enforce(self, check: Callable[[], Reason | None]) -> None:
+        pause = SAMPLE_SECONDS
+        while not self._is_over.wait(pause):
+            began = time.monotonic()
+            try:
+                if why := check():
+                    self._terminate(why)
+            except OSError as error:  # the rank must not run without its limits
+                self._terminate(Reason.of("limit_unchecked", why=error), "storage")
+            pause = min(MAX_SAMPLE_SECONDS, max(SAMPLE_SECONDS, (time.monotonic() - began) / SAMPLING_LOAD))
+
+    def _terminate(self, why: Reason | None, kind: str = "user") -> None:
+        """Report the rank's end before its peers notice it, and kill it."""
+        with self._changed:
+            if not self._is_over.is_set():
+                self._is_over.set()
+                rank = self._report.rank
+                rank = replace(rank, state="failed", failure=Failure(kind, why, "", rank.applied)) if why else rank
+                self._update_report(rank=rank, exit=self._report.exit or Exit(None, int(signal.SIGKILL), False, ""))
+        self._gateway.close()
+        kill_processes(self._box, self._mark.__eq__)

@@ -1,0 +1,85 @@
+"""The start of an unprivileged host by its team's fork server (workers/tools/team_host.py).
+
+All of a team's processes descend from that server. They thus share one Landlock domain, which shared memory needs.
+"""
+
+import os
+import socket
+import subprocess
+from collections.abc import Mapping
+from pathlib import Path
+
+from workers.common.errors import ForkFailed
+from workers.common.messages.reason import Reason
+from workers.common.storage.gateway import shorten_address
+from workers.common.wire.devices import SIMULATION_VARIABLE, VISIBLE_VARIABLES
+from workers.common.wire.forks import MARK, MARK_PADDING, SOCKET, Fork
+from workers.common.wire.protocol import encode
+from workers.data.cache import FOLDER_VARIABLE
+from workers.host import forking
+from workers.host.environment import ACCELERATOR_SETTINGS, ALLOWED, ALLOWED_PREFIXES, python_path
+from workers.host.output import Output
+from workers.host.packages.pip_config import read_settings
+from workers.isolation.leases import lock_folder
+from workers.isolation.sandbox import Sandbox
+
+PRIVATE_FOLDERS = (
+    "TMPDIR", FOLDER_VARIABLE, "ASCEND_CACHE_PATH", "ASCEND_WORK_PATH", "ASCEND_PROCESS_LOG_PATH", "UV_CACHE_DIR",
+    "PIP_CACHE_DIR", "PIP_CONFIG_FILE",
+)  # fmt: skip
+"""The service's own paths. A team has its equivalents in its home directory."""
+TIMEOUT_SECONDS = 120.0
+
+
+def fork_team_host(box: Sandbox, mark: str) -> tuple[socket.socket, socket.socket]:
+    """Return the channel to a new host, and the connection with which it ends. Raises ForkFailed."""
+    environ = _build_environment(box, os.environ)
+    place = forking.get_server_folder(forking.ForkServers(box.folder), environ)
+    late = {name: os.environ[name] for name in VISIBLE_VARIABLES.values() if name in os.environ} | {MARK: mark}
+    request = encode(Fork(f"{MARK}={mark}", str(place), late, 0, os.getpid()))
+    for _ in range(forking.ATTEMPTS):
+        server = forking.connect(place) or _start_server(box, place, environ)
+        server.settimeout(TIMEOUT_SECONDS)
+        mine, theirs = socket.socketpair()
+        with theirs, (place / forking.LOG).open("ab") as log:
+            try:
+                socket.send_fds(server, [request], (theirs.fileno(), log.fileno()))
+                if server.recv(16):  # a process id, which is not to be trusted
+                    return mine, server
+            except (ConnectionError, TimeoutError):
+                (place / SOCKET).unlink(missing_ok=True)
+        mine.close()
+        server.close()
+    raise ForkFailed(Reason.of("fork_server_failed", why=Output(place / forking.LOG).tail()))
+
+
+def _build_environment(box: Sandbox, outer: Mapping[str, str]) -> dict[str, str]:
+    """Return the node's settings for ranks and for package installation. The team cannot read root's pip.conf."""
+    names, prefixes = (*ALLOWED, *ACCELERATOR_SETTINGS, SIMULATION_VARIABLE), (*ALLOWED_PREFIXES, "UV_")
+    kept = {name: value for name, value in outer.items() if name in names or name.startswith(prefixes)}
+    kept |= {f"PIP_{name.upper().replace('-', '_')}": value for name, value in read_settings(outer).items()}
+    kept = {name: value for name, value in kept.items() if name not in PRIVATE_FOLDERS}
+    return kept | box.build_environment(outer) | python_path(outer, {}) | {MARK_PADDING: "-" * forking.MAX_MARK_LENGTH}
+
+
+def _start_server(box: Sandbox, place: Path, environ: Mapping[str, str]) -> socket.socket:
+    """Root binds the socket in its own folder, so that the team cannot redirect it to another team's server."""
+    place.mkdir(exist_ok=True)
+    place.chmod(0o755)
+    with lock_folder(place), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+        if (other := forking.connect(place)) is not None:
+            return other
+        (place / SOCKET).unlink(missing_ok=True)
+        with shorten_address(place / SOCKET) as address:
+            listener.bind(address)
+        listener.listen(1024)
+        command = box.wrap_python(["-m", "workers.tools.team_host", "serve", str(listener.fileno())], environ)
+        with (place / forking.LOG).open("wb") as log:
+            # The shell exits at once, because Ray kills the children of a host that ends.
+            subprocess.run(
+                ["/bin/sh", "-c", '"$@" &', "sh", *command], cwd=place, env=environ, stdout=log, stderr=log,
+                pass_fds=[listener.fileno()], process_group=0, check=True,
+            )  # fmt: skip
+        server = forking.connect(place)
+    assert server is not None, "the socket was listening"
+    return server

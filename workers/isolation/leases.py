@@ -1,0 +1,110 @@
+"""The record of the ranks that run on a node, from which their access to device files derives."""
+
+import errno
+import os
+import struct
+import time
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import AbstractContextManager, suppress
+from pathlib import Path
+
+from workers.data.cache import locked
+from workers.isolation.config import NodeIsolation
+from workers.isolation.processes import kill_processes, list_processes, measure_memory
+from workers.isolation.sandbox import NAME_FILE, Sandbox, list_sandboxes
+
+DEVICES = Path("/dev")
+ACL = "system.posix_acl_access"
+ACL_ENTRY, NO_ID = struct.Struct("<HHI"), 0xFFFFFFFF
+OWNER, USER, GROUP, MASK, OTHER = 1, 2, 4, 16, 32
+IDLE_SECONDS = 660
+"""A team's processes may outlive its last rank by this long, which exceeds the idle timeout of fork servers."""
+MAX_UNASSIGNED_BYTES = 4 << 30
+
+
+def lock_folder(folder: Path) -> AbstractContextManager[None]:
+    """Return a lock that only root can open, and thus hold."""
+    (folder / "lock").touch(0o600)
+    return locked(folder / "lock")
+
+
+def list_leases(box: Sandbox) -> dict[str, list[str]]:
+    """Return the device files of each of the team's ranks, by its mark."""
+    found = {}
+    for path in box.folder.glob("*.lease"):
+        with suppress(FileNotFoundError):
+            found[path.stem] = path.read_text().split()
+    return found
+
+
+def add_lease(box: Sandbox, mark: str, devices: Collection[str]) -> None:
+    """Record a rank, and give its team access to its devices."""
+    with lock_folder(box.folder):
+        (box.folder / f"{mark}.lease").write_text(" ".join(devices))
+    _assign_devices(box.node)
+
+
+def end_lease(box: Sandbox, mark: str) -> bool:
+    """Kill a rank's processes, and release its files and devices. Return whether no process is left."""
+    if not kill_processes(box, mark.__eq__):
+        return False
+    job, _, host = mark.rpartition("-")
+    box.remove(f"scratch/{job}/{host}")
+    for suffix in ("lease", "socket"):
+        (box.folder / f"{mark}.{suffix}").unlink(missing_ok=True)
+    with lock_folder(box.folder):  # the job's next rank may be starting
+        if not any(other.startswith(f"{job}-") for other in list_leases(box)):
+            box.remove(f"scratch/{job}")
+            box.remove(f"scratch/workspaces/jobs/{job}")
+    if box.node.options.cgroup:
+        with suppress(OSError):  # it was never created, or the kernel has not released the processes yet
+            Path(box.node.options.cgroup, mark).rmdir()
+    _assign_devices(box.node)
+    return True
+
+
+def end_all_leases(node: NodeIsolation) -> None:
+    """Kill all processes of all teams, and remove their scratch files. Their caches of models stay."""
+    for box in list_sandboxes(node):
+        kill_processes(box, lambda mark: True)
+        for mark in list_leases(box):
+            end_lease(box, mark)
+        box.remove("scratch")
+
+
+def kill_unassigned(node: NodeIsolation) -> Iterator[str]:
+    """Kill the processes that belong to no rank, if they use too much or their team is idle. Yield these teams."""
+    for box in list_sandboxes(node):
+        if leases := list_leases(box):
+            os.utime(box.folder / NAME_FILE, follow_symlinks=False)
+        found = [each for each in list_processes(box) if each.mark not in leases]
+        if found and (
+            time.time() - (box.folder / NAME_FILE).lstat().st_mtime > IDLE_SECONDS
+            or sum(each.threads for each in found) > node.options.rank_tasks
+            or measure_memory(found, MAX_UNASSIGNED_BYTES) > MAX_UNASSIGNED_BYTES
+        ):
+            kill_processes(box, ({each.mark for each in found} - list_leases(box).keys()).__contains__)
+            yield box.team
+
+
+def _assign_devices(node: NodeIsolation) -> None:
+    files = [*DEVICES.glob("davinci[0-9]*"), *DEVICES.glob("nvidia[0-9]*")]
+    with lock_folder(Path(node.folder)):
+        boxes = list_sandboxes(node)
+        for file in files:
+            users = {box.uid for box in boxes if any(str(file) in each for each in list_leases(box).values())}
+            _set_access(file, {box.uid: 0o6 if box.uid in users else 0 for box in boxes})
+
+
+def _set_access(file: Path, rights: Mapping[int, int]) -> None:
+    """Set the rights of some uids in a file's ACL. They override the driver's group, and change nothing for others."""
+    mode = file.stat().st_mode
+    entries = {(OWNER, NO_ID): mode >> 6 & 7, (GROUP, NO_ID): mode >> 3 & 7, (OTHER, NO_ID): mode & 7}
+    try:
+        entries = {(kind, who): bits for kind, bits, who in ACL_ENTRY.iter_unpack(os.getxattr(file, ACL)[4:])}
+    except OSError as error:
+        if error.errno != errno.ENODATA:
+            raise
+    entries |= {(USER, uid): bits for uid, bits in rights.items()} | {(MASK, NO_ID): 0o6}
+    packed = (ACL_ENTRY.pack(kind, bits, who) for (kind, who), bits in sorted(entries.items()))
+    os.setxattr(file, ACL, struct.pack("<I", 2) + b"".join(packed))
