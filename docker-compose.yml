@@ -7,6 +7,10 @@
 x-muster: &muster
   image: muster
   pull_policy: never
+  # Root switches to each team's uid. Without isolation, the entry point switches to MUSTER_USER instead.
+  user: root
+  environment:
+    MUSTER_USER: muster
   # An init process reaps the orphaned children of killed ranks.
   init: true
   restart: unless-stopped
@@ -14,6 +18,7 @@ x-muster: &muster
   stop_grace_period: 40s
   volumes:
     - home:/muster
+    - database-socket:/muster/database
   # For Ray's object store, and for programs that use /dev/shm.
   shm_size: 2gb
   depends_on:
@@ -27,10 +32,13 @@ services:
     environment:
       POSTGRES_USER: muster
       POSTGRES_PASSWORD: ${MUSTER_DATABASE_PASSWORD:-muster}  # letters and digits only, because the URL below includes it
+    # Jobs must not reach the database, so it has only a socket, which the nodes do not mount.
+    network_mode: none
     volumes:
+      - database-socket:/var/run/postgresql
       - database:/var/lib/postgresql/data
     healthcheck:
-      test: [CMD-SHELL, pg_isready -U muster]
+      test: [CMD-SHELL, pg_isready -h 127.0.0.1 -U muster]
       interval: 2s
       retries: 30
 
@@ -45,12 +53,13 @@ services:
     command:
       - configure
       - --force  # Apply these settings even if the services are running.
-      - --database=postgresql+psycopg://muster:${MUSTER_DATABASE_PASSWORD:-muster}@database/muster
+      - --database=postgresql+psycopg://muster:${MUSTER_DATABASE_PASSWORD:-muster}@/muster?host=/muster/database
       - --ray=head:6379
       - --listen=0.0.0.0
       - --port=8080
       - --name=api
       - --local=/tmp
+      - --isolation=${MUSTER_ISOLATION:-auto}  # teams converts an existing installation
 
   # The Ray head is separate from the controllers, so that they can be upgraded while training continues.
   head:
@@ -68,20 +77,24 @@ services:
 
   node-1:
     <<: *muster
+    volumes: [home:/muster]
     command: [serve, node, --cpus=2]
 
   node-2:
     <<: *muster
+    volumes: [home:/muster]
     command: [serve, node, --cpus=2]
 
   api:
     <<: *muster
     command: [serve, api]
+    networks: [default, monitoring]
     ports:
       - 127.0.0.1:8080:8080
 
   prometheus:
     image: prom/prometheus:v3.5.0
+    networks: [monitoring]
     restart: unless-stopped
     # Only this user can read the reader token in Muster's home folder.
     user: "1000"
@@ -97,6 +110,7 @@ services:
 
   grafana:
     image: grafana/grafana:12.1.0
+    networks: [monitoring]
     restart: unless-stopped
     volumes:
       - ./deploy/grafana:/etc/grafana/provisioning:ro
@@ -104,6 +118,10 @@ services:
     ports:
       - 127.0.0.1:3000:3000
 
+networks:
+  monitoring:  # keeps the metrics of all teams from jobs
+
 volumes:
+  database-socket:
   home:
   database:

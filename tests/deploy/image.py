@@ -19,6 +19,7 @@ from typing import Any
 import yaml
 
 from service.settings import ROOT
+from tests.isolation.installation import find_public_python, publish
 from tests.network import space_of
 
 SHARED = ("storage", "user.token", "operator.token", "reader.token", "ray.token")
@@ -40,10 +41,11 @@ class Image:
             if not target.startswith("/"):
                 shutil.copytree(ROOT / source, folder / target)
         (lock,) = re.findall(r"--compile-bytecode (\S+)$", lines, re.MULTILINE)
-        subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder / "venv"], check=True)
+        subprocess.run([find_public_python(), "-m", "venv", "--without-pip", folder / "venv"], check=True)
         self.python = folder / "venv" / "bin" / "python"
         (place,) = (folder / "venv").glob("lib/*/site-packages")
-        bring_packages((ROOT / lock).read_text(), place)
+        self.packages = publish(Path(sys.prefix), folder / "packages")
+        bring_packages((ROOT / lock).read_text(), place, self.packages)
 
     def start(self, name: str, home: Path, argv: list[str], log: Path) -> subprocess.Popen[bytes]:
         """Run `muster WORDS` as the container of that name would."""
@@ -56,7 +58,7 @@ class Image:
             )
 
 
-def bring_packages(lock: str, place: Path) -> None:
+def bring_packages(lock: str, place: Path, prefix: Path = Path(sys.prefix)) -> None:
     """Populate an environment with exactly the locked packages, as links to the test environment's 3 GB."""
     for name, version in re.findall(r"^([\w.-]+)(?:\[\w,]+)?==(\S+)", lock, re.MULTILINE):
         found = distribution(name)
@@ -65,7 +67,7 @@ def bring_packages(lock: str, place: Path) -> None:
         for part in {*inner} - {"__pycache__", "bin"}:
             link = place / part
             if not link.exists():
-                link.symlink_to(found.locate_file(part))
+                link.symlink_to(prefix / found.locate_file(part).relative_to(sys.prefix))
 
 
 @dataclass
@@ -88,6 +90,8 @@ class Containers:
         """Run the `configure` service, which must succeed before the others start."""
         argv: list[str] = compose()["configure"]["command"]
         argv = [f"--database={self.database}" if word.startswith("--database=") else word for word in argv]
+        argv = [re.sub(r"\$\{\w+:-(\w+)\}", r"\1", word) for word in argv]
+        argv += [f"--share={self.folder}", f"--share={self.image.packages}", f"--local={self.folder}"]
         argv += [f"--name={name}" for name in self.names]
         done = self.image.start("configure", self.home, argv, self.folder / "configure.log")
         assert done.wait(60) == 0, (self.folder / "configure.log").read_text()

@@ -111,7 +111,7 @@ def run_kubernetes(folder: Path, space: str, crd: Path = CRD) -> Iterator[Kubern
             return cluster.run("kubectl", "get", "--raw=/readyz").returncode == 0
 
         eventually(is_ready, 40)
-        labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
+        labels = {"pod-security.kubernetes.io/enforce": "restricted", "pod-security.kubernetes.io/warn": "baseline"}
         cluster.create({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE, "labels": labels}})
         cluster.check("kubectl", "create", f"--filename={crd}")
         eventually(lambda: cluster.run("kubectl", "get", "rayclusters").returncode == 0, 20)

@@ -18,6 +18,7 @@ from service.store.queries import Queries
 from tests.deploy.image import Containers, Image
 from tests.e2e.jobs import AT_MOST_TWO, held, undisturbed, wait_step
 from tests.eventually import eventually
+from tests.isolation.installation import public_folder
 from tests.network import needs_root, switched
 from tests.postgres import Postgres
 from tests.service_fixture import TINY, Muster, has_ended
@@ -25,6 +26,12 @@ from tests.service_fixture import TINY, Muster, has_ended
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.postgres, pytest.mark.slow, needs_root]
 MACHINES = ("head", "controller", "api", "node-1", "node-2", "standby", "api-2")
 LONG: dict[str, Any] = {"steps": 500, "epochs": None}
+
+
+@pytest.fixture
+def tmp_path():
+    with public_folder() as folder:
+        yield folder
 
 
 @pytest.fixture
@@ -81,6 +88,7 @@ def live(muster: Muster, second: Client, postgres: Postgres, seconds: int, gate:
         stopped.send_signal(signal.SIGCONT)
     eventually(lambda: has_ended(stopped), 30)
     lost = first.rows(job, "ranks")[-1]["pid"]
+    assert psutil.Process(lost).uids().real != 0, "a new installation isolates teams"
     os.kill(lost, signal.SIGKILL)
     eventually(lambda: lost not in (pids := [row["pid"] for row in first.rows(job, "ranks")]) and len(pids) == 2, 90)
 

@@ -7,6 +7,7 @@ import pytest
 import yaml
 
 from service.autoscaling.config import load_provider_config
+from service.install.isolation import CAPABILITIES
 from tests.deploy.kuberay import HEAD_GROUP, build_pod, build_ray_pod, list_groups
 from tests.deploy.kubernetes import CHART, RELEASE, extract_released_chart, find_tool, run_kubernetes
 from tests.network import ip, needs_root, space_of
@@ -106,7 +107,7 @@ def render(values, release=RELEASE):
     ids=["minimal", "full", "volume", "fixed-size"],
 )
 def test_every_pod_is_valid_and_meets_the_restricted_security_standard(kubernetes, values):
-    kubernetes.deploy("install", values)
+    kubernetes.deploy("install", values | {"isolation": {"mode": "off"}})
     manifests = list(filter(None, yaml.safe_load_all(kubernetes.check("helm", "get", "manifest", RELEASE))))
     options = ["--server-side", "--force-conflicts", "--dry-run=server", "--validate=strict", "--filename=-"]
     kubernetes.check("kubectl", "apply", *options, data={"apiVersion": "v1", "kind": "List", "items": manifests})
@@ -186,6 +187,7 @@ def test_an_upgrade_from_the_release_revokes_the_join_token(kubernetes, tmp_path
     assert tokens["join.token"]
     kubernetes.deploy("upgrade", {}, "--reuse-values", "--force-conflicts")
     assert kubernetes.read_secret(TOKENS) == tokens | {"join.token": ""}
+    assert "--isolation" not in json.dumps(list_pods(kubernetes))
     # This also covers an operator's own Secret, which the chart does not change.
     assert not {key for pod in list_pods(kubernetes).values() for _, key in list_secrets(pod)} & {"join.token", "*"}
 
@@ -276,3 +278,17 @@ def test_an_invalid_value_is_refused_by_name(change, field):
 
 def test_a_release_name_that_kuberay_would_refuse_is_refused():
     assert "release name" in render(MINIMAL, "1.muster").stderr
+
+
+def test_a_new_release_isolates_within_the_baseline_standard_and_an_upgrade_keeps_that(kubernetes):
+    kubernetes.deploy("install", MINIMAL)
+    kubernetes.deploy("upgrade", MINIMAL | {"isolation": {"options": ["--share=/data"]}})
+    labels = {"pod-security.kubernetes.io/enforce": "baseline"}
+    kubernetes.create({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "baseline", "labels": labels}})
+    for pod in list_pods(kubernetes).values():
+        spec = pod["spec"]
+        assert {"--isolation=teams", "--share=/data"} <= {*spec["initContainers"][0]["command"]}
+        assert spec["securityContext"]["runAsUser"] == 0
+        assert spec["containers"][0]["securityContext"]["capabilities"] == {"add": [*CAPABILITIES], "drop": ["ALL"]}
+        kubernetes.run("kubectl", "create", "serviceaccount", spec["serviceAccountName"], "--namespace=baseline")
+        kubernetes.create(pod | {"metadata": {"name": "pod"}}, "--dry-run=server", "--namespace=baseline")

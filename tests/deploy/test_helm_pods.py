@@ -81,7 +81,7 @@ def reconcile_until(cluster, check, limit):
 
 def test_a_job_on_a_shared_volume_scales_the_workers_from_zero_and_back(cluster, tmp_path):
     values = build_values(cluster, {"claim": "shared"}, labels={"zone": "a"}, setup='touch "$HOME/setup"')
-    cluster.kubernetes.deploy("install", values)
+    cluster.kubernetes.deploy("install", values | {"isolation": {"mode": "off"}})
     wait_until_ready(cluster)
     assert cluster.list_pods("cpu") == []
     tokens = cluster.kubernetes.read_secret(f"{RELEASE}-tokens")

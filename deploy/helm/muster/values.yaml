@@ -36,6 +36,12 @@ env: []  # variables of all Muster containers, such as HTTPS_PROXY or HF_TOKEN
 serviceAccount:
   annotations: {}  # for example eks.amazonaws.com/role-arn
 
+isolation:  # see docs/concepts/isolation.md
+  # teams, "off", or auto: teams for a new release, and unchanged in an upgrade.
+  # With teams, the pods run as root with six capabilities, which needs the baseline Pod Security Standard.
+  mode: auto
+  options: []  # further options of `muster configure`, such as --share=/data
+
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 1000

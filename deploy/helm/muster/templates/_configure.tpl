@@ -29,6 +29,11 @@ command:
   {{- range concat .configure.args (include "muster.storageOptions" $storage | fromYamlArray) }}
   - {{ quote . }}
   {{- end }}
+  {{- if include "muster.isIsolated" .root }}
+  {{- range prepend (($values.isolation).options | default list) "--isolation=teams" }}
+  - {{ quote . }}
+  {{- end }}
+  {{- end }}
   {{- with $values.hub }}
   - {{ printf "--hub=%s" . | quote }}
   {{- end }}

@@ -21,7 +21,7 @@ spec:
   shareProcessNamespace: true  # the pause container reaps the orphaned children of killed ranks
   terminationGracePeriodSeconds: 45  # allows time to drain the ranks
   securityContext:
-    {{- toYaml $values.podSecurityContext | nindent 4 }}
+    {{- include "muster.podSecurityContext" .root | nindent 4 }}
   {{- with $values.imagePullSecrets }}
   imagePullSecrets:
     {{- range . }}
@@ -75,7 +75,7 @@ spec:
 image: {{ .options.image | default $values.image | quote }}
 imagePullPolicy: {{ $values.imagePullPolicy }}
 securityContext:
-  {{- toYaml $values.securityContext | nindent 2 }}
+  {{- include "muster.securityContext" .root | nindent 2 }}
 env:
   {{- toYaml $env | nindent 2 }}
 volumeMounts:
