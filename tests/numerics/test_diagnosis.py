@@ -94,7 +94,7 @@ def test_a_sample_that_overflows_only_the_batch_statistics_is_skipped(tmp_path):
     params = {"bad": [["huge", sample_of(2)]], "normalizes": True}
     [event] = read_history(train(FAULTY, 1, tmp_path, steps=3, params=params, on_anomaly="skip"))[0].values()
     assert has_code(event, "anomaly_buffer")
-    assert f"dataset index {sample_of(2)})" in event
+    assert f"dataset index {sample_of(2)}, " in event  # a variance needs two samples
 
 
 def test_a_program_that_repairs_its_gradients_trains_on(tmp_path):
