@@ -66,7 +66,10 @@ class Output:
         except FileNotFoundError:
             return
         with file:
-            size, begin = os.fstat(file.fileno()).st_size, self._taken
+            if (size := os.fstat(file.fileno()).st_size) < self._taken:  # opening /dev/stdout for writing truncates it
+                self._taken = 0
+                yield "[Some output may be lost here: the program overwrote /dev/stdout. Open it for appending]"
+            begin = self._taken
             while self._taken < size:
                 if limit is not None and not limit.has_room():
                     if self._skip_to_backlog(file.fileno(), size):

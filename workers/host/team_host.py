@@ -13,6 +13,8 @@ from workers.common.wire.reports import Record
 from workers.host.outbox import Outbox
 from workers.host.rank_host import RankHost
 
+MAX_TMPDIR_BYTES = 72
+
 
 class ChannelOutbox(Outbox):
     """Sends records at once, so that they precede the reports that follow them."""
@@ -49,7 +51,8 @@ class TeamHost(RankHost):
         (temporary := self._folder / "tmp").mkdir(parents=True, exist_ok=True)
         # A short path, because Python's multiprocessing creates sockets there.
         (link := self._scratch / secrets.token_hex(5)).symlink_to(temporary)
-        os.environ["TMPDIR"] = str(link)
+        is_short = len(bytes(link)) <= MAX_TMPDIR_BYTES
+        os.environ["TMPDIR"] = str(link) if is_short else f"/proc/{os.getpid()}/fd/{os.open(temporary, os.O_PATH)}"
 
     def _update_report(self, *, is_update: bool = True, **changes: object) -> None:
         with self._changed:

@@ -67,7 +67,8 @@ class Sandbox:
 
     def wrap_python(self, arguments: Sequence[str], environ: Mapping[str, str]) -> list[str]:
         """Return a command that runs Muster's Python as the team. It starts as root, so no job may set `environ`."""
-        named = {path for value in environ.values() for word in value.split() for path in word.split(":")}
+        words = (word.removeprefix("file://") for value in environ.values() for word in value.split())
+        named = {path for word in words for path in word.split(":")}
         # The team could replace a path in its own folder with a link.
         named = {path for path in named if path.startswith("/") and not path.startswith(("//", str(self.files)))}
         packages = [path for path in sys.path if path.endswith("-packages")]

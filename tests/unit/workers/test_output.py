@@ -101,3 +101,12 @@ def test_a_flood_is_limited_and_its_disk_space_freed(path: Path) -> None:
 def test_empty_lines_count_toward_the_limit(path: Path) -> None:
     write(path, "\n" * (1 << 20))
     assert len(list(Output(path).take(RateLimit(1, lambda: 0)))) < 1 << 17
+
+
+def test_logging_continues_after_a_program_truncates_its_output(tmp_path):
+    output = Output(path := tmp_path / "output.log")
+    path.write_text("a long first line\n")
+    assert [*output.take()] == ["a long first line"]
+    path.write_text("next\n")
+    marker, line = output.take()
+    assert ("/dev/stdout" in marker, line) == (True, "next")
