@@ -26,7 +26,7 @@ def is_public(path):
 
 @contextmanager
 def public_folder():
-    with tempfile.TemporaryDirectory(prefix="m-", dir="/tmp") as name:
+    with tempfile.TemporaryDirectory(prefix="m-", dir="/var/tmp") as name:
         Path(name).chmod(0o755)
         yield Path(name)
 

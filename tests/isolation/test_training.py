@@ -34,6 +34,8 @@ with open("uids.txt", "a") as file:
 print("started")
 if os.getuid() == 0:
     time.sleep(600)
+from mindspore.dataset import NumpySlicesDataset
+assert len([*NumpySlicesDataset([1, 2]).map(lambda x: x, python_multiprocessing=True, num_parallel_workers=2)]) == 2
 os.symlink(sys.argv[1], "link")
 """
 

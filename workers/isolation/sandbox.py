@@ -28,6 +28,8 @@ IDS = range(0x7000_0000, 0x7FF0_0000)
 DRIVER_GROUP = "HwHiAiUser"
 """Ascend's libraries and control devices are restricted to this group."""
 SYSTEM_PATHS = "/usr", "/lib", "/lib64", "/bin", "/sbin", "/etc", "/etc/resolv.conf", "/sys"
+WRITABLE_PATHS = "/dev", "/proc", "/tmp"
+"""MindSpore's dataset workers create files in /tmp, whatever TMPDIR is."""
 INHERITED = "PATH", "LANG", "LC_ALL", "TZ", "LD_LIBRARY_PATH"
 HUB_SETTINGS = "HF_ENDPOINT", "HF_HUB_OFFLINE", "HF_HUB_DISABLE_XET", "HF_HUB_DOWNLOAD_TIMEOUT", "HF_HUB_ETAG_TIMEOUT"
 NAME_FILE = "team"
@@ -76,7 +78,7 @@ class Sandbox:
             "uid": self.uid, "gid": self.gid, "groups": self.groups,
             "landlock": self.node.options.landlock and enter.find_landlock_version(),
             "readable": [*SYSTEM_PATHS, sys.prefix, sys.base_prefix, *packages, *sorted(named)],
-            "writable": [str(self.folder), "/dev", "/proc", *self.node.options.shared],
+            "writable": [str(self.folder), *WRITABLE_PATHS, *self.node.options.shared],
         }  # fmt: skip
         return [sys.executable, "-I", "-S", enter.__file__, json.dumps(rules), sys.executable, "-s", *arguments]
 
