@@ -32,6 +32,8 @@ jobs = Table(
     Column("desired_save", sa.Integer),
     Column("desired_layout", sa.JSON(none_as_null=True)),
     Column("idempotency_key", sa.String(255)),
+    Column("submitted_labels", sa.JSON(none_as_null=True)),  # NULL until the labels in `spec` are edited
+    Column("note", sa.Text, nullable=False, server_default=""),
     Column("is_tracked", sa.Boolean),  # NULL: the spec has no `track`; false: the metrics export is incomplete
     Column("desired_version", sa.Integer, nullable=False, server_default="1"),
     Column("phase", sa.String(12), nullable=False),
