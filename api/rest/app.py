@@ -81,6 +81,7 @@ def create_app(backend: Backend, auth: AuthConfig) -> FastAPI:
     for part in RESOURCES:
         app.include_router(part.router, dependencies=guards, responses=PROBLEMS)
     for files in PAGE_ROUTERS:
-        app.include_router(files, dependencies=[Depends(known_parameters)])
+        # A page's query parameters are read by its script.
+        app.include_router(files, dependencies=[] if files is pages.files else [Depends(known_parameters)])
     app.include_router(oidc.flow_router)
     return app

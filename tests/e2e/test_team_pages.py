@@ -151,7 +151,7 @@ def test_a_token_is_shown_once_and_revoked(site, locale):
 
 @pytest.mark.endurance
 def test_a_shared_token_has_no_token_form(site):
-    page = site.open(site.bench.operator, "/account")
+    page = site.open(site.bench.user, "/account")
     expect(page.locator("main")).to_contain_text("signed in with a shared token")
     expect(page.locator("#new-token")).to_have_count(0)
 

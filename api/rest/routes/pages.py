@@ -16,8 +16,11 @@ from api.rest.public_url import get_root
 from workers.common.messages.reason import Reason
 
 WEB = Path(__file__).parents[2] / "web"
-PLAIN_PAGES = {"/": "jobs", "/cluster": "cluster", "/queue": "queue", "/usage": "usage", "/account": "account"}
-"""The template of each page that has no parameters."""
+PLAIN_PAGES = {
+    "/": "jobs", "/cluster": "cluster", "/queue": "queue", "/usage": "usage", "/compare": "compare",
+    "/account": "account", "/teams": "teams", "/users": "users", "/secrets": "secrets", "/audit": "audit",
+}  # fmt: skip
+"""The template of each page that has no path parameters."""
 LANGUAGES = ("en", "zh")
 POLICY = ("default-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data: blob:; frame-ancestors 'none'; "
           "base-uri 'none'; form-action 'self'")  # fmt: skip
@@ -67,12 +70,6 @@ for path, name in PLAIN_PAGES.items():
 def job_page(request: Request, job: str) -> HTMLResponse:
     """Render a job's detail page."""
     return render_page(request, "job", job=job)
-
-
-@files.get("/compare")
-def compare_page(request: Request, job: Annotated[list[str] | None, Query(description="ids")] = None) -> HTMLResponse:
-    """Render the job comparison. Its script reads the job ids from the URL."""
-    return render_page(request, "compare", jobs=job)
 
 
 @files.get("/submit")

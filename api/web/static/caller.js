@@ -6,7 +6,10 @@ import { el, request } from "./muster.js";
 /** The caller, as in GET /v1/whoami. */
 export const caller = JSON.parse(document.getElementById("caller").textContent);
 
-/** Return whether the caller may change a job. */
+/** The name of the shared user token. */
+export const SHARED_USER = "user";
+
+/** Return whether the caller may change a job or a secret. */
 export const canChange = ({ owner, team }) => caller.is_operator || caller.teams[team] === "admin" || owner === caller.name;
 
 /** Return the names of the teams that the caller can see and submit to. */

@@ -21,13 +21,13 @@ let clockOffset = 0;
 /** Return the server time in milliseconds. The browser's clock may be wrong. */
 export const now = () => Date.now() + clockOffset;
 
-/** Send an API request and return the response JSON, or null for 304 Not Modified. Throws ApiError. */
+/** Send an API request and return the response JSON, or null for 204 and 304. Throws ApiError. */
 export async function request(path, { method = "GET", body, headers = {} } = {}) {
   const isPlain = body !== undefined && !(body instanceof Uint8Array);
   if (isPlain) headers = { "Content-Type": "application/json", ...headers };
   const response = await fetch(siteUrl(path), { method, headers, body: isPlain ? JSON.stringify(body) : body });
   clockOffset = (Date.parse(response.headers.get("Date")) || Date.now()) - Date.now();
-  if (response.status === 304) return null;
+  if ([204, 304].includes(response.status)) return null;
   if (response.status === 401) signInAgain();
   const found = await response.json();
   if (!response.ok) throw new ApiError(found);

@@ -3,7 +3,7 @@
 import { fill, words } from "./i18n.js";
 import { cell, el, formatDuration, now, number, poll, request, statusBadge, timestamp } from "./muster.js";
 import { translateMessage } from "./messages.js";
-import { formatAmounts, jobCell, nameCell, priorityCell, stackedRows } from "./tables.js";
+import { formatAmounts, jobCell, nameCell, priorityCell, showQuotas, stackedRows } from "./tables.js";
 
 const secondsUntil = (time) => (new Date(time) - now()) / 1000;
 
@@ -27,20 +27,10 @@ const jobRow = (job) => [
   holdCell(job), cell(formatDuration(Math.max(0, -secondsUntil(job.waiting_since)))), startCell(job),
 ];
 
-function amountsCell(amounts, none = "–") {
-  const lines = formatAmounts(amounts);
-  return cell(lines.length ? lines.map((line) => el("div", {}, line)) : none);
-}
-
-const teamRow = (team) => [
-  nameCell(team.name), amountsCell(team.quota), amountsCell(team.limits, words.team_unlimited), amountsCell(team.allocated),
-  amountsCell(team.borrowed), number(team.weight), number(team.waiting_jobs),
-];
-
 async function refresh() {
   const [queue, teams] = await Promise.all([request("/v1/queue"), request("/v1/teams")]);
   stackedRows("queue", queue.items.map(jobRow), queue.items.map((job) => job.id));
-  stackedRows("teams", teams.items.map(teamRow), teams.items.map((team) => team.name));
+  showQuotas(teams.items);
   const others = queue.total - queue.items.length;
   Object.assign(document.getElementById("others"), { hidden: !others, textContent: fill(words.queue_others, { count: others }) });
 }

@@ -59,6 +59,7 @@ ROUTES = {
         "GET /v1/whoami", "GET /v1/teams", "GET /v1/scheduler", "GET /v1/queue", "GET /v1/usage", "GET /v1/storage",
         "GET /v1/autoscaling",
         "GET /v1/retention", "GET /queue", "GET /usage", "GET /account",
+        "GET /teams", "GET /users", "GET /secrets", "GET /audit",
     ],
     "join token": ["POST /v1/join"],
     "metrics": ["GET /metrics"],
