@@ -81,7 +81,7 @@ from .sdk.join_tokens import JoinToken, JoinTokensMethods, NewJoinToken
 from .sdk.queue import HeldBy, Priority, Queue, QueuedJob, QueueMethods
 from .sdk.secrets import Secret, SecretsMethods
 from .sdk.teams import Policy, SchedulerSettings, Team, TeamsMethods
-from .sdk.usage import Grouping, UsageMethods, UsageReport, UsageRow
+from .sdk.usage import Grouping, ReservedSeries, UsageHistory, UsageMethods, UsageReport, UsageRow
 from .sdk.users import AuditRecord, Identity, Member, NewToken, TeamRole, Token, User, UsersMethods
 from .sdk.webhooks import (
     AllowedPrefix,
@@ -104,11 +104,11 @@ __all__ = [
     "Generation", "Grouping", "HeldBy", "Identity", "Job", "JobOnNode", "JobStorage", "JobWish", "JoinToken",
     "LayoutChoice", "Line", "Member", "MicroBatchReport", "MusterError", "NewJoinToken", "NewToken", "NewWebhook",
     "Newcomer", "Node", "NodeWish", "NonFinite", "NotReachable", "Part", "Phase", "Point", "Policy", "Priority",
-    "Profile", "Queue", "QueuedJob", "Rank", "Replay", "Replays", "Result", "Retention", "RetentionLimits",
-    "RetentionRule", "SchedulerSettings", "Secret", "StepFingerprint", "StorageUsage", "Stretch", "Strike",
-    "Submission", "Team", "TeamRole", "TeamStorage", "Token", "UsageReport", "UsageRow", "User", "Verification",
-    "Webhook", "WebhookEvent", "WebhookFormat", "WebhookLanguage", "WorkerGroup", "changed", "of_script", "read_spec",
-    "with_field",
+    "Profile", "Queue", "QueuedJob", "Rank", "Replay", "Replays", "ReservedSeries", "Result", "Retention",
+    "RetentionLimits", "RetentionRule", "SchedulerSettings", "Secret", "StepFingerprint", "StorageUsage", "Stretch",
+    "Strike", "Submission", "Team", "TeamRole", "TeamStorage", "Token", "UsageHistory", "UsageReport", "UsageRow",
+    "User", "Verification", "Webhook", "WebhookEvent", "WebhookFormat", "WebhookLanguage", "WorkerGroup", "changed",
+    "of_script", "read_spec", "with_field",
 ]  # fmt: skip
 """The public names of `muster.client`."""
 

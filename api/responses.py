@@ -386,6 +386,8 @@ class Stretch(TypedDict):
     name: str
     first: int
     step: int
+    at: Timestamp | None
+    """When the point of `step` was stored."""
     min: float | None
     max: float | None
     mean: float | None

@@ -10,6 +10,7 @@ from typing import Any, Self
 from service.control.state.observation import Capacity, Node
 from service.store.audit import AuditStore
 from service.store.autoscaling import AutoscalingStore
+from service.store.capacity import CapacityStore
 from service.store.cleanup import CleanupStore
 from service.store.cordons import CordonStore
 from service.store.drills import DrillStore
@@ -56,6 +57,7 @@ class Backend:
     outbox: Outbox
     cleanup: CleanupStore
     fingerprints: FingerprintStore
+    capacity_history: CapacityStore
     home: Path
     storage: Storage
     now: Callable[[], datetime]
@@ -74,7 +76,7 @@ class Backend:
             Queries(*engines), RequestStore(truth), CordonStore(truth), AutoscalingStore(truth), DrillStore(truth),
             ProfileStore(truth), TeamStore(truth), QueueStore(truth), UsageStore(truth), IdentityStore(truth),
             AuditStore(truth), SecretStore(truth, home), WebhookStore(truth), Outbox(truth), CleanupStore(engines),
-            FingerprintStore(engines[1]), home, **others,
+            FingerprintStore(engines[1]), CapacityStore(engines[1]), home, **others,
         )  # fmt: skip
 
     @property

@@ -54,6 +54,7 @@ def check_jobs_drills_profiles_and_nodes(client):
     assert misfits(done["result"], sdk.Result) == misfits(broken["failure"], sdk.Failure) == []
     assert [len(node["jobs"]) for node in client.nodes()] == [1]
     assert misfits(client.nodes(), list[sdk.Node]) == []
+    assert misfits(client.usage_history(), sdk.UsageHistory) == []
     assert [len(drill["strikes"]) for drill in client.drills("j1")] == [1]
     assert misfits(client.drills("j1"), list[sdk.Drill]) == []
     assert [profile["steps"] for profile in client.profiles("j1")] == [5]

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any, Literal, TypedDict
 
 from ..connection import Connection, drop_none, quote_segment
+from ..responses import SentenceParts
 from .queue import Priority
 
 Policy = Literal["elastic", "fifo"]
@@ -28,6 +29,7 @@ class Team(TypedDict):
     waiting_jobs: int
     warnings: list[str]
     """Likely mistakes in the quota or the limits, given the cluster's current nodes."""
+    warnings_parts: list[SentenceParts]
 
 
 class SchedulerSettings(TypedDict):

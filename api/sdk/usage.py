@@ -36,6 +36,23 @@ class UsageReport(TypedDict):
     items: list[UsageRow]
 
 
+class ReservedSeries(TypedDict):
+    """A team's mean reservation of one resource per bucket. The team None is the sum of all other teams."""
+
+    team: str | None
+    resource: str
+    values: list[float]
+
+
+class UsageHistory(TypedDict):
+    """Means per bucket, by Ray resource name, with memory in bytes. A capacity that was not recorded is None."""
+
+    since: Timestamp
+    bucket_seconds: float
+    reserved: list[ReservedSeries]
+    capacity: dict[str, list[float | None]]
+
+
 class UsageMethods(Connection):
     """Methods of `Client` for usage reports."""
 
@@ -54,7 +71,14 @@ class UsageMethods(Connection):
         """Get the report of `usage` as a CSV file, in UTF-8 with a byte order mark."""
         return self._send("GET", "/v1/usage", params=_build_query(since, until, by, team) | {"format": "csv"}).content
 
+    def usage_history(
+        self, *, since: Time | None = None, until: Time | None = None, team: str | None = None, buckets: int = 120
+    ) -> UsageHistory:
+        """Get the teams' reserved resources and the cluster's capacity in `buckets` equal parts of a period."""
+        query = _build_query(since, until, None, team) | {"buckets": buckets}
+        return self._call("GET", "/v1/usage/history", params=query)
 
-def _build_query(since: Time | None, until: Time | None, by: Grouping, team: str | None) -> dict[str, str]:
+
+def _build_query(since: Time | None, until: Time | None, by: Grouping | None, team: str | None) -> dict[str, str]:
     given = drop_none(since=since, until=until, by=by, team=team)
     return {name: value.isoformat() if isinstance(value, date) else value for name, value in given.items()}

@@ -127,7 +127,7 @@ def _check_quota_within_limits(team: Team) -> Iterator[Json]:
             yield field_error(f"quota.{format_resource(resource)}", written, problem)
 
 
-def find_warnings(team: Team, teams: Mapping[str, Team], capacity: Capacity) -> Iterator[str]:
+def find_warnings(team: Team, teams: Mapping[str, Team], capacity: Capacity) -> Iterator[Reason]:
     """Yield likely mistakes in a team's quota and limits. They are not errors, because the cluster may grow."""
     nodes = [node for node in capacity.nodes if node.is_alive]
     if not nodes:
@@ -136,12 +136,10 @@ def find_warnings(team: Team, teams: Mapping[str, Team], capacity: Capacity) -> 
         total = sum(node.total.get(resource, 0.0) for node in nodes)
         promised = sum(each.quota.get(resource, 0.0) for each in teams.values())
         if not total:
-            yield f"no node has the resource {format_resource(resource)!r}; `muster nodes` lists the resources"
+            yield Reason.of("quota_resource_absent", name=repr(format_resource(resource)))
         elif team.quota.get(resource) and round(promised * UNIT) > round(total * UNIT):
-            yield (
-                f"the quotas of all teams add up to {format_amount(resource, promised)}, but the cluster has "
-                f"{format_amount(resource, total)}, so they cannot all be guaranteed"
-            )
+            amounts = {"promised": format_amount(resource, promised), "total": format_amount(resource, total)}
+            yield Reason.of("quota_above_capacity", **amounts)
 
 
 def check_priority(priority: Priority, team: Team) -> list[Json]:

@@ -123,6 +123,7 @@ class Reconciler:
         self._scheduler.review_suspensions(now)
         self._end_orphans(now)
         self._retention.prune(now)
+        self._stores.capacity_history.record_nodes(capacity.nodes, now)
 
     def _update_offers(self, capacity: Capacity, now: datetime) -> set[str]:
         return self._scheduler.update_offers(capacity, self._provisioner.unserved, now)

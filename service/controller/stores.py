@@ -9,6 +9,7 @@ from typing import Self
 from service.controller.storage_tasks import InlineExecutor, StoragePending, StorageTasks
 from service.store.autoscaling import AutoscalingStore
 from service.store.bulk import BulkStore
+from service.store.capacity import CapacityStore
 from service.store.cordons import CordonStore
 from service.store.drills import DrillStore
 from service.store.engine import Engines
@@ -37,6 +38,7 @@ class Stores:
     usage: UsageStore
     secrets: SecretStore
     retention: RetentionStore
+    capacity_history: CapacityStore
     storage: Storage
     """Used only through `tasks`, or in another thread."""
     storage_name: str
@@ -71,7 +73,7 @@ class Stores:
         stores = cls(
             jobs, points, CordonStore(truth), AutoscalingStore(truth), DrillStore(truth), ProfileStore(truth),
             TeamStore(truth), UsageStore(truth), SecretStore(truth, home or Path(name).parent), RetentionStore(truth),
-            storage, name, tasks,
+            CapacityStore(bulk), storage, name, tasks,
         )  # fmt: skip
         if storage.is_remote:
             stores.nonce()  # request it now, so that the first launch has it

@@ -55,3 +55,11 @@ lines = Table(
     sqlite_autoincrement=True,  # never reuse an id: readers ask for the lines after the last id they have seen
 )  # fmt: skip
 Index("ix_lines_job", lines.c.job, lines.c.id)
+
+capacity_changes = Table(
+    "capacity_changes", bulk_metadata,
+    Column("at", sa.Double, primary_key=True, autoincrement=False),  # Unix seconds, as in usage_records
+    Column("total", sa.JSON, nullable=False),  # by Ray resource name
+)  # fmt: skip
+
+BULK_JOB_TABLES = tuple(table for table in bulk_metadata.sorted_tables if "job" in table.c)

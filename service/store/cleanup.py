@@ -16,7 +16,7 @@ from sqlalchemy import Connection
 from service.control.state.job import OVER
 from service.errors import Conflict
 from service.store import tables as t
-from service.store.bulk_tables import bulk_metadata
+from service.store.bulk_tables import BULK_JOB_TABLES
 from service.store.engine import Engines, reading, writing, writing_in_turn
 from service.store.inputs import InputStore
 from service.store.logs import measure_lines
@@ -79,7 +79,7 @@ class CleanupStore:
 
     def purge_records(self, job: str) -> None:
         """Delete a job's metrics and logs, in short transactions."""
-        for table in bulk_metadata.sorted_tables:
+        for table in BULK_JOB_TABLES:
             while self._delete_batch(table, job):
                 time.sleep(BATCH_PAUSE_SECONDS)
 

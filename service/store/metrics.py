@@ -37,7 +37,7 @@ class Series:
 def find_points(connection: Connection, job: str, series: Series) -> Rows:
     """Return raw points or downsampled buckets.
 
-    A point is {name, step, value, generation, at}, and a bucket is {name, first, step, min, max, mean, count,
+    A point is {name, step, value, generation, at}, and a bucket is {name, first, step, at, min, max, mean, count,
     nan_count}. Values may be infinite or NaN. The aggregates skip NaN points, and are NaN if there are no others.
     """
     # List the metrics explicitly: the key is (job, name, step), so a step range needs the name to use the index.
@@ -53,7 +53,10 @@ def find_points(connection: Connection, job: str, series: Series) -> Rows:
     span = _span(connection, where, names)
     if span is None:
         return []
-    rows = connection.execute(_in_buckets(job, names, span, series.buckets)).mappings()
+    sums = _in_buckets(job, names, span, series.buckets).subquery()
+    at = sa.select(points.c.at).where(points.c.job == job, points.c.name == sums.c.name, points.c.step == sums.c.step)
+    timed = sa.select(sums, at.scalar_subquery().label("at")).order_by(sums.c.name, sums.c.step)
+    rows = connection.execute(timed).mappings()
     return [_build_bucket(row) for row in rows]
 
 
@@ -108,7 +111,7 @@ def _build_bucket(row: RowMapping) -> dict[str, Any]:
         mean = low + high  # SQLite sums inf and -inf to NULL, which the sum over blocks then skips
     else:
         mean = row["total"] / valued
-    place = {key: row[key] for key in ("name", "first", "step")}
+    place = {key: row[key] for key in ("name", "first", "step", "at")}
     return place | {"min": low, "max": high, "mean": mean, "count": row["count"], "nan_count": row["count"] - valued}
 
 
@@ -147,7 +150,7 @@ def _in_buckets(job: str, names: Sequence[str], span: tuple[int, int], most: int
             sa.func.min(parts.c.least).label("min"), sa.func.max(parts.c.most).label("max"),
             sa.func.sum(parts.c.total).label("total"), sa.func.sum(parts.c.valued).label("valued"),
             sa.func.sum(parts.c.count).label("count"),
-        ).group_by(parts.c.name, bucket).order_by(parts.c.name, bucket)
+        ).group_by(parts.c.name, bucket)
     )  # fmt: skip
 
 

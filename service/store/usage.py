@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import chain
 from threading import Lock
 from typing import Any, Literal
 
@@ -20,6 +21,7 @@ from service.store import tables as t
 from service.store.engine import reading
 from service.store.tables.accounting import usage_records as records
 from service.store.tables.accounting import usage_totals as totals
+from service.store.time_buckets import TimeBuckets
 from workers.common.spec.model import Resources
 
 Account = tuple[str, str, str]
@@ -129,6 +131,28 @@ class UsageStore:
                     group = usage[tuple(getattr(live, name) for name in GROUP_COLUMNS[by])]
                     group[live.resource] = group.get(live.resource, 0.0) + live.amount * overlap
         return dict(usage)
+
+    def find_start(self, now: datetime) -> float:
+        """Return when the first reservation began, in Unix seconds, or now if there has been none."""
+        with reading(self._engine) as connection:
+            first: float = connection.scalar(sa.select(sa.func.min(records.c.started))) or now.timestamp()
+            return min([first, *(live.started for live in _load_reservations(connection, now))])
+
+    def load_history(
+        self, buckets: TimeBuckets, now: datetime, teams: Collection[str] | None
+    ) -> dict[tuple[str | None, str], list[float]]:
+        """Return the mean reservation per bucket by (team, resource). Teams outside `teams` are summed under None."""
+        past = sa.select(*records.c["team", "resource", "amount", "started", "ended"])
+        past = past.where(records.c.ended > buckets.start, records.c.started < buckets.end)
+        means: dict[tuple[str | None, str], list[float]] = defaultdict(lambda: [0.0] * buckets.count)
+        with reading(self._engine) as connection:
+            running = [(live.team, live.resource, live.amount, live.started, now.timestamp())
+                       for live in _load_reservations(connection, now)]  # fmt: skip
+            for team, resource, amount, started, ended in chain(running, connection.execute(past)):
+                key = team if teams is None or team in teams else None, resource
+                for index, fraction in buckets.split_interval(started, ended):
+                    means[key][index] += amount * fraction
+        return dict(means)
 
 
 def record_host_usage(connection: Connection, job: Job, host: Host, now: datetime) -> None:

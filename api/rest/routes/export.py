@@ -17,12 +17,14 @@ from urllib.parse import quote
 
 from fastapi import APIRouter, Query, Response
 from fastapi.encoders import jsonable_encoder
+from fastapi.responses import StreamingResponse
 
 from api.csv_text import format_csv
 from api.responses import TERMINAL_PHASES
 from api.rest.backend import Back
 from api.rest.export_checkpoint import require_checkpoint, select_checkpoint
 from api.rest.problems import Problem, describe_response
+from api.rest.routes.job_parts import Number, Search
 from api.rest.schemas import Rows
 from api.rest.spooling import Spool, start_download
 from service.backend import Backend
@@ -93,6 +95,15 @@ def export(
         parameter = f'filename="{name}"' if quote(name) == name else f"filename*=utf-8''{quote(name)}"
         headers = {"Content-Disposition": f"attachment; {parameter}", "Muster-Weights": "included" if entry else "none"}
         return start_download(write, lock.pop_all(), "application/zip", headers)
+
+
+@router.get("/v1/jobs/{job}/logs/download", response_class=Response, responses=describe_response("text/plain", "A log"))
+def download_logs(job: str, back: Back, rank: Number = None, search: Search = "") -> Response:
+    """Download all matching log lines as text, each after its time, generation and rank."""
+    back.queries.etag(job)  # raises for an unknown job
+    name = job if rank is None else f"{job}-rank{rank}"
+    headers = {"Content-Disposition": f'attachment; filename="{name}.log"', "X-Content-Type-Options": "nosniff"}
+    return StreamingResponse(_encode_logs(back, job, rank, search), media_type="text/plain", headers=headers)
 
 
 @router.get("/v1/jobs/{job}/export/formats")
@@ -231,11 +242,11 @@ def _encode_metrics(back: Backend, job: str, names: Iterable[str]) -> Iterator[b
             after = rows[-1]["step"]
 
 
-def _encode_logs(back: Backend, job: str) -> Iterator[bytes]:
+def _encode_logs(back: Backend, job: str, rank: int | None = None, search: str = "") -> Iterator[bytes]:
     """Yield the log in pages, each line after its time, generation and rank. Later lines are omitted."""
     newest = back.queries.lines(job, Wanted(is_newest=True, limit=1), None, None)
-    wanted = Wanted(before=newest[0]["id"] + 1 if newest else 0, limit=LOG_PAGE)
-    while rows := back.queries.lines(job, wanted, None, None):
+    wanted = Wanted(before=newest[0]["id"] + 1 if newest else 0, search=search, limit=LOG_PAGE)
+    while rows := back.queries.lines(job, wanted, rank, None):
         yield "".join(map(_format_line, rows)).encode()
         wanted = replace(wanted, after=rows[-1]["id"])
 

@@ -16,6 +16,7 @@ router = APIRouter()
 After = Annotated[int, Query(ge=0, lt=1 << 53, description="return rows after this id")]
 Step = Annotated[int | None, Query(ge=0, lt=MAX_NUMBER)]
 Number = Annotated[int | None, Query(ge=0, lt=MAX_NUMBER)]
+Search = Annotated[str, Query(max_length=200, description="case-insensitive substring")]
 FLOATS = ("value", "min", "max", "mean")
 
 
@@ -81,7 +82,7 @@ def logs(
     back: Back,
     rank: Number = None,
     generation: Number = None,
-    search: Annotated[str, Query(max_length=200, description="case-insensitive substring")] = "",
+    search: Search = "",
     after: After = 0,
     before: Annotated[int | None, Query(ge=0, lt=1 << 53)] = None,
     tail: Annotated[bool, Query(description="return the last matching lines")] = False,

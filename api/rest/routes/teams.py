@@ -121,11 +121,12 @@ def describe_teams(back: Backend, names: Collection[str] | None) -> list[TeamVie
         if names is None or team.name in names:
             used = allocated.get(team.name, {})
             excess = {name: round(used.get(name, 0.0) - team.quota.get(name, 0.0), 6) for name in sorted(guaranteed)}
+            warnings = list(find_warnings(team, teams, capacity))
             views.append(TeamView(
                 name=team.name, quota=team.quota, limits=team.limits, weight=team.weight,
                 max_priority=team.max_priority, allocated=used, waiting_jobs=waiting[team.name],
                 borrowed={name: amount for name, amount in excess.items() if amount > 0},
-                warnings=list(find_warnings(team, teams, capacity)),
+                warnings=warnings, warnings_parts=[warning.parts for warning in warnings],
             ))  # fmt: skip
     return views
 

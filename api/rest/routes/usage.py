@@ -16,6 +16,7 @@ from api.sdk import usage as sdk
 from service.backend import Backend
 from service.control.state.teams import Amounts
 from service.errors import InvalidFields
+from service.store.time_buckets import TimeBuckets
 from service.store.usage import GROUP_COLUMNS, Grouping
 from workers.common.messages.reason import Reason
 from workers.common.spec.errors import field_error
@@ -46,6 +47,19 @@ class UsageView(BaseModel):
     items: list[UsageRowView]
 
 
+class ReservedView(derive_model(sdk.ReservedSeries)):  # type: ignore[misc]
+    """A team's mean reservation of one resource per bucket. A null `team` is the sum of all other teams."""
+
+
+class UsageHistoryView(BaseModel):
+    """Means per bucket, by Ray resource name, with memory in bytes. A capacity that was not recorded is null."""
+
+    since: datetime
+    bucket_seconds: float
+    reserved: list[ReservedView]
+    capacity: dict[str, list[float | None]]
+
+
 @router.get("/v1/usage", response_model=UsageView, responses=describe_response("text/csv", "The usage report"))
 def get_usage(
     back: Back, caller: Caller, since: Time = None, until: Time = None, by: Grouping = "user",
@@ -54,6 +68,34 @@ def get_usage(
 ) -> UsageView | Response:  # fmt: skip
     """Get the resource-hours of the caller's teams, including deleted jobs. Running ranks count up to now."""
     now = back.now()
+    start, end = _parse_period(since, until, now)
+    usage = back.usage.sum_usage(by, start or EPOCH, end, now, _select_teams(back, caller, team))
+    report = UsageView(since=start, until=end, by=by, items=[_build_row(key, usage[key]) for key in sorted(usage)])
+    if format == "json":
+        return report
+    headers = {"Content-Disposition": 'attachment; filename="usage.csv"'}
+    return Response(_write_csv(report), media_type="text/csv", headers=headers)
+
+
+@router.get("/v1/usage/history")
+def get_usage_history(
+    back: Back, caller: Caller, since: Time = None, until: Time = None,
+    team: Annotated[str | None, Query(description="name only this team")] = None,
+    buckets: Annotated[int, Query(ge=1, le=1000, description="number of equal parts of the period")] = 120,
+) -> UsageHistoryView:  # fmt: skip
+    """Get the teams' reserved resources and the cluster's capacity over time. Other teams are summed without a name."""
+    now = back.now()
+    start, end = _parse_period(since, until, now)
+    start = start or min(end, datetime.fromtimestamp(back.usage.find_start(now), UTC))
+    period = TimeBuckets(start.timestamp(), end.timestamp(), buckets)
+    means = back.usage.load_history(period, now, _select_teams(back, caller, team))
+    reserved = [ReservedView(team=name, resource=resource, values=values) for (name, resource), values in means.items()]
+    reserved.sort(key=lambda series: (series.team is None, series.team, series.resource))
+    capacity = back.capacity_history.load_history(period, now)
+    return UsageHistoryView(since=start, bucket_seconds=period.width, reserved=reserved, capacity=capacity)
+
+
+def _parse_period(since: str | None, until: str | None, now: datetime) -> tuple[datetime | None, datetime]:
     start = None if since is None else parse_time("since", since, now, INVALID_TIME)
     end = now if until is None else parse_time("until", until, now, INVALID_TIME)
     if start is not None and start >= end:
@@ -61,12 +103,7 @@ def get_usage(
             "time_not_before", field="now" if until is None else "until", then=f"{end:%Y-%m-%d %H:%M:%S}"
         )
         raise InvalidFields(field_error("since", since, problem))
-    usage = back.usage.sum_usage(by, start or EPOCH, end, now, _select_teams(back, caller, team))
-    report = UsageView(since=start, until=end, by=by, items=[_build_row(key, usage[key]) for key in sorted(usage)])
-    if format == "json":
-        return report
-    headers = {"Content-Disposition": 'attachment; filename="usage.csv"'}
-    return Response(_write_csv(report), media_type="text/csv", headers=headers)
+    return start, end
 
 
 def _select_teams(back: Backend, caller: Principal, team: str | None) -> frozenset[str] | None:

@@ -45,7 +45,7 @@ POLICIES = {
 
 JOB_READS = (
     "advice answers checkpoints drills epochs events export export/formats generations layouts logs metrics newcomers "
-    "profiles profiles/{number} ranks stream weights diff fingerprints replays replay/inputs"
+    "profiles profiles/{number} ranks stream weights diff fingerprints replays replay/inputs logs/download"
 )
 ROUTES = {
     "public": [
@@ -59,7 +59,7 @@ ROUTES = {
         "GET /v1/whoami", "GET /v1/teams", "GET /v1/scheduler", "GET /v1/queue", "GET /v1/usage", "GET /v1/storage",
         "GET /v1/autoscaling",
         "GET /v1/retention", "GET /queue", "GET /usage", "GET /account",
-        "GET /teams", "GET /users", "GET /secrets", "GET /audit",
+        "GET /teams", "GET /users", "GET /secrets", "GET /audit", "GET /v1/usage/history",
     ],
     "join token": ["POST /v1/join"],
     "metrics": ["GET /metrics"],

@@ -33,6 +33,7 @@ OUTLIVE_THEIR_JOB = {"tombstones", "usage_records", "webhook_deliveries"}
 DATA = b"rows" * 100
 DIGEST = bundle.digest_of(DATA)
 slow = pytest.mark.slow
+BULK_TABLES = bulk_metadata.tables.keys() - {"capacity_changes"}
 
 
 @pytest.fixture
@@ -72,7 +73,7 @@ def fill(bench, **changes):
 def find_traces(bench, job):
     """Return the tables and the paths that mention a job."""
     tables = [(bench.engine, table) for table in cleanup.JOB_TABLES]
-    tables += [(bench.bulk_engine, table) for table in bulk_metadata.sorted_tables]
+    tables += [(bench.bulk_engine, table) for table in bulk_metadata.sorted_tables if table.name in BULK_TABLES]
     found = {table.name for engine, table in tables if select(engine, sa.select(table).where(table.c.job == job))}
     return found | {path.parent.name for path in bench.backend.home.rglob(f"*{job}")}
 
@@ -97,10 +98,10 @@ def test_deletion_removes_all_rows_and_files_of_one_job(both, monkeypatch):
     monkeypatch.setattr(cleanup, "BATCH_ROWS", 250)
     monkeypatch.setattr(cleanup, "BATCH_PAUSE_SECONDS", 0)
     job, other = fill(both, name="训练 [a]*"), fill(both)
-    everything = {table.name for table in cleanup.JOB_TABLES} | {*bulk_metadata.tables, "jobs", "tensorboard"}
+    everything = {table.name for table in cleanup.JOB_TABLES} | {*BULK_TABLES, "jobs", "tensorboard"}
     assert find_traces(both, job) == everything
     assert both.user.delete(f"/v1/jobs/{job}").json() == {"id": job, "name": "训练 [a]*"}
-    assert find_traces(both, job) == {*bulk_metadata.tables, "jobs", "tensorboard"}, "the request does no bulk work"
+    assert find_traces(both, job) == {*BULK_TABLES, "jobs", "tensorboard"}, "the request does no bulk work"
     assert both.user.get(f"/v1/jobs/{job}").status_code == both.user.delete(f"/v1/jobs/{job}").status_code == 404
     purge_deleted_jobs(both.backend)
     assert (find_traces(both, job), find_traces(both, other)) == (set(), everything)
