@@ -73,7 +73,7 @@ def test_non_finite_metrics_are_named_and_terminal_colors_are_stripped(tmp_path:
         page.wait_for_selector(".textpoint text", state="attached")
         for label, mark in {"down: job -inf": "-inf", "gap: job nan": "nan", "loss: job 3": "inf"}.items():
             expect(page.get_by_role("img", name=label).locator(".textpoint text")).to_have_text([mark])
-        expect(page.locator("#logs div:visible")).to_have_text(["1/? <b>ok �]0;title�"])
+        expect(page.locator("#logs div:visible")).to_have_text([re.compile(r":00\s[AP]M 1/\? <b>ok �]0;title�$")])
         expect(page.locator("#reason, #failure pre.bad")).to_have_text(["ValueError"] * 2)
         page.goto(f"{url}/compare?job={job}&job={other}")
         expect(page.locator("#compared td.number")).to_have_text(["3", "-inf", "nan", "inf", "–", "–", "–", "1"])

@@ -58,7 +58,7 @@ def test_an_operator_creates_limits_and_deletes_a_team(site, locale):
         page.locator("#quota .strong").click()
 
     save("quota", CPU="2.5", memory="1.5")
-    expect(page.locator("#warnings")).to_contain_text("cpu=2.5")
+    expect(page.locator("#warnings")).to_contain_text("add up to cpu=2.5" if locale == "en" else "合计为 cpu=2.5")
     save("limits", CPU="0")
     expect(page.locator("#notice")).to_contain_text("quota.cpu")
     save("quota", CPU="")

@@ -77,6 +77,8 @@ def check_page(page, name):
     assert page.locator("main img").count() == 0
     assert not re.search("undefined|NaN|null", page.locator("main").inner_text())
     page.set_viewport_size({"width": 375, "height": 700})
+    for chart in page.locator(".chart:visible").all():  # Plotly resizes asynchronously
+        expect(chart.locator(".main-svg").first).to_have_attribute("width", re.compile(r"^3\d\d\b"))
     page.screenshot(path=SHOTS / f"{name}-phone.png", full_page=True)
     assert page.evaluate("document.documentElement.scrollWidth") <= 375
 
@@ -111,6 +113,7 @@ def test_usage_is_grouped_filtered_and_downloaded(site, locale):
     page = site.open(site.carol, "/usage", locale)
     cells = page.locator("#usage tbody tr").first.locator("td")
     expect(cells).to_have_text(["vision", "alice", "0.00", "0.00", "6.00", "0.00"])
+    expect(page.locator(".legend span")).to_have_text(["vision"])
     page.locator("#by").select_option("job")
     expect(cells.nth(2)).to_contain_text(MARKUP)
     expect(page.locator("#storage")).to_contain_text("vision")

@@ -1,8 +1,8 @@
 // Plotly charts of metrics by step or time: one chart per metric, one curve per job.
 
 import { words } from "./i18n.js";
-import { el, formatNumber } from "./muster.js";
-import { smooth } from "./history.js";
+import { el, formatNumber, patch } from "./muster.js";
+import { measureThroughput, smooth } from "./history.js";
 import { view } from "./view.js";
 
 const SYMBOLS = { lost: "x", left: "circle-open", came: "triangle-up", restarted: "square", anomaly: "hexagram" };
@@ -13,44 +13,74 @@ const MAX_DRAWN_MARKS = 30;
 const NON_FINITE_HEIGHTS = { inf: 0.96, nan: 0.5, "-inf": 0.04 };
 const charts = new Map();
 // Adding a chart makes the others narrower: each is redrawn in its new width.
-const widths = new ResizeObserver((entries) => entries.forEach(({ target }) => target.data && Plotly.Plots.resize(target)));
-const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
+const widths = new ResizeObserver((entries) => entries.forEach(({ target }) => target.data && target.clientWidth && Plotly.Plots.resize(target)));
+export const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 
 function chartFor(name) {
   if (!charts.has(name)) {
     const chart = el("div", { className: "chart", role: "img" });
-    document.getElementById("charts").append(el("section", { className: "card" }, el("h2", {}, name), chart));
+    document.getElementById("charts").append(el("section", { className: "card" }, el("h2", {}, name), chart, el("p", { className: "legend" })));
     charts.set(name, { chart, make: null });
     widths.observe(chart);
   }
   return charts.get(name);
 }
 
-/** Draw a chart. `make` returns {traces, axis, summary, isLog, lines} and is called again when the theme or chart options change. */
-function draw(name, make) {
+/** Remove all charts except those with these names. */
+export function keepCharts(names) {
+  for (const [name, { chart }] of charts) {
+    if (names.includes(name)) continue;
+    widths.unobserve(chart);
+    Plotly.purge(chart);
+    chart.parentElement.remove();
+    charts.delete(name);
+  }
+}
+
+/** Escape a trace's name, which Plotly reads as HTML. */
+export const escapeLabel = (text) => text.replaceAll("&", "&amp;").replaceAll("<", "&lt;").replaceAll(">", "&gt;");
+
+/** Return a range of ±10 % around a constant series. Plotly's own is ±1, on which 0.002 looks like 0. */
+function fitConstant(traces, isLog) {
+  const values = traces.filter((trace) => !trace.yaxis).flatMap((trace) => trace.y).filter(Number.isFinite), [first] = values;
+  // The means of equal values differ by rounding errors.
+  if (!first || (isLog && first < 0) || values.some((value) => Math.abs(value / first - 1) > 1e-9)) return {};
+  const range = [first - Math.abs(first) / 10, first + Math.abs(first) / 10];
+  return { range: isLog ? range.map(Math.log10) : range };
+}
+
+/** Draw a chart. `make` is called again when the theme or chart options change. Its `legend` holds {label, tone} items. */
+export function draw(name, make) {
   const entry = chartFor(name);
   entry.make = make;
-  const { traces, axis, summary, isLog = false, lines = [] } = make();
+  const { traces, axis, summary, isLog = false, lines = [], legend = [], hovermode = "closest", xaxis = {}, yaxis = fitConstant(traces, isLog) } = make();
   const grid = { gridcolor: color("line"), zeroline: false, automargin: true };
   const layout = {
     margin: { l: 52, r: 12, t: 12, b: 36 }, showlegend: false, paper_bgcolor: "transparent", plot_bgcolor: "transparent",
-    font: { color: color("soft") }, hoverlabel: { align: "left" }, hovermode: "closest",
-    xaxis: { ...grid, title: { text: axis } }, yaxis: { ...grid, type: isLog ? "log" : "linear" },
+    font: { color: color("soft") }, hoverlabel: { align: "left", namelength: -1 }, hovermode,
+    xaxis: { ...grid, title: { text: axis }, ...xaxis }, yaxis: { ...grid, type: isLog ? "log" : "linear", exponentformat: "e", ...yaxis },
     yaxis2: { overlaying: "y", range: [0, 1], fixedrange: true, visible: false },
     shapes: lines.map((x) => ({ type: "line", x0: x, x1: x, yref: "paper", y0: 0, y1: 1, line: { width: 1, dash: "dot", color: color("soft") } })),
   };
   entry.chart.setAttribute("aria-label", `${name}: ${summary}`);
+  // Plotly's own legend would take its space from the plot.
+  patch(entry.chart.nextElementSibling, legend.map(({ label, tone }) => el("span", {}, el("i", { className: "swatch", style: `background:var(--${tone})` }), label)));
   Plotly.react(entry.chart, traces, layout, { displayModeBar: false });
 }
 
 /** Return the horizontal axis: steps, or times in the unit that fits the longest job. */
 function scaleOf(lines) {
   if (view.x === "step") return { axis: words.step, of: (line, step) => step };
-  const longest = Math.max(...lines.map((line) => line.clock(line.points.at(-1).step) ?? 0));
+  const { axis, size } = chooseTimeAxis(Math.max(...lines.map((line) => line.clock(line.points.at(-1).step) ?? 0)));
+  return { axis, of: (line, step) => line.clock(step) / size };
+}
+
+/** Return the title of an axis of `longest` seconds, and the size of its unit in seconds. */
+function chooseTimeAxis(longest) {
   const [unit, size] = UNITS.find(([, seconds]) => longest >= 3 * seconds) ?? UNITS.at(-1);
   const format = new Intl.NumberFormat(document.documentElement.lang, { style: "unit", unit, unitDisplay: "short" });
   const name = format.formatToParts(2).find(({ type }) => type === "unit").value;
-  return { axis: `${words.time} (${name})`, of: (line, step) => line.clock(step) / size };
+  return { axis: `${words.time} (${name})`, size };
 }
 
 /** Return one job's traces. Alternate curves are dashed because bitwise-identical jobs overlap exactly. */
@@ -66,7 +96,7 @@ function curve(line, scale, isAlone, index) {
   });
   return [
     ...(isAlone ? [shadeRange(line.points, x, ink)] : []),
-    { x, y, mode: sizes.some(Boolean) ? "lines+markers" : "lines", marker: { size: sizes, opacity: 1 }, line: { color: ink, width: 2, dash: index % 2 ? "dash" : "solid" }, name: line.label, hovertemplate: `%{y:.4g}<extra>${line.label}</extra>` },
+    { x, y, mode: sizes.some(Boolean) ? "lines+markers" : "lines", marker: { size: sizes, opacity: 1 }, line: { color: ink, width: 2, dash: index % 2 ? "dash" : "solid" }, name: escapeLabel(line.label), hovertemplate: "%{y:.4g}" },
     {
       x: kept.map((mark) => scale.of(line, mark.step)), y: near, mode: "markers", hovertemplate: "%{text}<extra></extra>",
       text: kept.map((mark) => wrapText(`${words.step} ${mark.step}: ${mark.text}`)),
@@ -101,7 +131,7 @@ function markNonFinite(line, scale, ink) {
       mode: "markers+text", marker: { symbol: "diamond", size: 9, color: ink },
       text: points.map((_, at) => (at ? "" : kind)), textposition: kind === "inf" ? "bottom center" : "top center", textfont: { color: ink },
       customdata: points.map(({ first, step }) => (first === step ? `${step}` : `${first}–${step}`)),
-      hovertemplate: `${words.step} %{customdata}: ${kind}<extra>${line.label}</extra>`,
+      hovertemplate: `${words.step} %{customdata}: ${kind}`, name: escapeLabel(line.label),
     }];
   });
 }
@@ -114,12 +144,13 @@ export const lossFirst = (one, other) => (other === "loss") - (one === "loss");
 
 /** Draw one chart per metric. `metrics` maps each name to one {label, tone, points, marks, clock} per job. */
 export function drawCurves(metrics) {
+  const hasLegend = new Set(Object.values(metrics).flat().map((line) => line.label)).size > 1;
   for (const [name, lines] of Object.entries(metrics).sort(([one], [other]) => lossFirst(one, other))) {
     draw(name, () => {
       const scale = scaleOf(lines), isAlone = lines.length === 1;
       const summary = lines.map((line) => `${line.label} ${line.points.at(-1).non_finite.mean ?? formatNumber(line.points.at(-1).mean)}`).join(", ");
       const marked = isAlone && lines[0].marks.length <= MAX_DRAWN_MARKS ? lines[0].marks.map((mark) => scale.of(lines[0], mark.step)) : [];
-      return { traces: lines.flatMap((line, index) => curve(line, scale, isAlone, index)), axis: scale.axis, summary, isLog: view.isLog, lines: marked };
+      return { traces: lines.flatMap((line, index) => curve(line, scale, isAlone, index)), axis: scale.axis, summary, isLog: view.isLog, lines: marked, legend: hasLegend ? lines : [] };
     });
   }
 }
@@ -131,18 +162,17 @@ export function byName(points) {
   return found;
 }
 
-/** Draw each generation's throughput as a bar that spans its steps. */
-export function drawThroughput(generations, job) {
-  const stepCount = (item) => (item.ended_step ?? job.step) - item.from_step;
-  const started = generations.filter((item) => item.live_at && stepCount(item) > 0);
-  if (!started.length) return;
-  const throughput = started.map((item) => (1000 * stepCount(item)) / (new Date(item.ended_at ?? job.as_of) - new Date(item.live_at)));
+/** Draw the throughput over time, from the metric with the most buckets. */
+export function drawThroughput(generations, job, metrics) {
+  const [points = []] = Object.values(metrics).sort((one, other) => other.length - one.length);
+  const windows = measureThroughput(generations, job, points), last = windows.findLast(({ rate }) => rate > 0);
+  if (!last) return;
+  const { axis, size } = chooseTimeAxis(windows.at(-1).end);
   draw(words.throughput, () => ({
-    axis: words.step, summary: throughput.map(formatNumber).join(", "), traces: [{
-      type: "bar", x: started.map((item) => item.from_step + stepCount(item) / 2), width: started.map(stepCount), y: throughput,
-      text: started.map((item) => `${item.hosts.length}`), textposition: "inside", insidetextfont: { color: color("card") },
-      customdata: started.map((item) => `${item.hosts.length} ${words.ranks}`),
-      hovertemplate: "%{y:.3g}/s<br>%{customdata}<extra></extra>", marker: { color: color("busy"), line: { width: 1, color: color("card") } },
+    axis, summary: formatNumber(last.rate), yaxis: { rangemode: "tozero" }, traces: [{
+      x: windows.flatMap(({ begin, end }) => [begin / size, end / size]), y: windows.flatMap(({ rate }) => [rate, rate]),
+      customdata: windows.flatMap(({ ranks }) => [ranks, ranks]), mode: "lines", line: { color: color("busy"), width: 2 },
+      hovertemplate: `${words.rate}: %{y:.3g}<br>${words.ranks}: %{customdata}<extra></extra>`,
     }],
   }));
 }

@@ -1,9 +1,10 @@
 // Cluster page: node autoscaling, resource usage per node and job, accelerators, labels, and the queue of waiting jobs.
 
 import { fill, words } from "./i18n.js";
-import { confirm, el, formatDuration, notice, now, once, patch, poll, request, role, timestamp } from "./muster.js";
+import { attempt, confirm, el, formatDuration, notice, now, once, patch, poll, request, role, timestamp } from "./muster.js";
 import { refreshAutoscaling } from "./autoscaling.js";
 import { translateMessage } from "./messages.js";
+import { drawReservations } from "./reservations.js";
 import { siteUrl } from "./urls.js";
 
 const GIB = 2 ** 30, STALE_SECONDS = 10;
@@ -106,4 +107,13 @@ async function refresh() {
   show("waits", jobs.jobs.map(waiting), words.node_nothing_waits);
 }
 
+const period = document.getElementById("period");
+
+async function refreshHistory() {
+  const since = period.value, history = await request(`/v1/usage/history?since=${since}`);
+  if (since === period.value) drawReservations(history);  // responses can arrive out of order
+}
+
+period.addEventListener("change", () => attempt(refreshHistory));
 poll(refresh, 2);
+poll(refreshHistory, 30);

@@ -1,7 +1,7 @@
 // Comparison page: a table of results and differing spec fields, and overlaid metric charts.
 
 import { fill, words } from "./i18n.js";
-import { cell, el, formatDuration, formatMetric, now, number, patch, poll, progressBar, request, rows, statusBadge, TERMINAL } from "./muster.js";
+import { cell, el, formatDuration, formatMetric, formatNumber, now, number, patch, poll, progressBar, request, rows, statusBadge, TERMINAL } from "./muster.js";
 import { byName, drawCurves, lossFirst } from "./charts.js";
 import { stepClock, marks } from "./history.js";
 import { isReproducible } from "./diagnosis.js";
@@ -42,7 +42,7 @@ const plain = (text) => (text === undefined ? "–" : text.replace(/^"(.*)"$/, "
 
 function head(names, metrics) {
   // The weights come before the columns that may be many, so that a narrow window still shows them. Long names may break after . and _.
-  const columns = [words.name, words.progress, words.weights, ...names, ...metrics, words.took_head];
+  const columns = [words.name, words.progress, words.weights, ...names, ...metrics.map((name) => (names.includes(name) ? fill(words.metric_latest, { name }) : name)), words.took_head];
   const withBreaks = (name) => name.split(/(?<=[._])/).flatMap((part) => [part, el("wbr")]);
   patch(document.querySelector("#compared thead"), [el("tr", {}, ...columns.map((name) => el("th", { scope: "col" }, ...withBreaks(name))))]);
 }
@@ -54,7 +54,9 @@ function took(started) {
 
 function show(found) {
   const jobs = found.map(({ job }) => job), { all, differ, same } = diffSpecs(jobs.map((job) => job.spec));
-  const metrics = [...new Set(jobs.flatMap((job) => Object.keys(job.metrics)))].sort().sort(lossFirst);
+  // A constant learning rate is both a parameter and a metric.
+  const repeatsField = (name) => differ.includes(name) && jobs.every((job, index) => formatMetric(job, name) === formatNumber(Number(all[index][name])));
+  const metrics = [...new Set(jobs.flatMap((job) => Object.keys(job.metrics)))].filter((name) => !repeatsField(name)).sort().sort(lossFirst);
   const isOtherCode = new Set(jobs.map((job) => job.spec.bundle)).size > 1;
   head([...differ, ...(isOtherCode ? [words.code] : [])], metrics);
   rows("compared", found.map(({ job, generations }, index) => [
@@ -90,7 +92,8 @@ async function refresh() {
   show(found);
   const curves = {};
   found.forEach(({ job, generations, metrics }, index) => {
-    const line = { label: job.name, tone: toneOf(index), marks: marks(generations), clock: stepClock(generations, job) };
+    const isAmbiguous = found.some((other) => other.job !== job && other.job.name === job.name);
+    const line = { label: isAmbiguous ? `${job.name} (${job.id})` : job.name, tone: toneOf(index), marks: marks(generations), clock: stepClock(generations, job) };
     Object.entries(metrics).forEach(([name, points]) => (curves[name] ??= []).push({ ...line, points }));
   });
   drawCurves(curves);

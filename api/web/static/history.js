@@ -7,6 +7,9 @@ import { translateMessage } from "./messages.js";
 /** Generation outcomes in which no rank failed. */
 export const PLANNED = ["RESCALE", "PAUSED", "SUSPENDED", "TIMEOUT", "CANCELLED", "FINISHED", ""];
 const STALL = ["detect", "decide", "form", "copy"];
+/** Metric points are timestamped when they are collected, once a second, so shorter windows would mostly show jitter. */
+const MIN_WINDOW_SECONDS = 10;
+const MAX_WINDOWS = 60;
 const OWN_LINE = /File "[^"]*\/(?:code-[0-9a-f]+|jobs\/[a-z0-9]+\/files)\/([^"]+)", line (\d+)(?:, in .+)?\n\s+(.+)/g;
 
 const counted = (name, count) => fill(words[count === 1 ? `${name}_1` : name], { count });
@@ -64,6 +67,25 @@ export function stepClock(generations, job) {
     const share = span.to > span.from ? (step - span.from) / (span.to - span.from) : 1;
     return span.begin + Math.max(0, share) * Math.max(0, span.end - span.begin);
   };
+}
+
+/** Return consecutive windows {begin, end, rate, ranks}, in seconds since training began and steps/s. Between generations the rate is 0. */
+export function measureThroughput(generations, job, points) {
+  const started = generations.filter((item) => item.live_at), seconds = (time) => (new Date(time) - new Date(started[0].live_at)) / 1000;
+  return started.flatMap((item, index) => {
+    const edges = [{ time: seconds(item.live_at), step: item.from_step }];
+    const last = { time: seconds(item.ended_at ?? job.as_of), step: Math.max(item.from_step, item.ended_step ?? job.step) };
+    const width = Math.max(MIN_WINDOW_SECONDS, (last.time - edges[0].time) / MAX_WINDOWS);
+    points.forEach(({ at, step }, place) => {
+      if (!at || at === points[place + 1]?.at) return;  // only the last point of a batch is close to its timestamp
+      const time = seconds(at), before = edges.at(-1);
+      if (step > before.step && step <= last.step && time - before.time >= width && last.time - time >= width) edges.push({ time, step });
+    });
+    const windows = [...edges.slice(1), last].map(({ time, step }, place) => (
+      { begin: edges[place].time, end: time, rate: (step - edges[place].step) / (time - edges[place].time), ranks: item.hosts.length }));
+    if (started[index + 1]) windows.push({ begin: last.time, end: seconds(started[index + 1].live_at), rate: 0, ranks: 0 });
+    return windows.filter(({ begin, end }) => end > begin);
+  });
 }
 
 /** Format the percentage complete, elapsed time and remaining time. */

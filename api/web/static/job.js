@@ -37,7 +37,11 @@ function ranksOf() {
 }
 
 /** Return the conformance check's verdict on each layout, or its latest state while the job has no result. */
-const listVerdicts = () => job.result?.conformance ?? (job.conformance ? [{ text: job.conformance, text_parts: job.conformance_parts }] : []);
+function listVerdicts() {
+  if (job.result?.conformance) return job.result.conformance;
+  if (isOver() && job.conformance_parts?.kind === "conformance_running") return [{ text: words.conformance_unfinished }];
+  return job.conformance ? [{ text: job.conformance, text_parts: job.conformance_parts }] : [];
+}
 
 function showSummary() {
   const parts = summarizeHistory(job, drills).map(({ text, tone = "", job: twin }) =>
@@ -61,6 +65,8 @@ function showSummary() {
 
 function showOwnership() {
   const values = { owner: job.owner, team: job.team, priority: words[`priority_${job.priority}`] ?? job.priority };
+  const source = job.spec.replay_of;
+  if (source) values.replay_source = el("a", { href: siteUrl(`/jobs/${encodeURIComponent(source)}`) }, source);
   patch(byId("ownership"), Object.entries(values).map(([name, value]) => el("span", {}, `${words[name]} `, el("b", {}, value))));
   byId("read-only").hidden = canChange(job);
 }
@@ -173,6 +179,7 @@ async function refreshDetails() {
   if (job.spec.params?.eval_prompts) await refreshAnswers(path);
   byId("saved").hidden = !hasCheckpoint;
   showDrills();
+  offerLogRanks();
   drawTimeline(byId("timeline"), generations, new Date(job.as_of).getTime());
   patch(byId("marks"), marks(generations).map((mark) => el("li", {}, `${words.step} ${mark.step}: ${mark.text}`)));
   byId("lived").hidden = !generations.some((item) => item.live_at);
@@ -213,14 +220,30 @@ function pendingFaults(drill) {
   return drill.ended || isOver() ? [] : drill.faults.slice(drill.strikes.length);
 }
 
+/** Offer every rank that the job has had. */
+function offerLogRanks() {
+  const select = byId("log-rank"), count = Math.max(0, ...generations.map((item) => item.hosts.length));
+  for (let rank = select.length - 1; rank < count; rank += 1) select.append(el("option", { value: `${rank}` }, `Rank ${rank}`));
+}
+
+const readLogFilter = () => ({ search: byId("search").value, ...(byId("log-rank").value ? { rank: byId("log-rank").value } : {}) });
+
+function filterLogs() {
+  lastLogId = 0;
+  searches += 1;
+  byId("logs").replaceChildren();
+  byId("log-download").search = new URLSearchParams(readLogFilter());
+  refreshLogs();
+}
+
 async function refreshLogs() {
   if (isReading) return null;
   const wasOver = isOver(), search = byId("search").value, mine = searches;
-  const query = new URLSearchParams({ after: lastLogId, search, limit: MAX_LINES, tail: lastLogId === 0 });
+  const query = new URLSearchParams({ after: lastLogId, ...readLogFilter(), limit: MAX_LINES, tail: lastLogId === 0 });
   isReading = true;
   const found = await request(`${path}/logs?${query}`).then((answer) => answer.items).finally(() => { isReading = false; });
   if (mine !== searches) return refreshLogs();
-  append(byId("logs"), found.map((line) => el("div", {}, el("i", {}, `${line.generation}/${line.rank ?? "?"} `), sanitize(line.text))), MAX_LINES);
+  append(byId("logs"), found.map((line) => el("div", {}, el("i", {}, timestamp(line.at), ` ${line.generation}/${line.rank ?? "?"} `), sanitize(line.text))), MAX_LINES);
   // Lines of the traceback that is shown above appear only in a search.
   const above = new Set(job.phase === "FAILED" && !search && tracebackOf() ? tracebackOf().split("\n") : []);
   const lines = [...byId("logs").children];
@@ -234,7 +257,7 @@ async function refreshCharts() {
   const wasOver = isOver(), metrics = byName((await request(`${path}/metrics?buckets=400`)).items);
   const line = { label: job.name, tone: "accent", marks: [...marks(generations), ...anomalies], clock: stepClock(generations, job) };
   drawCurves(Object.fromEntries(Object.entries(metrics).map(([name, points]) => [name, [{ ...line, points }]])));
-  drawThroughput(generations, job);
+  drawThroughput(generations, job, metrics);
   byId("view").hidden = !Object.keys(metrics).length;
   return wasOver ? "done" : null;
 }
@@ -284,12 +307,8 @@ async function begin() {
 }
 
 byId("copy").addEventListener("click", () => copyText(byId("id"), byId("copy")));
-byId("search").addEventListener("input", () => {
-  lastLogId = 0;
-  searches += 1;
-  byId("logs").replaceChildren();
-  refreshLogs();
-});
+byId("search").addEventListener("input", filterLogs);
+byId("log-rank").addEventListener("change", filterLogs);
 new ResizeObserver(() => job && drawTimeline(byId("timeline"), generations, new Date(job.as_of).getTime())).observe(byId("timeline"));
 fillLayouts(path);
 poll(begin, 1);

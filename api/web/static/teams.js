@@ -47,7 +47,7 @@ async function showSettings(team) {
     nameCell(resourceTitle(resource)), ["quota", "limits"].map((field) => cell(amountInput(team, field, resource))))));
   byId("weight").value = team.weight;
   byId("max-priority").value = team.max_priority;
-  patch(byId("warnings"), team.warnings.map((text, index) => el("p", {}, translateMessage(text, team.warnings_parts?.[index]))));
+  patch(byId("warnings"), team.warnings.map((text, index) => el("p", {}, translateMessage(text, team.warnings_parts[index]))));
 }
 
 async function saveSettings() {

@@ -3,6 +3,7 @@
 import { fill, words } from "./i18n.js";
 import { ApiError, el, notice, number, patch, poll, request } from "./muster.js";
 import { offerTeams } from "./caller.js";
+import { drawReservations } from "./reservations.js";
 import { formatBytes, jobCell, nameCell, stackedRows } from "./tables.js";
 import { siteUrl } from "./urls.js";
 
@@ -51,7 +52,7 @@ function checkPeriod(query) {
   const since = new Date(query.get("since")), until = query.has("until") ? new Date(query.get("until")) : new Date();
   const isValid = byId("period").value !== "custom" || since < until;
   byId("trouble").hidden = isValid;
-  byId("csv").hidden = byId("report").hidden = !isValid;
+  byId("csv").hidden = byId("report").hidden = byId("charts").hidden = !isValid;
   return isValid;
 }
 
@@ -60,8 +61,11 @@ async function refreshUsage() {
   byId("dates").hidden = byId("period").value !== "custom";
   if (!checkPeriod(query)) return;
   byId("csv").href = siteUrl(`/v1/usage?${query}&format=csv`);
-  const report = await request(`/v1/usage?${query}`);
-  if (query === latestQuery) showReport(report);  // responses can arrive out of order
+  const period = new URLSearchParams([...query].filter(([name]) => name !== "by"));
+  const [report, history] = await Promise.all([request(`/v1/usage?${query}`), request(`/v1/usage/history?${period}`)]);
+  if (query !== latestQuery) return;  // responses can arrive out of order
+  showReport(report);
+  drawReservations({ ...history, reserved: history.reserved.filter(({ team }) => team !== null), capacity: {} });
 }
 
 async function showStorage() {
