@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, overload
 
@@ -40,6 +40,7 @@ from .responses import (
     JobWish,
     LayoutChoice,
     Line,
+    ListedJob,
     Newcomer,
     Node,
     NodeWish,
@@ -102,9 +103,9 @@ __all__ = [
     "Advice", "AllowedPrefix", "Answer", "Answers", "AuditRecord", "Autoscaling", "BlockReport", "Checkpoint", "Client",
     "DeletedJob", "Delivery", "Diff", "DiffCause", "Drill", "DryRun", "DueJob", "Epoch", "Event", "Failure", "Fault",
     "Generation", "Grouping", "HeldBy", "Identity", "Job", "JobOnNode", "JobStorage", "JobWish", "JoinToken",
-    "LayoutChoice", "Line", "Member", "MicroBatchReport", "MusterError", "NewJoinToken", "NewToken", "NewWebhook",
-    "Newcomer", "Node", "NodeWish", "NonFinite", "NotReachable", "Part", "Phase", "Point", "Policy", "Priority",
-    "Profile", "Queue", "QueuedJob", "Rank", "Replay", "Replays", "ReservedSeries", "Result", "Retention",
+    "LayoutChoice", "Line", "ListedJob", "Member", "MicroBatchReport", "MusterError", "NewJoinToken", "NewToken",
+    "NewWebhook", "Newcomer", "Node", "NodeWish", "NonFinite", "NotReachable", "Part", "Phase", "Point", "Policy",
+    "Priority", "Profile", "Queue", "QueuedJob", "Rank", "Replay", "Replays", "ReservedSeries", "Result", "Retention",
     "RetentionLimits", "RetentionRule", "SchedulerSettings", "Secret", "StepFingerprint", "StorageUsage", "Stretch",
     "Strike", "Submission", "Team", "TeamRole", "TeamStorage", "Token", "UsageHistory", "UsageReport", "UsageRow",
     "User", "Verification", "Webhook", "WebhookEvent", "WebhookFormat", "WebhookLanguage", "WorkerGroup", "changed",
@@ -245,10 +246,15 @@ class Client(
                 changes["data"] = digests | self._upload_sources(sources, progress)
         return self._post_idempotent(route, json=changes, params={"dry_run": dry_run})
 
-    def jobs(self, limit: int = 100, *, team: str | None = None, owner: str | None = None, **filters: Any) -> list[Job]:
-        """Return up to `limit` jobs, newest first. `filters` are the other query parameters of GET /v1/jobs."""
+    def jobs(
+        self, limit: int = 100, *, team: str | None = None, owner: str | None = None, **filters: Any
+    ) -> list[ListedJob]:
+        """Return up to `limit` jobs, newest first. `filters` are the other query parameters of GET /v1/jobs.
+
+        For example: `jobs(sort="-metrics.eval_accuracy", column=["params.lr"], label=["keep"])`.
+        """
         filters = drop_none(**filters, team=team, owner=owner)
-        matches: list[Job] = []
+        matches: list[ListedJob] = []
         cursor: str | None = ""
         while cursor is not None and len(matches) < limit:
             query = filters | {"limit": min(1000, limit - len(matches)), "cursor": cursor}
@@ -259,6 +265,10 @@ class Client(
     def job(self, job: str) -> Job:
         """Return a job's status, progress and result."""
         return self._call("GET", _job_path(job))
+
+    def edit_job(self, job: str, *, labels: Mapping[str, str | None] | None = None, note: str | None = None) -> Job:
+        """Change a job's labels or note. A label whose value is None is removed, and omitted labels stay."""
+        return self._call("PATCH", _job_path(job), json=drop_none(labels=dict(labels or {}), note=note))
 
     def watch(self, job: str, limit: float | None = None, every: float = math.inf) -> Iterator[Job]:
         """Yield the job now and after each change, until it ends. Raises TimeoutError after `limit` seconds.

@@ -134,7 +134,16 @@ class Job(TypedDict):
     as_of: Timestamp
     """Time of the controller's last update."""
     spec: dict[str, Any]
+    """The spec, with the current labels."""
+    note: str
     etag: str
+
+
+class ListedJob(Job):
+    """A job in a listing. Its spec has no `params`."""
+
+    columns: dict[str, Any]
+    """The values of the requested columns. A missing value is None, and a non-finite one "inf", "-inf" or "nan"."""
 
 
 class _Checked(TypedDict):

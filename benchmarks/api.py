@@ -49,6 +49,7 @@ JOBS, POINTS = 10_000, 10_000_000
 LONG = 1_000_000
 """Number of points in the series used for chart queries."""
 BATCH = 5000
+METRICS = ("loss", "learning_rate", "gradient_norm", "eval_loss", "eval_accuracy")
 SERIES = sa.text("""
     WITH RECURSIVE steps(step) AS (SELECT 1 UNION ALL SELECT step + 1 FROM steps WHERE step < :count)
     INSERT INTO points (job, name, step, value, generation)
@@ -85,7 +86,7 @@ def fill(settings: Settings) -> None:
     spec, now = read_spec(DIGITS)[0] | {"bundle": "0" * 64}, utc_now()
     names = [f"j{index:09d}" for index in range(JOBS)]
     job: dict[str, Any] = {
-        "spec": spec, "desired_run": "run", "reason": "all steps are done", "metrics": {"loss": 0.1}, "probe": {},
+        "spec": spec, "desired_run": "run", "reason": "all steps are done", "probe": {},
         "numeric_class": {}, "result": {"steps": 9}, "phase": "SUCCEEDED", "changed": now, "generation": 1,
     }  # fmt: skip
     generation = {
@@ -93,7 +94,8 @@ def fill(settings: Settings) -> None:
         "planned_at": now, "live_at": now, "ended_at": now, "outcome": "FINISHED", "number": 1,
     }  # fmt: skip
     with writing(engine) as connection:
-        own = [{"id": name, "name": f"job-{index % 97}", "created": now - timedelta(seconds=index)}
+        own = [{"id": name, "name": f"job-{index % 97}", "created": now - timedelta(seconds=index),
+                "metrics": dict.fromkeys(METRICS, index * 7919 % JOBS / JOBS)}
                for index, name in enumerate(names)]  # fmt: skip
         connection.execute(sa.insert(t.jobs), [job | fields for fields in own])
         connection.execute(sa.insert(t.generations), [generation | {"job": name} for name in names])
@@ -169,6 +171,17 @@ def chart(client: Client) -> list[float]:
     return seconds
 
 
+def sort_jobs(client: Client) -> list[float]:
+    """Return the latencies of listing the 100 jobs with the lowest evaluation loss, in seconds."""
+    seconds = []
+    for _ in range(10):
+        began = time.perf_counter()
+        jobs = client.jobs(sort="metrics.eval_loss", column=["metrics.eval_loss", "params.learning_rate"])
+        seconds.append(time.perf_counter() - began)
+        assert [job["columns"]["metrics.eval_loss"] for job in jobs] == [index / JOBS for index in range(100)]
+    return seconds
+
+
 def measure(settings: Settings, report: Report, name: str) -> None:
     """Run all measurements against one database and report the goals."""
     fill(settings)
@@ -182,7 +195,7 @@ def measure(settings: Settings, report: Report, name: str) -> None:
         polls = hey(f"{settings.url}/v1/jobs/j000000007", token, 15, 304, *poll)
         cpu = (sum(process.cpu_times()[:2]) - before) / (15 * polls.rate)
         lists = hey(f"{settings.url}/v1/jobs?limit=100", token, 5, 200, "-c", "1")
-        charts = chart(client)
+        charts, sorting = chart(client), median(sort_jobs(client))
         spec, code = read_spec(DIGITS)
         body = json.dumps(spec | {"bundle": client.upload(code)})
         submits = hey(
@@ -196,6 +209,7 @@ def measure(settings: Settings, report: Report, name: str) -> None:
     report.goal(f"{name}: a poll costs at most 1 ms of the server's CPU", 1000 * cpu, cpu <= 0.001)
     report.goal(f"{name}: p99 at 200 polls/s at most 20 ms", 1000 * polls.p99, polls.p99 <= 0.02)
     report.goal(f"{name}: job list at most 50 ms", 1000 / lists.rate, lists.rate >= 20)
+    report.goal(f"{name}: sorts 10,000 jobs by a metric within 300 ms", 1000 * sorting, sorting <= 0.3)
     report.goal(f"{name}: chart query at most 100 ms", 1000 * median(charts), median(charts) <= 0.1)
     report.goal(f"{name}: at least 50,000 metric points/s", rate, rate >= 50_000)
     report.goal(f"{name}: at least 100 submissions/s", submits.rate, submits.rate >= 100)

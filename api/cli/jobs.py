@@ -9,7 +9,7 @@ import typer
 
 from api.cli.follow import follow, follow_drill
 from api.cli.read import read_events
-from api.cli.render import drill_text, list_jobs
+from api.cli.render import drill_text, format_annotations, list_jobs
 from api.cli.scheduling import MaxRuntime, Priority, Team
 from api.cli.shell import (
     JOB_FAILED,
@@ -270,6 +270,31 @@ def cancel(
     client = connect()
     found = find_jobs(client, jobs)
     apply_to_jobs(found, lambda job: _confirm_request(client.wish(job, "cancel"), "cancellation", as_json))
+
+
+@command
+def edit(
+    jobs: Jobs,
+    label: Annotated[list[str] | None, typer.Option(help="set a label, NAME or NAME=VALUE; repeatable")] = None,
+    remove_label: Annotated[list[str] | None, typer.Option(help="remove the label with this name; repeatable")] = None,
+    note: Annotated[str | None, typer.Option(help="replace the note; '' clears it")] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="print each job as a line of JSON")] = False,
+) -> None:
+    """Change the labels or the note of jobs. `--label keep` exempts them from retention."""
+    added = {name: value for name, _, value in (item.partition("=") for item in label or ())}
+    removed = dict.fromkeys(remove_label or ())
+    if not added and not removed and note is None:
+        raise ValueError("nothing to change; give --label, --remove-label or --note")
+    if both := sorted(added.keys() & removed.keys()):
+        raise ValueError(f"--label and --remove-label both name {both[0]!r}; remove one")
+    client = connect()
+
+    def edit_job(job: str) -> str:
+        edited = client.edit_job(job, labels=added | removed, note=note)
+        summary = "; ".join(format_annotations(edited)) or "no labels or note"
+        return json.dumps(edited) if as_json else f"{list_jobs([edited])}: {summary}"
+
+    apply_to_jobs(find_jobs(client, jobs), edit_job)
 
 
 @command

@@ -34,6 +34,7 @@ SECTIONS = {
         "pause": "Checkpoint a job and release its resources.",
         "resume": "Resume a paused job.",
         "priority": "Change a job's priority.",
+        "edit": "Change the labels or the note of jobs.",
         "checkpoints": "List a job's checkpoints.",
         "export": "Download a job's weights and history.",
         "delete": "Delete ended jobs and their files.",

@@ -36,7 +36,7 @@ from api.connection import drop_none
 from api.csv_text import format_csv
 from api.responses import TERMINAL_PHASES
 
-JOB_COLUMNS = "id name {ownership} phase ranks step loss age reason"
+JOB_COLUMNS = "id name {ownership} phase ranks step"
 TOP_COLUMNS = "id name phase ranks step steps/s left loss reason"
 CSV_COLUMNS = ("name", "step", "value", "generation")
 LOG_TAIL_LINES = 100
@@ -54,12 +54,22 @@ def jobs(
     phase: Annotated[
         list[str] | None, typer.Option(help="filter by phase, such as running, paused or suspended; repeatable")
     ] = None,
-    label: Annotated[list[str] | None, typer.Option(help="filter by label, NAME=VALUE")] = None,
-    text: Annotated[str, typer.Option(help="filter by a substring of the name, id or reason")] = "",
+    label: Annotated[list[str] | None, typer.Option(help="filter by label, NAME or NAME=VALUE; repeatable")] = None,
+    text: Annotated[str, typer.Option(help="filter by a substring of the name, id, reason or note")] = "",
     team: Annotated[str | None, typer.Option(help="filter by team")] = None,
     owner: Annotated[str | None, typer.Option(help="filter by the user who submitted the job")] = None,
     mine: Annotated[bool, typer.Option("--mine", help="list only your own jobs")] = False,
-    limit: Annotated[int, typer.Option(help="maximum number of jobs, newest first")] = 100,
+    column: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--column", "-c", help="show metrics.NAME, params.NAME, labels.NAME, spec.FIELD, labels or note; repeatable"
+        ),
+    ] = None,
+    sort: Annotated[
+        str,
+        typer.Option(help="created, changed, name, owner, team, phase, step, metrics.NAME, etc.; prefix - to reverse"),
+    ] = "-created",
+    limit: Annotated[int, typer.Option(help="maximum number of jobs")] = 100,
     as_json: AsJson = False,
 ) -> None:
     """List jobs. Alias: `muster ls`."""
@@ -71,11 +81,16 @@ def jobs(
     count = sys.maxsize if derived else limit
     client = connect()
     owner = client.whoami()["name"] if mine else owner
-    matches = client.jobs(limit=count, team=team, owner=owner, phase=wanted, label=label or [], text=text)
+    chosen = list(dict.fromkeys([*(column or ()), *([sort.removeprefix("-")] if "." in sort else ())]))
+    query: dict[str, Any] = {"sort": sort, "column": [name for name in chosen if name not in ("labels", "note")]}
+    matches = client.jobs(limit=count, team=team, owner=owner, phase=wanted, label=label or [], text=text, **query)
     if derived:
         matches = [job for job in matches if job["phase"] in phases or display_phase(job) in derived][:limit]
     columns = JOB_COLUMNS.format(ownership=" ".join(select_ownership_columns(matches)))
-    show(matches, columns, as_json, job_row)
+    for name in query["column"] if matches else ():
+        if all(job.get("columns", {}).get(name) is None for job in matches):
+            err.print(f"note: no listed job has {sanitize(name)}; `muster status JOB --json` shows a job's names")
+    show(matches, [*columns.split(), *(chosen or ["loss", "age", "reason"])], as_json, job_row)
 
 
 @command

@@ -27,7 +27,7 @@ MAX_JOBS_NAMED = 5
 UNTRUNCATED_WIDTH, MIN_WRAP_WIDTH = 24, 12
 """Width up to which a cell is never truncated, and minimum width of a wrapped column, in characters."""
 WRAPPED_COLUMNS = frozenset(
-    {"closed", "reason", "text", "why", "total", "seconds", "types", "labels", "health", "samples"}
+    {"closed", "reason", "text", "why", "total", "seconds", "types", "labels", "health", "samples", "note"}
 )
 HEADERS = {
     "why": "start_reason", "from_step": "start_step", "ended_step": "end_step", "at": "time", "text": "message",
@@ -180,9 +180,9 @@ def format_cell(value: Any) -> str:
         case float():
             return f"{value:.0f}" if 1e4 <= abs(value) < 1e10 else f"{value:.4g}"
         case list():
-            return ",".join(str(item) for item in value)
+            return sanitize(",".join(str(item) for item in value))
         case dict():
-            return " ".join(f"{name}={format_cell(item)}" for name, item in value.items())
+            return " ".join(f"{sanitize(str(name))}={format_cell(item)}" for name, item in value.items())
         case str() if HEX.fullmatch(value):
             return value[:12] + "…"
         case str() if TIME.fullmatch(value):
@@ -259,6 +259,7 @@ def job_row(job: Json) -> Json:
         "step": format_step(job), "reason": reason, "phase": display_phase(job),
         "steps/s": job.get("steps_per_second"), "left": format_duration(job.get("seconds_left")),
         "loss": decode_latest_metrics(job).get("loss"), "age": format_duration(_seconds_since(job["created"])),
+        "labels": job.get("spec", {}).get("labels") or None, "note": job.get("note") or None, **job.get("columns", {}),
     }  # fmt: skip
 
 
@@ -345,6 +346,12 @@ def end_text(job: Json) -> str:
     return sanitize("\n".join(lines))
 
 
+def format_annotations(job: Json) -> list[str]:
+    """Format a job's labels and its note, if it has them."""
+    parts = {"labels": job.get("spec", {}).get("labels"), "note": job.get("note")}
+    return [f"{name}: {format_cell(value)}" for name, value in parts.items() if value]
+
+
 def job_text(job: Json) -> str:
     """Format a job's status summary."""
     is_met = job["phase"] in TERMINAL_PHASES or job["desired_ranks"] in (None, job["ranks"])
@@ -357,6 +364,7 @@ def job_text(job: Json) -> str:
     ]
     if ownership := "  ".join(f"{name} {job[name]}" for name in OWNERSHIP if job.get(name)):
         lines.append(ownership)
+    lines += format_annotations(job)
     if age := stale_warning(job):
         lines.append(age)
     elif job.get("seconds_left") is not None:

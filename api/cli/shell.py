@@ -204,12 +204,14 @@ def print_json(value: Any) -> None:
     print(json.dumps(value, indent=2))
 
 
-def show(rows: list[Any], columns: str, as_json: bool = False, format_row: Callable[[Any], Any] = dict) -> None:
+def show(
+    rows: list[Any], columns: str | list[str], as_json: bool = False, format_row: Callable[[Any], Any] = dict
+) -> None:
     """Print the given columns of the formatted rows as a table, or the rows as they are as JSON."""
     if as_json:
         print_json(rows)
     else:
-        made = table([format_row(row) for row in rows], columns.split())
+        made = table([format_row(row) for row in rows], columns.split() if isinstance(columns, str) else columns)
         # In a narrow terminal, wrap lines instead of truncating numbers.
         least = Measurement.get(out, out.options.update(max_width=MAX_TABLE_WIDTH), made).minimum
         made.width = least if least > out.width else None

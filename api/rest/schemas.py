@@ -72,11 +72,38 @@ class JobView(derive_model(responses.Job)):  # type: ignore[misc]
     non_finite_metrics: dict[str, responses.NonFinite]
 
 
-class JobList(BaseModel):
-    """A page of jobs. `next` is the cursor of the next page, or null."""
+class ListedJob(JobView):
+    """A job with the requested columns. A missing value is null, and a non-finite one "inf", "-inf" or "nan"."""
 
-    jobs: list[JobView]
+    columns: dict[str, Any]
+
+
+class JobList(BaseModel):
+    """A page of jobs. `next` is the cursor of the next page, or null.
+
+    `suggested_columns` names up to 200 each of these jobs' metrics, parameters and labels, and the numeric spec fields
+    in which they differ.
+    """
+
+    jobs: list[ListedJob]
     next: str | None = None
+    suggested_columns: list[str] = []
+
+
+class JobEdit(RequestBody):
+    """Changes to a job. A label that is null is removed, and omitted labels stay. An empty `note` clears the note."""
+
+    labels: dict[str, str | None] = {}
+    note: Annotated[str, Field(max_length=2000), AfterValidator(check_storable)] | None = None
+
+    @field_validator("labels")
+    @classmethod
+    def _check_names(cls, labels: dict[str, str | None]) -> dict[str, str | None]:
+        """Refuse new names that a label filter cannot express."""
+        for name, value in labels.items():
+            if value is not None and (not name or "=" in name or '"' in name):
+                raise ValueError(Reason.of("label_name_invalid", name=name))
+        return labels
 
 
 class Submitted(BaseModel):

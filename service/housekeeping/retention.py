@@ -26,13 +26,13 @@ def find_due(
 def apply_retention(back: Backend, clock: RetentionClock, job: EndedJob) -> None:
     """Delete or prune a job. The rule is read again, so that clearing it stops a run that is in progress."""
     verdict = decide_retention(job, back.cleanup.retention.load_rules().resolve(job.team), clock)
-    if verdict.action == "delete":
-        try:
+    try:
+        if verdict.action == "delete":
             back.cleanup.delete_job(job.id, back.now(), verdict.reason)
-        except (NotFound, Conflict) as error:  # another process was first, or a drill still needs the job
-            log.info("retention skipped a job", job=job.id, why=str(error))
-    elif verdict.action == "prune":
-        _prune_checkpoints(back, job.id, verdict.reason)
+        elif verdict.action == "prune":
+            _prune_checkpoints(back, job.id, verdict.reason)
+    except (NotFound, Conflict) as error:  # another process was first, a drill needs the job, or it now has `keep`
+        log.info("retention skipped a job", job=job.id, why=str(error))
 
 
 def expire_records(back: Backend, clock: RetentionClock, limits: Limits) -> None:

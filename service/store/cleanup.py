@@ -21,7 +21,7 @@ from service.store.engine import Engines, reading, writing, writing_in_turn
 from service.store.inputs import InputStore
 from service.store.logs import measure_lines
 from service.store.repository import lock_job
-from service.store.retention import RetentionStore, audit_retention
+from service.store.retention import RetentionStore, audit_retention, refuse_kept_job
 from service.store.storage_usage import StorageUsageStore
 from service.store.summary import carry_over_counters
 from service.store.tables.cleanup import job_storage, pruned_jobs, tombstones
@@ -63,6 +63,7 @@ class CleanupStore:
         with writing_in_turn(self._engine) as connection:
             row = _lock_deletable_job(connection, job)
             if retention_reason:
+                refuse_kept_job(row)
                 audit_retention(connection, job, "delete job", retention_reason, now)
             hosts = connection.execute(sa.select(t.hosts.c.number, t.hosts.c.node).where(t.hosts.c.job == job))
             values = {"name": row.name, "idempotency_key": row.idempotency_key, "hosts": [[*host] for host in hosts]}

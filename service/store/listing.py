@@ -4,19 +4,27 @@ A cursor identifies the last row of a page, so new jobs do not shift later pages
 """
 
 import base64
+import heapq
 import json
-from collections.abc import Mapping
+import operator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, Literal
+from typing import Any
 
 import sqlalchemy as sa
 
 from service.control.state.job import Phase
+from service.store.job_columns import SOURCES, classify_value, read_column
 from service.store.tables import jobs
 from workers.common.messages.reason import Reason
+from workers.common.spec.coercion import MAX_NUMBER, check_storable
 
-Sort = Literal["-created", "created", "-changed", "changed", "name", "-name"]
+SORT_FIELDS = ("created", "changed", "name", "owner", "team", "phase", "step")
+SCAN_ROWS = 200
+"""Rows in memory during a sort by a selectable column. A spec may have 2 MiB."""
+Position = tuple[Any, str]
+"""A job's sort value and id."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,66 +33,111 @@ class Listing:
 
     phases: tuple[Phase, ...] = ()
     """Matches any of these phases."""
-    labels: tuple[tuple[str, str], ...] = ()
-    """Matches all of these labels."""
+    labels: tuple[tuple[str, str | None], ...] = ()
+    """Matches all of these labels. None matches any value."""
     name: str = ""
     text: str = ""
-    """Substring of the name, id or reason."""
-    sort: Sort = "-created"
+    """Substring of the name, id, reason or note."""
+    sort: str = "-created"
+    """One of SORT_FIELDS or a selectable column, after "-" for descending order."""
     cursor: str = ""
     limit: int = 100
     teams: frozenset[str] | None = None
     """Matches any of these teams. None matches all."""
     owner: str = ""
+    columns: tuple[str, ...] = ()
+    """The columns of job_columns.py to return with each job."""
+
+    @property
+    def sort_column(self) -> str:
+        """The sort order without its direction."""
+        return self.sort.removeprefix("-")
+
+    @property
+    def is_descending(self) -> bool:
+        """Whether the largest value is first."""
+        return self.sort.startswith("-")
 
 
-def select_page(listing: Listing, columns: list[sa.ColumnElement[Any]]) -> sa.Select[Any]:
-    """Build the query for a page, plus one row to detect a next page.
+def find_page(connection: sa.Connection, listing: Listing) -> tuple[list[str], str | None]:
+    """Return the job ids of a page, and the next page's cursor. Raises ValueError for an invalid cursor."""
+    query = sa.select(jobs.c.id).where(*_build_filters(listing, connection.dialect.name))
+    sort = _sort_in_database if listing.sort_column in SORT_FIELDS else _sort_by_column
+    found = sort(connection, query, listing)
+    page = found[: listing.limit]
+    return [job for _, job in page], _encode_cursor(listing, *page[-1]) if len(found) > len(page) else None
 
-    Raises ValueError if the cursor does not match the sort order.
-    """
-    query = sa.select(*columns)
+
+def _build_filters(listing: Listing, dialect: str) -> Iterator[sa.ColumnElement[bool]]:
     if listing.phases:
-        query = query.where(jobs.c.phase.in_([phase.value for phase in listing.phases]))
+        yield jobs.c.phase.in_([phase.value for phase in listing.phases])
     for name, value in listing.labels:
-        query = query.where(jobs.c.spec["labels"][name].as_string() == value)
+        # SQLite before 3.45 compares keys as they are stored, with non-ASCII characters escaped.
+        label = jobs.c.spec["labels"][json.dumps(name)[1:-1] if dialect == "sqlite" else name].as_string()
+        yield label.is_not(None) if value is None else label == value
     if listing.teams is not None:
-        query = query.where(jobs.c.team.in_(sorted(listing.teams)))
+        yield jobs.c.team.in_(sorted(listing.teams))
     if listing.owner:
-        query = query.where(jobs.c.owner == listing.owner)
+        yield jobs.c.owner == listing.owner
     if listing.name:
-        query = query.where(jobs.c.name == listing.name)
+        yield jobs.c.name == listing.name
     if listing.text:
-        places = (jobs.c.name, jobs.c.id, jobs.c.reason)
-        query = query.where(sa.or_(*[place.icontains(listing.text, autoescape=True) for place in places]))
-    column, is_falling = jobs.c[listing.sort.lstrip("-")], listing.sort.startswith("-")
+        places = (jobs.c.name, jobs.c.id, jobs.c.reason, jobs.c.note)
+        yield sa.or_(*[place.icontains(listing.text, autoescape=True) for place in places])
+
+
+def _sort_in_database(connection: sa.Connection, query: sa.Select[Any], listing: Listing) -> list[Position]:
+    """Return the positions of a page, plus one to detect a next page."""
+    order = [jobs.c[listing.sort_column], jobs.c.id]
     if listing.cursor:
-        # An offset would show a job twice if a new one came between two pages.
-        after = sa.tuple_(*_read(listing))
-        place = sa.tuple_(column, jobs.c.id)
-        query = query.where(place < after if is_falling else place > after)
-    order = [column, jobs.c.id]
-    return query.order_by(*[item.desc() if is_falling else item for item in order]).limit(listing.limit + 1)
+        value, job = _decode_cursor(listing)
+        place, after = sa.tuple_(*order), sa.tuple_(sa.literal(value, order[0].type), sa.literal(job))
+        query = query.where(place < after if listing.is_descending else place > after)
+    query = query.order_by(*[item.desc() if listing.is_descending else item for item in order])
+    return [(row[1], row.id) for row in connection.execute(query.add_columns(order[0]).limit(listing.limit + 1))]
 
 
-def cursor_of(listing: Listing, row: Mapping[str, Any]) -> str:
-    """Return the cursor of the page that follows a row."""
-    value = row[listing.sort.lstrip("-")]
-    text = value.isoformat() if isinstance(value, datetime) else value
-    return base64.urlsafe_b64encode(json.dumps([listing.sort, text, row["id"]]).encode()).decode().rstrip("=")
+def _sort_by_column(connection: sa.Connection, query: sa.Select[Any], listing: Listing) -> list[Position]:
+    """Return the same for a selectable column, from one pass over the matching jobs."""
+    name, is_descending = listing.sort_column, listing.is_descending
+
+    def build_key(position: Position) -> tuple[int, float | str, str]:
+        kind, key = classify_value(position[0])
+        return -kind if is_descending else kind, key, position[1]
+
+    after = build_key(_decode_cursor(listing)) if listing.cursor else None
+    follows, take = (operator.lt, heapq.nlargest) if is_descending else (operator.gt, heapq.nsmallest)
+    query = query.add_columns(*SOURCES[name.partition(".")[0]]).execution_options(yield_per=SCAN_ROWS)
+    positions = ((read_column(row, name), row["id"]) for row in connection.execute(query).mappings())
+    remaining = (position for position in positions if after is None or follows(build_key(position), after))
+    return take(listing.limit + 1, remaining, key=build_key)
 
 
-def _read(listing: Listing) -> list[Any]:
-    """Decode a cursor into typed bind values."""
+def _encode_cursor(listing: Listing, value: Any, job: str) -> str:
+    if isinstance(value, datetime):
+        value = value.isoformat()
+    elif listing.sort_column not in SORT_FIELDS and isinstance(value, str | list | dict):
+        _, value = classify_value(value)
+    return base64.urlsafe_b64encode(json.dumps([listing.sort, value, job]).encode()).decode().rstrip("=")
+
+
+def _decode_cursor(listing: Listing) -> Position:
     try:
         text = listing.cursor + "=" * (-len(listing.cursor) % 4)
         sort, value, job = json.loads(base64.b64decode(text, altchars=b"-_", validate=True))
-        if sort != listing.sort or not isinstance(value, str) or not isinstance(job, str):
+        if sort != listing.sort or not isinstance(job, str):
             raise ValueError("it was issued for a different sort order")
-        if "\0" in value + job:
-            raise ValueError("it contains a NUL character")
-        column = jobs.c[listing.sort.lstrip("-")]
-        known = value if column is jobs.c.name else datetime.fromisoformat(value).astimezone(UTC)
-        return [sa.literal(known, column.type), sa.literal(job, jobs.c.id.type)]
-    except (ValueError, TypeError, OverflowError) as error:
+        return _parse_value(listing.sort_column, value), check_storable(job)
+    except (ValueError, TypeError, OverflowError, RecursionError) as error:
         raise ValueError(Reason.of("cursor_invalid", value=listing.sort, why=error)) from error
+
+
+def _parse_value(column: str, value: Any) -> Any:
+    """Convert a cursor's value to the type of the sort column."""
+    if column not in SORT_FIELDS:
+        return value if isinstance(value, float | str) else check_storable(value)
+    if column in ("created", "changed"):
+        return datetime.fromisoformat(value).astimezone(UTC)
+    if not (type(value) is int and 0 <= value < MAX_NUMBER if column == "step" else isinstance(value, str)):
+        raise ValueError(f"it holds no {column}")
+    return check_storable(value)

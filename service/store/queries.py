@@ -16,8 +16,9 @@ from service.errors import NotFound
 from service.store import tables as t
 from service.store.allocations import holders, jobs_by_node, merge_hidden_jobs
 from service.store.engine import asking, reading
+from service.store.job_columns import encode_columns
 from service.store.last_events import CONFORMANCE, SUSPENSION, TROUBLE_PARTS, with_suspension
-from service.store.listing import Listing, cursor_of, select_page
+from service.store.listing import Listing, find_page
 from service.store.logs import Wanted, find_lines
 from service.store.metrics import Series, find_points, split_non_finite
 from service.store.repository import Repository, Rows, load_generations
@@ -30,7 +31,7 @@ JOB_COLUMNS = (
     "id", "name", "created", "changed", "phase", "reason", "reason_parts", "step", "steps_total", "epoch", "samples",
     "generation", "replaying_from", "desired_run", "desired_ranks", "desired_paused", "desired_layout", "metrics",
     "result", "failure", "spec", "layout", "whole_layout", "refused_layout", "version", "desired_version", "trouble",
-    "owner", "team", "desired_priority", "is_suspended",
+    "owner", "team", "desired_priority", "is_suspended", "note",
 )  # fmt: skip
 LAST_HEARTBEAT = sa.select(sa.func.max(t.nodes.c.seen))
 HEADS = sa.select(t.jobs.c.id, t.jobs.c.version, t.jobs.c.desired_version, t.jobs.c.owner, t.jobs.c.team).where(
@@ -84,12 +85,12 @@ class Queries(Repository):
 
     def jobs(self, listing: Listing) -> tuple[Rows, str | None]:
         """Return a page of jobs and the next page's cursor. Raises ValueError for an invalid cursor."""
-        wanted = select_page(listing, _columns())
         with reading(self._engine) as connection:
-            rows = [dict(row) for row in connection.execute(wanted).mappings()]
-            page, rest = _with_holders(connection, rows[: listing.limit]), rows[listing.limit :]
-            history = load_generations(connection, [row["id"] for row in page])
-        following = cursor_of(listing, page[-1]) if rest else None
+            ids, following = find_page(connection, listing)
+            found = connection.execute(sa.select(*_columns()).where(t.jobs.c.id.in_(ids))).mappings()
+            rows = {row["id"]: dict(row, columns=encode_columns(row, listing.columns)) for row in found}
+            page = _with_holders(connection, [rows[job] for job in ids])
+            history = load_generations(connection, ids)
         return [_build_status(row, history[row["id"]]) for row in page], following
 
     def generations(self, job: str) -> Rows:

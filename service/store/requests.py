@@ -5,6 +5,7 @@ Each request is one transaction. After submission, the API never writes columns 
 
 import hashlib
 import shlex
+from collections.abc import Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any
@@ -15,7 +16,7 @@ from sqlalchemy.exc import IntegrityError
 
 from service.control.state.job import OVER, SUBMITTED, TRAINS, Phase
 from service.control.state.teams import DEFAULT_TEAM
-from service.errors import Conflict, NotFound
+from service.errors import Conflict, InvalidFields, NotFound
 from service.store import tables as t
 from service.store.cleanup import refuse_deleted_key
 from service.store.engine import reading, writing_in_turn
@@ -23,7 +24,10 @@ from service.store.identity import SHARED_OPERATOR, SHARED_USER
 from service.store.repository import Repository, lock_job
 from service.store.rows import columns_of
 from workers.common.messages.reason import Reason, in_ranks
+from workers.common.spec.coercion import check_storable
+from workers.common.spec.errors import field_error
 from workers.common.spec.model import JobSpec, Layout, Priority
+from workers.common.spec.validation import check_labels
 
 USED_LINK_RETENTION = timedelta(hours=1)
 """How long used links are remembered: longer than any link is valid."""
@@ -138,6 +142,18 @@ class RequestStore(Repository):
                 _update_desired_state(connection, job, desired_priority=priority)
                 add_event(connection, job, now, "PRIORITY", Reason.of("asks_priority", priority=priority, user=user))
 
+    def edit(self, job: str, labels: Mapping[str, str | None], note: str | None) -> None:
+        """Set labels, remove those that are None, and replace the note unless it is None (idempotent)."""
+        with writing_in_turn(self._engine) as connection:
+            row = lock_job(connection, job)
+            values: dict[str, Any] = {} if note in (None, row.note) else {"note": note}
+            current = row.spec.get("labels", {})
+            if labels and (merged := _merge_labels(current, labels)) != current:
+                values["spec"] = row.spec | {"labels": merged}
+                values["submitted_labels"] = current if row.submitted_labels is None else row.submitted_labels
+            if values:
+                _update_desired_state(connection, job, **values)
+
     def leave(self, job: str, rank: int) -> None:
         """Request the graceful eviction of a rank (idempotent).
 
@@ -172,6 +188,18 @@ class RequestStore(Repository):
             return connection.scalar(sa.select(t.bundles.c.digest).where(t.bundles.c.digest == digest)) is not None
 
 
+def _merge_labels(current: Mapping[str, str], changes: Mapping[str, str | None]) -> dict[str, str]:
+    """Apply label changes. Raises InvalidFields if the result exceeds the limits of a spec."""
+    merged = {name: value for name, value in {**current, **changes}.items() if value is not None}
+    if errors := list(check_labels(merged)):
+        raise InvalidFields(*errors)
+    try:
+        check_storable(merged)
+    except ValueError as error:
+        raise InvalidFields(field_error("labels", None, Reason.from_error(error))) from error
+    return merged
+
+
 def _scope_key(key: str, owner: str) -> str:
     """Return the stored form of an owner's idempotency key. A header cannot contain the separator, a line break."""
     return key if owner == SHARED_USER else f"{owner}\n{hashlib.sha256(key.encode()).hexdigest()}"
@@ -180,12 +208,16 @@ def _scope_key(key: str, owner: str) -> str:
 def _find_by_key(connection: Connection, key: str, owner: str, spec: JobSpec | None) -> str | None:
     # Earlier releases stored the keys of both shared tokens without a scope.
     stored = [_scope_key(key, owner), *([key] if owner == SHARED_OPERATOR else [])]
-    wanted = sa.select(t.jobs.c.id, t.jobs.c.spec).where(t.jobs.c.idempotency_key.in_(stored))
+    wanted = sa.select(t.jobs.c.id, t.jobs.c.spec, t.jobs.c.submitted_labels).where(
+        t.jobs.c.idempotency_key.in_(stored)
+    )
     known = connection.execute(wanted.order_by(t.jobs.c.created)).first()
     if known is None:
         for form in stored:
             refuse_deleted_key(connection, form)
         return None
+    if spec is not None and spec.labels == known.submitted_labels:  # a retry does not know of later edits
+        spec = spec.model_copy(update={"labels": known.spec["labels"]})
     # Validation adds the defaults of fields that did not exist when the job was stored.
     if spec is not None and known.spec != spec.model_dump(mode="json") and JobSpec.model_validate(known.spec) != spec:
         raise Conflict(Reason.of("idempotency_other_spec", value=key, job=known.id))

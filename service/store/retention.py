@@ -9,13 +9,13 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import Connection
 
-from service.control.lifecycle.retention import ClusterRule, EndedJob, Limits, RetentionClock, Rule
+from service.control.lifecycle.retention import KEEP_LABEL, ClusterRule, EndedJob, Limits, RetentionClock, Rule
 from service.control.state.job import OVER, Phase
-from service.errors import NotFound
+from service.errors import Conflict, NotFound
 from service.store import tables as t
 from service.store.audit import AuditEntry
 from service.store.engine import reading, writing
-from service.store.repository import Repository, lock_job_if_exists
+from service.store.repository import Repository, lock_job, lock_job_if_exists
 from service.store.tables.cleanup import housekeeping, pruned_jobs, retention_rules
 from service.store.tables.identity import audit
 from workers.common.messages.reason import Reason
@@ -91,11 +91,15 @@ class RetentionStore(Repository):
             return [_parse_job(row) for row in connection.execute(wanted.order_by(jobs.changed, jobs.id))]
 
     def forget_checkpoints(self, job: str, numbers: Collection[int], now: datetime, reason: str) -> None:
-        """Mark checkpoints as deleted, with an audit entry. The caller deletes their files after that."""
+        """Mark checkpoints as deleted, with an audit entry. The caller deletes their files after that.
+
+        Raises NotFound, or Conflict if the job is exempt from retention.
+        """
         saved = t.checkpoints.c
         update = sa.update(t.checkpoints).where(saved.job == job, saved.number.in_(list(numbers)), ~saved.is_deleted)
         with writing(self._engine) as connection:
-            if lock_job_if_exists(connection, job) and connection.execute(update.values(is_deleted=True)).rowcount:
+            refuse_kept_job(lock_job(connection, job))
+            if connection.execute(update.values(is_deleted=True)).rowcount:
                 audit_retention(connection, job, "prune checkpoints", reason, now)
 
     def mark_pruned(self, job: str) -> None:
@@ -104,6 +108,12 @@ class RetentionStore(Repository):
         with writing(self._engine) as connection:
             if lock_job_if_exists(connection, job) and connection.scalar(is_marked) is None:
                 connection.execute(sa.insert(pruned_jobs).values(job=job))
+
+
+def refuse_kept_job(row: sa.Row[Any]) -> None:
+    """Raise Conflict if a locked job has become exempt since retention selected it."""
+    if KEEP_LABEL in row.spec.get("labels", {}):
+        raise Conflict(Reason.of("job_kept", job=row.id))
 
 
 def audit_retention(connection: Connection, job: str, action: str, reason: str, now: datetime) -> None:

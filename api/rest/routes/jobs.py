@@ -17,11 +17,12 @@ from api.rest.access import Caller
 from api.rest.auth import OPERATORS, reauthorize
 from api.rest.backend import Back
 from api.rest.problems import Problem
-from api.rest.schemas import JobList, JobView, Scale, Status
+from api.rest.schemas import JobEdit, JobList, JobView, ListedJob, Scale, Status
 from service.admission.sizing import check_layout_request, check_scale_request
 from service.control.state.job import Phase
 from service.errors import InvalidFields
-from service.store.listing import Listing, Sort
+from service.store.job_columns import MAX_CHARACTERS, is_column, suggest_columns
+from service.store.listing import SORT_FIELDS, Listing
 from workers.common.messages.legacy import LEGACY_TEMPLATES
 from workers.common.messages.reason import MESSAGES, Reason
 from workers.common.spec.errors import field_error, format_errors
@@ -69,26 +70,36 @@ def jobs(
     back: Back,
     caller: Caller,
     phase: Annotated[list[Phase] | None, Query(description="match any of these phases")] = None,
-    label: Annotated[list[str] | None, Query(description="NAME=VALUE; all labels must match")] = None,
+    label: Annotated[list[str] | None, Query(description="NAME or NAME=VALUE; all labels must match")] = None,
     name: str = "",
     team: str = "",
     owner: str = "",
-    text: Annotated[str, Query(max_length=200, description="substring of the name, id or reason")] = "",
-    sort: Sort = "-created",
-    cursor: Annotated[str, Query(max_length=500, description="`next` from the previous page")] = "",
+    text: Annotated[str, Query(max_length=200, description="substring of the name, id, reason or note")] = "",
+    column: Annotated[
+        list[str] | None, Query(max_length=50, description="metrics.NAME, params.NAME, labels.NAME or spec.FIELD")
+    ] = None,
+    sort: Annotated[
+        str, Query(description=f"{', '.join(SORT_FIELDS)} or a column; the prefix - means descending")
+    ] = "-created",
+    cursor: Annotated[str, Query(max_length=8000, description="`next` from the previous page")] = "",
     limit: Annotated[int, Query(ge=1, le=1000)] = 100,
 ) -> JobList:
-    """List the jobs of the caller's teams, newest first by default. `params` is omitted because it can be large."""
+    """List the jobs of the caller's teams, newest first by default. `params` is omitted because it can be large.
+
+    A sort by a column puts numbers before text, and NaN and missing values last, in both directions.
+    """
     labels = tuple(_parse_label(item) for item in label or ())
     teams = frozenset(filter(caller.can_see, [team])) if team else caller.visible_teams
-    listing = Listing(tuple(phase or ()), labels, name, text, sort, cursor, limit, teams, owner)
+    listing = Listing(tuple(phase or ()), labels, name, text, sort, cursor, limit, teams, owner, tuple(column or ()))
+    _check_columns(listing)
     try:
         rows, following = back.queries.jobs(listing)
     except ValueError as error:
         raise InvalidFields(field_error("cursor", cursor, Reason.from_error(error))) from error
+    suggested = suggest_columns(rows)
     for row in rows:
         row["spec"].pop("params", None)
-    return JobList(jobs=[JobView(**row) for row in rows], next=following)
+    return JobList(jobs=[ListedJob(**row) for row in rows], next=following, suggested_columns=suggested)
 
 
 @router.get("/v1/jobs/{job}", response_model=JobView, responses={304: {"description": "Nothing changed"}})
@@ -119,6 +130,13 @@ async def job(
         elif is_late:
             return Response(status_code=304, headers={"ETag": f'"{etag}"'})
         await asyncio.sleep(JOB_POLL_SECONDS)
+
+
+@router.patch("/v1/jobs/{job}")
+def edit_job(job: str, body: JobEdit, back: Back) -> JobView:
+    """Change a job's labels or note, in any phase. The label `keep` exempts it from retention."""
+    back.requests.edit(job, body.labels, body.note)
+    return JobView(**back.queries.job(job))
 
 
 @router.post("/v1/jobs/{job}/scale", status_code=202, dependencies=OPERATORS)
@@ -184,12 +202,21 @@ def cancel(job: str, back: Back, caller: Caller) -> JobView:
     return JobView(**back.queries.job(job))
 
 
-def _parse_label(text: str) -> tuple[str, str]:
+def _check_columns(listing: Listing) -> None:
+    for name in listing.columns:
+        if not is_column(name):
+            raise InvalidFields(field_error("column", name, Reason.of("job_column_invalid", most=MAX_CHARACTERS)))
+    if listing.sort_column not in SORT_FIELDS and not is_column(listing.sort_column):
+        problem = Reason.of("job_sort_invalid", names=", ".join(SORT_FIELDS))
+        raise InvalidFields(field_error("sort", listing.sort, problem))
+
+
+def _parse_label(text: str) -> tuple[str, str | None]:
     name, separator, value = text.partition("=")
-    if not separator or not name or '"' in name:  # SQLAlchemy does not escape the name in the JSON path
+    if not name or '"' in name:  # SQLAlchemy does not escape the name in the JSON path
         problem = Reason.of("label_filter_invalid")
         raise InvalidFields(field_error("label", text, problem))
-    return name, value
+    return name, value if separator else None
 
 
 def _effective_spec(shown: JobView) -> JobSpec:

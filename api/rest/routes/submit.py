@@ -141,6 +141,9 @@ def clone(
         skip_audit(by.request)
     source = back.queries.job(job)
     stored = {name: value for name, value in source["spec"].items() if name not in ("start_from", "replay_of")}
+    if idempotency_key and not dry_run and (known := back.requests.submitted_with(idempotency_key, by.caller.name)):
+        # The source's labels may have been edited since the first attempt.
+        stored["labels"] = back.queries.job(known)["spec"].get("labels", {})
     merged = drop_derived_batch_field(override_fields(stored, changes), changes)
     wanted = {name: value for name, value in merged.items() if value is not None}
     team = None if "team" in changes else source["team"]

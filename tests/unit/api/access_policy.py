@@ -86,7 +86,7 @@ ROUTES = {
     "team manager": ["PUT /v1/teams/{team}/members/{user}", "DELETE /v1/teams/{team}/members/{user}"],
     "job owner": [
         *(f"POST /v1/jobs/{{job}}/{verb}" for verb in ("pause", "resume", "checkpoint", "cancel", "profile")),
-        "POST /v1/jobs/{job}/priority", "POST /v1/jobs/{job}/verify", "DELETE /v1/jobs/{job}",
+        "POST /v1/jobs/{job}/priority", "POST /v1/jobs/{job}/verify", "DELETE /v1/jobs/{job}", "PATCH /v1/jobs/{job}",
     ],
     "job operator": [f"POST /v1/jobs/{{job}}/{verb}" for verb in ("scale", "layout", "drill", "ranks/{rank}/leave")],
     "team submission": ["POST /v1/jobs", "POST /v1/finetune", "POST /v1/examples/{name}"],
