@@ -26,7 +26,7 @@ from api.cli.full.option_groups import ServiceFlags, StorageFlags, expand_groups
 from api.cli.full.starting import measure_log, wait_until_ready
 from api.cli.render import describe_interrupted_jobs
 from api.cli.shell import ACTIVE_PHASES, UNREACHABLE, command, err, fail, home, out
-from api.client import Client, Job, MusterError, NotReachable
+from api.client import Client, ListedJob, MusterError, NotReachable
 from api.connection import drop_none
 from api.credentials import URL, find_credentials
 from service.autoscaling.config import load_provider_config
@@ -121,9 +121,9 @@ def down() -> None:
         err.print(text)
 
 
-def _fetch_active_jobs(folder: Path) -> list[Job] | None:
+def _fetch_active_jobs(folder: Path) -> list[ListedJob] | None:
     """Return the unfinished jobs, or None if the API does not respond in time."""
-    responses: list[list[Job]] = []
+    responses: list[list[ListedJob]] = []
 
     def ask() -> None:
         with suppress(MusterError, NotReachable, OSError, ValueError), Client.of_home(folder) as client:
