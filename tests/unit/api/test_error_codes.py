@@ -30,7 +30,10 @@ MESSAGE_POSITIONS = {
     "ValueError": 0, "Problem": 1, "BodyRefused": 1, "HTTPException": 1, "problem_response": 1,
     "AliasError": 2, "field_error": 2, "reporting_conflict": 0,
 }  # fmt: skip
-INTERNAL = {"tls.py", "utc.py", "pages.py:_load_translations", "listing.py:_read", "bundle.py:unpack"}
+INTERNAL = {
+    "tls.py", "utc.py", "pages.py:_load_translations", "listing.py:_decode_cursor", "listing.py:_parse_value",
+    "bundle.py:unpack",
+}  # fmt: skip
 """Files and functions whose errors are never a response's own message."""
 GENERIC = {"request_failed", "value_invalid"}
 
