@@ -32,6 +32,7 @@ nav:
       - guides/environments.md
       - guides/jobs.md
       - guides/diagnosis.md
+      - guides/sweeps.md
       - guides/export.md
       - guides/parallelism.md
       - guides/memory.md

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, overload
 
@@ -81,6 +81,7 @@ from .sdk.diagnosis import (
 from .sdk.join_tokens import JoinToken, JoinTokensMethods, NewJoinToken
 from .sdk.queue import HeldBy, Priority, Queue, QueuedJob, QueueMethods
 from .sdk.secrets import Secret, SecretsMethods
+from .sdk.sweeps import Sweep, SweepsMethods, SweepSubmission, SweepSummary, Trial
 from .sdk.teams import Policy, SchedulerSettings, Team, TeamsMethods
 from .sdk.usage import Grouping, ReservedSeries, UsageHistory, UsageMethods, UsageReport, UsageRow
 from .sdk.users import AuditRecord, Identity, Member, NewToken, TeamRole, Token, User, UsersMethods
@@ -107,9 +108,9 @@ __all__ = [
     "NewWebhook", "Newcomer", "Node", "NodeWish", "NonFinite", "NotReachable", "Part", "Phase", "Point", "Policy",
     "Priority", "Profile", "Queue", "QueuedJob", "Rank", "Replay", "Replays", "ReservedSeries", "Result", "Retention",
     "RetentionLimits", "RetentionRule", "SchedulerSettings", "Secret", "StepFingerprint", "StorageUsage", "Stretch",
-    "Strike", "Submission", "Team", "TeamRole", "TeamStorage", "Token", "UsageHistory", "UsageReport", "UsageRow",
-    "User", "Verification", "Webhook", "WebhookEvent", "WebhookFormat", "WebhookLanguage", "WorkerGroup", "changed",
-    "of_script", "read_spec", "with_field",
+    "Strike", "Submission", "Sweep", "SweepSubmission", "SweepSummary", "Team", "TeamRole", "TeamStorage", "Token",
+    "Trial", "UsageHistory", "UsageReport", "UsageRow", "User", "Verification", "Webhook", "WebhookEvent",
+    "WebhookFormat", "WebhookLanguage", "WorkerGroup", "changed", "of_script", "read_spec", "with_field",
 ]  # fmt: skip
 """The public names of `muster.client`."""
 
@@ -132,6 +133,7 @@ class Client(
     CleanupMethods,
     JoinTokensMethods,
     DiagnosisMethods,
+    SweepsMethods,
 ):
     """A client for one Muster service.
 
@@ -185,6 +187,20 @@ class Client(
         The paths in the spec's `data`, and files that do not fit in the bundle, are uploaded as by `upload_data`.
         If the response is lost, the request is retried with an idempotency key, so no duplicate job is created.
         """
+        return self._submit("/v1/jobs", dict, spec, code, dry_run, progress)
+
+    def submit_sweep(
+        self, sweep: Json, code: Path | None = None, dry_run: bool = False, progress: UploadProgress | None = None
+    ) -> SweepSubmission:
+        """Submit a sweep, with the fields of a sweep file. Its `job` is a spec as for `submit`, or a job's id."""
+        if not isinstance(sweep.get("job"), dict):
+            return self._post_idempotent("/v1/sweeps", json=sweep, params={"dry_run": dry_run})
+        return self._submit("/v1/sweeps", lambda job: sweep | {"job": job}, sweep["job"], code, dry_run, progress)
+
+    def _submit(
+        self, path: str, wrap: Callable[[Json], Json], spec: Json, code: Path | None, dry_run: bool,
+        progress: UploadProgress | None,
+    ) -> Any:  # fmt: skip
         paths, digests = parse_data_field(spec.get("data"), code or Path())
         sources, warnings = open_sources(paths), list[str]()
         spec = {name: value for name, value in spec.items() if name != "data"} | ({"data": digests} if digests else {})
@@ -193,9 +209,9 @@ class Client(
             choice, overflow = split_folder(code, [*paths.values(), *replaced], [code / str(spec.get("python"))])
             spec["bundle"], sources, warnings = self._upload(choice), overflow | sources, choice.warnings()
         if sources and not dry_run:
-            self._call("POST", "/v1/jobs", json=spec, params={"dry_run": True})  # fail before a long upload
+            self._call("POST", path, json=wrap(spec), params={"dry_run": True})  # fail before a long upload
             spec["data"] = digests | self._upload_sources(sources, progress)
-        done = self._post_idempotent("/v1/jobs", json=spec, params={"dry_run": dry_run})
+        done = self._post_idempotent(path, json=wrap(spec), params={"dry_run": dry_run})
         return done | {"warnings": [*warnings, *done["warnings"]]} if warnings else done
 
     def run(self, script: Path, *arguments: str, ranks: int = 1, code: Path | None = None, **fields: Any) -> Submission:

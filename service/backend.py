@@ -22,6 +22,7 @@ from service.store.queries import Queries
 from service.store.queue import QueueStore
 from service.store.requests import RequestStore
 from service.store.secrets import SecretStore
+from service.store.sweeps import SweepStore
 from service.store.teams import TeamStore
 from service.store.usage import UsageStore
 from service.store.webhook_outbox import Outbox
@@ -58,6 +59,7 @@ class Backend:
     cleanup: CleanupStore
     fingerprints: FingerprintStore
     capacity_history: CapacityStore
+    sweeps: SweepStore
     home: Path
     storage: Storage
     now: Callable[[], datetime]
@@ -76,7 +78,7 @@ class Backend:
             Queries(*engines), RequestStore(truth), CordonStore(truth), AutoscalingStore(truth), DrillStore(truth),
             ProfileStore(truth), TeamStore(truth), QueueStore(truth), UsageStore(truth), IdentityStore(truth),
             AuditStore(truth), SecretStore(truth, home), WebhookStore(truth), Outbox(truth), CleanupStore(engines),
-            FingerprintStore(engines[1]), CapacityStore(engines[1]), home, **others,
+            FingerprintStore(engines[1]), CapacityStore(engines[1]), SweepStore(*engines), home, **others,
         )  # fmt: skip
 
     @property

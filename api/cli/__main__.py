@@ -20,6 +20,7 @@ import api.cli.profile
 import api.cli.queue
 import api.cli.read
 import api.cli.secrets
+import api.cli.sweeps
 import api.cli.teams
 import api.cli.usage
 import api.cli.users

@@ -31,6 +31,7 @@ from api.cli.render import (
     table,
 )
 from api.cli.shell import ACTIVE_PHASES, AsJson, Job, app, command, connect, err, out, print_json, show, subcommand
+from api.cli.sweeps import resolve_winner
 from api.client import Client
 from api.connection import drop_none
 from api.csv_text import format_csv
@@ -257,7 +258,10 @@ def export(
     no_weights: Annotated[bool, typer.Option("--no-weights", help="omit the weights")] = False,
     no_files: Annotated[bool, typer.Option("--no-files", help="omit a script's output files")] = False,
 ) -> None:
-    """Export a job's spec, events, metrics, logs and weights as a zip archive, or its model as a folder."""
+    """Export a job's spec, events, metrics, logs and weights as a zip archive, or its model as a folder.
+
+    A sweep's id selects its winner.
+    """
     if format and (ckpt or raw):
         raise ValueError(f"--format {format} cannot be combined with --ckpt or --raw; remove one")
     if no_weights and (format or ckpt or raw or checkpoint):
@@ -265,7 +269,7 @@ def export(
     if dtype and (raw or no_weights):
         raise ValueError(f"--dtype {dtype} cannot be combined with --raw or --no-weights; remove one")
     path = target or Path(f"{job}-{format}" if format else f"{job}.zip")
-    client = connect()
+    job = resolve_winner(client := connect(), job)
     if format:
         client.export_model(job, path, format, checkpoint, dtype=dtype)
     else:

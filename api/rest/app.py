@@ -38,6 +38,7 @@ from api.rest.routes import (
     secrets,
     stream,
     submit,
+    sweeps,
     teams,
     tokens,
     uploads,
@@ -49,6 +50,7 @@ from service.backend import Backend
 
 RESOURCES = (
     submit, finetune, uploads, examples, jobs, job_parts, layouts, nodes, autoscaling, join, drills, profiles, stream,
+    sweeps,
     export, users, tokens, oidc, audit, teams, queue, usage, secrets, webhooks, cleanup, diagnosis, prometheus, login,
 )  # fmt: skip
 """The route modules, each with a `router`."""

@@ -194,7 +194,7 @@ def work_of(
     return build_work(
         job.spec, job.id, number, storage, is_newcomer=is_newcomer, layout=layout or job.spec.layout.wire, seat=seat,
         npu=resources.npu if device == "npu" else 0.0, gpu=resources.gpu if device == "gpu" else 0.0,
-        legacy_numerics=_has_legacy_numerics(job), team=job.team,
+        legacy_numerics=_has_legacy_numerics(job), team=job.team, rung_divisor=job.desired_divisor,
     )  # fmt: skip
 
 

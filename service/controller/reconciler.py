@@ -58,6 +58,7 @@ RESYNC_INTERVALS = {
     **dict.fromkeys((Phase.RUNNING, Phase.REGROUPING), PROGRESS_INTERVAL),
     **dict.fromkeys((Phase.LAUNCHING, Phase.DRAINING), STARTUP_POLL_INTERVAL),
 }
+SWEEP_INTERVAL = timedelta(seconds=0.5)
 ORPHAN_CHECK_INTERVAL = timedelta(seconds=10)
 
 log = structlog.get_logger()
@@ -83,6 +84,7 @@ class Reconciler:
         self._scheduler = Scheduler(stores, self._cache)
         self._provisioner = Provisioner(stores, cluster, self._cache, provider)
         self._orphans = IntervalTimer(ORPHAN_CHECK_INTERVAL)
+        self._sweeping = IntervalTimer(SWEEP_INTERVAL)
         self._last_turn: datetime | None = None
 
     def turn(self, woken: frozenset[str]) -> None:
@@ -109,6 +111,7 @@ class Reconciler:
         # Host updates come first: a rank may have died, and reloading and scheduling all jobs takes longer.
         early = self._scheduler.select_with_valid_offer(woken, capacity, now)
         self._reconcile_all(early, capacity, now)
+        self._advance_sweeps(now)
         due = self._refresh() | self._queue.take_due(now) | self._update_offers(capacity, now)
         due |= self._stores.tasks.take_finished() | (woken - early)
         explained, has_released = self._provisioner.resize(capacity, self._scheduler.config, self._scheduler.past, now)
@@ -124,6 +127,10 @@ class Reconciler:
         self._end_orphans(now)
         self._retention.prune(now)
         self._stores.capacity_history.record_nodes(capacity.nodes, now)
+
+    def _advance_sweeps(self, now: datetime) -> None:
+        for sweep in self._stores.sweeps.list_active() if self._sweeping.begin_if_due(now) else ():
+            self._stores.sweeps.advance(sweep, self._stores.jobs.term, now)
 
     def _update_offers(self, capacity: Capacity, now: datetime) -> set[str]:
         return self._scheduler.update_offers(capacity, self._provisioner.unserved, now)

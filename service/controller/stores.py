@@ -17,6 +17,7 @@ from service.store.jobs import JobStore
 from service.store.profiles import ProfileStore
 from service.store.retention import RetentionStore
 from service.store.secrets import SecretStore
+from service.store.sweeps import SweepStore
 from service.store.teams import TeamStore
 from service.store.usage import UsageStore
 from workers.common.errors import StorageError
@@ -39,6 +40,7 @@ class Stores:
     secrets: SecretStore
     retention: RetentionStore
     capacity_history: CapacityStore
+    sweeps: SweepStore
     storage: Storage
     """Used only through `tasks`, or in another thread."""
     storage_name: str
@@ -73,7 +75,7 @@ class Stores:
         stores = cls(
             jobs, points, CordonStore(truth), AutoscalingStore(truth), DrillStore(truth), ProfileStore(truth),
             TeamStore(truth), UsageStore(truth), SecretStore(truth, home or Path(name).parent), RetentionStore(truth),
-            CapacityStore(bulk), storage, name, tasks,
+            CapacityStore(bulk), SweepStore(truth, bulk), storage, name, tasks,
         )  # fmt: skip
         if storage.is_remote:
             stores.nonce()  # request it now, so that the first launch has it

@@ -71,6 +71,9 @@ class BulkStore:
                     _put_checkpoint(connection, job, record, now)
                 case "anomaly":
                     _put_anomaly(connection, job, record, now)
+                case "rung":
+                    held = {"held_divisor": int(record.value), "held_step": record.step}
+                    connection.execute(sa.update(t.sweeps.trials).filter_by(job=job).values(held))
                 case "resume":
                     events.append(Event("RESUMABLE", Reason(record.name, record.name_parts)))
                 case "rerun" | "conformance":

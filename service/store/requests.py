@@ -54,24 +54,11 @@ class RequestStore(Repository):
             return self._submit(job, spec, now, key, owner, **columns)
 
     def _submit(self, job: str, spec: JobSpec, now: datetime, key: str | None, owner: str, **columns: str) -> str:
-        body = spec.model_dump(mode="json")
         with writing_in_turn(self._engine) as connection:
             if key is not None and (known := _find_by_key(connection, key, owner, spec)) is not None:
                 return known
-            connection.execute(
-                sa.insert(t.jobs).values(
-                    id=job, name=spec.name, spec=body, created=now, changed=now, desired_run="run",
-                    phase=Phase.WAITING.value, metrics={}, probe={}, numeric_class={},
-                    idempotency_key=None if key is None else _scope_key(key, owner),
-                    is_tracked=False if spec.track else None, owner=owner, **columns,
-                    **columns_of("reason", SUBMITTED),
-                )
-            )  # fmt: skip
-            ranks = in_ranks(spec.first_ranks)
-            text = Reason.of("described", name=spec.name, ranks=ranks, shards=spec.shard_count)
-            if spec.script:
-                text = Reason.of("described_script", name=spec.name, ranks=ranks, script=shlex.join(spec.script))
-            add_event(connection, job, now, "SUBMITTED", text)
+            scoped = None if key is None else _scope_key(key, owner)
+            insert_job(connection, job, spec, now, owner=owner, idempotency_key=scoped, **columns)
             return job
 
     def submitted_with(self, key: str, owner: str = SHARED_USER, spec: JobSpec | None = None) -> str | None:
@@ -87,15 +74,17 @@ class RequestStore(Repository):
                 return
             if row.phase in OVER:
                 raise Conflict(Reason.of("job_already_ended", job=job, phase=row.phase.lower()))
-            _update_desired_state(connection, job, desired_run="cancel")
+            update_desired_state(connection, job, desired_run="cancel")
             add_event(connection, job, now, "CANCEL", Reason.of("asks_cancel_by", user=user))
 
     def pause(self, job: str, is_paused: bool, now: datetime) -> None:
         """Request a pause or resume (idempotent). Raises Conflict if the job has ended."""
         with writing_in_turn(self._engine) as connection:
             row = _lock_open_job(connection, job, Reason.of("cannot_pause" if is_paused else "cannot_resume"))
+            if sweep := connection.scalar(sa.select(t.sweeps.trials.c.sweep).filter_by(job=job)):
+                raise Conflict(Reason.of("sweep_controls_job", job=job, name=sweep))
             if row.desired_paused != is_paused:
-                _update_desired_state(connection, job, desired_paused=is_paused)
+                update_desired_state(connection, job, desired_paused=is_paused)
                 text = Reason.of("asks_pause" if is_paused else "asks_resume")
                 add_event(connection, job, now, "PAUSE" if is_paused else "RESUME", text)
 
@@ -111,7 +100,7 @@ class RequestStore(Repository):
             step, pending = row.step, row.desired_save
             if row.replaying_from is not None and pending is not None:
                 step = max(step, pending + 1)  # ranks ignore duplicate requests, and `step` is constant during a replay
-            _update_desired_state(connection, job, desired_save=step)
+            update_desired_state(connection, job, desired_save=step)
             text = Reason.of("asks_save", step=step or 0)
             if drill is not None:
                 text = Reason.of("drill_checkpoint", drill=drill, step=step or 0)
@@ -121,7 +110,7 @@ class RequestStore(Repository):
         """Pin the rank count, or enable autoscaling with None. Raises Conflict if the job has ended."""
         with writing_in_turn(self._engine) as connection:
             _lock_open_job(connection, job, Reason.of("cannot_scale"))
-            _update_desired_state(connection, job, desired_ranks=ranks)
+            update_desired_state(connection, job, desired_ranks=ranks)
             text = Reason.of("unpinned") if ranks is None else Reason.of("pinned", ranks=in_ranks(ranks))
             add_event(connection, job, now, "SCALE", text)
 
@@ -130,7 +119,7 @@ class RequestStore(Repository):
         desired = layout.model_dump(mode="json")
         with writing_in_turn(self._engine) as connection:
             if _lock_open_job(connection, job, Reason.of("cannot_change_layout")).desired_layout != desired:
-                _update_desired_state(connection, job, desired_layout=desired)
+                update_desired_state(connection, job, desired_layout=desired)
                 description = "auto" if layout.choice == "auto" else layout.cli_syntax
                 add_event(connection, job, now, "LAYOUT", Reason.of("asks_layout", layout=description))
 
@@ -139,7 +128,7 @@ class RequestStore(Repository):
         with writing_in_turn(self._engine) as connection:
             row = _lock_open_job(connection, job, Reason.of("cannot_prioritize"))
             if (row.desired_priority or row.spec.get("priority", "normal")) != priority:
-                _update_desired_state(connection, job, desired_priority=priority)
+                update_desired_state(connection, job, desired_priority=priority)
                 add_event(connection, job, now, "PRIORITY", Reason.of("asks_priority", priority=priority, user=user))
 
     def edit(self, job: str, labels: Mapping[str, str | None], note: str | None) -> None:
@@ -152,7 +141,7 @@ class RequestStore(Repository):
                 values["spec"] = row.spec | {"labels": merged}
                 values["submitted_labels"] = current if row.submitted_labels is None else row.submitted_labels
             if values:
-                _update_desired_state(connection, job, **values)
+                update_desired_state(connection, job, **values)
 
     def leave(self, job: str, rank: int) -> None:
         """Request the graceful eviction of a rank (idempotent).
@@ -165,7 +154,7 @@ class RequestStore(Repository):
             if host is None:
                 raise NotFound(Reason.of("rank_not_found", job=job, rank=rank, phase=row.phase))
             if host not in row.desired_leaving:
-                _update_desired_state(connection, job, desired_leaving=[*row.desired_leaving, host])
+                update_desired_state(connection, job, desired_leaving=[*row.desired_leaving, host])
 
     def use_link(self, nonce: str, now: datetime) -> bool:
         """Consume a one-time sign-in link. Return False if it was already used."""
@@ -200,6 +189,24 @@ def _merge_labels(current: Mapping[str, str], changes: Mapping[str, str | None])
     return merged
 
 
+def insert_job(connection: Connection, job: str, spec: JobSpec, now: datetime, **columns: Any) -> None:
+    """Add a job and its first event."""
+    body = spec.model_dump(mode="json")
+    connection.execute(
+        sa.insert(t.jobs).values(
+            id=job, name=spec.name, spec=body, created=now, changed=now, desired_run="run",
+            phase=Phase.WAITING.value, metrics={}, probe={}, numeric_class={},
+            is_tracked=False if spec.track else None, **columns,
+            **columns_of("reason", SUBMITTED),
+        )
+    )  # fmt: skip
+    ranks = in_ranks(spec.first_ranks)
+    text = Reason.of("described", name=spec.name, ranks=ranks, shards=spec.shard_count)
+    if spec.script:
+        text = Reason.of("described_script", name=spec.name, ranks=ranks, script=shlex.join(spec.script))
+    add_event(connection, job, now, "SUBMITTED", text)
+
+
 def _scope_key(key: str, owner: str) -> str:
     """Return the stored form of an owner's idempotency key. A header cannot contain the separator, a line break."""
     return key if owner == SHARED_USER else f"{owner}\n{hashlib.sha256(key.encode()).hexdigest()}"
@@ -232,7 +239,8 @@ def _lock_open_job(connection: Connection, job: str, what: Reason) -> sa.Row[Any
     return row
 
 
-def _update_desired_state(connection: Connection, job: str, **values: object) -> None:
+def update_desired_state(connection: Connection, job: str, **values: object) -> None:
+    """Change columns of a job, and make the controller reload it."""
     connection.execute(
         sa.update(t.jobs).where(t.jobs.c.id == job).values(desired_version=t.jobs.c.desired_version + 1, **values)
     )

@@ -154,7 +154,7 @@ class Run:
         cluster = FakeCluster(self.world)
         storage = FolderStorage(self.folder / "storage")
         stores = Stores.of((engine, bulk), term, storage, "memory")
-        fused = ("jobs", "bulk", "cordons", "drills", "profiles", "teams", "usage")
+        fused = ("jobs", "bulk", "cordons", "drills", "profiles", "teams", "usage", "sweeps")
         stores = replace(stores, **{name: fuse.wrap(getattr(stores, name)) for name in fused})
         wrapped = cast(Cluster, fuse.wrap(cluster))
         reconciler = Reconciler(stores, wrapped, self.clock, lambda: "ab" * 32, InlineExecutor(), self.provider)

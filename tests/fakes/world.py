@@ -341,6 +341,9 @@ class World:
             step = group[0].rank.step
             if step >= total:
                 break
+            if step * (divisor := group[0].order.work.rung_divisor) >= total:
+                group[0].outbox.add((Record("rung", plan.generation, step, "", divisor),))
+                break
             if self.bugs.get(plan.job) == step:
                 group[-1].update_report(
                     state="failed", failure=Failure("step", "ValueError: a bug", "Traceback: a bug", step)
@@ -352,7 +355,9 @@ class World:
 
     def _commit(self, plan: Plan, group: list[FakeHost], step: int) -> None:
         self.done.setdefault((plan.job, step), set()).add(plan.generation)
-        records = [Record("metric", plan.generation, step, "loss", 1.0 / step)]
+        records = [
+            Record("metric", plan.generation, step, "loss", float(group[0].order.work.params.get("loss", 1)) / step)
+        ]
         if (policy := group[0].order.work.anomaly).action != "fail" and step % 5 == 0:
             text = Anomaly(step, "gradient", Reason.of("anomaly_gradient"), policy.action, 2).describe("", policy)
             records.append(Record("anomaly", plan.generation, step, str(text), 0.0, text.parts))

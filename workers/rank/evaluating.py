@@ -12,11 +12,14 @@ from workers.rank.generation import Generation
 
 def run_evaluation(generation: Generation) -> None:
     """Report the metrics of the current weights, and their answers to the evaluation prompts."""
-    _report_metrics(generation)
+    report_metrics(generation)
+    local = generation.local
+    if local.step.model.program.evaluate is not None and local.work.monitor is not None and local.state.step:
+        _track_best(generation, local.work.monitor)
     record_answers(generation)
 
 
-def _report_metrics(generation: Generation) -> None:
+def report_metrics(generation: Generation) -> None:
     """Evaluate the current weights and report the metrics, if the program has an evaluation."""
     local, groups = generation.local, generation.groups
     if local.step.model.program.evaluate is None:
@@ -30,8 +33,6 @@ def _report_metrics(generation: Generation) -> None:
     local.evaluation = aggregate_metrics(collect_records(headers), prefix=EVALUATION_PREFIX)
     local.record_metrics(generation.plan, local.evaluation)
     generation.commit(headers)
-    if local.work.monitor is not None and local.state.step:
-        _track_best(generation, local.work.monitor)
 
 
 def _track_best(generation: Generation, monitor: Monitor) -> None:

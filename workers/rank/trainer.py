@@ -19,7 +19,7 @@ from workers.common.storage.lineage import number_of
 from workers.common.wire.activity import Activity
 from workers.common.wire.headers import Header, ShardRecord
 from workers.common.wire.protocol import Plan
-from workers.common.wire.reports import Result
+from workers.common.wire.reports import Record, Result
 from workers.compute.engine.observers import TracingExecutor
 from workers.compute.engine.step import Clock, Computed
 from workers.numerics.anomalies import Anomaly, add_restore_point
@@ -29,7 +29,7 @@ from workers.numerics.metrics import check_finite_losses, check_nonzero_weight, 
 from workers.numerics.voting import Blame
 from workers.rank.answers import Superseded
 from workers.rank.auditing import Auditor, summarize
-from workers.rank.evaluating import run_evaluation
+from workers.rank.evaluating import report_metrics, run_evaluation
 from workers.rank.generation import Generation
 from workers.rank.inspecting import find_samples
 from workers.rank.rank_state import RankState
@@ -40,6 +40,7 @@ from workers.rank.step_times import StepWatch
 
 Outcome = Result | Literal["stopped", "left"]
 """How a generation ends: with the job's result, at a published checkpoint, or by leaving for a newer plan."""
+RUNG_POLL_SECONDS = 0.05
 
 
 class Trainer:
@@ -55,6 +56,7 @@ class Trainer:
         self._replica_sync: ReplicaSync | None = None
         """Set if the generation spans numeric classes."""
         self._auditor = Auditor(self.generation)
+        self._rung = -(-local.steps_total // local.work.rung_divisor)
 
     def run(self, before_step: Callable[[], None]) -> Outcome:
         """Train until the generation ends. Raise PeerLost if a peer is lost: the state stays as last applied."""
@@ -78,6 +80,8 @@ class Trainer:
         # The previous generation may have ended during this step's evaluation or save, so repeat them.
         self._after_step(is_save_requested=False)
         while not self._is_done():
+            if local.state.step >= self._rung:
+                return self._wait_at_rung(before_step)
             before_step()
             match self._run_step():
                 case LeaveFor() if self._auditor.allows_leaving():
@@ -133,10 +137,25 @@ class Trainer:
             auditor.conclude()
         return after_step(generation.plan.generation, headers)
 
+    def _wait_at_rung(self, before_step: Callable[[], None]) -> Outcome:
+        """Report this step's metrics, and wait for the next plan. Early stopping ignores the extra evaluation."""
+        local, generation, number = self.local, self.generation, self.generation.plan.generation
+        if not self._evaluates_after(local.state.step):
+            report_metrics(generation)
+        generation.commit(generation.gather_headers())
+        if generation.group.rank == 0:
+            local.channel.record(Record("rung", number, local.state.step, "", float(local.work.rung_divisor)))
+        local.channel.flush()
+        while not isinstance(after_step(number, generation.gather_headers()), LeaveFor):
+            before_step()
+            generation.group.poll()
+            time.sleep(RUNG_POLL_SECONDS)
+        return "left"
+
     def _may_end_after(self, step: int) -> bool:
         monitor = self.local.work.monitor
         is_last_chance = monitor is not None and monitor.patience == self.local.monitor.stale + 1
-        return step == self.local.steps_total or (is_last_chance and self._evaluates_after(step))
+        return step == self._rung or (is_last_chance and self._evaluates_after(step))
 
     def _review_step(self) -> None:
         """Let a subclass see the reduced gradients before they are judged."""

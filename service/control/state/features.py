@@ -17,7 +17,7 @@ def find_missing_support(job: Job, seen: Seen, number: int) -> Reason | None:
 
 def _list_required(job: Job, seen: Seen) -> Iterator[tuple[Feature, Reason]]:
     """Yield each feature that the job uses, with the reason for refusing a host that lacks it."""
-    spec, device = job.spec, job.device
+    spec = job.spec
     if seen.is_storage_remote:
         yield Feature.S3, Reason.of("s3_node_too_old")
     uses = {Feature.EXECUTION: spec.execution != "graph", Feature.MONITOR: spec.keeps_best, Feature.DATA: spec.data}
@@ -28,6 +28,13 @@ def _list_required(job: Job, seen: Seen) -> Iterator[tuple[Feature, Reason]]:
         yield Feature.FRACTIONAL_EPOCHS, Reason.of("epochs_node_too_old")
     if spec.on_anomaly != "fail" or spec.audit or spec.checkpoint.keep_every or spec.replay_of:
         yield Feature.DIAGNOSIS, Reason.of("diagnosis_node_too_old")
+    if job.desired_divisor > 1:
+        yield Feature.RUNGS, Reason.of("rungs_node_too_old")
+    yield from _list_required_at_startup(job)
+
+
+def _list_required_at_startup(job: Job) -> Iterator[tuple[Feature, Reason]]:
+    spec, device = job.spec, job.device
     if spec.secrets:
         yield Feature.SECRETS, Reason.of("secrets_node_too_old")
     if spec.determinism == "relaxed":

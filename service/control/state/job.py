@@ -256,6 +256,8 @@ class Job:
     """The first rank's numeric probe digests, which every other rank must reproduce."""
     numeric_class: Json = field(default_factory=dict)
     """What bitwise reproducibility depends on: CPU, versions, program and data."""
+    desired_divisor: int = 1
+    """A sweep's next rung: the ranks wait after 1/n of the steps."""
     node_class: str = ""
     """The class label of the nodes on which the job has trained. It is scheduled only on compatible nodes."""
     result: Json | None = None

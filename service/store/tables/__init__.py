@@ -4,7 +4,7 @@ A message uses two columns: `x` for its text, and `x_parts` for its code and arg
 only the text. Importing this package registers every table in `metadata`.
 """
 
-from service.store.tables import accounting, cleanup, identity, webhooks
+from service.store.tables import accounting, cleanup, identity, sweeps, webhooks
 from service.store.tables.core import (
     bundles,
     checkpoints,
@@ -28,5 +28,5 @@ from service.store.tables.scheduling import queue, scheduler, teams
 __all__ = [
     "accounting", "bundles", "checkpoints", "cleanup", "cordons", "drills", "epochs", "events", "generations", "hosts",
     "identity", "jobs", "lease", "links", "metadata", "nodes", "profiles", "queue", "ranks", "scheduler", "strikes",
-    "teams", "webhooks",
+    "sweeps", "teams", "webhooks",
 ]  # fmt: skip

@@ -29,6 +29,7 @@ jobs = Table(
     Column("desired_ranks", sa.Integer),
     Column("desired_leaving", sa.JSON, nullable=False, server_default="[]"),
     Column("desired_paused", sa.Boolean, nullable=False, server_default=sa.false()),
+    Column("desired_divisor", sa.Integer, nullable=False, server_default="1"),
     Column("desired_save", sa.Integer),
     Column("desired_layout", sa.JSON(none_as_null=True)),
     Column("idempotency_key", sa.String(255)),

@@ -32,6 +32,7 @@ STATUS_IF_ALLOWED = {
     "GET /login/oidc": 404,  # OIDC is off
     "GET /login/oidc/callback": 404,
     "DELETE /v1/teams/{team}": 409,  # the team has jobs
+    "DELETE /v1/sweeps/{sweep}": 409,  # it has not ended
 }
 """All other routes must succeed for the callers that they allow."""
 
@@ -55,6 +56,7 @@ class World:
         owner.put(f"/v1/teams/{team}/secrets/KEY", json={"value": "a long secret value"}).raise_for_status()
         bench.operator.post("/v1/webhook-allowlist/allow", json={"prefix": HOOK}).raise_for_status()
         self.webhook = bench.operator.post(f"/v1/teams/{team}/webhooks", json={"url": HOOK}).json()["id"]
+        self.sweep = owner.post("/v1/sweeps", json={"job": self.jobs[2], "space": {"seed": [1]}}).json()["id"]
         self.token = owner.post("/v1/tokens", json={"name": NAME}).json()["id"]
         self.join_token = bench.operator.post("/v1/join-tokens", json={"name": NAME}).json()["id"]
 
@@ -90,6 +92,7 @@ class World:
         values = {
             "job": self.jobs[route in ENDED_JOB_ROUTES], "team": self.team, "user": "member", "node": "a", "rank": 0,
             "number": 1, "digest": self.bench.digest, "webhook": self.webhook, "token": token, "name": name,
+            "sweep": self.sweep, "action": "pause",
         }  # fmt: skip
         return route.split()[1].format(**values | changes)
 
@@ -123,6 +126,7 @@ class World:
             "POST /v1/webhook-allowlist/allow": {"prefix": HOOK},
             "POST /v1/webhook-allowlist/disallow": {"prefix": HOOK},
         }
+        bodies["POST /v1/sweeps"] = {"job": bodies["POST /v1/jobs"], "space": {"seed": [1]}}
         has_body = route.startswith(("POST", "PUT", "PATCH"))
         return others.get(route) or ({"json": bodies.get(route, {})} if has_body else {})
 

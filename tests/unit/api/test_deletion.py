@@ -29,7 +29,7 @@ from workers.common.storage.verifying import find
 from workers.common.wire.fingerprints import Fingerprint
 from workers.common.wire.reports import Record
 
-OUTLIVE_THEIR_JOB = {"tombstones", "usage_records", "webhook_deliveries"}
+OUTLIVE_THEIR_JOB = {"trials", "tombstones", "usage_records", "webhook_deliveries"}
 DATA = b"rows" * 100
 DIGEST = bundle.digest_of(DATA)
 slow = pytest.mark.slow

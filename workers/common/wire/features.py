@@ -35,6 +35,7 @@ class Feature(StrEnum):
     FRACTIONAL_EPOCHS = "fractional_epochs"
     DIAGNOSIS = "diagnosis"
     """`on_anomaly`, `audit`, `checkpoint.keep_every` and replays."""
+    RUNGS = "rungs"
 
 
 LEGACY_FLAGS = {

@@ -265,6 +265,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the job recomputes another (workers/rank/replaying.py), and whether it then enters pdb."""
     replay_of: str = ""
     team: str = ""
+    rung_divisor: int = 1
+    """In a sweep, the ranks wait after 1/n of the steps. The controller sets it."""
     pace_seconds: float
     storage: str
     listen: str

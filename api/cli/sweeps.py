@@ -1,0 +1,164 @@
+"""Commands for hyperparameter sweeps."""
+
+import math
+import re
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import typer
+
+from api.cli.render import sanitize
+from api.cli.scheduling import Team
+from api.cli.shell import (
+    JOB_FAILED,
+    AsJson,
+    Changes,
+    add_group,
+    connect,
+    err,
+    out,
+    print_json,
+    show,
+    subcommand,
+)
+from api.cli.upload_bar import upload_bar
+from api.client import Client, Sweep, changed, read_spec
+from api.connection import drop_none
+from api.finetune_options import FILE_OPTIONS
+from api.sdk.sweeps import PREFIX
+from workers.common.jobfolder.jobfile import as_text
+
+sweep_app = add_group("sweep", "Search hyperparameters, with a winner that no failure changes.")
+SweepId = Annotated[str, typer.Argument(metavar="SWEEP", help="the sweep's id")]
+Json = dict[str, Any]
+
+
+@subcommand(sweep_app, "submit")
+def submit_sweep(
+    path: Annotated[Path, typer.Argument(help="a sweep file, a job file, or a folder with a job.yaml", exists=True)],
+    space: Annotated[
+        list[str] | None, typer.Argument(metavar="FIELD=VALUES...", help="such as seed=1,2 'params.lr=log(1e-4,0.1)'")
+    ] = None,
+    method: Annotated[Literal["grid", "random", "halving"] | None, typer.Option(help="default: grid")] = None,
+    trials: Annotated[int | None, typer.Option(help="number of random trials")] = None,
+    metric: Annotated[str | None, typer.Option(help="the metric that ranks the trials (default: eval_loss)")] = None,
+    mode: Annotated[Literal["min", "max"] | None, typer.Option(help="default: min for a loss")] = None,
+    repeats: Annotated[int | None, typer.Option(help="seeds per trial (default: 1)")] = None,
+    parallel: Annotated[int | None, typer.Option(help="the most jobs that run or queue at once (default: 8)")] = None,
+    team: Team = None,
+    changes: Changes = None,
+    dry_run: Annotated[bool, typer.Option(help="list the trials without creating them")] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Submit a sweep."""
+    client = connect()
+    sweep, code = _read_sweep(client, path, team)
+    sweep |= drop_none(method=method, trials=trials, metric=metric, mode=mode, repeats=repeats, parallel=parallel)
+    sweep["space"] |= dict(text.partition("=")[::2] for text in space or ())
+    sweep["job"] = changed(sweep["job"], changes or ()) | drop_none(team=team)
+    with upload_bar() as progress:
+        done = client.submit_sweep(sweep, code, dry_run, progress)
+    for text in done["warnings"]:
+        err.print(sanitize(f"warning: {text}"))
+    if as_json:
+        print_json(done)
+        return
+    rows = [{"trial": number, **as_text(values)} for number, values in enumerate(done["trials"])]
+    if done["id"]:
+        out.print(done["id"])
+    else:
+        _print_rows(rows)
+    totals = {"steps": done["steps"], "epochs": done["epochs"]}
+    err.print(", ".join([f"{len(rows)} trials", *(f"{size:,} {unit} in all" for unit, size in totals.items() if size)]))
+
+
+def _print_rows(rows: list[Json]) -> None:
+    rows = [{"_".join(sanitize(name).split()): value for name, value in row.items()} for row in rows]
+    show(rows, " ".join(rows[0]))
+
+
+def _read_sweep(client: Client, path: Path, team: str | None) -> tuple[Json, Path | None]:
+    """Return a sweep with its job spec, and the code folder to upload."""
+    sweep, folder = read_spec(path)
+    if not sweep.keys() & {"space", "job", "finetune"}:
+        return {"job": sweep, "space": {}}, folder
+    if not isinstance(sweep.setdefault("space", {}), dict):
+        raise ValueError(f"{path}: space must map each field to its values")
+    match sweep.pop("job", None), sweep.pop("finetune", None):
+        case dict(job), None:
+            return sweep | {"job": job}, folder
+        case str() | None as name, None:
+            job, code = read_spec(folder / (name or "."))
+            return sweep | {"job": job}, code
+        case None, {"model": str(model), "data": str() | list() as data, **options}:
+            files = [folder / str(each) for each in ([data] if isinstance(data, str) else data)]
+            options |= {name: folder / options[name] for name in FILE_OPTIONS if name in options} | drop_none(team=team)
+            source = folder / model if (folder / model).is_dir() else model
+            return sweep | {"job": client.finetune(source, files, dry_run=True, **options)["spec"]}, None
+    raise ValueError(f"{path}: give either job (a path or a spec), or finetune (with model and data)")
+
+
+@subcommand(sweep_app, "list")
+def list_sweeps(as_json: AsJson = False) -> None:
+    """List the latest 100 sweeps."""
+    show(connect().sweeps(), "id name phase owner team created", as_json)
+
+
+@subcommand(sweep_app, "status")
+def show_sweep(
+    sweep: SweepId, wait: Annotated[bool, typer.Option(help="wait for the end")] = False, as_json: AsJson = False
+) -> None:
+    """Show a sweep's leaderboard."""
+    found = connect().wait_sweep(sweep, math.inf) if wait else connect().sweep(sweep)
+    if as_json:
+        print_json(found)
+    else:
+        _print_leaderboard(found)
+    if wait and not found["winner"]:
+        raise typer.Exit(JOB_FAILED)
+
+
+def _print_leaderboard(sweep: Sweep) -> None:
+    rows, metric = list[Json](), sweep["options"]["metric"]
+    for trial in sweep["trials"]:
+        row = {"trial": trial["number"], "state": trial["state"], "job": trial["jobs"][0], **as_text(trial["values"])}
+        rows.append(row | {"step": [None, *trial["steps"]][-1], metric: [None, *trial["scores"]][-1]})
+    out.print(sanitize(f"{sweep['id']}  {sweep['name']}  {sweep['phase']}"))
+    _print_rows(rows)
+    if sweep["phase"] == "FAILED":
+        err.print(sanitize(f"no trial finished with a finite {metric}; see `muster status {rows[-1]['job']}`"))
+
+
+@subcommand(sweep_app, "pause")
+def pause_sweep(sweep: SweepId) -> None:
+    """Pause a sweep's jobs."""
+    out.print(f"pausing {connect().control_sweep(sweep, 'pause')['id']}")
+
+
+@subcommand(sweep_app, "resume")
+def resume_sweep(sweep: SweepId) -> None:
+    """Resume a paused sweep."""
+    out.print(f"resuming {connect().control_sweep(sweep, 'resume')['id']}")
+
+
+@subcommand(sweep_app, "cancel")
+def cancel_sweep(sweep: SweepId) -> None:
+    """Cancel a sweep and its jobs."""
+    out.print(f"cancelling {connect().control_sweep(sweep, 'cancel')['id']}")
+
+
+@subcommand(sweep_app, "rm")
+def delete_sweep(sweep: SweepId, yes: Annotated[bool, typer.Option("--yes", "-y", help="do not ask")] = False) -> None:
+    """Permanently delete an ended sweep and its jobs, including the winner."""
+    if yes or typer.confirm(f"Delete {sweep} and all of its jobs?", abort=True):
+        connect().delete_sweep(sweep)
+        out.print(f"deleted {sweep}")
+
+
+def resolve_winner(client: Client, reference: str) -> str:
+    """Return the winning job if `reference` is a sweep's id, and otherwise `reference`."""
+    if not re.fullmatch(rf"{PREFIX}[0-9a-f]{{12}}", reference):
+        return reference
+    if (winner := client.sweep(reference)["winner"]) is None:
+        raise ValueError(f"{reference} has no winner; see `muster sweep status {reference}`")
+    return winner

@@ -1,0 +1,175 @@
+"""Endpoints for hyperparameter sweeps."""
+
+import hashlib
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import asdict
+from typing import Annotated, Literal
+
+from fastapi import APIRouter, Depends, Query, Request
+
+from api.rest.access import Caller, resolve_team
+from api.rest.audit import READ_METHODS, annotate_audit, skip_audit
+from api.rest.backend import Back
+from api.rest.problems import Problem
+from api.rest.routes.submit import IdempotencyKey, Submitter, Submitting, submit_draft
+from api.rest.schemas import Items, derive_model
+from api.sdk import sweeps as sdk
+from service.admission.sweeps import SweepSpec, build_jobs, estimate_fraction, list_trials
+from service.backend import Backend
+from service.control.sweep import Run, find_rung, find_winner, rank_trials
+from service.errors import Conflict, InvalidFields, NotFound
+from service.store.sweeps import NewRun, read_rules, read_run
+from workers.common.jobfolder import packing
+from workers.common.messages.reason import Json, Reason
+from workers.common.spec.errors import field_error
+from workers.common.spec.model import JobSpec
+from workers.common.spec.validation import Draft
+from workers.recipes.finetune import FOLDER
+from workers.recipes.finetune.options import OptionError
+from workers.recipes.finetune.settings import read_params
+
+router = APIRouter()
+ADMITTED_FIELDS = {"program", "python", "data", "resources", "layout", "priority", "secrets", "track", "labels"}
+"""A trial repeats the admission checks, which read the bundle, only if it changes one of these or its minimum size."""
+
+
+class SweepSubmitted(derive_model(sdk.SweepSubmission)):  # type: ignore[misc]
+    """An accepted sweep. `id` is null for a dry run."""
+
+
+class SweepSummary(derive_model(sdk.SweepSummary)):  # type: ignore[misc]
+    """A sweep without its trials."""
+
+
+class SweepView(derive_model(sdk.Sweep)):  # type: ignore[misc]
+    """A sweep with its trials, the best first."""
+
+
+class SweepList(Items[SweepSummary]):
+    """Sweeps, newest first."""
+
+
+def _load_sweep(sweep: str, back: Back, caller: Caller, request: Request) -> Json:
+    """Return the sweep in the path, under the rules for jobs."""
+    annotate_audit(request, team=(row := back.sweeps.get(sweep))["team"])
+    if not caller.can_see(row["team"]):
+        raise NotFound(Reason.of("sweep_not_found", name=sweep))
+    if request.method not in READ_METHODS and not caller.can_change(row["owner"], row["team"]):
+        raise Problem(403, Reason.of("job_owner_required", user=row["owner"], team=row["team"], job=sweep))
+    return row
+
+
+Stored = Annotated[Json, Depends(_load_sweep)]
+
+
+@router.post("/v1/sweeps", status_code=201, responses={200: {"model": SweepSubmitted, "description": "A dry run"}})
+def submit_sweep(
+    sweep: SweepSpec, back: Back, by: Submitting, dry_run: bool = False, idempotency_key: IdempotencyKey = None
+) -> SweepSubmitted:
+    """Validate all trials of a sweep, and create it. With `dry_run`, only list them."""
+    if dry_run:
+        skip_audit(by.request)
+    sweep.job = sweep.job if isinstance(sweep.job, dict) else _read_spec(ascii(sweep.job)[:60].strip("'"), back, by)
+    trials, base = list_trials(sweep), submit_draft(Draft.of(sweep.job), back, by, dry_run=True)
+    # A retry derives the same id, and thus creates nothing.
+    seed = f"{by.caller.name}\n{idempotency_key or back.new_id()}\n{sweep!r}"
+    name = sdk.PREFIX + hashlib.sha256(seed.encode()).hexdigest()[:12]
+    runs = [*_admit_runs(name, sweep, base.spec, trials, back, by)]
+    if not dry_run:
+        _create(name, sweep, base.spec, runs, back, by)
+    fraction = estimate_fraction(sweep.rules, len(trials))
+    steps, epochs = (fraction * sum(getattr(run.spec, unit) or 0 for run in runs) for unit in ("steps", "epochs"))
+    return SweepSubmitted(
+        id=None if dry_run else name, trials=trials, steps=round(steps), epochs=round(epochs, 2), warnings=base.warnings
+    )
+
+
+def _read_spec(job: str, back: Backend, by: Submitter) -> Json:
+    if not by.caller.can_see((source := back.queries.job(job))["team"]):
+        raise NotFound(Reason.of("job_not_found", job=job))
+    return {name: value for name, value in source["spec"].items() if value is not None} | {"team": source["team"]}
+
+
+def _admit_runs(
+    name: str, sweep: SweepSpec, base: JobSpec, trials: Sequence[Json], back: Backend, by: Submitter
+) -> Iterator[NewRun]:
+    admitted, is_finetune = set[tuple[str, int]](), base.bundle == packing.pack(FOLDER)[0]
+    for number, values in enumerate(trials):
+        try:
+            jobs = [*build_jobs(sweep, base, number, values)]
+            if is_finetune:
+                read_params(jobs[0].params)
+        except OptionError as error:
+            why = Reason.of("finetune_option", **dict(zip(("name", "value", "expected"), error.args, strict=True)))
+            raise InvalidFields(field_error("space", values, why)) from error
+        except ValueError as error:
+            raise InvalidFields(field_error("space", values, Reason.from_error(error))) from error
+        if (key := (jobs[0].model_dump_json(include=ADMITTED_FIELDS), jobs[0].least_ranks)) not in admitted:
+            submit_draft(Draft(jobs[0]), back, by, dry_run=True)
+            admitted.add(key)
+        for repetition, spec in enumerate(jobs):
+            labelled = spec.model_copy(update={"labels": spec.labels | {"sweep": name}})
+            yield NewRun(back.new_id(), number, repetition, values, labelled)
+
+
+def _create(name: str, sweep: SweepSpec, base: JobSpec, runs: Sequence[NewRun], back: Backend, by: Submitter) -> None:
+    for digest in {digest for run in runs for digest in run.spec.data.values()}:
+        back.uploads.retain(digest)
+    row = {"id": name, "name": base.name, "owner": by.caller.name, "team": resolve_team(by.caller, base.team)}
+    options = sweep.model_dump(exclude={"job"}) | asdict(sweep.rules)
+    back.sweeps.create(row | {"created": back.now(), "options": options}, runs)
+    annotate_audit(by.request, target=name)
+    by.response.status_code = 201
+
+
+@router.get("/v1/sweeps")
+def list_sweeps(back: Back, caller: Caller, limit: Annotated[int, Query(ge=1, le=1000)] = 100) -> SweepList:
+    """List the newest sweeps of the caller's teams."""
+    rows = back.sweeps.list_latest(caller.visible_teams, limit)
+    return SweepList(items=[SweepSummary(**row, phase=_get_phase(row)) for row in rows])
+
+
+@router.get("/v1/sweeps/{sweep}")
+def get_sweep(row: Stored, back: Back) -> SweepView:
+    """Get a sweep with its leaderboard."""
+    rules, rows = read_rules(row), back.sweeps.list_runs(row["id"])
+    runs, values = [*map(read_run, rows)], {each["number"]: each["settings"] for each in rows}
+    alive, by_trial, trials = find_rung(rules, runs)[1], defaultdict[int, list[Run]](list), []
+    for run in runs:
+        by_trial[run.trial].append(run)
+    for each in rank_trials(rules, runs):
+        own = by_trial[each.trial]
+        states = {
+            "failed": None in each.scores, "finished": len(each.scores) == rules.rungs,
+            "stopped": each.trial not in alive or row["desired"] == "cancel",
+            "running": not all(run.is_paused for run in own), "pending": True,
+        }  # fmt: skip
+        trial = {"number": each.trial, "values": values[each.trial], "state": next(filter(states.get, states))}
+        steps = [step for step, _ in own[0].scores[: len(each.scores)]]
+        trials.append(trial | {"jobs": [run.job for run in own], "scores": each.scores, "steps": steps})
+    return SweepView(**row, phase=_get_phase(row), trials=trials, winner=find_winner(rules, runs))
+
+
+def _get_phase(row: Json) -> str:
+    return str(row["outcome"] or ("PAUSED" if row["desired"] == "pause" else "RUNNING"))
+
+
+@router.post("/v1/sweeps/{sweep}/{action}", status_code=202)
+def control_sweep(row: Stored, action: Literal["pause", "resume", "cancel"], back: Back) -> SweepView:
+    """Pause, resume or cancel a sweep with all of its jobs."""
+    back.sweeps.request(row["id"], "run" if action == "resume" else action)
+    return get_sweep(back.sweeps.get(row["id"]), back)
+
+
+@router.delete("/v1/sweeps/{sweep}", status_code=202)
+def delete_sweep(row: Stored, back: Back) -> SweepSummary:
+    """Permanently delete a sweep that has ended, with all of its jobs."""
+    if not row["outcome"]:
+        raise Conflict(Reason.of("sweep_not_ended", name=row["id"]))
+    for run in back.sweeps.list_runs(row["id"]):
+        with suppress(NotFound):
+            back.cleanup.delete_job(run["job"], back.now())
+    back.sweeps.delete(row["id"])
+    return SweepSummary(**row, phase=_get_phase(row))

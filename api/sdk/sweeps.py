@@ -1,0 +1,92 @@
+"""SDK methods for hyperparameter sweeps."""
+
+import time
+from typing import Any, Literal, TypedDict
+
+from ..connection import Connection, quote_segment
+from ..responses import Timestamp
+
+PREFIX = "sweep-"
+"""Distinguishes a sweep's id from a job's."""
+POLL_SECONDS = 1.0
+
+
+class Trial(TypedDict):
+    """One point of the search space."""
+
+    number: int
+    values: dict[str, Any]
+    state: Literal["pending", "running", "finished", "stopped", "failed"]
+    """`failed` includes a trial whose metric is missing or not finite."""
+    jobs: list[str]
+    """One per seed."""
+    scores: list[float | None]
+    """The mean of the metric at each rung that the trial has reached."""
+    steps: list[int]
+    """The step of each of these rungs."""
+
+
+class SweepSummary(TypedDict):
+    """A sweep without its trials."""
+
+    id: str
+    name: str
+    owner: str
+    team: str
+    created: Timestamp
+    phase: Literal["RUNNING", "PAUSED", "SUCCEEDED", "FAILED", "CANCELLED"]
+    options: dict[str, Any]
+
+
+class Sweep(SweepSummary):
+    """A sweep with its trials, the best first. It fails if none of them finishes with a score."""
+
+    trials: list[Trial]
+    winner: str | None
+    """The winning trial's first job."""
+
+
+class SweepSubmission(TypedDict):
+    """An accepted sweep. `id` is null for a dry run."""
+
+    id: str | None
+    trials: list[dict[str, Any]]
+    """Each trial's values."""
+    steps: int
+    """The expected total over the jobs that set `steps`."""
+    epochs: float
+    """The expected total over the jobs that set `epochs`."""
+    warnings: list[str]
+
+
+class SweepsMethods(Connection):
+    """Methods of `Client` that follow and control sweeps. See also `submit_sweep`."""
+
+    def sweeps(self, limit: int = 100) -> list[SweepSummary]:
+        """Return the newest sweeps of the caller's teams."""
+        return self._call("GET", "/v1/sweeps", params={"limit": limit})["items"]
+
+    def sweep(self, sweep: str) -> Sweep:
+        """Return a sweep with its leaderboard."""
+        return self._call("GET", _locate(sweep))
+
+    def wait_sweep(self, sweep: str, limit: float = 3600) -> Sweep:
+        """Return a sweep once it has ended. Raises TimeoutError after `limit` seconds."""
+        deadline = time.monotonic() + limit
+        while (found := self.sweep(sweep))["phase"] in ("RUNNING", "PAUSED"):
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"{sweep} has not ended after {limit:g} s")
+            time.sleep(POLL_SECONDS)
+        return found
+
+    def control_sweep(self, sweep: str, action: Literal["pause", "resume", "cancel"]) -> Sweep:
+        """Pause, resume or cancel a sweep with all of its jobs."""
+        return self._call("POST", f"{_locate(sweep)}/{action}")
+
+    def delete_sweep(self, sweep: str) -> None:
+        """Permanently delete a sweep that has ended, with all of its jobs."""
+        self._call("DELETE", _locate(sweep))
+
+
+def _locate(sweep: str) -> str:
+    return f"/v1/sweeps/{quote_segment(sweep)}"

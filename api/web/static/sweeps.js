@@ -1,0 +1,40 @@
+// The list of sweeps, and the form that starts one from an existing job.
+
+import { fill, words } from "./i18n.js";
+import { attempt, cell, el, idempotencyHeader, once, poll, request, statusBadge, timestamp } from "./muster.js";
+import { stackedRows } from "./tables.js";
+import { openPage, siteUrl } from "./urls.js";
+
+const form = document.getElementById("new-sweep"), headers = idempotencyHeader();
+
+function readForm() {
+  const { job, space, method, metric, mode, ...counts } = Object.fromEntries(new FormData(form));
+  const lines = space.split("\n").filter((line) => line.trim()).map((line) => line.match(/([^=:]*).?(.*)/).slice(1).map((part) => part.trim()));
+  const numbers = Object.entries(counts).filter(([, text]) => text).map(([name, text]) => [name, Number(text)]);
+  return { job, space: Object.fromEntries(lines), method, metric, mode, ...Object.fromEntries(numbers) };
+}
+
+async function submit(isDryRun) {
+  const done = await request(`/v1/sweeps?dry_run=${isDryRun}`, { method: "POST", body: readForm(), headers });
+  if (done.id) return openPage(`/sweeps/${done.id}`);
+  const total = fill(done.epochs ? words.sweep_epochs : words.sweep_steps, { count: done.trials.length, total: done.epochs || done.steps || "–" });
+  document.getElementById("planned").textContent = [total, ...done.trials.map((values) => JSON.stringify(values))].join("\n");
+}
+
+form.addEventListener("submit", (event) => {
+  event.preventDefault();
+  once(event.submitter, () => attempt(() => submit(event.submitter.value)));
+});
+
+poll(async () => {
+  const { items } = await request("/v1/sweeps");
+  stackedRows("sweeps", items.map((sweep) => [
+    el("td", { className: "who" }, el("a", { href: siteUrl(`/sweeps/${sweep.id}`) }, sweep.name), el("small", {}, sweep.id)),
+    cell(statusBadge(sweep)), cell(words[`sweep_${sweep.options.method}`]), cell(sweep.team), cell(timestamp(sweep.created)),
+  ]));
+}, 5);
+
+attempt(async () => {
+  const { jobs } = await request("/v1/jobs");
+  form.elements.job.append(...jobs.map((job) => el("option", { value: job.id }, `${job.name} (${job.id})`)));
+});

@@ -1,0 +1,192 @@
+"""A sweep's definition, and its expansion into the job specs of its trials."""
+
+import hashlib
+import json
+import math
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import product
+from typing import Annotated, Any, Literal
+
+from pydantic import BaseModel, ConfigDict, Field
+
+from service.control.sweep import Rules
+from service.errors import InvalidFields
+from workers.common.jobfolder.jobfile import as_text, changed
+from workers.common.messages.reason import Json, Reason
+from workers.common.spec.coercion import MAX_NAME_BYTES, check_storable
+from workers.common.spec.errors import field_error
+from workers.common.spec.model import JobSpec
+from workers.common.spec.validation import Draft
+
+MAX_JOBS, MAX_CHARACTERS = 500, 2_000_000
+"""Limits on a sweep's jobs, and on the total size of their specs."""
+MAX_SPACE_CHARACTERS, MAX_VALUES = 10_000, 5000
+RANGE = re.compile(r"\s*(\w+)\((.*)\)\s*")
+FIXED_FIELDS = "name", "team", "bundle"
+UNSUPPORTED_FIELDS = "start_from", "max_runtime", "replay_of"
+GROWTH_SECONDS = 5.0
+
+
+class SweepSpec(BaseModel):
+    """A search over fields of a job spec."""
+
+    model_config = ConfigDict(extra="forbid", strict=True, use_attribute_docstrings=True)
+
+    job: Annotated[Any, Field(json_schema_extra={"type": ["object", "string"]})]
+    """The job spec that the trials change, or an existing job's id. The sweep has its name and team."""
+    space: Annotated[dict[str, Any], Field(min_length=1, max_length=20)]
+    """By dotted field, or by a script's `--option`: a list, `linear(LOW, HIGH)`, `log(LOW, HIGH)` or `int(LOW, HIGH)`.
+    A third argument is a number of evenly spaced points."""
+    method: Literal["grid", "random", "halving"] = "grid"
+    trials: Annotated[int, Field(ge=1, le=MAX_JOBS)] | None = None
+    """Number of random trials. Without it, halving searches the grid."""
+    metric: Annotated[str, Field(min_length=1, max_length=120, pattern=r"^[^\x00]*$")] = "eval_loss"
+    mode: Literal["min", "max"] | None = None
+    """Required unless the metric's name ends in loss, which implies min."""
+    seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
+    """The seed of the random trials' values."""
+    repeats: Annotated[int, Field(ge=1, le=MAX_JOBS)] = 1
+    """Jobs per trial, with consecutive seeds. Their mean is the trial's score."""
+    parallel: Annotated[int, Field(ge=1, le=64)] = 8
+    """The most jobs that run or queue at once."""
+    rungs: Annotated[int, Field(ge=2, le=8)] = 3
+    """With halving: the number of comparisons, including the final one."""
+    factor: Annotated[int, Field(ge=2, le=10)] = 3
+    """With halving: one in `factor` trials survives a rung, and trains `factor` times as far."""
+
+    @property
+    def rules(self) -> Rules:
+        """What the controller needs."""
+        return Rules(self.rungs if self.method == "halving" else 1, self.factor, self.mode or "min", self.parallel)
+
+
+@dataclass(frozen=True, slots=True)
+class Range:
+    """A range that includes both ends."""
+
+    scale: str
+    low: float
+    high: float
+
+    def interpolate(self, fraction: float) -> float:
+        """Return a value. Rounding hides the differences between math libraries."""
+        if self.scale == "int":
+            return min(int(self.high), int(self.low) + int(fraction * (self.high - self.low + 1)))
+        if self.scale == "log":
+            return float(f"{self.low ** (1 - fraction) * self.high**fraction:.6g}")
+        return float(f"{self.low * (1 - fraction) + self.high * fraction:.9g}")
+
+
+def _refuse(field: str, value: Any, code: str, **arguments: object) -> InvalidFields:
+    return InvalidFields(field_error(field, value, Reason.of(code, **arguments)))
+
+
+def _parse_dimension(name: str, given: Any) -> list[Any] | Range:
+    try:
+        if isinstance(given, str) and (match := RANGE.fullmatch(given)):
+            return _parse_range(match[1], *map(float, match[2].split(",")))
+        if isinstance(given, str):
+            given = changed({}, [f"list={given if given.lstrip().startswith('[') else f'[{given}]'}"])["list"]
+        check_storable(given)
+    except (ValueError, TypeError) as error:
+        raise _refuse(f"space.{name}", given, "sweep_dimension") from error
+    if not isinstance(given, list) or not given:
+        raise _refuse(f"space.{name}", given, "sweep_dimension")
+    return given
+
+
+def _parse_range(scale: str, low: float, high: float, count: float | None = None) -> list[Any] | Range:
+    fits = {"linear": True, "log": low > 0, "int": low.is_integer() and high.is_integer()}.get(scale)
+    if not (fits and low < high and math.isfinite(high - low) and count in (None, *range(2, MAX_JOBS + 1))):
+        raise ValueError(scale)
+    found = Range(scale, low, high)
+    return [*dict.fromkeys(found.interpolate(at / (count - 1)) for at in range(int(count)))] if count else found
+
+
+def list_trials(sweep: SweepSpec) -> list[Json]:
+    """Return each trial's values. They depend only on the seed, the trial's number and the field's name."""
+    _check_options(sweep)
+    space = {name: _parse_dimension(name, sweep.space[name]) for name in sorted(sweep.space)}
+    grid = [] if sweep.trials else [_list_points(name, values) for name, values in space.items()]
+    count = sweep.trials or math.prod(map(len, grid))
+    size = len(json.dumps([sweep.job, sweep.space]))
+    if count * sweep.repeats > (most := min(MAX_JOBS, MAX_CHARACTERS // size, MAX_VALUES // len(space))):
+        raise _refuse("space", None, "sweep_too_large", count=count * sweep.repeats, most=most)
+    if grid:
+        return [dict(zip(space, values, strict=True)) for values in product(*grid)]
+    return [{name: _draw(space[name], f"{sweep.seed} {number} {name}") for name in space} for number in range(count)]
+
+
+def _check_options(sweep: SweepSpec) -> None:
+    if len(json.dumps(sweep.space)) > MAX_SPACE_CHARACTERS:
+        raise _refuse("space", None, "sweep_space_too_long", most=MAX_SPACE_CHARACTERS)
+    if sweep.method != "halving" and (sweep.trials is None) == (sweep.method == "random"):
+        raise _refuse("trials", sweep.trials, "sweep_trials")
+    for name in {"rungs", "factor"} & sweep.model_fields_set if sweep.method != "halving" else ():
+        raise _refuse(name, getattr(sweep, name), "sweep_halving_only")
+    if sweep.mode is None and not sweep.metric.lower().endswith("loss"):
+        raise _refuse("mode", None, "metric_mode_required", name=sweep.metric)
+    for name in sweep.space:
+        if name in FIXED_FIELDS or "=" in name or (name.startswith("-") and not sweep.job.get("script")):
+            raise _refuse(f"space.{name}", None, "sweep_field")
+
+
+def _list_points(name: str, values: list[Any] | Range) -> list[Any]:
+    if isinstance(values, list):
+        return values
+    if values.scale != "int" or values.high - values.low >= MAX_JOBS:
+        raise _refuse(f"space.{name}", None, "sweep_grid_range")
+    return [*range(int(values.low), int(values.high) + 1)]
+
+
+def _draw(values: list[Any] | Range, key: str) -> Any:
+    fraction = int.from_bytes(hashlib.sha256(key.encode()).digest()[:6]) / 2**48
+    return values[int(fraction * len(values))] if isinstance(values, list) else values.interpolate(fraction)
+
+
+def build_jobs(sweep: SweepSpec, base: JobSpec, number: int, values: Json) -> Iterator[JobSpec]:
+    """Yield a trial's job for each seed. Raises InvalidFields, or ValueError for a field that cannot be set."""
+    fields = changed(sweep.job, [f"{name}={json.dumps(item)}" for name, item in values.items() if name[:1] != "-"])
+    if options := [word for name, item in values.items() if name[:1] == "-" for word in _format_option(name, item)]:
+        fields = fields | {"script": [*base.script, *options]}
+    _check_job(sweep, base, spec := _validate(fields))
+    fields = spec.model_dump(mode="json")
+    # A trial that ran out of retries would change the ranking.
+    fields["budgets"] = {"RANK_CRASH": None, "NODE_LOST": None} | fields["budgets"]
+    if spec.ranks.max is None and not spec.script and spec.layout.ranks == 1 and not spec.redundancy:
+        fields["ranks"]["max"] = max(spec.shard_count, spec.ranks.initial)
+        fields["scaling"]["patience"] = min(spec.scaling.patience, GROWTH_SECONDS)
+    for repeat in range(sweep.repeats):
+        suffix = f"-{number}" + f"-seed{repeat}" * (sweep.repeats > 1)
+        name = base.name.encode()[: MAX_NAME_BYTES - len(suffix)].decode(errors="ignore")[: 63 - len(suffix)]
+        yield _validate(fields | {"name": name + suffix, "seed": spec.seed + repeat})
+
+
+def _format_option(name: str, value: Any) -> list[str]:
+    return [name, *map(str, as_text(value))] if isinstance(value, list) else [f"{name}={as_text(value)}"]
+
+
+def _validate(fields: Json) -> JobSpec:
+    if not isinstance((draft := Draft.of(fields)).fields, JobSpec):
+        raise InvalidFields(*draft.errors)
+    return draft.fields
+
+
+def _check_job(sweep: SweepSpec, base: JobSpec, spec: JobSpec) -> None:
+    for name in (name for name in UNSUPPORTED_FIELDS if getattr(spec, name) is not None):
+        raise _refuse(name, None, "sweep_unsupported")
+    if spec.resources.device != base.resources.device or spec.goal != "train":
+        raise _refuse("goal" if spec.goal != "train" else "resources", None, "sweep_field")
+    if spec.script and (sweep.method == "halving" or sweep.repeats > 1):
+        raise _refuse("method" if sweep.method == "halving" else "repeats", None, "sweep_script")
+
+
+def estimate_fraction(rules: Rules, trials: int) -> float:
+    """Return the fraction of all trials' steps that the sweep trains, if they are equally long."""
+    total, done, alive = 0.0, 0.0, trials
+    for rung in range(rules.rungs):
+        total += alive * ((reached := 1 / rules.get_divisor(rung)) - done)
+        done, alive = reached, math.ceil(alive / rules.factor)
+    return total / trials

@@ -1,0 +1,24 @@
+"""A halving sweep from a file, on a real service."""
+
+import pytest
+
+from tests.e2e.jobs import undisturbed
+from tests.numerics.test_diagnosis import FAULTY, sample_of
+from tests.service_fixture import cli
+
+pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
+
+
+def test_the_winner_has_the_weights_of_its_spec_run_alone(muster, tmp_path):
+    space = f"{{params.bad: [[[nan, {sample_of(2)}]], [[spike, {sample_of(8)}]], []]}}"
+    (tmp_path / "sweep.yaml").write_text(f"job: {FAULTY}\nspace: {space}\nmethod: halving\nrungs: 2\nmetric: loss")
+    done = cli(muster.home, "sweep", "submit", str(tmp_path / "sweep.yaml"), "--set", "ranks.initial=2")
+    assert done.returncode == 0, done.stderr
+    sweep = muster.client.wait_sweep(done.stdout.strip(), 240)
+    found = [(each["number"], each["state"], each["steps"]) for each in sweep["trials"]]
+    assert found == [(2, "finished", [8, 24]), (1, "stopped", [8]), (0, "failed", [1])]
+    assert muster.client.job(sweep["winner"])["result"]["weights_sha256"] == undisturbed(FAULTY)["weights_sha256"]
+    assert sweep["winner"] in cli(muster.home, "sweep", "status", sweep["id"]).stdout.splitlines()[2]
+    assert cli(muster.home, "export", sweep["id"], str(tmp_path / "winner.zip")).returncode == 0
+    muster.client.delete_sweep(sweep["id"])
+    assert muster.client.jobs(label=[f"sweep={sweep['id']}"]) == []

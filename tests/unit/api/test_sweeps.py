@@ -1,0 +1,77 @@
+"""The submission and control of sweeps."""
+
+import pytest
+
+from api.rest.routes.submit import store_bundle
+from service.admission.sweeps import SweepSpec, build_jobs, list_trials
+from tests.builders import NOW
+from tests.unit.api.bench import SPEC
+from workers.common.spec.model import JobSpec
+
+
+def post(bench, query="", job=(), headers=None, **fields):
+    store_bundle(bench.backend, bench.digest, bench.data)
+    body = {"job": SPEC | {"bundle": bench.digest, **dict(job)}, "space": {"params.rate": "log(1e-5, 0.1, 3)"}}
+    return bench.user.post(f"/v1/sweeps{query}", json=body | fields, headers=headers)
+
+
+def test_a_grid_sets_each_combination_and_seed_once(bench):
+    space = {"params.rate": "log(1e-5, 0.1, 3)", "params.kind": ["no", "中 文"], "environment.A": "x"}
+    [sweep] = {post(bench, space=space, repeats=2, headers={"Idempotency-Key": "k"}).json()["id"] for _ in range(2)}
+    jobs = bench.user.get(f"/v1/jobs?label=sweep={sweep}").json()["jobs"]
+    specs = [bench.user.get(f"/v1/jobs/{job['id']}").json()["spec"] for job in jobs]
+    found = sorted((each["params"]["rate"], each["params"]["kind"], each["seed"]) for each in specs)
+    assert found == [(rate, kind, seed) for rate in (1e-5, 1e-3, 0.1) for kind in ("no", "中 文") for seed in (0, 1)]
+    assert specs[0]["environment"] == {"A": "x"}
+    assert "sweep_controls_job" in bench.user.post(f"/v1/jobs/{jobs[0]['id']}/resume").text
+
+
+def test_random_values_depend_only_on_the_seed_and_the_number():
+    def draw(trials, seed=0):
+        space = {"a": "log(1e-4, 1)", "b": "int(1, 3)"}
+        return list_trials(SweepSpec(job={}, space=space, method="random", trials=trials, seed=seed))
+
+    assert draw(200)[:5] == draw(5) != draw(5, seed=1)
+    assert {each["b"] for each in draw(200)} == {1, 2, 3}
+    assert 80 < sum(each["a"] < 1e-2 for each in draw(200)) < 120
+
+
+def test_a_script_gets_its_options():
+    job = {"name": "s", "bundle": "0" * 64, "script": ["train.py", "--fast"]}
+    [spec] = build_jobs(SweepSpec(job=job, space={"--lr": [-1]}), JobSpec(**job), 0, {"--lr": -1, "--size": [2, 3]})
+    assert [*spec.script] == ["train.py", "--fast", "--lr=-1", "--size", "2", "3"]
+
+
+def test_a_dry_run_counts_the_steps_of_halving(bench):
+    found = post(bench, "?dry_run=true", {"steps": 90, "epochs": None}, method="halving", trials=27).json()
+    assert (found["id"], len(found["trials"]), found["steps"]) == (None, 27, 27 * 10 + 9 * 20 + 3 * 60)
+    assert bench.user.get("/v1/jobs").json()["jobs"] == []
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [({"space": {"params.a": "log(0, 1)"}}, "sweep_dimension"), ({"space": {"params.a": []}}, "sweep_dimension"),
+     ({"space": {"params.a": "linear(0, 1)"}}, "sweep_grid_range"), ({"space": {"team": ["a"]}}, "sweep_field"),
+     ({"space": {"shard_batch": [4, -1]}}, "shard_batch"), ({"space": {"sed": [1]}}, "seed"),
+     ({"space": {"program": ["program:build", "lost:build"]}}, "bundle_no_module"), ({"repeats": 400}, "too_large"),
+     ({"method": "random"}, "sweep_trials"), ({"metric": "accuracy"}, "metric_mode_required"),
+     ({"rungs": 2}, "sweep_halving_only"), ({"job": {"max_runtime": 60}}, "sweep_unsupported")],
+)  # fmt: skip
+def test_an_invalid_sweep_creates_no_trial(bench, fields, text):
+    assert (response := post(bench, **fields)).status_code == 422
+    assert text in response.text
+    assert bench.user.get("/v1/jobs").json()["jobs"] == []
+
+
+def test_another_teams_job_cannot_be_the_base(bench):
+    body = {"job": bench.submit().json()["id"], "space": {"seed": [1]}}
+    assert bench.member("outsider", "other").post("/v1/sweeps", json=body).status_code == 404
+    assert bench.user.post("/v1/sweeps", json=body).status_code == 201
+
+
+def test_cancelling_reaches_every_job_and_is_final(bench):
+    path, stores = f"/v1/sweeps/{post(bench).json()['id']}", bench.lead()
+    assert [bench.user.post(f"{path}/{verb}").status_code for verb in ("cancel", "cancel", "resume")] == [202, 202, 409]
+    stores.sweeps.advance(*stores.sweeps.list_active(), stores.jobs.term, NOW)
+    assert [job["desired_run"] for job in bench.user.get("/v1/jobs").json()["jobs"]] == ["cancel"] * 3
+    assert bench.user.delete(path).status_code == 409
