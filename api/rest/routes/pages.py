@@ -19,6 +19,7 @@ WEB = Path(__file__).parents[2] / "web"
 PLAIN_PAGES = {
     "/": "jobs", "/cluster": "cluster", "/queue": "queue", "/usage": "usage", "/compare": "compare",
     "/account": "account", "/teams": "teams", "/users": "users", "/secrets": "secrets", "/audit": "audit",
+    "/sweeps": "sweeps",
 }  # fmt: skip
 """The template of each page that has no path parameters."""
 LANGUAGES = ("en", "zh")
@@ -64,6 +65,12 @@ def _add_page(path: str, name: str) -> None:
 
 for path, name in PLAIN_PAGES.items():
     _add_page(path, name)
+
+
+@files.get("/sweeps/{sweep}")
+def sweep_page(request: Request, sweep: str) -> HTMLResponse:
+    """Render a sweep's page."""
+    return render_page(request, "sweep", sweep=sweep)
 
 
 @files.get("/jobs/{job}")

@@ -2,21 +2,21 @@
 
 import { fill, words } from "./i18n.js";
 import { canChange } from "./caller.js";
-import { color, draw } from "./charts.js";
+import { color, draw, escapeLabel } from "./charts.js";
 import { attempt, cell, confirm, el, formatNumber, patch, poll, request, rows, statusBadge, TERMINAL } from "./muster.js";
 import { openPage, siteUrl } from "./urls.js";
 
-const MAX_CURVES = 30;
+const MAX_CURVES = 30, TONES = ["accent", "warn", "plum"];
 const byId = (name) => document.getElementById(name);
 const path = `/v1/sweeps/${encodeURIComponent(byId("title").dataset.sweep)}`;
 const curves = new Map();
 const show = (value) => (typeof value === "string" ? value : JSON.stringify(value));
-const escape = (text) => text.replace(/[<>&%]/g, (sign) => `&#${sign.charCodeAt(0)};`);
 const link = (job) => el("a", { href: siteUrl(`/jobs/${job}`) }, job);
 const styleOf = (trial, place) => ({
-  name: `${words.sweep_trial} ${trial.number}`, showlegend: place < 3, mode: "lines+markers", marker: { size: 4 },
-  line: { color: color(["accent", "warn", "plum"][place] ?? "idle"), width: place < 3 ? 2.5 : 1 }, opacity: place < 3 ? 1 : 0.5,
+  name: `${words.sweep_trial} ${trial.number}`, mode: "lines+markers", marker: { size: 4 },
+  line: { color: color(TONES[place] ?? "idle"), width: place < 3 ? 2.5 : 1 }, opacity: place < 3 ? 1 : 0.5,
 });
+const legendOf = (trials) => trials.slice(0, TONES.length).map(({ number }, place) => ({ label: `${words.sweep_trial} ${number}`, tone: TONES[place] }));
 
 function showStatus(sweep) {
   const isOver = TERMINAL.includes(sweep.phase), failure = fill(words.sweep_no_winner, sweep.options);
@@ -48,7 +48,7 @@ async function fetchCurve({ jobs: [job], state, steps }, metric) {
 async function drawLearningCurves({ trials, options }) {
   const found = await Promise.all(trials.slice(0, MAX_CURVES).map((trial) => fetchCurve(trial, options.metric)));
   draw(fill(words.sweep_curves, { metric: options.metric, count: found.length }), () => ({
-    axis: words.step, summary: options.metric, lines: trials[0].steps.slice(0, options.rungs - 1), hasLegend: true,
+    axis: words.step, summary: options.metric, lines: trials[0].steps.slice(0, options.rungs - 1), legend: legendOf(trials),
     traces: found.map((points, place) => ({ ...styleOf(trials[place], place), x: points.map(({ step }) => step), y: points.map(({ mean }) => mean) })),
   }));
 }
@@ -66,13 +66,15 @@ function placeValues(values) {
 function drawCoordinates({ trials, options }, fields) {
   const scored = trials.filter((trial) => Number.isFinite(trial.scores.at(-1))), names = [...fields, options.metric];
   const axes = [...fields.map((name) => scored.map(({ values }) => values[name])), scored.map(({ scores }) => scores.at(-1))];
-  const heights = axes.map(placeValues), label = (value) => escape(typeof value === "number" ? formatNumber(value) : show(value));
+  const heights = axes.map(placeValues), label = (value) => escapeLabel(typeof value === "number" ? formatNumber(value) : show(value));
   const ticks = axes.flatMap((values, x) => [...new Set(heights[x])].filter((y, _, all) => all.length < 6 || y === 0 || y === 1)
-    .map((y) => ({ x, y, text: label(values[heights[x].indexOf(y)]), showarrow: false, yshift: 10 })));
+    .map((y) => ({ x, y, text: label(values[heights[x].indexOf(y)]) })));
+  const column = (key) => ticks.map((tick) => tick[key]);
+  const labels = { x: column("x"), y: column("y"), text: column("text"), mode: "text", textposition: "top center", hoverinfo: "skip", cliponaxis: false };
   draw(words.sweep_coordinates, () => ({
-    summary: names.join(", "), lines: [...names.keys()], hasLegend: true,
-    traces: scored.map((trial, place) => ({ ...styleOf(trial, place), y: heights.map((axis) => axis[place]), text: axes.map((axis) => label(axis[place])), hoverinfo: "text+name" })),
-    layout: { annotations: ticks, yaxis: { visible: false }, xaxis: { tickvals: [...names.keys()], ticktext: names.map((name) => escape(name.replace(/^params\./, ""))), zeroline: false, automargin: true } },
+    summary: names.join(", "), lines: [...names.keys()], legend: legendOf(scored),
+    traces: scored.map((trial, place) => ({ ...styleOf(trial, place), y: heights.map((axis) => axis[place]), text: axes.map((axis) => label(axis[place])), hoverinfo: "text+name" })).concat(labels),
+    yaxis: { visible: false }, xaxis: { tickvals: [...names.keys()], ticktext: names.map((name) => escapeLabel(name.replace(/^params\./, ""))) },
   }));
 }
 
