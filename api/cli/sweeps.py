@@ -90,7 +90,8 @@ def _read_sweep(client: Client, path: Path, team: str | None) -> tuple[Json, Pat
         case str() | None as name, None:
             job, code = read_spec(folder / (name or "."))
             return sweep | {"job": job}, code
-        case None, {"model": str(model), "data": str() | list() as data, **options}:
+        case None, {"model": str(model), "data": str() | list() as data, **rest}:
+            options: Json = {str(name): value for name, value in rest.items()}
             files = [folder / str(each) for each in ([data] if isinstance(data, str) else data)]
             options |= {name: folder / options[name] for name in FILE_OPTIONS if name in options} | drop_none(team=team)
             source = folder / model if (folder / model).is_dir() else model
