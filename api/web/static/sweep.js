@@ -70,7 +70,7 @@ function drawCoordinates({ trials, options }, fields) {
   const ticks = axes.flatMap((values, x) => [...new Set(heights[x])].filter((y, _, all) => all.length < 6 || y === 0 || y === 1)
     .map((y) => ({ x, y, text: label(values[heights[x].indexOf(y)]) })));
   const column = (key) => ticks.map((tick) => tick[key]);
-  const labels = { x: column("x"), y: column("y"), text: column("text"), mode: "text", textposition: "top center", hoverinfo: "skip", cliponaxis: false };
+  const labels = { x: column("x"), y: column("y"), text: column("text"), mode: "text", textposition: "top left", hoverinfo: "skip", cliponaxis: false };
   draw(words.sweep_coordinates, () => ({
     summary: names.join(", "), lines: [...names.keys()], legend: legendOf(scored),
     traces: scored.map((trial, place) => ({ ...styleOf(trial, place), y: heights.map((axis) => axis[place]), text: axes.map((axis) => label(axis[place])), hoverinfo: "text+name" })).concat(labels),
