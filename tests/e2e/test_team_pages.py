@@ -245,5 +245,9 @@ def test_the_form_sets_the_scheduling_fields(site, tmp_path):
     spec = read_submitted(page, site)["spec"]
     assert (spec["team"], spec["priority"], spec["determinism"]) == ("vision", "low", "relaxed")
     assert (spec["max_runtime"], list(spec["secrets"]), spec["resources"]["gpu"]) == (7200, ["A", "B"], 1)
-    assert spec["placement"] == {"device_types": ["Tesla V100", "A100"], "labels": {"zone": ["a", "1"]}}
+    assert spec["placement"] == {
+        "device_types": ["Tesla V100", "A100"],
+        "labels": {"zone": ["a", "1"]},
+        "exclude_nodes": [],
+    }
     assert spec["compress"]["gradients"] == "1bit"
