@@ -23,6 +23,7 @@ from benchmarks.service import DIGITS, Json, Service, running
 from service.settings import ROOT, load_settings
 from workers.common.wire.activity import Activity, read_activity
 from workers.host.process import folder_of
+from workers.isolation.sandbox import find_sandbox
 
 PARTS = ("detect and decide", "rendezvous", "state transfer", "first step")
 AIMED = (Activity.SEND, Activity.GATHER, Activity.APPLY)
@@ -54,7 +55,8 @@ class Pages:
     """External reader of the activity pages of a job's ranks."""
 
     def __init__(self, service: Service, job: str) -> None:
-        scratch = load_settings(service.home).scratch
+        node = (settings := load_settings(service.home)).node_isolation
+        scratch = find_sandbox(node, "default").files / "scratch" if node else settings.scratch
         self.ranks: list[Json] = service.client.rows(job, "ranks")
         self.paths: dict[int, Path] = {
             row["host"]: folder_of(scratch, job, row["host"]) / "phase" for row in self.ranks
