@@ -97,6 +97,13 @@ def test_a_sample_that_overflows_only_the_batch_statistics_is_skipped(tmp_path):
     assert f"dataset index {sample_of(2)}, " in event  # a variance needs two samples
 
 
+def test_a_flip_in_the_first_copy_of_a_replicated_gradient_changes_that_steps_fingerprint(tmp_path):
+    params = {"fault": {"kind": "gradient", "hosts": [0], "step": 2, "bits": 1 << 15, "once": True}}
+    wrong = read_history(train(FAULTY, 2, tmp_path / "two", steps=2, layout={"tensor": 2}, params=params))[1]
+    right = read_history(train(FAULTY, 1, tmp_path / "one", steps=2))[1]
+    assert [one == other for one, other in zip(wrong, right, strict=True)] == [True, False]
+
+
 def test_a_program_that_repairs_its_gradients_trains_on(tmp_path):
     run = train(FAULTY, 1, tmp_path, steps=4, params={"bad": [["zero", sample_of(2)]], "repairs": True})
     assert (run.result.steps, read_history(run)[0]) == (4, {})

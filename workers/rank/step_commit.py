@@ -4,11 +4,14 @@ Each rank announces that it has its reduced gradients, and applies them once all
 generation's headers show whether any rank applied the step. If so, all complete it from their retained gradients.
 """
 
+from collections import defaultdict
+
 import msgspec
 
 from workers.collectives.reduce import Reduce
 from workers.common.wire.headers import Header, ShardRecord
 from workers.compute.engine.step import UpdateStats
+from workers.numerics.digests import NON_FINITE, add_digests
 from workers.rank.regroup import find_partial_step
 
 
@@ -59,6 +62,15 @@ class StepCommit:
         self.stats = UpdateStats(
             {name: value for header in current for name, value in header.squares.items()},
             next((header.learning_rate for header in current if header.learning_rate is not None), None),
-            {name: digest for header in current for name, digest in header.digests.items()},
+            _merge_digests(current),
             all(header.is_finite for header in current),
         )
+
+
+def _merge_digests(headers: list[Header]) -> dict[str, int]:
+    """Tensor-parallel ranks each compute a replicated weight's gradient, and any wrong copy must change its digest."""
+    copies = defaultdict[str, set[int]](set)
+    for header in headers:
+        for name, digest in header.digests.items():
+            copies[name].add(digest)
+    return {name: NON_FINITE if NON_FINITE in found else add_digests(found) for name, found in copies.items()}
