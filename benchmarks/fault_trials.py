@@ -121,7 +121,9 @@ def verify_flips(service: Service, report: Report) -> None:
     """Verify jobs with a single flip, and replay a step of a pipeline."""
     service.finish(job := submit(service, 4, layout={"stages": 4}, checkpoint={"keep_every": 10}))
     outcome = wait_for_replay(service, job, service.client.replay(job, 17, layout={}))["outcome"]
-    report.goal("a step of a four-rank pipeline replays on one rank with equal bits", outcome, outcome == "confirmed")
+    report.goal(
+        "a step of a four-rank pipeline replays bitwise identically on one rank", outcome, outcome == "confirmed"
+    )
     run_undisturbed(service)
     with ThreadPoolExecutor(2) as pool:
         passes = [*pool.map(partial(try_flip, service, report), range(TRIALS))]
