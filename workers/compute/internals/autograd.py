@@ -1,5 +1,6 @@
 """MindSpore's private autograd and JIT interfaces, on which blocks and eager mode run."""
 
+import ctypes
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -29,6 +30,8 @@ except ImportError as error:
 
 Function: Any = _Function
 """The base class of an operation with its own `forward` and `backward`."""
+COMPILER_EXIT_MICROSECONDS = 200_000
+_sleep_with_gil = ctypes.PyDLL(None).usleep
 
 
 def get_address(tensor: Tensor) -> int:
@@ -59,7 +62,13 @@ class Graph:
         self._compiler = _JitExecutor(function, time.time_ns())
         _pynative_executor.set_jit_compile_phase("")
         with patch.dict(resources.parse_augassign_object_map, {} if _adds_in_place() else resources.parse_object_map):
-            self._phase = self._compiler.compile(function.__name__, *examples)
+            try:
+                self._phase = self._compiler.compile(function.__name__, *examples)
+            except Exception:
+                # Detached threads analyze branches. After an error they free Python objects without taking the GIL,
+                # which aborts the process if no thread holds it.
+                _sleep_with_gil(COMPILER_EXIT_MICROSECONDS)
+                raise
         self.executor = self._compiler._graph_executor
 
     def __call__(self, *tensors: Tensor) -> Any:
