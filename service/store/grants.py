@@ -22,6 +22,7 @@ from service.store.tables import metadata
 Row = Mapping[str, Any]
 COLUMNS = {
     "jobs": "id name team phase desired_run desired_paused",
+    "sweeps": "id name desired outcome",
     "tombstones": "job name deleted idempotency_key hosts",
     "teams": "name quota limits weight max_priority",
     "users": "name is_operator is_disabled issuer subject",
@@ -40,7 +41,9 @@ COLUMNS = {
     "cordons": "id name kind lifted",
     "audit": "id at user action target team status count",
 }
-"""The columns that are read, by table. All of them exist in the baseline schema (backup.py)."""
+"""The columns that are read, by table."""
+ADDED_TABLES = ("sweeps",)
+"""The tables that the baseline schema (backup.py) lacks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,11 +81,13 @@ def salvage_grants(url: str) -> Grants:
             if isinstance(cause, sa.exc.OperationalError) and engine.dialect.name != "sqlite":
                 break  # each further table would wait for the unreachable server
     engine.dispose()
-    extent = "was only partly readable" if tables else "was empty or unreadable"
+    extent = "was only partly readable" if tables.keys() - ADDED_TABLES else "was empty or unreadable"
     return Grants(tables, f"the previous database {extent} ({errors[0]})" if errors else "")
 
 
 def _read_table(connection: Connection, name: str) -> dict[Any, Row]:
+    if name in ADDED_TABLES and not sa.inspect(connection).has_table(name):
+        return {}
     table = metadata.tables[name]
     key = [column.name for column in table.primary_key]
     rows = connection.execute(sa.select(*(table.c[column] for column in COLUMNS[name].split()))).mappings()
@@ -95,6 +100,7 @@ def _name_token(row: Row) -> str:
 
 NAMES: Mapping[str, tuple[str, Callable[[Row], str]]] = {
     "jobs": ("jobs", "{id} ({name})".format_map),
+    "sweeps": ("sweeps", "{id} ({name})".format_map),
     "teams": ("teams", itemgetter("name")),
     "users": ("users", itemgetter("name")),
     "memberships": ("memberships", "{user} ({role} of {team})".format_map),

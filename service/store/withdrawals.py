@@ -132,7 +132,7 @@ class Withdrawals:
         for kind, name in (
             *self._revoke_tokens(), *self._restrict_users(), *self._restrict_memberships(), *self._replace_oidc(),
             *self._withdraw_secrets(), *self._remove_webhooks(), *self._delete_jobs(undeleted, stored),
-            *self._stop_jobs(), *self._extend_retention(), *self._delete_teams(),
+            *self._stop_jobs(), *self._stop_sweeps(), *self._extend_retention(), *self._delete_teams(),
         ):  # fmt: skip
             changes.setdefault(kind, []).append(name)
         for row in self._list_added("links"):  # a sign-in link works once
@@ -250,6 +250,14 @@ class Withdrawals:
                 self._update("jobs", old, {"desired_paused": True})
                 add_event(self.connection, old["id"], self.now, "PAUSE", Reason.of("asks_pause"))
                 yield "paused jobs", name_row("jobs", old)
+
+    def _stop_sweeps(self) -> Iterator[Change]:
+        """A running sweep would resume its paused jobs."""
+        yield from self._delete_removed("sweeps", "deleted sweeps")
+        for old, new in self._pair("sweeps"):
+            if not old["outcome"] and old["desired"] != "cancel" and new["desired"] not in ("run", old["desired"]):
+                self._update("sweeps", old, {"desired": new["desired"]})
+                yield "paused sweeps" if new["desired"] == "pause" else "cancelled sweeps", name_row("sweeps", old)
 
     def _extend_retention(self) -> Iterator[Change]:
         """Keep a restored rule from deleting what the newer rule retains."""

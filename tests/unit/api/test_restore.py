@@ -30,6 +30,7 @@ from service.webhooks.encryption import Endpoint, encrypt_endpoint
 from tests.s3_server import SECRET_KEY, run_moto, run_seaweedfs
 from tests.unit.api.bench import Bench
 from tests.unit.api.ended_jobs import end, execute, list_ids, save, select, submit, sweep_after
+from tests.unit.api.test_sweeps import post as post_sweep
 from workers.common.jobfolder import bundle
 from workers.common.storage.backends import open_storage
 from workers.common.storage.config import CONFIG_FILE, load_config, save_config
@@ -95,8 +96,20 @@ def both(tmp_path, database):
 def test_every_table_is_compared_or_known_to_grant_nothing():
     history = {"generations", "hosts", "events", "checkpoints", "epochs", "drills", "strikes", "profiles", "ranks"}
     history |= {"usage_records", "usage_totals", "deleted_job_totals", "webhook_deliveries", "bundles", "pruned_jobs"}
-    operation = {"lease", "nodes", "queue", "unused_inputs"}
+    operation = {"lease", "nodes", "queue", "unused_inputs", "trials"}
     assert t.metadata.tables.keys() - COLUMNS.keys() <= history | operation | {"job_storage", "team_storage"}
+
+
+def test_a_stopped_sweep_stays_stopped(both):
+    paused, cancelled, deleted, untouched = (post_sweep(both).json()["id"] for _ in range(4))
+    archive = both.back_up()
+    both.backend.sweeps.request(paused, "pause")
+    both.backend.sweeps.request(cancelled, "cancel")
+    both.backend.sweeps.delete(deleted)
+    assert paused in both.restore(archive)["paused sweeps"][0]
+    found = {row["id"]: row["desired"] for row in both.backend.sweeps.list_active()}
+    assert found == {paused: "pause", cancelled: "cancel", untouched: "run"}
+    assert both.backend.sweeps.list_runs(deleted) == []
 
 
 def test_every_kind_of_withdrawal_stays_in_effect(both):
