@@ -8,6 +8,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
+import msgspec
 import pytest
 
 from service.settings import ROOT
@@ -281,5 +282,6 @@ def test_a_python_without_the_s3_client_uses_the_hosts(tmp_path):
         os.environ[config.CONFIG_VARIABLE] = "c"
         assert retrying.open_job_storage("s3://abc").is_remote
     """
+    (tmp_path / "msgspec").symlink_to(msgspec.__path__[0])  # every rank's environment has it
     variables = {"PYTHONPATH": str(ROOT)} | locate_client()
     subprocess.run([sys.executable, "-S", "-c", code], cwd=tmp_path, env=variables, check=True)
