@@ -22,6 +22,7 @@ from pathlib import Path
 
 from workers.common.errors import ForkFailed
 from workers.common.messages.reason import Reason
+from workers.common.storage.gateway import shorten_address
 from workers.common.wire.devices import DEVICE_VARIABLE, NO_ACCELERATORS
 from workers.common.wire.forks import GROUP_FILE, MARK_PADDING, PROGRAM, SOCKET, Fork, Kind
 from workers.common.wire.protocol import encode
@@ -131,16 +132,11 @@ def _list_code_mtimes(python: str) -> list[tuple[str, int]]:
 
 def connect(place: Path) -> socket.socket | None:
     """Return a connection to a server, or None when it is not up."""
-    with contextlib.suppress(OSError):
-        folder = os.open(place, os.O_PATH)
-        made = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        try:
-            made.connect(f"/proc/self/fd/{folder}/{SOCKET}")  # the real path may exceed the socket address limit
-            return made
-        except OSError:
-            made.close()
-        finally:
-            os.close(folder)
+    made = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with contextlib.suppress(OSError), shorten_address(place / SOCKET) as address:
+        made.connect(address)
+        return made
+    made.close()
     return None
 
 

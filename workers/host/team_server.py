@@ -57,7 +57,10 @@ def _build_environment(box: Sandbox, outer: Mapping[str, str]) -> dict[str, str]
     """Return the node's settings for ranks and for package installation. The team cannot read root's pip.conf."""
     names, prefixes = (*ALLOWED, *ACCELERATOR_SETTINGS, SIMULATION_VARIABLE), (*ALLOWED_PREFIXES, "UV_")
     kept = {name: value for name, value in outer.items() if name in names or name.startswith(prefixes)}
-    kept |= {f"PIP_{name.upper().replace('-', '_')}": value for name, value in read_settings(outer).items()}
+    try:
+        kept |= {f"PIP_{name.upper().replace('-', '_')}": value for name, value in read_settings(outer).items()}
+    except ValueError as error:
+        raise ForkFailed(Reason.of("fork_server_failed", why=error)) from error
     kept = {name: value for name, value in kept.items() if name not in PRIVATE_FOLDERS}
     return kept | box.build_environment(outer) | python_path(outer, {}) | {MARK_PADDING: "-" * forking.MAX_MARK_LENGTH}
 
