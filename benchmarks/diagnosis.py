@@ -63,8 +63,8 @@ def measure_mlp(report: Report) -> None:
 
 
 def measure_llm(workload: Workload, report: Report) -> None:
-    """Measure SmolLM2. The first and the last step are audited."""
-    steps = time_steps(PROGRAM, workload.build_spec(BATCH, MICRO_BATCH), steps=4, audit=0.01)
+    """Measure SmolLM2. Every second step is audited."""
+    steps = time_steps(PROGRAM, workload.build_spec(BATCH, MICRO_BATCH), steps=6, audit=0.5)
     report_costs(report, "SmolLM2", steps, 100 * steps["on"]["hashing"] / steps["on"]["seconds"], 1)
 
 
