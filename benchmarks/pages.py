@@ -10,6 +10,7 @@ from benchmarks.service import Service
 from service.settings import load_settings
 from workers.common.wire.activity import read_activity
 from workers.host.process import folder_of
+from workers.isolation.sandbox import find_sandbox
 
 EVERY = 0.0005
 """Polling interval, in seconds."""
@@ -17,7 +18,9 @@ EVERY = 0.0005
 
 def page_of(service: Service, job: str, host: int) -> Path:
     """Return the path of a rank's activity page."""
-    return folder_of(load_settings(service.home).scratch, job, host) / "phase"
+    node = (settings := load_settings(service.home)).node_isolation
+    scratch = find_sandbox(node, "default").files / "scratch" if node else settings.scratch
+    return folder_of(scratch, job, host) / "phase"
 
 
 def newest_page(page: Path) -> Path:

@@ -18,12 +18,11 @@ from datetime import datetime
 from itertools import pairwise
 from pathlib import Path
 
+from benchmarks.pages import page_of
 from benchmarks.report import Report, median, options, p95
 from benchmarks.service import DIGITS, Json, Service, running
-from service.settings import ROOT, load_settings
+from service.settings import ROOT
 from workers.common.wire.activity import Activity, read_activity
-from workers.host.process import folder_of
-from workers.isolation.sandbox import find_sandbox
 
 PARTS = ("detect and decide", "rendezvous", "state transfer", "first step")
 AIMED = (Activity.SEND, Activity.GATHER, Activity.APPLY)
@@ -55,12 +54,8 @@ class Pages:
     """External reader of the activity pages of a job's ranks."""
 
     def __init__(self, service: Service, job: str) -> None:
-        node = (settings := load_settings(service.home)).node_isolation
-        scratch = find_sandbox(node, "default").files / "scratch" if node else settings.scratch
         self.ranks: list[Json] = service.client.rows(job, "ranks")
-        self.paths: dict[int, Path] = {
-            row["host"]: folder_of(scratch, job, row["host"]) / "phase" for row in self.ranks
-        }
+        self.paths: dict[int, Path] = {row["host"]: page_of(service, job, row["host"]) for row in self.ranks}
 
     def steps(self, hosts: Sequence[int]) -> list[int]:
         """Return the number of steps applied on each host."""
