@@ -130,7 +130,12 @@ class Reconciler:
 
     def _advance_sweeps(self, now: datetime) -> None:
         for sweep in self._stores.sweeps.list_active() if self._sweeping.begin_if_due(now) else ():
-            self._stores.sweeps.advance(sweep, self._stores.jobs.term, now)
+            try:
+                self._stores.sweeps.advance(sweep, self._stores.jobs.term, now)
+            except (LeaseLost, StoreUnavailable):
+                raise
+            except Exception:  # other sweeps and jobs must continue
+                log.exception("a sweep could not advance", sweep=sweep["id"])
 
     def _update_offers(self, capacity: Capacity, now: datetime) -> set[str]:
         return self._scheduler.update_offers(capacity, self._provisioner.unserved, now)

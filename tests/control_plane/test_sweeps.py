@@ -59,3 +59,18 @@ def test_the_first_job_starts_alone_and_passes_on_its_numeric_class():
     assert [each.is_paused for each in (first, *others)] == [False, True, True, True, True]
     runs = steer_runs(RULES, [replace(first, node_class="x"), *others], "run")
     assert [each.node_class for each in runs if not each.is_paused] == ["x"] * 3
+
+
+def test_a_damaged_sweep_does_not_stop_the_others():
+    def schedule(run):
+        store, row = SweepStore(run.engine, run.engine), {"name": "s", "owner": "user", "team": "default"}
+        for name, options in (("damaged", {}), ("sound", asdict(RULES) | {"metric": "loss"})):
+            store.create(row | {"id": name, "created": run.now, "options": options}, [NewRun(name, 0, 0, {}, spec())])
+            run.jobs.append(name)
+            run.advance(2, seconds=0.6)
+        assert [store.list_runs(name)[0]["desired_paused"] for name in ("damaged", "sound")] == [True, False]
+        store.delete("damaged")
+        run.settle()
+
+    with databases() as folder:
+        run_schedule(folder, 0, schedule)
