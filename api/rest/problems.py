@@ -1,13 +1,12 @@
 """Error responses as RFC 9457 problem details, with a stable code for the error and for each invalid field."""
 
 from collections.abc import Collection, Sequence
-from typing import Any
+from typing import Any, get_args
 
 import structlog
 from fastapi import FastAPI, Request
 from fastapi.exceptions import RequestValidationError
 from fastapi.responses import JSONResponse
-from pydantic import BaseModel
 from starlette.exceptions import HTTPException
 
 from api.rest.body_limits import BodyRefused
@@ -102,11 +101,22 @@ def _shorten_arguments(parts: dict[str, Any] | None) -> Any:
     return map_arguments(parts, lambda value: shorten(value, MAX_PROBLEM_CHARACTERS) if type(value) is str else value)
 
 
-def _body_fields(request: Request) -> Collection[str] | None:
-    """Return the field names of the route's request body, or None for a job spec."""
+def _body_fields(request: Request, place: Sequence[str]) -> Collection[str] | None:
+    """Return the field names at an error's place in the route's request body, or None for a job spec."""
     body = getattr(request.scope.get("route"), "body_field", None)
     taken = None if body is None else body.field_info.annotation
-    return taken.model_fields if isinstance(taken, type) and issubclass(taken, BaseModel) else None
+    fields = _find_fields(taken)
+    for name in place[:-1]:
+        if fields and name in fields:
+            fields = _find_fields(fields[name].annotation) or fields
+    return fields
+
+
+def _find_fields(annotation: Any) -> dict[str, Any] | None:
+    """Return the fields of a model, which may be optional or a list's item."""
+    return next(
+        (each.model_fields for each in (annotation, *get_args(annotation)) if hasattr(each, "model_fields")), None
+    )
 
 
 def install_error_handlers(app: FastAPI) -> None:
@@ -128,7 +138,7 @@ async def handle_error(request: Request, error: Exception) -> JSONResponse:
         case RequestValidationError():
             # The first element of a location is "body", "query" or "path", and not a field name.
             items: list[Any] = [item | {"loc": item["loc"][1:]} for item in error.errors()[: MAX_ERRORS + 1]]
-            errors = [convert_error(item, _body_fields(request)) for item in items]
+            errors = [convert_error(item, _body_fields(request, item["loc"])) for item in items]
             is_json = not any(item["type"] == "json_invalid" for item in items)
             return problem_response(422 if is_json else 400, describe_errors(errors), errors)
         case HTTPException():

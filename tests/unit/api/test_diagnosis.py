@@ -66,6 +66,7 @@ def test_a_verification_runs_between_checkpoints_at_low_priority_on_other_nodes(
 def test_impossible_and_forged_replays_are_refused(bench):
     job, relaxed = train(bench), train(bench, determinism="relaxed")
     assert "replay_step_outside" in bench.user.post(f"/v1/jobs/{job}/replay", json={"step": 13}).text
+    assert "stages" in bench.user.post(f"/v1/jobs/{job}/replay", json={"step": 1, "layout": {"stage": 2}}).text
     assert "diagnosis_relaxed" in bench.user.post(f"/v1/jobs/{relaxed}/replay", json={"step": 1}).text
     assert "diagnosis_field_relaxed" in bench.submit(determinism="relaxed", audit=0.1).text
     assert "replay_field_reserved" in bench.submit(replay_of=job).text
