@@ -15,11 +15,13 @@ import pytest
 from api.client import MusterError
 from service.install.ray_tls import prepare_tls
 from service.settings import load_settings
-from tests.e2e.jobs import AT_MOST_TWO, held, undisturbed, wait_ranks, wait_step
+from tests.e2e.jobs import AT_MOST_TWO, held, lived, undisturbed, wait_ranks, wait_step
 from tests.eventually import eventually
 from tests.isolation.installation import Installation, needs_root, public_folder
 from tests.isolation.test_boundaries import NEIGHBOUR
 from tests.messages import has_code
+from tests.numerics.runs import SPREAD
+from tests.s3_server import run_moto
 from tests.service_fixture import TINY
 from tests.tiny_chat_model import write_chats, write_model
 from workers.isolation.processes import list_processes
@@ -162,6 +164,23 @@ def test_a_joining_node_takes_over_isolation_and_tls(converted, environment):
             eventually(lambda: [each["labels"].get("muster/isolation") for each in client.nodes()] == ["teams"] * 2, 60)
         finally:
             node.cli("down")
+
+
+@pytest.mark.endurance
+def test_a_job_on_s3_changes_its_layout_and_resumes_from_its_checkpoint(environment):
+    with (
+        public_folder() as folder,
+        run_moto() as s3,
+        Installation(*environment, folder, s3.environment()).running("--isolation=teams") as muster,
+    ):
+        wait_step(muster, job := muster.submit(SPREAD, **LONG, ranks={"initial": 1}, pace_ms=50), 3)
+        muster.client.layout(job, stages=2)
+        eventually(lambda: lived(muster, job)[-1]["layout"]["stages"] == 2, 120)
+        muster.client.wish(job, "pause")
+        eventually(lambda: muster.client.job(job)["phase"] == "WAITING", 60)
+        muster.client.wish(job, "resume")
+        assert finish(muster, job) == undisturbed(SPREAD, **LONG)["weights_sha256"]
+        assert lived(muster, job)[-1]["from_step"] > 3
 
 
 def test_doctor_warned_about_the_teams_before_the_conversion(converted):

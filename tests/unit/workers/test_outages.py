@@ -7,8 +7,8 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-import numpy as np
 import msgspec
+import numpy as np
 import pytest
 
 from service.settings import ROOT
