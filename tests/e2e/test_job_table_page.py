@@ -68,6 +68,8 @@ def test_the_view_is_in_the_url_and_bulk_actions_report_refusals(site, locale):
     expect(names).to_have_text(["bobs", "new"])
     events = site.alice.get(f"/v1/jobs/{waiting}/events").json()["items"]
     assert [event["kind"] for event in events] == ["SUBMITTED", "PAUSE", "RESUME", "CANCEL"]
+    page.goto(f"{site.url}/jobs/{waiting}")
+    expect(page.locator("#ownership")).to_contain_text(MARKUP)
 
 
 def test_pages_keep_the_order_and_the_selection(site):

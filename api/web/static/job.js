@@ -66,6 +66,7 @@ function showSummary() {
 function showOwnership() {
   const values = { owner: job.owner, team: job.team, priority: words[`priority_${job.priority}`] ?? job.priority };
   const source = job.spec.replay_of;
+  if (job.note) values.job_note = job.note;
   if (source) values.replay_source = el("a", { href: siteUrl(`/jobs/${encodeURIComponent(source)}`) }, source);
   patch(byId("ownership"), Object.entries(values).map(([name, value]) => el("span", {}, `${words[name]} `, el("b", {}, value))));
   byId("read-only").hidden = canChange(job);
