@@ -94,7 +94,7 @@ def _waiting(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
         draft.move(Phase.FAILED, describe_timeout(job), failure=build_timeout_failure(job))
     elif job.desired_paused:
         draft.job = replace(job, queued_at=None, is_suspended=False)  # a paused job gives up its place in the queue
-        draft.explain("WAITING", paused_at(job.step))
+        draft.explain("WAITING", paused_at(job, job.step))
     elif (whole := job.in_full_layout()) is not job:
         draft.job = whole  # capacity is recomputed in the next iteration, which follows immediately
     elif not draft.awaits_backoff():

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.e2e.jobs import undisturbed
+from tests.messages import has_code
 from tests.numerics.test_diagnosis import FAULTY, sample_of
 from tests.service_fixture import cli
 
@@ -18,6 +19,7 @@ def test_the_winner_has_the_weights_of_its_spec_run_alone(muster, tmp_path):
     found = [(each["number"], each["state"], each["steps"]) for each in sweep["trials"]]
     assert found == [(2, "finished", [8, 24]), (1, "stopped", [8]), (0, "failed", [1])]
     assert muster.client.job(sweep["winner"])["result"]["weights_sha256"] == undisturbed(FAULTY)["weights_sha256"]
+    assert any(has_code(row["text"], "trial_paused", step=8) for row in muster.client.rows(sweep["winner"], "events"))
     assert sweep["winner"] in cli(muster.home, "sweep", "status", sweep["id"]).stdout.splitlines()[2]
     assert cli(muster.home, "export", sweep["id"], str(tmp_path / "winner.zip")).returncode == 0
     muster.client.delete_sweep(sweep["id"])

@@ -140,9 +140,9 @@ def drain(
     draft.move(Phase.DRAINING, reason, ending=ending, replaying_from=None, aim=None, room_since=None, **changes)
 
 
-def paused_at(step: int) -> Reason:
+def paused_at(job: Job, step: int) -> Reason:
     """Return why a paused job waits."""
-    return Reason.of("paused", step=step)
+    return Reason.of("trial_paused" if job.is_trial else "paused", step=step)
 
 
 def finish_draining(draft: Draft) -> None:

@@ -32,7 +32,7 @@ def find_stop_reason(draft: Draft) -> Reason | None:
     if job.spec.max_runtime is not None:
         draft.requeue_at(draft.now + timedelta(seconds=job.spec.max_runtime - job.runtime_at(draft.now)))
     if job.desired_paused:
-        return Reason.of("pausing")
+        return Reason.of("trial_pausing" if job.is_trial else "pausing")
     return Reason.of("suspending") if job.is_suspended else None
 
 
@@ -43,7 +43,7 @@ def end_stopped_generation(draft: Draft, otherwise: Reason) -> None:
     if is_out_of_time(draft):
         drain(draft, Phase.FAILED, TIMEOUT, describe_timeout(job), failure=build_timeout_failure(job))
     elif job.desired_paused:
-        drain(draft, Phase.WAITING, PAUSED, Reason.of("paused_starting") if is_starting else paused_at(step))
+        drain(draft, Phase.WAITING, PAUSED, Reason.of("paused_starting") if is_starting else paused_at(draft.job, step))
     elif job.is_suspended:
         reason = Reason.of("suspended_starting") if is_starting else Reason.of("suspended", step=step)
         drain(draft, Phase.WAITING, SUSPENDED, reason, queued_at=draft.now)

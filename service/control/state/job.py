@@ -297,6 +297,11 @@ class Job:
         return self.device == "cpu" or self.spec.execution != "graph"
 
     @property
+    def is_trial(self) -> bool:
+        """Whether the job has a sweep's label. Users can edit labels, so only messages may depend on this."""
+        return self.spec.labels.get("sweep", "").startswith("sweep-")
+
+    @property
     def is_resizable(self) -> bool:
         """Whether the scheduler may change the rank count. A script's result depends on it."""
         return self.desired_ranks is None and not self.spec.script and self.spec.goal == "train"
