@@ -45,21 +45,24 @@ def submit_sweep(
     mode: Annotated[Literal["min", "max"] | None, typer.Option(help="default: min for a loss")] = None,
     repeats: Annotated[int | None, typer.Option(help="seeds per trial (default: 1)")] = None,
     parallel: Annotated[int | None, typer.Option(help="the most jobs that run or queue at once (default: 8)")] = None,
+    rungs: Annotated[int | None, typer.Option(help="with halving: the number of comparisons (default: 3)")] = None,
+    factor: Annotated[int | None, typer.Option(help="with halving: one in this many survives (default: 3)")] = None,
+    seed: Annotated[int | None, typer.Option(help="the seed of the random values (default: 0)")] = None,
     team: Team = None,
     changes: Changes = None,
     dry_run: Annotated[bool, typer.Option(help="list the trials without creating them")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Submit a sweep."""
+    """Submit a sweep. A script's options follow `--`, as in `-- --lr=0.1,0.2`."""
     client = connect()
     sweep, code = _read_sweep(client, path, team)
     sweep |= drop_none(method=method, trials=trials, metric=metric, mode=mode, repeats=repeats, parallel=parallel)
+    sweep |= drop_none(rungs=rungs, factor=factor, seed=seed)
     sweep["space"] |= dict(text.partition("=")[::2] for text in space or ())
     sweep["job"] = changed(sweep["job"], changes or ()) | drop_none(team=team)
     with upload_bar() as progress:
         done = client.submit_sweep(sweep, code, dry_run, progress)
-    for text in done["warnings"]:
-        err.print(sanitize(f"warning: {text}"))
+    _print_warnings(done["warnings"])
     if as_json:
         print_json(done)
         return
@@ -70,6 +73,11 @@ def submit_sweep(
         _print_rows(rows)
     totals = {"steps": done["steps"], "epochs": done["epochs"]}
     err.print(", ".join([f"{len(rows)} trials", *(f"{size:,} {unit} in all" for unit, size in totals.items() if size)]))
+
+
+def _print_warnings(warnings: list[str]) -> None:
+    for text in warnings:
+        err.print(sanitize(f"warning: {text}"))
 
 
 def _print_rows(rows: list[Json]) -> None:
@@ -99,6 +107,7 @@ def _read_sweep(client: Client, path: Path, team: str | None) -> tuple[Json, Pat
     raise ValueError(f"{path}: give either job (a path or a spec), or finetune (with model and data)")
 
 
+@subcommand(sweep_app, "ls", hidden=True)
 @subcommand(sweep_app, "list")
 def list_sweeps(as_json: AsJson = False) -> None:
     """List the latest 100 sweeps."""
@@ -126,6 +135,7 @@ def _print_leaderboard(sweep: Sweep) -> None:
         rows.append(row | {"step": [None, *trial["steps"]][-1], metric: [None, *trial["scores"]][-1]})
     out.print(sanitize(f"{sweep['id']}  {sweep['name']}  {sweep['phase']}"))
     _print_rows(rows)
+    _print_warnings(sweep["warnings"])
     if sweep["phase"] == "FAILED":
         err.print(sanitize(f"no trial finished with a finite {metric}; see `muster status {rows[-1]['job']}`"))
 
@@ -150,8 +160,8 @@ def cancel_sweep(sweep: SweepId) -> None:
 
 @subcommand(sweep_app, "rm")
 def delete_sweep(sweep: SweepId, yes: Annotated[bool, typer.Option("--yes", "-y", help="do not ask")] = False) -> None:
-    """Permanently delete an ended sweep and its jobs, including the winner."""
-    if yes or typer.confirm(f"Delete {sweep} and all of its jobs?", abort=True):
+    """Permanently delete an ended sweep and its jobs, including the winner, except jobs labeled `keep`."""
+    if yes or typer.confirm(f"Delete {sweep} and its jobs, except those labeled keep?", abort=True):
         connect().delete_sweep(sweep)
         out.print(f"deleted {sweep}")
 

@@ -4,7 +4,7 @@ import time
 from typing import Any, Literal, TypedDict
 
 from ..connection import Connection, quote_segment
-from ..responses import Timestamp
+from ..responses import SentenceParts, Timestamp
 
 PREFIX = "sweep-"
 """Distinguishes a sweep's id from a job's."""
@@ -44,6 +44,9 @@ class Sweep(SweepSummary):
     trials: list[Trial]
     winner: str | None
     """The winning trial's first job."""
+    warnings: list[str]
+    """Signs of a misspelled parameter or metric."""
+    warnings_parts: list[SentenceParts | None]
 
 
 class SweepSubmission(TypedDict):
@@ -57,6 +60,7 @@ class SweepSubmission(TypedDict):
     epochs: float
     """The expected total over the jobs that set `epochs`."""
     warnings: list[str]
+    warnings_parts: list[SentenceParts | None]
 
 
 class SweepsMethods(Connection):
@@ -84,7 +88,7 @@ class SweepsMethods(Connection):
         return self._call("POST", f"{_locate(sweep)}/{action}")
 
     def delete_sweep(self, sweep: str) -> None:
-        """Permanently delete a sweep that has ended, with all of its jobs."""
+        """Permanently delete a sweep that has ended, with its jobs except those labeled `keep`."""
         self._call("DELETE", _locate(sweep))
 
 

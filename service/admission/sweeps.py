@@ -4,7 +4,7 @@ import hashlib
 import json
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import product
 from typing import Annotated, Any, Literal
@@ -24,6 +24,8 @@ MAX_JOBS, MAX_CHARACTERS = 500, 2_000_000
 """Limits on a sweep's jobs, and on the total size of their specs."""
 MAX_SPACE_CHARACTERS, MAX_VALUES = 10_000, 5000
 RANGE = re.compile(r"\s*(\w+)\((.*)\)\s*")
+RANGE_START = re.compile(r"\s*(linear|log|int)\s*[(\N{FULLWIDTH LEFT PARENTHESIS}]")
+NUMBER_LIKE = re.compile(r"[\W_eE]*\d[\W\d_eE]*")
 FIXED_FIELDS = "name", "team", "bundle"
 UNSUPPORTED_FIELDS = "start_from", "max_runtime", "replay_of"
 GROWTH_SECONDS = 5.0
@@ -92,7 +94,7 @@ def _parse_dimension(name: str, given: Any) -> list[Any] | Range:
         check_storable(given)
     except (ValueError, TypeError) as error:
         raise _refuse(f"space.{name}", given, "sweep_dimension") from error
-    if not isinstance(given, list) or not given:
+    if not isinstance(given, list) or not given or any(RANGE_START.match(str(item)) for item in given):
         raise _refuse(f"space.{name}", given, "sweep_dimension")
     return given
 
@@ -119,6 +121,16 @@ def list_trials(sweep: SweepSpec) -> list[Json]:
     return [{name: _draw(space[name], f"{sweep.seed} {number} {name}") for name in space} for number in range(count)]
 
 
+def find_space_warnings(trials: Sequence[Json]) -> Iterator[Reason]:
+    """Yield the likely mistakes in a valid space."""
+    if repeated := len(trials) - len({json.dumps(values) for values in trials}):
+        yield Reason.of("sweep_repeats_trials", count=repeated)
+    for name in (name for name in trials[0] if name.startswith("params.")):
+        texts = (values[name] for values in trials if isinstance(values[name], str))
+        if text := next(filter(NUMBER_LIKE.fullmatch, texts), None):
+            yield Reason.of("sweep_text_value", field=name, value=text)
+
+
 def _check_options(sweep: SweepSpec) -> None:
     if len(json.dumps(sweep.space)) > MAX_SPACE_CHARACTERS:
         raise _refuse("space", None, "sweep_space_too_long", most=MAX_SPACE_CHARACTERS)
@@ -127,7 +139,7 @@ def _check_options(sweep: SweepSpec) -> None:
     for name in {"rungs", "factor"} & sweep.model_fields_set if sweep.method != "halving" else ():
         raise _refuse(name, getattr(sweep, name), "sweep_halving_only")
     if sweep.mode is None and not sweep.metric.lower().endswith("loss"):
-        raise _refuse("mode", None, "metric_mode_required", name=sweep.metric)
+        raise _refuse("mode", None, "sweep_mode", name=sweep.metric)
     for name in sweep.space:
         if name in FIXED_FIELDS or "=" in name or (name.startswith("-") and not sweep.job.get("script")):
             raise _refuse(f"space.{name}", None, "sweep_field")
@@ -165,6 +177,8 @@ def build_jobs(sweep: SweepSpec, base: JobSpec, number: int, values: Json) -> It
 
 
 def _format_option(name: str, value: Any) -> list[str]:
+    if value is None or isinstance(value, bool):
+        return [name] if value else []
     return [name, *map(str, as_text(value))] if isinstance(value, list) else [f"{name}={as_text(value)}"]
 
 

@@ -17,13 +17,15 @@ from service.store import tables as t
 from service.store.bulk_tables import points
 from service.store.engine import reading, writing_in_turn
 from service.store.lease import writing_as_leader
+from service.store.metrics import find_names
 from service.store.repository import Repository, Rows
 from service.store.requests import add_event, insert_job, update_desired_state
 from service.store.tables.sweeps import sweeps, trials
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Reason, kinds_in
 from workers.common.spec.model import JobSpec
 
 JOB_COLUMNS = "phase", "step", "desired_paused", "desired_run", "desired_divisor", "node_class"
+UNUSED_PARAMETER = {"heard_note_meant", "heard_note_unnamed"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +92,18 @@ class SweepStore(Repository):
         """Return a sweep's jobs, by trial and seed."""
         wanted = sa.select(trials, *t.jobs.c[JOB_COLUMNS]).outerjoin(t.jobs, t.jobs.c.id == trials.c.job)
         return self._read_rows(wanted.where(trials.c.sweep == sweep).order_by(trials.c.number, trials.c.repetition))
+
+    def find_warnings(self, metric: str, runs: Sequence[Run]) -> list[Reason]:
+        """Return the signs of a misspelled parameter or metric, which make a ranking meaningless."""
+        notes = self._read_rows(sa.select(t.events).filter_by(job=runs[0].job, kind="NOTE").order_by(t.events.c.id))
+        reasons = dict.fromkeys(Reason(row["text"], row["text_parts"]) for row in notes)
+        found = [each for each in reasons if kinds_in(each) & UNUSED_PARAMETER]
+        scored = [run for run in runs if run.scores and run.phase is not Phase.FAILED]
+        if scored and all(run.scores[0][1] is None for run in scored):
+            with reading(self._bulk) as connection:
+                if (names := find_names(connection, scored[0].job)) and metric not in names:
+                    found.append(Reason.of("sweep_metric_missing", name=metric, names=", ".join(names)))
+        return found
 
     def request(self, sweep: str, desired: str) -> None:
         """Set the desired state: run, pause or cancel. Raises Conflict if the sweep is ending or has ended."""

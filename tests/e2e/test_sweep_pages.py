@@ -29,6 +29,7 @@ def test_a_sweep_from_the_form_shows_its_first_rung(site, locale):
         curve = [Record("metric", 1, step, "eval_loss", (9 - run["number"]) / step) for step in range(1, 6)]
         stores.bulk.keep(run["job"], [*curve, Record("rung", 1, 5, "", 9)], NOW)
     stores.sweeps.advance(sweep, stores.jobs.term, NOW)
+    page.set_viewport_size({"width": 1280, "height": 900})
     page.reload()
     expect(page.locator("#trials tbody td:first-child")).to_have_text([*"543210"])
     expect(page.locator(".chart").first.locator(".js-line")).to_have_count(6)

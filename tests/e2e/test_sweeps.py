@@ -13,7 +13,9 @@ pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 def test_the_winner_has_the_weights_of_its_spec_run_alone(muster, tmp_path):
     space = f"{{params.bad: [[[nan, {sample_of(2)}]], [[spike, {sample_of(8)}]], []]}}"
     (tmp_path / "sweep.yaml").write_text(f"job: {FAULTY}\nspace: {space}\nmethod: halving\nrungs: 2\nmetric: loss")
-    done = cli(muster.home, "sweep", "submit", str(tmp_path / "sweep.yaml"), "--set", "ranks.initial=2")
+    done = cli(
+        muster.home, "sweep", "submit", str(tmp_path / "sweep.yaml"), "--set", "ranks.initial=2", "params.faultt=1"
+    )
     assert done.returncode == 0, done.stderr
     sweep = muster.client.wait_sweep(done.stdout.strip(), 240)
     found = [(each["number"], each["state"], each["steps"]) for each in sweep["trials"]]
@@ -22,5 +24,7 @@ def test_the_winner_has_the_weights_of_its_spec_run_alone(muster, tmp_path):
     assert any(has_code(row["text"], "trial_paused", step=8) for row in muster.client.rows(sweep["winner"], "events"))
     assert sweep["winner"] in cli(muster.home, "sweep", "status", sweep["id"]).stdout.splitlines()[2]
     assert cli(muster.home, "export", sweep["id"], str(tmp_path / "winner.zip")).returncode == 0
+    assert any(has_code(text, "heard_note_meant") for text in sweep["warnings"])
+    assert cli(muster.home, "edit", sweep["winner"], "--label", "keep").returncode == 0
     muster.client.delete_sweep(sweep["id"])
-    assert muster.client.jobs(label=[f"sweep={sweep['id']}"]) == []
+    assert [job["id"] for job in muster.client.jobs(label=[f"sweep={sweep['id']}"])] == [sweep["winner"]]

@@ -3,6 +3,7 @@
 import { fill, words } from "./i18n.js";
 import { canChange } from "./caller.js";
 import { color, draw, escapeLabel } from "./charts.js";
+import { translateMessage } from "./messages.js";
 import { attempt, cell, confirm, el, formatNumber, patch, poll, request, rows, statusBadge, TERMINAL } from "./muster.js";
 import { openPage, siteUrl } from "./urls.js";
 
@@ -23,6 +24,7 @@ function showStatus(sweep) {
   const offered = { pause: sweep.phase === "RUNNING", resume: sweep.phase === "PAUSED", cancel: !isOver, delete: isOver };
   patch(byId("title"), [el("span", {}, `${sweep.name} `), statusBadge(sweep)]);
   patch(byId("outcome"), [el("span", {}, ...(sweep.winner ? [words.sweep_winner, " ", link(sweep.winner)] : [sweep.phase === "FAILED" ? failure : ""]))]);
+  patch(byId("warnings"), sweep.warnings.map((text, at) => el("p", { className: "bad" }, translateMessage(text, sweep.warnings_parts[at]))));
   for (const button of byId("controls").children) button.hidden = !(offered[button.value] && canChange(sweep));
 }
 

@@ -1,6 +1,7 @@
 // The list of sweeps, and the form that starts one from an existing job.
 
 import { fill, words } from "./i18n.js";
+import { translateMessage } from "./messages.js";
 import { attempt, cell, el, idempotencyHeader, once, poll, request, statusBadge, timestamp } from "./muster.js";
 import { stackedRows } from "./tables.js";
 import { openPage, siteUrl } from "./urls.js";
@@ -18,7 +19,8 @@ async function submit(isDryRun) {
   const done = await request(`/v1/sweeps?dry_run=${isDryRun}`, { method: "POST", body: readForm(), headers });
   if (done.id) return openPage(`/sweeps/${done.id}`);
   const total = fill(done.epochs ? words.sweep_epochs : words.sweep_steps, { count: done.trials.length, total: done.epochs || done.steps || "–" });
-  document.getElementById("planned").textContent = [total, ...done.trials.map((values) => JSON.stringify(values))].join("\n");
+  const warnings = done.warnings.map((text, at) => translateMessage(text, done.warnings_parts[at]));
+  document.getElementById("planned").textContent = [...warnings, total, ...done.trials.map((values) => JSON.stringify(values))].join("\n");
 }
 
 form.addEventListener("submit", (event) => {

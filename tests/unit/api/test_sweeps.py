@@ -7,6 +7,7 @@ from service.admission.sweeps import SweepSpec, build_jobs, list_trials
 from tests.builders import NOW
 from tests.unit.api.bench import SPEC
 from workers.common.spec.model import JobSpec
+from workers.common.wire.reports import Record
 
 
 def post(bench, query="", job=(), headers=None, **fields):
@@ -38,8 +39,9 @@ def test_random_values_depend_only_on_the_seed_and_the_number():
 
 def test_a_script_gets_its_options():
     job = {"name": "s", "bundle": "0" * 64, "script": ["train.py", "--fast"]}
-    [spec] = build_jobs(SweepSpec(job=job, space={"--lr": [-1]}), JobSpec(**job), 0, {"--lr": -1, "--size": [2, 3]})
-    assert [*spec.script] == ["train.py", "--fast", "--lr=-1", "--size", "2", "3"]
+    values = {"--lr": -1, "--size": [2, 3], "--on": True, "--off": False, "--unset": None, "--zero": 0}
+    [spec] = build_jobs(SweepSpec(job=job, space={"--lr": [-1]}), JobSpec(**job), 0, values)
+    assert [*spec.script] == ["train.py", "--fast", "--lr=-1", "--size", "2", "3", "--on", "--zero=0"]
 
 
 def test_a_dry_run_counts_the_steps_of_halving(bench):
@@ -54,7 +56,9 @@ def test_a_dry_run_counts_the_steps_of_halving(bench):
      ({"space": {"params.a": "linear(0, 1)"}}, "sweep_grid_range"), ({"space": {"team": ["a"]}}, "sweep_field"),
      ({"space": {"shard_batch": [4, -1]}}, "shard_batch"), ({"space": {"sed": [1]}}, "seed"),
      ({"space": {"program": ["program:build", "lost:build"]}}, "bundle_no_module"), ({"repeats": 400}, "too_large"),
-     ({"method": "random"}, "sweep_trials"), ({"metric": "accuracy"}, "metric_mode_required"),
+     ({"method": "random"}, "sweep_trials"), ({"metric": "accuracy"}, "sweep_mode"),
+     ({"space": {"params.a": "log(1e-4,0.1"}}, "sweep_dimension"),
+     ({"space": {"params.a": "log（1，2）"}}, "sweep_dimension"),
      ({"rungs": 2}, "sweep_halving_only"), ({"job": {"max_runtime": 60}}, "sweep_unsupported")],
 )  # fmt: skip
 def test_an_invalid_sweep_creates_no_trial(bench, fields, text):
@@ -75,3 +79,23 @@ def test_cancelling_reaches_every_job_and_is_final(bench):
     stores.sweeps.advance(*stores.sweeps.list_active(), stores.jobs.term, NOW)
     assert [job["desired_run"] for job in bench.user.get("/v1/jobs").json()["jobs"]] == ["cancel"] * 3
     assert bench.user.delete(path).status_code == 409
+
+
+@pytest.mark.parametrize(
+    ("values", "codes"),
+    [("0.1, 0.2, fp16, e", []), ("0.1 0.2", ["sweep_text_value"]), ("1e-4..1e-2", ["sweep_text_value"]),
+     ([1, 2, 1], ["sweep_repeats_trials"])],
+)  # fmt: skip
+def test_a_likely_mistake_in_the_space_gets_a_warning(bench, values, codes):
+    found = post(bench, "?dry_run=true", space={"params.rate": values}).json()["warnings_parts"]
+    assert [each["kind"] for each in found if each["kind"].startswith("sweep")] == codes
+
+
+def test_the_first_result_reveals_a_misspelled_metric(bench):
+    sweep, stores = post(bench, method="halving", metric="val_loss").json()["id"], bench.lead()
+    job = stores.sweeps.list_runs(sweep)[0]["job"]
+    stores.bulk.keep(job, [Record("metric", 1, 5, "eval_loss", 1), Record("rung", 1, 5, "", 9)], NOW)
+    assert bench.user.get(f"/v1/sweeps/{sweep}").json()["warnings"] == []
+    stores.sweeps.advance(*stores.sweeps.list_active(), stores.jobs.term, NOW)
+    [warning] = bench.user.get(f"/v1/sweeps/{sweep}").json()["warnings_parts"]
+    assert warning == {"kind": "sweep_metric_missing", "values": {"name": "val_loss", "names": "eval_loss"}}
