@@ -25,6 +25,7 @@ WANTED = (
     "trl==1.20.0",
     "datasets==5.2.0",
     "pyarrow==24.0.0",
+    "optuna==5.1.0",
     "numpy<2",
 )
 WITHOUT_DEPENDENCIES = ("timm==1.0.32", "pillow==13.0.0")
