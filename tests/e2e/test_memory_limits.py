@@ -29,7 +29,8 @@ def test_a_model_larger_than_the_machine_is_refused_with_a_layout(muster):
 
 
 def test_ranks_use_the_planned_memory_and_refuse_a_layout_that_needs_more(muster):
-    client, params = muster.client, {"layers": 6, "width": 2048, "fanout": 1024}
+    """Two layers have one stage boundary. With more, the timings of the plan and the job may select different ones."""
+    client, params = muster.client, {"layers": 2, "width": 3584, "fanout": 1024}
     plan = muster.submit(DENSE, params=params, goal="plan", ranks=ONE)
     assert client.wait(plan, 120)["phase"] == "SUCCEEDED"
     found = {(row["stages"], row["schedule"], row["optimizer"]): row for row in client.rows(plan, "layouts", ranks=2)}
