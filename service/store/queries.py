@@ -255,9 +255,8 @@ def _build_status(row: dict[str, Any], generations: Sequence[Generation]) -> dic
     as_of = changed if is_over else max(looked, changed)
     row["spec"] = spec_in_layout(row)
     row["metrics"], row["non_finite_metrics"] = split_non_finite(row["metrics"])
-    if (STORED_DEFAULTS | row["spec"])["conformance"] == "off" and not row["spec"].get("script"):
-        off = Reason.of("conformance_skipped", why=Reason.of("conformance_off"))
-        row |= {"conformance": str(off), "conformance_parts": off.parts}
+    if why := _explain_missing_verdict(row):
+        row |= {"conformance": str(why), "conformance_parts": why.parts}
     row["priority"] = row.pop("desired_priority") or row["spec"].get("priority", "normal")
     row["smaller_layout"] = None if row.pop("whole_layout") is None else row["layout"]
     if layout_from(row.pop("refused_layout")) == layout_from(row["desired_layout"]):
@@ -266,6 +265,14 @@ def _build_status(row: dict[str, Any], generations: Sequence[Generation]) -> dic
     current = next((item for item in generations if item.number == row["generation"]), None)
     ranks = 0 if current is None or current.state is GenerationState.ENDED else len(current.hosts)
     return row | parts | {"ranks": ranks, "etag": f"{version}.{desired}", "as_of": as_of}
+
+
+def _explain_missing_verdict(row: Mapping[str, Any]) -> Reason | None:
+    if (STORED_DEFAULTS | row["spec"])["conformance"] == "off" and not row["spec"].get("script"):
+        return Reason.of("conformance_skipped", why=Reason.of("conformance_off"))
+    if Phase(row["phase"]).is_terminal and (row["conformance_parts"] or {}).get("kind") == "conformance_running":
+        return Reason.of("conformance_unfinished")
+    return None
 
 
 def _is_parked(generations: Sequence[Generation]) -> bool:

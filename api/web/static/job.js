@@ -39,7 +39,6 @@ function ranksOf() {
 /** Return the conformance check's verdict on each layout, or its latest state while the job has no result. */
 function listVerdicts() {
   if (job.result?.conformance) return job.result.conformance;
-  if (isOver() && job.conformance_parts?.kind === "conformance_running") return [{ text: words.conformance_unfinished }];
   return job.conformance ? [{ text: job.conformance, text_parts: job.conformance_parts }] : [];
 }
 
