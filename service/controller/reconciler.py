@@ -84,7 +84,7 @@ class Reconciler:
         self._scheduler = Scheduler(stores, self._cache)
         self._provisioner = Provisioner(stores, cluster, self._cache, provider)
         self._orphans = IntervalTimer(ORPHAN_CHECK_INTERVAL)
-        self._sweeping = IntervalTimer(SWEEP_INTERVAL)
+        self._sweeping, self._failing_sweeps = IntervalTimer(SWEEP_INTERVAL), set[str]()
         self._last_turn: datetime | None = None
 
     def turn(self, woken: frozenset[str]) -> None:
@@ -132,10 +132,13 @@ class Reconciler:
         for sweep in self._stores.sweeps.list_active() if self._sweeping.begin_if_due(now) else ():
             try:
                 self._stores.sweeps.advance(sweep, self._stores.jobs.term, now)
+                self._failing_sweeps.discard(sweep["id"])
             except (LeaseLost, StoreUnavailable):
                 raise
             except Exception:  # other sweeps and jobs must continue
-                log.exception("a sweep could not advance", sweep=sweep["id"])
+                if sweep["id"] not in self._failing_sweeps:
+                    log.exception("a sweep could not advance; retrying", sweep=sweep["id"])
+                self._failing_sweeps.add(sweep["id"])
 
     def _update_offers(self, capacity: Capacity, now: datetime) -> set[str]:
         return self._scheduler.update_offers(capacity, self._provisioner.unserved, now)

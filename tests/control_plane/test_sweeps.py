@@ -4,6 +4,7 @@ import math
 from dataclasses import asdict, replace
 
 import pytest
+from structlog.testing import CapturingLogger
 
 from service.control.sweep import Rules, Run, find_rung, find_winner, rank_trials, steer_runs
 from service.store.sweeps import NewRun, SweepStore, read_run
@@ -61,7 +62,9 @@ def test_the_first_job_starts_alone_and_passes_on_its_numeric_class():
     assert [each.node_class for each in runs if not each.is_paused] == ["x"] * 3
 
 
-def test_a_damaged_sweep_does_not_stop_the_others():
+def test_a_damaged_sweep_does_not_stop_the_others(monkeypatch):
+    monkeypatch.setattr("service.controller.reconciler.log", log := CapturingLogger())
+
     def schedule(run):
         store, row = SweepStore(run.engine, run.engine), {"name": "s", "owner": "user", "team": "default"}
         for name, options in (("damaged", {}), ("sound", asdict(RULES) | {"metric": "loss"})):
@@ -74,3 +77,4 @@ def test_a_damaged_sweep_does_not_stop_the_others():
 
     with databases() as folder:
         run_schedule(folder, 0, schedule)
+    assert [call.kwargs["sweep"] for call in log.calls if "sweep" in call.kwargs] == ["damaged"]
