@@ -29,7 +29,8 @@ from api.sdk.sweeps import PREFIX
 from workers.common.jobfolder.jobfile import as_text
 
 sweep_app = add_group("sweep", "Search hyperparameters, with a winner that no failure changes.")
-SweepId = Annotated[str, typer.Argument(metavar="SWEEP", help="the sweep's id")]
+SweepId = Annotated[str, typer.Argument(metavar="SWEEP", help="the sweep's id or name")]
+SWEEP_ID, MAX_LISTED = re.compile(rf"{PREFIX}[0-9a-f]{{12}}"), 1000
 Json = dict[str, Any]
 
 
@@ -119,6 +120,7 @@ def show_sweep(
     sweep: SweepId, wait: Annotated[bool, typer.Option(help="wait for the end")] = False, as_json: AsJson = False
 ) -> None:
     """Show a sweep's leaderboard."""
+    sweep = _resolve_sweep(sweep)
     found = connect().wait_sweep(sweep, math.inf) if wait else connect().sweep(sweep)
     if as_json:
         print_json(found)
@@ -143,32 +145,41 @@ def _print_leaderboard(sweep: Sweep) -> None:
 @subcommand(sweep_app, "pause")
 def pause_sweep(sweep: SweepId) -> None:
     """Pause a sweep's jobs."""
-    out.print(f"pausing {connect().control_sweep(sweep, 'pause')['id']}")
+    out.print(f"pausing {connect().control_sweep(_resolve_sweep(sweep), 'pause')['id']}")
 
 
 @subcommand(sweep_app, "resume")
 def resume_sweep(sweep: SweepId) -> None:
     """Resume a paused sweep."""
-    out.print(f"resuming {connect().control_sweep(sweep, 'resume')['id']}")
+    out.print(f"resuming {connect().control_sweep(_resolve_sweep(sweep), 'resume')['id']}")
 
 
 @subcommand(sweep_app, "cancel")
 def cancel_sweep(sweep: SweepId) -> None:
     """Cancel a sweep and its jobs."""
-    out.print(f"cancelling {connect().control_sweep(sweep, 'cancel')['id']}")
+    out.print(f"cancelling {connect().control_sweep(_resolve_sweep(sweep), 'cancel')['id']}")
 
 
 @subcommand(sweep_app, "rm")
 def delete_sweep(sweep: SweepId, yes: Annotated[bool, typer.Option("--yes", "-y", help="do not ask")] = False) -> None:
     """Permanently delete an ended sweep and its jobs, including the winner, except jobs labeled `keep`."""
+    sweep = _resolve_sweep(sweep)
     if yes or typer.confirm(f"Delete {sweep} and its jobs, except those labeled keep?", abort=True):
         connect().delete_sweep(sweep)
         out.print(f"deleted {sweep}")
 
 
+def _resolve_sweep(reference: str) -> str:
+    """Return the id of the sweep with this name, or `reference` if none. Raises ValueError if ambiguous."""
+    candidates = () if SWEEP_ID.fullmatch(reference) else connect().sweeps(MAX_LISTED)
+    if len(matches := [each["id"] for each in candidates if each["name"] == reference]) > 1:
+        raise ValueError(f"{reference!r} matches {len(matches)} sweeps; use an id from `muster sweep list`")
+    return next(iter(matches), reference)
+
+
 def resolve_winner(client: Client, reference: str) -> str:
     """Return the winning job if `reference` is a sweep's id, and otherwise `reference`."""
-    if not re.fullmatch(rf"{PREFIX}[0-9a-f]{{12}}", reference):
+    if not SWEEP_ID.fullmatch(reference):
         return reference
     if (winner := client.sweep(reference)["winner"]) is None:
         raise ValueError(f"{reference} has no winner; see `muster sweep status {reference}`")

@@ -45,7 +45,7 @@ class Sweep(SweepSummary):
     winner: str | None
     """The winning trial's first job."""
     warnings: list[str]
-    """Signs of a misspelled parameter or metric."""
+    """Likely mistakes in the space, and signs of a misspelled parameter or metric."""
     warnings_parts: list[SentenceParts | None]
 
 

@@ -55,15 +55,18 @@ class CleanupStore:
         self.retention, self.inputs = RetentionStore(self._engine), InputStore(self._engine)
         self.usage = StorageUsageStore(self._engine)
 
-    def delete_job(self, job: str, now: datetime, retention_reason: str = "") -> Tombstone:
+    def delete_job(
+        self, job: str, now: datetime, retention_reason: str = "", *, spares_kept: bool = False
+    ) -> Tombstone:
         """Replace a job's rows with a tombstone. Raises NotFound, or Conflict if the job is still in use.
 
         A deletion by retention is audited here, because it has no request.
         """
         with writing_in_turn(self._engine) as connection:
             row = _lock_deletable_job(connection, job)
-            if retention_reason:
+            if retention_reason or spares_kept:
                 refuse_kept_job(row)
+            if retention_reason:
                 audit_retention(connection, job, "delete job", retention_reason, now)
             hosts = connection.execute(sa.select(t.hosts.c.number, t.hosts.c.node).where(t.hosts.c.job == job))
             values = {"name": row.name, "idempotency_key": row.idempotency_key, "hosts": [[*host] for host in hosts]}

@@ -227,8 +227,12 @@ def _describe_job(job: str, spec: JobSpec, back: Backend, by: Submitter, status:
 
 
 def _report_submission(job: str | None, spec: JobSpec, back: Backend) -> Submitted:
-    warnings = _collect_warnings(spec, back)
-    return Submitted(id=job, spec=spec, warnings=[*warnings], warnings_parts=[each.parts for each in warnings])
+    return Submitted(id=job, spec=spec, **format_warnings(_collect_warnings(spec, back)))
+
+
+def format_warnings(warnings: list[Reason]) -> dict[str, Any]:
+    """Return the response fields with the warnings' English text and translatable parts."""
+    return {"warnings": warnings, "warnings_parts": [each.parts for each in warnings]}
 
 
 def _collect_warnings(spec: JobSpec, back: Backend) -> list[Reason]:

@@ -13,17 +13,16 @@ from api.rest.access import Caller, resolve_team
 from api.rest.audit import READ_METHODS, annotate_audit, skip_audit
 from api.rest.backend import Back
 from api.rest.problems import Problem
-from api.rest.routes.submit import IdempotencyKey, Submitter, Submitting, submit_draft
+from api.rest.routes.submit import IdempotencyKey, Submitter, Submitting, format_warnings, submit_draft
 from api.rest.schemas import Items, derive_model
 from api.sdk import sweeps as sdk
 from service.admission.sweeps import SweepSpec, build_jobs, estimate_fraction, find_space_warnings, list_trials
 from service.backend import Backend
-from service.control.lifecycle.retention import KEEP_LABEL
 from service.control.sweep import Run, find_rung, find_winner, rank_trials
 from service.errors import Conflict, InvalidFields, NotFound
 from service.store.sweeps import NewRun, read_rules, read_run
 from workers.common.jobfolder import packing
-from workers.common.messages.reason import Json, Reason
+from workers.common.messages.reason import Json, Reason, kind_of
 from workers.common.spec.errors import field_error
 from workers.common.spec.model import JobSpec
 from workers.common.spec.validation import Draft
@@ -82,14 +81,10 @@ def submit_sweep(
         _create(name, sweep, base.spec, runs, back, by)
     fraction = estimate_fraction(sweep.rules, len(trials))
     steps, epochs = (fraction * sum(getattr(run.spec, unit) or 0 for run in runs) for unit in ("steps", "epochs"))
-    warnings = _format_warnings([*map(Reason, base.warnings, base.warnings_parts), *find_space_warnings(trials)])
+    warnings = format_warnings([*map(Reason, base.warnings, base.warnings_parts), *find_space_warnings(trials)])
     return SweepSubmitted(
         id=None if dry_run else name, trials=trials, steps=round(steps), epochs=round(epochs, 2), **warnings
     )
-
-
-def _format_warnings(warnings: Sequence[Reason]) -> Json:
-    return {"warnings": [*warnings], "warnings_parts": [each.parts for each in warnings]}
 
 
 def _read_spec(job: str, back: Backend, by: Submitter) -> Json:
@@ -155,7 +150,8 @@ def get_sweep(row: Stored, back: Back) -> SweepView:
         trial = {"number": each.trial, "values": values[each.trial], "state": next(filter(states.get, states))}
         steps = [step for step, _ in own[0].scores[: len(each.scores)]]
         trials.append(trial | {"jobs": [run.job for run in own], "scores": each.scores, "steps": steps})
-    warnings = _format_warnings(back.sweeps.find_warnings(row["options"]["metric"], runs))
+    misspelled = back.sweeps.find_warnings(row["options"]["metric"], runs)
+    warnings = format_warnings([*find_space_warnings([*values.values()]), *misspelled])
     return SweepView(**row, phase=_get_phase(row), trials=trials, winner=find_winner(rules, runs), **warnings)
 
 
@@ -176,8 +172,11 @@ def delete_sweep(row: Stored, back: Back) -> SweepSummary:
     if not row["outcome"]:
         raise Conflict(Reason.of("sweep_not_ended", name=row["id"]))
     for run in back.sweeps.list_runs(row["id"]):
-        with suppress(NotFound):
-            if KEEP_LABEL not in back.queries.load(run["job"]).spec.labels:
-                back.cleanup.delete_job(run["job"], back.now())
+        try:
+            with suppress(NotFound):
+                back.cleanup.delete_job(run["job"], back.now(), spares_kept=True)
+        except Conflict as error:
+            if kind_of(Reason.from_error(error)) != "job_kept":
+                raise
     back.sweeps.delete(row["id"])
     return SweepSummary(**row, phase=_get_phase(row))

@@ -1,13 +1,19 @@
 """The submission and control of sweeps."""
 
+import json
+
 import pytest
 
 from api.rest.routes.submit import store_bundle
 from service.admission.sweeps import SweepSpec, build_jobs, list_trials
+from service.settings import ROOT
 from tests.builders import NOW
+from tests.unit.api import test_aliases
 from tests.unit.api.bench import SPEC
 from workers.common.spec.model import JobSpec
 from workers.common.wire.reports import Record
+
+muster = test_aliases.muster
 
 
 def post(bench, query="", job=(), headers=None, **fields):
@@ -99,3 +105,13 @@ def test_the_first_result_reveals_a_misspelled_metric(bench):
     stores.sweeps.advance(*stores.sweeps.list_active(), stores.jobs.term, NOW)
     [warning] = bench.user.get(f"/v1/sweeps/{sweep}").json()["warnings_parts"]
     assert warning == {"kind": "sweep_metric_missing", "values": {"name": "val_loss", "names": "eval_loss"}}
+
+
+def test_the_cli_sets_the_schedule_and_finds_a_sweep_by_a_unique_name(muster):
+    options = "seed=1,2 --method halving --rungs 2 --factor 4 --seed 7 --set name=search"
+    muster(*(submit := ["sweep", "submit", str(ROOT / "tests" / "programs" / "dense"), *options.split()]))
+    muster("sweep", "pause", "search")
+    found = json.loads(muster("sweep", "status", "search", "--json"))
+    assert [found["phase"], *map(found["options"].get, ("rungs", "factor", "seed"))] == ["PAUSED", 2, 4, 7]
+    muster(*submit)
+    assert "matches 2 sweeps" in muster("sweep", "cancel", "search", code=3)
