@@ -7,6 +7,7 @@ For the models in SLIDING_MODELS, it also holds the losses, and the initial logi
 
 import json
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -44,9 +45,9 @@ def save_model(name, config):
     (FOLDER / name / "generation_config.json").unlink()
 
 
-def train(name, rank, steps, **options):
+def train(name, rank, steps, dtype=torch.float32, **options):
     """Return the final weights, and the losses and initial logits."""
-    model, losses = load_model(FOLDER / name, rank, "all-linear", **options), np.zeros(steps)
+    model, losses = load_model(FOLDER / name, rank, "all-linear", **options).to(dtype), np.zeros(steps)
     logits = model(documents[0][:, :LOGITS_LENGTH]).logits[0].detach().numpy()
     optimizer, schedule = create_optimizer(model, PARAMS, steps)
     for step in range(steps):
@@ -59,7 +60,7 @@ def train(name, rank, steps, **options):
         schedule.step()
         optimizer.zero_grad()
     weights = (model.merge_and_unload() if rank else model).named_parameters()
-    return {key: value.detach().numpy() for key, value in weights}, {"losses": losses, "logits": logits}
+    return {key: np.float32(value.detach().numpy()) for key, value in weights}, {"losses": losses, "logits": logits}
 
 
 torch.set_num_threads(1)
@@ -71,8 +72,12 @@ for name, config in (MODELS | SLIDING_MODELS).items():
     save_model(name, config)
 for name, rank in (("llama", 0), ("llama", 3), ("qwen2", 0), ("qwen3", 0), ("qwen3", 3)):
     np.savez(FOLDER / f"{name}-{rank}", **train(name, rank, 4)[0])
-for name, ranks in {"mistral": (0, 3), "gemma3_text": (0, 3), "qwen2-sliding": (3,), "qwen3-sliding": (0,)}.items():
+for name, ranks in {"mistral": (0, 3), "gemma3_text": (3,), "qwen2-sliding": (3,), "qwen3-sliding": (0,)}.items():
     for rank in ranks:
         weights, outputs = train(name, rank, 20)
         np.savez_compressed(FOLDER / f"{name}-{rank}", **weights, **outputs)
 np.savez(FOLDER / "llama-3-head", **train("llama", 3, 4, modules_to_save=["lm_head"], ensure_weight_tying=True)[0])
+# In float32, merely reordering the documents moves these weights by more than the tests' tolerance.
+with patch.object(torch.Tensor, "float", torch.Tensor.double):  # the norms and the loss cast their inputs
+    weights, outputs = train("gemma3_text", 0, 20, torch.float64)
+np.savez_compressed(FOLDER / "gemma3_text-0", **weights, **outputs)
