@@ -53,8 +53,8 @@ def test_kills_a_pause_and_a_controller_restart_do_not_change_the_result(muster,
     eventually(lambda: client.job(job)["phase"] == "WAITING", 120)
     client.wish(job, "resume")
     ended = client.wait(job, 120)
-    expected = msgspec.to_builtins(baseline.result) | {"job": job, "checkpoint": ended["result"]["checkpoint"]}
-    assert ended["result"] == expected
+    expected = msgspec.json.decode(msgspec.json.encode(baseline.result))
+    assert ended["result"] == expected | {"job": job, "checkpoint": ended["result"]["checkpoint"]}
     assert "DIVERGENCE" not in muster.kinds(job)
     for name, values in collect_metrics(baseline.records).items():
         assert {row["step"]: row["value"] for row in client.rows(job, "metrics", name=name)} == values
