@@ -100,6 +100,7 @@ def check_python_blocks(found):
     for case in EAGER:
         assert is_right(result := found[f"eager:{case}"]), (case, result)
         assert has_note(result, "heard_note_logs") == (case == "Logging"), (case, result)
+    assert "known only at run time" in found["blocks:ThroughNumpy"]["notes"][0]  # not an error in a compiler thread
     assert found["blocks:Noisy"]["distinct_biases"] == 9  # three layers in three micro-batches
 
 

@@ -189,7 +189,7 @@ def _make_function(call: Any, tree: Tree, gradients: Sequence[bool], described: 
     def run_block(*batch: Tensor) -> Any:
         args = build_args(batch)
         result = call(*args, **build_kwargs(batch)) if has_kwargs else call(*args)
-        if isinstance(result, Tensor):  # spares the compiler the general case
+        if _is_tensor(result):  # spares the compiler the general case
             return (result,)
         return _list_tensors(result)[note(_describe(result)) :]
 
@@ -236,8 +236,19 @@ def _make_short_builder(children: Sequence[Builder]) -> Builder:
     return build_single if len(children) == 1 else build_pair
 
 
+def _is_tensor(value: Any) -> Any:
+    """Fail for a value that the graph gets from the interpreter, before the compiler analyzes branches on its type.
+
+    It does that in detached threads, which can abort the process after an error: they free lists without the GIL.
+    """
+    is_tensor = isinstance(value, Tensor)
+    if not ops.isconstant(is_tensor):
+        raise TypeError("the type of the result is known only at run time")
+    return is_tensor
+
+
 def _list_tensors(value: Any) -> Any:
-    if isinstance(value, Tensor):
+    if _is_tensor(value):
         return (value,)
     if isinstance(value, dict):
         return _list_tensors(tuple(value.values()))
@@ -249,7 +260,7 @@ def _list_tensors(value: Any) -> Any:
 
 
 def _describe(value: Any) -> Any:
-    if isinstance(value, Tensor):
+    if _is_tensor(value):
         return ("tensor",)
     if isinstance(value, dict):
         return "dict", _describe(tuple(value.values()))[1], tuple(value.keys())

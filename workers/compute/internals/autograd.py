@@ -66,7 +66,7 @@ class Graph:
                 self._phase = self._compiler.compile(function.__name__, *examples)
             except Exception:
                 # Detached threads analyze branches. After an error they free Python objects without taking the GIL,
-                # which aborts the process if no thread holds it.
+                # which aborts the process if no thread holds it. Waiting makes that rarer, but does not exclude it.
                 _sleep_with_gil(COMPILER_EXIT_MICROSECONDS)
                 raise
         self.executor = self._compiler._graph_executor
