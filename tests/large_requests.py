@@ -251,9 +251,9 @@ def _list_values(count: int, length: int) -> Json:
 
 def _vary_body(base: Json, names: list[str], is_full: bool) -> Iterator[Case]:
     """Yield bodies with unknown fields, and with one kind of bad value in all of the named fields."""
-    count, long_count, size = (COUNT, 60, MAX_JSON_BYTES // 3) if is_full else (1000, 2, 2 * LONG)
+    count, length, size = (COUNT, LONG, MAX_JSON_BYTES // 3) if is_full else (1000, 1000, 2 * LONG)
     yield _encode("unknown fields", base | {f"field{n}": "v" for n in range(count)})
-    yield _encode("long unknown fields", base | {f"{n}".ljust(KEY, "k"): "v" * LONG for n in range(long_count)})
+    yield _encode("long unknown fields", base | {f"{n}".ljust(KEY, "k"): "v" * length for n in range(60)})
     yield _encode("unknown field with a surrogate", base | {"a\ud800": 1})
     if is_full:
         yield _encode("huge numbers", base | {f"field{n}": 10**999 for n in range(4000)})

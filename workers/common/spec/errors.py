@@ -1,7 +1,7 @@
 """Field-level validation errors, shared by API responses and CLI output."""
 
 from collections.abc import Iterable, Sequence
-from itertools import islice
+from itertools import accumulate, islice
 from math import isfinite
 from typing import Any
 
@@ -10,8 +10,8 @@ from workers.common.messages.reason import Reason
 Json = dict[str, Any]
 CROSS_FIELD = "(whole)"
 """The field name of an error that involves several fields."""
-MAX_ERRORS = 25
-"""Number of errors that are reported at once."""
+MAX_ERRORS, MAX_LISTED_CHARACTERS = 25, 16_000
+"""Limits of the errors that are reported at once."""
 MAX_QUOTED_CHARACTERS, MAX_PROBLEM_CHARACTERS = 200, 2000
 
 
@@ -35,10 +35,12 @@ def shorten(text: str, limit: int = MAX_QUOTED_CHARACTERS) -> str:
 
 
 def limit_errors(errors: Iterable[Json]) -> list[Json]:
-    """Return the first MAX_ERRORS errors, followed by a note if there are more."""
+    """Return the first errors, followed by a note if there are more."""
     first = list(islice(errors, MAX_ERRORS + 1))
-    note = field_error(CROSS_FIELD, None, Reason.of("more_errors", count=MAX_ERRORS))
-    return first if len(first) <= MAX_ERRORS else [*first[:MAX_ERRORS], note]
+    offsets = accumulate((len(str(item)) for item in first), initial=0)
+    count = min(len(first), MAX_ERRORS, sum(offset < MAX_LISTED_CHARACTERS for offset in offsets))
+    note = field_error(CROSS_FIELD, None, Reason.of("more_errors", count=count))
+    return first if len(first) == count else [*first[:count], note]
 
 
 def to_json_scalar(value: Any) -> str | int | float | None:
