@@ -84,7 +84,7 @@ class Reconciler:
         self._scheduler = Scheduler(stores, self._cache)
         self._provisioner = Provisioner(stores, cluster, self._cache, provider)
         self._orphans = IntervalTimer(ORPHAN_CHECK_INTERVAL)
-        self._sweeping, self._failing_sweeps = IntervalTimer(SWEEP_INTERVAL), set[str]()
+        self._sweeping, self._sweep_queue = IntervalTimer(SWEEP_INTERVAL), WorkQueue()
         self._last_turn: datetime | None = None
 
     def turn(self, woken: frozenset[str]) -> None:
@@ -102,6 +102,7 @@ class Reconciler:
         now = self._now()
         if self._last_turn is not None and now < self._last_turn:
             self._queue.reset(self._cache.known)
+            self._sweep_queue.reset(())
             self._cache.claims.clear()
         self._last_turn = now
         capacity = self._nodes.refresh_cordons(self._cluster.capacity(), now)
@@ -130,15 +131,16 @@ class Reconciler:
 
     def _advance_sweeps(self, now: datetime) -> None:
         for sweep in self._stores.sweeps.list_active() if self._sweeping.begin_if_due(now) else ():
+            if self._sweep_queue.is_in_backoff(sweep["id"], now):
+                continue
             try:
                 self._stores.sweeps.advance(sweep, self._stores.jobs.term, now)
-                self._failing_sweeps.discard(sweep["id"])
+                self._sweep_queue.recover(sweep["id"])
             except (LeaseLost, StoreUnavailable):
                 raise
-            except Exception:  # other sweeps and jobs must continue
-                if sweep["id"] not in self._failing_sweeps:
+            except Exception as error:  # other sweeps and jobs must continue
+                if self._sweep_queue.back_off(sweep["id"], repr(error), now):
                     log.exception("a sweep could not advance; retrying", sweep=sweep["id"])
-                self._failing_sweeps.add(sweep["id"])
 
     def _update_offers(self, capacity: Capacity, now: datetime) -> set[str]:
         return self._scheduler.update_offers(capacity, self._provisioner.unserved, now)
