@@ -15,6 +15,10 @@ class Conflict(ServiceError):
     """The request conflicts with the resource's current state. Raise it with a `Reason`."""
 
 
+class JobKept(Conflict):
+    """The job's `keep` label exempts it from a deletion."""
+
+
 class InvalidFields(ServiceError):
     """Fields of a request have invalid values. `errors` holds an entry of `field_error` for each."""
 

@@ -8,7 +8,6 @@ import time
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy import Connection
@@ -63,9 +62,10 @@ class CleanupStore:
         A deletion by retention is audited here, because it has no request.
         """
         with writing_in_turn(self._engine) as connection:
-            row = _lock_deletable_job(connection, job)
+            row = lock_job(connection, job)
             if retention_reason or spares_kept:
                 refuse_kept_job(row)
+            _refuse_used_job(connection, job, row.phase)
             if retention_reason:
                 audit_retention(connection, job, "delete job", retention_reason, now)
             hosts = connection.execute(sa.select(t.hosts.c.number, t.hosts.c.node).where(t.hosts.c.job == job))
@@ -135,14 +135,12 @@ def delete_rows(connection: Connection, job: str, tables: Iterable[sa.Table] = J
     connection.execute(sa.delete(t.jobs).where(t.jobs.c.id == job))
 
 
-def _lock_deletable_job(connection: Connection, job: str) -> sa.Row[Any]:
-    row = lock_job(connection, job)
-    if row.phase not in OVER:
-        raise Conflict(Reason.of("job_not_ended", job=job, phase=row.phase))
+def _refuse_used_job(connection: Connection, job: str, phase: str) -> None:
+    if phase not in OVER:
+        raise Conflict(Reason.of("job_not_ended", job=job, phase=phase))
     drilled = sa.select(t.drills.c.job).join(t.jobs, t.jobs.c.id == t.drills.c.job)
     if other := connection.scalar(drilled.where(t.drills.c.twin == job, t.jobs.c.phase.not_in(OVER)).limit(1)):
         raise Conflict(Reason.of("job_is_baseline", job=job, other=other))
-    return row
 
 
 def refuse_deleted_key(connection: Connection, key: str) -> None:

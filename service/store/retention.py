@@ -11,7 +11,7 @@ from sqlalchemy import Connection
 
 from service.control.lifecycle.retention import KEEP_LABEL, ClusterRule, EndedJob, Limits, RetentionClock, Rule
 from service.control.state.job import OVER, Phase
-from service.errors import Conflict, NotFound
+from service.errors import JobKept, NotFound
 from service.store import tables as t
 from service.store.audit import AuditEntry
 from service.store.engine import reading, writing
@@ -111,9 +111,9 @@ class RetentionStore(Repository):
 
 
 def refuse_kept_job(row: sa.Row[Any]) -> None:
-    """Raise Conflict if a locked job has become exempt since retention selected it."""
+    """Raise JobKept if a locked job has become exempt since retention selected it."""
     if KEEP_LABEL in row.spec.get("labels", {}):
-        raise Conflict(Reason.of("job_kept", job=row.id))
+        raise JobKept(Reason.of("job_kept", job=row.id))
 
 
 def audit_retention(connection: Connection, job: str, action: str, reason: str, now: datetime) -> None:

@@ -19,10 +19,10 @@ from api.sdk import sweeps as sdk
 from service.admission.sweeps import SweepSpec, build_jobs, estimate_fraction, find_space_warnings, list_trials
 from service.backend import Backend
 from service.control.sweep import Run, find_rung, find_winner, rank_trials
-from service.errors import Conflict, InvalidFields, NotFound
+from service.errors import Conflict, InvalidFields, JobKept, NotFound
 from service.store.sweeps import NewRun, read_rules, read_run
 from workers.common.jobfolder import packing
-from workers.common.messages.reason import Json, Reason, kind_of
+from workers.common.messages.reason import Json, Reason
 from workers.common.spec.errors import field_error
 from workers.common.spec.model import JobSpec
 from workers.common.spec.validation import Draft
@@ -172,11 +172,7 @@ def delete_sweep(row: Stored, back: Back) -> SweepSummary:
     if not row["outcome"]:
         raise Conflict(Reason.of("sweep_not_ended", name=row["id"]))
     for run in back.sweeps.list_runs(row["id"]):
-        try:
-            with suppress(NotFound):
-                back.cleanup.delete_job(run["job"], back.now(), spares_kept=True)
-        except Conflict as error:
-            if kind_of(Reason.from_error(error)) != "job_kept":
-                raise
+        with suppress(NotFound, JobKept):
+            back.cleanup.delete_job(run["job"], back.now(), spares_kept=True)
     back.sweeps.delete(row["id"])
     return SweepSummary(**row, phase=_get_phase(row))

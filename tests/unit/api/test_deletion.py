@@ -11,6 +11,7 @@ import sqlalchemy as sa
 from api.rest.routes import export, stream
 from service.control.state.job import Event
 from service.controller.retention import Retention
+from service.errors import JobKept
 from service.housekeeping.tasks import purge_deleted_jobs, sweep
 from service.store import cleanup
 from service.store import tables as t
@@ -217,8 +218,10 @@ def test_a_late_retry_does_not_run_a_deleted_job_again(both):
 
 @slow
 def test_a_baseline_run_is_needed_until_the_drilled_job_ends(bench):
-    job, baseline = submit(bench), end(bench, submit(bench))
+    job, baseline = submit(bench), end(bench, submit(bench, labels={"keep": ""}))
     bench.backend.drills.begin(job, ["kill"], 0, baseline, bench.now)
+    with pytest.raises(JobKept):  # so that the deletion of its sweep continues
+        bench.backend.cleanup.delete_job(baseline, bench.now, spares_kept=True)
     assert bench.user.delete(f"/v1/jobs/{baseline}").status_code == 409
     end(bench, job)
     delete(bench, baseline)
