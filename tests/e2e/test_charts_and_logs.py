@@ -11,6 +11,7 @@ from service.control.state.job import GenerationState, Phase
 from tests.builders import NOW, at, host, live
 from tests.e2e import test_team_pages
 from tests.e2e.test_team_pages import ENDLESS, LOCALES, MARKUP, check_page
+from tests.eventually import eventually
 from tests.unit.api.ended_jobs import submit
 from tests.unit.api.test_diagnosis import train
 from workers.common.messages.reason import Reason
@@ -87,3 +88,15 @@ def test_the_cluster_page_charts_what_the_reconciler_recorded(site, locale):
     page.locator("#period").select_option("1h")
     expect(card.locator("h2")).to_contain_text("30")
     assert card.locator(".chart").evaluate(ends) == [[1, 1], [1, 1], [2, 2]]
+
+
+def test_a_marker_between_two_points_lies_on_the_curve(site):
+    page = site.open(site.bench.user, f"/jobs/{store_failed_job(site.bench, 0.002)}", "en")
+    expect(page.locator(".chart .plotly")).to_have_count(2)
+    points = [{"step": step, "mean": y, "min": y, "max": y, "non_finite": {}} for step, y in ((10, 9), (20, 1))]
+    line = {"label": "a", "tone": "ink", "points": points, "marks": [{"step": 15, "kind": "lost", "text": "lost"}]}
+    page.evaluate("async line => (await import('/static/charts.js')).drawCurves({ sparse: [line] })", line)
+    read = "charts => charts.flatMap(chart => chart.data ?? []).find(trace => trace.x[0] === 15)?.y"
+    eventually(lambda: page.locator(".chart").evaluate_all(read) == [5])
+    page.get_by_label("Log scale").check()
+    eventually(lambda: page.locator(".chart").evaluate_all(read) == pytest.approx([3]))

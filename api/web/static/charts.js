@@ -92,7 +92,10 @@ function curve(line, scale, isAlone, index) {
   const kept = line.marks.filter((mark) => mark.step <= line.points.at(-1).step);
   const near = kept.map((mark) => {
     const at = line.points.findIndex((point) => point.step >= mark.step);
-    return y[at] ?? y[at - 1] ?? y[at + 1];  // a skipped step may have no finite value
+    const [from, to] = [y[at - 1] ?? null, y[at]];
+    if (from === null || to === null) return to ?? from ?? y[at + 1];  // a skipped step may have no finite value
+    const part = (scale.of(line, mark.step) - x[at - 1]) / (x[at] - x[at - 1]) || 0;
+    return view.isLog && from > 0 && to > 0 ? from * (to / from) ** part : from + (to - from) * part;
   });
   return [
     ...(isAlone ? [shadeRange(line.points, x, ink)] : []),
