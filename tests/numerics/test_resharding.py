@@ -46,9 +46,16 @@ def wait_steps(run, generation):
         assert run.changed.wait_for(lambda: first.report.step >= first.report.entered + 2, 60), first.report.failure
 
 
+def read_resident_mb(pid, field="VmRSS"):
+    """Exclude mapped libraries, whose pages the kernel may reclaim at any time."""
+    status = Path(f"/proc/{pid}/status").read_text()
+    total, mapped = (int(status.partition(f"{name}:")[2].split()[0]) for name in (field, "RssFile"))
+    return (total - mapped) * 1024 / 1e6
+
+
 def read_peak_mb(pid):
     """Return the peak resident memory since the previous call."""
-    peak = int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1000
+    peak = read_resident_mb(pid, "VmHWM")
     Path(f"/proc/{pid}/clear_refs").write_text("5")
     return peak
 
@@ -62,7 +69,7 @@ def test_memory_is_bounded_during_a_change_and_returns_afterwards(tmp_path, fuse
         run.send_plan(1)
         wait_steps(run, 1)
         process = psutil.Process(run.ranks[0].report.pid)
-        resident, descriptors = [process.memory_info().rss / 1e6], [process.num_fds()]
+        resident, descriptors = [read_resident_mb(process.pid)], [process.num_fds()]
         for _ in range(3):
             read_peak_mb(process.pid)
             change_layout(run, TENSOR)
@@ -70,7 +77,7 @@ def test_memory_is_bounded_during_a_change_and_returns_afterwards(tmp_path, fuse
             assert read_peak_mb(process.pid) < resident[-1] + STATE_MB / 4
             for layout in (REPLICATED, ZERO, STAGES):
                 change_layout(run, layout)
-            resident.append(process.memory_info().rss / 1e6)
+            resident.append(read_resident_mb(process.pid))
             descriptors.append(process.num_fds())
     finally:
         run.end()
