@@ -220,10 +220,14 @@ def _one(seed: int) -> str | None:
 
 
 def run_many(first: int, count: int) -> list[str]:
-    """Run schedules with one process per core, and return the failures."""
+    """Run schedules with one process per core, and return the failures. Progress shows where to resume with --first."""
+    seeds, broken = range(first, first + count), []
     with multiprocessing.get_context("spawn").Pool(os.cpu_count()) as pool:
-        seeds = range(first, first + count)
-        return [text for text in pool.imap_unordered(_one, seeds, chunksize=5) if text is not None]
+        for seed, text in zip(seeds, pool.imap(_one, seeds), strict=True):
+            broken += [text] if text else []
+            if text or seed % 50 == 49:
+                sys.stderr.write(f"{text or f'seeds {first} to {seed}: {len(broken)} broken'}\n")
+    return broken
 
 
 def main() -> int:
@@ -234,8 +238,6 @@ def main() -> int:
     chosen = parser.parse_args()
     began = time.monotonic()
     broken = run_many(chosen.first, chosen.schedules)
-    for text in broken[:20]:
-        sys.stdout.write(text + "\n")
     sys.stdout.write(f"{chosen.schedules} schedules, {len(broken)} broken, {time.monotonic() - began:.0f} s\n")
     return 1 if broken else 0
 
