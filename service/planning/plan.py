@@ -21,7 +21,7 @@ from service.planning.accelerators import (
 )  # fmt: skip
 from service.planning.needs import Needs
 from service.planning.search import Floats, Partition, Search, Stages, dynamic, exhaustive, genetic, greedy
-from service.planning.spread import RECOMPUTE, Cut, Recompute, Spread, needs, spreads, stage_memory
+from service.planning.spread import RECOMPUTE, Cut, Recompute, Spread, build_stage_memory, needs, spreads
 from service.planning.transformer import Transformer
 
 REACHED: Final = Efficiency(2.83e6, 0.59, 0.00349, 0.0249)
@@ -89,8 +89,9 @@ def stages_of(model: Transformer, of: Spread, cluster: Cluster, ways: Ways = REC
     hop = hop_seconds(model, of, cluster) * runs
     for way, recompute in enumerate(ways):
         each = layer_seconds(model, of, recompute, cluster)
+        count_bytes = build_stage_memory(model, of, recompute, runs)
         for stage in range(of.stages):
-            none, one = (stage_memory(model, of, stage, many, recompute, runs) for many in (0, 1))
+            none, one = count_bytes(stage, 0), count_bytes(stage, 1)
             most = int((USABLE_MEMORY_SHARE * cluster.device.memory - none) // (one - none))
             seconds[stage, 1 : most + 1, way] = layers[1 : most + 1] * each + hop if most > 0 else np.inf
     seconds[-1] += head_seconds(model, of, cluster)

@@ -3,7 +3,7 @@
 Assumes mixed precision, Adam and a 1F1B schedule.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from math import gcd
 from typing import Final, Literal, Self, get_args
@@ -106,19 +106,24 @@ def count_in_flight(of: Spread, stage: int, runs: int = 1) -> float:
     return min(of.shards, ahead if runs == 1 else (2 * ahead - 1 + (runs - 1) * of.stages) / runs)
 
 
-def stage_memory(model: Transformer, of: Spread, stage: int, layers: int, recompute: Recompute, runs: int = 1) -> float:
-    """Return the bytes that a device of a stage needs."""
-    again = activation_bytes(model, of, "none") - activation_bytes(model, of, recompute)  # the layer being recomputed
-    logits = 6 * of.samples * model.length * model.words / of.tensor if stage == of.stages - 1 else 0.0
-    activations = count_in_flight(of, stage, runs) * layers * activation_bytes(model, of, recompute)
-    return STATE * count_parameters(model, of, stage, layers) + activations + max(again, logits)
+def build_stage_memory(model: Transformer, of: Spread, recompute: Recompute, runs: int) -> Callable[[int, int], float]:
+    """Return the bytes that a device needs, as a function of its stage and layer count. The search calls it often."""
+    saved = activation_bytes(model, of, recompute)
+    again = activation_bytes(model, of, "none") - saved  # the layer being recomputed
+
+    def count_bytes(stage: int, layers: int) -> float:
+        logits = 6 * of.samples * model.length * model.words / of.tensor if stage == of.stages - 1 else 0.0
+        activations = count_in_flight(of, stage, runs) * layers * saved
+        return STATE * count_parameters(model, of, stage, layers) + activations + max(again, logits)
+
+    return count_bytes
 
 
 def needs(model: Transformer, of: Spread, cut: Cut) -> Needs:
     """Return the memory breakdown of the most loaded device."""
     stages = enumerate(zip(cut.layers, cut.recompute, strict=True))
     total, weights = max(
-        (stage_memory(model, of, stage, layers, again, cut.runs), count_parameters(model, of, stage, layers))
+        (build_stage_memory(model, of, again, cut.runs)(stage, layers), count_parameters(model, of, stage, layers))
         for stage, (layers, again) in stages
     )
     return Needs(*map(round, (WEIGHT * weights, GRADIENT * weights, ADAM * weights, total - STATE * weights)))
