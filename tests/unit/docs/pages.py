@@ -86,7 +86,7 @@ A request beyond a limit gets 413 or 422 with the limit. Stored jobs that exceed
 | `overrides` of a fine-tuning request | 8,192 characters in total |
 | `/v1/yaml` and the web form's YAML | 65,536 characters; 5,000 keys and values |
 
-A response lists the first 25 errors and shortens long values. If an entry module takes more than 0.5 s of CPU time to
+A response lists up to 25 errors and shortens long values. If an entry module takes more than 0.5 s of CPU time to
 parse, its errors are reported when the job starts instead of at submission. The same applies to a corrupt file in a
 bundle that takes more than 0.2 s to decompress.
 
