@@ -54,6 +54,7 @@ def selector(monkeypatch):
 DRIFT = itertools.count(1, 1e-6)
 FAULTS = {
     "missing": (ops.rms_norm, "fused_failed"),  # the real one, which has no CPU kernel
+    "signature": (lambda x, gamma: x, "fused_failed"),
     "output": (lambda x, gamma, eps: fake_norm(x, gamma, 1e-6), "fused_differs"),
     "gradient": (lambda x, gamma, eps: fake_norm(x, ops.stop_gradient(gamma), eps), "fused_differs"),
     "nan": (lambda x, gamma, eps: fake_norm(x, gamma * np.nan, eps), "fused_differs"),
@@ -68,6 +69,7 @@ def test_a_faulty_kernel_is_not_used(selector, monkeypatch, kernel, code):
     [note] = selector.notes
     assert has_code(note, code)
     assert selector.numeric_class == {"rms_norm": "portable"}
+    assert ms.grad(lambda x: x[0])(Tensor([3.0, 4.0])).tolist() == [1, 0]  # raises within a tape that stayed open
 
 
 def test_fused_attention_needs_a_compared_head_size_and_16_bits(selector):

@@ -13,6 +13,7 @@ from tests.numerics.runs import train
 from tests.numerics.test_vocabulary import PlainSum
 from workers.common.errors import ProgramError
 from workers.compute.internals.memory_pool import PEAK, RESET_PEAK, USED, read_pool
+from workers.compute.internals.runtime import discard_tape
 from workers.compute.loading.error_hints import of_graph
 from workers.compute.operators import attention, logits
 from workers.compute.operators.attention import BlockwiseAttention
@@ -153,6 +154,7 @@ def test_kernels_that_fail_from_2_gib_on_get_a_remedy():
     ):
         with pytest.raises(RuntimeError) as caught:
             ms.grad(select)(x).asnumpy()
+        discard_tape()
         assert has_code(of_graph(caught.value, [], 1), "advice_large_tensor")
 
 

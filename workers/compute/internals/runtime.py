@@ -29,6 +29,11 @@ def map_context_value(key: str, resolve: Callable[[Any], Any]) -> None:
     setattr(context._Context, f"set_{key}", setter)
 
 
+def discard_tape() -> None:
+    """Close the tape that an error within `mindspore.grad` leaves open. Later calls would count as nested in it."""
+    ms.nn.cell._pynative_executor.clear_res()
+
+
 def dispatch_inline() -> None:
     """Run PyNative's queued tasks on the calling thread, if this MindSpore build can. Results are unaffected.
 

@@ -40,6 +40,7 @@ FEATURES = (
         ".train.anf_ir_pb2": "ModelProto",
     }, {"graph._parse or _extends.parse: convert_object_map, and MindIR export": "compiler:probe_export"}),
     Feature("the conformance check", {".nn:Cell": "has_bprop _backward_hook _backward_pre_hook"}),
+    Feature("falling back from a fused kernel", {".nn.cell": "_pynative_executor.clear_res"}),
     Feature("diagnosing accelerators", {
         "._c_expression": "MSContext.load_plugin_error MSContext.get_ascend_soc_version",
     }),

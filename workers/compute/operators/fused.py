@@ -17,6 +17,7 @@ from workers.compute.cells.precision import COMPUTE_DTYPES
 from workers.compute.device.arrays import read_tensor
 from workers.compute.device.interface import get_target
 from workers.compute.device.runtime import is_graph_mode
+from workers.compute.internals.runtime import discard_tape
 from workers.compute.operators.attention import BlockwiseAttention, check_shapes, find_hidden_keys
 from workers.compute.operators.tiles import convert
 from workers.numerics.state import Array
@@ -96,6 +97,7 @@ def find_difference(fused: Operator, portable: Operator, cases: Iterable[Case], 
         try:
             runs = [_differentiate(fused, case) for _ in range(REPEATS)]
         except (RuntimeError, TypeError, ValueError) as error:
+            discard_tape()
             return Reason.of("fused_failed", error=summarize(str(error)).strip().partition("\n")[0])
         for expected, found, *repeated in zip(_differentiate(portable, case), *runs, strict=True):
             if not (distance := np.linalg.norm(found - expected) / np.linalg.norm(expected)) <= tolerance:  # or NaN
