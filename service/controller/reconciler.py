@@ -135,7 +135,7 @@ class Reconciler:
                 continue
             try:
                 self._stores.sweeps.advance(sweep, self._stores.jobs.term, now)
-                self._sweep_queue.recover(sweep["id"])
+                self._sweep_queue.forget(sweep["id"])
             except (LeaseLost, StoreUnavailable):
                 raise
             except Exception as error:  # other sweeps and jobs must continue

@@ -8,6 +8,7 @@ from structlog.testing import CapturingLogger
 
 from service.control.sweep import Rules, Run, find_rung, find_winner, rank_trials, steer_runs
 from service.store.sweeps import NewRun, SweepStore, read_run
+from service.store.tables.sweeps import sweeps
 from tests.builders import spec
 from tests.control_plane.simulation import databases, run_schedule
 
@@ -72,9 +73,12 @@ def test_a_damaged_sweep_does_not_stop_the_others(monkeypatch):
             run.jobs.append(name)
             run.advance(2, seconds=0.6)
         assert [store.list_runs(name)[0]["desired_paused"] for name in ("damaged", "sound")] == [True, False]
+        with run.engine.begin() as connection:
+            connection.execute(sweeps.update().filter_by(id="damaged").values(options=[]))
+        run.advance(8, seconds=0.6)
         store.delete("damaged")
         run.settle()
 
     with databases() as folder:
         run_schedule(folder, 0, schedule)
-    assert [call.kwargs["sweep"] for call in log.calls if "sweep" in call.kwargs] == ["damaged"]
+    assert [call.kwargs["sweep"] for call in log.calls if "sweep" in call.kwargs] == ["damaged"] * 2, "once per error"
