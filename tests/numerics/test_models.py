@@ -65,7 +65,7 @@ def test_the_gpt_is_better_than_a_trigram_model(tmp_path: Path) -> None:
     codes = np.array([alphabet[letter] for letter in whole])
     border = len(codes) * 9 // 10
     rival = trigram_loss(codes[:border], codes[border:], len(alphabet))
-    ended = train(GPT, 2, tmp_path, steps=1000)  # the example's 800 steps end in a tie, which rounding decides
+    ended = train(GPT, 2, tmp_path, steps=1000)  # the example's 800 steps only match the trigram model
     assert rival < 1.75, "a trigram model worth beating"
     assert ended.result.evaluation["eval_loss"] < rival
 
