@@ -18,6 +18,7 @@ from rich.table import Table
 
 from benchmarks.verdict import Json as Json
 from benchmarks.verdict import describe_setup, find_regressions, judge_goal, read_baselines, update_baseline
+from workers.compute.device.cpu import cpu_model, numeric_cpu
 
 RESULTS = Path(__file__).parent / "results"
 SHARED_OPTIONS = {
@@ -96,11 +97,10 @@ def p95(values: Sequence[float]) -> float:
 
 
 def machine() -> Json:
-    """Describe the hardware and its current load."""
-    lines = Path("/proc/cpuinfo").read_text().splitlines()
-    model = next((line.split(":", 1)[1].strip() for line in lines if line.startswith("model name")), "unknown")
-    load = [round(value, 2) for value in os.getloadavg()]
-    return {"cpu": model, "cores": os.cpu_count(), "python": platform.python_version(), "load": load}
+    """Describe the hardware and its current load. Virtual machines give several CPU generations one name."""
+    cpu, load = numeric_cpu(), [round(value, 2) for value in os.getloadavg()]
+    hardware = {"cpu": cpu_model(cpu), "instructions": cpu["instructions"], "cores": os.cpu_count()}
+    return hardware | {"python": platform.python_version(), "load": load}
 
 
 def describe_run() -> Json:
