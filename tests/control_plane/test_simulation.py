@@ -14,8 +14,12 @@ def test_schedules_with_crashes_keep_every_invariant() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "schedule"),
-    [(170, anything), (130, choosing)],
-    ids=["layout change and eviction share one offer", "pinned count that the automatic layout does not divide"],
+    [(170, anything), (130, choosing), (1857, anything)],
+    ids=[
+        "layout change and eviction share one offer",
+        "pinned count that the automatic layout does not divide",
+        "survivor that holds a superseded plan",
+    ],
 )
 def test_schedules_that_once_broke_an_invariant(seed, schedule):
     with databases() as folder:

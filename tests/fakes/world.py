@@ -132,6 +132,8 @@ class World:
         """Whether step times follow the micro-batch assignment. Otherwise they are constant."""
         self.done: dict[tuple[str, int], set[int]] = {}
         """Generations that committed each (job, step)."""
+        self.plans: dict[tuple[str, int], Plan] = {}
+        """Every plan that a host has held, by job and generation."""
         self.request, self.autoscaler = WorkerRequest(), AutoscalerSeen()
         """What controllers and a `FakeAutoscaler` exchange."""
 
@@ -193,8 +195,17 @@ class World:
                 host.standby = Standby(host.standby.layout, host.standby.seat, rank)
                 host.seq += 1
         plans = [host.plan for host in self.hosts.values() if host.plan is not None]
-        for plan in {(plan.job, plan.generation): plan for plan in plans}.values():
+        held = {(plan.job, plan.generation): plan for plan in plans}
+        self.plans |= held
+        for plan in held.values():
             self._live(plan)
+        training = {(name.job, host.rank.generation) for name, host in self.hosts.items()
+                    if host.is_well and host.rank.state == "training"}  # fmt: skip
+        # A rank that its peers have left loses them even if every host already holds a newer plan.
+        for job, generation in sorted(training - held.keys()):
+            if any(other == job and newer > generation for other, newer in training):
+                plan = self.plans[job, generation]
+                self._lose(plan, [self.hosts.get(HostName(job, member.host)) for member in plan.members])
 
     def _finish_end(self, name: HostName, node: str) -> None:
         host = self.hosts.get(name)
