@@ -260,7 +260,7 @@ def export(
 ) -> None:
     """Export a job's spec, events, metrics, logs and weights as a zip archive, or its model as a folder.
 
-    A sweep's id selects its winner.
+    A sweep's id or name selects its winner. A job of the same name takes precedence.
     """
     if format and (ckpt or raw):
         raise ValueError(f"--format {format} cannot be combined with --ckpt or --raw; remove one")

@@ -130,10 +130,15 @@ def _call_with_job_id(function: Command, options: dict[str, Any]) -> None:
         function(**options | {"job": job})
 
 
+def match_jobs(reference: str) -> list[responses.Job]:
+    """Return the jobs with this name or id prefix."""
+    candidates = connect().jobs(text=reference[:MAX_NAME_CHARACTERS], limit=sys.maxsize)
+    return [job for job in candidates if job["name"] == reference or job["id"].startswith(reference)]
+
+
 def _resolve_job(reference: str) -> str:
     """Return the id of the job with this name or id prefix, or `reference` if none. Raises ValueError if ambiguous."""
-    candidates = connect().jobs(text=reference[:MAX_NAME_CHARACTERS], limit=sys.maxsize)
-    matches = [job for job in candidates if job["name"] == reference or job["id"].startswith(reference)]
+    matches = match_jobs(reference)
     if not matches or any(job["id"] == reference for job in matches):
         return reference
     if len(matches) > 1:

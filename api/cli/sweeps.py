@@ -16,13 +16,14 @@ from api.cli.shell import (
     add_group,
     connect,
     err,
+    match_jobs,
     out,
     print_json,
     show,
     subcommand,
 )
 from api.cli.upload_bar import upload_bar
-from api.client import Client, Sweep, changed, read_spec
+from api.client import Client, MusterError, Sweep, changed, read_spec
 from api.connection import drop_none
 from api.finetune_options import FILE_OPTIONS
 from api.sdk.sweeps import PREFIX
@@ -171,16 +172,29 @@ def delete_sweep(sweep: SweepId, yes: Annotated[bool, typer.Option("--yes", "-y"
 
 def _resolve_sweep(reference: str) -> str:
     """Return the id of the sweep with this name, or `reference` if none. Raises ValueError if ambiguous."""
-    candidates = () if SWEEP_ID.fullmatch(reference) else connect().sweeps(MAX_LISTED)
-    if len(matches := [each["id"] for each in candidates if each["name"] == reference]) > 1:
+    if len(matches := _find_sweeps(connect(), reference)) > 1:
         raise ValueError(f"{reference!r} matches {len(matches)} sweeps; use an id from `muster sweep list`")
     return next(iter(matches), reference)
 
 
+def _find_sweeps(client: Client, reference: str) -> list[str]:
+    if SWEEP_ID.fullmatch(reference):
+        return [reference]
+    try:
+        return [each["id"] for each in client.sweeps(MAX_LISTED) if each["name"] == reference]
+    except MusterError as error:
+        if error.status != 404:
+            raise
+        return []  # the service predates sweeps
+
+
 def resolve_winner(client: Client, reference: str) -> str:
-    """Return the winning job if `reference` is a sweep's id, and otherwise `reference`."""
-    if not SWEEP_ID.fullmatch(reference):
+    """Return the winning job if `reference` denotes a sweep and no job, and otherwise `reference`."""
+    if not (sweeps := _find_sweeps(client, reference)):
         return reference
-    if (winner := client.sweep(reference)["winner"]) is None:
+    if sweeps != [reference] and match_jobs(reference):
+        _print_warnings([f"{reference!r} selects a job; for the winner of the sweep of that name, use {sweeps[0]}"])
+        return reference
+    if (winner := client.sweep(_resolve_sweep(reference))["winner"]) is None:
         raise ValueError(f"{reference} has no winner; see `muster sweep status {reference}`")
     return winner

@@ -1,5 +1,8 @@
 """A halving sweep from a file, on a real service."""
 
+import json
+import zipfile
+
 import pytest
 
 from tests.e2e.jobs import undisturbed
@@ -13,9 +16,8 @@ pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 def test_the_winner_has_the_weights_of_its_spec_run_alone(muster, tmp_path):
     space = f"{{params.bad: [[[nan, {sample_of(2)}]], [[spike, {sample_of(8)}]], []]}}"
     (tmp_path / "sweep.yaml").write_text(f"job: {FAULTY}\nspace: {space}\nmethod: halving\nrungs: 2\nmetric: loss")
-    done = cli(
-        muster.home, "sweep", "submit", str(tmp_path / "sweep.yaml"), "--set", "ranks.initial=2", "params.faultt=1"
-    )
+    options = "--set=ranks.initial=2", "--set=name=search", "params.faultt=1"
+    done = cli(muster.home, "sweep", "submit", str(tmp_path / "sweep.yaml"), *options)
     assert done.returncode == 0, done.stderr
     sweep = muster.client.wait_sweep(done.stdout.strip(), 240)
     found = [(each["number"], each["state"], each["steps"]) for each in sweep["trials"]]
@@ -23,7 +25,9 @@ def test_the_winner_has_the_weights_of_its_spec_run_alone(muster, tmp_path):
     assert muster.client.job(sweep["winner"])["result"]["weights_sha256"] == undisturbed(FAULTY)["weights_sha256"]
     assert any(has_code(row["text"], "trial_paused", step=8) for row in muster.client.rows(sweep["winner"], "events"))
     assert sweep["winner"] in cli(muster.home, "sweep", "status", sweep["id"]).stdout.splitlines()[2]
-    assert cli(muster.home, "export", sweep["id"], str(tmp_path / "winner.zip")).returncode == 0
+    for reference in (sweep["id"], "search"):
+        assert cli(muster.home, "export", reference, str(path := tmp_path / f"{reference}.zip")).returncode == 0
+        assert json.loads(zipfile.Path(path, "job.json").read_text())["id"] == sweep["winner"]
     assert any(has_code(text, "heard_note_meant") for text in sweep["warnings"])
     assert cli(muster.home, "edit", sweep["winner"], "--label", "keep").returncode == 0
     muster.client.delete_sweep(sweep["id"])

@@ -115,3 +115,11 @@ def test_the_cli_sets_the_schedule_and_finds_a_sweep_by_a_unique_name(muster):
     assert [found["phase"], *map(found["options"].get, ("rungs", "factor", "seed"))] == ["PAUSED", 2, 4, 7]
     muster(*submit)
     assert "matches 2 sweeps" in muster("sweep", "cancel", "search", code=3)
+
+
+def test_export_prefers_a_job_to_a_sweep_of_the_same_name_and_warns(bench, muster, tmp_path):
+    sweep, export = post(bench).json()["id"], ["export", SPEC["name"], str(tmp_path / "job.zip")]
+    assert "has no winner" in muster(*export, code=3)
+    job = bench.submit().json()["id"]
+    assert f"use {sweep}" in (output := muster(*export))
+    assert f"job {job} has no checkpoint" in output
