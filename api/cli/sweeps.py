@@ -172,7 +172,11 @@ def delete_sweep(sweep: SweepId, yes: Annotated[bool, typer.Option("--yes", "-y"
 
 def _resolve_sweep(reference: str) -> str:
     """Return the id of the sweep with this name, or `reference` if none. Raises ValueError if ambiguous."""
-    if len(matches := _find_sweeps(connect(), reference)) > 1:
+    return _select_sweep(reference, _find_sweeps(connect(), reference))
+
+
+def _select_sweep(reference: str, matches: list[str]) -> str:
+    if len(matches) > 1:
         raise ValueError(f"{reference!r} matches {len(matches)} sweeps; use an id from `muster sweep list`")
     return next(iter(matches), reference)
 
@@ -192,9 +196,9 @@ def resolve_winner(client: Client, reference: str) -> str:
     """Return the winning job if `reference` denotes a sweep and no job, and otherwise `reference`."""
     if not (sweeps := _find_sweeps(client, reference)):
         return reference
-    if sweeps != [reference] and match_jobs(reference):
+    if not SWEEP_ID.fullmatch(reference) and match_jobs(reference):
         _print_warnings([f"{reference!r} selects a job; for the winner of the sweep of that name, use {sweeps[0]}"])
         return reference
-    if (winner := client.sweep(_resolve_sweep(reference))["winner"]) is None:
+    if (winner := client.sweep(_select_sweep(reference, sweeps))["winner"]) is None:
         raise ValueError(f"{reference} has no winner; see `muster sweep status {reference}`")
     return winner

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from api.client import Client
 from api.rest.routes.submit import store_bundle
 from service.admission.sweeps import SweepSpec, build_jobs, list_trials
 from service.settings import ROOT
@@ -123,3 +124,9 @@ def test_export_prefers_a_job_to_a_sweep_of_the_same_name_and_warns(bench, muste
     job = bench.submit().json()["id"]
     assert f"use {sweep}" in (output := muster(*export))
     assert f"job {job} has no checkpoint" in output
+
+
+def test_a_job_is_exported_from_a_service_without_the_sweep_routes(bench, muster, tmp_path, monkeypatch):
+    monkeypatch.setattr(Client, "sweeps", lambda self, _: self._call("GET", "/v1/no-such-route"))
+    muster("export", bench.submit().json()["id"], str(path := tmp_path / "job.zip"))
+    assert path.exists()
