@@ -138,6 +138,9 @@ event kinds. Lowercase names are activities, states, drill faults or health chec
 ERROR_SECTIONS = {
     "failures.json": "Rank, node, device and service failures",
     "programs.json": "Program errors and warnings",
+    "datasets.json": "Datasets and pipelines",
+    "steps.json": "Steps that are not applied",
+    "conformance.json": "The conformance check",
     "scripts.json": "Running and resuming scripts",
     "finetuning.json": "Fine-tuning: models, weights and text data",
     "inference.json": "Text generation",
