@@ -1,7 +1,7 @@
 """A rank's part in the conformance check: records the first steps in each layout, and has them compared meanwhile.
 
 The ranks that compute a step's first micro-batch record. The first of them, the leader, runs the reference process.
-Evidence and verdicts are in the job's storage, so any later leader continues. Training never waits for either.
+Evidence and verdicts are in the job's storage, so a later leader continues. Training never waits for the reference.
 """
 
 import logging
@@ -59,7 +59,8 @@ class Checker:
             self._announce(self._exemption.reason)
         if self._exemption is not None or self._part < 0:
             return
-        if self._layout not in self._verdicts:
+        # A lookup would queue behind a running task, which may be the reference process. That task reads them too.
+        if self._layout not in self._verdicts and self._is_idle():
             wait([self._submit(self._load_verdicts)], LOOKUP_SECONDS)
         if self._layout not in self._verdicts:
             spare = measure_spare_memory() // (2 * max(1, self._work.memory.node_ranks))
@@ -119,10 +120,13 @@ class Checker:
         """Look for complete evidence, at growing intervals. Another rank may record more steps than the leader."""
         if self._exemption is not None or self._part != 0 or self._layout in self._verdicts:
             return
-        if (self._task is None or self._task.done()) and time.monotonic() >= self._next_search:
+        if self._is_idle() and time.monotonic() >= self._next_search:
             self._search_interval *= 1.5
             self._next_search = time.monotonic() + self._search_interval
             self._submit(self._check_stored)
+
+    def _is_idle(self) -> bool:
+        return self._task is None or self._task.done()
 
     def _submit(self, task: Callable[[], None]) -> Future[None]:
         self._task = self._thread.submit(_run_logged, task)

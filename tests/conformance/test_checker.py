@@ -1,0 +1,42 @@
+"""A rank's part in the conformance check, without ranks."""
+
+import threading
+from types import SimpleNamespace
+
+import pytest
+
+from service.settings import ROOT
+from workers.common.local_spec import read_spec, validate, work_of
+from workers.common.storage.folder import FolderStorage
+from workers.common.wire.protocol import Layout
+from workers.conformance import checker, evidence
+
+pytestmark = [pytest.mark.mindspore]
+CODE = ROOT / "tests" / "programs" / "two_faced"
+
+
+def test_a_regroup_does_not_wait_while_the_reference_runs(tmp_path, monkeypatch):
+    work = work_of(validate(read_spec(CODE) | {"conformance": "on"}), CODE, 0, str(tmp_path))
+    storage = FolderStorage(tmp_path)
+    evidence.put_evidence(storage, evidence.locate_recording(work.job, Layout(), 1), 0, evidence.Evidence([], []), [])
+    running = threading.Event()
+    regrouped = threading.Event()
+    waited_in_vain = []
+
+    def run_reference(*arguments):
+        running.set()
+        waited_in_vain.append(not regrouped.wait(20))
+        return evidence.skip(evidence.name_layout(Layout()), "a test")
+
+    monkeypatch.setattr(checker, "check_recording", run_reference)
+    monkeypatch.setattr(checker, "LOOKUP_SECONDS", 60)
+    monkeypatch.setattr(checker, "Recorder", lambda *arguments, **options: None)
+    step = SimpleNamespace(model=SimpleNamespace(mesh=SimpleNamespace(seat=0, layout=Layout())))
+    check = checker.Checker(work, None, storage, lambda text: None)
+    check.enter(step, 2, range(1), is_restart=False)
+    with check.recording(0):
+        assert running.wait(20)
+    check.enter(step, 3, range(1), is_restart=False)
+    regrouped.set()
+    check.conclude(lambda: None)
+    assert waited_in_vain == [False]
