@@ -12,6 +12,7 @@ HEAVY := mindspore or ray or slow or postgres or browser
 LONG := cluster or release or endurance or arm
 # Starts the slowest files first; see tests/conftest.py.
 BY_FILE := --dist loadfile --no-loadscope-reorder --durations=25
+SAMPLE := --sample
 .DEFAULT_GOAL := help
 # Without bytecode caching, hundreds of test processes would each recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
@@ -67,7 +68,7 @@ lint:
 	$(BIN)/mypy
 
 quick:
-	$(BIN)/pytest -q -n logical --dist worksteal -m "not ($(HEAVY) or $(LONG))" $(SLOW_IMPORTS:%=--ignore=%)
+	$(BIN)/pytest -q $(SAMPLE) -n logical --dist worksteal -m "not ($(HEAVY) or $(LONG))" $(SLOW_IMPORTS:%=--ignore=%)
 
 one: setup ## run selected tests: make one T="tests/unit/service/test_regroup.py -k second"
 	$(BIN)/pytest -q $(T)
@@ -98,10 +99,13 @@ micromamba create --quiet --yes --always-copy --override-channels -c conda-forge
 endef
 
 test: system check ## run the checks and the test suite
-	$(BIN)/pytest -q -n 3 $(BY_FILE) -m "($(HEAVY)) and not ($(LONG))"
+	$(BIN)/pytest -q $(SAMPLE) -n 3 $(BY_FILE) -m "($(HEAVY)) and not ($(LONG))"
 
 test-cluster: system setup ## test node loss, partitions, S3, upgrades and the tutorial; needs root and the Git history
-	$(BIN)/pytest -q -n 2 $(BY_FILE) -m "(cluster or release) and not endurance"
+	$(BIN)/pytest -q $(SAMPLE) -n 2 $(BY_FILE) -m "(cluster or release) and not endurance"
+
+test-all: ## run the tests of CI with every case instead of a sample
+	@$(MAKE) --no-print-directory SAMPLE= test test-cluster
 
 test-release: system setup ## check that this tree resumes the jobs of release 0.2.0 and reproduces its weights; needs the Git history
 	$(BIN)/pytest -q --durations=5 -m release tests/migrations tests/e2e/test_upgrade.py
@@ -133,4 +137,4 @@ fmt: setup ## format the code and fix lint errors
 clean: ## remove the environments, the documentation site and caches
 	rm -rf $(VENV) $(DOCS_VENV) $(TOOLS) site .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
-.PHONY: help setup package lock docs demo check lint quick one system tools test test-cluster test-release test-arm endurance bench fmt clean
+.PHONY: help setup package lock docs demo check lint quick one system tools test test-cluster test-all test-release test-arm endurance bench fmt clean

@@ -11,6 +11,7 @@ import pytest
 
 from service.proxies import bypass_proxies
 from tests.postgres import Postgres, running
+from tests.sampling import SEED_VARIABLE, find_omitted, session_seed
 
 # The tests connect to loopback servers, which must bypass any configured proxy.
 os.environ.update(bypass_proxies(os.environ))
@@ -42,11 +43,20 @@ class DurationRecorder:
 
 def pytest_addoption(parser):
     parser.addoption("--record-durations", action="store_true", help="update tests/durations.json")
+    parser.addoption("--sample", action="store_true", help="run only a sample of the cases marked `sample`")
 
 
 def pytest_configure(config):
+    session_seed()  # before xdist starts its workers, which inherit the seed
     if config.getoption("record_durations") and not hasattr(config, "workerinput"):
         config.pluginmanager.register(DurationRecorder())
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_sessionstart(session):
+    """Print the seed in the header. `pytest_report_header` would be hidden by `-q`."""
+    if reporter := session.config.pluginmanager.get_plugin("terminalreporter"):
+        reporter.write_line(f"{SEED_VARIABLE}={session_seed()}")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -61,7 +71,16 @@ def pytest_collection():
 
 
 @pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Sample the cases that `-m` and `-k` left, and order them."""
+    if config.getoption("sample"):
+        omitted = set(find_omitted(items, session_seed()))
+        config.hook.pytest_deselected(items=list(omitted))
+        items[:] = [item for item in items if item not in omitted]
+    order_tests(items)
+
+
+def order_tests(items: list[pytest.Item]) -> None:
     """Run the end-to-end tests first, so that their service can shut down.
 
     Within each group, the slowest files start first, so that all workers finish at about the same time.
