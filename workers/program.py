@@ -38,11 +38,14 @@ class Evaluation:
     per name. Each reported metric is the total divided by the number of samples.
 
     Without `names` and `sums`, the only metric is the program's loss: its total sum divided by its total weight.
+
+    `collate(items)` forms the evaluation's batches. It defaults to the program's `collate`.
     """
 
     dataset: Any
     names: tuple[str, ...] = ("loss",)
     sums: Callable[..., Any] | None = None
+    collate: Callable[[Sequence[Any]], tuple[Any, ...]] | None = None
 
     def __post_init__(self) -> None:
         """Validate the names. A missing comma turns a one-element tuple into a string."""

@@ -52,7 +52,8 @@ class Feed:
     def __init__(self, dataset: Any, program: Program, seed: int, training: bool = True) -> None:
         self.dataset = as_indexable(dataset)
         self._transform = program.transform if training else None
-        self._collate = program.collate
+        own_collate = None if training or program.evaluate is None else program.evaluate.collate
+        self._collate = own_collate or program.collate
         self._takes = (get_argument_names(program.network), program.loss is not None)
         self._seed = seed
         self._first: tuple[Ids, int, tuple[Array, ...]] | None = None

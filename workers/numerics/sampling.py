@@ -5,7 +5,7 @@ This module also splits the micro-batches among ranks, evenly or by speed.
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from fractions import Fraction
 from functools import lru_cache
 from itertools import pairwise
@@ -38,6 +38,7 @@ class Sampling:
     """The assignment of samples to steps and micro-batches, fixed for the lifetime of a job.
 
     `drop_remainder` drops each epoch's last incomplete micro-batch. The dropped samples differ between epochs.
+    Without `shuffle`, every epoch uses the ids in ascending order.
     """
 
     length: int
@@ -45,6 +46,7 @@ class Sampling:
     shard_batch: int
     seed: int
     drop_remainder: bool = False
+    shuffle: bool = True
 
     def __post_init__(self) -> None:
         """Raise ProgramError if `drop_remainder` leaves no samples."""
@@ -99,11 +101,17 @@ class Sampling:
         """Return the sample ids of a micro-batch. At most one micro-batch per epoch is incomplete."""
         begin = (step % self.steps_per_epoch) * self.global_batch + shard * self.shard_batch
         end = min(begin + self.shard_batch, self.used)
+        if not self.shuffle:
+            return np.arange(begin, end, dtype=np.int64)
         return self.get_order(self.epoch_of(step))[begin : max(begin, end)]
 
     def get_order(self, epoch: int) -> Ids:
-        """Return all sample ids in the order of an epoch."""
+        """Return all sample ids in the shuffled order of an epoch."""
         return permutation(self.seed, epoch, self.length)
+
+    def to_json(self) -> dict[str, int]:
+        """Return the fields for a checkpoint. A controller of 0.3.0 rejects `shuffle`, so its default is omitted."""
+        return {name: value for name, value in asdict(self).items() if (name, value) != ("shuffle", True)}
 
     def samples_before(self, step: int) -> int:
         """Return how many samples the first `step` steps have used."""

@@ -7,7 +7,7 @@ import { isMapping } from "./exact.js";
 const GROUPS = {
   top: ["name", "program", "script", "team"],
   params: ["params"],
-  training: ["epochs", "steps", "shard_batch", "shards", "seed", "execution", "conformance"],
+  training: ["epochs", "steps", "shard_batch", "shards", "seed", "shuffle", "execution", "conformance"],
   ranks: ["ranks", "layout", "redundancy", "compress", "recompute", "precision"],
   resources: ["resources", "threads", "python", "environment", "secrets"],
   scheduling: ["priority", "max_runtime", "placement", "determinism"],

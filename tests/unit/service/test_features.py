@@ -51,7 +51,11 @@ def test_a_host_is_refused_only_for_a_feature_that_its_release_lacks(fields, rel
 
 @pytest.mark.parametrize(
     ("fields", "code"),
-    [({"eval_on_start": True}, "evaluation_node_too_old"), ({"epochs": 1.5, "steps": None}, "epochs_node_too_old")],
+    [
+        ({"eval_on_start": True}, "evaluation_node_too_old"),
+        ({"epochs": 1.5, "steps": None}, "epochs_node_too_old"),
+        ({"shuffle": False}, "shuffle_node_too_old"),
+    ],
 )
 def test_a_host_of_release_0_2_0_is_refused_for_later_fields(fields, code):
     assert kind_of(find_missing_support(job(spec=spec(**fields)), observe("bac0e278"), 1)) == code

@@ -384,6 +384,7 @@ SCRIPT_ARGUMENT_FIELDS = ("params", "epochs", "steps", "seed", "evaluate_every")
 PROGRAM_ONLY_FIELDS = (
     "program", "layout", "redundancy", "precision", "compress", "recompute", "shards", "shard_batch", "balance",
     "pace_ms", "execution", "keep_best", "early_stopping", "eval_on_start", "on_anomaly", "anomaly", "audit",
+    "shuffle",
 )  # fmt: skip
 """Features that require Muster to run the training loop."""
 
@@ -466,6 +467,8 @@ class JobFields(Section):
     """Training length, in optimizer steps. Set either this or `epochs`."""
     seed: Count = 0
     """Random seed for weight initialization, shuffling, data transforms and dropout."""
+    shuffle: bool = True
+    """Shuffle the samples in each epoch. false: use the dataset's own order, including a pipeline's own shuffling."""
     resources: Resources = Resources()
     """Resources reserved for each rank."""
     placement: Placement = Placement()
@@ -508,8 +511,8 @@ class JobFields(Section):
     backoff: dict[FailureKind, Backoff] = {}
     """Exponential restart backoff per failure kind: `initial` seconds, doubled after each failure, up to `most`."""
     start_from: StartFrom | None = None
-    """Resume from another job's checkpoint, including its step, optimizer state and data position. shards, shard_batch
-    and seed must match that job.
+    """Resume from another job's checkpoint, including its step, optimizer state and data position. shards,
+    shard_batch, seed and shuffle must match that job.
     """
     scaling: Scaling = Scaling()
     """Growth beyond ranks.initial."""

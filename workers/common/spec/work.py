@@ -18,7 +18,7 @@ def build_work(spec: JobFields, job: str, host: int, storage: str, **overrides: 
         job=job, host=host, storage=storage, listen="", code=spec.bundle, entry=spec.program, params=spec.params,
         script=tuple(spec.script), resume=spec.resume, goal=spec.goal, python=spec.python or "",
         seed=spec.seed, shards=spec.shard_count, shard_batch=spec.shard_batch, steps=spec.steps,
-        epochs=math.ceil(spec.epochs) if spec.epochs else None, exact_epochs=spec.epochs,
+        epochs=math.ceil(spec.epochs) if spec.epochs else None, exact_epochs=spec.epochs, shuffle=spec.shuffle,
         checkpoint=Cadence(spec.checkpoint.every_steps, spec.checkpoint.every_seconds, spec.checkpoint.keep_every),
         anomaly=AnomalyPolicy(spec.on_anomaly, **spec.anomaly.model_dump()), audit=spec.audit,
         replay="check" if spec.replay_of else "", replay_of=spec.replay_of or "",

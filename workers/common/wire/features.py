@@ -36,6 +36,8 @@ class Feature(StrEnum):
     DIAGNOSIS = "diagnosis"
     """`on_anomaly`, `audit`, `checkpoint.keep_every` and replays."""
     RUNGS = "rungs"
+    DATASET_ORDER = "dataset_order"
+    """`shuffle: false`."""
 
 
 LEGACY_FLAGS = {

@@ -248,6 +248,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     """Whether Muster or the script restores state after a restart (workers/script/resuming.py)."""
     params: Json
     seed: int
+    shuffle: bool = True
     shards: int
     shard_batch: int
     steps: int | None

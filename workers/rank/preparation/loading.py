@@ -132,7 +132,9 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     if is_on_cpu and work.device != "cpu":
         notes.append(Reason.of("device_simulated", kind=work.device.upper(), variable=SIMULATION_VARIABLE))
     feed = Feed(program.dataset, program, work.seed)
-    sampling = MappedSampling(feed.length, work.shards, work.shard_batch, work.seed, program.drop_remainder)
+    sampling = MappedSampling(
+        feed.length, work.shards, work.shard_batch, work.seed, program.drop_remainder, work.shuffle
+    )
     hooks.steps = sampling.steps_total(*work.duration)
     export, loss_names = resolve_export(program, code), record_loss_names(program)
     return LoadedProgram(work, program, hooks, feed, sampling, device, loss_names, notes, export, inventory)
