@@ -42,17 +42,17 @@ def read_history(run):
 )
 def test_bad_steps_are_dropped_alike_in_any_layout(tmp_path, action, kept, layout):
     bad = {3: "nan", 7: "zero", 21: "spike"}
-    spec = {"on_anomaly": action, "anomaly": {"rollback_steps": 5}}
+    spec = {"on_anomaly": action, "anomaly": {"rollback_steps": 5}, "steps": 26}
     spec["params"] = {"bad": [[kind, sample_of(step)] for step, kind in bad.items()]}
     one = train(FAULTY, 1, tmp_path / "one", checkpoint={"every_steps": 1}, **spec)
     events, digests, *_ = history = read_history(one)
-    assert ([*events], len(digests)) == ([*bad], 24)
+    assert ([*events], len(digests)) == ([*bad], 26)
     for step, earlier in zip(bad, kept, strict=True):
         assert f"(micro-batch 4, dataset index {sample_of(step)})" in events[step]
         assert read_checksums(tmp_path / "one", step) == read_checksums(tmp_path / "one", earlier)
         assert read_checksums(tmp_path / "one", step) != read_checksums(tmp_path / "one", step + 1)
     assert (
-        one.result.ledger == expected_ledger(SAMPLING, 24, zip(bad, kept, strict=True)) != expected_ledger(SAMPLING, 24)
+        one.result.ledger == expected_ledger(SAMPLING, 26, zip(bad, kept, strict=True)) != expected_ledger(SAMPLING, 26)
     )
     assert read_history(train(FAULTY, 4, tmp_path / "four", layout=layout, audit=0.2, **spec)) == history
 

@@ -46,15 +46,21 @@ def resolve_metric(monitor: Monitor, names: Collection[str]) -> str:
     raise ProgramError(Reason.of("monitor_unknown_metric", name=repr(monitor.metric), names=", ".join(names)))
 
 
-def observe(state: MonitorState, monitor: Monitor, step: int, evaluation: Mapping[str, float]) -> MonitorState:
-    """Return the state after an evaluation. One that is repeated after a failure counts once."""
+def observe(
+    state: MonitorState, monitor: Monitor, step: int, evaluation: Mapping[str, float], *, is_recovering: bool = False
+) -> MonitorState:
+    """Return the state after an evaluation. One that is repeated after a failure counts once.
+
+    While the job `is_recovering` from a rollback, it cannot be expected to improve, and uses up no patience.
+    """
     if step <= state.step:
         return state
     value = evaluation[name := resolve_metric(monitor, evaluation)]
     gain = math.inf if state.best is None else (value - state.best.value) * (1 if monitor.mode == "max" else -1)
+    stale = state.stale if is_recovering else state.stale + 1
     if not math.isfinite(value) or gain <= 0:
-        return MonitorState(step, state.best, state.stale + 1)
-    return MonitorState(step, Best(step, name, value), 0 if gain > monitor.min_delta else state.stale + 1)
+        return MonitorState(step, state.best, stale)
+    return MonitorState(step, Best(step, name, value), 0 if gain > monitor.min_delta else stale)
 
 
 def should_stop(state: MonitorState, monitor: Monitor | None) -> bool:

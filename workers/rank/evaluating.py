@@ -38,7 +38,8 @@ def report_metrics(generation: Generation) -> None:
 def _track_best(generation: Generation, monitor: Monitor) -> None:
     """Count the evaluation, and publish a checkpoint if it is the best so far."""
     local = generation.local
-    observed = observe(local.monitor, monitor, local.state.step, local.evaluation)
+    is_recovering = local.journal.history.is_recovering(local.state.step)
+    observed = observe(local.monitor, monitor, local.state.step, local.evaluation, is_recovering=is_recovering)
     is_best = observed.is_best(local.state.step)
     local.monitor = observed.with_digest(generation.hash_weights()) if is_best else observed
     local.record_metrics(generation.plan, local.monitor.metrics)

@@ -14,7 +14,7 @@ from workers.common.messages.reason import Reason, abridge
 from workers.common.wire.headers import ShardRecord
 from workers.compute.engine.observers import MeasuringExecutor
 from workers.data.feed import Feed
-from workers.numerics.anomalies import Anomaly
+from workers.numerics.anomalies import Anomaly, list_non_finite
 from workers.numerics.state import Array
 from workers.rank.generation import Generation
 
@@ -71,6 +71,8 @@ def score_gradient(measurement: Measurement) -> float:
 
 def find_samples(generation: Generation, anomaly: Anomaly, records: Sequence[ShardRecord]) -> Reason:
     """Name the samples that contribute most to an anomaly."""
+    if anomaly.subject == "input":
+        return _name_non_finite_inputs(generation, records)
     if anomaly.subject == "gradient":
         return name_worst(generation, measure_step(generation), score_gradient)
     usual = median(generation.local.journal.history.losses or [0.0])
@@ -83,6 +85,28 @@ def find_samples(generation: Generation, anomaly: Anomaly, records: Sequence[Sha
     )
 
 
+def _name_non_finite_inputs(generation: Generation, records: Sequence[ShardRecord]) -> Reason:
+    step = generation.local.step
+    masked = set(generation.local.journal.history.masked_columns)
+    shard = next(each.shard for each in records if not masked.issuperset(each.non_finite_columns))
+    ids = step.sampling.ids(generation.local.state.step, shard).tolist()
+    samples = name_samples(step.feed, _select_non_finite(generation, ids), MAX_NAMED)
+    return Reason.of("anomaly_samples", shard=shard, samples=samples)
+
+
+def _select_non_finite(generation: Generation, ids: list[int]) -> list[int]:
+    """Return the samples that have a non-finite value, or all if none has."""
+    step = generation.local.step
+    arrays = step.feed.fetch(np.array(ids), step.sampling.epoch_of(generation.local.state.step)).arrays
+    masked = set(generation.local.journal.history.masked_columns)
+
+    def is_non_finite(row: int) -> bool:
+        columns = [array[row : row + 1] for array in arrays]
+        return not masked.issuperset(list_non_finite(columns, step.model.precision.compute, math.nan))
+
+    return [index for row, index in enumerate(ids) if is_non_finite(row)] or ids
+
+
 def name_worst(generation: Generation, measurements: Sequence[Measurement], score: Score) -> Reason:
     """Name the micro-batch with the highest score, and the samples in it that cause this."""
     if len(measurements) > 1 and all(score(each) == math.inf for each in measurements):
@@ -90,6 +114,8 @@ def name_worst(generation: Generation, measurements: Sequence[Measurement], scor
     step, worst = generation.local.step, max(measurements, key=score)
     feed, ids = step.feed, step.sampling.ids(generation.local.state.step, worst.shard).tolist()
     ids = _bisect(generation, feed, ids, worst, score)
+    if len(ids) > 1 and score(worst) == math.inf:  # under a loss scale, a repeated clean sample may overflow too
+        ids = _select_non_finite(generation, ids)
     if len(ids) == 1 and hasattr(feed.dataset, "unpack_sample"):
         feed = Feed(feed.dataset.unpack_sample(ids[0]), step.model.program, step.sampling.seed)
         ids = _bisect(generation, feed, [*range(feed.length)], worst, score)

@@ -13,8 +13,8 @@ from workers.common.wire.headers import Header, ShardRecord
 from workers.common.wire.protocol import AnomalyPolicy, Plan
 from workers.compute.engine.model import Model
 from workers.compute.engine.step import UpdateStats
-from workers.numerics.anomalies import Anomaly, History, Reading, add_step, find_anomaly
-from workers.numerics.clipping import compute_norm
+from workers.numerics.anomalies import Anomaly, History, LossScale, Reading, add_step, find_anomaly
+from workers.numerics.clipping import compute_norm, overflows
 from workers.numerics.digests import NON_FINITE, add_digests, digest_array, find_block
 from workers.numerics.metrics import aggregate_metrics
 from workers.numerics.state import State
@@ -23,8 +23,12 @@ from workers.numerics.state import State
 class Journal:
     """Outlives generations, because the next one may have to complete the step."""
 
-    def __init__(self, policy: AnomalyPolicy) -> None:
-        self.policy, self.history = policy, History()
+    def __init__(self, policy: AnomalyPolicy, steps_total: int, full_step: int) -> None:
+        """`full_step` is the number of samples in each step but the last of an epoch."""
+        self.policy = policy
+        self.history = History()
+        self._steps_total = steps_total
+        self._full_step = full_step
         self.anomaly: Anomaly | None = None
         self.samples = ""
         """The samples that caused the anomaly, once they are known."""
@@ -51,14 +55,20 @@ class Journal:
         self.is_shared = all(header.contribution is not None for header in headers)
 
     def judge(self, step: int, stats: UpdateStats, model: Model) -> Anomaly | None:
-        """Decide whether to apply the step. Overflows are left to the loss scale, if there is one."""
-        loss = aggregate_metrics(self._records)["loss"]
+        """Decide whether the step is a bad one. An overflow that the loss scale handles is not."""
         norm = compute_norm(stats.squares, model.loss_scale) if stats.squares else math.nan
-        has_finite_buffers = stats.is_finite or NON_FINITE in stats.digests.values()
-        is_finite = stats.is_finite or model.scaler is not None
-        reading = Reading(step, loss, norm if math.isfinite(norm) else None, is_finite, has_finite_buffers)
-        self._reading = None if not math.isfinite(loss) and model.may_overflow() else reading
-        self.anomaly = None if self._reading is None else find_anomaly(self.history, self.policy, reading)
+        has_finite_gradients = stats.is_finite and (model.scaler is None or not overflows(stats.squares))
+        self._reading = Reading(
+            step,
+            aggregate_metrics(self._records)["loss"],
+            norm if math.isfinite(norm) else None,
+            has_finite_gradients,
+            has_finite_buffers=stats.is_finite or NON_FINITE in stats.digests.values(),
+            non_finite_columns=frozenset(column for record in self._records for column in record.non_finite_columns),
+            fill=sum(record.samples for record in self._records) / self._full_step,
+            scale=_read_scale(model),
+        )
+        self.anomaly = find_anomaly(self.history, self.policy, self._reading, self._steps_total)
         return self.anomaly
 
     def describe_anomaly(self) -> Reason:
@@ -66,10 +76,17 @@ class Journal:
         assert self.anomaly is not None
         return self.anomaly.describe(self.samples or Reason.of("anomaly_samples_unknown"), self.policy)
 
-    def end(self) -> None:
-        """Add the judged step to the history."""
-        if self._reading is not None:
-            self.history = add_step(self.history, self.policy, self._reading, self.anomaly)
+    def end(self) -> dict[str, float]:
+        """Add the judged step to the history. Return the counts of unapplied steps that it changes, as metrics."""
+        assert self._reading is not None, "the step has been judged"
+        before = self.history.count_steps(self._reading.step - 1).metrics
+        self.history = add_step(self.history, self.policy, self._reading, self.anomaly)
+        after = self.history.count_steps(self._reading.step).metrics
+        return {name: count for name, count in after.items() if count != before[name]}
+
+    def report_counts(self, step: int) -> dict[str, float]:
+        """Return the nonzero counts of unapplied steps, as metrics."""
+        return {name: count for name, count in self.history.count_steps(step).metrics.items() if count}
 
     def take_fingerprint(self, stats: UpdateStats) -> Fingerprint:
         """Return the step's fingerprint."""
@@ -95,3 +112,9 @@ class Journal:
         is_complete = bool(weights) and self._plan.restore is not None
         initial = add_digests(weights.values()) if is_complete else None
         return Roster(self._plan.generation, blocks, ranks, partitions, initial)
+
+
+def _read_scale(model: Model) -> LossScale | None:
+    if model.scaler is None:
+        return None
+    return LossScale(model.metrics()["loss_scale"], model.scaler.follows, model.may_overflow())

@@ -23,9 +23,10 @@ from workers.common.wire.reports import Record, Restored
 from workers.compute.device.transfer import CopyTransfer
 from workers.compute.engine.step import UpdateStats
 from workers.conformance.checker import Checker
-from workers.numerics.anomalies import Anomaly, History
+from workers.numerics.anomalies import Anomaly, History, warn_of_long_rollbacks
 from workers.numerics.early_stopping import MonitorState
 from workers.numerics.metrics import aggregate_metrics, is_sampled_step
+from workers.numerics.sampling import MAX_STEPS
 from workers.rank.host_channel import HostChannel
 from workers.rank.journal import Journal
 from workers.rank.preparation import Prepared
@@ -48,7 +49,9 @@ class RankState:
         self.step, self.state, sampling = prepared.step, prepared.state, prepared.step.sampling
         self.replay = read_request(storage, work.job) if work.replay else None
         self.steps_total = sampling.steps_total(*work.duration) if self.replay is None else self.replay.step
-        self.journal = Journal(work.anomaly)
+        # A replay repeats the job's rollbacks, however many of its own steps they discard.
+        job_steps = self.steps_total if self.replay is None else MAX_STEPS
+        self.journal = Journal(work.anomaly, job_steps, sampling.samples_before(1))
         self.checkpointing = Checkpointing(work, sampling, channel, storage, page)
         self.checkpointing.numeric_class, self.checkpointing.origins = prepared.numeric_class, prepared.origins
         self.saving = self.checkpointing.saving
@@ -72,6 +75,8 @@ class RankState:
             self.monitor = msgspec.convert(loaded.head.get("monitor", {}), MonitorState)
             self.is_reproducible &= loaded.head.get("bitwise_reproducible", True)
             self.journal.history = self._read_history(loaded.head)
+        if self.replay is None:
+            found += warn_of_long_rollbacks(self.journal.history, self.work.anomaly, self.steps_total)
         if not loaded.step:
             self.journal.note_initial_weights(self.state)
         self.holds_state, report = True, self.channel.report
@@ -98,6 +103,7 @@ class RankState:
         extras = {"evaluation": self.evaluation, "monitor": msgspec.to_builtins(self.monitor)}
         pinned = self.journal.history.list_pinned(self.work.anomaly, is_audited=self.work.audit > 0)
         extras |= {"history": msgspec.to_builtins(self.journal.history), "pinned": pinned}
+        extras["step_counts"] = msgspec.to_builtins(self.journal.history.count_steps(self.state.step))
         return stable, self.list_frozen(), extras if self.is_reproducible else extras | {"bitwise_reproducible": False}
 
     def list_frozen(self) -> frozenset[str]:
@@ -170,13 +176,14 @@ class RankState:
         """Count the step and its samples, and record its metrics."""
         sampling, index = self.step.sampling, self.state.step
         self.step_commit.end()
-        self.journal.end()
+        changed_counts = self.journal.end()
         for entry in self.list_journal_records(plan):
             self.reporting.later(entry)
         kept = None if self.journal.anomaly is None else self.journal.anomaly.kept
         epoch = self.state.feed(tuple((each.shard, each.ids) for each in records), sampling.ends_epoch(index), kept)
         self.state.step, self.moved_at = index + 1, time.monotonic()
-        self.record_metrics(plan, self.step.model.metrics() | self.step.update_metrics | aggregate_metrics(records))
+        built_in = self.step.model.metrics() | self.step.update_metrics | changed_counts
+        self.record_metrics(plan, built_in | aggregate_metrics(records))
         if epoch is not None:
             self.record(plan, "epoch", epoch.hex(), float(sampling.epoch_of(index)))
 

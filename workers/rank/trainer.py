@@ -13,7 +13,7 @@ from typing import Literal
 
 from workers.collectives.group import Group
 from workers.collectives.reduce import create_all_reduce
-from workers.common.errors import BadStep, DivergenceError
+from workers.common.errors import BadStep, DivergenceError, ProgramError
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.storage.lineage import number_of
 from workers.common.wire.activity import Activity
@@ -22,7 +22,7 @@ from workers.common.wire.protocol import Plan
 from workers.common.wire.reports import Record, Result
 from workers.compute.engine.observers import TracingExecutor
 from workers.compute.engine.step import Clock, Computed
-from workers.numerics.anomalies import Anomaly, add_restore_point
+from workers.numerics.anomalies import Anomaly, add_restore_point, find_missing_update
 from workers.numerics.early_stopping import should_stop
 from workers.numerics.mesh import find_groups
 from workers.numerics.metrics import check_finite_losses, check_nonzero_weight, collect_records, sum_tokens
@@ -104,7 +104,7 @@ class Trainer:
         local.channel.update_report(
             state="training", generation=number, lived=number, applied=step, entered=step,
             steps_total=local.steps_total, seconds=report.seconds | {"copy": time.monotonic() - began},
-            metrics=report.metrics | local.monitor.metrics,
+            metrics=report.metrics | local.monitor.metrics | local.journal.report_counts(step),
             **local.reporting.position(step), **local.reporting.times.get_report_fields(),
         )  # fmt: skip
         local.step.enter(generation.group, generation.groups, local.page)
@@ -278,6 +278,8 @@ class Trainer:
         local, generation, step = self.local, self.generation, self.local.state.step
         local.conformance.flush(generation.group.poll)
         generation.commit(generation.gather_headers())
+        if (why := find_missing_update(local.journal.history, step)) is not None:
+            raise ProgramError(why)
         if stopped_early := step < local.steps_total:
             local.step.feed.verify_first_batch()  # this step has been evaluated, but lacks a last step's data check
         else:
@@ -297,4 +299,5 @@ class Trainer:
             step, local.step.sampling.samples_before(step), local.evaluation, generation.hash_weights(),
             local.state.ledger.hex(), number_of(local.storage, local.work.job, step), stopped_early, local.monitor.best,
             bitwise_reproducible=local.is_reproducible, conformance=local.conformance.read_verdicts(),
+            step_counts=local.journal.history.count_steps(step),
         )  # fmt: skip

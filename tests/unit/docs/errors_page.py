@@ -152,7 +152,8 @@ ERROR_SECTIONS = {
 }
 """The heading of each catalog, in page order."""
 NESTED = {
-    "anomaly_skipped.why": "anomaly_(loss|gradient|buffer)(_spike)?",
+    "anomaly_skipped.why": "anomaly_(loss|gradient|buffer|input)(_spike)?",
+    "anomaly_ends_job.remedy": "overflow_(static|minimum) rollback_too_long",
     "anomaly_skipped.samples": "anomaly_(samples|everywhere|samples_unknown)",
     "anomaly_samples.samples": "sample_indices",
     "corruption_permanent.what": "audit_(gradients|state)",

@@ -43,13 +43,16 @@ def test_only_non_finite_gradients_are_flagged(last):
     [(1, 2.9, 4.9, None), (1, 3.1, 1, "loss"), (1, 1, 5.1, "gradient"), (-1, -0.5, 1, None), (0, 0.1, 1, None)],
 )
 def test_spikes_are_relative_to_the_recent_steps(usual, loss, norm, subject):
-    found = find_anomaly(History((usual,) * 10, (1,) * 10), POLICY, Reading(11, loss, norm, True))
+    found = find_anomaly(History((usual,) * 10, (1,) * 10), POLICY, Reading(11, loss, norm, True), 100)
     assert (found and found.subject) == subject
 
 
 def test_the_budget_ends_the_job_and_a_resumed_job_has_its_own():
     history, reading = History(dropped=((3, 2),)), Reading(5, math.nan, None, False)
-    assert [find_anomaly(each, POLICY, reading).action for each in (history, history.start_job(4))] == ["fail", "skip"]
+    assert [find_anomaly(each, POLICY, reading, 100).action for each in (history, history.start_job(4))] == [
+        "fail",
+        "skip",
+    ]
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,8 @@ class ShardRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     metrics: dict[str, tuple[float, float]]
     """A sum and its weight, by metric."""
     tokens: int | None = None
+    non_finite_columns: tuple[int, ...] = ()
+    """Listed only under a loss scale, where a non-finite sample would pass for an overflow."""
 
 
 class Header(msgspec.Struct, frozen=True, array_like=True, gc=False):

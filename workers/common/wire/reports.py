@@ -75,6 +75,34 @@ class Verdict(msgspec.Struct, frozen=True):
         return Reason(self.text, self.text_parts)
 
 
+class StepCounts(msgspec.Struct, frozen=True):
+    """What became of a job's steps. Each step is in one count."""
+
+    applied: int = 0
+    """Steps whose updates are in the weights."""
+    skipped: int = 0
+    """Bad steps, which `on_anomaly` skipped or rolled back from."""
+    overflowed: int = 0
+    """Steps that overflowed under the loss scale."""
+    rolled_back: int = 0
+    """Other steps that a rollback discarded."""
+
+    @property
+    def total(self) -> int:
+        """The number of steps."""
+        return self.applied + self.skipped + self.overflowed + self.rolled_back
+
+    def describe(self) -> Reason:
+        """Return the counts as a message."""
+        return Reason.of("steps_not_applied", steps=self.total, **msgspec.structs.asdict(self))
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        """The counts of the steps that were not applied, as metrics."""
+        counts = {"skipped": self.skipped, "overflowed": self.overflowed, "rolled_back": self.rolled_back}
+        return {f"steps_{name}": float(count) for name, count in counts.items()}
+
+
 class Result(msgspec.Struct, frozen=True, omit_defaults=True):
     """The result of a finished job, also stored as its end record."""
 
@@ -89,6 +117,8 @@ class Result(msgspec.Struct, frozen=True, omit_defaults=True):
     bitwise_reproducible: bool = True
     """False with `determinism: relaxed`, or if the job started from a checkpoint of such a job."""
     conformance: tuple[Verdict, ...] = ()
+    step_counts: StepCounts | None = None
+    """None for scripts and replays, and from ranks of release 0.3.0 or earlier."""
 
 
 class RankReport(msgspec.Struct, frozen=True):
