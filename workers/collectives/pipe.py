@@ -19,7 +19,7 @@ from workers.numerics.flat_buffer import Floats, aligned_empty, aligned_zeros
 from workers.numerics.state import Array
 
 TransferId = tuple[str, int, int]
-"""Identifies a transfer: "input" or "gradient" (of the output), the stage, and the micro-batch."""
+"""Identifies a transfer: "input", "gradient" (of the output) or its "divisor", the stage, and the micro-batch."""
 
 
 class ArrayHeader(msgspec.Struct, frozen=True, array_like=True):

@@ -26,7 +26,7 @@ from workers.compute.blocks.tape import Record, Variable, add
 from workers.compute.blocks.tracing import Example, Traced, run_trace
 from workers.compute.blocks.trees import Tree
 from workers.compute.device.arrays import Value, are_equal, make_zeros, view_tensor
-from workers.compute.engine.executor import BackwardResult, MicroBatch
+from workers.compute.engine.executor import BackwardResult, MicroBatch, restore_scale
 from workers.compute.engine.model import Model
 from workers.compute.internals import autograd
 from workers.numerics.placement import OutputId
@@ -104,7 +104,7 @@ class BlockExecutor:
         batch.report(Activity.COMPUTE)
         stage = self._in_flight[run, batch.key]
         with self.model.restoring_buffers():
-            result = stage.run_backward(received)
+            result = stage.run_backward(received, batch.divisor)
         del self._in_flight[run, batch.key]
         if not self._in_flight and next(self._drains) % SHAPE_CACHE_INTERVAL == 0:
             clear_shape_cache()
@@ -172,17 +172,18 @@ class StagePass(FollowedPass):
         with super().intercepting(), copying_saved(buffers) if buffers else nullcontext():
             yield
 
-    def run_backward(self, received: Array | None) -> BackwardResult:
+    def run_backward(self, received: Array | None, divisor: float) -> BackwardResult:
         """Differentiate the stage's blocks, beginning with the loss or with the next stage's gradients."""
+        losses = [float(item.array.item()) for item in self.results] if received is None else []
         if received is None:
             loss = self.results[0]
-            loss.add_gradient(np.full(loss.array.shape, self._model.loss_scale, loss.array.dtype))
+            divisor = self._model.find_divisor(losses[1])
+            loss.add_gradient(np.full(loss.array.shape, self._model.loss_scale / divisor, loss.array.dtype))
         for origin, gradient in ({} if received is None else unpack(received)).items():
             self._outputs[origin].add_gradient(gradient.array)
-        losses = [float(item.array.item()) for item in self.results] if received is None else []
         inputs = {origin: self._outputs[origin] for origin in self._stage.receives}
         self._outputs, self.results = {}, []
-        self._accumulate_gradients()
+        self._accumulate_gradients(divisor)
         gradients = {origin: item.gradient for origin, item in inputs.items() if item.gradient is not None}
         is_first = self._stage.calls is None or self._stage.calls.start == 0
         boundary = None if is_first else pack({origin: inputs[origin] for origin in gradients}, gradients)
@@ -297,7 +298,7 @@ class StagePass(FollowedPass):
         segments[begin:] = [recompute] if any(item.requires_grad for item in outputs) else []
         return outputs, output_tree
 
-    def _accumulate_gradients(self) -> None:
+    def _accumulate_gradients(self, divisor: float) -> None:
         """Rewind the tape. A slot is accumulated after the earliest call that uses it, and unused slots get zeros."""
         tape, totals = self.tape, dict[str, Value]()
         due = {slot: 0 for slots in self._stage.slots.values() for slot in slots.values()}
@@ -313,7 +314,9 @@ class StagePass(FollowedPass):
                 totals[slot] = add(totals.get(slot), tape.gradients.pop(name))
             while pending and due[slot := pending[-1]] == len(tape.records):
                 shape = self._model.slots[pending.pop()].shape
-                self.batch.accumulate(slot, totals.pop(slot) if slot in totals else make_zeros(shape, np.float32))
+                self.batch.accumulate(
+                    slot, restore_scale(totals.pop(slot), divisor) if slot in totals else make_zeros(shape, np.float32)
+                )
 
     def _find_slot(self, record: Record, name: str) -> str:
         """Return the slot of a use. One that the trace has not seen shares the first."""

@@ -9,7 +9,7 @@ from typing import Any
 import mindspore as ms
 from mindspore import Parameter, Tensor, nn, ops
 
-from workers.compute.cells.loss_scale import LossScale
+from workers.compute.cells.loss_scale import Scaling
 from workers.compute.cells.precision import outputs_of
 from workers.program import Program
 
@@ -49,10 +49,8 @@ def describe_loss(program: Program) -> str:
     return f"who_loss {getattr(program.loss, '__name__', type(program.loss).__name__)}"
 
 
-def make_loss_function(
-    program: Program, scale: float, scaler: LossScale | None = None
-) -> Callable[..., tuple[Tensor, Tensor]]:
-    """Return a function that computes a micro-batch's (loss sum, weight), with both loss scales applied."""
+def make_loss_function(program: Program, scaling: Scaling | None = None) -> Callable[..., tuple[Tensor, Tensor]]:
+    """Return a function that computes a micro-batch's (loss sum, weight). `scaling` applies the loss scales."""
     network, loss = outputs_of(program.network), program.loss
     who = describe_loss(program)
 
@@ -61,26 +59,22 @@ def make_loss_function(
             return weigh_loss(network(*batch), batch[0].shape[0], who)
         return weigh_loss(loss(network(*batch[:-1]), batch[-1]), batch[0].shape[0], who)
 
+    if scaling is None:
+        return weighed
+
     def scaled(*batch: Tensor) -> tuple[Tensor, Tensor]:
         total, weight = weighed(*batch)
-        if scaler is not None:
-            total = scaler(total)
-        return total * scale, weight
+        return scaling(total, weight), weight
 
-    return weighed if scale == 1.0 and scaler is None else scaled
+    return scaled
 
 
 class Gradient(nn.Cell):  # type: ignore[misc]
-    """The forward and backward graph. A closure holds the network so that its parameters keep their names.
+    """The forward and backward graph. A closure holds the network so that its parameters keep their names."""
 
-    The loss is multiplied by `scale`, the optimizer's static `loss_scale`, and by the dynamic loss scale `scaler`.
-    """
-
-    def __init__(
-        self, program: Program, weights: Sequence[Parameter], scale: float, scaler: LossScale | None = None
-    ) -> None:
+    def __init__(self, program: Program, weights: Sequence[Parameter], scaling: Scaling | None = None) -> None:
         super().__init__()
-        self.both = ms.value_and_grad(make_loss_function(program, scale, scaler), None, weights, has_aux=True)
+        self.both = ms.value_and_grad(make_loss_function(program, scaling), None, weights, has_aux=True)
 
     def construct(self, *batch: Tensor) -> Any:
         """Return ((loss sum, weight), gradients)."""
@@ -155,7 +149,7 @@ def _evaluator(program: Program) -> Callable[..., Any]:
     network = outputs_of(program.network)
     sums = program.evaluate.sums if program.evaluate is not None else None
     if sums is None:
-        return make_loss_function(program, 1.0)
+        return make_loss_function(program)
 
     def run(*batch: Tensor) -> Any:
         return sums(network(*batch[:-1]), batch[-1])

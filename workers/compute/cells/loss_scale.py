@@ -1,15 +1,19 @@
-"""The cell that applies the loss scale and holds it as training state.
+"""The loss scale as training state, and its application in graphs.
 
-The update rule is in workers/numerics/loss_scale.py.
+The rules are in workers/numerics/loss_scale.py.
 """
 
-import mindspore as ms
-from mindspore import Parameter, Tensor, nn
+from collections.abc import Callable
 
-from workers.numerics.loss_scale import INITIAL_SCALE
+import mindspore as ms
+from mindspore import Parameter, Tensor, nn, ops
+
+from workers.numerics.loss_scale import DIVISORS, INITIAL_SCALE
 
 LOSS_SCALE_KEY = "precision/loss_scale"
 """The loss scale's key in the training state."""
+Scaling = Callable[[Tensor, Tensor], Tensor]
+"""Returns a loss sum with the loss scales applied, given the sum and its weight."""
 
 
 class LossScale(nn.Cell):  # type: ignore[misc]
@@ -29,3 +33,19 @@ class LossScale(nn.Cell):  # type: ignore[misc]
     def construct(self, loss: Tensor) -> Tensor:
         """Return the scaled loss."""
         return loss * self.state[0]
+
+
+def make_scaling(scale: float, scaler: LossScale | None, *, scales_mean: bool) -> Scaling:
+    """Return the function that applies the optimizer's `scale` and Muster's `scaler`, to the mean or the sum."""
+    divisors = Tensor(DIVISORS)
+    largest = Tensor(DIVISORS[-1])
+
+    def apply_scales(total: Tensor, weight: Tensor) -> Tensor:
+        if scales_mean:  # the same divisor as `find_divisor`
+            fits = weight.astype(ms.float32).reshape(()) <= divisors
+            total = total / ops.stop_gradient(ops.reduce_min(ops.where(fits, divisors, largest)))
+        if scaler is not None:
+            total = scaler(total)
+        return total * scale
+
+    return apply_scales

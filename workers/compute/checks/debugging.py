@@ -39,7 +39,7 @@ def _run_uncompiled(step: Step, batch: MicroBatch) -> None:
     set_graph_mode(False)
     try:
         with step.model.restoring_buffers():
-            read_tensor(make_loss_function(step.model.program, 1.0)(*map(make_tensor, batch.arrays))[0])
+            read_tensor(make_loss_function(step.model.program)(*map(make_tensor, batch.arrays))[0])
     finally:
         set_graph_mode(True)
 

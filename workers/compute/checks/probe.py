@@ -25,7 +25,7 @@ from workers.numerics.flat_buffer import average
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State, sha256_of
 
-RULES = "4"
+RULES = "5"
 """The numerics version. Increment it when a release changes a program's results."""
 
 
@@ -72,6 +72,16 @@ def probe(step: Step, state: State, page: ActivityPage) -> dict[str, str]:
     executor.is_probed = True
     ids = hashlib.sha256(step.sampling.ids(0, 0).tobytes()).hexdigest()
     return {"initial_weights": initial, "sample_ids": ids, "gradient": gradient, "result": result}
+
+
+def mark_corrections(digests: dict[str, str], model: Model) -> dict[str, str]:
+    """Make the digests differ from those of releases that computed this program differently.
+
+    The probe itself does not show these corrections, and ranks with and without them must not train together.
+    """
+    applies = {"scale of the mean": model.scales_mean}
+    marks = "".join(f", {name}" for name, is_applied in applies.items() if is_applied)
+    return digests | {"gradient": digests["gradient"] + marks}
 
 
 def _compile_tail(step: Step, page: ActivityPage) -> None:

@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+import numpy as np
+
 from workers.common.wire.activity import Activity
 from workers.compute.device.arrays import Value
 from workers.compute.engine.model import Model
@@ -41,6 +43,8 @@ class MicroBatch:
     on_launched: Callable[[], None] = lambda: None
     """Called when more of the backward pass has been launched, so that downloads can overlap with it."""
     observer: PassObserver | None = None
+    divisor: float = 1.0
+    """What the last stage has divided the loss scale by. See Model.find_divisor."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +54,13 @@ class BackwardResult:
     boundary: Array | None
     loss: float = 0.0
     weight: float = 1.0
+
+
+def restore_scale(gradient: Value, divisor: float) -> Value:
+    """Return a micro-batch's gradient at the full loss scale, which float16 may not hold."""
+    if divisor == 1.0:
+        return gradient
+    return gradient.astype(np.float32, copy=False) * np.array(divisor, np.float32)
 
 
 class Executor(Protocol):

@@ -8,9 +8,10 @@ from mindspore import Parameter
 
 from workers.collectives.tied import TiedWeight
 from workers.common.messages.reason import Reason
+from workers.common.wire.headers import ShardRecord
 from workers.common.wire.protocol import Precision
 from workers.compute.cells.compact import get_storage, is_compact
-from workers.compute.cells.loss_scale import LOSS_SCALE_KEY, LossScale
+from workers.compute.cells.loss_scale import LOSS_SCALE_KEY, LossScale, make_scaling
 from workers.compute.cells.parameters import buffers
 from workers.compute.device.arrays import LINK, Value, wait_for
 from workers.compute.device.transfer import create_transfer
@@ -22,7 +23,7 @@ from workers.compute.optimizers.sharding import RankOptimizer
 from workers.compute.rng.dropout import keys
 from workers.numerics.digests import GradientHasher
 from workers.numerics.flat_buffer import Floats, Kind, lay_out
-from workers.numerics.loss_scale import MIN_SCALE, resolve_loss_scale, update_loss_scale
+from workers.numerics.loss_scale import MIN_SCALE, find_divisor, find_min_scale, resolve_loss_scale, update_loss_scale
 from workers.numerics.mesh import Mesh
 from workers.numerics.state import Setting
 
@@ -54,6 +55,12 @@ class Model:
         asked = resolve_loss_scale(precision.loss_scale, precision.compute)
         self.scaler = None if asked == 1.0 else LossScale(asked)
         """Muster's loss scale, applied in addition to the optimizer's own `scale`."""
+        is_scaled = self.scaler is not None or self.scale != 1.0
+        self.scales_mean = asked != 0.0 and (is_scaled or precision.compute == "fp16")
+        """Whether the loss scale is fixed. It then applies to a micro-batch's mean loss during the backward pass."""
+        needs_scaling = is_scaled or self.scales_mean
+        self.scaling = make_scaling(self.scale, self.scaler, scales_mean=self.scales_mean) if needs_scaling else None
+        self._min_scale = MIN_SCALE
         self.settings = dict(update.settings)
         if self.scaler is not None and not self.scaler.follows:
             self.settings[LOSS_SCALE_KEY] = Setting(np.array([asked, 0], np.float32), is_constant=True)
@@ -100,12 +107,20 @@ class Model:
 
     @property
     def loss_scale(self) -> float:
-        """The total factor by which the loss and gradients are scaled."""
+        """The total factor by which the accumulated and reduced gradients are scaled."""
         return self.scale if self.scaler is None else self.scale * self._read_scale()
+
+    def find_divisor(self, weight: float) -> float:
+        """Return what `loss_scale` is divided by during the backward pass of a micro-batch with this loss weight."""
+        return find_divisor(weight) if self.scales_mean else 1.0
+
+    def set_min_scale(self, records: Sequence[ShardRecord]) -> None:
+        """Set how far a dynamic scale may fall in the step with these micro-batches."""
+        self._min_scale = find_min_scale(max(record.weight for record in records))
 
     def may_overflow(self) -> bool:
         """Return whether a non-finite loss can still be handled by lowering the loss scale."""
-        return self.scaler is not None and self.scaler.follows and self._read_scale() > MIN_SCALE
+        return self.scaler is not None and self.scaler.follows and self._read_scale() > self._min_scale
 
     @property
     def has_custom_update(self) -> bool:
@@ -126,7 +141,9 @@ class Model:
         """Update the dynamic loss scale."""
         if self.scaler is not None and self.scaler.follows:
             scale, good_steps = self.views[LOSS_SCALE_KEY]
-            self.views[LOSS_SCALE_KEY][:] = update_loss_scale(float(scale), int(good_steps), overflows=overflows)
+            self.views[LOSS_SCALE_KEY][:] = update_loss_scale(
+                float(scale), int(good_steps), overflows=overflows, minimum=self._min_scale
+            )
 
     def flat(self) -> Floats:
         """Allocate a zeroed flat gradient buffer."""

@@ -7,7 +7,7 @@ statistics are captured and reset after each micro-batch. The trainer runs the a
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from numbers import Real
 
@@ -386,10 +386,15 @@ class Step:
         stage, shard, pipe, received = self._stages[run], batch.key[-1], self._pipe, None
         if pipe.is_open and stage < self._last_stage:
             received = pipe.receive(pipe.after, ("gradient", stage, shard))
+            if self.model.scales_mean:
+                batch = replace(batch, divisor=pipe.receive(pipe.after, ("divisor", stage, shard)).item())
         with self._timed(pace):
             result = self.executor.backward(batch, run, received)
         if pipe.is_open and result.boundary is not None:
             pipe.send(pipe.before, ("gradient", stage - 1, shard), result.boundary)
+            if self.model.scales_mean:
+                divisor = self.model.find_divisor(result.weight) if stage == self._last_stage else batch.divisor
+                pipe.send(pipe.before, ("divisor", stage - 1, shard), np.array([divisor], np.float64))
         return result
 
     def _receive_input(self, stage: int, shard: int) -> Array | None:

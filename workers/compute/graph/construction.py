@@ -100,7 +100,7 @@ def _make_graphs(model: Model, stage: Stage, cells: nn.Cell, differentiated: Seq
     weights = [item for item in differentiated if item.name in names]
     if stage.is_last:
         forward, evaluation = None, Evaluate(program)
-        gradient = (Gradient if stage.is_first else LastStage)(program, weights, model.scale, model.scaler)
+        gradient = (Gradient if stage.is_first else LastStage)(program, weights, model.scaling)
     else:
         forward, evaluation = StageForward(cells).set_train(), StageForward(cells)
         gradient = StageBackward(cells, weights, is_first=stage.is_first)

@@ -17,7 +17,7 @@ from workers.common.messages.reason import Reason
 from workers.common.wire.activity import Activity
 from workers.compute.cells.graphs import get_dynamic_inputs
 from workers.compute.device.arrays import make_tensor, read_tensor, view_tensor, wait_for
-from workers.compute.engine.executor import BackwardResult, MicroBatch
+from workers.compute.engine.executor import BackwardResult, MicroBatch, restore_scale
 from workers.compute.engine.model import Model
 from workers.compute.engine.side_effects import SideEffectGuard, refuse_constant_noise
 from workers.compute.graph.partition import Stage, make_dummy_tensor
@@ -81,13 +81,15 @@ class GraphExecutor:
             batch.on_launched()
             for name, value in model.read_buffer_updates(graphs.parameters, before, batch.samples):
                 batch.accumulate(name, value)
+        divisor = model.find_divisor(float(read_tensor(weight))) if graphs.stage.is_last else batch.divisor
         for parameter, gradient in zip(graphs.weights, gradients, strict=True):
             if parameter.name in model.slots:
-                batch.accumulate(parameter.name, view_tensor(gradient))
+                batch.accumulate(parameter.name, restore_scale(view_tensor(gradient), divisor))
         boundary = None if graphs.stage.is_first else read_tensor(of_inputs[0][0])
         if not graphs.stage.is_last:
             return BackwardResult(boundary)
-        return BackwardResult(boundary, float(read_tensor(loss)) / model.loss_scale, float(read_tensor(weight)))
+        total = float(read_tensor(loss)) * divisor / model.loss_scale
+        return BackwardResult(boundary, total, float(read_tensor(weight)))
 
     def evaluate(self, batch: MicroBatch, run: int, received: Array | None) -> Array:
         """See Executor.evaluate."""

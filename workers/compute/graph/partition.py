@@ -136,7 +136,7 @@ def make_last_stage_runner(
     name, cell = [*chain_of(program, "layout.stages").items()][-1]
     own = {id(item) for item in cell.get_parameters()}
     graph = LastStage(
-        replace(program, network=CellSequence({name: cell})), [item for item in weights if id(item) in own], 1.0
+        replace(program, network=CellSequence({name: cell})), [item for item in weights if id(item) in own]
     )
     graph.set_train()
     given = [make_tensor(array) for array in batch]

@@ -15,6 +15,7 @@ from workers.common.wire.progress import STARTUP
 from workers.common.wire.protocol import Work
 from workers.compute.blocks.construction import BlockProgram
 from workers.compute.checks.loss_check import SUM, is_sum_by_name, refuse_two_losses
+from workers.compute.checks.probe import mark_corrections
 from workers.compute.engine.evaluation import batches_of_each_size, check_sums
 from workers.compute.engine.notes import describe_fallbacks
 from workers.compute.loading.building import refuse_free_gradients
@@ -104,4 +105,4 @@ class BlockPartitioner:
     def _probe(self, prepared: Prepared, page: ActivityPage) -> dict[str, str]:
         """Return digests that do not depend on the layout."""
         update = probe_optimizer(self.program.optimizers, lambda: prepared.step.model.reseed(self._work.seed, 0, -1))
-        return {"gradient": self.program.traced.digest, "result": update}
+        return mark_corrections({"gradient": self.program.traced.digest, "result": update}, prepared.step.model)

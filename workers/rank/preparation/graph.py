@@ -11,7 +11,7 @@ from workers.common.wire.activity import ActivityPage
 from workers.common.wire.protocol import Work
 from workers.compute.cells.precision import add_boundary_casts
 from workers.compute.checks.loss_check import check_loss
-from workers.compute.checks.probe import probe
+from workers.compute.checks.probe import mark_corrections, probe
 from workers.compute.engine.side_effects import describe_python_state, read_numeric_attributes
 from workers.compute.graph.construction import create_graph_executor, plan_stages
 from workers.compute.loading.building import refuse_free_gradients
@@ -77,4 +77,4 @@ def probe_graphs(
         prepared.notes.extend(describe_python_state(attributes, read_numeric_attributes(network)))
         if checks_loss:
             prepared.notes.extend(note for note in check_loss(step, prepared.state) if note)
-    return digests
+    return mark_corrections(digests, step.model)
