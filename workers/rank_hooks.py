@@ -19,7 +19,7 @@ def _require_rank(*arguments: object) -> NoReturn:
 
 @dataclass(slots=True, eq=False)
 class RankHooks:
-    """Injected by workers/compute/loading/building.py, so that importing `Context` does not import MindSpore."""
+    """Injected by workers/compute/loading/context.py, so that importing `Context` does not import MindSpore."""
 
     steps: int | None = None
     """The job's total steps. With `epochs`, the rank sets it once it knows the dataset."""

@@ -22,7 +22,8 @@ from workers.common.wire.protocol import Layout, Precision
 from workers.compute.engine.step import Step
 from workers.compute.graph.construction import create_graph_executor
 from workers.compute.graph.partition import WHOLE
-from workers.compute.loading.building import refuse_lambdas, seed_everything
+from workers.compute.loading.building import refuse_lambdas
+from workers.compute.loading.context import seed_everything
 from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.conformance.recorder import Inventory
 from workers.data.feed import Feed

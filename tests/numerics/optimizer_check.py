@@ -22,7 +22,7 @@ from workers.common.messages.reason import Reason, kinds_in
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.protocol import Layout
 from workers.compute.device.runtime import choose_device
-from workers.compute.loading.building import load
+from workers.compute.loading.context import load
 from workers.compute.optimizers.adamw import AdamW
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
 from workers.numerics.optimizer_state import map_stored_tensors

@@ -26,7 +26,8 @@ import sys
 
 def main():
     from pathlib import Path
-    from workers.compute.loading.building import load, with_samples
+    from workers.compute.loading.building import with_samples
+    from workers.compute.loading.context import load
     from workers.program import Program
     build = load("program:build", Path(sys.argv[1]))
     assert [getattr(part, "__module__", part) for part in build(None)] == [
@@ -54,7 +55,7 @@ def build(ctx: Context):
 LOADED = """
 import sys
 from pathlib import Path
-from workers.compute.loading.building import load
+from workers.compute.loading.context import load
 from workers.program import Context
 assert load("program:build", Path(sys.argv[1])).__annotations__ == {"ctx": Context}
 """

@@ -1,92 +1,22 @@
-"""Program loading: imports the user's module, calls `build` with seeded RNGs, and validates the result."""
+"""Program loading: calls `build`, validates the result, and adapts its datasets."""
 
-import importlib
-import random
-import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import partial
-from pathlib import Path
 from typing import Any
 
-import numpy as np
-
-from workers.common.errors import ProgramError, StorageError
+from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.protocol import Layout, Work
-from workers.compute.cells.compact import request_compact
-from workers.compute.device.transfer import configure_transfer
-from workers.compute.internals.transforms import seed_transforms
-from workers.compute.loading.user_modules import apply_python_path, prioritize_user_modules
-from workers.compute.operators.fused import OperatorSelector
-from workers.compute.operators.grouped import GroupedLinear
-from workers.compute.optimizers.adamw import AdamW
-from workers.compute.tensor_parallel import vocabulary
-from workers.data.cache import digest_files
+from workers.compute.loading.context import call_build
 from workers.data.dataset import as_indexable
-from workers.data.seeding import install_seeding
-from workers.data.user_cache import open_user_cache
-from workers.program import Context, Program
+from workers.program import Program
 from workers.rank_hooks import RankHooks
-from workers.text import loader
-from workers.weights.pretrained.binding import bind_weight
-from workers.weights.pretrained.hub import ModelSource
-
-
-def load(entry: str, code: Path) -> Callable[[Context], Any]:
-    """Import `module:function` from the code folder. Raise ProgramError on failure."""
-    module_name, _, function = entry.partition(":")
-    prioritize_user_modules(code)
-    apply_python_path(code)
-    sys.path.insert(0, str(code))
-    try:
-        module = importlib.import_module(module_name)
-    except Exception as error:
-        raise ProgramError(Reason.of("refused_import", name=repr(entry), why=repr(error))) from error
-    found = getattr(module, function, None)
-    if not callable(found):
-        raise ProgramError(Reason.of("refused_function", module=repr(module_name), function=repr(function)))
-    return found  # type: ignore[no-any-return]
-
-
-def seed_everything(seed: int) -> None:
-    """Seed the generators that a user's build may draw initial values from."""
-    import mindspore as ms
-
-    random.seed(seed)
-    np.random.seed(seed % (1 << 32))
-    ms.set_seed(seed % (1 << 31))
 
 
 def build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Program, RankHooks]:
-    """Import and call the user's `build`. Raise ProgramError from any exception that it raises."""
-    entry, code = work.entry, Path(work.code)
-    models = ModelSource(work.hub, code.absolute(), open_job_storage(work.storage), work.job)
-    operators = OperatorSelector(work.precision.compute)
-    hooks = RankHooks(
-        steps=work.steps, data_paths=work.data_paths, make_sum=make_sum, make_adamw=AdamW, bind_weight=bind_weight,
-        digest_files=digest_files, open_cache=partial(open_user_cache, code), fetch_model=models.fetch,
-        make_attention=operators.create_attention, select_rms_norm=operators.select_rms_norm, notes=operators.notes,
-        numeric_class=operators.numeric_class, vocabulary=vocabulary, text_loader=loader,
-        make_grouped_linear=GroupedLinear, request_compact=request_compact,
-    )  # fmt: skip
-    configure_transfer()
-    install_seeding(hooks.aside)
-    seed_transforms()
-    seed_everything(work.seed)  # the module may sample when it is imported
-    function = load(entry, code)
-    seed_everything(work.seed)
-    try:
-        program = function(Context(work.seed, work.params, code, hooks, work.shards * work.shard_batch))
-    except StorageError:
-        raise  # not the program's fault
-    except Exception as error:
-        raise ProgramError(Reason.of("refused_raised", entry=entry, type=type(error).__name__, why=error)) from error
-    if not isinstance(program, Program):
-        raise ProgramError(Reason.of("refused_returned", entry=entry, type=type(program).__name__))
+    """Return the user's program, ready for training. Raise ProgramError from any exception that `build` raises."""
+    program, hooks = call_build(work, make_sum)
     refuse_lambdas(program)
-    hooks.build_metrics = hooks.take_metrics()
     return with_samples(program), hooks
 
 
