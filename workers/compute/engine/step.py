@@ -28,6 +28,7 @@ from workers.compute.engine.accumulation import DeviceAccumulator, GradientAccum
 from workers.compute.engine.executor import BackwardResult, Executor, MicroBatch
 from workers.data.feed import Feed
 from workers.data.prefetch.loader import Loader
+from workers.numerics.anomalies import list_non_finite
 from workers.numerics.clipping import compute_clip_factor, compute_norm, overflows, square_sum
 from workers.numerics.digests import NON_FINITE
 from workers.numerics.flat_buffer import Floats
@@ -420,7 +421,9 @@ class Step:
         _, step, shard = batch.key
         ids, tokens = ids_digest(self.sampling.ids(step, shard)), self._count_tokens(batch)
         metrics = self._hooks.take_metrics(is_first=(step, shard) == (0, 0))
-        return ShardRecord(shard, batch.samples, result.loss, result.weight, ids, metrics, tokens)
+        is_scaled = self.model.scaler is not None
+        columns = list_non_finite(batch.arrays, self.model.precision.compute, result.loss) if is_scaled else ()
+        return ShardRecord(shard, batch.samples, result.loss, result.weight, ids, metrics, tokens, columns)
 
     def _count_tokens(self, batch: MicroBatch) -> int | None:
         count_tokens = self.model.program.count_tokens
