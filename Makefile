@@ -8,17 +8,22 @@ TOOLS := .tools
 SHELL := /bin/bash
 # Folders without quick tests, skipped because importing MindSpore and MLflow takes seconds.
 SLOW_IMPORTS := tests/numerics tests/e2e tests/nodes
-HEAVY := mindspore or ray or slow or postgres or browser
-LONG := cluster or release or endurance or arm
-# Starts the slowest files first; see tests/conftest.py.
+# `make check`, the rest of `make test`, and `make test-mechanisms` divide the tests of CI by their markers.
+RANKS := mindspore or ray or cluster or release
+SLOW := slow or postgres or browser
+NOT_CI := endurance or arm
+# Starts the slowest files first; see tests/durations.py.
 BY_FILE := --dist loadfile --no-loadscope-reorder --durations=25
 SAMPLE := --sample
+# Tests with a service wait for about half of their time, so there are more workers than cores.
+TEST_WORKERS ?= 3
+MECHANISM_WORKERS ?= 4
 .DEFAULT_GOAL := help
 # Without bytecode caching, hundreds of test processes would each recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
 help: ## list the targets
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/  make \1\t\2/' | expand -t 18
+	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/  make \1\t\2/' | expand -t 24
 
 setup: $(STAMP) ## install the locked requirements into .venv (1.2 GB download, 4.2 GB on disk); PYTHON=python3.12 selects the Python
 ifeq ($(origin PYTHON),command line)
@@ -59,7 +64,7 @@ $(DOCS_VENV)/.installed: deploy/docs.txt
 demo: setup ## kill a rank, rescale twice, and compare the weights with an uninterrupted run
 	PYTHONPATH=. $(BIN)/python examples/demo.py
 
-check: setup ## check formatting, lint, types and import contracts, and run the quick tests
+check: setup ## check formatting, lint, types and import contracts, and run the quick tests (limit: 1 minute)
 	@$(MAKE) --no-print-directory --jobs 2 --output-sync=target lint quick
 
 lint:
@@ -68,7 +73,7 @@ lint:
 	$(BIN)/mypy
 
 quick:
-	$(BIN)/pytest -q $(SAMPLE) -n logical --dist worksteal -m "not ($(HEAVY) or $(LONG))" $(SLOW_IMPORTS:%=--ignore=%)
+	$(BIN)/pytest -q $(SAMPLE) -n logical --dist worksteal -m "not ($(SLOW) or $(RANKS) or claim or $(NOT_CI))" $(SLOW_IMPORTS:%=--ignore=%)
 
 one: setup ## run selected tests: make one T="tests/unit/service/test_regroup.py -k second"
 	$(BIN)/pytest -q $(T)
@@ -98,14 +103,15 @@ micromamba create --quiet --yes --always-copy --override-channels -c conda-forge
 @touch $@
 endef
 
-test: system check ## run the checks and the test suite
-	$(BIN)/pytest -q $(SAMPLE) -n 3 $(BY_FILE) -m "($(HEAVY)) and not ($(LONG))"
+test: system check ## run the checks, the fast tests, and a real run for each claim of the README (limit: 15 minutes)
+	$(BIN)/pytest -q $(SAMPLE) -n $(TEST_WORKERS) $(BY_FILE) -m "(claim or ($(SLOW)) and not ($(RANKS))) and not ($(NOT_CI))"
 
-test-cluster: system setup ## test node loss, partitions, S3, upgrades and the tutorial; needs root and the Git history
-	$(BIN)/pytest -q $(SAMPLE) -n 2 $(BY_FILE) -m "(cluster or release) and not endurance"
+test-mechanisms: system setup ## run the other tests with real ranks; needs root and the Git history (limit, with make test: 35 minutes)
+	@test $$(id -u) = 0 || { echo "the node and isolation tests need root; run make test-mechanisms as root"; exit 2; }
+	$(BIN)/pytest -q $(SAMPLE) -n $(MECHANISM_WORKERS) $(BY_FILE) -m "($(RANKS)) and not (claim or $(NOT_CI))"
 
-test-all: ## run the tests of CI with every case instead of a sample
-	@$(MAKE) --no-print-directory SAMPLE= test test-cluster
+test-all: ## run make test and make test-mechanisms with every case instead of a sample
+	@$(MAKE) --no-print-directory SAMPLE= test test-mechanisms
 
 test-release: system setup ## check that this tree resumes the jobs of release 0.2.0 and reproduces its weights; needs the Git history
 	$(BIN)/pytest -q --durations=5 -m release tests/migrations tests/e2e/test_upgrade.py
@@ -137,4 +143,4 @@ fmt: setup ## format the code and fix lint errors
 clean: ## remove the environments, the documentation site and caches
 	rm -rf $(VENV) $(DOCS_VENV) $(TOOLS) site .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
-.PHONY: help setup package lock docs demo check lint quick one system tools test test-cluster test-all test-release test-arm endurance bench fmt clean
+.PHONY: help setup package lock docs demo check lint quick one system tools test test-mechanisms test-all test-release test-arm endurance bench fmt clean

@@ -1,15 +1,14 @@
-"""Shared pytest configuration: a lazily started PostgreSQL server per session, and the order of test files."""
+"""Shared pytest configuration: the selection and order of tests, and a lazily started PostgreSQL server."""
 
 import gc
-import json
 import os
-from collections import Counter
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from service.proxies import bypass_proxies
+from tests.claims import CLAIM_TESTS, list_selectors
+from tests.durations import DurationRecorder, get_file, order_files, read_durations
 from tests.postgres import Postgres, running
 from tests.sampling import SEED_VARIABLE, find_omitted, session_seed
 
@@ -18,37 +17,19 @@ os.environ.update(bypass_proxies(os.environ))
 # The conformance check would add a process to each of several hundred jobs. tests/conformance turns it on.
 os.environ.setdefault("MUSTER_CONFORMANCE", "off")
 
-DURATIONS = Path(__file__).with_name("durations.json")
-"""The seconds that each slow test took, as written by `pytest --record-durations`."""
-MIN_RECORDED_SECONDS = 3
-
-
-class DurationRecorder:
-    """Updates the recorded durations of the tests that ran, and drops those of deleted files."""
-
-    def __init__(self):
-        self._seconds = Counter()
-
-    def pytest_runtest_logreport(self, report):
-        self._seconds[report.nodeid] += report.duration
-
-    def pytest_sessionfinish(self, session):
-        kept = {
-            test: round(seconds)
-            for test, seconds in (json.loads(DURATIONS.read_text()) | dict(self._seconds)).items()
-            if seconds >= MIN_RECORDED_SECONDS and (session.config.rootpath / test.partition("::")[0]).exists()
-        }
-        DURATIONS.write_text(json.dumps(kept, indent=0, sort_keys=True) + "\n")
+SLOW_FOLDERS = ("tests/numerics/", "tests/e2e/", "tests/nodes/")
+"""`make check` does not collect these, because importing MindSpore and MLflow takes seconds."""
+RECORDED = read_durations()
 
 
 def pytest_addoption(parser):
-    parser.addoption("--record-durations", action="store_true", help="update tests/durations.json")
+    parser.addoption("--record-durations", action="store_true", help="update tests/durations.json, and summarize it")
     parser.addoption("--sample", action="store_true", help="run only a sample of the cases marked `sample`")
 
 
 def pytest_configure(config):
     session_seed()  # before xdist starts its workers, which inherit the seed
-    if config.getoption("record_durations") and not hasattr(config, "workerinput"):
+    if config.getoption("record_durations"):
         config.pluginmanager.register(DurationRecorder())
 
 
@@ -70,6 +51,14 @@ def pytest_collection():
         gc.enable()
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Add the markers that follow from tests/claims.py and tests/durations.json, before `-m` reads them."""
+    if list_selectors(item.nodeid) & CLAIM_TESTS:
+        item.add_marker("claim")
+    if item.nodeid in RECORDED or item.nodeid.startswith(SLOW_FOLDERS):
+        item.add_marker("slow")
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Sample the cases that `-m` and `-k` left, and order them."""
@@ -77,18 +66,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         omitted = set(find_omitted(items, session_seed()))
         config.hook.pytest_deselected(items=list(omitted))
         items[:] = [item for item in items if item not in omitted]
-    order_tests(items)
-
-
-def order_tests(items: list[pytest.Item]) -> None:
-    """Run the end-to-end tests first, so that their service can shut down.
-
-    Within each group, the slowest files start first, so that all workers finish at about the same time.
-    """
-    recorded, seconds = json.loads(DURATIONS.read_text()), Counter()
-    for item in items:
-        seconds[item.path] += recorded.get(item.nodeid, 0)
-    items.sort(key=lambda item: (item.path.parent.name != "e2e", -seconds[item.path], item.path))
+    files = order_files({item.nodeid: RECORDED.get(item.nodeid, 0) for item in items})
+    items.sort(key=lambda item: files.index(get_file(item.nodeid)))
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -8,6 +8,8 @@ from api.client import MusterError
 from tests.e2e.jobs import ONE, closed
 from tests.eventually import eventually
 
+pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
+
 
 def test_a_paused_job_outlives_its_deleted_source(muster, tmp_path):
     client = muster.client

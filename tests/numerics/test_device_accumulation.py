@@ -15,7 +15,7 @@ from workers.numerics.flat_buffer import lay_out, merged
 from workers.numerics.reduction import combine_below, cover
 from workers.numerics.rounding import rounded
 
-pytestmark = pytest.mark.mindspore
+pytestmark = pytest.mark.slow
 LAYOUT = lay_out([("plain", "gradient", (7, 13)), ("half", "rounded", (33,)), ("peak", "max", ())])
 ON_DEVICE = frozenset({"gradient", "rounded"})
 TINY = np.finfo(np.float32).tiny

@@ -7,7 +7,7 @@ import pytest
 
 from workers.compute.optimizers.eager.fingerprint import Fingerprint
 
-pytestmark = pytest.mark.mindspore
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("kind", [float, np.float32, np.float64])

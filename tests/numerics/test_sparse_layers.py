@@ -16,7 +16,7 @@ from workers.recipes.finetune.models.config import ExpertsConfig
 from workers.recipes.finetune.models.delta_net import RESET, DeltaRule
 from workers.recipes.finetune.models.experts import Router, measure_load, round_rows, sort_choices
 
-pytestmark = pytest.mark.mindspore
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("is_copying", [False, True])

@@ -16,7 +16,7 @@ from workers.compute.device.runtime import is_graph_mode, set_graph_mode
 from workers.compute.internals import autograd
 from workers.compute.optimizers.memory import watch_access
 
-pytestmark = pytest.mark.mindspore
+pytestmark = pytest.mark.slow
 PIECE_BYTES = 1 << 19
 
 

@@ -10,7 +10,7 @@ from tests.messages import pattern
 from workers.common.errors import ProgramError
 from workers.compute.tensor_parallel.vocabulary import VocabCrossEntropy, VocabEmbedding, create_tables
 
-pytestmark = pytest.mark.mindspore
+pytestmark = pytest.mark.slow
 IDS = np.array([[0, 2, 3, 3], [6, 7, 10, 0]])
 
 
