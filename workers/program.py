@@ -39,7 +39,8 @@ class Evaluation:
 
     Without `names` and `sums`, the only metric is the program's loss: its total sum divided by its total weight.
 
-    `collate(items)` forms the evaluation's batches. It defaults to the program's `collate`.
+    `collate(items)` forms the evaluation's batches. It defaults to the program's `collate`, which is kept from mixing
+    samples at random.
     """
 
     dataset: Any

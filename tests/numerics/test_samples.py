@@ -179,7 +179,7 @@ def test_a_pipeline_gives_the_samples_that_mindspore_gives(tmp_path: Path) -> No
             assert np.array_equal(array, wanted), name
 
 
-def test_pipeline_combinators_and_splits_are_respected(tmp_path: Path) -> None:
+def test_random_image_operators_are_reproducible(tmp_path: Path) -> None:
     import mindspore.dataset as ds
     from mindspore.dataset import vision
 
@@ -189,12 +189,6 @@ def test_pipeline_combinators_and_splits_are_respected(tmp_path: Path) -> None:
         lambda: feed(ds.ImageFolderDataset(str(tmp_path / "pictures")).map(random_ones, "image").batch(8))
     )
     assert pictures[0].shape == (160, 3, 4, 4)
-    few, many = (feed(part.batch(2)).fetch(np.arange(2), 0).arrays[0] for part in
-                 ds.NumpySlicesDataset(Y, ["y"]).split([0.2, 0.8]))  # fmt: skip
-    assert not set(few) & set(many)
-    first, rest = (ds.NumpySlicesDataset(Y, ["y"]) for _ in range(2))
-    parts = [feed(part) for part in (first.take(5), rest.skip(5))]
-    assert sorted(np.concatenate([part.fetch(np.arange(part.length), 0).arrays[0] for part in parts])) == Y.tolist()
 
 
 def test_pipeline_without_random_access_is_refused_with_a_remedy() -> None:
@@ -209,11 +203,10 @@ def test_pipeline_without_random_access_is_refused_with_a_remedy() -> None:
     refused: dict[str, Make] = {
         r"list\(generator\(\)\)": lambda: ds.GeneratorDataset(one_by_one, ["x"]),
         "SubsetSampler": lambda: rows().filter(lambda y: y > 3, ["y"]),
-        pattern("refused_repeat"): lambda: rows().repeat(3),
+        pattern("refused_repeat"): lambda: rows().repeat(),
         pattern("refused_after_batch"): lambda: rows().batch(3).map(lambda x: x, ["x"]),
         r"collate\(items\)": lambda: rows().batch(3, per_batch_map=lambda x, y, _: (x, y), input_columns=["x", "y"]),
         pattern("refused_sharded"): lambda: rows(num_shards=2, shard_id=0),
-        "WeightedRandomSampler": lambda: rows(sampler=ds.WeightedRandomSampler([1.0] * 20, 5)),
     }
     for words, make in refused.items():
         with pytest.raises(ProgramError, match=words):

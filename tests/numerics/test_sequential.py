@@ -59,9 +59,10 @@ def test_tfrecords_are_keyed_by_their_schema(tmp_path):
         assert_same_rows(ds.TFRecordDataset(str(tmp_path / "rows"), schema, **SERIAL))
 
 
-def test_shuffled_skip_keeps_its_samples(tmp_path, monkeypatch):
+def test_shuffled_skip_in_an_evaluation_keeps_its_samples(tmp_path, monkeypatch):
     monkeypatch.setattr(order, "MIN_MAPPED_SAMPLES", 8)
     (tmp_path / "lines").write_text("\n".join(map(str, range(37))))
-    rest = pipeline.read(ds.TextFileDataset(str(tmp_path / "lines")).skip(5))
+    rest = pipeline.Pipeline(ds.TextFileDataset(str(tmp_path / "lines")).skip(5))
+    rest.configure(shuffle=True, is_evaluation=True)
     expected = np.random.Generator(np.random.Philox(key=37)).permutation(37)[5:]
     assert [int(rest[index]) for index in range(len(rest))] == expected.tolist()

@@ -4,8 +4,10 @@ Unnamed columns keep their order. Named columns are matched to the parameters of
 the label and comes last.
 """
 
+import dis
 import inspect
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -16,29 +18,68 @@ from workers.numerics.state import Array
 
 NUMBERS = "biufcV"
 """The kinds of numpy types that a network can take; bfloat16 has the kind V."""
+LABEL_NAMES = frozenset({"label", "labels", "target", "targets", "y"})
+"""The columns that are taken for the label without a note."""
 
 
-def get_argument_names(network: Any) -> tuple[str, ...]:
-    """Return the names of the positional parameters of the network's `construct`."""
+@dataclass(frozen=True, slots=True)
+class Signature:
+    """The arguments that named columns are matched to."""
+
+    positional: tuple[str, ...]
+    keyword_only: tuple[str, ...]
+    reads_kwargs: bool
+    has_label: bool
+    """Whether a separate loss takes the last column."""
+
+
+def read_signature(network: Any, *, has_label: bool) -> Signature:
+    """Return the parameters of the network's `construct`."""
     construct = getattr(network, "construct", None)
-    if construct is None:
-        return ()
-    plain = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
-    return tuple(name for name, each in inspect.signature(construct).parameters.items() if each.kind in plain)
+    parameters = [] if construct is None else list(inspect.signature(construct).parameters.values())
+    kinds = inspect.Parameter
+
+    def list_names(*wanted: object) -> tuple[str, ...]:
+        return tuple(each.name for each in parameters if each.kind in wanted)
+
+    reads_kwargs = any(_reads_variable(construct, name) for name in list_names(kinds.VAR_KEYWORD))
+    positional = list_names(kinds.POSITIONAL_ONLY, kinds.POSITIONAL_OR_KEYWORD)
+    return Signature(positional, list_names(kinds.KEYWORD_ONLY), reads_kwargs, has_label)
 
 
-def order_columns(parts: Mapping[str, Any], takes: Sequence[str], has_label: bool) -> tuple[Any, ...]:
-    """Order named columns by the network's arguments, with the label last and unused string columns dropped.
+def _reads_variable(function: Any, name: str) -> bool:
+    code = getattr(inspect.unwrap(function), "__code__", None)
+    if code is None:
+        return True
+    loaded = (each.argval for each in dis.get_instructions(code) if each.opname.startswith("LOAD_FAST"))
+    return name in code.co_cellvars or any(name in (each if isinstance(each, tuple) else (each,)) for each in loaded)
 
-    Raises ProgramError if the label is ambiguous.
+
+def match_columns(columns: Mapping[str, Any], signature: Signature) -> tuple[list[str], list[Reason]]:
+    """Return the names of the columns in the network's order with the label last, and notes about any guess.
+
+    Raises ProgramError if the label is ambiguous, or if the network would miss a column that it takes by keyword.
     """
-    named = [name for name in takes if name in parts]
+    takes = signature.positional
+    named = [name for name in takes if name in columns]
+    rest = [name for name, column in columns.items() if name not in named and not _is_text(column)]
+    keywords = [name for name in rest if name in signature.keyword_only]
+    is_passed_in_order = not named and len(takes) >= len(rest) - signature.has_label
+    if signature.reads_kwargs and len(rest) > signature.has_label and not is_passed_in_order:
+        keywords = keywords or rest
+    if keywords:
+        raise ProgramError(Reason.of("refused_keyword_columns", columns=", ".join(keywords)))
+    arguments = {"parts": ", ".join(map(str, columns)), "takes": ", ".join(takes)}
     if not named:
-        return tuple(parts.values())
-    rest = [name for name, part in parts.items() if has_label and name not in named and not _is_text(part)]
-    if named != list(takes[: len(named)]) or len(rest) > 1:
-        raise ProgramError(Reason.of("refused_parts", parts=", ".join(parts), takes=", ".join(takes)))
-    return tuple(parts[name] for name in (*named, *rest))
+        is_ambiguous = len(takes) > 1 or (signature.has_label and list(columns)[-1] not in LABEL_NAMES)
+        return list(columns), [Reason.of("note_columns_in_order", **arguments)] * is_ambiguous
+    labels = rest if signature.has_label else []
+    if named != list(takes[: len(named)]) or len(labels) > 1:
+        raise ProgramError(Reason.of("refused_parts", **arguments))
+    notes = [Reason.of("note_label_column", column=name) for name in labels if name not in LABEL_NAMES]
+    if unused := [str(name) for name in columns if name not in (*named, *labels)]:
+        notes.append(Reason.of("note_unused_columns", columns=", ".join(unused), takes=arguments["takes"]))
+    return [*named, *labels], notes
 
 
 def _is_text(part: Any) -> bool:
@@ -46,13 +87,16 @@ def _is_text(part: Any) -> bool:
     return isinstance(first, str | bytes) or getattr(first, "dtype", np.dtype(int)).kind in "OUS"
 
 
-def stack(items: Sequence[Any], takes: Sequence[str], has_label: bool) -> tuple[Array, ...]:
-    """Stack equally shaped samples column by column. This is the default `collate`."""
+def transpose(items: Sequence[Any]) -> Any:
+    """Return samples as columns: a dict of lists if the samples are dicts, and otherwise a tuple of lists."""
     if isinstance(items[0], Mapping):
-        columns = order_columns({name: [item[name] for item in items] for name in items[0]}, takes, has_label)
-    else:
-        rows = [item if isinstance(item, tuple | list) else (item,) for item in items]
-        columns = tuple([row[part] for row in rows] for part in range(len(rows[0])))
+        return {name: [item[name] for item in items] for name in items[0]}
+    rows = [item if isinstance(item, tuple | list) else (item,) for item in items]
+    return tuple([row[part] for row in rows] for part in range(len(rows[0])))
+
+
+def stack(columns: Sequence[Sequence[Any]]) -> tuple[Array, ...]:
+    """Stack the equally shaped values of each column. This is the default `collate`."""
     return tuple(_stacked(column, place) for place, column in enumerate(columns))
 
 

@@ -55,9 +55,9 @@ def as_indexable(dataset: Any) -> Any:
         return dataset
     pipelines = sys.modules.get("mindspore.dataset")
     if pipelines is not None and isinstance(dataset, pipelines.Dataset):
-        from .pipeline import read  # relative, since the program may have a `workers` of its own
+        from .pipeline import Pipeline  # relative, since the program may have a `workers` of its own
 
-        return read(dataset)
+        return Pipeline(dataset)
     if isinstance(dataset, Mapping):
         if not dataset or not all(isinstance(part, list) or _is_column(part) for part in dataset.values()):
             raise ProgramError(Reason.of("refused_dataset", what=Reason.of("dataset_dict")))
@@ -72,6 +72,12 @@ def as_indexable(dataset: Any) -> Any:
         )
         raise ProgramError(Reason.of("refused_dataset", what=what))
     return dataset
+
+
+def is_pipeline(dataset: Any) -> bool:
+    """Return whether `as_indexable` has made this of a mindspore.dataset, without importing MindSpore."""
+    module = sys.modules.get(f"{__package__}.pipeline")
+    return module is not None and isinstance(dataset, module.Pipeline)
 
 
 def _is_column(part: Any) -> bool:

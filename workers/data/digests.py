@@ -10,7 +10,7 @@ import xxhash
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.data.dataset import Columns
+from workers.data.dataset import Columns, is_pipeline
 from workers.data.feed import Feed
 
 SEEDED_ITEMS = 64
@@ -26,6 +26,10 @@ def data_digest(feed: Feed, seed: int) -> str:
     for index in drawn.tolist():
         total.update(f"{index}|".encode())
         _fold(total, feed.sample(index))
+    if is_pipeline(feed.dataset) and feed.dataset.is_drawn_per_epoch:
+        _fold(
+            total, feed.name_rows(drawn.tolist(), 1)
+        )  # ranks that agree on the first epoch may still draw differently
     return total.hexdigest()
 
 

@@ -3,7 +3,7 @@
 Each batch carries the ids that were actually read, from which the sample ledger is computed.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -11,8 +11,8 @@ import numpy as np
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.data.collate import get_argument_names, order_columns, stack
-from workers.data.dataset import Columns, as_indexable
+from workers.data.collate import match_columns, read_signature, stack, transpose
+from workers.data.dataset import Columns, as_indexable, is_pipeline
 from workers.data.seeding import GENERATOR_MONITOR, seed_sample
 from workers.numerics.flat_buffer import aligned_empty
 from workers.numerics.sampling import Ids
@@ -54,7 +54,9 @@ class Feed:
         self._transform = program.transform if training else None
         own_collate = None if training or program.evaluate is None else program.evaluate.collate
         self._collate = own_collate or program.collate
-        self._takes = (get_argument_names(program.network), program.loss is not None)
+        self._signature = read_signature(program.network, has_label=program.loss is not None)
+        self.column_notes: list[Reason] | None = None
+        """How named columns were matched to the network's arguments. None until a batch has been read."""
         self._seed = seed
         self._first: tuple[Ids, int, tuple[Array, ...]] | None = None
         self.length = len(self.dataset)
@@ -98,12 +100,10 @@ class Feed:
         return self.dataset[index]
 
     def _read(self, ids: Ids, epoch: int) -> LoadedBatch:
-        if hasattr(self.dataset, "read_ahead"):
-            self.dataset.read_ahead(ids)
         indices = ids.tolist()
-        items = [self._item(index, epoch) for index in indices]
+        items = self.read_items(ids, epoch)
         if self._collate is None:
-            batch = stack(items, *self._takes)
+            batch = stack(self._ordered(transpose(items)))
         else:
             seed_sample(self._seed, epoch, indices[0], len(indices))
             batch = self._ordered(self._collate(items))
@@ -112,9 +112,20 @@ class Feed:
                 raise ProgramError(Reason.of("refused_collated", found=len(array), wanted=len(ids)))
         return LoadedBatch(np.array(indices, np.int64), tuple(to_aligned(np.asarray(array)) for array in batch))
 
-    def _item(self, index: int, epoch: int) -> Any:
+    def read_items(self, ids: Ids, epoch: int) -> list[Any]:
+        """Return samples as `collate` receives them."""
+        samples = self.dataset.select_epoch(epoch) if is_pipeline(self.dataset) else self.dataset
+        if hasattr(samples, "read_ahead"):
+            samples.read_ahead(ids)
+        return [self._item(samples, index, epoch) for index in ids.tolist()]
+
+    def name_rows(self, ids: Sequence[int], epoch: int) -> list[str]:
+        """Return the indices under which the user finds these samples: for a pipeline, the rows of its sources."""
+        return self.dataset.name_rows(ids, epoch) if is_pipeline(self.dataset) else [*map(str, ids)]
+
+    def _item(self, samples: Any, index: int, epoch: int) -> Any:
         seed_sample(self._seed, epoch, index)
-        item = self.dataset[index]
+        item = samples[index]
         if self._transform or self._collate:
             item = copy_sample(item)
         if self._transform is None:
@@ -125,7 +136,9 @@ class Feed:
     def _ordered(self, batch: Any) -> tuple[Any, ...]:
         """Return a batch's columns in the network's argument order."""
         if isinstance(batch, Mapping):
-            return order_columns(batch, *self._takes)
+            names, self.column_notes = match_columns(batch, self._signature)
+            return tuple(batch[name] for name in names)
+        self.column_notes = []
         return tuple(batch) if isinstance(batch, tuple | list) else (batch,)
 
 

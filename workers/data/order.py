@@ -2,13 +2,14 @@
 
 import logging
 import weakref
+from collections.abc import Callable
 from functools import lru_cache, partial
 from pathlib import Path
 
 import numpy as np
 
 from workers.common.errors import StorageError
-from workers.data.cache import Cache, make_key
+from workers.data.cache import Cache, Writer, make_key
 from workers.data.ragged import map_array
 from workers.numerics.sampling import Ids, Sampling, create_shuffler, permutation
 
@@ -28,12 +29,23 @@ def map_permutation(seed: int, epoch: int, length: int) -> Ids:
     """Return the same as `permutation`, from the cache if it is large."""
     if length < MIN_MAPPED_SAMPLES:
         return permutation(seed, epoch, length)
-    key = make_key("order", (seed, epoch, length, np.__version__))
+    key = (seed, epoch, length, np.__version__)
+    return _map_cached(key, partial(_write_permutation, seed, epoch, length), partial(permutation, seed, epoch, length))
+
+
+def map_ids(key: object, length: int, compute: Callable[[], Ids]) -> Ids:
+    """Return the ids that `compute` selects from `length` rows, once per node and key if the rows are many."""
+    if length < MIN_MAPPED_SAMPLES:
+        return compute()
+    return _map_cached(key, lambda folder: (folder / "order").write_bytes(compute().data), compute)
+
+
+def _map_cached(key: object, write: Writer, compute: Callable[[], Ids]) -> Ids:
     try:
-        entry = Cache().open(key, partial(_write_permutation, seed, epoch, length), keep=False)
+        entry = Cache().open(make_key("order", key), write, keep=False)
     except StorageError as error:
         logging.getLogger(__name__).warning("shuffling in memory: %s", error)
-        return permutation(seed, epoch, length)
+        return compute()
     order = map_array(entry.folder / "order", np.int64)
     weakref.finalize(order, entry.release)
     return order

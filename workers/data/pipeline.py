@@ -1,221 +1,139 @@
-"""Random access to the samples of a mindspore.dataset pipeline.
+"""Random access to the samples of a mindspore.dataset pipeline, by epoch and position.
 
-Each sample is read from the source and transformed individually. The pipeline's shuffle and batch operations are
-skipped, because Muster's sampler replaces them. Operations that prevent random access, such as filter, are refused.
+Each sample is read from the sources and transformed individually. The pipeline's batch operation is skipped, because
+the job forms the batches. Operations that prevent random access, such as filter, are refused.
 """
 
-from collections.abc import Callable, Sequence
+from collections import defaultdict
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from functools import cached_property
+from typing import Any
 
 import numpy as np
-from mindspore.dataset.engine import datasets as nodes
+from mindspore.dataset import config
+from mindspore.dataset.engine import datasets as operations
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.data.order import map_permutation
-from workers.data.sources import Row, open_source
+from workers.data.nodes import Rows, SubsetNode
+from workers.data.sources import Source
+from workers.data.structure import Need, Order, Scope, TreeBuilder
 from workers.numerics.sampling import Ids
-
-REFUSED = {
-    "FilterDataset": Reason.of("refused_filter"),
-    "BucketBatchByLengthDataset": Reason.of("refused_buckets"),
-    "PaddedBatchDataset": Reason.of("refused_padded"),
-    "SyncWaitDataset": Reason.of("refused_sync"),
-    "BatchDataset": Reason.of("refused_after_batch"),
-    "RepeatDataset": Reason.of("refused_repeat"),
-}
-
-
-class Rows(Protocol):
-    """Samples by index, each a dict of columns in order."""
-
-    def __len__(self) -> int: ...
-    def read_ahead(self, ids: Ids) -> None:
-        """Prefetch these rows."""
-
-    def row(self, index: int) -> Row:
-        """Return one row."""
 
 
 @dataclass(frozen=True, slots=True)
-class Pipeline:
-    """A pipeline as a dataset. A sample is the tuple of its columns, or the value itself if there is one column."""
+class Epoch:
+    """One epoch of a pipeline. A sample is the tuple of its columns, or the value itself if there is one column."""
 
     rows: Rows
-    drops_remainder: bool
-
-    def __len__(self) -> int:
-        return len(self.rows)
+    number: int
 
     def __getitem__(self, index: int) -> Any:
-        row = tuple(np.asarray(value) for value in self.rows.row(index).values())
+        row = tuple(np.asarray(value) for value in self.rows.row(index, self.number).values())
         return row if len(row) > 1 else row[0]
 
     def read_ahead(self, ids: Ids) -> None:
         """Prefetch these samples. Some sources read a batch as fast as one sample."""
-        self.rows.read_ahead(ids)
+        wanted: dict[Source, list[int]] = defaultdict(list)
+        for index in ids.tolist():
+            for source, row in self.rows.locate(index, self.number):
+                wanted[source].append(row)
+        for source, rows in wanted.items():
+            source.read_ahead(np.array(rows))
 
 
-def read(dataset: Any) -> Pipeline:
-    """Wrap a pipeline for indexed access. Raise ProgramError if it has an unsupported operation."""
-    drops = False
-    while isinstance(dataset, nodes.BatchDataset | nodes.ShuffleDataset) or _is_once(dataset):
-        if isinstance(dataset, nodes.BatchDataset):
-            if dataset.per_batch_map is not None:
-                raise ProgramError(Reason.of("refused_per_batch"))
-            drops = drops or bool(dataset.drop_remainder)
+class Pipeline:
+    """A pipeline as a dataset. Indexing it reads the first epoch."""
+
+    def __init__(self, dataset: Any) -> None:
+        """Keep the dataset seed that `build` has left: reading a sample changes it."""
+        self.original = dataset
+        self._seed = int(config.get_seed())
+        self._shuffle = True
+        self._scope = Scope.EPOCH
+        self._root, self._batches = _strip_batches(dataset)
+        self.drops_remainder = any(getattr(each, "drop_remainder", False) for each in self._batches)
+
+    @cached_property
+    def _builder(self) -> TreeBuilder:
+        return TreeBuilder(self._root, self._seed, self._shuffle)
+
+    @cached_property
+    def _rows(self) -> Rows:
+        count = self._builder.count(self._root)
+        kept = self._count_evaluated(count) if self._scope is Scope.EVALUATION else count
+        shuffled_order = Order.ANY if kept == count else Order.FIXED
+        order = shuffled_order if self._shuffle else Order.EXACT
+        rows = self._builder.build(self._root, Need(order, self._scope))
+        return rows if kept == count else SubsetNode(rows, range(kept))
+
+    def _count_evaluated(self, count: int) -> int:
+        """Return how many rows the pipeline's own batch() keeps. An evaluation is never left empty."""
+        batch = self._batches[0] if self._batches else None
+        if batch is None or not batch.drop_remainder or not isinstance(batch.batch_size, int):
+            return count
+        return count - count % batch.batch_size or count
+
+    def configure(self, *, shuffle: bool, is_evaluation: bool) -> None:
+        """Set the job's `shuffle` and the pipeline's purpose, before any sample is read."""
+        is_batch_order_random = any(isinstance(each, operations.ShuffleDataset) for each in self._batches)
+        if is_batch_order_random and not shuffle and not is_evaluation:
+            raise ProgramError(Reason.of("refused_order", what="batch().shuffle()"))
+        self._shuffle = shuffle
+        self._scope = Scope.EVALUATION if is_evaluation else Scope.EPOCH
+
+    def hold_out(self, evaluation: "Pipeline") -> None:
+        """Treat take() and skip() as a split if the evaluation takes other positions of equally many shuffled rows."""
+        theirs = list(evaluation._builder.list_windows(evaluation._root))
+        for window in self._builder.list_windows(self._root):
+            related = [other for other in theirs if other.total == window.total]
+            if related and not any(map(window.overlaps, related)):
+                self._builder.held_out.add(id(window.operation))
+                self._builder.notes.append(Reason.of("note_held_out", rows=window.total))
+
+    def list_notes(self) -> list[Reason]:
+        """Return what was decided about the pipeline. Raise ProgramError if it is unsupported."""
+        len(self)
+        return self._builder.notes
+
+    @property
+    def is_drawn_per_epoch(self) -> bool:
+        """Whether a position may hold another row in each epoch."""
+        return len(self) > 0 and self._builder.is_drawn_per_epoch
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def __getitem__(self, index: int) -> Any:
+        return self.select_epoch(0)[index]
+
+    def select_epoch(self, epoch: int) -> Epoch:
+        """Return the samples of an epoch."""
+        return Epoch(self._rows, epoch)
+
+    def name_rows(self, ids: Sequence[int], epoch: int) -> list[str]:
+        """Name samples by their row in the source, or as `source:row` if there are several. A zip joins these by +."""
+        sources = list(self._builder.sources.values())
+
+        def name_row(source: Source, row: int) -> str:
+            return f"{sources.index(source)}:{row}" if len(sources) > 1 else str(row)
+
+        return ["+".join(name_row(*place) for place in self._rows.locate(index, epoch)) for index in ids]
+
+
+def _strip_batches(dataset: Any) -> tuple[Any, list[Any]]:
+    """Return the pipeline's rows before batch(), and the operations from there on. Refuse those that change batches."""
+    above = []
+    root, batches = dataset, []
+    while isinstance(dataset, operations.BatchDataset | operations.ShuffleDataset | operations.RepeatDataset):
+        above.append(dataset)
         dataset = dataset.children[0]
-    return Pipeline(_rows(dataset), drops)
-
-
-def _is_once(dataset: Any) -> bool:
-    return isinstance(dataset, nodes.RepeatDataset) and dataset.count == 1
-
-
-def _rows(dataset: Any) -> Rows:
-    name = type(dataset).__name__
-    if name in REFUSED and not _is_once(dataset):
-        raise ProgramError(Reason.of("refused_pipeline", why=REFUSED[name]))
-    below = [_rows(child) for child in dataset.children]
-    match dataset:
-        case nodes.MapDataset():
-            return MapNode(below[0], dataset.operations, dataset.input_columns, dataset.output_columns)
-        case nodes.RenameDataset():
-            return RenameNode(below[0], dict(zip(dataset.input_column_names, dataset.output_column_names, strict=True)))
-        case nodes.ProjectDataset():
-            return RenameNode(below[0], {name: name for name in dataset.columns}, is_all=True)
-        case nodes.TakeDataset() | nodes.SkipDataset():
-            order = _order(dataset.children[0], len(below[0]))
-            count = dataset.count if dataset.count >= 0 else len(order)
-            return SubsetNode(below[0], order[:count] if isinstance(dataset, nodes.TakeDataset) else order[count:])
-        case nodes.ConcatDataset():
-            return ConcatNode(below)
-        case nodes.ZipDataset():
-            return ZipNode(below)
-        case nodes.ShuffleDataset() | nodes.RepeatDataset():
-            return below[0]
-    if below:
-        raise ProgramError(Reason.of("refused_pipeline", why=Reason.of("refused_has", name=name)))
-    source, chosen = open_source(dataset)
-    return source if chosen is None else SubsetNode(source, chosen)
-
-
-def _order(dataset: Any, length: int) -> Ids | range:
-    """Return the sample order for take() and skip(): a fixed permutation if the input is shuffled."""
-    return map_permutation(length, 0, length) if dataset.is_shuffled() else range(length)
-
-
-class UnaryNode:
-    """A pipeline node with one input."""
-
-    def __init__(self, below: Rows) -> None:
-        self.below = below
-
-    def __len__(self) -> int:
-        return len(self.below)
-
-    def read_ahead(self, ids: Ids) -> None:
-        """See Rows."""
-        self.below.read_ahead(ids)
-
-
-class MapNode(UnaryNode):
-    """The node for map()."""
-
-    def __init__(self, below: Rows, operations: Sequence[Callable[..., Any]], inputs: Any, outputs: Any) -> None:
-        super().__init__(below)
-        self.operations, self.inputs, self.outputs = operations, inputs, outputs
-
-    def row(self, index: int) -> Row:
-        """Return the row with some columns put through the operations."""
-        row = self.below.row(index)
-        inputs = self.inputs or list(row)[:1]
-        outputs = self.outputs or inputs
-        values = tuple(row[name] for name in inputs)
-        for operation in self.operations:
-            made = operation(*values)
-            values = made if isinstance(made, tuple) else (made,)
-        if len(values) != len(outputs):
-            raise ProgramError(Reason.of("refused_mapped", count=len(values), columns=", ".join(outputs)))
-        new = dict(zip(outputs, values, strict=True))
-        if len(outputs) != len(inputs):  # MindSpore then puts them before the remaining columns
-            return new | {name: value for name, value in row.items() if name not in inputs and name not in new}
-        places = dict(zip(inputs, outputs, strict=True))
-        return {places.get(name, name): new[places[name]] if name in places else row[name] for name in row}
-
-
-class RenameNode(UnaryNode):
-    """The node for rename() and project()."""
-
-    def __init__(self, below: Rows, names: dict[str, str], is_all: bool = False) -> None:
-        super().__init__(below)
-        self.names, self.is_all = names, is_all
-
-    def row(self, index: int) -> Row:
-        """Return the row with other names, or with these columns alone."""
-        row = self.below.row(index)
-        if self.is_all:
-            return {name: row[name] for name in self.names}
-        return {self.names.get(name, name): value for name, value in row.items()}
-
-
-class SubsetNode(UnaryNode):
-    """The node for take(), skip(), split() and samplers."""
-
-    def __init__(self, below: Rows, ids: Ids | range) -> None:
-        super().__init__(below)
-        self.ids = ids
-
-    def __len__(self) -> int:
-        return len(self.ids)
-
-    def read_ahead(self, ids: Ids) -> None:
-        """See Rows."""
-        self.below.read_ahead(ids + self.ids.start if isinstance(self.ids, range) else self.ids[ids])
-
-    def row(self, index: int) -> Row:
-        """See Rows."""
-        return self.below.row(int(self.ids[index]))
-
-
-class ConcatNode:
-    """The node for concat()."""
-
-    def __init__(self, parts: Sequence[Rows]) -> None:
-        self.parts = parts
-        self.ends = np.cumsum([len(part) for part in parts])
-
-    def __len__(self) -> int:
-        return int(self.ends[-1])
-
-    def read_ahead(self, ids: Ids) -> None:
-        """See Rows."""
-        whose = np.searchsorted(self.ends, ids, side="right")
-        for number in np.unique(whose):  # a pipeline cannot prefetch an empty list
-            part = self.parts[number]
-            part.read_ahead(ids[whose == number] - int(self.ends[number]) + len(part))
-
-    def row(self, index: int) -> Row:
-        """See Rows."""
-        number = int(np.searchsorted(self.ends, index, side="right"))
-        return self.parts[number].row(index - int(self.ends[number]) + len(self.parts[number]))
-
-
-class ZipNode:
-    """The node for zip()."""
-
-    def __init__(self, parts: Sequence[Rows]) -> None:
-        self.parts = parts
-
-    def __len__(self) -> int:
-        return min(map(len, self.parts))
-
-    def read_ahead(self, ids: Ids) -> None:
-        """See Rows."""
-        for part in self.parts:
-            part.read_ahead(ids)
-
-    def row(self, index: int) -> Row:
-        """See Rows."""
-        return {name: value for part in self.parts for name, value in part.row(index).items()}
+        if isinstance(above[-1], operations.BatchDataset):
+            root, batches = dataset, above[::-1]
+    for operation in batches:
+        if getattr(operation, "per_batch_map", None) is not None:
+            raise ProgramError(Reason.of("refused_per_batch"))
+        if isinstance(operation, operations.RepeatDataset) and operation.count != 1:
+            raise ProgramError(Reason.of("refused_pipeline", why=Reason.of("refused_repeat")))
+    return root, batches

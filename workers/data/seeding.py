@@ -8,8 +8,8 @@ import gc
 import random
 import sys
 import tempfile
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from hashlib import blake2b
 from typing import Any
 
@@ -42,6 +42,17 @@ def restore_generators(state: tuple[Any, ...]) -> None:
         sys.modules["mindspore"].set_seed(seed)
     random.setstate(python_state)
     np.random.set_state(numpy_state)
+
+
+@contextmanager
+def preserving_generators() -> Iterator[None]:
+    """Run user code without an effect on the global generators or the program's metrics."""
+    state = capture_generators()
+    try:
+        with GENERATOR_MONITOR.aside():
+            yield
+    finally:
+        restore_generators(state)
 
 
 class GeneratorMonitor:

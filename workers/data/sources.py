@@ -8,15 +8,12 @@ import atexit
 import copy
 import os
 import queue
-import random
 import weakref
 from collections.abc import Iterator, Sequence
-from functools import cache
-from typing import Any
+from typing import Any, Protocol
 
 import mindspore.dataset as ds
 import numpy as np
-from mindspore.dataset import config
 from mindspore.dataset.engine import datasets as nodes
 
 from workers.common.errors import ProgramError
@@ -25,52 +22,32 @@ from workers.data.sequential import SequentialSource
 from workers.numerics.sampling import Ids
 
 Row = dict[str, Any]
-FIXED = (ds.SequentialSampler, ds.RandomSampler, ds.SubsetSampler, ds.SubsetRandomSampler, ds.DistributedSampler)
-"""Samplers that give the same samples in every epoch, in whatever order."""
+LABEL_CHUNK_ROWS = 256
 
 
-def open_source(dataset: Any) -> tuple[Any, Ids | None]:
-    """Return a source's rows and the indices its sampler selects (None: all). Raise ProgramError if unsupported."""
+class Source(Protocol):
+    """The stored rows of a source by index, regardless of its sampler."""
+
+    def __len__(self) -> int: ...
+    def read_ahead(self, ids: Ids) -> None:
+        """Prefetch these rows."""
+
+    def row(self, index: int) -> Row:
+        """Return a copy of one row: a map() function may write into its argument."""
+
+
+def open_source(dataset: Any) -> Source:
+    """Return a source's rows. Raise ProgramError if it is unsupported."""
     if dataset.is_sharded():
         raise ProgramError(Reason.of("refused_sharded"))
     if isinstance(dataset, ds.GeneratorDataset):
-        rows: Any = PythonSource(dataset)
-    elif not isinstance(dataset, nodes.MappableDataset):
-        return SequentialSource(dataset), None
-    else:
-        plain = copy.copy(dataset)
-        plain.sampler, plain.dataset_size = ds.SequentialSampler(), None
-        rows = MindRecordSource(plain) if isinstance(dataset, ds.MindDataset) else FileSource(plain)
-    return rows, _run_samplers(dataset.sampler, len(rows))
-
-
-def _run_samplers(sampler: Any, length: int) -> Ids | None:
-    """Return the indices that the program's samplers choose, found by running them; None if they choose all."""
-    chain = []
-    while sampler is not None:
-        chain.append(sampler)
-        sampler = sampler.get_child()
-    strange = [
-        type(each).__name__ for each in chain if not isinstance(each, FIXED) or getattr(each, "replacement", False)
-    ]
-    if strange:
-        raise ProgramError(Reason.of("refused_sampler", sampler=strange[0]))
-    if all(
-        isinstance(each, ds.RandomSampler | ds.SequentialSampler) and not each.num_samples for each in chain
-    ) and all(not getattr(each, "start_index", 0) for each in chain):
-        return None
-    python_state, numpy_state = random.getstate(), np.random.get_state()
-    config.set_seed(_seed_of_choices())  # it also seeds Python and NumPy, whose states the program still needs
-    random.setstate(python_state)
-    np.random.set_state(numpy_state)
-    numbers = ds.NumpySlicesDataset(np.arange(length), ["index"], sampler=copy.deepcopy(chain[0]))
-    return np.sort([int(row[0]) for row in numbers.create_tuple_iterator(num_epochs=1, output_numpy=True)])
-
-
-@cache
-def _seed_of_choices() -> int:
-    """Return the seed that the program had set: the same at each call, or the parts of a split() would overlap."""
-    return int(config.get_seed())
+        return PythonSource(dataset)
+    if not isinstance(dataset, nodes.MappableDataset):
+        return SequentialSource(dataset)
+    plain = copy.copy(dataset)
+    plain.sampler = ds.SequentialSampler()
+    plain.dataset_size = None
+    return MindRecordSource(plain) if isinstance(dataset, ds.MindDataset) else FileSource(plain)
 
 
 class PythonSource:
@@ -93,7 +70,7 @@ class PythonSource:
         """Return one sample by the names of its columns."""
         item = self.source[index]
         values = item if isinstance(item, tuple | list) else (item,)
-        return dict(zip(self.names, map(np.asarray, values), strict=True))
+        return dict(zip(self.names, map(np.array, values), strict=True))
 
 
 class MindRecordSource:
@@ -144,7 +121,10 @@ class FileSource:
         self._dataset = dataset
         self._rows: dict[int, Row] = {}
         self._pipelines: dict[int, tuple[NextSamples, Any]] = {}
-        self._open_pipeline()
+        sampler, _ = self._open_pipeline()
+        if getattr(dataset, "class_indexing", None):  # get_dataset_size also counts the classes that it omits
+            self.read_ahead(np.array([0]))
+            self.length = sampler.dataset_size
 
     def _open_pipeline(self) -> tuple[NextSamples, Any]:
         """Return this process's sampler and iterator. A forked child can neither run nor destroy its parent's."""
@@ -175,4 +155,28 @@ class FileSource:
         """Return one sample."""
         if index not in self._rows:
             self.read_ahead(np.array([index]))
-        return self._rows[index]
+        return {name: value.copy() for name, value in self._rows[index].items()}
+
+    def read_labels(self) -> Ids:
+        """Return the `label` of every row."""
+        labels = np.empty(len(self), np.int64)
+        indices = list((getattr(self._dataset, "class_indexing", None) or {}).values())
+        if isinstance(self._dataset, ds.ImageFolderDataset) and len(set(indices)) == len(indices):
+            self._bisect_labels(labels, 0, len(self) - 1)
+            return labels
+        for ids in np.array_split(np.arange(len(self)), 1 + len(self) // LABEL_CHUNK_ROWS):
+            self.read_ahead(ids)
+            labels[ids] = [self._rows[index]["label"].item() for index in ids.tolist()]
+        return labels
+
+    def _bisect_labels(self, labels: Ids, first: int, last: int) -> None:
+        """Fill in a range of labels from few images. The rows of a class are consecutive."""
+        self.read_ahead(np.array([first, last]))
+        labels[first] = self._rows[first]["label"]
+        labels[last] = self._rows[last]["label"]
+        if labels[first] == labels[last]:
+            labels[first:last] = labels[first]
+        elif last - first > 1:
+            middle = (first + last) // 2
+            self._bisect_labels(labels, first, middle)
+            self._bisect_labels(labels, middle, last)

@@ -5,7 +5,8 @@ order.
 """
 
 import hashlib
-from collections.abc import Iterator, Sequence
+import logging
+from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 
@@ -18,13 +19,17 @@ from workers.numerics.sampling import Ids, split_evenly
 from workers.numerics.state import Array
 from workers.program import Evaluation, Program
 
+ADDITIVE_TOLERANCE = 1e-2
+"""The relative error of a batch's sum that rounding in 16 bits can explain."""
+log = logging.getLogger(__name__)
+
 
 def warm_up_evaluation(step: Step, batch: int) -> None:
     """Evaluate one batch of each size and discard the results, to compile and to surface errors before training."""
     wanted = step.model.program.evaluate
     if wanted is not None:
         feed = Feed(wanted.dataset, step.model.program, 0, training=False)
-        for number in sorted({0, _batches(step.model.program, feed, batch) - 1}):
+        for number in sorted({0, _count_batches(feed, batch) - 1}):
             _one_batch(step, wanted, feed, number, batch)
 
 
@@ -32,8 +37,9 @@ def batches_of_each_size(program: Program, batch: int) -> Iterator[Sequence[Arra
     """Yield the first and the last batch of an evaluation, if there is one."""
     if program.evaluate is not None:
         feed = Feed(program.evaluate.dataset, program, 0, training=False)
-        for number in sorted({0, _batches(program, feed, batch) - 1}):
-            yield feed.fetch(_ids(feed, number, batch), 0).arrays
+        for number in sorted({0, _count_batches(feed, batch) - 1}):
+            ids = _ids(feed, number, batch)
+            yield feed.fetch(_fill(ids, batch) if _needs_filling(program, feed, ids, batch) else ids, 0).arrays
 
 
 def evaluate(step: Step, shards: int, batch: int, mine: tuple[int, int]) -> tuple[ShardRecord, ...]:
@@ -42,7 +48,7 @@ def evaluate(step: Step, shards: int, batch: int, mine: tuple[int, int]) -> tupl
     if wanted is None:
         return ()
     feed = Feed(wanted.dataset, step.model.program, 0, training=False)
-    assigned = split_evenly(_batches(step.model.program, feed, batch), shards)
+    assigned = split_evenly(_count_batches(feed, batch), shards)
     records = []
     for shard in range(*mine):
         sums, samples = [0.0] * _count_sums(wanted), 0
@@ -58,19 +64,52 @@ def evaluate(step: Step, shards: int, batch: int, mine: tuple[int, int]) -> tupl
     return tuple(records)
 
 
-def _batches(program: Program, feed: Feed, batch: int) -> int:
-    """Return how many batches an evaluation has. With `drop_remainder` a last, smaller one is left out."""
-    return max(1, feed.length // batch) if program.drop_remainder else -(-feed.length // batch)
+def _count_batches(feed: Feed, batch: int) -> int:
+    return -(-feed.length // batch)
 
 
 def _one_batch(step: Step, wanted: Evaluation, feed: Feed, number: int, batch: int) -> tuple[tuple[float, ...], int]:
+    """Return a batch's sums and its number of samples."""
+
+    def compute_sums(ids: Ids) -> Array:
+        values = step.evaluate(feed.fetch(ids, 0).arrays, number)
+        if values is None:
+            values = (0.0,) * _count_sums(wanted)
+        check_sums(wanted, values)
+        return np.array(values, np.float64)
+
     ids = _ids(feed, number, batch)
-    arrays = feed.fetch(ids, 0).arrays
-    values = step.evaluate(arrays, number)
-    if values is None:
-        values = (0.0,) * _count_sums(wanted)
-    check_sums(wanted, values)
-    return values, len(ids)
+    if not _needs_filling(step.model.program, feed, ids, batch):
+        return tuple(compute_sums(ids).tolist()), len(ids)
+    sums = _sum_filled_batch(compute_sums, ids, batch)
+    if sums is None:
+        log.warning("the evaluation omits its last %d samples: its sums are not additive over samples", len(ids))
+        return (0.0,) * _count_sums(wanted), 0
+    return tuple(sums.tolist()), len(ids)
+
+
+def _needs_filling(program: Program, feed: Feed, ids: Ids, batch: int) -> bool:
+    """Return whether this is a short last batch of a network that may support only full ones."""
+    return program.drop_remainder and len(ids) < batch < feed.length
+
+
+def _fill(ids: Ids, batch: int) -> Ids:
+    """Fill a batch with copies of sample 0."""
+    return np.pad(ids, (0, batch - len(ids)))
+
+
+def _sum_filled_batch(compute_sums: Callable[[Ids], Array], ids: Ids, batch: int) -> Array | None:
+    """Return the sums of a short batch from full ones, or None if a sample's share depends on the others.
+
+    All four batches always run, since only the last pipeline stage knows their sums.
+    """
+    filled = compute_sums(_fill(ids, batch))
+    filler = compute_sums(np.zeros(batch, np.int64)) / batch
+    other = compute_sums(np.full(batch, ids[0])) / batch
+    mixed = compute_sums(_fill(np.full(batch // 2, ids[0]), batch))
+    expected = other * (batch // 2) + filler * (batch - batch // 2)
+    is_additive = np.allclose(mixed, expected, rtol=ADDITIVE_TOLERANCE, atol=1e-6, equal_nan=True)
+    return filled - filler * (batch - len(ids)) if is_additive else None
 
 
 def check_sums(wanted: Evaluation, values: Sequence[float]) -> None:

@@ -39,6 +39,7 @@ from workers.compute.tensor_parallel.origins import find_origins, record_loss_na
 from workers.compute.tensor_parallel.sums import Sum
 from workers.compute.tensor_parallel.vocabulary import refuse_uncompilable_cells
 from workers.conformance.recorder import Inventory
+from workers.data.arrangement import arrange_data, list_data_notes
 from workers.data.digests import code_digest
 from workers.data.feed import Feed
 from workers.data.order import MappedSampling
@@ -117,6 +118,7 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     code = Path(work.code)
     with nullcontext() if work.execution == "graph" else defer_initialization():
         program, hooks = build(work, partial(Sum, tp_group=tp_group))
+    program = arrange_data(program, shuffle=work.shuffle, batch=work.shard_batch)
     inventory = Inventory(program)
     get_device(work.device).require_selected()
     if work.execution == "graph":
@@ -150,6 +152,7 @@ def assemble(
     """Create the step loop and the training state around an executor."""
     model, work, hooks = executor.model, loaded.work, loaded.hooks
     notes = [*hooks.notes, *loaded.notes]  # the optimizer factory, which runs after `build`, also adds notes
+    notes += list_data_notes(loaded.program, loaded.feed, work.shard_batch)
     pace = work.pace_seconds / model.mesh.layout.network
     step = Step(executor, loaded.feed, loaded.sampling, hooks, pace, tp_group)
     safeguards = create_safeguards(loaded.program, model.optimizer, work.memory)

@@ -1,0 +1,96 @@
+"""Keeps a `collate` that mixes samples at random, as mixup does, from distorting evaluations.
+
+An evaluation without a `collate` of its own inherits the program's, which may also pad or convert. If that is random,
+each sample is collated with itself, which mixes nothing. If it is random even then, as with token masking, it is kept.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+
+from workers.common.messages.reason import Reason
+from workers.data.feed import Feed, copy_sample
+from workers.data.seeding import capture_generators, preserving_generators, seed_sample
+from workers.program import Program
+
+Collate = Callable[[Sequence[Any]], Any]
+TRIALS = 32
+"""The number of seeds tried on a function that draws random numbers. It may augment only some batches."""
+
+
+class InheritedCollate:
+    """The program's `collate`, as its evaluation uses it."""
+
+    def __init__(self, program: Program, collate: Collate, batch: int) -> None:
+        self._program = program
+        self._collate = collate
+        self._batch = batch
+
+    def __call__(self, items: Sequence[Any]) -> Any:
+        """Collate a batch."""
+        return self.decision[0](items)
+
+    @cached_property
+    def decision(self) -> tuple[Collate, list[Reason]]:
+        """The function that forms the batches, and a note if it is random. The first batch decides, on every rank."""
+        assert self._program.evaluate is not None
+        feed = Feed(self._program.evaluate.dataset, self._program, 0, training=False)
+        with preserving_generators():
+            items = feed.read_items(np.arange(min(self._batch, feed.length)), 0)
+            if not _is_random(self._collate, items):
+                return self._collate, []
+            if self._can_unmix(items):
+                return self._collate_unmixed, [Reason.of("note_collate_unmixed")]
+        return self._collate, [Reason.of("note_collate_random")]
+
+    def _can_unmix(self, items: list[Any]) -> bool:
+        """Return whether samples that are collated separately have the batch's shapes, and are not random."""
+        try:
+            alone = [_list_columns(self._collate(_repeat(item, len(items)))) for item in items[:2]]
+        except (ValueError, IndexError):  # it needs different samples, as a choice of negatives does
+            return False
+        shapes = [column.shape for column in _list_columns(self._collate(copy_sample(items)))]
+        is_padded = len({tuple(np.shape(part) for part in _list_parts(item)) for item in items}) > 1
+        has_same_shapes = all([column.shape for column in columns] == shapes for columns in alone)
+        return has_same_shapes and not is_padded and not _is_random(self._collate, _repeat(items[0], len(items)))
+
+    def _collate_unmixed(self, items: Sequence[Any]) -> Any:
+        batches = [self._collate(_repeat(item, 2)) for item in items]  # some mixup functions need an even number
+        rows = [[column[0] for column in _list_columns(batch)] for batch in batches]
+        columns = tuple(np.stack(column) for column in zip(*rows, strict=True))
+        return dict(zip(batches[0], columns, strict=True)) if isinstance(batches[0], Mapping) else columns
+
+
+def _repeat(item: Any, count: int) -> list[Any]:
+    return [copy_sample(item) for _ in range(count)]
+
+
+def _list_parts(value: Any) -> list[Any]:
+    if isinstance(value, Mapping):
+        return list(value.values())
+    return list(value) if isinstance(value, tuple | list) else [value]
+
+
+def _list_columns(batch: Any) -> list[Any]:
+    return [np.asarray(column) for column in _list_parts(batch)]
+
+
+def _is_random(collate: Collate, items: list[Any]) -> bool:
+    """Return whether the batch depends on the seed, beyond rounding."""
+    seed_sample(0)
+    before = repr(capture_generators())
+    first = _list_columns(collate(copy_sample(items)))
+    has_drawn = repr(capture_generators()) != before
+    for seed in range(1, TRIALS if has_drawn else 2):  # MindSpore's operators leave no trace in these generators
+        seed_sample(seed)
+        if not all(map(_are_close, first, _list_columns(collate(copy_sample(items))))):
+            return True
+    return False
+
+
+def _are_close(one: Any, two: Any) -> bool:
+    if one.shape != two.shape or one.dtype.kind != "f":
+        return bool(np.array_equal(one, two))
+    return bool(np.allclose(one, two, rtol=8 * np.finfo(one.dtype).eps + 1e-6, atol=1e-7, equal_nan=True))
