@@ -46,7 +46,22 @@ class Verdict(TypedDict):
     text_parts: SentenceParts | None
 
 
+class StepCounts(TypedDict):
+    """What became of a job's steps, including those before `start_from`. The counts add up to `steps`."""
+
+    applied: int
+    """Steps whose updates are in the weights."""
+    skipped: int
+    """Bad steps, which `on_anomaly` skipped or rolled back from."""
+    overflowed: int
+    """Steps that overflowed under the loss scale."""
+    rolled_back: int
+    """Other steps that a rollback discarded."""
+
+
 class _OptionalResult(TypedDict, total=False):
+    step_counts: StepCounts
+    """Absent for scripts and replays, and for jobs that ended under release 0.3.0 or earlier."""
     bitwise_reproducible: bool
     """Present and False with `determinism: relaxed`, or if the job started from a checkpoint of such a job."""
     stopped_early: bool

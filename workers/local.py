@@ -35,6 +35,7 @@ from workers.common.local_spec import (
     validate,
     work_of,
 )
+from workers.common.messages.reason import Reason, kind_of
 from workers.common.spec.model import JobFields
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import Checkpoint, read_lineage, retire, select_kept
@@ -59,6 +60,7 @@ from workers.weights.reading import read_weights, write_files
 
 TERM = 1
 EXPORT_FOLDER = "muster-export"
+DROPPED_STEP_CODES = "anomaly_skipped", "anomaly_rolled_back"
 Told = Callable[[RankReport], None]
 """Called with a rank's report."""
 Wrote = Callable[[int, str], None]
@@ -166,13 +168,22 @@ class LocalRun:
                 else:
                     rank.records.extend(message)
                 self.changed.notify_all()
-            if not isinstance(message, RankReport) and any(record.kind == "checkpoint" for record in message):
-                self._retire_checkpoints(rank)
+            if not isinstance(message, RankReport):
+                self._handle_records(rank, message)
         ended = rank.process.wait()
         self._forward_output(rank, is_over=True)
         with self.changed:
             rank.exit = ended
             self.changed.notify_all()
+
+    def _handle_records(self, rank: LocalRank, records: Sequence[Record]) -> None:
+        """Show the steps that training continues without, and delete the checkpoints that a new one replaces."""
+        for record in records:
+            is_dropped_step = kind_of(Reason(record.name, record.name_parts)) in DROPPED_STEP_CODES
+            if is_dropped_step and rank is self.ranks[0]:
+                self.wrote(0, f"Muster: {record.name}")
+        if any(record.kind == "checkpoint" for record in records):
+            self._retire_checkpoints(rank)
 
     def _retire_checkpoints(self, rank: LocalRank) -> None:
         """Apply `checkpoint.keep` to a job that saves at every improvement. Other local runs keep all checkpoints."""

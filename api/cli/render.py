@@ -388,8 +388,10 @@ def job_text(job: Json) -> str:
 
 
 def _format_result(result: Json) -> list[str]:
-    """Return the lines about early stopping, the best checkpoint, the conformance check and the final weights."""
+    """Return the lines about the steps, the best checkpoint, the conformance check and the final weights."""
     lines = [f"stopped early at step {result['steps']}"] if result.get("stopped_early") else []
+    if counts := result.get("step_counts"):
+        lines.append("steps: " + ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in counts.items()))
     if best := result.get("best"):
         value, digest = format_cell(best["value"]), format_cell(best["weights_sha256"])
         lines.append(f"best checkpoint: step {best['step']}  {best['metric']} {value}  weights {digest}")

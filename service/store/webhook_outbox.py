@@ -28,7 +28,16 @@ State = Literal["pending", "delivered", "failed"]
 CLAIM_TIMEOUT = timedelta(seconds=60)
 """Time after which an attempt without a recorded outcome is repeated. It exceeds the request timeout."""
 MAX_REASON_CHARACTERS = 2000
-RESULT_FIELDS = ("bitwise_reproducible", "steps", "samples", "evaluation", "weights_sha256", "stopped_early", "best")
+RESULT_FIELDS = (
+    "bitwise_reproducible",
+    "steps",
+    "samples",
+    "evaluation",
+    "weights_sha256",
+    "stopped_early",
+    "best",
+    "step_counts",
+)
 WEBHOOK_FIELDS = ("ciphertext", "format", "language", "is_disabled")
 IS_PENDING = deliveries.c.state == "pending"
 

@@ -1,20 +1,26 @@
 """Fingerprints, bad steps and audits with real ranks."""
 
+import math
+
 import numpy as np
 import pytest
 
+from api.cli.render import result_text
 from benchmarks.service import MLP
 from service.settings import ROOT
 from tests.fork_servers import SERVERS
 from tests.messages import has_code, pattern
 from tests.numerics.runs import train
+from workers import local
 from workers.common.storage.folder import FolderStorage
+from workers.common.storage.index import locate_tensors
 from workers.common.storage.verifying import find
 from workers.common.wire.fingerprints import Fingerprint
 from workers.local import LocalFailed, run_local
 from workers.numerics.audit import expected_ledger
+from workers.numerics.loss_scale import INITIAL_SCALE
 from workers.numerics.sampling import Sampling
-from workers.weights.reading import read_weights
+from workers.weights.reading import open_tensor, read_weights
 
 pytestmark = [pytest.mark.mindspore]
 FAULTY, SAMPLING = ROOT / "tests" / "programs" / "faulty", Sampling(570, 6, 4, 0)
@@ -27,6 +33,13 @@ def sample_of(step):
 def read_checksums(scratch, step):
     pieces = find(FolderStorage(scratch / "storage"), "local", step).manifest["pieces"]
     return {name: entry["xxh3"] for piece in pieces for name, entry in piece["tensors"].items()}
+
+
+def read_tensor(storage, checkpoint, key, dtype):
+    [stored] = [
+        tensors[key] for piece in checkpoint.manifest["pieces"] if key in (tensors := locate_tensors(storage, piece))
+    ]
+    return np.frombuffer(b"".join(open_tensor(storage, stored).read_chunks()), dtype).item()
 
 
 def read_history(run):
@@ -79,6 +92,64 @@ def test_the_weights_are_those_of_plain_mindspore_without_the_dropped_batches(tm
     storage = FolderStorage(tmp_path / "storage")
     found = b"".join(read_weights(storage, find(storage, "local", 8)).open_key("weight").read_chunks())
     np.testing.assert_allclose(np.frombuffer(found, np.float32), train_plainly(applied)[0], atol=1e-6)
+
+
+def test_an_fp16_job_names_a_nan_input_and_reports_its_steps(tmp_path, capfd):
+    """The optimizer's own counter and the loss scale confirm the counts."""
+    changes = ["precision.compute=fp16", "on_anomaly=rollback", "anomaly.rollback_steps=3", "params.linear=true"]
+    result = local.train(FAULTY, 2, [*changes, f"params.bad=[[nan, {sample_of(17)}]]"], tmp_path)
+    storage = FolderStorage(tmp_path / "storage")
+    state = read_weights(storage, checkpoint := find(storage, "local", 24))
+    halvings = round(math.log2(INITIAL_SCALE / result["metrics"]["loss_scale"]))
+    counts = {"applied": 24 - 5 - halvings, "skipped": 1, "overflowed": halvings, "rolled_back": 4}
+    assert halvings > 0
+    assert result["step_counts"] == counts
+    assert read_tensor(storage, checkpoint, "optimizer/global_step", np.int32) == counts["applied"]
+    assert {f"steps_{name}": str(count) for name, count in counts.items()}.items() <= state.metadata.items()
+    assert [result["metrics"][f"steps_{name}"] for name in [*counts][1:]] == [1, halvings, 4]
+    assert f"{counts['applied']} applied, 1 skipped, {halvings} overflowed, 4 rolled back" in result_text(result)
+    [event] = [line for line in capfd.readouterr().err.splitlines() if has_code(line, "anomaly_rolled_back")]
+    assert has_code(event, "anomaly_input")
+    assert f"(micro-batch 4, dataset index {sample_of(17)})" in event
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize(
+    ("spec", "code"),
+    [
+        ({"precision": {"compute": "fp16", "loss_scale": 2**24}}, "overflow_static"),
+        ({"precision": {"compute": "fp16"}, "steps": 1}, "no_update_overflows"),
+        ({"on_anomaly": "rollback", "params": {"bad": [["spike", sample_of(22)]]}}, "rollback_too_long"),
+    ],
+    ids=["static", "short", "late-rollback"],
+)
+def test_a_job_that_has_hardly_trained_fails(tmp_path, spec, code):
+    with pytest.raises(LocalFailed, match=pattern(code)):
+        train(FAULTY, 1, tmp_path, **spec)
+
+
+OUTLIER = """
+import numpy as np
+from mindspore import nn
+
+def build(ctx):
+    x = np.ones((49, 1), np.float32)
+    y = x.copy()
+    y[ctx.params["outlier"]] = 3
+    network = nn.Dense(1, 1, "zeros", "zeros")
+    return ctx.Program(network, lambda parameters: nn.SGD(parameters, 1e-4), (x, y), nn.MSELoss())
+"""
+
+
+def test_the_single_sample_at_the_end_of_an_epoch_is_no_spike(tmp_path):
+    """With 49 samples, every third step has one. Its label is an outlier that a full step would average away."""
+    (tmp_path / "program.py").write_text(OUTLIER)
+    spec = {"program": "program:build", "execution": "eager", "shards": 6, "shard_batch": 4, "steps": 12}
+    spec |= {"on_anomaly": "skip", "params": {"outlier": int(Sampling(49, 6, 4, 0).ids(11, 0)[0])}}
+    run = run_local(spec, tmp_path, 1, tmp_path / "run", servers=SERVERS)
+    losses = [each.value for each in run.records if each.name == "loss"]
+    assert losses[-1] > 2 * max(losses[:-1])
+    assert run.result.step_counts.applied == 12
 
 
 def test_ranks_that_share_the_hashing_of_large_gradients_record_the_same_fingerprints(tmp_path):

@@ -95,7 +95,14 @@ def read_weights(storage: Storage, checkpoint: Checkpoint, *, raw: bool = False)
                 check_equal(key, [open_tensor(storage, tensors[key]), open_tensor(storage, tensor)])
     marked = {key for key, origin in _read_origins(manifest).items() if origin.is_compact}
     compact = {tensor for key, tensor in tensors.items() if key in marked and tensor.spec.dtype in HALF_TYPES}
-    return Weights(storage, index, tensors, {"job": manifest["job"], "step": str(checkpoint.step)}, compact)
+    return Weights(storage, index, tensors, _describe_origin(checkpoint), compact)
+
+
+def _describe_origin(checkpoint: Checkpoint) -> dict[str, str]:
+    """Return the metadata of a safetensors file. Scripts and earlier releases stored no step counts."""
+    counts = checkpoint.manifest["head"].get("step_counts", {})
+    origin = {"job": checkpoint.manifest["job"], "step": str(checkpoint.step)}
+    return origin | {f"steps_{name}": str(count) for name, count in counts.items()}
 
 
 def measure_weights(checkpoint: Checkpoint) -> int:

@@ -54,6 +54,7 @@ function showSummary() {
     job.goodput === null ? null : el("div", { title: fill(words.stalled, { seconds: job.stalled_seconds.toFixed(2), redone: job.steps_redone }) },
       el("span", {}, words.goodput), el("strong", {}, percent(job.goodput))),
     ...Object.keys(job.metrics).sort().map((name) => fact(name, formatMetric(job, name))),
+    job.result?.step_counts ? fact(words.step_counts, fill(words.step_counts_are, job.result.step_counts), "wide") : null,
     job.result?.best ? fact(words.best_checkpoint, fill(words.best_at, { ...job.result.best, value: formatNumber(job.result.best.value) }), "wide") : null,
     ...(job.result?.weights_sha256 ? [fact("weights_sha256", job.result.weights_sha256, "wide")] : []),
     ...listVerdicts().map(({ text, text_parts }) => el("div", { className: "wide" },

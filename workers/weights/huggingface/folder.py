@@ -56,6 +56,7 @@ def _encode_record(storage: Storage, checkpoint: Checkpoint, spec: Json, metadat
     record = {
         "job": checkpoint.manifest["job"],
         "step": checkpoint.step,
+        "step_counts": checkpoint.manifest["head"].get("step_counts"),
         "base": {"name": metadata.base, "revision": metadata.revision},
         "data_digest": metadata.data_digest,
         "weights_sha256": hash_weights(storage, checkpoint),
