@@ -4,7 +4,8 @@ An external observer polls each rank's step counter. A step is committed once al
 the recovery time minus a normal step. In the paced rows, half of the kills target the all-reduce or the optimizer
 update; all others occur at a random time. A 2 × 2 replica has tensor-parallel degree 2 and two pipeline stages. After a
 controller outage, timing starts when the controller resumes. Jobs use graph mode unless the row names another. The
-`soak` benchmark times other faults.
+conformance check is on, and each job's first kill comes a few steps after it starts. The `soak` benchmark times other
+faults.
 """
 
 import os
@@ -76,7 +77,7 @@ def measure_kills(
 ) -> list[Kill]:
     """Run one job, and kill a rank for each of `aims`. Each kill waits for the previous victim's replacement."""
     spec = {"code": DIGITS, "ranks": {"initial": ranks, "min": 1, "max": ranks}, "shards": ranks, "pace_ms": PACE_MS}
-    spec |= {"budgets": {"RANK_CRASH": None}, "backoff": {"RANK_CRASH": {"most": 0.2}}} | changes
+    spec |= {"budgets": {"RANK_CRASH": None}, "backoff": {"RANK_CRASH": {"most": 0.2}}, "conformance": "on"} | changes
     job = service.submit(**spec, shard_batch=16, steps=1_000_000, seed=7)
     kills = [_measure_kill(service, job, ranks, aim, spec["pace_ms"], has_outage=has_outage) for aim in aims]
     service.client.cancel(job)
