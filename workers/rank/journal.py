@@ -56,6 +56,7 @@ class Journal:
 
     def judge(self, step: int, stats: UpdateStats, model: Model) -> Anomaly | None:
         """Decide whether the step is a bad one. An overflow that the loss scale handles is not."""
+        model.set_min_scale(self._records)
         norm = compute_norm(stats.squares, model.loss_scale) if stats.squares else math.nan
         has_finite_gradients = stats.is_finite and (model.scaler is None or not overflows(stats.squares))
         self._reading = Reading(
