@@ -121,7 +121,8 @@ def _check_sampling_matches(draft: Draft, start: Checkpoint) -> Iterator[Json]:
         yield field_error("start_from.job", spec.start_from and spec.start_from.job, text)
     if terms is None or spec.script:
         return
-    mine = {"shards": spec.shard_count, "shard_batch": spec.shard_batch, "seed": spec.seed}
+    mine = {"shards": spec.shard_count, "shard_batch": spec.shard_batch, "seed": spec.seed, "shuffle": spec.shuffle}
+    terms = {"shuffle": True} | terms  # checkpoints omit the default
     for field, value in mine.items():
         # The default of shards depends on ranks.
         is_known = draft.knows(field, "ranks") if field == "shards" else draft.knows(field)
