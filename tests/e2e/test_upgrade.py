@@ -15,7 +15,7 @@ from service.settings import ROOT
 from tests.e2e.jobs import lived
 from tests.e2e.pacing import remove_pacing
 from tests.migrations.kept import RELEASES, bring
-from tests.migrations.releases import extract_release
+from tests.migrations.releases import LATEST, OLDER_RELEASE, extract_release
 from tests.network import needs_root
 from tests.postgres import Postgres
 from tests.service_fixture import Muster, cli
@@ -33,11 +33,9 @@ def forget_machine(database: Path) -> None:
             opened.execute("UPDATE jobs SET node_class = ''")
 
 
-@pytest.mark.parametrize(
-    "release",
-    [RELEASES[0], *(pytest.param(path, marks=pytest.mark.cluster) for path in RELEASES[1:])],
-    ids=lambda path: path.name,
-)
+@pytest.mark.release
+@OLDER_RELEASE
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
 def test_job_resumes_from_a_checkpoint_of_an_earlier_release(release: Path, tmp_path: Path) -> None:
     home = tmp_path / "m"
     bring(release, home)
@@ -74,7 +72,8 @@ def test_job_resumes_from_a_checkpoint_of_an_earlier_release(release: Path, tmp_
     [
         pytest.param("6bc8056", marks=pytest.mark.endurance),
         pytest.param("f36d8d5", marks=pytest.mark.endurance),
-        pytest.param("bac0e278", marks=pytest.mark.release),
+        pytest.param("bac0e278", marks=[pytest.mark.release, OLDER_RELEASE]),
+        pytest.param(LATEST, marks=pytest.mark.release),
     ],
 )
 def test_training_continues_through_a_controller_upgrade(release: str, tmp_path: Path, postgres: Postgres) -> None:

@@ -1,32 +1,38 @@
 """Generator of a release's migration fixtures: `python -m tests.migrations.keep v0.1.0`.
 
-A real service runs jobs that succeed, lose a rank, fail and are cancelled. Its databases are stored without
-machine-specific names, with the checkpoints and program of a running job, and a `muster backup` archive if the release
-supports it. The subfolder `paused` holds a second installation, with a paused job for each way of training. Copy this
-package into that release's tree (`git archive`) and run it there.
+A real service runs jobs that succeed, lose a rank, fail and are cancelled. Its databases are stored as a
+`muster backup` archive without machine-specific names, with the checkpoints and program of a running job.
+
+The subfolder `paused` holds a second installation, with a paused job for each way of training and a paused sweep.
+`isolated` holds a third one, which runs with `--isolation teams`. Copy this package and tests/programs/combined into
+that release's tree (`git archive`), and run it there as root.
 """
 
+import json
 import os
 import shutil
 import signal
 import sqlite3
 import sys
 import tarfile
-import tempfile
 from collections.abc import Callable, Collection
 from contextlib import closing
 from pathlib import Path
 
 from service.settings import ROOT, Settings
+from service.store.backup import back_up
 from tests.eventually import eventually
+from tests.isolation.installation import create_environment, public_folder
 from tests.migrations.releases import run_service
 from tests.service_fixture import DIGITS, Muster
 from tests.tiny_chat_model import write_model
+from workers.common.local_spec import read_spec
 
 KEPT = Path(__file__).parent
 FILES = ("muster.db", "metrics.db")
 RECIPE = ROOT / "workers" / "recipes" / "finetune"
-PACE_MS = 25
+COMBINED = ROOT / "tests" / "programs" / "combined"
+PACE_MS = 150
 """Slows a job down enough to pause it before its last step."""
 TWO_RANKS = {"initial": 2, "min": 2, "max": 2}
 VARIANTS = {
@@ -36,6 +42,12 @@ VARIANTS = {
     "one-bit": {"execution": "blocks", "compress": {"gradients": "1bit"}, "ranks": TWO_RANKS},
 }
 """The spec fields of each paused job that trains `program`."""
+ROLLBACK = {"on_anomaly": "rollback", "anomaly": {"rollback_steps": 8}, "params": {"nan_steps": [19, 47]}}
+ROLLBACK_PAUSE_STEP = 41
+"""After the first rollback. The second one then returns to step 32, whose checkpoint the release has written."""
+AUDIT = {"audit": 0.2, "ranks": TWO_RANKS, "keep_best": {"metric": "eval_loss"}, "evaluate_every": 4, "steps": 40}
+SWEEP = {"space": {"params.learning_rate": [0.0001, 0.02, 0.001]}, "method": "halving", "rungs": 2, "parallel": 1}
+TEAM = "vision"
 
 
 def kill_one(muster: Muster, job: str) -> None:
@@ -69,7 +81,35 @@ def pause_jobs(muster: Muster) -> list[str]:
     ]
     jobs.append(pause_job(muster, submit_lora(muster)))
     jobs.append(pause_job(muster, muster.client.run(KEPT / "script" / "train.py", ranks=2, name="script")["id"]))
-    return jobs
+    rollback = muster.submit(COMBINED, name="rollback", pace_ms=2 * PACE_MS, **ROLLBACK)
+    jobs.append(pause_job(muster, rollback, ROLLBACK_PAUSE_STEP))
+    assert muster.kinds(rollback).count("ANOMALY") == 1, "rollback was paused too late; use an idle machine"
+    jobs.append(pause_job(muster, muster.submit(COMBINED, name="audit", pace_ms=PACE_MS, **AUDIT), 13))
+    return [*jobs, *pause_sweep(muster)]
+
+
+def pause_sweep(muster: Muster) -> list[str]:
+    """Pause a sweep when two trials wait at the rung and the third trains, and return its jobs."""
+    client = muster.client
+    spec = read_spec(COMBINED) | {"name": "sweep", "steps": 60, "pace_ms": PACE_MS, "ranks": {"max": 1}}
+    sweep = client.submit_sweep(SWEEP | {"job": spec}, COMBINED)["id"]
+
+    def list_trials() -> list:
+        return client.jobs(label=[f"sweep={sweep}"])
+
+    eventually(lambda: all(job["step"] >= 3 for job in list_trials()), 120)
+    client.control_sweep(sweep, "pause")
+    eventually(lambda: all(job["phase"] == "WAITING" for job in list_trials()), 120)
+    assert min(job["step"] for job in list_trials()) < 20, "the sweep was paused too late; use an idle machine"
+    return [job["id"] for job in list_trials()]
+
+
+def pause_team_jobs(muster: Muster) -> list[str]:
+    """Pause a program and a script of a team, and return them."""
+    muster.client.create_team(TEAM)
+    program = pause_job(muster, muster.submit(COMBINED, name="program", team=TEAM, steps=40, pace_ms=PACE_MS))
+    script = muster.client.run(KEPT / "script" / "train.py", name="script", team=TEAM)["id"]
+    return [program, pause_job(muster, script)]
 
 
 def submit_lora(muster: Muster) -> str:
@@ -80,9 +120,9 @@ def submit_lora(muster: Muster) -> str:
     return muster.submit(RECIPE, name="lora", data=data, params=params, epochs=None, steps=20, pace_ms=PACE_MS)
 
 
-def pause_job(muster: Muster, job: str) -> str:
-    """Pause a job after its first steps, wait until it has saved a checkpoint and stopped, and return it."""
-    eventually(lambda: (found := muster.client.job(job))["step"] >= 3 or found["phase"] == "FAILED", 120)
+def pause_job(muster: Muster, job: str, step: int = 3) -> str:
+    """Pause a job after a step, wait until it has saved a checkpoint and stopped, and return it."""
+    eventually(lambda: (found := muster.client.job(job))["step"] >= step or found["phase"] == "FAILED", 120)
     muster.client.wish(job, "pause")
     eventually(lambda: muster.client.job(job)["phase"] in ("WAITING", "SUCCEEDED", "FAILED"), 120)
     found = muster.client.job(job)
@@ -91,19 +131,19 @@ def pause_job(muster: Muster, job: str) -> str:
     return job
 
 
-def keep(home: Path, folder: Path, jobs: Collection[str]) -> None:
+def keep(home: Path, folder: Path, jobs: Collection[str], names: dict[str, str]) -> None:
     """Copy the databases, without this machine's names, and the stored files of some jobs."""
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir()
     for name in FILES:
         with closing(sqlite3.connect(home / name)) as source:
             source.execute("VACUUM INTO ?", (str(folder / name),))
-        forget_names(folder / name, {str(ROOT): "/opt/muster", str(home): "/srv/muster"})
+        forget_names(folder / name, names)
     with tarfile.open(folder / "storage.tar.gz", "w:gz") as archive:
         archive.add(home / "storage", "storage", filter=lambda item: _nameless(item, jobs))
 
 
-def forget_names(path: Path, folders: dict[str, str]) -> None:
+def forget_names(path: Path, names: dict[str, str]) -> None:
     """Remove this machine's host names and paths from a database."""
     with closing(sqlite3.connect(path, isolation_level=None)) as kept:
         columns = kept.execute(
@@ -111,8 +151,8 @@ def forget_names(path: Path, folders: dict[str, str]) -> None:
             "WHERE m.type = 'table' AND c.type IN ('TEXT', 'JSON')"
         )
         for table, column in columns.fetchall():
-            for folder, name in folders.items():
-                kept.execute(f"UPDATE {table} SET {column} = replace({column}, ?, ?)", (folder, name))  # noqa: S608
+            for old, new in names.items():
+                kept.execute(f"UPDATE {table} SET {column} = replace({column}, ?, ?)", (old, new))  # noqa: S608
         if path.name == "muster.db":
             kept.execute("UPDATE nodes SET name = 'node-a'")
             kept.execute("UPDATE lease SET holder = 'controller-a'")
@@ -127,28 +167,33 @@ def _nameless(item: tarfile.TarInfo, jobs: Collection[str]) -> tarfile.TarInfo |
     return item
 
 
-def archive(folder: Path) -> None:
+def archive(home: Path, folder: Path) -> None:
     """Put an archive of the release's own `muster backup` in place of the databases."""
-    from service.store.backup import back_up
-
-    (folder / "settings.json").write_text('{"home": "/srv/muster"}')
+    settings = {"home": "/srv/muster"}
+    if isolation := json.loads((home / "settings.json").read_text()).get("isolation"):
+        settings["isolation"] = isolation
+    (folder / "settings.json").write_text(json.dumps(settings))
     back_up(Settings(home=folder), folder / "backup.tar.gz")
     for name in (*FILES, "settings.json"):
         (folder / name).unlink()
 
 
-def store_installation(folder: Path, run_jobs: Callable[[Muster], list[str]]) -> None:
+def store_installation(folder: Path, run_jobs: Callable[[Muster], list[str]], *options: str) -> None:
     """Run jobs on a new service, and store its databases with the files of the jobs that `run_jobs` returns."""
-    with tempfile.TemporaryDirectory(prefix="muster-keep-") as name, run_service(ROOT, Path(name), 8) as muster:
-        keep(muster.home, folder, run_jobs(muster))
-    if (ROOT / "service" / "store" / "backup.py").exists():
-        archive(folder)
+    with public_folder() as place:
+        python, code = create_environment(place)
+        home = place / "home"
+        names = {str(code): "/opt/muster", str(home): "/srv/muster", str(place): "/srv"}
+        with run_service(code, home, 8, "--local", str(place), *options, python=python) as muster:
+            keep(home, folder, run_jobs(muster), names)
+        archive(home, folder)
 
 
 def main() -> None:
     """Run the command line."""
     store_installation(KEPT / sys.argv[1], live)
     store_installation(KEPT / sys.argv[1] / "paused", pause_jobs)
+    store_installation(KEPT / sys.argv[1] / "isolated", pause_team_jobs, "--isolation", "teams")
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
 """Installation of the fixtures from keep.py into a home directory, without migrating them."""
 
+import json
 import shutil
 import tarfile
 from pathlib import Path
@@ -7,6 +8,8 @@ from pathlib import Path
 from service.store.archive import SETTINGS, extract_archive
 
 RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/storage.tar.gz"))
+PAUSED = sorted(path.parent for path in Path(__file__).parent.glob("*/*/storage.tar.gz"))
+"""The installations whose jobs are all paused."""
 
 
 def bring(release: Path, home: Path) -> None:
@@ -16,6 +19,9 @@ def bring(release: Path, home: Path) -> None:
         shutil.copy(path, home)
     if (release / "backup.tar.gz").exists():
         extract_archive(release / "backup.tar.gz", home)
+        settings = json.loads((home / SETTINGS).read_text())
         (home / SETTINGS).unlink()
+        if "isolation" in settings:
+            (home / SETTINGS).write_text(json.dumps(settings | {"home": str(home)}))
     with tarfile.open(release / "storage.tar.gz") as archive:
         archive.extractall(home)

@@ -68,7 +68,7 @@ def served(tree: Path, home: Path) -> Iterator[None]:
 def main() -> None:
     """Train under the old release, replace its controller, lose a rank, and train to the end."""
     old, folder, database = Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3]
-    home, program = folder / "home", {"epochs": None, "steps": 1500, "params": held(folder, 0.006)}
+    home, program = folder / "home", {"epochs": None, "steps": 500, "params": held(folder, 0.025)}
     words = ["configure", "--ray", "127.0.0.1:6379", "--database", database, "--port", "8080", "--local", str(folder)]
     run_cli(old, home, *words)
     with running(old, home, "-m", "api.cli", "serve", "--cpus=4", "ray"), Client.of_home(home) as client:
@@ -78,10 +78,10 @@ def main() -> None:
             job = muster.submit(TINY, ranks=AT_MOST_TWO, **program)
             wait_ranks(muster, job, 2)
             before = [row["pid"] for row in client.rows(job, "ranks")]
-            step = wait_step(muster, job, 20)["step"]
+            step = wait_step(muster, job, 12)["step"]
         with served(ROOT, home):
             eventually(client.is_ready, 60)
-            wait_step(muster, job, step + 200)
+            wait_step(muster, job, step + 25)
             after = [row["pid"] for row in client.rows(job, "ranks")]
             os.kill(after[-1], signal.SIGKILL)
             eventually(lambda: len(client.rows(job, "ranks")) == 1, 30)

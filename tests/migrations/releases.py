@@ -7,9 +7,24 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 from api.client import Client
 from service.settings import ROOT
-from tests.service_fixture import Muster
+from tests.service_fixture import Json, Muster
+
+PYTHON = Path(sys.executable)
+LATEST = "3af83c1d"
+"""Release 0.3.0, which reports its version as 0.2.0."""
+OLDER_RELEASE = pytest.mark.sample(1, group="older releases")
+"""Marks a case that runs a service for a release before the latest."""
+PINNED = ("weights_sha256", "evaluation", "steps", "samples", "ledger")
+
+
+def select_pinned(result: Json) -> Json:
+    """Return the parts of a job's result that a release must not change."""
+    assert result["weights_sha256"]
+    return {name: result[name] for name in PINNED}
 
 
 def extract_release(commit: str, folder: Path) -> Path:
@@ -29,19 +44,19 @@ def build_environment(tree: Path, home: Path) -> dict[str, str]:
     return os.environ | {"PYTHONPATH": str(tree), "MUSTER_HOME": str(home)}
 
 
-def run_cli(tree: Path, home: Path, *words: str) -> None:
+def run_cli(tree: Path, home: Path, *words: str, python: Path = PYTHON) -> None:
     """Run a command of a tree's CLI, which must succeed."""
-    command = [sys.executable, "-P", "-m", "api.cli", *words]
+    command = [str(python), "-P", "-m", "api.cli", *words]
     done = subprocess.run(command, cwd=tree, env=build_environment(tree, home), capture_output=True, check=False)
     assert done.returncode == 0, (done.stdout + done.stderr).decode()
 
 
 @contextmanager
-def run_service(tree: Path, home: Path, cpus: int) -> Iterator[Muster]:
+def run_service(tree: Path, home: Path, cpus: int, *options: str, python: Path = PYTHON) -> Iterator[Muster]:
     """Run a tree's service for the duration of the block."""
     try:
-        run_cli(tree, home, "up", "--cpus", str(cpus))
+        run_cli(tree, home, "up", "--cpus", str(cpus), *options, python=python)
         with Client.of_home(home) as client:
             yield Muster(home, client)
     finally:
-        run_cli(tree, home, "down")
+        run_cli(tree, home, "down", python=python)

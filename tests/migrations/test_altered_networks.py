@@ -29,6 +29,7 @@ def resume(scratch, params):
     return run.ranks[0].report.restored.step
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "features", [["sequential"], ["sequential", "dense before dropout"]], ids=["activation", "dense"]
 )

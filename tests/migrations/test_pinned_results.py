@@ -1,109 +1,111 @@
-"""This tree resumes the paused jobs of release 0.2.0, and trains to the same weights as that release.
+"""Programs train to the same weights in this tree as in the latest release.
 
 Hashes depend on the CPU, so none is stored: the release's own code computes the expected results on this machine.
+That release passed the same test against its predecessor.
 """
 
-import sqlite3
-from contextlib import closing
+import json
+import subprocess
+import sys
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from service.settings import ROOT
-from tests.e2e.jobs import lived
-from tests.migrations.keep import KEPT, RECIPE
-from tests.migrations.kept import bring
-from tests.migrations.releases import extract_release, run_service
-from tests.service_fixture import Json, Muster
+from tests.migrations.keep import COMBINED, KEPT, RECIPE, ROLLBACK
+from tests.migrations.releases import LATEST, build_environment, extract_release, select_pinned
 from tests.tiny_chat_model import write_model
 
-pytestmark = [pytest.mark.release, pytest.mark.ray, pytest.mark.mindspore]
-RELEASE = "bac0e278"
-STORED = ("graph", "blocks", "eager", "one-bit", "lora", "script")
-COMPARED = ("weights_sha256", "evaluation", "steps", "samples", "ledger")
-UNKNOWN_MACHINE = ("{}", "{}", "")
-CPUS = 4
-"""Enough ranks to keep two cores busy while paced jobs sleep."""
+pytestmark = [pytest.mark.release, pytest.mark.mindspore]
+PROGRAM = KEPT / "program"
+PATTERNS = KEPT / "patterns"
+WEIGHTED = {"params": {"weighted": True}}
+FP16 = {"precision": {"compute": "fp16", "loss_scale": "dynamic"}, "epochs": 6}
+ALSO_PAUSED = pytest.mark.sample(1, group="also paused")
+"""Marks a program that test_paused_jobs.py also trains, from a checkpoint."""
+PAUSED_PROGRAMS = {
+    "graph": (PROGRAM, {"execution": "graph"}),
+    "blocks": (PROGRAM, {"execution": "blocks"}),
+    "eager": (PROGRAM, {"execution": "eager"}),
+    "one-bit": (PROGRAM, {"execution": "blocks", "compress": {"gradients": "1bit"}}),
+    "rollback": (COMBINED, ROLLBACK),
+}
+PROGRAMS = {
+    "augmented": (PATTERNS, {"params": {"data": "augmented"}}),
+    "split": (PATTERNS, {"params": {"data": "split"}}),
+    "concat": (PATTERNS, {"params": {"data": "concat"}}),
+    "weighted": (PATTERNS, WEIGHTED),
+    "fp16": (PATTERNS, FP16),
+    "plain-eager": (PATTERNS, {"execution": "eager"}),
+}
+OTHER_MODES = {
+    f"{name}-{mode}": (PATTERNS, changes | {"execution": mode})
+    for name, changes in {"weighted": WEIGHTED, "fp16": FP16, "weighted-fp16": WEIGHTED | FP16}.items()
+    for mode in ("blocks", "eager")
+}
 
 
-def read_machine(home: Path) -> dict[str, tuple[str, ...]]:
-    """Return what each job has recorded about the machine that it trains on, by job name."""
-    with closing(sqlite3.connect(home / "muster.db")) as database:
-        rows = database.execute("SELECT name, probe, numeric_class, node_class FROM jobs")
-        return {name: tuple(columns) for name, *columns in rows}
+@contextmanager
+def run_trainer(tree: Path, folder: Path):
+    """Yield a function that trains a program with a tree's code. A relative code folder is that tree's own."""
+    command = [sys.executable, "-P", str(KEPT / "local_trainer.py"), str(folder)]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=tree, env=build_environment(tree, folder), text=True, **pipes) as process:
 
+        def train(code: Path, changes: dict) -> dict:
+            print(json.dumps([str(tree / code), changes]), file=process.stdin, flush=True)
+            result = json.loads(process.stdout.readline())
+            assert "error" not in result, f"{tree}: {result['error']}"
+            return select_pinned(result)
 
-def install_paused_jobs(home: Path, machine: dict[str, tuple[str, ...]]) -> None:
-    """Install the stored jobs with another machine's records, since a job refuses to resume on a different CPU."""
-    bring(KEPT / RELEASE / "paused", home)
-    with closing(sqlite3.connect(home / "muster.db")) as database, database:
-        database.executemany(
-            "UPDATE jobs SET probe = ?, numeric_class = ?, node_class = ? WHERE name = ?",
-            [(*machine[name], name) for name in STORED],
-        )
-
-
-def submit_recipe(muster: Muster) -> None:
-    """Fine-tune all weights with the service's own recipe. Options whose defaults may change are set explicitly."""
-    model, chats = write_model(muster.home / "base"), RECIPE / "chats.jsonl"
-    muster.client.finetune(model, chats, name="recipe", pack=True, validation=0, length=256, steps=4)
-
-
-def train_jobs(tree: Path, home: Path) -> dict[str, Json]:
-    """Resume each stored job, and train it again from scratch. Return the ended jobs by name."""
-    with run_service(tree, home, CPUS) as muster:
-        for job in muster.client.jobs():
-            muster.client.wish(job["id"], "resume")
-            muster.client.clone(job["id"], {"name": f"new-{job['name']}", "pace_ms": None})
-        submit_recipe(muster)
-        return {job["name"]: wait_for_job(muster, job["id"]) for job in muster.client.jobs()}
-
-
-def wait_for_job(muster: Muster, job: str) -> Json:
-    """Return a job once it has ended, with its events and the generations that trained."""
-    return {**muster.client.wait(job, 900), "generations": lived(muster, job), "kinds": muster.kinds(job)}
-
-
-def select_result(job: Json) -> Json:
-    """Return the parts of a successful job's result that a release must not change."""
-    assert job["phase"] == "SUCCEEDED", job["reason"]
-    assert job["result"]["weights_sha256"]
-    return {name: job["result"][name] for name in COMPARED}
+        yield train
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return tmp_path_factory.mktemp("pinned")
+def release(tmp_path_factory):
+    return extract_release(LATEST, tmp_path_factory.mktemp("release"))
 
 
 @pytest.fixture(scope="module")
-def released(folder: Path) -> dict[str, Json]:
-    """The jobs as the release ends them."""
-    install_paused_jobs(folder / "released", dict.fromkeys(STORED, UNKNOWN_MACHINE))
-    return train_jobs(extract_release(RELEASE, folder), folder / "released")
+def train_released(release, tmp_path_factory):
+    with run_trainer(release, tmp_path_factory.mktemp("released")) as train:
+        yield train
 
 
 @pytest.fixture(scope="module")
-def current(folder: Path, released: dict[str, Json]) -> dict[str, Json]:
-    """The jobs as this tree ends them. Its ranks must match the probes that the release has just recorded."""
-    install_paused_jobs(folder / "current", read_machine(folder / "released"))
-    return train_jobs(ROOT, folder / "current")
+def train_current(tmp_path_factory):
+    with run_trainer(ROOT, tmp_path_factory.mktemp("current")) as train:
+        yield train
 
 
-@pytest.mark.parametrize("name", STORED)
-def test_paused_job_resumes_from_its_checkpoint_and_finishes(name: str, current: dict[str, Json]) -> None:
-    job = current[name]
-    assert job["phase"] == "SUCCEEDED", job["reason"]
-    paused, resumed, *_ = job["generations"]
-    assert 0 < paused["ended_step"] == resumed["from_step"] < job["step"] == job["steps_total"]
-    assert not {"RERUN", "DIVERGENCE", "CONFORMANCE"} & set(job["kinds"])
+def list_cases(programs: dict, *marks) -> list:
+    return [pytest.param(*case, id=name, marks=marks) for name, case in programs.items()]
 
 
-@pytest.mark.parametrize("name", STORED)
-def test_resumed_job_ends_as_in_the_release(name: str, released: dict[str, Json], current: dict[str, Json]) -> None:
-    assert select_result(current[name]) == select_result(released[name])
+@pytest.mark.parametrize(
+    ("code", "changes"),
+    [*list_cases(PROGRAMS), *list_cases(OTHER_MODES, pytest.mark.sample(1)), *list_cases(PAUSED_PROGRAMS, ALSO_PAUSED)],
+)
+def test_program_ends_as_in_the_release(code, changes, train_released, train_current):
+    assert train_current(code, changes) == train_released(code, changes)
 
 
-@pytest.mark.parametrize("name", [*(f"new-{name}" for name in STORED), "recipe"])
-def test_new_job_ends_as_in_the_release(name: str, released: dict[str, Json], current: dict[str, Json]) -> None:
-    assert select_result(current[name]) == select_result(released[name])
+def configure_recipe(folder: Path, **params) -> dict:
+    files = {"model": str(write_model(folder / "base")), "data": str(RECIPE / "chats.jsonl")}
+    return {"params": files | params, "epochs": None, "steps": 4}
+
+
+@ALSO_PAUSED
+def test_released_recipe_ends_as_in_the_release(release, train_released, train_current, tmp_path):
+    """A clone of an old job runs the old recipe on new ranks."""
+    code = release / RECIPE.relative_to(ROOT)
+    changes = configure_recipe(tmp_path, lora=2)
+    assert train_current(code, changes) == train_released(code, changes)
+
+
+def test_current_recipe_ends_as_the_released_one(train_released, train_current, tmp_path):
+    """Options whose defaults may change are set explicitly."""
+    code = RECIPE.relative_to(ROOT)
+    changes = configure_recipe(tmp_path, pack=True, validation=0, length=256)
+    assert train_current(code, changes) == train_released(code, changes)

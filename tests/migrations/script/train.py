@@ -1,4 +1,4 @@
-"""Data-parallel Model.train that Muster resumes. It writes no files, whose absolute paths a checkpoint would record."""
+"""Data-parallel Model.train that Muster resumes. It notes each start in a file of its working directory."""
 
 import time
 
@@ -20,6 +20,10 @@ ms.set_context(mode=ms.GRAPH_MODE)
 ms.set_auto_parallel_context(parallel_mode=ms.ParallelMode.DATA_PARALLEL, gradients_mean=True)
 init()
 ms.set_seed(1)
+if get_rank() == 0:
+    with open("starts.txt", "a") as starts:
+        starts.write("started\n")
+    del starts  # a checkpoint would record the file's absolute path
 
 inputs = np.random.default_rng(0).random((480, 16), np.float32)
 columns = (inputs, inputs[:, :10].argmax(axis=1).astype(np.int32))

@@ -1,0 +1,36 @@
+"""A process that trains programs on one rank, with the Muster on its PYTHONPATH and one fork server for all of them.
+
+Usage: `python -P local_trainer.py FOLDER`. It answers each input line, `[CODE, SPEC CHANGES]`, with a line of JSON.
+Earlier releases run this file too, so it imports nothing from the tests.
+"""
+
+import json
+import sys
+import tempfile
+from datetime import timedelta
+from pathlib import Path
+
+import msgspec
+
+from workers.common.local_spec import LocalFailed, read_spec
+from workers.host.forking import ForkServers
+from workers.local import run_local
+
+
+def main() -> None:
+    """Run the command line."""
+    folder = Path(sys.argv[1])
+    servers = ForkServers(folder, timedelta(seconds=30))
+    for line in sys.stdin:
+        code, changes = json.loads(line)
+        scratch = Path(tempfile.mkdtemp(dir=folder))
+        try:
+            result = run_local(read_spec(Path(code)) | changes, Path(code), 1, scratch, servers=servers).result
+        except LocalFailed as error:
+            result = {"error": str(error)}
+        sys.stdout.write(msgspec.json.encode(result).decode() + "\n")
+        sys.stdout.flush()
+
+
+if __name__ == "__main__":
+    main()
