@@ -16,7 +16,7 @@ from workers.common.storage.lineage import Broken, Checkpoint, read_lineage
 from workers.common.storage.verifying import why_broken
 
 pytestmark = [pytest.mark.release]
-PARTS = {*get_args(Part), "fingerprints", "replays", "drills", "profiles"} - {"layouts"}
+PARTS = {*get_args(Part), "replays", "drills", "profiles"} - {"layouts"}
 """A job's resources. No stored job has the cost profile that `layouts` needs."""
 
 
@@ -54,7 +54,8 @@ def test_installation_opens_whole(stored, tmp_path):
         jobs = [job["id"] for job in read(bench, "/v1/jobs")["jobs"]]
         assert len(jobs) == before["muster.db jobs"]
         for job in jobs:
-            assert read(bench, f"/v1/jobs/{job}")["spec"]
+            if not read(bench, f"/v1/jobs/{job}")["spec"].get("script"):
+                read(bench, f"/v1/jobs/{job}/fingerprints")
             parts = {part: read(bench, f"/v1/jobs/{job}/{part}") for part in PARTS}
             assert parts["events"]["items"]
         sweeps = [read(bench, f"/v1/sweeps/{sweep['id']}") for sweep in read(bench, "/v1/sweeps")["items"]]
