@@ -6,7 +6,7 @@ entered the all-reduce of earlier steps. See docs/decisions/diagnosis.md.
 
 import math
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 import numpy as np
@@ -21,29 +21,71 @@ from workers.compute.engine.step import Computed
 from workers.numerics.digests import add_digests, digest_array
 from workers.numerics.voting import REPEATS, Ballot, Blame, Trace, assign_blame
 from workers.rank.generation import Generation
+from workers.rank.hooks import NO_OBSERVER, Hook, ReducedStep
 
 
-class Auditor:
-    """The audits of one generation. All members must make the same calls."""
+class Auditor(Hook):
+    """The audits of one generation."""
 
     def __init__(self, generation: Generation) -> None:
-        self._generation, self._local, groups = generation, generation.local, generation.groups
+        super().__init__(generation)
+        groups = generation.groups
         place = (groups.dp_group.index(generation.group.rank) + 1) % len(groups.dp_group)
-        self._neighbour, self._shards = groups.dp_group[place], groups.ranges[place]
+        self._neighbour = groups.dp_group[place]
+        self._shards = groups.ranges[place]
         self._has_passed = False
         self._is_requested = True
+        self._tracer: TracingExecutor | None = None
+        """Set during an audited step."""
+        self._recomputed: Trace = ()
 
-    def is_due(self, index: int, *, may_be_last: bool) -> bool:
-        """Return whether to audit the step with this index."""
-        fraction = self._local.work.audit
-        is_sampled = math.floor((index + 1) * fraction) > math.floor(index * fraction)
-        return fraction > 0 and (is_sampled or may_be_last or self._is_requested)
+    def before_step(self) -> None:
+        """Recompute the next replica's micro-batches if an audit is due."""
+        if self._local.work.audit and self._is_due(self._local.state.step + 1):
+            self._tracer = self.create_tracer()
+            self._recomputed = self.recompute()
 
-    def allows_leaving(self) -> bool:
-        """Return whether the state has been audited, or else request that. No later audit sees a rank that left."""
+    def observe_passes(self) -> AbstractContextManager[object]:
+        """Trace this rank's own micro-batches."""
+        return NO_OBSERVER if self._tracer is None else self._tracer.attached()
+
+    def after_reduce(self, step: ReducedStep) -> None:
+        """Compare the two computations. Raises Corruption."""
+        if self._tracer is not None:
+            self.compare((*self._tracer.entries, *summarize(step.computed)), self._recomputed)
+
+    def after_update(self) -> None:
+        """Compare the updated states, and note that the audit has passed. Raises Corruption."""
+        if self._tracer is None:
+            return
+        self._compare_states()
+        self._tracer = None
+        self._has_passed = True
+        self._is_requested = False
+        journal = self._local.journal
+        journal.history = replace(journal.history, audited=self._local.state.step)
+
+    def before_leave(self) -> bool:
+        """Request an audit of the next step unless this one had it: no later audit can test a departing rank."""
         local = self._local
-        self._is_requested = local.work.audit > 0 and local.journal.history.audited < local.state.step
+        is_unaudited = local.work.audit > 0 and local.journal.history.audited < local.state.step
+        self._is_requested = is_unaudited and local.state.step < local.rung
         return not self._is_requested
+
+    def _is_due(self, step: int) -> bool:
+        local = self._local
+        is_sampled = math.floor(step * local.work.audit) > math.floor((step - 1) * local.work.audit)
+        monitor = local.work.monitor
+        may_stop_early = monitor is not None and monitor.patience == local.monitor.stale + 1
+        # Sample generation takes minutes, and a rescale can interrupt it only after an audited step.
+        generates = local.prompts is not None and not local.is_mixed
+        may_be_last = step == local.rung or ((may_stop_early or generates) and local.evaluates_after(step))
+        return is_sampled or may_be_last or self._is_requested
+
+    def confirm(self, computed: Computed) -> None:
+        """Raise Corruption unless another replica repeats this rank's result of a step that was not traced."""
+        claimed = summarize(computed)
+        self.compare(claimed, self.recompute()[-len(claimed) :])
 
     def create_tracer(self) -> TracingExecutor:
         """Return a tracer for one computation. A drill corrupts only what the tracer sees, and never the weights."""
@@ -71,12 +113,6 @@ class Auditor:
         # Without audits, a nondeterministic program is allowed, and its bad step is not the hardware's fault.
         if self._local.work.audit or not blame.is_random:
             raise self.accuse(blame, Reason.of("audit_gradients", step=self._local.state.step + 1))
-
-    def conclude(self) -> None:
-        """Compare the updated states, and note that the audit has passed."""
-        self._compare_states()
-        journal, self._has_passed, self._is_requested = self._local.journal, True, False
-        journal.history = replace(journal.history, audited=self._local.state.step)
 
     def _compare_states(self) -> None:
         peers = self._generation.groups.state_peers

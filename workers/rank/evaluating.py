@@ -1,22 +1,108 @@
-"""Distributed evaluation, and the checkpoint of the best step. Both are safe to repeat after a regroup."""
+"""The hooks that evaluate: periodically, with the best checkpoint and sample generation, and at a sweep's rung."""
+
+import time
+from collections.abc import Callable
 
 from workers.common.storage.verifying import find_best_step
 from workers.common.wire.activity import Activity
 from workers.common.wire.protocol import Monitor
+from workers.common.wire.reports import Record
 from workers.compute.engine.evaluation import evaluate
 from workers.numerics.early_stopping import observe
 from workers.numerics.metrics import EVALUATION_PREFIX, aggregate_metrics, collect_records
 from workers.rank.answers import record_answers
+from workers.rank.checkpointer import Checkpointer, Guarantee
 from workers.rank.generation import Generation
+from workers.rank.hooks import Hook, LeaveIfPlanned
+
+RUNG_POLL_SECONDS = 0.05
 
 
-def run_evaluation(generation: Generation) -> None:
-    """Report the metrics of the current weights, and their answers to the evaluation prompts."""
-    report_metrics(generation)
-    local = generation.local
-    if local.step.model.program.evaluate is not None and local.work.monitor is not None and local.state.step:
-        _track_best(generation, local.work.monitor)
-    record_answers(generation)
+class Evaluator(Hook):
+    """Runs the job's evaluations. Each is safe to repeat after a regroup."""
+
+    def __init__(self, generation: Generation, checkpointer: Checkpointer, leave_if_planned: LeaveIfPlanned) -> None:
+        super().__init__(generation)
+        self._checkpointer = checkpointer
+        self._leave_if_planned = leave_if_planned
+
+    def after_step(self) -> None:
+        """Evaluate if due. The last step is evaluated when the job ends."""
+        step = self._local.state.step
+        if self._local.evaluates_after(step) and step < self._local.steps_total:
+            self.evaluate()
+
+    def evaluate(self) -> None:
+        """Report the metrics of the current weights, and their answers to the evaluation prompts."""
+        local = self._local
+        report_metrics(self._generation)
+        if local.step.model.program.evaluate is not None and local.work.monitor is not None and local.state.step:
+            self._track_best(local.work.monitor)
+        if local.prompts is not None:
+            self._generation.barrier()
+            self._checkpointer.save(Guarantee.DURABLE)
+            record_answers(self._generation, local.prompts, self._leave_if_planned)
+
+    def _track_best(self, monitor: Monitor) -> None:
+        """Count the evaluation, and save a checkpoint if it is the best so far."""
+        local = self._local
+        step = local.state.step
+        is_recovering = local.journal.history.is_recovering(step)
+        observed = observe(local.monitor, monitor, step, local.evaluation, is_recovering=is_recovering)
+        is_best = observed.is_best(step)
+        local.monitor = observed.with_digest(self._generation.hash_weights()) if is_best else observed
+        local.record_metrics(self._generation.plan, local.monitor.metrics)
+        if is_best and not self._is_saved_as_best():
+            waits_anyway = local.is_done or local.prompts is not None
+            self._checkpointer.save(Guarantee.DURABLE if waits_anyway else Guarantee.PINNED, is_stale=True)
+        else:
+            self._generation.barrier()
+
+    def _is_saved_as_best(self) -> bool:
+        """Agree on whether this step's checkpoint is marked as best. One from a pause may predate the evaluation."""
+        local = self._local
+        step = local.state.step
+        if not local.saving.has(step):
+            return False
+        local.page.enter(Activity.SAVE, step)
+        is_missing = self._generation.group.rank == 0 and find_best_step(local.storage, local.work.job) != step
+        return not self._generation.gather_headers(save=is_missing)[0].save
+
+
+class RungGate(Hook):
+    """Holds a sweep's trial at its rung. Only a newer plan continues it."""
+
+    def __init__(
+        self,
+        generation: Generation,
+        checkpointer: Checkpointer,
+        leave_if_planned: LeaveIfPlanned,
+        serve_commands: Callable[[], None],
+    ) -> None:
+        super().__init__(generation)
+        self._checkpointer = checkpointer
+        self._leave_if_planned = leave_if_planned
+        self._serve_commands = serve_commands
+
+    def before_step(self) -> None:
+        """At the rung, report the metrics and wait. Early stopping ignores the extra evaluation."""
+        local = self._local
+        generation = self._generation
+        step = local.state.step
+        if step < local.rung:
+            return
+        if not local.evaluates_after(step):
+            report_metrics(generation)
+        self._checkpointer.wait_pinned()  # the sweep may end the trial, and export its best checkpoint
+        generation.barrier()
+        if generation.group.rank == 0:
+            local.channel.record(Record("rung", generation.plan.generation, step, "", float(local.work.rung_divisor)))
+        local.channel.flush()
+        while True:
+            self._leave_if_planned(generation.gather_headers())
+            self._serve_commands()
+            generation.group.poll()
+            time.sleep(RUNG_POLL_SECONDS)
 
 
 def report_metrics(generation: Generation) -> None:
@@ -33,28 +119,3 @@ def report_metrics(generation: Generation) -> None:
     local.evaluation = aggregate_metrics(collect_records(headers), prefix=EVALUATION_PREFIX)
     local.record_metrics(generation.plan, local.evaluation)
     generation.commit(headers)
-
-
-def _track_best(generation: Generation, monitor: Monitor) -> None:
-    """Count the evaluation, and publish a checkpoint if it is the best so far."""
-    local = generation.local
-    is_recovering = local.journal.history.is_recovering(local.state.step)
-    observed = observe(local.monitor, monitor, local.state.step, local.evaluation, is_recovering=is_recovering)
-    is_best = observed.is_best(local.state.step)
-    local.monitor = observed.with_digest(generation.hash_weights()) if is_best else observed
-    local.record_metrics(generation.plan, local.monitor.metrics)
-    # Training must wait: if a writer died after the next update, these weights could not be saved again.
-    if is_best and not _is_saved_as_best(generation):
-        generation.begin_save()
-        generation.wait_saved()
-    generation.commit(generation.gather_headers())
-
-
-def _is_saved_as_best(generation: Generation) -> bool:
-    """Agree on whether this step's checkpoint is marked as best. One from a pause may predate the evaluation."""
-    local, step = generation.local, generation.local.state.step
-    if not local.saving.has(step):
-        return False
-    local.page.enter(Activity.SAVE, step)
-    is_missing = generation.group.rank == 0 and find_best_step(local.storage, local.work.job) != step
-    return not generation.gather_headers(save=is_missing)[0].save

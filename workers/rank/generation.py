@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from workers.collectives.group import Group
 from workers.collectives.reduce import Reduce
+from workers.common.storage.copies import LocalCopy
 from workers.common.wire.activity import Activity
 from workers.common.wire.headers import Header, ShardRecord
 from workers.common.wire.protocol import Plan, decode, encode
@@ -78,13 +79,23 @@ class Generation:
         header, ranks, is_legacy = self.make_header(), self.plan.layout.network, self.local.work.legacy_numerics
         return weights_sha256(self.local.state, self.group, self.reduce, header, ranks, is_legacy=is_legacy)
 
-    def begin_save(self) -> None:
-        """Begin a checkpoint of the current step."""
-        self.local.checkpointing.begin(self.local.state, *self.local.describe_checkpoint(), self.plan, self.group)
+    def begin_save(self, copy: LocalCopy | None = None) -> None:
+        """Begin a checkpoint of the current step, from live memory or from a copy."""
+        local = self.local
+        save = local.checkpointing.describe_save(local.state, *local.describe_checkpoint(), self.plan, self.group.rank)
+        if copy is None:
+            local.checkpointing.begin(save, local.state, self.plan, self.group.poll)
+        else:
+            local.checkpointing.enqueue(save, copy, self.plan)
 
     def wait_saved(self) -> None:
-        """Wait until this rank's part of the current checkpoint is done."""
+        """Wait until this rank's parts of the current checkpoints are done."""
+        self.local.saving.drop_departed_writers(self.plan)
         self.local.saving.wait(self.local.state.step, self.group.poll)
+
+    def barrier(self) -> None:
+        """Wait for all members, and report the steps that they have applied."""
+        self.commit(self.gather_headers())
 
     def fence(self) -> None:
         """Wait until the current checkpoint no longer reads the state."""

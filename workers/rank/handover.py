@@ -87,6 +87,8 @@ def hand_over(local: "RankState", transfer: Transfer, group: Group, target: Stat
         # An outdated state is overwritten in place, so it must not be used again if the transfer fails.
         local.holds_state &= state.step == latest
         current = {name: state.arrays[name] for name in state.arrays.keys() - state.others if local.holds_state}
+    if local.saving.queue.steps:  # the senders may exit afterward, and their copies with them
+        generation.wait_saved()
     if target is not state:
         local.step.free_buffers()
     extras = transfer_state(transfer, group, current, local.export_extras(), target)

@@ -116,14 +116,18 @@ class HostChannel:
         self.update_report(saved=number)
         self.flush()
 
-    def report_storage_error(self, why: str, source: object = None) -> None:
-        """Immediately report a storage error, or "" for recovery. The first error stays until all sources recover."""
+    def report_storage_error(self, why: str, source: object = None, *, is_urgent: bool = False) -> None:
+        """Immediately report a storage error, or "" for recovery.
+
+        The first error stays until all sources recover, or an urgent one replaces it.
+        """
         with self._errors_lock:
             if why:
                 self._storage_errors[source] = why
             else:
                 self._storage_errors.pop(source, None)
-            trouble = why if why and is_vague(self.report.trouble) else self.report.trouble
+            replaces = bool(why) and (is_urgent or is_vague(self.report.trouble))
+            trouble = why if replaces else self.report.trouble
             self.update_report(trouble=trouble if self._storage_errors else "")
         self.flush()
 

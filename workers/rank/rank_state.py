@@ -13,7 +13,18 @@ import numpy as np
 from workers.common.errors import RestoreError
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Json, find_rewound_step, is_at_branch, number_of
+from workers.common.storage.lineage import (
+    AUDIT,
+    BEST,
+    REPLAY,
+    RESTORE_POINT,
+    Json,
+    Pin,
+    describe_pins,
+    find_rewound_step,
+    is_at_branch,
+    number_of,
+)
 from workers.common.storage.replays import read_request
 from workers.common.storage.tensors import is_finite, is_float
 from workers.common.wire.activity import Activity, ActivityPage
@@ -24,7 +35,7 @@ from workers.compute.device.transfer import CopyTransfer
 from workers.compute.engine.step import UpdateStats
 from workers.conformance.checker import Checker
 from workers.numerics.anomalies import Anomaly, History, warn_of_long_rollbacks
-from workers.numerics.early_stopping import MonitorState
+from workers.numerics.early_stopping import MonitorState, should_stop
 from workers.numerics.metrics import aggregate_metrics, is_sampled_step
 from workers.numerics.sampling import MAX_STEPS
 from workers.rank.host_channel import HostChannel
@@ -60,6 +71,8 @@ class RankState:
         self.conformance = Checker(work, prepared.inventory, storage, self._announce_conformance)
         self.step_commit, self.monitor, self.evaluation = StepCommit(), MonitorState(), dict[str, float]()
         self.holds_state, self.is_reproducible = False, not work.is_relaxed
+        self.is_mixed = False
+        """Whether the generation has ranks of 0.3.0 or earlier, with whose collective operations it must agree."""
         self.moved_at = time.monotonic()
         """When the last step was applied, or a generation began."""
 
@@ -101,10 +114,43 @@ class RankState:
         # An accelerator's state does not compete for host memory, so a snapshot is cheaper than waiting for storage.
         stable = frozenset() if isinstance(model.transfer, CopyTransfer) else stable
         extras = {"evaluation": self.evaluation, "monitor": msgspec.to_builtins(self.monitor)}
-        pinned = self.journal.history.list_pinned(self.work.anomaly, is_audited=self.work.audit > 0)
-        extras |= {"history": msgspec.to_builtins(self.journal.history), "pinned": pinned}
+        extras |= {"history": msgspec.to_builtins(self.journal.history), **describe_pins(self._list_pins())}
         extras["step_counts"] = msgspec.to_builtins(self.journal.history.count_steps(self.state.step))
         return stable, self.list_frozen(), extras if self.is_reproducible else extras | {"bitwise_reproducible": False}
+
+    def _list_pins(self) -> list[Pin]:
+        history = self.journal.history
+        pins = [Pin(step, RESTORE_POINT) for step in history.restore_points]
+        returns = set(history.list_pinned(self.work.anomaly, is_audited=False)) - set(history.restore_points)
+        pins += [Pin(step, REPLAY) for step in sorted(returns)]
+        if self.work.audit:
+            pins.append(Pin(history.audited, AUDIT))
+        if self.monitor.best is not None:
+            pins.append(Pin(self.monitor.best.step, BEST))
+        return pins
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the job has run its last step, or stops early."""
+        return self.state.step >= self.steps_total or should_stop(self.monitor, self.work.monitor)
+
+    @property
+    def rung(self) -> int:
+        """The step after which a sweep decides whether the job continues; otherwise the last step."""
+        return -(-self.steps_total // self.work.rung_divisor)
+
+    @property
+    def prompts(self) -> str | None:
+        """The file of prompts that the job answers at each evaluation."""
+        export = self.step.model.program.export
+        return str(export.eval_prompts) if export is not None and export.eval_prompts else None
+
+    def evaluates_after(self, step: int) -> bool:
+        """Return whether a periodic evaluation, or the initial one, follows a step."""
+        if step == 0:
+            return self.work.eval_on_start
+        every = self.work.evaluate_every or (0 if self.work.monitor is None else self.step.sampling.steps_per_epoch)
+        return every > 0 and step % every == 0
 
     def list_frozen(self) -> frozenset[str]:
         """Return the weights that training does not change."""

@@ -27,6 +27,9 @@ def reconcile(generation: Generation) -> None:
         local.load(plan, verify_all=True)
         headers = _gather_states(generation, has_peers)
     headers = _settle_step(generation, has_peers, headers)
+    local.is_mixed = any(header.pending is None for header in headers)
+    # A rank must know the pending saves before it gets the state, since it may outlive their holders.
+    local.checkpointing.resume_queue(headers, plan.generation, group.rank)
     applied = headers[group.rank].applied
     if any(header.applied > applied for header in headers):
         generation.fence()
@@ -43,6 +46,7 @@ def follow_reconciliation(generation: Generation) -> int:
     headers = _gather_states(generation, has_peers=False)
     generation.local.moved_at = time.monotonic()  # the senders have finished their last step
     headers = _settle_step(generation, has_peers=False, headers=headers)
+    generation.local.checkpointing.resume_queue(headers, generation.plan.generation, generation.group.rank)
     applied = {header.applied for header in headers}
     if len(applied) > 1:
         generation.reduce.gather_headers(headers[generation.group.rank])
@@ -63,7 +67,8 @@ def _gather_states(generation: Generation, has_peers: bool, tensor_keys: bytes =
     local = generation.local
     applied = local.state.step if local.holds_state else -1
     digest = local.state.digest() if has_peers and local.holds_state else b""
-    header = replace(generation.make_header(), applied=applied, state=digest, tensor_keys=tensor_keys)
+    pending = local.saving.queue.announce()
+    header = replace(generation.make_header(), applied=applied, state=digest, tensor_keys=tensor_keys, pending=pending)
     return generation.reduce.gather_headers(local.step_commit.annotate_header(header))
 
 

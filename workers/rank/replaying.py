@@ -4,6 +4,7 @@ import logging
 import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 import xxhash
 
@@ -21,9 +22,12 @@ from workers.compute.engine.observers import is_overflow
 from workers.numerics.clipping import square_sum
 from workers.numerics.digests import add_digests, find_block
 from workers.numerics.numeric_class import list_platform_changes
+from workers.rank.checkpointer import Guarantee
+from workers.rank.generation import Generation
+from workers.rank.hooks import Hook, ReducedStep
 from workers.rank.inspecting import Measurement, measure_step, name_samples, name_worst, score_gradient
 from workers.rank.rank_state import RankState
-from workers.rank.trainer import Outcome, Trainer
+from workers.rank.trainer import Trainer
 
 MAX_LISTED = 256
 """The most samples that a report lists for one micro-batch."""
@@ -32,6 +36,18 @@ log = logging.getLogger(__name__)
 
 class _Stopped(Exception):
     """Ends the loop before a reduced step is applied."""
+
+
+class _Breakpoint(Hook):
+    """Stops before the first reduced step that meets a condition."""
+
+    def __init__(self, generation: Generation, condition: Callable[[], bool]) -> None:
+        super().__init__(generation)
+        self._condition = condition
+
+    def after_reduce(self, step: ReducedStep) -> None:  # noqa: ARG002
+        if self._condition():
+            raise _Stopped
 
 
 class Replayer(Trainer):
@@ -44,24 +60,26 @@ class Replayer(Trainer):
         self._changes = list_platform_changes(local.replay.numeric_class, local.checkpointing.numeric_class)
         self._suspect = 0
 
-    def run(self, before_step: Callable[[], None]) -> Outcome:
-        """See Trainer.run."""
-        try:
-            return super().run(before_step)
-        except _Stopped:
-            pass
+    def _create_hooks(self, serve_commands: Callable[[], None]) -> list[Hook]:
+        """Add the breakpoint before the AnomalyGuard, which would overwrite the gradients of a bad step."""
+        hooks = super()._create_hooks(serve_commands)
+        hooks.insert(hooks.index(self._auditor) + 1, _Breakpoint(self.generation, self._must_stop))
+        return hooks
+
+    def _train(self, serve_commands: Callable[[], None]) -> Result:
+        with suppress(_Stopped):
+            return super()._train(serve_commands)
         self.local.step_commit.end()
         norms = self._measure_blocks()
         findings = self._explain_difference() if self._differs() else self._confirm(has_equal_state=False)
         if self._request.inspects:
             self.local.channel.update_report(state="saving")
-            self._save_durably()
+            self._checkpointer.save(Guarantee.DURABLE)
             findings |= self._inspect(norms)
         return self._report(findings)
 
-    def _review_step(self) -> None:
-        if self._differs() or (self._request.inspects and self.local.state.step + 1 == self._request.step):
-            raise _Stopped
+    def _must_stop(self) -> bool:
+        return self._differs() or (self._request.inspects and self.local.state.step + 1 == self._request.step)
 
     def _get_recorded(self, step: int) -> Fingerprint | None:
         return Fingerprint.from_text(text) if (text := self._request.fingerprints.get(step)) else None
@@ -174,7 +192,7 @@ class Replayer(Trainer):
         generation.wait_saved()
         if generation.group.rank == 0:
             complete_report(local.storage, self._request.source, local.work.job, findings)
-        generation.commit(generation.gather_headers())
+        generation.barrier()
         digest, number = generation.hash_weights(), number_of(local.storage, local.work.job, step)
         if local.work.replay == "debug":
             log.info("%s\nentering micro-batch %d of step %d", findings["text"], self._suspect, step + 1)

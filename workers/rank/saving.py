@@ -1,6 +1,7 @@
 """Checkpointing on a rank: scheduling, manifest metadata, and recovery from writers lost during a save.
 
 Each rank writes one shard, and rank 0 publishes the manifest once all are complete. A save can span generations.
+Pinned checkpoints wait in save_queue.py, and checkpointer.py decides when to save.
 
 A replicated tensor is written only by the first position in the layout that holds it. A rank of an earlier release
 announces no tensors and skips none, so a mixed generation may write duplicates but never omits a tensor.
@@ -8,19 +9,22 @@ announces no tensors and skips none, so a mixed generation may write duplicates 
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
 from itertools import accumulate
 
 import msgspec
 
-from workers.collectives.group import Group
+from workers.common.errors import StorageError
+from workers.common.messages.reason import Reason
 from workers.common.storage.checkpoint import Save, Saver
+from workers.common.storage.copies import Copier, LocalCopy
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Json
+from workers.common.storage.lineage import Json, find_published
 from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.fingerprints import pack_names, unpack_names
-from workers.common.wire.headers import Header
+from workers.common.wire.headers import Header, PendingSave
 from workers.common.wire.protocol import Cadence, Layout, Plan, Work
 from workers.common.wire.reports import Record
 from workers.numerics.mesh import find_groups
@@ -28,6 +32,7 @@ from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State
 from workers.rank.host_channel import HostChannel
 from workers.rank.resuming import digest_settings
+from workers.rank.save_queue import QueuedSave, SaveQueue, can_complete, list_unpublished
 from workers.weights.index import Origins
 
 Poll = Callable[[], None]
@@ -38,7 +43,7 @@ MAX_CARRIED_RECORDS, MAX_CARRIED_CHARACTERS = 20_000, 4_000_000
 
 @dataclass(frozen=True, slots=True)
 class StartedSave:
-    """The most recently started save: its step and its writers' hosts, publisher first."""
+    """The most recently started save from live memory: its step and its writers' hosts, publisher first."""
 
     step: int
     hosts: tuple[int, ...]
@@ -72,6 +77,9 @@ class SaveScheduler:
         self._unsaved: deque[Record] = deque(maxlen=MAX_CARRIED_RECORDS)
         self._in_save: tuple[Record, ...] = ()
         self._begun: StartedSave | None = None
+        self.queue = SaveQueue(saver)
+        self._last_queued: tuple[int, tuple[Record, ...]] = (-1, ())
+        """The step and the records of the latest queued save."""
         self._began_at = time.monotonic()
         self._is_owed = False
         self._save_request = SaveRequest()
@@ -95,6 +103,7 @@ class SaveScheduler:
         """Record the latest checkpointed step from the all-gathered headers."""
         self.note_published(published)
         self._agreed = max(self._agreed, published)
+        self.queue.release(published)
         if self._begun is not None and self._begun.step <= published:
             self._in_save = ()
 
@@ -107,15 +116,24 @@ class SaveScheduler:
 
         All members have started the saves of earlier steps, but not necessarily that of step `start`.
         """
+        if self._last_queued[0] >= start:  # the new generation saves this step again
+            self._in_save = self._last_queued[1]
         begun = self._begun
         if begun is None:
             return
         counted_on = {member.host for member in plan.members} | set(plan.leaving)
         if begun.step >= start or not counted_on.issuperset(begun.hosts):
-            # Mark all writers as lost, since a later failure among them would go unnoticed.
-            self._saver.lose(range(len(begun.hosts)))
-            if begun.step > self._agreed:  # otherwise it is done, or repeats a published step
-                self._begun, self._is_owed = None, True
+            self.abandon()
+
+    def abandon(self) -> None:
+        """Abandon the save from live memory unless its shards are complete, and request another."""
+        if self._begun is None:
+            return
+        # Mark all writers as lost, since a later failure among them would go unnoticed.
+        self._saver.lose(range(len(self._begun.hosts)))
+        if self._begun.step > self._agreed:  # otherwise it is done, or repeats a published step
+            self._begun = None
+            self._is_owed = True
 
     def is_due(self) -> bool:
         """Return whether the interval has elapsed or a save is owed. The rank with micro-batch 0 acts on it."""
@@ -125,7 +143,7 @@ class SaveScheduler:
     def is_outstanding(self, wanted: int, step: int) -> bool:
         """Return whether a requested checkpoint is neither published nor in progress at `step`."""
         begun = self._begun.step if self._begun is not None else -1
-        return self._save_request.is_outstanding(wanted, step, max(self._agreed, begun))
+        return self._save_request.is_outstanding(wanted, step, max(self._agreed, begun, *self.queue.steps))
 
     def is_due_after(self, step: int) -> bool:
         """Return whether all ranks save after this step, by the number of steps."""
@@ -133,7 +151,8 @@ class SaveScheduler:
 
     def has(self, step: int) -> bool:
         """Return whether the save of this step is begun or published. All members give the same answer."""
-        return self._agreed == step or (self._begun is not None and self._begun.step == step)
+        is_begun = self._begun is not None and self._begun.step == step
+        return is_begun or step == self._agreed or step in self.queue.steps
 
     def records(self) -> tuple[Record, ...]:
         """Return the records for the next save, including those of the current one, which may never be published."""
@@ -143,14 +162,14 @@ class SaveScheduler:
 
     def is_busy(self, step: int, plan: Plan, poll: Poll = lambda: None) -> bool:
         """Return whether this rank's previous save is still running after a brief wait. `poll`: see `wait`."""
-        self._drop_departed_writers(plan)
+        self.drop_departed_writers(plan)
         return self._saver.is_busy(self._enter_save(step, poll))
 
     def postpone(self) -> None:
         """Skip a due save, and request it again after every step."""
         self._is_owed = True
 
-    def _drop_departed_writers(self, plan: Plan) -> None:
+    def drop_departed_writers(self, plan: Plan) -> None:
         """Stop waiting for writers that left gracefully: their death would go unnoticed."""
         if self._begun is not None:
             hosts = {member.host for member in plan.members}
@@ -158,15 +177,24 @@ class SaveScheduler:
 
     def begin(self, save: Save, state: Mapping[str, Array], plan: Plan, poll: Poll = lambda: None) -> None:
         """Begin a save of the state, which carries the records kept so far. `poll`: see `wait`."""
-        self._drop_departed_writers(plan)
+        self.drop_departed_writers(plan)
         self._saver.begin(save, state, self._enter_save(save.step, poll))
         self._in_save = self.records()
         self._unsaved.clear()
         self._begun = StartedSave(save.step, tuple(member.host for member in plan.members))
         self._began_at, self._is_owed = time.monotonic(), False
 
+    def enqueue(self, queued: QueuedSave) -> None:
+        """Queue a save from a copy. It cannot be abandoned, so the next save need not repeat its records."""
+        self.queue.add(queued)
+        self._last_queued = queued.save.step, self.records()
+        self._in_save = ()
+        self._unsaved.clear()
+        self._began_at = time.monotonic()
+        self._is_owed = False
+
     def wait(self, step: int, poll: Poll = lambda: None) -> None:
-        """Wait until this rank's part of the current save is done. `poll` is polled and may raise."""
+        """Wait until this rank's parts of the current saves are done. `poll` is polled and may raise."""
         self._saver.wait(self._enter_save(step, poll))
 
     def _enter_save(self, step: int, poll: Poll) -> Poll:
@@ -187,6 +215,8 @@ class Checkpointing:
         self, work: Work, sampling: Sampling, channel: HostChannel, storage: Storage, page: ActivityPage
     ) -> None:
         self._job, self._sampling, self._channel, self._page = work.job, sampling, channel, page
+        self._storage = storage
+        self._copier = Copier()
         self.numeric_class: dict[str, str] = {}
         """The software and hardware properties that determine bitwise results."""
         self.origins: Origins = {}
@@ -197,7 +227,7 @@ class Checkpointing:
         self._saver = Saver(storage, self._published, channel.report_storage_error)
         self.saving = SaveScheduler(work.checkpoint, self._saver, page)
         self.blocked_seconds = 0.0
-        """The total time spent in `begin` and `fence`."""
+        """The total time spent in beginning saves and in `fence`."""
         self.count = 0
         """The number of saves begun."""
 
@@ -210,18 +240,67 @@ class Checkpointing:
         """Wait until the current save no longer reads the state. Call this before modifying anything but buffers."""
         if not self._saver.needs_fence:
             return
+        with self.blocking(), self._page.within(Activity.SAVE):
+            self._saver.fence(poll)
+
+    @contextmanager
+    def blocking(self) -> Iterator[None]:
+        """Count the enclosed code as time for which checkpoints block training."""
         began = time.perf_counter()
         try:
-            with self._page.within(Activity.SAVE):
-                self._saver.fence(poll)
+            yield
         finally:
             self.blocked_seconds += time.perf_counter() - began
 
-    def begin(
-        self, state: State, stable: frozenset[str], frozen: frozenset[str], extras: Json, plan: Plan, group: Group
-    ) -> None:
-        """Begin a save of the state. `extras` join the manifest's metadata. See `Save` for `stable` and `frozen`."""
-        began = time.perf_counter()
+    def copy_state(self, state: State, frozen: frozenset[str], plan: Plan, rank: int) -> LocalCopy | None:
+        """Copy the tensors that this rank can write. Return None if there is no room."""
+        with self.blocking(), self._page.within(Activity.SAVE):
+            return self._copier.copy(_read_tensors(state, plan, rank), frozen, self.saving.queue.list_copies())
+
+    def begin(self, save: Save, state: State, plan: Plan, poll: Poll) -> None:
+        """Begin a save from live memory, after the previous saves have ended."""
+        with self.blocking():
+            self.saving.begin(save, _read_tensors(state, plan, save.writer), plan, poll)
+        self._page.enter(Activity.IDLE, state.step)
+        self.count += 1
+
+    def enqueue(self, save: Save, copy: LocalCopy, plan: Plan) -> None:
+        """Queue a save from a copy."""
+        partition = None if plan.is_smaller(save.writer) else save.writer % plan.layout.ranks
+        pending = PendingSave(save.step, plan.generation, plan.layout.ranks, partition)
+        self.saving.enqueue(QueuedSave(pending, save, copy))
+        self.count += 1
+
+    def resume_queue(self, headers: Sequence[Header], generation: int, rank: int) -> None:
+        """Divide the pending saves among a new group. Raise StorageError, which restarts the job, if one is lost."""
+        announced = [header.pending or () for header in headers]
+        published = max(header.saved for header in headers)
+        saves = list_unpublished(announced, published, start=max(header.applied for header in headers))
+        is_mixed = any(header.pending is None for header in headers)  # earlier releases join no queued save
+        incomplete = [each for each in saves if is_mixed or not can_complete(each, announced)]
+        if incomplete:
+            published = self._require_published(incomplete[-1])
+            self.saving.take_published(published)
+        saves = [each for each in saves if each.step > published]
+        if saves:  # they must not wait behind a save that lacks a writer
+            self.saving.abandon()
+        self.saving.queue.reassign(self._job, saves, announced, rank, generation)
+
+    def _require_published(self, pending: PendingSave) -> int:
+        """Return the step of a save that its holders completed before they left. Raises StorageError otherwise."""
+        with self._page.within(Activity.SAVE):
+            if not find_published(self._storage, self._job, pending.step, pending.generation):
+                raise StorageError(Reason.of("pending_checkpoint_lost", step=pending.step))
+        return pending.step
+
+    def cancel_queue(self) -> None:
+        """Leave the pending saves to the next generation. The copies stay, in case this rank joins it."""
+        self._saver.cancel_queued()
+
+    def describe_save(
+        self, state: State, stable: frozenset[str], frozen: frozenset[str], extras: Json, plan: Plan, rank: int
+    ) -> Save:
+        """Return this rank's request to save the state. `extras` join the manifest's metadata."""
         if self._is_legacy:
             stable = frozen = frozenset()
         head = {
@@ -229,39 +308,37 @@ class Checkpointing:
             "ledger": state.ledger.hex(),
             "epoch_ledger": state.epoch_ledger.hex(),
             **extras,
-            "sampling": asdict(self._sampling),
+            "sampling": self._sampling.to_json(),
             "settings": digest_settings(state),
             "class": self.numeric_class,
             "records": msgspec.to_builtins(self.saving.records()),
         }
-        state_peers = find_groups(plan, group.rank).state_peers
-        share, weights = (state_peers.index(group.rank), len(state_peers)), frozenset(state.weights)
-        origins = msgspec.to_builtins(self.origins)
-        save = Save(
+        state_peers = find_groups(plan, rank).state_peers
+        return Save(
             self._job,
             state.step,
             plan.generation,
-            group.rank,
-            group.size,
+            rank,
+            len(plan.members),
             head,
-            weights,
-            share,
+            frozenset(state.weights),
+            (state_peers.index(rank), len(state_peers)),
             self.duplicates,
-            origins,
+            msgspec.to_builtins(self.origins),
             stable,
             frozen,
         )
-        others = frozenset(state.names) if plan.is_smaller(group.rank) else state.others  # full replicas write these
-        mine = {name: state.read(name) for name in state.arrays if name not in others}
-        self.saving.begin(save, mine, plan, group.poll)
-        self._page.enter(Activity.IDLE, state.step)
-        self.blocked_seconds += time.perf_counter() - began
-        self.count += 1
 
     def _published(self, save: Save, number: int) -> None:
         """Report a published checkpoint. Called by the saver's thread."""
         self.saving.note_published(save.step)
         self._channel.report_checkpoint(save.generation, save.step, number)
+
+
+def _read_tensors(state: State, plan: Plan, rank: int) -> dict[str, Array]:
+    """Return the tensors that a rank can write. A degraded replica leaves all to the full ones."""
+    others = frozenset(state.names) if plan.is_smaller(rank) else state.others
+    return {name: state.read(name) for name in state.arrays if name not in others}
 
 
 def announce_keys(keys: Iterable[str], layout: Layout, rank: int) -> bytes:

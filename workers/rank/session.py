@@ -82,7 +82,7 @@ class Session:
                 detect=self._left_at - self._local.moved_at, decide=time.monotonic() - self._left_at
             )
         with self._connected(plan, rank, listener) as group:
-            outcome = (Replayer if self.work.replay else Trainer)(self._local, plan, group).run(self._before_step)
+            outcome = (Replayer if self.work.replay else Trainer)(self._local, plan, group).run(self._serve_commands)
         if outcome == "left":
             return False
         self._local.profiling.end()
@@ -123,7 +123,8 @@ class Session:
         if partition.step is not self._local.step:
             self._local.switch(partition)
 
-    def _before_step(self) -> None:
+    def _serve_commands(self) -> None:
+        """Between two steps, free the previous partition and prepare a requested one."""
         if self._partitions is not None:
             self._partitions.release_previous()
             if (command := self._channel.pop_prepare()) is not None:
@@ -185,6 +186,7 @@ class Session:
     def _finish_writing(self, plan: Plan, poll: Callable[[], None] = lambda: None) -> None:
         """Finish this rank's checkpoint shard and profile before leaving. `poll` is polled and may raise."""
         self._local.saving.enter(plan, self._local.state.step + 1)
+        self._local.checkpointing.cancel_queue()
         self._local.saving.wait(self._local.state.step, poll)
         self._local.profiling.end()
 

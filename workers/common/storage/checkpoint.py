@@ -7,17 +7,19 @@ marker. Publishing the manifest commits the checkpoint. See docs/decisions/check
 import json
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 from workers.common.errors import LossNotFinite, StorageError, StorageUnavailable
 from workers.common.messages.reason import Reason
+from workers.common.storage.copies import LocalCopy
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Json, publish, save_folder
+from workers.common.storage.lineage import Json, find_published, publish, save_folder
 from workers.common.storage.retrying import RETRY_SECONDS, is_vague, poll_intervals
 from workers.common.storage.shards import FrozenStore, read_sha256, write_file
-from workers.common.storage.staging import LazySnapshot
+from workers.common.storage.staging import LazySnapshot, Snapshot
 from workers.common.storage.tensors import Array, is_finite, is_float
 
 POLL_SECONDS = 0.02
@@ -54,6 +56,14 @@ class Save:
     """The tensors that do not change before `Saver.fence` returns. The others are copied when the save begins."""
     frozen: frozenset[str] = frozenset()
     """The weights that are expected to be equal in all checkpoints of the job."""
+    repeats: int | None = None
+    """The generation of an earlier attempt, which may still succeed."""
+
+    def select_shard(self, sizes: Mapping[str, int]) -> list[str]:
+        """Return the tensors that this writer saves, of those that its rank holds."""
+        place, among = self.share or (self.writer, self.writers)
+        # Duplicates are dropped after the assignment, which must match that of ranks running an earlier release.
+        return [name for name in assign(sizes, among)[place] if name not in self.duplicates]
 
     def get_key(self, writer: int, suffix: str) -> str:
         """Return the key of a writer's shard or completion marker."""
@@ -71,7 +81,7 @@ def assign(sizes: Mapping[str, int], writers: int) -> list[list[str]]:
     return dealt
 
 
-def write_piece(storage: Storage, save: Save, snapshot: LazySnapshot, frozen: FrozenStore) -> Json:
+def write_piece(storage: Storage, save: Save, snapshot: Snapshot, frozen: FrozenStore) -> Json:
     """Durably write this writer's files, and return its completion marker."""
     check = partial(_refuse_not_finite, save)
     shared = frozen.store(save.job, snapshot, save.frozen.intersection(snapshot.specs), check)
@@ -109,6 +119,8 @@ def wait_for_pieces(storage: Storage, save: Save, is_lost: Callable[[int], bool]
 
 def publish_manifest(storage: Storage, save: Save, pieces: list[Json]) -> int | None:
     """Publish the manifest and return its number; None when a later step is published already."""
+    if save.repeats is not None and (number := find_published(storage, save.job, save.step, save.repeats)):
+        return number
     body = {"kind": "checkpoint", "job": save.job, "step": save.step, "generation": save.generation}
     return publish(storage, save.job, body | {"head": save.head, "pieces": pieces})
 
@@ -120,8 +132,18 @@ def describe_failed_save(step: int, error: Exception) -> Reason:
     return Reason.of("heard_unsaved", step=step, why=error)
 
 
+@dataclass(slots=True)
+class _Task:
+    """A save that the writer thread has yet to complete."""
+
+    save: Save
+    snapshot: Snapshot
+    lost: set[int] = field(default_factory=set)
+    marker: Json | None = None
+
+
 class Saver:
-    """Writes checkpoints in a background thread, one at a time.
+    """Writes checkpoints in a background thread, one at a time and in order.
 
     `persist` stores whatever else a checkpoint depends on. It is called before a shard is marked as complete.
     """
@@ -138,14 +160,15 @@ class Saver:
         self._warn = warn
         self._persist = persist
         self._warning = ""
-        self._warning_lock = threading.Lock()
+        self._lock = threading.Lock()
+        self._tasks: deque[_Task] = deque()
+        """The running save, and those that are queued behind it."""
         self._began_at = self._last_seconds = 0.0
-        self._is_running = self._has_postponed = False
+        self._has_postponed = False
         self._thread: threading.Thread | None = None
         self._error: Exception | None = None
         self._lost: set[int] = set()
         self._snapshot: LazySnapshot | None = None
-        self._marker: Json | None = None
         self._frozen = FrozenStore(storage)
         self.needs_new_save = False
         """Whether the latest save failed and cannot be retried, because training has modified the state."""
@@ -153,19 +176,37 @@ class Saver:
         """Whether the current save is only waiting for other writers."""
 
     def begin(self, save: Save, state: Mapping[str, Array], poll: Callable[[], None] = lambda: None) -> None:
-        """Wait for the previous save, and write this writer's tensors in the background."""
+        """Wait for the previous saves, and write this writer's tensors from live memory in the background."""
         self.wait(poll)
-        self._lost = set()
-        place, among = save.share or (save.writer, save.writers)
-        mine = assign({name: array.nbytes for name, array in state.items()}, among)[place]
-        # Duplicates are dropped after the assignment, which must match that of ranks running an earlier release.
-        arrays = {name: state[name] for name in mine if name not in save.duplicates}
+        arrays = {name: state[name] for name in save.select_shard({name: each.nbytes for name, each in state.items()})}
         # After a failed save, training waits until this one is durable. Otherwise it might never get a checkpoint.
         self._snapshot = LazySnapshot(arrays, save.stable, must_stay_whole=self.needs_new_save)
-        self._marker, self.needs_new_save = None, False
-        self._began_at, self._is_running, self._has_postponed = time.monotonic(), True, False
-        self._thread = threading.Thread(target=self._run, args=(save, self._snapshot), name="saver", daemon=True)
-        self._thread.start()
+        self._lost = set()
+        self._submit(_Task(save, self._snapshot, self._lost))
+
+    def enqueue(self, save: Save, copy: LocalCopy) -> None:
+        """Write this writer's tensors from a copy, after the previous saves. Only `cancel_queued` abandons it."""
+        shard = save.select_shard({name: spec.nbytes for name, spec in copy.specs.items()})
+        self._submit(_Task(save, copy.select(shard)))
+
+    def cancel_queued(self) -> None:
+        """Abandon the saves from `enqueue`. The running one is still published if all of its shards are complete."""
+        with self._lock:
+            while len(self._tasks) > 1:
+                self._tasks.pop()
+            for task in self._tasks:
+                if isinstance(task.snapshot, LocalCopy):
+                    task.lost.update(range(task.save.writers))
+
+    def _submit(self, task: _Task) -> None:
+        with self._lock:
+            self._raise_error()
+            self._tasks.append(task)
+            self.needs_new_save = self._has_postponed = False
+            if len(self._tasks) == 1:
+                self._began_at = time.monotonic()
+                self._thread = threading.Thread(target=self._run, name="saver", daemon=True)
+                self._thread.start()
 
     def fence(self, poll: Callable[[], None] = lambda: None) -> None:
         """Wait until the state may be modified. `poll` is polled and may raise."""
@@ -176,16 +217,17 @@ class Saver:
         self._snapshot = None
 
     def is_busy(self, poll: Callable[[], None] = lambda: None) -> bool:
-        """Wait briefly for the current save. If it is still running, report that the next one is delayed."""
+        """Wait briefly for the current saves. If one is still running, report that the next one is delayed."""
         deadline = self._began_at + (MAX_WAIT_SECONDS if self._last_seconds < MAX_WAIT_SECONDS else 0.0)
-        while self._thread is not None and self._is_running and time.monotonic() < deadline:
+        while self._thread is not None and self._tasks and time.monotonic() < deadline:
             self._thread.join(POLL_SECONDS)
             poll()
-        with self._warning_lock:
-            if self._is_running:
+        with self._lock:
+            self._raise_error()  # the other writers stay busy forever
+            if self._tasks:
                 self._has_postponed = True
                 self._set_warning(SLOW)
-            return self._is_running
+            return bool(self._tasks)
 
     @property
     def needs_fence(self) -> bool:
@@ -193,7 +235,7 @@ class Saver:
         return self._snapshot is not None
 
     def wait(self, poll: Callable[[], None] = lambda: None) -> None:
-        """Wait for the current save and re-raise its error, such as LossNotFinite for non-finite weights.
+        """Wait for the current saves and re-raise their error, such as LossNotFinite for non-finite weights.
 
         `poll` is polled and may raise, so that the publisher does not wait forever for a lost writer.
         """
@@ -204,62 +246,79 @@ class Saver:
                 poll()
             else:
                 self._thread = None
-        if self._error is not None:
-            error, self._error = self._error, None
+        self._raise_error()
+
+    def _raise_error(self) -> None:
+        if (error := self._error) is not None:
+            self._error = None
             raise error
 
     def _warn_if_slow(self) -> None:
-        with self._warning_lock:
-            is_uploading = self._storage.is_remote and self._is_running and not self.waits
-            if is_uploading and time.monotonic() - self._began_at >= SLOW_SECONDS:
+        with self._lock:
+            is_uploading = self._storage.is_remote and bool(self._tasks) and not self.waits
+            is_late = len(self._tasks) > 1 or time.monotonic() - self._began_at >= SLOW_SECONDS
+            if is_uploading and is_late:
                 self._set_warning(SLOW)
 
     def lose(self, writers: Collection[int]) -> None:
-        """Mark writers as lost. The current save is abandoned unless their shards are complete."""
+        """Mark writers as lost. The save from `begin` is abandoned unless their shards are complete."""
         self._lost |= set(writers)
 
-    def _run(self, save: Save, snapshot: LazySnapshot) -> None:
-        """Run a save in its thread; `wait` raises its errors to the trainer."""
-        try:
-            self._write(save, snapshot)
-        except Exception as error:  # noqa: BLE001 - a save that ended unseen would be waited for, or believed in
-            self._error = error
-        finally:
-            snapshot.close()
-            with self._warning_lock:
-                self._is_running, self._last_seconds = False, time.monotonic() - self._began_at
-                if not self._has_postponed:  # otherwise the checkpoints have not caught up yet
-                    self._set_warning("")
+    def _run(self) -> None:
+        """Run saves until none is left; `wait` raises their errors to the trainer."""
+        has_more = True
+        while has_more:
+            task = self._tasks[0]
+            try:
+                self._write(task)
+            except Exception as error:  # noqa: BLE001 - a save that ended unseen would be waited for, or believed in
+                self._error = error
+            finally:
+                task.snapshot.close()
+                has_more = self._end_task()
+
+    def _end_task(self) -> bool:
+        """Remove the running save from the queue, and return whether another one follows."""
+        with self._lock:
+            self._tasks.popleft()
+            if self._error is not None:  # a later checkpoint may need the failed one
+                self._tasks.clear()
+            self._last_seconds = time.monotonic() - self._began_at
+            self._began_at = time.monotonic()
+            if not (self._tasks or self._has_postponed):  # otherwise the checkpoints have not caught up yet
+                self._set_warning("")
+            return bool(self._tasks)
 
     def _set_warning(self, why: str) -> None:
-        """Report the first error, or with "" its end. Requires the warning lock."""
+        """Report the first error, or with "" its end. Requires the lock."""
         if why != self._warning and (not why or is_vague(self._warning)):
             self._warning = why
             self._warn(why)
 
-    def _write(self, save: Save, snapshot: LazySnapshot) -> None:
-        lost = self._lost
-        while (why := self._attempt(save, snapshot, lost)) is not None:
+    def _write(self, task: _Task) -> None:
+        while (why := self._attempt(task)) is not None:
             # Retry indefinitely: the state is in memory, and a full disk or an outage may be temporary.
-            with self._warning_lock:
-                self._set_warning(describe_failed_save(save.step, why))
-            if lost:
+            with self._lock:
+                self._set_warning(describe_failed_save(task.save.step, why))
+            if task.lost:
                 break  # the save was abandoned
             time.sleep(RETRY_SECONDS)
 
-    def _attempt(self, save: Save, snapshot: LazySnapshot, lost: set[int]) -> Exception | None:
+    def _attempt(self, task: _Task) -> Exception | None:
         """Write this writer's shard and, on writer 0, publish the manifest. Return the storage error, if any."""
+        save = task.save
         try:
-            if self._marker is None:
-                self._marker = write_piece(self._storage, save, snapshot, self._frozen)
-                snapshot.close()
+            if task.marker is None:
+                task.marker = write_piece(self._storage, save, task.snapshot, self._frozen)
+                task.snapshot.close()
             self._persist()
-            self._storage.put(save.get_key(save.writer, "done.json"), json.dumps(self._marker, sort_keys=True).encode())
+            self._storage.put(save.get_key(save.writer, "done.json"), json.dumps(task.marker, sort_keys=True).encode())
             if save.writer == 0:
-                self._publish(save, lost)
+                self._publish(save, task.lost)
         except (OSError, StorageError, MemoryError) as error:
-            if self._marker is None and not snapshot.rewind():
-                self._marker, self.needs_new_save = ABANDONED, True
+            if task.marker is None and not task.snapshot.rewind():
+                task.marker = ABANDONED
+                self.needs_new_save = True
             return error
         return None
 

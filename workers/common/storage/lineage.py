@@ -8,13 +8,29 @@ also defines a job's storage keys and stores its end record. It uses no third-pa
 import json
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from workers.common.errors import StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Storage
 
 Json = dict[str, Any]
+RESTORE_POINT = "restore_point"
+"""A rollback may return to this step."""
+BEST = "best"
+REPLAY = "replay"
+"""A rollback has returned to this step, and so will a replay of it."""
+AUDIT = "audit"
+"""A failed audit returns to this step, or to the latest checkpoint before it."""
+RESTART_PINS = RESTORE_POINT, BEST
+"""The reasons that also hold for the pins of a pinned checkpoint, since a restart may fall back to it."""
+
+
+class Pin(NamedTuple):
+    """A checkpoint that retention must keep while it keeps the one whose manifest lists the pin."""
+
+    step: int
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,9 +49,21 @@ class Checkpoint:
         return None if best is None else int(best["step"])
 
     @property
-    def pinned_steps(self) -> list[int]:
-        """The steps to which a rollback or a failed audit may return."""
-        return [*self.manifest.get("head", {}).get("pinned", ())]
+    def pins(self) -> list[Pin]:
+        """The checkpoints that this one needs."""
+        head = self.manifest.get("head", {})
+        if "pins" in head:
+            return [Pin(*each) for each in head["pins"]]
+        # Release 0.3.0 stored no reasons for `pinned`. Those of audits and replays have the same effect.
+        points = head.get("history", {}).get("restore_points", ())
+        pins = [Pin(step, RESTORE_POINT) for step in points]
+        pins += [Pin(step, AUDIT) for step in head.get("pinned", ()) if step not in points]
+        return pins if self.best_step is None else [*pins, Pin(self.best_step, BEST)]
+
+
+def describe_pins(pins: Sequence[Pin]) -> Json:
+    """Return a manifest's fields for its pins. A controller of 0.3.0 reads `pinned`."""
+    return {"pins": [list(pin) for pin in pins], "pinned": sorted({pin.step for pin in pins if pin.reason != BEST})}
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,6 +235,17 @@ def number_of(storage: Storage, job: str, step: int) -> int:
     return next((item.number for item in entries if isinstance(item, Checkpoint) and item.step == step), 0)
 
 
+def find_published(storage: Storage, job: str, step: int, generation: int) -> int:
+    """Return the number of a step's checkpoint from `generation` or a later one, or 0.
+
+    Unlike `number_of`, this stops at the first earlier step, because a long job has thousands of entries.
+    """
+    for entry in _newest_first(storage, job, _numbers(storage, job)):
+        if isinstance(entry, Checkpoint) and entry.step <= step:
+            return entry.number if entry.step == step and entry.generation >= generation else 0
+    return 0
+
+
 def seal(storage: Storage, job: str, generation: int, reported: int, *, is_rewind: bool = False) -> Seal:
     """Add the seal before `generation` and return it, or the one that is there already.
 
@@ -235,17 +274,19 @@ def find_rewound_step(storage: Storage, job: str) -> int:
 
 
 def select_kept(checkpoints: Sequence[Checkpoint], recent: Container[int], keep_every: int) -> set[int]:
-    """Return the numbers of the checkpoints to keep: the `recent` ones, those that they need, and periodic ones."""
+    """Return the numbers of the checkpoints to keep: the `recent` ones, those that they pin, and periodic ones."""
     kept = {entry.number: entry for entry in checkpoints if entry.number in recent}
-    for step in {step for entry in kept.values() for step in entry.pinned_steps}:
+    for step in {pin.step for entry in kept.values() for pin in entry.pins if pin.reason != BEST}:
         if before := [entry for entry in checkpoints if entry.step <= step]:
             latest = max(before, key=lambda entry: (entry.step, entry.number))
             kept[latest.number] = latest
-    # A restart may fall back to any of these, and then needs its best step and its restore points.
-    histories = (entry.manifest.get("head", {}).get("history", {}) for entry in kept.values())
-    steps = {entry.best_step for entry in kept.values()}.union(*(each.get("restore_points", ()) for each in histories))
-    periodic = (entry for entry in checkpoints if keep_every and not (entry.step % keep_every and entry.generation))
-    return {*kept, *(entry.number for entry in checkpoints if entry.step in steps), *(each.number for each in periodic)}
+    steps = {pin.step for entry in kept.values() for pin in entry.pins if pin.reason in RESTART_PINS}
+
+    def is_periodic(entry: Checkpoint) -> bool:
+        is_branch = entry.generation == 0
+        return keep_every > 0 and (is_branch or entry.step % keep_every == 0)
+
+    return {*kept, *(entry.number for entry in checkpoints if entry.step in steps or is_periodic(entry))}
 
 
 def branch(storage: Storage, start: Checkpoint, job: str) -> None:
@@ -255,7 +296,9 @@ def branch(storage: Storage, start: Checkpoint, job: str) -> None:
     for target, source in (relocate_revisions(storage, start.manifest["job"], job) | files).items():
         storage.copy(source, target)
     # The early stopping state belongs to the other job.
-    publish(storage, job, manifest | {"head": manifest["head"] | {"monitor": {}, "source": start.manifest["job"]}})
+    pins = describe_pins([pin for pin in start.pins if pin.reason != BEST])
+    head = manifest["head"] | pins | {"monitor": {}, "source": start.manifest["job"]}
+    publish(storage, job, manifest | {"head": head})
 
 
 def relocate_revisions(storage: Storage, source: str, job: str) -> dict[str, str]:

@@ -40,6 +40,7 @@ class _History(msgspec.Struct, frozen=True):
 
 class _Head(msgspec.Struct):
     records: tuple[Record, ...] = ()
+    pins: tuple[tuple[Count, str], ...] = ()
     pinned: tuple[Count, ...] = ()
     monitor: _Monitor = _Monitor()
     history: _History = _History()

@@ -11,7 +11,7 @@ import os
 import tempfile
 import threading
 from collections.abc import Container, Iterator, Mapping
-from typing import IO
+from typing import IO, Protocol
 
 import numpy as np
 
@@ -24,8 +24,33 @@ STAGING_BYTES = 64 << 20
 log = logging.getLogger(__name__)
 
 
+class Snapshot(Protocol):
+    """The tensors that a writer thread saves."""
+
+    @property
+    def specs(self) -> Mapping[str, TensorSpec]:
+        """The dtype and shape of each tensor."""
+        ...
+
+    def read_chunks(self, name: str) -> Iterator[Array]:
+        """Yield a tensor's values. Each chunk is valid until the next is requested."""
+        ...
+
+    def mark_written(self, name: str) -> None:
+        """Record that only a retry would read a tensor again."""
+        ...
+
+    def rewind(self) -> bool:
+        """Prepare a retry. Return False if that is impossible, because tensors were dropped."""
+        ...
+
+    def close(self) -> None:
+        """Record that the writer needs no tensor any more."""
+        ...
+
+
 class LazySnapshot:
-    """The tensors of one save, shared by the trainer and the writer thread.
+    """A Snapshot of live memory, shared by the trainer and the writer thread.
 
     Tensors in `stable` do not change before `try_detach` succeeds; the others are copied immediately. With
     `must_stay_whole`, the snapshot drops no tensor before it is closed, so a failed write can always be retried.
@@ -46,7 +71,7 @@ class LazySnapshot:
         self._can_spill = True
 
     def read_chunks(self, name: str) -> Iterator[Array]:
-        """Yield a tensor's values. Each chunk is valid until the next is requested."""
+        """See Snapshot.read_chunks."""
         size = self.specs[name].nbytes
         for begin in range(0, size, CHUNK_BYTES):
             chunk = self._chunk[: size - begin]
@@ -60,12 +85,12 @@ class LazySnapshot:
             yield chunk.view(dtype)
 
     def mark_written(self, name: str) -> None:
-        """Record that only a retry would read a tensor again."""
+        """See Snapshot.mark_written."""
         with self._lock:
             self._written.add(name)
 
     def rewind(self) -> bool:
-        """Prepare a retry. Return False if that is impossible, because tensors were dropped."""
+        """See Snapshot.rewind."""
         with self._lock:
             self._written.clear()
             return len(self._flat) == len(self.specs)

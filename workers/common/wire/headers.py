@@ -21,6 +21,18 @@ class ShardRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Listed only under a loss scale, where a non-finite sample would pass for an overflow."""
 
 
+class PendingSave(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A pinned checkpoint that may not be published yet (workers/rank/save_queue.py)."""
+
+    step: int
+    generation: int
+    """The generation in which the ranks copied their tensors."""
+    partitions: int
+    """The number of ranks per replica in that generation."""
+    partition: int | None = None
+    """The partition of which the announcing rank holds a copy."""
+
+
 class Header(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A rank's status, sent to all members of its generation."""
 
@@ -62,3 +74,5 @@ class Header(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The names of these sums, in a generation's first step."""
     weights: dict[str, int] = {}
     """The digests of the initial weights, in step 1."""
+    pending: tuple[PendingSave, ...] | None = None
+    """The rank's pending saves, when a generation begins. None from releases up to 0.3.0."""

@@ -1,0 +1,136 @@
+"""Local copies of a rank's tensors, which let a checkpoint be uploaded long after its step.
+
+Small states are copied in memory, and large ones into unnamed files in TMPDIR. See docs/decisions/checkpoints.md.
+"""
+
+import logging
+import os
+import shutil
+import tempfile
+import weakref
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import xxhash
+
+from workers.common.storage import staging
+from workers.common.storage.index import TensorSpec
+from workers.common.storage.tensors import Array
+
+MAX_COPIES = 512
+"""Each copy on disk holds a file descriptor."""
+MAX_RESERVED_BYTES = 10 << 30
+"""Copies leave a tenth of the disk free, or this much if that is less."""
+log = logging.getLogger(__name__)
+
+
+class _TemporaryFile:
+    """An unnamed file, which is deleted with the last reference to it."""
+
+    def __init__(self) -> None:
+        self.descriptor, path = tempfile.mkstemp()
+        weakref.finalize(self, os.close, self.descriptor)
+        Path(path).unlink()
+
+
+@dataclass(frozen=True, slots=True)
+class _Extent:
+    """A tensor in a temporary file."""
+
+    file: _TemporaryFile
+    offset: int
+    dtype: np.dtype[np.generic]
+
+
+@dataclass(frozen=True, slots=True)
+class LocalCopy:
+    """An immutable Snapshot, which can be written any number of times."""
+
+    specs: Mapping[str, TensorSpec]
+    tensors: Mapping[str, Array | _Extent]
+    memory_bytes: int = 0
+
+    def select(self, names: Iterable[str]) -> "LocalCopy":
+        """Return a view of some tensors."""
+        return LocalCopy({name: self.specs[name] for name in names}, self.tensors)
+
+    def read_chunks(self, name: str) -> Iterator[Array]:
+        """See Snapshot.read_chunks."""
+        tensor = self.tensors[name]
+        size = self.specs[name].nbytes
+        for begin in range(0, size, staging.CHUNK_BYTES):
+            end = min(begin + staging.CHUNK_BYTES, size)
+            if isinstance(tensor, _Extent):
+                chunk = np.empty(end - begin, np.uint8)
+                if os.preadv(tensor.file.descriptor, [chunk.data], tensor.offset + begin) != chunk.size:
+                    raise OSError(f"the temporary copy of {name} is truncated")
+            else:
+                chunk = tensor.view(np.uint8)[begin:end]
+            yield chunk.view(tensor.dtype)
+
+    def mark_written(self, name: str) -> None:
+        """Keep the tensor, since another writer's loss repeats the save."""
+
+    def rewind(self) -> bool:
+        """See Snapshot.rewind."""
+        return True
+
+    def close(self) -> None:
+        """Keep the tensors until the checkpoint is published."""
+
+
+class Copier:
+    """Copies a rank's tensors within its memory and disk limits. Copies on disk share their frozen weights."""
+
+    def __init__(self) -> None:
+        self._frozen: dict[str, tuple[bytes, _Extent]] = {}
+        """The checksum and the location of each frozen weight."""
+
+    def copy(
+        self, arrays: Mapping[str, Array], frozen: Container[str], held: Collection[LocalCopy]
+    ) -> LocalCopy | None:
+        """Return a copy, or None if there is no room for one besides the `held` ones."""
+        if len(held) >= MAX_COPIES:
+            return None
+        specs = {name: TensorSpec(array.dtype.name, array.shape) for name, array in arrays.items()}
+        size = sum(array.nbytes for array in arrays.values())
+        if size + sum(each.memory_bytes for each in held) <= staging.STAGING_BYTES:
+            return LocalCopy(specs, {name: array.flatten() for name, array in arrays.items()}, size)
+        try:
+            extents = self._write_frozen({name: array for name, array in arrays.items() if name in frozen})
+            extents |= _write_file({name: array for name, array in arrays.items() if name not in frozen})
+        except OSError as error:
+            log.warning("Muster: cannot write a temporary file (%s); training waits for the checkpoint", error)
+            return None
+        return LocalCopy(specs, extents)
+
+    def _write_frozen(self, arrays: Mapping[str, Array]) -> dict[str, _Extent]:
+        """Write the frozen weights that are new, or that user code has changed."""
+        checksums = {name: xxhash.xxh3_128_digest(_view_bytes(array)) for name, array in arrays.items()}
+        known = {name: extent for name, (checksum, extent) in self._frozen.items() if checksums.get(name) == checksum}
+        extents = known | _write_file({name: array for name, array in arrays.items() if name not in known})
+        self._frozen = {name: (checksums[name], extent) for name, extent in extents.items()}
+        return extents
+
+
+def _write_file(arrays: Mapping[str, Array]) -> dict[str, _Extent]:
+    """Write tensors into one unnamed file. Raises OSError, also if too little space would remain."""
+    if not arrays:
+        return {}
+    size = sum(array.nbytes for array in arrays.values())
+    disk = shutil.disk_usage(tempfile.gettempdir())
+    if disk.free - size < min(disk.total // 10, MAX_RESERVED_BYTES):
+        raise OSError(f"{tempfile.gettempdir()} has too little free space for {size} bytes")
+    file = _TemporaryFile()
+    extents = {}
+    with open(file.descriptor, "wb", closefd=False) as stream:
+        for name, array in arrays.items():
+            extents[name] = _Extent(file, stream.tell(), array.dtype)
+            stream.write(_view_bytes(array))
+    return extents
+
+
+def _view_bytes(array: Array) -> memoryview:
+    return array.ravel().view(np.uint8).data

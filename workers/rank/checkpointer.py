@@ -1,0 +1,130 @@
+"""The save path of the training loop: which steps are saved, and how long training waits for each checkpoint."""
+
+from collections.abc import Callable
+from enum import Enum, auto
+
+from workers.common.messages.reason import Reason
+from workers.common.wire.headers import PendingSave
+from workers.rank.generation import Generation
+from workers.rank.hooks import Hook, ReducedStep
+from workers.rank.regroup import Continue, after_step
+from workers.rank.save_queue import can_complete
+
+QUEUE_FULL = "save queue"
+"""The source of the status that says why training waits."""
+
+
+class Guarantee(Enum):
+    """What a caller needs of a checkpoint."""
+
+    PERIODIC = auto()
+    """One of a later step may replace it."""
+    PINNED = auto()
+    """It must be of this step, and published before any later one."""
+    DURABLE = auto()
+    """It must be published before the caller continues."""
+
+
+class Checkpointer(Hook):
+    """Begins all of a generation's saves."""
+
+    def __init__(self, generation: Generation) -> None:
+        super().__init__(generation)
+        self._saving = generation.local.saving
+        self._is_requested = False
+        self._blocks_update = False
+        """Whether live memory has the only copy of a pinned checkpoint."""
+        if self._local.channel.report.trouble:  # the previous generation may have ended during a wait
+            self._local.channel.report_storage_error("", QUEUE_FULL)
+
+    def save(self, guarantee: Guarantee, *, is_stale: bool = False, then: Callable[[], None] | None = None) -> None:
+        """Save the current step, unless that has begun. Except for a periodic save, this ends with a barrier.
+
+        With `is_stale`, the step's existing checkpoint does not count. `then` runs before a durable save's barrier.
+        """
+        is_missing = is_stale or not self._saving.has(self._local.state.step)
+        if guarantee is Guarantee.PERIODIC:
+            if is_missing:
+                self._begin_or_postpone()
+            return
+        if is_missing and not (guarantee is Guarantee.PINNED and self._enqueue_copy()):
+            self._generation.begin_save()
+            self._blocks_update = True
+        if guarantee is Guarantee.DURABLE:
+            self._wait()
+            if then is not None:
+                then()
+        self._generation.barrier()
+
+    def _begin_or_postpone(self) -> None:
+        """Begin a save, unless it would wait for a member's upload to an object store."""
+        generation = self._generation
+        if self._local.storage.is_remote and any(each.save for each in generation.gather_headers(save=self._is_busy())):
+            self._saving.postpone()
+        else:
+            generation.begin_save()
+
+    def _enqueue_copy(self) -> bool:
+        """Queue a save from a local copy, and return whether all members had room for one."""
+        local = self._local
+        generation = self._generation
+        if local.is_mixed or not local.storage.is_remote:  # writing a shard to a folder is faster than a whole copy
+            return False
+        self._is_busy()  # with a responsive store, this keeps the queue short
+        copy = local.checkpointing.copy_state(local.state, local.list_frozen(), generation.plan, generation.group.rank)
+        if any(header.save for header in generation.gather_headers(save=copy is None)):
+            why = Reason.of("save_queue_full", step=local.state.step, count=len(self._saving.queue.steps))
+            local.channel.report_storage_error(why, QUEUE_FULL, is_urgent=True)
+            return False
+        generation.begin_save(copy)
+        return True
+
+    def _is_busy(self) -> bool:
+        return self._saving.is_busy(self._local.state.step, self._generation.plan, self._generation.group.poll)
+
+    def fence(self) -> None:
+        """Wait until the optimizer may modify the state. No member applies the step before all have passed this."""
+        if self._blocks_update:  # if a writer died after the update, these weights could not be saved again
+            with self._local.checkpointing.blocking():
+                self._wait()
+        self._generation.fence()
+
+    def wait_pinned(self) -> None:
+        """Wait for this rank's shards of the pinned checkpoints. After the next barrier, all are published."""
+        if self._blocks_update or self._saving.queue.steps:
+            self._wait()
+
+    def _wait(self) -> None:
+        self._generation.wait_saved()
+        self._blocks_update = False
+        if self._local.channel.report.trouble:
+            self._local.channel.report_storage_error("", QUEUE_FULL)
+
+    def after_reduce(self, step: ReducedStep) -> None:
+        """Note whether a member requests a checkpoint."""
+        self._is_requested = after_step(self._generation.plan.generation, step.headers) == Continue(save=True)
+
+    def before_leave(self) -> bool:
+        """Publish the pinned checkpoints if the ranks that stay could not complete them."""
+        if not (own := self._saving.queue.announce()):
+            return True
+        newer = self._local.channel.wait_plan(self._generation.plan.generation)
+        stays = newer.member(self._local.work.host) is not None and not newer.givers
+        announced = self._generation.all_gather(own if stays else (), tuple[PendingSave, ...])
+        if not all(can_complete(each, announced) for each in own):
+            self._wait()
+            self._generation.barrier()
+        return True
+
+    def after_step(self) -> None:
+        """Save the step if it is pinned or due. The last step is saved when the job ends, with its evaluation."""
+        local = self._local
+        step = local.state.step
+        if local.is_done:
+            return
+        every = local.work.checkpoint.keep_every
+        is_kept = every > 0 and step > 0 and step % every == 0
+        if is_kept or step in local.journal.history.restore_points:
+            self.save(Guarantee.PINNED)
+        elif self._is_requested or self._saving.is_due_after(step):
+            self.save(Guarantee.PERIODIC)

@@ -1,0 +1,63 @@
+"""The interface by which features take part in the training loop of trainer.py."""
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+
+from workers.common.wire.headers import Header, ShardRecord
+from workers.compute.engine.step import Computed
+from workers.rank.generation import Generation
+
+LeaveIfPlanned = Callable[[tuple[Header, ...]], None]
+"""`Trainer._leave_if_planned`. A hook that waits for long must call it with each exchange's headers."""
+NO_OBSERVER = nullcontext()
+
+
+@dataclass(frozen=True, slots=True)
+class ReducedStep:
+    """A step whose gradients are reduced, and not applied yet."""
+
+    computed: Computed
+    """This rank's micro-batches."""
+    headers: tuple[Header, ...]
+    records: tuple[ShardRecord, ...]
+    """The micro-batches of all members."""
+
+
+class Hook:
+    """One feature in one generation. The loop calls the methods in this order.
+
+    A method may run collective operations, so its decisions must depend only on values that all members share.
+    """
+
+    def __init__(self, generation: Generation) -> None:
+        self._generation = generation
+        self._local = generation.local
+
+    def before_step(self) -> None:
+        """Run before the forward and backward passes."""
+
+    def observe_passes(self) -> AbstractContextManager[object]:
+        """Return a context for this rank's forward and backward passes."""
+        return NO_OBSERVER
+
+    def after_reduce(self, step: ReducedStep) -> None:
+        """Run before the optimizer update. An exception leaves the step unapplied."""
+
+    def after_update(self) -> None:
+        """Run after the optimizer update, also if the members then leave for a newer plan."""
+
+    def before_leave(self) -> bool:
+        """Prepare to leave for a newer plan. Return False to stay for one more step."""
+        return True
+
+    def after_step(self) -> None:
+        """Run once a step is applied. A generation begins with this call, so it must be safe to repeat."""
+
+
+class ConformanceRecorder(Hook):
+    """Records the first steps in each layout for the conformance check."""
+
+    def observe_passes(self) -> AbstractContextManager[object]:
+        """See Hook.observe_passes."""
+        return self._local.conformance.recording(self._local.state.step)
