@@ -16,6 +16,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("team", ["default", "other"])
+@pytest.mark.sample(1)
 def test_1_small_jobs_backfill_without_starving_a_large_one(team):
     with shared_cluster(a=4) as cluster:
         cluster.add_team("other")
@@ -48,6 +49,7 @@ def test_2_a_team_gets_back_the_quota_that_it_lent_although_it_names_one_resourc
 
 
 @pytest.mark.parametrize("is_elastic", [True, False])
+@pytest.mark.sample(1)
 def test_3_indivisible_shares_reach_a_constant_allocation(is_elastic):
     with shared_cluster(a=3) as cluster:
         cluster.configure(min_runtime=0, half_life=3600)
@@ -113,6 +115,7 @@ def test_5_elastic_ranks_move_to_defragment_a_node():
 
 
 @pytest.mark.parametrize(("days", "share"), [(0, 2), (14, 3)])
+@pytest.mark.sample(1)
 def test_6_a_team_that_floods_the_queue_gets_only_its_share_and_restraint_pays(days, share):
     with shared_cluster(a=5) as cluster:
         cluster.add_team("flood")

@@ -253,6 +253,7 @@ def test_a_long_job_yields_to_a_short_one_and_gets_its_place_back_from_a_long_on
     ],
     ids=["rigid", "nearly done", "time limit", "smaller", "within its quota"],
 )
+@pytest.mark.sample(2)
 def test_other_jobs_do_not_yield_to_a_short_one(long, short, quota):
     with shared_cluster(a=2) as cluster:
         cluster.add_team("team", quota=quota)

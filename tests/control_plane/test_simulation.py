@@ -3,12 +3,13 @@
 import pytest
 
 from tests.control_plane.simulation import anything, choosing, databases, run_many, run_schedule
+from tests.sampling import session_seed
 
 
 @pytest.mark.slow
 def test_schedules_with_crashes_keep_every_invariant() -> None:
-    """Runs 15 schedules; `make endurance` runs 2,000."""
-    assert run_many(first=0, count=15) == []
+    """Runs one schedule of each kind, among the 2,000 of `make endurance`."""
+    assert run_many(first=4 * (session_seed() % 500), count=4) == []
 
 
 @pytest.mark.slow

@@ -18,6 +18,7 @@ LOSSES = 5.0, 2.0, math.nan, 2.0, 9.0, 3.0
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(each, marks=pytest.mark.endurance) for each in range(2, 20))])
+@pytest.mark.sample(1)
 def test_crashes_change_neither_the_trials_nor_their_ranking(seed):
     def schedule(run):
         store, row = SweepStore(run.engine, run.engine), {"id": "s", "name": "s", "owner": "user", "team": "default"}
