@@ -5,6 +5,8 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any
 
+import msgspec
+
 from service.control.health.failure import (
     Cause,
     delay,
@@ -19,6 +21,7 @@ from service.control.lifecycle.draft import Draft
 from service.control.state.job import GenerationState, Host, HostState, Job, Phase
 from service.control.state.observation import Dead, Reporting
 from workers.common.messages.reason import Reason, in_ranks
+from workers.common.wire.reports import StepCounts
 
 MAX_WAIT_FOR_CAUSE = timedelta(seconds=1)
 MAX_EVIDENCE_CHARACTERS = 8000
@@ -68,8 +71,18 @@ def _finish(draft: Draft, result: Mapping[str, Any]) -> None:
     if (first := draft.seen.report(draft.live.hosts[0])) is not None:
         clock = {name: value for name, value in first.rank.seconds.items() if name.startswith(("step_", "checkpoint_"))}
         draft.generation = replace(draft.live, seconds=draft.live.seconds | clock)
-    reason = Reason.of("stopped_early", step=result["steps"]) if result.get("stopped_early") else Reason.of("done")
-    drain(draft, Phase.SUCCEEDED, "FINISHED", reason, **result_of(result))
+    drain(draft, Phase.SUCCEEDED, "FINISHED", _describe_success(result), **result_of(result))
+
+
+def _describe_success(result: Mapping[str, Any]) -> Reason:
+    """Say where the job ended, and how many of its steps it did not apply."""
+    parts = [Reason.of("stopped_early", step=result["steps"])] if result.get("stopped_early") else []
+    counts = msgspec.convert(result.get("step_counts") or {}, StepCounts)
+    if counts.applied < counts.total:
+        parts.append(counts.describe())
+    if len(parts) > 1:
+        return Reason.all(parts)
+    return parts[0] if parts else Reason.of("done")
 
 
 def _grace_deadline(draft: Draft) -> datetime:
