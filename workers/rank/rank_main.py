@@ -123,7 +123,7 @@ def run(channel: HostChannel, work: Work) -> None:
         channel.update_report(state="compiling")
         freeze_objects()  # speeds up the collection that MindSpore runs before each compilation
         with STARTUP.track("checking"):
-            digests = prepared.probe(page)
+            digests = mark_step_rules(prepared.probe(page), work, has_scaler=prepared.step.model.scaler is not None)
     if work.layout.ranks > 1 and work.execution == "graph":  # these digests depend on the partition
         digests = {f"{name} of seat {work.seat}": digest for name, digest in digests.items()}
     watch.lap("probe")
@@ -139,6 +139,17 @@ def run(channel: HostChannel, work: Work) -> None:
     plan = session.wait_plan(0)
     while not _run_generation(session, plan, listener, channel):
         plan = session.wait_plan(plan.generation)
+
+
+def mark_step_rules(digests: dict[str, str], work: Work, *, has_scaler: bool) -> dict[str, str]:
+    """Keep ranks of 0.3.0 out of a job in which they would judge overflows, spikes or rollbacks differently.
+
+    A job with `determinism: relaxed` compares only the sample ids.
+    """
+    if work.anomaly.action == "fail" and not has_scaler:
+        return digests
+    marked = digests.keys() & {"gradient", "sample_ids"}
+    return digests | {name: f"{digests[name]}, step rules 2" for name in marked}
 
 
 def _run_generation(session: "Session", plan: Plan, listener: "Listener", channel: HostChannel) -> bool:
