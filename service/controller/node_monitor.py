@@ -10,15 +10,20 @@ from service.control.health.nodes import (
     QUARANTINE_DURATION,
     SLOW_THRESHOLDS,
     Cordon,
+    HostOutcome,
     apply_cordons,
     close_mismatched,
+    find_audited_nodes,
     find_failing_nodes,
     find_faulty_devices,
     find_miscomputing_nodes,
+    find_suspects,
     find_unhealthy_nodes,
 )
+from service.control.state.job import Snapshot
 from service.control.state.observation import Capacity, Reporting, Seen
 from service.store.cordons import CordonStore
+from workers.common.messages.reason import Reason
 from workers.common.wire.reports import Health
 
 READ_INTERVAL = timedelta(seconds=0.5)
@@ -37,6 +42,8 @@ class NodeMonitor:
         self._last: dict[str, Health] = {}
         self._healths: dict[str, Health] = {}
         self._recorded: dict[str, set[int]] = {}
+        self._is_convicted: dict[tuple[str, str], bool | None] = {}
+        """For each job and suspected node, whether the job passed its next audit without the node, once it has."""
 
     def refresh_cordons(self, capacity: Capacity, now: datetime) -> Capacity:
         """Return the nodes with their cordons applied. Raises StoreUnavailable if the database is unavailable."""
@@ -51,6 +58,28 @@ class NodeMonitor:
         """Make the next refresh evaluate the nodes and read the cordons."""
         self._health_timer.reset()
         self._reading.reset()
+
+    def list_suspects(self) -> dict[str, set[str]]:
+        """Return the nodes that each job should avoid, because it has passed no audit on them since a failed one."""
+        suspects: dict[str, set[str]] = {}
+        for (job, node), is_convicted in self._is_convicted.items():
+            if is_convicted is not False:
+                suspects.setdefault(job, set()).add(node)
+        return suspects
+
+    def record_audits(self, snapshot: Snapshot) -> None:
+        """Convict or clear the nodes that a job suspects, once it has passed an audit."""
+        for (job, node), is_convicted in self._is_convicted.items():
+            if job == snapshot.job.id and is_convicted is None and (audited := find_audited_nodes(snapshot)):
+                self._is_convicted[job, node] = node not in audited
+                self.invalidate()
+
+    def _find_convicted(self, outcomes: tuple[HostOutcome, ...]) -> dict[str, Reason]:
+        self._is_convicted = {suspect: self._is_convicted.get(suspect) for suspect in find_suspects(outcomes)}
+        convicted = (suspect for suspect, is_convicted in self._is_convicted.items() if is_convicted)
+        return {node: Reason.of("outvoted_node", job=job) for job, node in convicted} | find_miscomputing_nodes(
+            outcomes
+        )
 
     def record_health_checks(self, job: str, seen: Seen) -> None:
         """Record, once per host, the node health check that it ran before starting its rank."""
@@ -81,7 +110,8 @@ class NodeMonitor:
         nodes = apply_cordons(capacity.nodes, self._store.list_active(), now)
         there = {node.id: node for node in nodes if node.is_alive}
         self._healths = {node: health for node, health in self._healths.items() if node in there}
-        convicted = find_miscomputing_nodes(outcomes := self._store.list_host_outcomes(now))
+        outcomes = self._store.list_host_outcomes(now)
+        convicted = self._find_convicted(outcomes)
         unhealthy = find_failing_nodes(outcomes) | find_unhealthy_nodes(self._healths) | convicted
         new = [there[node] for node in unhealthy if node in there and not there[node].closed]
         if len(new) >= sum(node.is_schedulable for node in there.values()):

@@ -26,7 +26,7 @@ from service.control.effects import (
     required_effects,
     work_of,
 )
-from service.control.health.nodes import MISCOMPUTES
+from service.control.health.nodes import MISCOMPUTES, OUTVOTED
 from service.control.scheduling.claims import claim_of_unreadable
 from service.control.state.job import Event, Phase, Snapshot
 from service.control.state.observation import Capacity, Reporting, SealSeen
@@ -143,6 +143,7 @@ class Reconciler:
                     log.exception("a sweep could not advance; retrying", sweep=sweep["id"])
 
     def _update_offers(self, capacity: Capacity, now: datetime) -> set[str]:
+        self._scheduler.avoid_nodes(self._nodes.list_suspects(), capacity)
         return self._scheduler.update_offers(capacity, self._provisioner.unserved, now)
 
     def _reconcile_all(self, due: Collection[str], capacity: Capacity, now: datetime) -> None:
@@ -234,8 +235,9 @@ class Reconciler:
             self._records.close_generation(before.snapshot, now)
         after = self._stores.jobs.commit(before, decision, now)
         cache.known[job] = after
-        if any(host.fault == MISCOMPUTES for host in decision.hosts):
-            self._nodes.invalidate()  # the quarantine must precede the restart
+        if any(host.fault in (MISCOMPUTES, OUTVOTED) for host in decision.hosts):
+            self._nodes.invalidate()  # the quarantine or exclusion must precede the restart
+        self._nodes.record_audits(after.snapshot)
         if not _is_progress_only(before.snapshot, after.snapshot):
             self._queue.add_now(job)
         self._status.show_ranks(after.snapshot, seen)

@@ -20,7 +20,16 @@ from service.control.state.observation import Reporting, Seen
 from service.controller.stores import Stores
 from workers.common.storage.answers import delete_answers
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Checkpoint, Entry, counting, read_lineage, retire, seal, sweep_debris
+from workers.common.storage.lineage import (
+    Checkpoint,
+    Entry,
+    conformance_folder,
+    counting,
+    read_lineage,
+    retire,
+    seal,
+    sweep_debris,
+)
 from workers.common.wire.reports import Record
 
 RECORDS_INTERVAL = timedelta(seconds=1)
@@ -93,6 +102,8 @@ def _sweep_and_read_lineage(storage: Storage, snapshot: Snapshot, trusted: int |
     if trusted is not None:
         fence = seal(storage, job, snapshot.last + 1, trusted, is_rewind=True)
         delete_answers(storage, job, trusted)
+        # The faulty device may have recorded the evidence, or run the reference. The next generation checks again.
+        storage.delete_tree(conformance_folder(job))
         for entry in read_lineage(storage, job, fence.number):
             if isinstance(entry, Checkpoint) and entry.step > trusted:
                 retire(storage, job, entry.number)

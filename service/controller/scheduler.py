@@ -1,12 +1,13 @@
 """Runs scheduling passes for the reconciler, and publishes the queue."""
 
-from collections.abc import Callable, Collection, Container, Sequence
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 
 from service.clock import IntervalTimer
 from service.control.scheduling.allocate import Allocation, allocate, estimate_queue
 from service.control.scheduling.claims import Claim, claim_of
+from service.control.scheduling.constraints import select_avoidable
 from service.control.scheduling.damping import History, count_losses, damp_cycles, note_offers
 from service.control.scheduling.granting import Approval
 from service.control.scheduling.lookahead import approve_suspensions
@@ -43,6 +44,8 @@ class Scheduler:
         self.past: PastUsage = {}
         self._inputs: Inputs | None = None
         self._reviewed: Inputs | None = None
+        self._avoided: dict[str, tuple[str, ...]] = {}
+        """The names of the nodes that each job avoids after a failed audit."""
         self._demand: tuple[object, ...] = ()
         self._history, self._is_outdated = History(), False
         self._approval, self._review_timer = Approval(), IntervalTimer(REVIEW_INTERVAL)
@@ -61,6 +64,18 @@ class Scheduler:
     def _reload_config(self) -> None:
         if (config := self._stores.teams.load_config()) != self.config:
             self.config = config
+            self._cache.claims.clear()
+
+    def avoid_nodes(self, suspects: Mapping[str, Container[str]], capacity: Capacity) -> None:
+        """Exclude the nodes that each job suspects from its claim, as far as it can run without them."""
+        known = self._cache.known
+        avoided = {
+            job: select_avoidable(known[job].snapshot, nodes, capacity)
+            for job, nodes in suspects.items()
+            if job in known
+        }
+        if avoided != self._avoided:
+            self._avoided = avoided
             self._cache.claims.clear()
 
     def select_with_valid_offer(self, jobs: Collection[str], capacity: Capacity, now: datetime) -> set[str]:
@@ -121,7 +136,11 @@ class Scheduler:
         job, claims = item.snapshot.job, self._cache.claims
         known = claims.get(job.id)
         if known is None or known[0] is not item or (known[1].expires is not None and now >= known[1].expires):
-            known = claims[job.id] = (item, claim_of(item.snapshot, self.config, now))
+            claim = claim_of(item.snapshot, self.config, now)
+            if avoided := self._avoided.get(job.id):
+                excluded = (*claim.constraint.excluded, *avoided)
+                claim = replace(claim, constraint=claim.constraint._replace(excluded=excluded))
+            known = claims[job.id] = (item, claim)
         return known[1]
 
     def _mark_awaiting(self, claim: Claim, unserved: Container[str]) -> Claim:

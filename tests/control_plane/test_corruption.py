@@ -11,7 +11,16 @@ from tests.builders import spec
 from tests.control_plane.simulation import databases, run_schedule
 from workers.common.messages.reason import Reason
 from workers.common.storage.verifying import find
-from workers.common.wire.reports import Failure
+from workers.common.wire.protocol import Layout
+from workers.common.wire.reports import Failure, Verdict
+from workers.conformance.evidence import (
+    Evidence,
+    locate_recording,
+    locate_recordings,
+    put_evidence,
+    put_verdict,
+    read_verdicts,
+)
 
 
 @pytest.mark.slow
@@ -44,6 +53,61 @@ def test_the_job_returns_to_a_trusted_checkpoint_without_the_faulty_node(seed, f
 
     with databases() as folder:
         run_schedule(folder, seed, schedule)
+
+
+def fail_first_audit(run, nodes, least=2):
+    """Start a job on two of these nodes, outvote its second rank, and return the hosts that it had."""
+    run.world.nodes = {name: Node(name, name, {"CPU": 1}) for name in nodes}
+    run.jobs.append("j0")
+    RequestStore(run.engine).submit("j0", spec(ranks={"initial": 2, "min": least}, audit=0.2, steps=12), run.now)
+    while not run.trains("j0"):
+        run.advance()
+    what = Reason.of("audit_gradients", step=1)
+    why = Reason.of("corruption_suspected", what=what, ranks="1", hosts="2", trusted=0)
+    old = dict(run.world.hosts)
+    for host in old.values():
+        host.update_report(state="failed", failure=Failure("corruption", why, "", 0))
+    return old
+
+
+def list_quarantined(run):
+    return [(each.node, each.by) for each in CordonStore(run.engine).list_active()]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("nodes", "least", "is_used", "is_quarantined"),
+    [("abc", 2, False, True), ("ab", 2, True, False), ("ab", 1, False, False)],
+    ids=["spare node", "no other node", "one replica audits itself"],
+)
+def test_a_node_that_fails_a_first_audit_is_avoided_and_then_quarantined(nodes, least, is_used, is_quarantined):
+    def schedule(run):
+        old = fail_first_audit(run, nodes, least)
+        [suspect] = [host.order.node for name, host in old.items() if name.number == 2]
+        while run.world.hosts.keys() == old.keys():
+            run.advance()
+        assert list_quarantined(run) == []
+        run.settle()
+        used = {host.order.node for name, host in run.world.hosts.items() if name not in old}
+        assert run.phases["j0"] == "SUCCEEDED"
+        assert (suspect in used, list_quarantined(run)) == (is_used, [(suspect, None)] * is_quarantined)
+
+    with databases() as folder:
+        run_schedule(folder, 0, schedule)
+
+
+@pytest.mark.slow
+def test_a_failed_audit_discards_the_conformance_evidence_and_verdicts():
+    def schedule(run):
+        storage = run.world.storage
+        fail_first_audit(run, "abc")
+        put_verdict(storage, "j0", Verdict("tensor=1,stages=1", "failed", "a faulty device's gradients"))
+        put_evidence(storage, locate_recording("j0", Layout(stages=2), 1), 0, Evidence([], []), [b""])
+        run.settle()
+        assert (read_verdicts(storage, "j0"), storage.list(locate_recordings("j0"))) == ({}, [])
+
+    with databases() as folder:
+        run_schedule(folder, 0, schedule)
 
 
 @pytest.mark.slow

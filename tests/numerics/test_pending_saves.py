@@ -185,18 +185,3 @@ def test_a_full_queue_and_a_layout_change_wait_for_the_store(tmp_path, baseline)
         assert run.wait_blocked() >= 15
         run.end_outage()
         assert_same(finish(run, 2, 0, 1), tmp_path, baseline)
-
-
-def test_a_rank_that_leaves_during_sample_generation_has_been_audited(tmp_path):
-    spec = {"audit": 0.01, "evaluate_every": 4, "steps": 6}
-    (tmp_path / "generating").touch()
-    with start(tmp_path, 2, spec, generates=True, bad=[]) as run:
-        run.send_plan(1)
-        run.open_gate(6)
-        eventually((tmp_path / "generates-4").exists, 20)
-        run.send_plan(2, [0], leaving=[1])
-        run.wait_all(("stopped",), 2, [1])
-        (tmp_path / "generating").unlink()
-        finish(run, 2, 0)
-    assert run.ranks[1].report.applied == 4
-    assert find(FolderStorage(tmp_path / "storage"), "local", 4).manifest["head"]["history"]["audited"] == 4

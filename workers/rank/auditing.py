@@ -159,12 +159,13 @@ class Auditor(Hook):
         if not blame.ranks:
             code = "corruption_random" if blame.is_random else "corruption_undecided"
             return Corruption(Reason.of(code, what=what, trusted=trusted), trusted)
-        # A rank that never agreed with these peers may differ from them in Python state.
-        is_faulty = blame.is_permanent and (self._has_passed or not local.work.audit)
         hosts = tuple(self._generation.plan.members[rank].host for rank in blame.ranks)
-        names = {"ranks": ", ".join(map(str, blame.ranks)), "hosts": ", ".join(map(str, hosts))}
-        code = "corruption_permanent" if is_faulty else "corruption_transient"
-        return Corruption(Reason.of(code, what=what, trusted=trusted, **names), trusted, hosts if is_faulty else ())
+        facts = {"what": what, "ranks": ", ".join(map(str, blame.ranks)), "hosts": ", ".join(map(str, hosts))}
+        if not blame.is_permanent:
+            return Corruption(Reason.of("corruption_transient", trusted=trusted, **facts), trusted)
+        if local.work.audit and not self._has_passed:  # it may differ from these peers in Python state instead
+            return Corruption(Reason.of("corruption_suspected", trusted=trusted, **facts), trusted)
+        return Corruption(Reason.of("corruption_permanent", trusted=trusted, **facts), trusted, hosts)
 
 
 def summarize(computed: Computed) -> Trace:

@@ -38,6 +38,13 @@ class Cause:
     """Whether a retry would fail the same way."""
     faulty_hosts: tuple[int, ...] = ()
 
+    @property
+    def outvoted_hosts(self) -> list[int]:
+        """The hosts that failed their first audit. A controller of 0.3.0 would quarantine `faulty_hosts` at once."""
+        messages = (message for message in walk(self.text.parts) if message["kind"] == "corruption_suspected")
+        names = (name for message in messages for name in str(message["values"].get("hosts")).split(", "))
+        return [int(name) for name in names if name.isdecimal()] if self.kind == CORRUPTION else []
+
 
 def find_causes(
     generation: Generation, members: Iterable[int], seen: Seen, holders: Container[int] | None = None

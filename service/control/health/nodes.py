@@ -2,7 +2,7 @@
 
 A node is quarantined if its health check gives wrong results or is far slower than on other nodes, if an accelerator
 reports a fault, if its hosts cannot be terminated, or if several jobs lose ranks on it. Only jobs that run on other
-nodes without failures count.
+nodes without failures count. A node that an audit convicts is quarantined too.
 """
 
 from collections.abc import Iterable, Mapping
@@ -11,6 +11,7 @@ from datetime import datetime, timedelta
 from statistics import median
 from typing import Final, Literal
 
+from service.control.state.job import GenerationState, Snapshot
 from service.control.state.observation import Node, Notice
 from service.control.state.workers import Provider
 from service.labels import ISOLATION_KEY
@@ -35,6 +36,8 @@ UNREACHABLE: Final = "UNREACHABLE"
 """Fault of a host that cannot be terminated although Ray considers its node alive."""
 MISCOMPUTES: Final = "MISCOMPUTES"
 """Fault of a host that an audit has convicted. Its node stays in quarantine until an operator uncordons it."""
+OUTVOTED: Final = "OUTVOTED"
+"""Fault of a host that failed its first audit. Its job avoids the node, and convicts it by passing an audit."""
 NODE_FAILURE_KINDS = frozenset({"RANK_CRASH", "MEMORY", "HANG", "STARTUP"})
 """Kinds of failure that may be the node's fault."""
 SLOW_THRESHOLDS = {"compute": (4.0, 0.0), "memory": (4.0, 0.0), "disk": (20.0, 2.0), "storage": (20.0, 2.0)}
@@ -142,6 +145,24 @@ def find_faulty_devices(nodes: Iterable[Node]) -> dict[str, Reason]:
 def find_miscomputing_nodes(outcomes: Iterable[HostOutcome]) -> dict[str, Reason]:
     """Return the nodes on which a rank has repeatedly computed wrong results in an audit."""
     return {item.node: Reason.of("miscomputing_node", job=item.job) for item in outcomes if item.fault == MISCOMPUTES}
+
+
+def find_suspects(outcomes: Iterable[HostOutcome]) -> set[tuple[str, str]]:
+    """Return each job and node for which a rank was outvoted in its first audit."""
+    return {(item.job, item.node) for item in outcomes if item.fault == OUTVOTED}
+
+
+def find_audited_nodes(snapshot: Snapshot) -> set[str]:
+    """Return the nodes on which two or more replicas have passed the audit of their generation's first step."""
+    job = snapshot.job
+    generation = snapshot.generation
+    if generation is None or generation.from_step is None:
+        return set()
+    is_healthy = generation.state is GenerationState.LIVE or generation.outcome == "FINISHED"
+    has_trained = job.replaying_from is None and job.step > generation.from_step
+    has_peers = len(generation.whole) > job.layout_in(generation).wire.network
+    nodes = [host.node for host in snapshot.hosts if host.number in generation.hosts]
+    return set(nodes) if is_healthy and has_trained and has_peers and len(nodes) == len(generation.hosts) else set()
 
 
 def find_failing_nodes(outcomes: Iterable[HostOutcome]) -> dict[str, Reason]:

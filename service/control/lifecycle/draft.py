@@ -6,7 +6,7 @@ from datetime import datetime
 from typing import Any
 
 from service.control.health.failure import Cause
-from service.control.health.nodes import MISCOMPUTES
+from service.control.health.nodes import MISCOMPUTES, OUTVOTED
 from service.control.state.job import MOVES, Event, Generation, GenerationState, Host, HostState, Job, Phase, Snapshot
 from service.control.state.observation import Notice, Seen
 from service.errors import InvalidTransition
@@ -144,6 +144,7 @@ class Draft:
     def record_faults(self, causes: Mapping[int, Cause]) -> None:
         """Record the failure kind of each lost host, as input to node quarantine (health/nodes.py)."""
         kinds = {number: cause.kind for number, cause in causes.items()}
+        kinds |= {number: OUTVOTED for cause in causes.values() for number in cause.outvoted_hosts}
         kinds |= {number: MISCOMPUTES for cause in causes.values() for number in cause.faulty_hosts}
         self.update_hosts(
             replace(host, fault=host.fault or kinds[host.number], lost_at=host.lost_at or self.now)

@@ -8,11 +8,12 @@ therefore asks for bundles of that many ranks, with a virtual resource of which 
 """
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from service.control.scheduling.claims import Claim, Constraint
-from service.control.scheduling.placement import VIRTUAL_PREFIX
+from service.control.scheduling.claims import Claim, Constraint, constraint_of
+from service.control.scheduling.placement import VIRTUAL_PREFIX, count_fitting_ranks
+from service.control.state.job import HostState, Snapshot
 from service.control.state.observation import Capacity, Node
 from workers.common.spec.model import UNIT
 from workers.script.placement import RANKS_PER_910A_NODE
@@ -55,6 +56,21 @@ def bind_constraints(claims: Iterable[Claim], capacity: Capacity) -> Binding:
         if len(groups) > 1 and claim.is_waiting:
             alternatives[claim.job] = [binder.bind(claim, group) for group in groups]
     return Binding(bound, binder.extend(capacity), alternatives, classes)
+
+
+def select_avoidable(snapshot: Snapshot, suspects: Container[str], capacity: Capacity) -> tuple[str, ...]:
+    """Return the names of the suspected nodes that a job avoids: none if the other nodes cannot run it."""
+    job = snapshot.job
+    used = {host.node for host in snapshot.hosts if host.state is HostState.WANTED}
+    names = {node.name for node in capacity.nodes if node.id in suspects}
+    names -= {node.name for node in capacity.nodes if node.id in used}
+    others = [node for node in capacity.nodes if node.name not in names]
+    constraint = constraint_of(job.spec)._replace(device=job.device)
+    for group in _Binder(Capacity(tuple(others))).list_groups(constraint, job.node_class):
+        usable = Capacity(tuple(node for node in others if node.id in group))
+        if count_fitting_ranks(job.spec.resources, job.least, usable) == job.least:
+            return tuple(sorted(names))
+    return ()
 
 
 def _find_class(claim: Claim, nodes: Mapping[str, Node]) -> str:

@@ -133,6 +133,11 @@ def workspace_folder(job: str) -> str:
     return f"{folder(job)}/workspace"
 
 
+def conformance_folder(job: str) -> str:
+    """Return the key prefix of the conformance check's evidence and verdicts."""
+    return f"{folder(job)}/conformance"
+
+
 def survey_key(job: str) -> str:
     """Return the key of the job's cost profile (workers/common/wire/costs.py)."""
     return f"{folder(job)}/survey.json"

@@ -1,0 +1,35 @@
+"""Audits cover a generation's first step, and a step whose sample generation a rescale interrupts."""
+
+import pytest
+
+from tests.eventually import eventually
+from tests.messages import pattern
+from tests.numerics.runs import train
+from tests.numerics.test_diagnosis import FAULTY
+from tests.numerics.test_early_stopping import finish
+from tests.numerics.test_pending_saves import start
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.verifying import find
+from workers.local import LocalFailed
+
+pytestmark = [pytest.mark.mindspore]
+
+
+def test_a_rank_that_is_faulty_from_the_start_is_suspected(tmp_path):
+    with pytest.raises(LocalFailed, match=pattern("corruption_suspected", hosts="1", trusted="0")):
+        train(FAULTY, 3, tmp_path, audit=0.01, params={"fault": {"kind": "gradient", "hosts": [1], "step": 1}})
+
+
+def test_a_rank_that_leaves_during_sample_generation_has_been_audited(tmp_path):
+    spec = {"audit": 0.01, "evaluate_every": 4, "steps": 6}
+    (tmp_path / "generating").touch()
+    with start(tmp_path, 2, spec, generates=True, bad=[]) as run:
+        run.send_plan(1)
+        run.open_gate(6)
+        eventually((tmp_path / "generates-4").exists, 20)
+        run.send_plan(2, [0], leaving=[1])
+        run.wait_all(("stopped",), 2, [1])
+        (tmp_path / "generating").unlink()
+        finish(run, 2, 0)
+    assert run.ranks[1].report.applied == 4
+    assert find(FolderStorage(tmp_path / "storage"), "local", 4).manifest["head"]["history"]["audited"] == 4
