@@ -16,8 +16,9 @@ from tests.numerics.runs import train
 from tests.numerics.test_early_stopping import finish, send_plan
 from tests.numerics.test_resharding import list_members
 from workers.common.local_spec import read_spec
+from workers.common.storage.answers import list_answers
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import Checkpoint, counting, read_lineage, seal
+from workers.common.storage.lineage import ANSWERS, Checkpoint, counting, read_lineage, seal
 from workers.common.storage.verifying import find, why_broken
 from workers.common.wire.frames import send_frame
 from workers.common.wire.protocol import Layout, Member, Plan, Restore, encode
@@ -185,3 +186,23 @@ def test_a_full_queue_and_a_layout_change_wait_for_the_store(tmp_path, baseline)
         assert run.wait_blocked() >= 15
         run.end_outage()
         assert_same(finish(run, 2, 0, 1), tmp_path, baseline)
+
+
+def test_answers_follow_after_the_outage_and_a_lost_rank(tmp_path):
+    storage = FolderStorage(tmp_path / "storage")
+    with start(tmp_path, 2, {"evaluate_every": 2, "steps": 10}, generates=True, bad=[]) as run:
+        run.send_plan(1)
+        run.train_to(3, 0, 1)
+        assert len(list_answers(storage, "local", 0, 10)) == 1
+        run.begin_outage()
+        run.train_to(7, 0, 1)
+        run.kill(0)
+        run.send_plan(2, [1])
+        run.open_gate(10)
+        assert run.wait_blocked() == 10
+        run.end_outage()
+        finish(run, 2, 1)
+    answers = [(each["step"], each["answers"]) for each in list_answers(storage, "local", 0, 10)]
+    assert answers == [(step, [{"checkpoint": step}]) for step in (2, 4, 6, 8, 10)]
+    assert find(storage, "local", 8).pins == [(step, ANSWERS) for step in (4, 6, 8)]
+    assert find(storage, "local", 10).pins == [(10, ANSWERS)]

@@ -11,8 +11,9 @@ from workers.rank.generation import Generation
 from workers.rank.hooks import LeaveIfPlanned
 
 
-def record_answers(generation: Generation, prompts: str, leave_if_planned: LeaveIfPlanned) -> None:
-    """Store the answers of this step's published checkpoint. Training waits, or retention could delete it."""
+def record_answers(generation: Generation, prompts: str, last: int, leave_if_planned: LeaveIfPlanned) -> None:
+    """Store the missing answers up to step `last`, whose checkpoints must be published."""
+    local = generation.local
 
     def exchange_heartbeat(*, is_busy: bool) -> bool:
         """Return whether rank 0 is busy. One long wait would look like a hang, and delay a pause or a rescale."""
@@ -21,18 +22,20 @@ def record_answers(generation: Generation, prompts: str, leave_if_planned: Leave
             leave_if_planned(headers)  # the next generation repeats the evaluation
         return headers[0].save
 
-    generation.local.channel.update_report(state="evaluating")
+    local.channel.update_report(state="evaluating")
     if generation.group.rank == 0:
-        _store_answers(generation, os.path.abspath(prompts), lambda: exchange_heartbeat(is_busy=True))
+        for step in local.unanswered:
+            if step <= last:
+                _store_answers(generation, step, os.path.abspath(prompts), lambda: exchange_heartbeat(is_busy=True))
     while exchange_heartbeat(is_busy=False):
         pass
     generation.barrier()
+    local.unanswered = tuple(step for step in local.unanswered if step > last)
 
 
-def _store_answers(generation: Generation, prompts: str, poll: Callable[[], object]) -> None:
+def _store_answers(generation: Generation, step: int, prompts: str, poll: Callable[[], object]) -> None:
     work = generation.local.work
     storage = generation.local.storage
-    step = generation.local.state.step
     try:
         if not has_answers(storage, work.job, step):  # a regroup repeats the evaluation
             put_answers(storage, work.job, step, *generate_answers(Request(work, step, prompts), poll))

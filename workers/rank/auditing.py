@@ -75,12 +75,9 @@ class Auditor(Hook):
     def _is_due(self, step: int) -> bool:
         local = self._local
         is_sampled = math.floor(step * local.work.audit) > math.floor((step - 1) * local.work.audit)
-        monitor = local.work.monitor
-        may_stop_early = monitor is not None and monitor.patience == local.monitor.stale + 1
         # Sample generation takes minutes, and a rescale can interrupt it only after an audited step.
-        generates = local.prompts is not None and not local.is_mixed
-        may_be_last = step == local.rung or ((may_stop_early or generates) and local.evaluates_after(step))
-        return is_sampled or may_be_last or self._is_requested
+        generates = local.prompts is not None and not local.is_mixed and local.evaluates_after(step)
+        return is_sampled or generates or self._is_requested or local.may_end_after(step)
 
     def confirm(self, computed: Computed) -> None:
         """Raise Corruption unless another replica repeats this rank's result of a step that was not traced."""

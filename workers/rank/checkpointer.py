@@ -1,5 +1,6 @@
 """The save path of the training loop: which steps are saved, and how long training waits for each checkpoint."""
 
+import time
 from collections.abc import Callable
 from enum import Enum, auto
 
@@ -10,6 +11,7 @@ from workers.rank.hooks import Hook, ReducedStep
 from workers.rank.regroup import Continue, after_step
 from workers.rank.save_queue import can_complete
 
+POLL_SECONDS = 0.05
 QUEUE_FULL = "save queue"
 """The source of the status that says why training waits."""
 
@@ -93,6 +95,21 @@ class Checkpointer(Hook):
         """Wait for this rank's shards of the pinned checkpoints. After the next barrier, all are published."""
         if self._blocks_update or self._saving.queue.steps:
             self._wait()
+
+    def wait_unless_delayed(self) -> bool:
+        """Wait until the pinned checkpoints are published. Return False once a member reports a storage problem."""
+        generation = self._generation
+        if self._blocks_update:
+            self._wait()
+            generation.barrier()
+        is_delayed = False
+        while self._saving.queue.steps and not is_delayed:
+            time.sleep(POLL_SECONDS)
+            self._local.checkpointing.raise_error()
+            headers = generation.gather_headers(save=bool(self._local.channel.report.trouble))
+            generation.commit(headers)
+            is_delayed = any(header.save for header in headers)
+        return not self._saving.queue.steps
 
     def _wait(self) -> None:
         self._generation.wait_saved()

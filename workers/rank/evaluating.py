@@ -35,13 +35,39 @@ class Evaluator(Hook):
     def evaluate(self) -> None:
         """Report the metrics of the current weights, and their answers to the evaluation prompts."""
         local = self._local
+        step = local.state.step
+        self.answer_deferred()  # the last checkpoint must not pin those of earlier evaluations
+        if local.prompts is not None and step not in local.unanswered:
+            local.unanswered += (step,)
         report_metrics(self._generation)
-        if local.step.model.program.evaluate is not None and local.work.monitor is not None and local.state.step:
+        if local.step.model.program.evaluate is not None and local.work.monitor is not None and step:
             self._track_best(local.work.monitor)
-        if local.prompts is not None:
-            self._generation.barrier()
+        if local.prompts is not None and self._publish_for_answers():
+            record_answers(self._generation, local.prompts, step, self._leave_if_planned)
+
+    def _publish_for_answers(self) -> bool:
+        """Save this step. Return False if a storage outage defers its answers to the next evaluation."""
+        local = self._local
+        self._generation.barrier()
+        is_last = local.is_done or local.state.step >= local.rung
+        if is_last or local.is_mixed or not local.storage.is_remote:
             self._checkpointer.save(Guarantee.DURABLE)
-            record_answers(self._generation, local.prompts, self._leave_if_planned)
+            return True
+        self._checkpointer.save(Guarantee.PINNED)
+        return self._checkpointer.wait_unless_delayed()
+
+    def answer_deferred(self) -> None:
+        """If the job may end at this step, wait for the storage and generate the answers of earlier evaluations."""
+        local = self._local
+        if local.prompts is None or local.is_mixed:
+            return
+        last = local.state.step - 1
+        is_due = local.may_end_after(local.state.step) and any(step <= last for step in local.unanswered)
+        # After an interrupted evaluation, members may differ in both conditions.
+        if any(header.save for header in self._generation.gather_headers(save=is_due)):
+            self._checkpointer.wait_pinned()
+            self._generation.barrier()
+            record_answers(self._generation, local.prompts, last, self._leave_if_planned)
 
     def _track_best(self, monitor: Monitor) -> None:
         """Count the evaluation, and save a checkpoint if it is the best so far."""
@@ -53,8 +79,7 @@ class Evaluator(Hook):
         local.monitor = observed.with_digest(self._generation.hash_weights()) if is_best else observed
         local.record_metrics(self._generation.plan, local.monitor.metrics)
         if is_best and not self._is_saved_as_best():
-            waits_anyway = local.is_done or local.prompts is not None
-            self._checkpointer.save(Guarantee.DURABLE if waits_anyway else Guarantee.PINNED, is_stale=True)
+            self._checkpointer.save(Guarantee.DURABLE if local.is_done else Guarantee.PINNED, is_stale=True)
         else:
             self._generation.barrier()
 
@@ -76,12 +101,14 @@ class RungGate(Hook):
         self,
         generation: Generation,
         checkpointer: Checkpointer,
+        evaluator: Evaluator,
         leave_if_planned: LeaveIfPlanned,
         serve_commands: Callable[[], None],
     ) -> None:
         super().__init__(generation)
         self._checkpointer = checkpointer
         self._leave_if_planned = leave_if_planned
+        self._evaluator = evaluator
         self._serve_commands = serve_commands
 
     def before_step(self) -> None:
@@ -93,6 +120,7 @@ class RungGate(Hook):
             return
         if not local.evaluates_after(step):
             report_metrics(generation)
+            self._evaluator.answer_deferred()
         self._checkpointer.wait_pinned()  # the sweep may end the trial, and export its best checkpoint
         generation.barrier()
         if generation.group.rank == 0:

@@ -14,6 +14,7 @@ from workers.common.errors import RestoreError
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import (
+    ANSWERS,
     AUDIT,
     BEST,
     REPLAY,
@@ -71,6 +72,8 @@ class RankState:
         self.conformance = Checker(work, prepared.inventory, storage, self._announce_conformance)
         self.step_commit, self.monitor, self.evaluation = StepCommit(), MonitorState(), dict[str, float]()
         self.holds_state, self.is_reproducible = False, not work.is_relaxed
+        self.unanswered: tuple[int, ...] = ()
+        """The evaluated steps whose answers to the prompts may be missing. Members may differ in answered ones."""
         self.is_mixed = False
         """Whether the generation has ranks of 0.3.0 or earlier, with whose collective operations it must agree."""
         self.moved_at = time.monotonic()
@@ -88,6 +91,7 @@ class RankState:
             self.monitor = msgspec.convert(loaded.head.get("monitor", {}), MonitorState)
             self.is_reproducible &= loaded.head.get("bitwise_reproducible", True)
             self.journal.history = self._read_history(loaded.head)
+            self.unanswered = tuple(step for step, reason in loaded.head.get("pins", ()) if reason == ANSWERS)
         if self.replay is None:
             found += warn_of_long_rollbacks(self.journal.history, self.work.anomaly, self.steps_total)
         if not loaded.step:
@@ -123,6 +127,7 @@ class RankState:
         pins = [Pin(step, RESTORE_POINT) for step in history.restore_points]
         returns = set(history.list_pinned(self.work.anomaly, is_audited=False)) - set(history.restore_points)
         pins += [Pin(step, REPLAY) for step in sorted(returns)]
+        pins += [Pin(step, ANSWERS) for step in self.unanswered]
         if self.work.audit:
             pins.append(Pin(history.audited, AUDIT))
         if self.monitor.best is not None:
@@ -151,6 +156,12 @@ class RankState:
             return self.work.eval_on_start
         every = self.work.evaluate_every or (0 if self.work.monitor is None else self.step.sampling.steps_per_epoch)
         return every > 0 and step % every == 0
+
+    def may_end_after(self, step: int) -> bool:
+        """Return whether the job may end after a step: at its last one, at its rung, or by early stopping."""
+        patience = None if self.work.monitor is None else self.work.monitor.patience
+        is_last_chance = patience == self.monitor.stale + 1
+        return step == self.rung or (is_last_chance and self.evaluates_after(step))
 
     def list_frozen(self) -> frozenset[str]:
         """Return the weights that training does not change."""
@@ -258,13 +269,14 @@ class RankState:
         """Return the state other than tensors, for a rank that is behind."""
         return StateExtras(
             self.state.step, self.state.ledger, self.state.epoch_ledger, self.evaluation, self.reporting.pending(),
-            self.saving.records(), self.monitor, self.is_reproducible, self.journal.history,
+            self.saving.records(), self.monitor, self.is_reproducible, self.journal.history, self.unanswered,
         )  # fmt: skip
 
     def adopt_extras(self, received: StateExtras, applied: int) -> None:
         """Adopt another rank's evaluation, and its records for the steps after `applied`."""
         self.evaluation, self.monitor, self.journal.history = received.evaluation, received.monitor, received.history
         self.is_reproducible &= received.is_reproducible
+        self.unanswered = received.unanswered
         self.reporting.take_over(received.pending, applied)
         for record in received.unsaved:
             if record.step > applied:

@@ -293,6 +293,10 @@ class Checkpointing:
                 raise StorageError(Reason.of("pending_checkpoint_lost", step=pending.step))
         return pending.step
 
+    def raise_error(self) -> None:
+        """Raise the error of a save that has ended."""
+        self._saver.raise_error()
+
     def cancel_queue(self) -> None:
         """Leave the pending saves to the next generation. The copies stay, in case this rank joins it."""
         self._saver.cancel_queued()

@@ -80,7 +80,7 @@ class Trainer:
     def _create_hooks(self, serve_commands: Callable[[], None]) -> list[Hook]:
         """Return the hooks in the order of their calls."""
         return [
-            RungGate(self.generation, self._checkpointer, self._leave_if_planned, serve_commands),
+            RungGate(self.generation, self._checkpointer, self._evaluator, self._leave_if_planned, serve_commands),
             ConformanceRecorder(self.generation),
             self._auditor,
             AnomalyGuard(self.generation, self._auditor, self._checkpointer),

@@ -16,6 +16,7 @@ from workers.common.errors import StorageUnavailable
 from workers.common.messages.reason import NOTHING
 from workers.common.storage import checkpoint, retrying, staging
 from workers.common.storage.folder import FolderStorage
+from workers.common.storage.verifying import find
 from workers.rank import answers
 from workers.rank.generation import Generation
 from workers.rank.trainer import Trainer
@@ -68,7 +69,8 @@ def install_generation(folder):
             (folder / f"generates-{request.step}").touch()
             poll()
             time.sleep(0.01)
-        return [], NOTHING
+        saved = find(FolderStorage(Path(request.work.storage)), request.work.job, request.step)
+        return [{"checkpoint": saved.step}], NOTHING
 
     Trainer._enter = enter_with_prompts
     answers.generate_answers = generate

@@ -51,8 +51,8 @@ def make_fault(action, step, hosts):
 def add_hook(owner, name, hook):
     original = getattr(owner, name)
 
-    def wrapper(*arguments):
+    def wrapper(*arguments, **options):
         hook(*arguments)
-        return original(*arguments)
+        return original(*arguments, **options)
 
     setattr(owner, name, wrapper)

@@ -200,7 +200,7 @@ class Saver:
 
     def _submit(self, task: _Task) -> None:
         with self._lock:
-            self._raise_error()
+            self.raise_error()
             self._tasks.append(task)
             self.needs_new_save = self._has_postponed = False
             if len(self._tasks) == 1:
@@ -223,7 +223,7 @@ class Saver:
             self._thread.join(POLL_SECONDS)
             poll()
         with self._lock:
-            self._raise_error()  # the other writers stay busy forever
+            self.raise_error()  # the other writers stay busy forever
             if self._tasks:
                 self._has_postponed = True
                 self._set_warning(SLOW)
@@ -246,9 +246,10 @@ class Saver:
                 poll()
             else:
                 self._thread = None
-        self._raise_error()
+        self.raise_error()
 
-    def _raise_error(self) -> None:
+    def raise_error(self) -> None:
+        """Raise the error of a save that has ended, once."""
         if (error := self._error) is not None:
             self._error = None
             raise error

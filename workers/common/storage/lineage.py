@@ -22,7 +22,9 @@ REPLAY = "replay"
 """A rollback has returned to this step, and so will a replay of it."""
 AUDIT = "audit"
 """A failed audit returns to this step, or to the latest checkpoint before it."""
-RESTART_PINS = RESTORE_POINT, BEST
+ANSWERS = "answers"
+"""The evaluation prompts of this step are not answered yet."""
+RESTART_PINS = RESTORE_POINT, BEST, ANSWERS
 """The reasons that also hold for the pins of a pinned checkpoint, since a restart may fall back to it."""
 
 
@@ -300,8 +302,8 @@ def branch(storage: Storage, start: Checkpoint, job: str) -> None:
     manifest, files = relocate(start, job)
     for target, source in (relocate_revisions(storage, start.manifest["job"], job) | files).items():
         storage.copy(source, target)
-    # The early stopping state belongs to the other job.
-    pins = describe_pins([pin for pin in start.pins if pin.reason != BEST])
+    # The early stopping state and the evaluations belong to the other job.
+    pins = describe_pins([pin for pin in start.pins if pin.reason not in (BEST, ANSWERS)])
     head = manifest["head"] | pins | {"monitor": {}, "source": start.manifest["job"]}
     publish(storage, job, manifest | {"head": head})
 
