@@ -158,10 +158,19 @@ NESTED = {
     "anomaly_samples.samples": "sample_indices",
     "corruption_permanent.what": "audit_(gradients|state)",
     "conformance_skipped.why": "conformance_(off|node_off|verified)",
-    "conformance_mismatch.difference": "conformance_(difference|missing_parameter)",
+    "conformance_mismatch.difference": (
+        "conformance_(difference|missing_parameter|data|columns|batch|omitted|leak|metric)"
+    ),
+    "conformance_data.dataset": "conformance_(training|evaluation)_set",
+    "conformance_data.difference": "conformance_(size|row_columns|fixed_epochs|other_values|pairing|frequency)",
+    "conformance_part_skipped.what": "conformance_part_(evaluation|update|epochs)",
+    "conformance_part_skipped.why": (
+        "conformance_(limits|model_parallel|random|evaluation_overflow|update_too_large|no_update|partial_state)"
+        " conformance_(other_trained|gradient_not_finite)"
+    ),
     "conformance_mismatch.remedy": "conformance_remedy_.*",
     "conformance_difference.what": "conformance_(loss|tensor)",
-    "conformance_tensor.what": "conformance_(output|gradient|buffer)",
+    "conformance_tensor.what": "conformance_(output|gradient|buffer|update)",
     "advice_takes.what": "advice_meant",
     "all_refused.why": "class_differs probe_differs",
     "closed.nodes": "closed_node",
@@ -221,6 +230,9 @@ NESTED = {
 }
 """Space-separated regexes of the codes that appear in each `code.argument`."""
 CONTEXTS = {
+    "*A part of a conformance verdict:* {}": (
+        "conformance_(data_agrees|data_sampled|evaluation_agrees|updates_agree|part_skipped)"
+    ),
     "*A damaged checkpoint is skipped in favor of an earlier one:* {}": "heard_skipped",
     "*A drill skips a fault:* {}": "only_rank last_holder one_node drill_no_witness",
     "*A hang is detected:* {}": "hangs",
