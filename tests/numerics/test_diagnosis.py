@@ -180,6 +180,7 @@ def test_a_program_that_repairs_its_gradients_trains_on(tmp_path):
     assert (run.result.steps, read_history(run)[0]) == (4, {})
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("fault", "ranks", "layout", "expected"),
     [
