@@ -36,6 +36,7 @@ def _digests(items: Sequence[Any]) -> tuple[Any]:
 
 def _read_digests(program: Program, order: Sequence[Sequence[int]], epoch: int) -> list[int]:
     """Read the given batches through a new feed and return each sample's digest."""
+    config.set_seed(SEED)  # a pipeline's samplers draw from it
     feed = Feed(program.dataset, program, SEED)
     digests: dict[int, int] = {}
     for ids in order:
@@ -94,6 +95,7 @@ def judge_source(name: str, make: Callable[[], Any], plain: Callable[[], Any]) -
     """Test that a dataset pipeline yields each sample of `plain` once, identically on every rank."""
 
     def run_reference() -> list[int]:
+        config.set_seed(SEED)
         rows = plain().create_tuple_iterator(num_epochs=1, output_numpy=True)
         return sorted(digest(tuple(row) if len(row) > 1 else row[0]) for row in rows)
 

@@ -142,7 +142,7 @@ class Generator:
         made = self._split(made, "source_split")
         if "source_split" in made.kinds and self.rng.random() < 0.5:
             name, options = self._choose_sampler(made.dataset.get_dataset_size())
-            if "sampler" in options and name != "user":
+            if "sampler" in options:
                 made.dataset.use_sampler(options["sampler"])
                 made.text += f".use_sampler({name})"
                 made.kinds |= {name, "use_sampler"}

@@ -17,6 +17,7 @@ from workers.common.errors import ProgramError
 from workers.common.wire.protocol import MemoryBudget
 from workers.compute.loading.prefetching import create_safeguards
 from workers.data import seeding
+from workers.data.dataset import as_indexable
 from workers.data.prefetch import loader
 from workers.data.prefetch.loader import is_input_bound
 from workers.numerics.sampling import Sampling
@@ -93,6 +94,13 @@ def test_image_folder_with_random_transforms_is_prefetched(tmp_path):
     for number, image in enumerate(IMAGES[:20]):
         Image.fromarray(image).save(tmp_path / "cat" / f"{number}.png")
     assert count_prefetched(ds.ImageFolderDataset(str(tmp_path), decode=True).map(ds.vision.RandomCrop(4))) >= 8
+
+
+def test_rows_that_are_drawn_in_each_epoch_are_prefetched():
+    import mindspore.dataset as ds
+
+    weighted = ds.NumpySlicesDataset({"x": X}, sampler=ds.WeightedRandomSampler([1.0] * len(X)))
+    assert count_prefetched(as_indexable(weighted.shuffle(4).take(18))) >= 8
 
 
 def test_mindrecord_is_prefetched(tmp_path):

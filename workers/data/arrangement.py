@@ -29,6 +29,17 @@ def arrange_data(program: Program, *, shuffle: bool, batch: int) -> Program:
     return replace(program, evaluate=evaluation)
 
 
+def may_differ_from_release(program: Program, batch: int) -> bool:
+    """Return whether 0.3.0 may have evaluated other samples. The probe and the data digest cover only training."""
+    evaluation = program.evaluate
+    if evaluation is None:
+        return False
+    length = len(evaluation.dataset)
+    had_dropped_samples = program.drop_remainder and length > batch and length % batch > 0
+    is_unmixed = isinstance(evaluation.collate, InheritedCollate) and evaluation.collate.is_unmixed
+    return had_dropped_samples or is_unmixed or (is_pipeline(evaluation.dataset) and evaluation.dataset.selects_rows)
+
+
 def list_data_notes(program: Program, feed: Feed, batch: int) -> list[Reason]:
     """Return the notes about the training data, which `feed` reads, and about the evaluation's."""
     feeds = [feed]

@@ -8,11 +8,9 @@ import copy
 import hashlib
 import pickle
 import random
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import mindspore as ms
@@ -20,13 +18,14 @@ import mindspore.dataset as ds
 import numpy as np
 
 from workers.data.order import map_ids
+from workers.data.shuffle_buffer import simulate_shuffle
 from workers.numerics.sampling import Ids
 
 EPOCH_STRIDE = 1_000_003
 """The distance between the seeds of two epochs. With 1, jobs with adjacent seeds would share their draws."""
 UNSEEDED = 5489
 """The seed that MindSpore replaces with entropy from the operating system."""
-CHUNK_ROWS = 1 << 14
+MAX_ITERATED_ROWS = 1000
 
 
 def derive_seed(seed: int, epoch: int) -> int:
@@ -79,12 +78,15 @@ def run_shuffle(buffer_size: int, length: int, seed: int) -> Ids:
 
 
 def _run_shuffle(buffer_size: int, length: int, seed: int) -> Ids:
-    # A text file is read without calling Python for each row.
-    with tempfile.TemporaryDirectory() as folder, seeded(seed):
-        path = Path(folder) / "indices"
-        with path.open("w") as file:
-            file.writelines(f"{index}\n" for index in range(length))
-        lines = ds.TextFileDataset(str(path), shuffle=False, num_parallel_workers=1)
-        chunks = lines.shuffle(buffer_size).batch(CHUNK_ROWS, num_parallel_workers=1)
-        iterator = chunks.create_tuple_iterator(num_epochs=1, output_numpy=True)
-        return np.concatenate([chunk.astype(np.int64) for (chunk,) in iterator])
+    """Run MindSpore's shuffle. It takes about 30 s per million rows, so many rows are simulated if that agrees."""
+    trial = (min(buffer_size, MAX_ITERATED_ROWS // 2), MAX_ITERATED_ROWS, seed)
+    if length > MAX_ITERATED_ROWS and np.array_equal(simulate_shuffle(*trial), _iterate_shuffle(*trial)):
+        return simulate_shuffle(buffer_size, length, seed)
+    return _iterate_shuffle(buffer_size, length, seed)
+
+
+def _iterate_shuffle(buffer_size: int, length: int, seed: int) -> Ids:
+    with seeded(seed):
+        indices = ds.GeneratorDataset(range(length), ["index"], shuffle=False).shuffle(buffer_size)
+        rows = indices.create_tuple_iterator(num_epochs=1, output_numpy=True)
+        return np.array([index for (index,) in rows], np.int64)

@@ -45,6 +45,11 @@ class InheritedCollate:
                 return self._collate_unmixed, [Reason.of("note_collate_unmixed")]
         return self._collate, [Reason.of("note_collate_random")]
 
+    @property
+    def is_unmixed(self) -> bool:
+        """Whether each sample is collated with itself."""
+        return self.decision[0] is not self._collate
+
     def _can_unmix(self, items: list[Any]) -> bool:
         """Return whether samples that are collated separately have the batch's shapes, and are not random."""
         try:

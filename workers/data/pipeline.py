@@ -18,7 +18,7 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.data.nodes import Rows, SubsetNode
 from workers.data.sources import Source
-from workers.data.structure import Need, Order, Scope, TreeBuilder
+from workers.data.structure import Need, Order, Scope, TreeBuilder, depends_on_order
 from workers.numerics.sampling import Ids
 
 
@@ -101,6 +101,11 @@ class Pipeline:
     def is_drawn_per_epoch(self) -> bool:
         """Whether a position may hold another row in each epoch."""
         return len(self) > 0 and self._builder.is_drawn_per_epoch
+
+    @property
+    def selects_rows(self) -> bool:
+        """Whether its operations, apart from the sources' samplers, drop or pair anything."""
+        return len(self) != self._builder.count(self._root) or bool(self.list_notes()) or depends_on_order(self._root)
 
     def __len__(self) -> int:
         return len(self._rows)

@@ -305,6 +305,11 @@ class TreeBuilder:
                 self.notes.append(note)
 
 
+def depends_on_order(dataset: Any) -> bool:
+    """Return whether a pipeline has take(), skip() or zip()."""
+    return any(isinstance(each, (*RANGE_OPERATIONS, operations.ZipDataset)) for each in _walk(dataset))
+
+
 def _walk(dataset: Any) -> Iterator[Any]:
     """Yield a pipeline's operations, inputs first. Raise ProgramError if one prevents random access."""
     name = type(dataset).__name__

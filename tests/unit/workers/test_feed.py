@@ -13,6 +13,7 @@ import pytest
 
 from tests.messages import pattern
 from workers.common.errors import ProgramError
+from workers.common.messages.reason import kind_of
 from workers.data.feed import Feed
 from workers.data.seeding import GENERATOR_MONITOR
 from workers.program import Context, Program
@@ -88,6 +89,23 @@ def test_an_item_of_one_array_is_its_row() -> None:
     alone, in_a_tuple = (batch(dataset, transform=note) for dataset in (X, (X,)))
     assert (seen[0], seen[-1]) == ((4,), (1, 4))
     assert alone == in_a_tuple == batch(X)
+
+
+def test_no_named_column_is_dropped_or_guessed_without_a_note() -> None:
+    def list_notes(construct: Any, names: str, **parts: Any) -> list[str]:
+        reader = feed(dict.fromkeys(names.split(), X), network=SimpleNamespace(construct=construct), **parts)
+        reader.fetch(np.array([0]), 0)
+        return [kind_of(note) for note in reader.column_notes or []]
+
+    assert list_notes(lambda ids, mask=None: 0, "label mask ids") == []
+    assert list_notes(lambda ids, mask=None: 0, "ids maks", loss=None) == ["note_unused_columns"]
+    assert list_notes(lambda ids, mask=None: 0, "ids maks") == ["note_label_column"]
+    assert list_notes(lambda a, b: 0, "ids mask label") == ["note_columns_in_order"]
+    assert list_notes(lambda ids, **kwargs: 0, "ids index", loss=None) == ["note_unused_columns"]
+    assert list_notes(lambda ids, **kwargs: kwargs, "ids label") == []
+    for construct in (lambda ids, *, mask=None: 0, lambda ids, **kwargs: kwargs, lambda **batch: lambda: batch):
+        with pytest.raises(ProgramError, match=pattern("refused_keyword_columns")):
+            list_notes(construct, "ids mask", loss=None)
 
 
 def test_named_columns_map_to_network_arguments() -> None:

@@ -98,6 +98,14 @@ def test_step_count_follows_the_spec_and_is_bounded() -> None:
         sampling.steps_total(None, (1 << 31) - 1)
 
 
+def test_without_shuffle_every_epoch_is_in_order() -> None:
+    sampling = Sampling(10, 2, 3, 1, shuffle=False)
+    batches = [sampling.ids(step, shard).tolist() for step in range(4) for shard in range(2)]
+    assert batches == [[0, 1, 2], [3, 4, 5], [6, 7, 8], [9]] * 2
+    assert Sampling(**sampling.to_json()) == sampling
+    assert "shuffle" not in Sampling(10, 2, 3, 1).to_json(), "a controller of 0.3.0 would reject it"
+
+
 def test_sampling_fields_of_earlier_checkpoints_are_read() -> None:
     old = {"length": 100, "shards": 2, "shard_batch": 8, "seed": 1}
     assert (

@@ -39,7 +39,7 @@ from workers.compute.tensor_parallel.origins import find_origins, record_loss_na
 from workers.compute.tensor_parallel.sums import Sum
 from workers.compute.tensor_parallel.vocabulary import refuse_uncompilable_cells
 from workers.conformance.recorder import Inventory
-from workers.data.arrangement import arrange_data, list_data_notes
+from workers.data.arrangement import arrange_data, list_data_notes, may_differ_from_release
 from workers.data.digests import code_digest
 from workers.data.feed import Feed
 from workers.data.order import MappedSampling
@@ -76,6 +76,8 @@ class LoadedProgram:
         # Data is not read again for this: the host has verified uploads against their digests.
         code = code_digest(Path(self.work.code), "*.py" if self.work.data or self.work.data_paths else "*")
         found = numeric_class(code, self.feed, self.sampling, self.work.threads)
+        if may_differ_from_release(self.program, self.work.shard_batch):
+            found["data"] += ", corrected evaluation"  # ranks of 0.3.0 must not evaluate with this one
         if path := find_noted_repeat(get_root_cells(self.program)):
             found[REPEATED_CELL] = path
         return {**found, "mode": self.work.execution, **self.device, **self.hooks.numeric_class}
