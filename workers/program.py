@@ -63,12 +63,12 @@ class Program:
     """The model, optimizer, loss and data of a training job.
 
     - `optimizer(parameters)` receives the trainable parameters. Any that it omits stay frozen.
-    - `loss(outputs, labels)` returns the micro-batch mean or a (sum, weight) pair. Additional non-scalar outputs are
-      ignored. A loss cell's parameters are trained too. Without `loss`, the network must return the loss.
+    - `loss(outputs, labels)` returns the micro-batch mean or a (sum, weight) pair. Logits or an accuracy after a mean
+      are ignored. A loss cell's parameters are trained too. Without `loss`, the network must return the loss.
     - `dataset` is a set of columns (arrays, tensors, lists, tables, or a dict of them), a mindspore.dataset, or any
       object with `__len__` and `__getitem__`.
     - `transform(item, rng)` processes one sample, and `collate(items)` one micro-batch.
-    - `drop_remainder` drops the last incomplete micro-batch of each epoch.
+    - `drop_remainder` drops the last incomplete micro-batch of each epoch. Evaluations still use all samples.
     - `prefetch` lets a forked process read the next micro-batches during the step, if reading is slow.
     - `on_gradients(gradients)` transforms the all-reduced gradients inside the optimizer's graph, in parameter order.
     - `clip_norm` clips gradients by their global norm.

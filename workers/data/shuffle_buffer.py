@@ -13,7 +13,7 @@ TWIST = np.uint64(0xB5026F5AA96619E9)
 
 
 def simulate_shuffle(buffer_size: int, length: int, seed: int) -> Ids:
-    """Return the order of `shuffle(buffer_size)`: it yields a random slot, moves the last one there, and refills that."""
+    """Return the order of `shuffle(buffer_size)`: yield a random slot, move the last one there, and refill that."""
     order = np.empty(length, np.int64)
     buffer = list(range(min(buffer_size, length)))
     for place, number in zip(range(length), _generate_mt19937_64(seed), strict=False):
