@@ -12,7 +12,7 @@ from pathlib import Path
 
 from service.settings import ROOT
 from tests.fork_servers import SERVERS
-from workers.common.local_spec import LocalFailed, read_spec
+from workers.common.local_spec import LocalFailed, ranks_of, read_spec
 from workers.common.storage.folder import FolderStorage
 from workers.conformance.evidence import list_recordings
 from workers.local import run_local
@@ -41,18 +41,22 @@ def make_spec(case):
     return read_spec(PROGRAM) | CASES[case] | {"params": {"case": case}, "conformance": "on"}
 
 
+class Recorded(Exception):
+    """Ends a run whose evidence has been copied."""
+
+
 def record(spec, code, folder):
-    """Train a job, and copy its evidence to a storage folder before the verdict deletes it."""
+    """Train a job until it has stored its evidence, and copy that to a storage folder."""
     with tempfile.TemporaryDirectory() as scratch:
         storage = Path(scratch, "storage")
 
         def copy_evidence(report):
             for recording in list_recordings(FolderStorage(storage), "local"):
                 shutil.copytree(storage / recording, folder / recording, dirs_exist_ok=True)
+                raise Recorded
 
-        with contextlib.suppress(LocalFailed):
-            ranks = spec.get("layout", {}).get("stages", 1)
-            run_local(spec, code, ranks, Path(scratch), copy_evidence, servers=SERVERS)
+        with contextlib.suppress(LocalFailed, Recorded):
+            run_local(spec, code, ranks_of(spec), Path(scratch), copy_evidence, servers=SERVERS)
 
 
 def main():

@@ -22,7 +22,7 @@ def make_request(spec, code, storage, method="pynative"):
 
 
 def replay(requests, folder):
-    """Return the verdict on each request, by name."""
+    """Return the verdict on each request, by name. A stored NAME.survey replaces the survey of the job's data."""
     command, given = [sys.executable, "-m", "tests.conformance.replay"], msgspec.msgpack.encode(requests)
     subprocess.run(command, input=given, cwd=folder, env=os.environ | FIXED | QUIET, check=True)
     return {name: msgspec.json.decode((folder / f"{name}.json").read_bytes(), type=Verdict) for name in requests}
@@ -30,11 +30,15 @@ def replay(requests, folder):
 
 def main():
     import workers.conformance.reference.verdicts  # noqa: F401
-    from workers.conformance.reference.__main__ import check
+    from workers.conformance.__main__ import check, compare
 
     for name, request in msgspec.msgpack.decode(sys.stdin.buffer.read(), type=dict[str, Request]).items():
+        target = Path(f"{name}.json").resolve()
         if (pid := os.fork()) == 0:
-            check(request, Path(f"{name}.json").resolve())
+            if (survey := target.with_suffix(".survey")).exists():
+                compare(request, survey, target)
+            else:
+                check(request, target)
             os._exit(0)
         os.waitpid(pid, 0)
 

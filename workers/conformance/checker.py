@@ -16,21 +16,21 @@ from pathlib import Path
 import msgspec
 
 from workers.common.errors import ProgramError
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Reason, kinds_in
 from workers.common.storage.interface import Storage
 from workers.common.wire.protocol import CONFORMANCE_VARIABLE, Layout, Work
 from workers.common.wire.reports import Verdict
 from workers.compute.engine.step import Step
 from workers.conformance import evidence
 from workers.conformance.evidence import name_layout, skip
-from workers.conformance.process import check_recording, measure_spare_memory
+from workers.conformance.process import DATA_DIFFERENCES, check_recording, measure_spare_memory
 from workers.conformance.recorder import Inventory, Recorder
 from workers.data.digests import code_digest
 from workers.recipes import finetune
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 VERIFIED = (finetune.FOLDER, EXAMPLES / "bert", EXAMPLES / "resnet")
-"""The programs that the test suite compares with transformers."""
+"""The programs that the test suite compares with transformers, on CPUs."""
 LOOKUP_SECONDS = 1.0
 """How long a generation waits for the stored verdicts before it records in any case."""
 POLL_SECONDS = 0.1
@@ -52,6 +52,7 @@ class Checker:
 
     def enter(self, step: Step, generation: int, micro_batches: range, *, is_restart: bool) -> None:
         """Begin a generation, and record its first steps unless its layout has been checked."""
+        self.publish()
         mesh = step.model.mesh
         self._part = mesh.seat % mesh.layout.network if 0 in micro_batches else -1
         self._layout = name_layout(mesh.layout)
@@ -71,20 +72,21 @@ class Checker:
     def recording(self, index: int) -> Iterator[None]:
         """Record the step that is computed within the context, if due. Raises ProgramError after a mismatch."""
         self._raise_mismatch()
+        if self._recorder is not None and self._recorder.is_complete:  # only now has its last update been applied
+            self.publish()
         if self._recorder is None:
             self._search_if_due()
             yield
             return
         with self._recorder.recording(index):
             yield
-        if self._recorder.is_complete:
-            self.publish()
 
     def publish(self) -> None:
         """End the recording, and store the steps that it has."""
         recorder, self._recorder = self._recorder, None
-        if recorder is not None and ((found := recorder.get_evidence()).steps or found.obstacle):
-            put = partial(evidence.put_evidence, self._storage, self._recording, self._part, found, recorder.weights)
+        if recorder is not None and ((found := recorder.finish()).steps or found.obstacle):
+            weights = recorder.file.chunks
+            put = partial(evidence.put_evidence, self._storage, self._recording, self._part, found, weights)
             self._upload, self._search_interval = self._submit(put), POLL_SECONDS
             if self._part == 0:
                 self._submit(self._check_stored)
@@ -161,7 +163,8 @@ def find_exemption(work: Work) -> Verdict | None:
         return skip("", Reason.of("conformance_off"))
     if work.conformance == "auto" and os.environ.get(CONFORMANCE_VARIABLE) == "off":
         return skip("", Reason.of("conformance_node_off", variable=CONFORMANCE_VARIABLE))
-    if work.conformance == "auto" and work.entry == "program:build" and not work.python:
+    is_tested_setting = work.entry == "program:build" and not work.python and work.device == "cpu"
+    if work.conformance == "auto" and is_tested_setting:
         own = code_digest(Path(work.code), "*.py")
         for folder in VERIFIED:
             if own == code_digest(folder, "*.py"):
@@ -171,7 +174,11 @@ def find_exemption(work: Work) -> Verdict | None:
 
 def explain_mismatch(verdict: Verdict, execution: str) -> Verdict:
     """Add the consequence and a remedy to a difference."""
-    if verdict.layout != name_layout(Layout()):
+    if kinds_in(verdict.reason) & DATA_DIFFERENCES:
+        remedy = Reason.of("conformance_remedy_data")
+    elif "conformance_update" in kinds_in(verdict.reason):
+        remedy = Reason.of("conformance_remedy_update")
+    elif verdict.layout != name_layout(Layout()):
         remedy = Reason.of("conformance_remedy_layout")
     else:
         remedy = Reason.of("conformance_remedy_state" if execution == "eager" else "conformance_remedy_eager")

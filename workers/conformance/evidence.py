@@ -27,6 +27,10 @@ DROPOUT, UNIFORM, NORMAL = SHARED_GENERATORS = -3, -2, -1
 """The ids of the generators behind functions such as `ops.dropout`. That of an `nn.Dropout` is its index."""
 
 
+class Unchecked(Exception):
+    """The comparison cannot be made. The argument says why."""
+
+
 class Piece(msgspec.Struct, frozen=True):
     """A parameter, or the slice of it that a rank holds, before a step."""
 
@@ -98,6 +102,31 @@ class StepRecord(msgspec.Struct, frozen=True):
     passes: list[Pass]
 
 
+class Update(msgspec.Struct, frozen=True):
+    """One call of the optimizer."""
+
+    step: int
+    gradients: list[Piece]
+    """The reduced gradients in float32, before clipping and without a loss scale."""
+    changes: list[tuple[Piece, bytes]]
+    """The sketch of the change of each weight that this rank updated."""
+
+
+class StateTensor(msgspec.Struct, frozen=True):
+    """A parameter of the optimizer, in the rank's weights file."""
+
+    shape: tuple[int, ...]
+    start: int
+
+
+class EvaluationRecord(msgspec.Struct, frozen=True):
+    """The job's evaluation of some batches, on the weights of the first recorded step."""
+
+    samples: dict[int, int]
+    """A digest of the columns, by batch number."""
+    metrics: dict[str, float]
+
+
 class Evidence(msgspec.Struct, frozen=True):
     """The records of one model-parallel rank."""
 
@@ -106,6 +135,13 @@ class Evidence(msgspec.Struct, frozen=True):
     steps: list[StepRecord]
     obstacle: tuple[str, Json | None] | None = None
     """The message that says why there are no steps."""
+    updates: list[Update] = []
+    """Consecutive updates, beginning on the weights of the first recorded step."""
+    optimizer_state: dict[str, StateTensor] = {}
+    """The state before them by name, unless it is the initial one."""
+    update_obstacle: tuple[str, Json | None] | None = None
+    """The message that says why there are no updates."""
+    evaluation: EvaluationRecord | None = None
 
 
 class Request(msgspec.Struct, frozen=True):

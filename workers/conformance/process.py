@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 import psutil
 
+from workers.common.error_text import log_error, summarize
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.wire.devices import DEVICE_VARIABLE, NO_ACCELERATORS, SIMULATION_VARIABLE
 from workers.common.wire.protocol import Work, encode
@@ -30,6 +31,11 @@ PR_SET_PDEATHSIG, NICENESS = 1, 5
 POLL_SECONDS = 0.05
 MAX_OUTPUT_CHARACTERS = 4000
 NO_MEMORY = Reason.of("conformance_no_memory")
+DATA_DIFFERENCES = frozenset(
+    {"conformance_data", "conformance_batch", "conformance_columns", "conformance_omitted", "conformance_leak"}
+)
+SAME_IN_GRAPH_MODE = DATA_DIFFERENCES | {"conformance_no_memory", "conformance_constant_noise", "conformance_update"}
+"""The results that a second process in graph mode would repeat. The first compiles an update that differs."""
 
 
 def measure_spare_memory() -> int:
@@ -43,9 +49,22 @@ def create_cpu_environment() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if name not in hidden} | NO_ACCELERATORS
 
 
+def end_with_parent() -> None:
+    """Have this process killed when its parent ends."""
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+
+
+def describe_error(error: Exception, work: Work) -> Reason:
+    """Log an error of the program in the reference process, and return it as the reason for skipping a comparison."""
+    log_error(error, work.code)
+    # Hosts mask secrets in logs, but verdicts are stored as they are.
+    text = "" if work.secrets else summarize(str(error)).partition("\n")[0][:300]
+    return Reason.of("conformance_error", error=f"{type(error).__name__}: {text}".rstrip(": "))
+
+
 def yield_to_ranks() -> None:
     """Run at a lower priority than the ranks, be the first to be killed for memory, and end with the leader."""
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+    end_with_parent()
     os.nice(NICENESS)
     with suppress(OSError):  # some sandboxes lack the file; the leader also watches the memory
         Path("/proc/self/oom_score_adj").write_text("1000")
@@ -63,8 +82,7 @@ def check_recording(work: Work, recording: str, parts: list[Evidence]) -> Verdic
     if work.execution != "graph":  # only then can `build` run without allocating the weights
         lacks_memory = "conformance_no_memory" in kinds_in(verdict.reason)
         return _run_reference(Request(work, recording, "streamed")) if lacks_memory else verdict
-    stops_graph_mode_too = kinds_in(verdict.reason) & {"conformance_no_memory", "conformance_constant_noise"}
-    if verdict.outcome == "passed" or stops_graph_mode_too:
+    if verdict.outcome == "passed" or kinds_in(verdict.reason) & SAME_IN_GRAPH_MODE:
         return verdict
     return _combine(verdict, _run_reference(Request(work, recording, "graph")))
 
@@ -84,30 +102,42 @@ def _count_bytes(shapes: list[tuple[int, ...]]) -> int:
 def _run_reference(request: Request) -> Verdict:
     """Run a reference process. One that is stopped leaves its verdict on the passes that it has compared."""
     environment = create_cpu_environment()
-    command = [sys.executable, "-P", "-m", "workers.conformance.reference"]
+    command = [sys.executable, "-P", "-m", "workers.conformance"]
     with tempfile.TemporaryDirectory(prefix="conformance-", dir=".") as name, tempfile.TemporaryFile(dir=name) as log:
         with subprocess.Popen(command, cwd=name, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log) as run:
             with suppress(BrokenPipeError), run.stdin as pipe:  # type: ignore[union-attr]
                 pipe.write(encode(request))
             why = _watch(run)
             run.kill()
-        if run.returncode:
+        verdict = skip(get_layout(request.recording), why)
+        if (path := Path(name, VERDICT_FILE)).exists():
+            verdict = msgspec.json.decode(path.read_bytes(), type=Verdict)
+        if run.returncode or kinds_in(verdict.reason) & {"conformance_error", "conformance_crashed"}:
             log.seek(0)
             output = log.read().decode(errors="replace")[-MAX_OUTPUT_CHARACTERS:]
-            logging.getLogger(__name__).info("The conformance check ended early. Its last output:\n%s", output)
-        if (path := Path(name, VERDICT_FILE)).exists():
-            return msgspec.json.decode(path.read_bytes(), type=Verdict)
-    return skip(get_layout(request.recording), why)
+            logging.getLogger(__name__).info("The conformance check was cut short. Its last output:\n%s", output)
+    return verdict
 
 
 def _watch(run: "subprocess.Popen[bytes]") -> Reason:
     """Wait until the process ends or exceeds a limit, and return what happened."""
     process, limit, began = psutil.Process(run.pid), measure_spare_memory(), time.monotonic()
     while run.poll() is None:
-        used = read_counters(Path(f"/proc/{run.pid}/status")).get("RssAnon", 0)
+        used, seconds = _measure_usage(process)
         if used > limit or not measure_spare_memory():
             return NO_MEMORY
-        if sum(process.cpu_times()[:2]) > MAX_CPU_SECONDS or time.monotonic() - began > MAX_SECONDS:
+        if seconds > MAX_CPU_SECONDS or time.monotonic() - began > MAX_SECONDS:
             return Reason.of("conformance_too_slow", seconds=MAX_CPU_SECONDS)
         time.sleep(POLL_SECONDS)
     return NO_MEMORY if run.returncode == -signal.SIGKILL else Reason.of("conformance_crashed", code=run.returncode)
+
+
+def _measure_usage(process: psutil.Process) -> tuple[int, float]:
+    """Return the private bytes and the CPU seconds of the reference process or of its survey, whichever are more."""
+    used = 0
+    seconds = 0.0
+    with suppress(psutil.NoSuchProcess, FileNotFoundError, ProcessLookupError):  # either may have just ended
+        for each in (process, *process.children()):
+            used = max(used, read_counters(Path(f"/proc/{each.pid}/status")).get("RssAnon", 0))
+            seconds = max(seconds, sum(each.cpu_times()[:4]))
+    return used, seconds

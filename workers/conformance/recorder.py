@@ -1,11 +1,12 @@
 """Recording of a rank's real training passes, by an executor that wraps the rank's own. It changes no result."""
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -14,21 +15,43 @@ from mindspore import Parameter, nn
 from workers.common.messages.reason import Reason
 from workers.common.wire.activity import Activity
 from workers.compute.device.arrays import Value, is_floating, read_tensor, to_host
+from workers.compute.engine.evaluation import evaluate
 from workers.compute.engine.executor import BackwardResult, MicroBatch
 from workers.compute.engine.observers import ExecutorWrapper
-from workers.compute.engine.step import Step
+from workers.compute.engine.step import Step, UpdateStats
 from workers.compute.loading.pretrained import list_parameters
 from workers.compute.rng.dropout import Hashing, keys
 from workers.compute.rng.substitution import REPLACED
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
 from workers.conformance import evidence
-from workers.conformance.evidence import Draws, Evidence, Output, Pass, Piece, Segment, Sketch, StepRecord, sketch
+from workers.conformance.evidence import (
+    Draws,
+    EvaluationRecord,
+    Evidence,
+    Output,
+    Pass,
+    Piece,
+    Segment,
+    Sketch,
+    StateTensor,
+    StepRecord,
+    Update,
+    sketch,
+)
 from workers.conformance.generators import MASK, advance_key, digest_global_generators
+from workers.conformance.samples import select_evaluation_batches
+from workers.data.feed import Feed
+from workers.numerics.clipping import overflows
+from workers.numerics.metrics import EVALUATION_PREFIX, aggregate_metrics
 from workers.numerics.state import Array
 from workers.program import Program
 
-STEPS, MICRO_BATCHES = 8, 2
-"""The first steps of a layout are recorded, and of each the first micro-batches."""
+STEPS = 0, 1, 2, 3, 4, 7, 11, 15
+"""The recorded steps, counted from a layout's first. The later ones show terms that are phased in."""
+MICRO_BATCHES, UPDATES = 2, 3
+"""The first micro-batches of each step are recorded, and the first updates."""
+MAX_GRADIENT_BYTES = 256 << 20
+"""The limit for the copies of reduced gradients and optimizer state."""
 MAX_WEIGHT_BYTES = 64 << 20
 """A step after the first is recorded only while the copies of the weights stay within this size."""
 MAX_DRAWS = 1 << 16
@@ -55,8 +78,22 @@ class Inventory:
         return self._indices[id(parameter)] if id(parameter) in self._alive else None
 
 
+class WeightsFile:
+    """The arrays that a rank stores beside its records."""
+
+    def __init__(self) -> None:
+        self.chunks = list[bytes]()
+        self.size = 0
+
+    def append(self, array: Array) -> int:
+        """Copy an array, and return its position."""
+        self.chunks.append(array.tobytes())
+        self.size += array.nbytes
+        return self.size - array.nbytes
+
+
 class Recorder(ExecutorWrapper):
-    """Records consecutive steps of one rank. `spare_bytes` is the memory that it may use for copies of weights."""
+    """Records the first steps of one rank. `spare_bytes` is the memory that it may use for copies of weights."""
 
     def __init__(self, step: Step, inventory: Inventory, spare_bytes: int, *, is_graph: bool) -> None:
         super().__init__(step)
@@ -64,6 +101,8 @@ class Recorder(ExecutorWrapper):
         found = {name: inventory.find(item) for name, item in self.model.parameters.items()}
         self._indices = {name: index for name, index in found.items() if index is not None}
         self._changing = {*(item.name for item in self.model.weights), *self.model.buffers}
+        extra = {id(item) for item in self.model.program.extra_state}  # the optimizer may change it
+        self._changing |= {name for name in self._indices if id(self.model.parameters[name]) in extra}
         self._step_bytes = sum(self.model.parameters[name].nbytes for name in self._changing)
         self._owners = {slot: weight.name for weight in self.model.tied for slot, _ in weight.uses}
         network = self.model.network
@@ -71,29 +110,47 @@ class Recorder(ExecutorWrapper):
         self._generators |= zip(network.shared_generators, evidence.SHARED_GENERATORS, strict=True)
         self._steps, self._observers = list[StepRecord](), dict[int, PassRecorder]()
         self._obstacle: Reason | None = None
-        self.weights = list[bytes]()
-        """The contents of the weights file."""
-        self.is_complete = False
+        self._evaluation: EvaluationRecord | None = None
+        self._has_all_steps = False
+        self._copied_bytes = 0
+        self.file = WeightsFile()
+        self._updates = UpdateRecorder(step, self._indices, self.file, min(MAX_GRADIENT_BYTES, spare_bytes // 2))
 
-    def get_evidence(self) -> Evidence:
-        """Return the records of the completed steps."""
-        obstacle = None if self._obstacle is None else (str(self._obstacle), self._obstacle.parts)
-        return Evidence(self._inventory.shapes, self._steps, obstacle)
+    @property
+    def is_complete(self) -> bool:
+        """Whether no further step needs to be recorded."""
+        return self._obstacle is not None or (self._has_all_steps and self._updates.is_complete)
+
+    def finish(self) -> Evidence:
+        """Stop recording, and return the records of the completed steps."""
+        updates = self._updates
+        updates.stop()
+        why = [None if item is None else (str(item), item.parts) for item in (self._obstacle, updates.obstacle)]
+        shapes = self._inventory.shapes
+        return Evidence(shapes, self._steps, why[0], updates.records, updates.state, why[1], self._evaluation)
 
     @contextmanager
     def recording(self, index: int) -> Iterator[None]:
-        """Record the passes that the step with this index computes within the context."""
-        self._obstacle = None if self._steps else self._find_obstacle(index)
+        """Record the passes that the step with this index computes within the context, if due, and then its update."""
+        if not self._steps:
+            self._obstacle = self._find_obstacle(index)
         if self._obstacle is not None:
-            self.is_complete = True
             yield
             return
-        pieces, self._observers = self._copy_weights(index), {}
+        age = index - self._steps[0].step if self._steps else 0
+        self._updates.expect(index, is_overdue=age > STEPS[-1])
+        if self._has_all_steps or age not in STEPS:
+            yield
+            return
+        if not self._steps:
+            self._evaluation = record_evaluation(self._step)
+        pieces = self._copy_weights(index)
+        self._observers = {}
         with self.attached():
             yield
         self._steps.append(StepRecord(index, pieces, [item.record for item in self._observers.values()]))
-        is_full = sum(map(len, self.weights)) + self._step_bytes > min(MAX_WEIGHT_BYTES, self._spare_bytes)
-        self.is_complete = is_full or len(self._steps) == STEPS
+        is_full = self._copied_bytes + self._step_bytes > min(MAX_WEIGHT_BYTES, self._spare_bytes // 2)
+        self._has_all_steps = is_full or age == STEPS[-1]
 
     def forward(self, batch: MicroBatch, run: int, received: Array | None) -> Array | None:
         """See Executor.forward."""
@@ -128,17 +185,14 @@ class Recorder(ExecutorWrapper):
 
     def _copy_weights(self, index: int) -> list[Piece]:
         """Describe the weights, and copy those that may differ from their initial values."""
-        pieces, size = [], sum(map(len, self.weights))
+        pieces = []
         for name, number in self._indices.items():
             if name in self._changing or not self._steps:
-                array, info = self.model.transfer.read(name), get_slice_info(self.model.parameters[name])
-                start = size if index > 0 and name in self._changing else None
-                place = (info.axis, info.offset) if info else (0, 0)
+                array = self.model.transfer.read(name)
+                start = self.file.append(array) if index > 0 and name in self._changing else None
                 fingerprint = evidence.take_fingerprint(array, is_compact=name in self.model.compact)
-                pieces.append(Piece(number, array.shape, *place, fingerprint, start))
-                if start is not None:
-                    self.weights.append(array.tobytes())
-                    size += array.nbytes
+                pieces.append(Piece(number, array.shape, *_locate(self.model.parameters[name]), fingerprint, start))
+                self._copied_bytes += 0 if start is None else array.nbytes
         return pieces
 
     def _observe(self, batch: MicroBatch, observer: "PassRecorder") -> MicroBatch:
@@ -156,6 +210,99 @@ class Recorder(ExecutorWrapper):
         values = sketch(array) / np.float32(self.model.loss_scale if kind == "gradient" else 1)
         observer.record.sketches.append(Sketch(self._indices[name], slot, kind, values.tobytes()))
         batch.accumulate(slot, value)
+
+
+class UpdateRecorder:
+    """Records consecutive calls of `Step.apply`: the gradients that they get, and how they change the weights."""
+
+    def __init__(self, step: Step, indices: Mapping[str, int], file: WeightsFile, spare_bytes: int) -> None:
+        self._step = step
+        self._model = step.model
+        self._indices = indices
+        self._file = file
+        self._spare_bytes = spare_bytes
+        self._update_bytes = sum(item.nbytes for item in self._model.gradients.values())
+        self._attachment = ExitStack()
+        self._next_step: int | None = None
+        self.records = list[Update]()
+        self.state = dict[str, StateTensor]()
+        self.obstacle: Reason | None = None
+        self.is_complete = False
+
+    def expect(self, index: int, *, is_overdue: bool) -> None:
+        """Begin a step. After one that was dropped, the state may have been rolled back, and so the recording ends."""
+        if self.is_complete:
+            return
+        if self._next_step is None:
+            self._start(index)
+        elif index != self._next_step or is_overdue:
+            self.stop()
+
+    def stop(self) -> None:
+        """Record no further update."""
+        self._attachment.close()
+        self.is_complete = True
+
+    def _start(self, index: int) -> None:
+        prefix = "optimizer/"
+        names = [name for name in self._model.parameters if name.startswith(prefix) and index > 0]
+        self._spare_bytes -= sum(self._model.parameters[name].nbytes for name in names)
+        if self._update_bytes > self._spare_bytes:
+            self.obstacle = Reason.of("conformance_update_too_large")
+            self.stop()
+            return
+        for name in names:
+            array = self._model.transfer.read(name)
+            self.state[name.removeprefix(prefix)] = StateTensor(array.shape, self._file.append(array))
+        self._next_step = index
+        self._attachment.enter_context(patch.object(self._step, "apply", partial(self._apply, self._step.apply)))
+
+    def _apply(self, apply: Callable[[int, UpdateStats], None], step: int, stats: UpdateStats) -> None:
+        self._next_step = step + 1
+        if self._model.scaler is not None and overflows(stats.squares):  # this changes only the loss scale
+            apply(step, stats)
+            return
+        scale = np.float32(self._model.loss_scale)
+        gradients = [self._describe(name, self._file.append(x / scale)) for name, x in self._model.gradients.items()]
+        before = {item.name: self._read_weight(item.name) for item in self._model.update.updated}
+        apply(step, stats)
+        changes = [(self._describe(name), sketch(self._read_weight(name) - x).tobytes()) for name, x in before.items()]
+        self.records.append(Update(step, gradients, changes))
+        if len(self.records) == UPDATES or (len(self.records) + 1) * self._update_bytes > self._spare_bytes:
+            self.stop()
+
+    def _read_weight(self, name: str) -> Array:
+        return self._model.transfer.read(name).astype(np.float32)
+
+    def _describe(self, name: str, start: int | None = None) -> Piece:
+        parameter = self._model.parameters[name]
+        return Piece(self._indices[name], tuple(parameter.shape), *_locate(parameter), 0, start)
+
+
+def record_evaluation(step: Step) -> EvaluationRecord | None:
+    """Run the job's evaluation on a few batches. Model-parallel ranks do not, since not all of them may record."""
+    program, batch = step.model.program, step.sampling.shard_batch
+    if program.evaluate is None or step.model.mesh.layout.network > 1:
+        return None
+    length = Feed(program.evaluate.dataset, program, 0, training=False).length
+    count, numbers = select_evaluation_batches(length, batch)
+    records = []
+    digests = {}
+    with step.model.restoring_buffers():
+        for number in numbers:
+            for record in evaluate(step, count, batch, (number, number + 1)):
+                if record.samples == len(step.last_batch[0]):  # a filled batch is computed in several passes
+                    records.append(record)
+                    digests[number] = evidence.digest_samples(step.last_batch)
+    step.drop_metrics()
+    metrics = aggregate_metrics(tuple(records), EVALUATION_PREFIX)
+    return EvaluationRecord(digests, {name.removeprefix(EVALUATION_PREFIX): value for name, value in metrics.items()})
+
+
+def _locate(parameter: Parameter) -> tuple[int, int]:
+    """Return the axis and the offset of a slice within the whole parameter."""
+    info = get_slice_info(parameter)
+    return (0, 0) if info is None else (info.axis, info.offset)
 
 
 class PassRecorder:

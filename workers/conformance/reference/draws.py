@@ -27,6 +27,7 @@ class Replay:
         self._dropouts = {cell: index for index, cell in reversed([*enumerate(cells)]) if isinstance(cell, nn.Dropout)}
         self._keys, self._segments = dict[int, deque[int]](), deque[Segment]()
         self._start, self._is_guessing = 0, False
+        self._unrecorded_draws = 0
 
     def install_in_pynative_mode(self) -> None:
         """Route the random operators that Muster supports to this object, for the rest of the process."""
@@ -58,6 +59,7 @@ class Replay:
     def begin(self, draws: Iterable[Draws], segments: Iterable[Segment]) -> None:
         """Queue the random numbers of a pass."""
         self._keys = defaultdict(deque)
+        self._unrecorded_draws = 0
         for item in draws:
             key = item.key
             for _ in range(item.count):
@@ -80,6 +82,10 @@ class Replay:
         """Return whether the pass has drawn from the global generators of NumPy or Python."""
         return digest_global_generators() != self._start
 
+    def has_unrecorded_draws(self) -> bool:
+        """Return whether random numbers were drawn since a `begin` without any."""
+        return self._unrecorded_draws > 0 or self.has_used_global_generators()
+
     def is_exact(self, draws: Sequence[Draws], *, is_graph: bool) -> bool:
         """Return whether the order of a pass's draws is known. It may not be if a dropout layer is shared."""
         places = [(item.position, item.generator) for item in draws]
@@ -89,7 +95,9 @@ class Replay:
     def _draw_words(self, generator: int, shape: Any) -> Array:
         """Return MurmurHash3's finalizer of each index. A draw that the job did not make gets an arbitrary key."""
         shape = tuple(shape.asnumpy().tolist()) if isinstance(shape, Tensor) else tuple(map(int, shape))
-        key = self._keys[generator].popleft() if self._keys.get(generator) else 0
+        is_recorded = bool(self._keys.get(generator))
+        key = self._keys[generator].popleft() if is_recorded else advance_key(self._unrecorded_draws)
+        self._unrecorded_draws += not is_recorded
         golden, first, second = (np.uint32(int(item) & MASK) for item in (GOLDEN, MIX_1, MIX_2))
         words: Array = np.arange(math.prod(shape), dtype=np.uint32) * golden + np.uint32(key)
         words = (words ^ (words >> 16)) * first

@@ -5,7 +5,6 @@ cause. If only gradients differ, finite differences of the loss decide which sid
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -14,54 +13,24 @@ from mindspore import Tensor
 
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Work
-from workers.conformance.evidence import expand_sketch, sketch
-from workers.conformance.reference.network import Unchecked
+from workers.conformance.evidence import Unchecked, expand_sketch, sketch
+from workers.conformance.reference.findings import (
+    FP32,
+    PERTURBATIONS,
+    SPREAD_FACTOR,
+    Finding,
+    describe_tensor,
+    norm,
+    perturb,
+    select_tolerance,
+)
 from workers.conformance.reference.passes import LOSS, WEIGHT, JobPass, Quantity, Replayer
 from workers.numerics.state import Array
 
-
-@dataclass(frozen=True, slots=True)
-class Tolerance:
-    """Relative errors that need no explanation."""
-
-    loss: float
-    tensor: float
-    """For a gradient or a buffer's update, by its norm."""
-    floor: float
-    """The same relative to the largest gradient, because rounding errors are all there is of a zero gradient."""
-    perturbation: float
-    """The relative change of weights and inputs that stands for the job's rounding errors."""
-
-
-FP32 = Tolerance(3e-4, 1e-2, 1e-6, 2.0**-17)
-FP16 = Tolerance(1e-2, 1e-1, 1e-2, 2.0**-10)
-BF16 = Tolerance(3e-2, 2e-1, 2e-2, 2.0**-8)
-SPREAD_FACTOR = 10
-PERTURBATIONS = ((0, 1), (0, -1), (1, 1), (1, -1))
-"""Seeds and signs. One of two opposite perturbations crosses any threshold that rounding could cross."""
 STEP_SIZES = (1e-2, 1e-3, 1e-4)
 """Of the finite differences, relative to the size of each parameter's elements."""
 LOSS_ERROR = 1e-6
 """The relative rounding error of a float32 loss."""
-
-
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """The result for one pass: a difference that fails the job, or a note on one that does not."""
-
-    difference: Reason | None = None
-    note: Reason | None = None
-
-
-def select_tolerance(work: Work, *, is_half: bool) -> Tolerance:
-    """Return the tolerance for a job, whose reference always computes in float32 unless the program casts.
-
-    Accelerators round the inputs of float32 matmuls and convolutions to as few bits as float16 has.
-    """
-    if work.precision.compute == "bf16":
-        return BF16
-    is_reduced = "fp16" in (work.precision.compute, work.precision.activations) or work.device != "cpu"
-    return FP16 if is_half or is_reduced else FP32
 
 
 def find_missing_parameter(replayer: Replayer, job: JobPass) -> Reason | None:
@@ -109,29 +78,29 @@ class Comparison:
 
     def _compute_allowed_errors(self, quantities: Sequence[Quantity]) -> dict[Quantity, float]:
         tolerance, allowed = self._tolerance, {}
-        largest = max((_norm(self._plain[key]) for key in quantities if key[0] == "gradient"), default=0.0)
+        largest = max((norm(self._plain[key]) for key in quantities if key[0] == "gradient"), default=0.0)
         for key in quantities:
-            size = _norm(self._plain[key])
+            size = norm(self._plain[key])
             if key in (LOSS, WEIGHT):
                 allowed[key] = tolerance.loss * size
             elif key[0] == "gradient":
                 allowed[key] = tolerance.tensor * size + tolerance.floor * largest
             else:
-                update = _norm(self._plain[key] - self._replayer.sketch_unchanged(self._job, key))
+                update = norm(self._plain[key] - self._replayer.sketch_unchanged(self._job, key))
                 allowed[key] = tolerance.tensor * update + 1e-5 * size
         return allowed
 
     def _list_differences(self, allowed: Mapping[Quantity, float]) -> list[Quantity]:
-        return [key for key, limit in allowed.items() if not _norm(self._job.values[key] - self._plain[key]) <= limit]
+        return [key for key, limit in allowed.items() if not norm(self._job.values[key] - self._plain[key]) <= limit]
 
     def _measure_spread(self) -> dict[Quantity, float]:
         """Return how far rounding errors can move each quantity."""
-        changes = (partial(_perturb, seed, sign * self._tolerance.perturbation) for seed, sign in PERTURBATIONS)
+        changes = (partial(perturb, seed, sign * self._tolerance.perturbation) for seed, sign in PERTURBATIONS)
         trials = [self._replayer.replay(self._job, change) for change in changes]
         again = self._replayer.replay(self._job)
-        if any(not _norm(again[key] - self._plain[key]) <= limit for key, limit in self._allowed.items()):
+        if any(not norm(again[key] - self._plain[key]) <= limit for key, limit in self._allowed.items()):
             return dict.fromkeys(self._allowed, 0.0)  # the network has hidden state, which the trials have advanced
-        errors = {key: [_norm(trial[key] - self._plain[key]) for trial in trials] for key in self._allowed}
+        errors = {key: [norm(trial[key] - self._plain[key]) for trial in trials] for key in self._allowed}
         return {key: float(np.nan_to_num(np.max(each), nan=np.inf)) for key, each in errors.items()}
 
     def _arbitrate(self, disputed: Sequence[Quantity]) -> str:
@@ -145,9 +114,9 @@ class Comparison:
         directions = dict[int, Array]()
         for key in disputed:
             weights, gap = network.get_values(key[1]), self._plain[key] - job[key]
-            directions[key[1]] = gap / np.abs(gap).max() * max(_norm(weights) / weights.size**0.5, 0.01)
+            directions[key[1]] = gap / np.abs(gap).max() * max(norm(weights) / weights.size**0.5, 0.01)
         own, plain = (sum(float(each[key] @ directions[key[1]]) for key in disputed) for each in (job, self._plain))
-        margin, error = (plain - own) / 4, LOSS_ERROR * _norm(self._plain[LOSS])
+        margin, error = (plain - own) / 4, LOSS_ERROR * norm(self._plain[LOSS])
         sizes = [size for size in STEP_SIZES if error / size < margin]
         for size in sizes:
             ahead, behind = (self._compute_loss(directions, sign * size) for sign in (1, -1))
@@ -171,9 +140,9 @@ class Comparison:
         self._replayer.replay(self._job, has_gradients=False)
         for output in (item for item in self._job.outputs if found.get(item.block) and item.block != "<loss>"):
             own = np.frombuffer(output.values, np.float32)
-            plain = min(found[output.block], key=lambda values: _norm(values - own))
-            if not _norm(plain - own) <= self._tolerance.loss * _norm(plain):
-                return _describe_tensor(Reason.of("conformance_output", name=output.block), own, plain)
+            plain = min(found[output.block], key=lambda values: norm(values - own))
+            if not norm(plain - own) <= self._tolerance.loss * norm(plain):
+                return describe_tensor(Reason.of("conformance_output", name=output.block), own, plain)
         return None
 
     def _describe(self, key: Quantity, block: Reason | None = None, others: Sequence[Quantity] = ()) -> Reason:
@@ -193,19 +162,7 @@ class Comparison:
         name, unchanged = self._replayer.network.names[key[1]], self._replayer.sketch_unchanged(self._job, key)
         what = Reason.of("conformance_gradient" if key[0] == "gradient" else "conformance_buffer", name=name)
         count = float(self._plain[WEIGHT][0]) or 1.0
-        return _describe_tensor(what, *((each[key] - unchanged) / count for each in (self._job.values, self._plain)))
-
-
-def _describe_tensor(what: Reason, job: Array, plain: Array) -> Reason:
-    norms = {"job": _norm(job), "plain": _norm(plain), "distance": _norm(job - plain)}
-    return Reason.of("conformance_tensor", what=what, **{name: f"{value:.4g}" for name, value in norms.items()})
-
-
-def _perturb(seed: int, size: float, index: int, array: Array) -> None:
-    """Change each element by a relative `size`. Integer values may be labels or masks, and are not rounded."""
-    if array.dtype.kind == "f":
-        signs = np.random.default_rng([seed, index + (1 << 16)]).integers(0, 2, array.shape, np.int8) * 2 - 1
-        array += (array * signs * size * (array != np.rint(array))).astype(array.dtype)
+        return describe_tensor(what, *((each[key] - unchanged) / count for each in (self._job.values, self._plain)))
 
 
 def _sketch_all(value: Any) -> Iterator[Array]:
@@ -214,7 +171,3 @@ def _sketch_all(value: Any) -> Iterator[Array]:
     elif isinstance(value, tuple | list | dict):
         for item in value.values() if isinstance(value, dict) else value:
             yield from _sketch_all(item)
-
-
-def _norm(values: Array) -> float:
-    return float(np.linalg.norm(values))

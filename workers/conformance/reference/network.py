@@ -1,11 +1,9 @@
 """The user's network in plain MindSpore: builds it, loads the job's weights, and differentiates one micro-batch."""
 
-import inspect
 import os
 import shutil
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
 from typing import Any
 
 import mindspore as ms
@@ -13,77 +11,51 @@ import numpy as np
 from mindspore import Parameter, Tensor, nn, ops
 
 from workers.common.messages.reason import Reason
-from workers.compute.cells.modes import capture_modes
 from workers.compute.device.arrays import to_numpy_type
-from workers.compute.device.runtime import choose_device, reset_modes, set_mode
 from workers.compute.internals.cells import has_custom_gradient
-from workers.compute.internals.thread_pools import run_kernels_inline
-from workers.compute.loading.building import build
 from workers.compute.loading.initialization import InitialWeights, defer_initialization
 from workers.compute.loading.pretrained import list_parameters
-from workers.conformance.evidence import Request, list_cells
+from workers.conformance.evidence import Request, Unchecked, list_cells
+from workers.conformance.reference.batches import Names
 from workers.conformance.reference.draws import Replay
-from workers.data.feed import Feed
-from workers.data.order import MappedSampling
+from workers.conformance.reference.loss import (
+    NO_SCALAR,
+    Returned,
+    bind_network,
+    create_loss_function,
+    create_sums_function,
+    is_weighted_sum,
+)
+from workers.conformance.reference.modes import enter_training_mode, evaluating
 from workers.numerics.state import Array
+from workers.program import Program
 
 HALF_TYPES = ms.float16, ms.bfloat16
-
-
-class Unchecked(Exception):
-    """The comparison cannot be made. The argument says why."""
-
-
-class PlainSum(nn.Cell):  # type: ignore[misc]
-    """What `ctx.Sum` means, without partitions."""
-
-    def __init__(self, parts: Sequence[nn.Cell]) -> None:
-        super().__init__()
-        for number, part in enumerate(parts):
-            self.insert_child_to_cell(str(number), part)
-        self.terms = list(parts)
-
-    @property
-    def parts(self) -> dict[int, nn.Cell]:
-        """The partitions by index."""
-        return dict(enumerate(self.terms))
-
-    def construct(self, *args: Any, **kwargs: Any) -> Any:
-        """Return the sum of the cells' outputs."""
-        total = self.terms[0](*args, **kwargs)
-        for term in self.terms[1:]:
-            total = total + term(*args, **kwargs)
-        return total
 
 
 class PlainNetwork:
     """A built program on the CPU. It changes MindSpore for the rest of the process."""
 
-    def __init__(self, request: Request) -> None:
-        work, self._method = request.work, request.method
-        mode = _configure_mindspore(is_graph=request.method == "graph")
-        # The job's own initialization, because `build` may derive constants and samples from the global generators.
-        with nullcontext() if work.execution == "graph" else defer_initialization():
-            program, hooks = build(work, PlainSum)
-        self._program = program
-        reset_modes(mode)
+    def __init__(self, request: Request, program: Program) -> None:
+        self.program = program
+        self._method = request.method
         self.parameters, self.cells = list_parameters(program), list_cells(program)
-        self.feed = Feed(program.dataset, program, work.seed)
-        self.sampling = MappedSampling(
-            self.feed.length, work.shards, work.shard_batch, work.seed, program.drop_remainder
-        )
-        hooks.steps = self.sampling.steps_total(*work.duration)
-        self._initial = InitialWeights(program, work.seed)
+        self.roots = [root for root in (program.network, program.loss) if isinstance(root, nn.Cell)]
+        self._initial = InitialWeights(program, request.work.seed)
         self.names = _name_parameters(self.cells, self.parameters)
+        self.trainable = _list_trainable(program)
         self._allocate()
-        for root in (program.network, program.loss):
-            if isinstance(root, nn.Cell):
-                capture_modes(root).train()
+        enter_training_mode(program)
+        self.is_weighted: bool | None = None
+        """Whether a returned pair of scalars is (sum, weight). None until that is decided."""
+        self.has_returned_pair = False
+        self.sparse_tables = {id(cell.embedding_table) for _, cell in self.cells if _is_sparse_lookup(cell)}
+        """The ids of the parameters whose gradients are sparse in graph mode."""
         self.replay = Replay([cell for _, cell in self.cells])
         self.is_half = any(item.dtype in HALF_TYPES for item in self.parameters)
         """Whether the program itself computes in 16 bits."""
         self.on_output: Callable[[nn.Cell, Any], None] = lambda cell, output: None
-        self._has_tensor_hooks, self._functions = False, dict[tuple[int, ...], Any]()
+        self._has_tensor_hooks, self._functions = False, dict[tuple[object, ...], Any]()
         self._install_observers()
 
     @property
@@ -104,19 +76,59 @@ class PlainNetwork:
     def create_optimizer(self) -> None:
         """Call the optimizer factory, which may register hooks. Its state is not allocated."""
         with defer_initialization():
-            self._program.optimizer([item for item in self.parameters if item.requires_grad])
+            self.program.optimizer(list(self.trainable))
 
-    def run(self, columns: Sequence[Array], trained: Sequence[int]) -> tuple[float, float, Mapping[int, Array]]:
+    def run(
+        self, columns: Sequence[Array], names: Names, trained: Sequence[int]
+    ) -> tuple[float, float, Mapping[int, Array]]:
         """Return a micro-batch's loss sum and weight, and the sum's gradients for the parameters `trained`."""
-        if (key := tuple(trained)) not in self._functions:
-            function = _create_loss_function(self._program, len(columns), self.replay.synchronize, self._method)
+        returned, gradients = self._compute_loss(columns, names, trained, is_weighted=self.is_weighted is not False)
+        self.has_returned_pair |= returned.kind != NO_SCALAR
+        arrays = {index: _read(item) for index, item in zip(trained, gradients, strict=True)}
+        return returned.first, returned.second, arrays
+
+    def compute_sums(self, sums: Callable[..., Any], columns: Sequence[Array], names: Names) -> list[float]:
+        """Return the evaluation's sums over one batch."""
+        if (key := ("sums", names)) not in self._functions:
+            forward = bind_network(self.program.network, names[:-1], len(columns) - 1, is_graph=self._method == "graph")
+            self._functions[key] = self._compile(create_sums_function(sums, forward))
+        values = self._functions[key](*_to_tensors(columns))
+        return [_read(Tensor(item)).item() for item in (values if isinstance(values, tuple | list) else [values])]
+
+    def probe_loss_form(self, columns: Sequence[Array], names: Names) -> bool | None:
+        """Return whether the loss is (sum, weight), from half of a micro-batch. None if that cannot be told."""
+        half = [column[: max(1, len(column) // 2)] for column in columns]
+        doubled = [np.concatenate([column, column]) for column in half]
+        noisy = [cell for _, cell in self.cells if isinstance(cell, nn.Dropout) or hasattr(cell, "moving_mean")]
+        self.replay.begin((), ())
+        try:
+            with evaluating(noisy):
+                once, twice = (self._compute_loss(each, names, (), is_weighted=True)[0] for each in (half, doubled))
+        except (RuntimeError, TypeError, ValueError, IndexError):  # the network takes only one batch size
+            return None
+        is_random = self.replay.has_unrecorded_draws() and twice.kind != NO_SCALAR
+        return None if is_random else is_weighted_sum(once, twice)
+
+    def _compute_loss(
+        self, columns: Sequence[Array], names: Names, trained: Sequence[int], *, is_weighted: bool
+    ) -> tuple[Returned, Sequence[Tensor]]:
+        key = names, tuple(trained), is_weighted, tuple(cell.training for _, cell in self.cells)
+        if key not in self._functions:
+            is_graph = self._method == "graph"
+            inputs = len(columns) - (self.program.loss is not None)
+            forward = bind_network(self.program.network, names, inputs, is_graph=is_graph)
+            before_loss = None if is_graph else self.replay.synchronize
+            function = create_loss_function(self.program, forward, before_loss, is_weighted=is_weighted)
             weights = [self.parameters[index] for index in trained]
             function = ms.value_and_grad(function, None, weights, has_aux=True) if trained else function
-            self._functions[key] = Compiled(function) if self._method == "graph" else function
-        result = self._functions[key](*(ms.from_numpy(np.array(item)) for item in columns))
-        (total, weight), gradients = result if trained else (result, ())
-        arrays = {index: _read(item) for index, item in zip(trained, gradients, strict=True)}
-        return _read(total).item(), _read(weight).item(), arrays
+            self._functions[key] = self._compile(function)
+        result = self._functions[key](*_to_tensors(columns))
+        values, gradients = result if trained else (result, ())
+        first, second, kind = (_read(item).item() for item in values)
+        return Returned(first, second, int(kind)), gradients
+
+    def _compile(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        return Compiled(function) if self._method == "graph" else function
 
     def _allocate(self) -> None:
         """Give the parameters memory. That of streamed weights is a file, whose pages the kernel loads and evicts."""
@@ -153,6 +165,16 @@ class PlainNetwork:
             return register(tensor, hook)
 
         nn.Cell.__call__, Tensor.register_hook = observe_call, observe_hook
+        for operator in (ops.EmbeddingLookup, ops.SparseGatherV2):
+            operator.__call__ = self._observe_lookup(operator.__call__)
+
+    def _observe_lookup(self, call: Callable[..., Tensor]) -> Callable[..., Tensor]:
+        def look_up(operator: Any, table: Tensor, *others: Any) -> Tensor:
+            if isinstance(table, Parameter):
+                self.sparse_tables.add(id(table))
+            return call(operator, table, *others)
+
+        return look_up
 
 
 class Compiled(nn.Cell):  # type: ignore[misc]
@@ -167,18 +189,6 @@ class Compiled(nn.Cell):  # type: ignore[misc]
         return self.function(*columns)
 
 
-def _configure_mindspore(*, is_graph: bool) -> Any:
-    """Select one CPU thread and the mode, and turn off recomputation, which would draw random numbers twice."""
-    choose_device(1)
-    nn.Cell.recompute = lambda cell, **options: None
-    ms.recompute = lambda block, /, *args, **kwargs: block(*args, **kwargs)
-    if not is_graph:
-        os.environ["MS_JIT"] = "0"
-        run_kernels_inline()
-    set_mode(mode := "graph" if is_graph else "eager")
-    return mode
-
-
 def _name_parameters(cells: Sequence[tuple[str, nn.Cell]], parameters: Sequence[Parameter]) -> list[str]:
     paths = {
         id(item): f"{path}.{name}".removeprefix("<network>.")
@@ -188,43 +198,24 @@ def _name_parameters(cells: Sequence[tuple[str, nn.Cell]], parameters: Sequence[
     return [paths.get(id(item), item.name) for item in parameters]
 
 
-def _create_loss_function(program: Any, columns: int, before_loss: Callable[[], None], method: str) -> Any:
-    """Return a function of the sample columns that returns the loss's sum and weight."""
-    network, loss, is_eager = program.network, program.loss, method != "graph"
-    if is_eager and type(network).construct is nn.SequentialCell.construct and columns - (loss is not None) > 1:
-        network = _pass_columns_to_cells(network)
-
-    def compute_loss(*batch: Tensor) -> tuple[Tensor, Tensor]:
-        if loss is None:
-            return _weigh(network(*batch), batch[0].shape[0])
-        outputs = network(*batch[:-1])
-        if is_eager:
-            before_loss()
-        return _weigh(loss(outputs, batch[-1]), batch[0].shape[0])
-
-    return compute_loss
+def _list_trainable(program: Program) -> list[Parameter]:
+    """Return the argument of the optimizer factory. An optimizer needs unique names, so a loss's get a prefix."""
+    found = list(program.network.trainable_params())
+    if not isinstance(loss := program.loss, nn.Cell) or loss is program.network:
+        return found
+    names = {item.name: item for item in program.network.get_parameters()}
+    if any(names.get(item.name, item) is not item for item in loss.get_parameters()):
+        loss.update_parameters_name("loss.")
+    known = {id(item) for item in (*found, *program.extra_state)}
+    return found + [item for item in loss.trainable_params() if id(item) not in known]
 
 
-def _weigh(value: Any, samples: int) -> tuple[Tensor, Tensor]:
-    if isinstance(value, (tuple, list)):  # noqa: UP038 - MindSpore compiles no union
-        if len(value) == 2 and isinstance(value[1], (int, float)):  # noqa: UP038
-            return value[0], ops.Cast()(value[1], ms.float32)
-        if len(value) == 2 and isinstance(value[1], Tensor) and value[1].size == 1:
-            return value[0], value[1]
-        value = value[0]
-    return value * samples, ops.Cast()(samples, ms.float32)
+def _is_sparse_lookup(cell: nn.Cell) -> bool:
+    return isinstance(cell, nn.EmbeddingLookup) and bool(cell.sparse)
 
 
-def _pass_columns_to_cells(network: nn.SequentialCell) -> Callable[..., Any]:
-    """Return the network as documented for several columns: a cell with more required arguments gets the next."""
-
-    def run(x: Tensor, *others: Tensor) -> Any:
-        for cell in network:
-            spec = inspect.getfullargspec(type(cell).construct)
-            x = cell(x, *others[: max(0, len(spec.args) - len(spec.defaults or ()) - 2)])
-        return x
-
-    return run
+def _to_tensors(columns: Sequence[Array]) -> list[Tensor]:
+    return [ms.from_numpy(np.array(item)) for item in columns]
 
 
 def _read(tensor: Tensor) -> Array:

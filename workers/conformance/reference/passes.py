@@ -13,12 +13,15 @@ from workers.conformance.evidence import (
     Output,
     Pass,
     Piece,
+    Request,
     Segment,
-    digest_samples,
+    Unchecked,
     sketch,
     take_fingerprint,
 )
-from workers.conformance.reference.network import PlainNetwork, Unchecked
+from workers.conformance.reference.batches import Names
+from workers.conformance.reference.network import PlainNetwork
+from workers.conformance.samples import Survey, unpack_columns
 from workers.numerics.state import Array
 
 Quantity = tuple[str, int]
@@ -35,7 +38,6 @@ class JobPass:
 
     step: int
     micro_batch: int
-    samples: frozenset[int]
     pieces: Mapping[int, Sequence[tuple[int, Piece]]]
     """The pieces of each parameter, each with the part that holds it."""
     values: Values
@@ -69,7 +71,6 @@ def _join(step: int, pieces: Mapping[int, Sequence[tuple[int, Piece]]], passes: 
     return JobPass(
         step,
         passes[0].micro_batch,
-        frozenset(item.samples for item in passes if item.samples is not None),
         pieces,
         values,
         sorted(draws.values(), key=lambda item: item.position),
@@ -81,24 +82,29 @@ def _join(step: int, pieces: Mapping[int, Sequence[tuple[int, Piece]]], passes: 
 class Replayer:
     """Runs recorded passes on a plain network."""
 
-    def __init__(self, network: PlainNetwork, storage: Storage, recording: str, *, has_gradients: bool) -> None:
-        self.network, self._storage, self._recording, self._has_gradients = network, storage, recording, has_gradients
+    def __init__(self, network: PlainNetwork, request: Request, storage: Storage, survey: Survey, names: Names) -> None:
+        self.network = network
+        self.survey = survey
+        self._storage = storage
+        self._recording = request.recording
+        self._has_gradients = request.method != "streamed"
+        self._names = names
         self._loaded = dict[int, object]()
         """The pieces that each parameter holds at present."""
 
     def replay(self, job: JobPass, change: Change | None = None, *, has_gradients: bool = True) -> Values:
         """Return the pass's quantities, computed on the job's weights and samples after an optional change."""
         network = self.network
-        self.load_weights(job)
-        columns = self._read_samples(job)
-        if change is not None:
-            self._loaded.clear()
-            for index, array in (*((each, network.get_values(each)) for each in job.pieces), *_number(columns)):
-                change(index, array)
+        columns = unpack_columns(self.survey.batches[job.step, job.micro_batch].columns)
+        self.load_weights(job, change)
+        for index, array in _number(columns) if change is not None else ():
+            change(index, array)  # type: ignore[misc]
         buffers = {key: network.get_values(key[1]).copy() for key in job.values if key[0] in ("mean", "sum", "max")}
         trained = [index for kind, index in job.values if kind == "gradient" and has_gradients and self._has_gradients]
         network.replay.begin(job.draws, job.segments)
-        loss, weight, gradients = network.run(columns, trained)
+        loss, weight, gradients = network.run(columns, self._names, trained)
+        if self.decide_loss_form(is_weighted_in_job=_is_weighted_in_job(job, loss, len(columns[0]))):
+            return self.replay(job, change, has_gradients=has_gradients)
         values = {LOSS: np.array([loss]), WEIGHT: np.array([weight])}
         for (kind, index), before in buffers.items():
             after = network.get_values(index)
@@ -107,15 +113,27 @@ class Replayer:
         values |= {("gradient", index): sketch(array) for index, array in gradients.items()}
         return {key: array.astype(np.float64) for key, array in values.items()}
 
+    def decide_loss_form(self, *, is_weighted_in_job: bool) -> bool:
+        """Decide once what a returned pair means, as at the job's start. Return whether the pass must be repeated."""
+        network = self.network
+        if network.is_weighted is not None or not network.has_returned_pair:
+            return False
+        for index in range(len(network.parameters)):
+            network.initialize(index)
+        is_weighted = network.probe_loss_form(unpack_columns(self.survey.batches[0, 0].columns), self._names)
+        network.is_weighted = is_weighted_in_job if is_weighted is None else is_weighted
+        self.forget_weights()
+        return True
+
     def sketch_unchanged(self, job: JobPass, quantity: Quantity) -> Array | float:
         """Return the value that a buffer's quantity would have if the pass did not update the buffer."""
         kind, index = quantity
         if kind not in ("mean", "max"):
             return 0.0
-        samples = len(self.network.sampling.ids(job.step, job.micro_batch)) if kind == "mean" else 1
+        samples = len(self.survey.batches[job.step, job.micro_batch].ids) if kind == "mean" else 1
         return sketch(self.network.get_values(index)).astype(np.float64) * samples
 
-    def load_weights(self, job: JobPass) -> None:
+    def load_weights(self, job: JobPass, change: Change | None = None) -> None:
         """Give the network the weights that the pass ran on. Raises Unchecked if they cannot be reproduced."""
         for index in range(len(self.network.parameters)):
             if self._loaded.get(index) != (pieces := job.pieces.get(index, [])):
@@ -124,26 +142,40 @@ class Replayer:
                 for part, piece in pieces:
                     self._load_piece(part, piece)
                 self._loaded[index] = pieces
+        if change is not None:
+            self.forget_weights()
+            for index in job.pieces:
+                change(index, self.network.get_values(index))
+
+    def forget_weights(self) -> None:
+        """Note that the network's weights have changed, so that `load_weights` loads all of them again."""
+        self._loaded.clear()
+
+    def read_into(self, target: Array, part: int, start: int) -> None:
+        """Fill an array from a rank's weights file."""
+        stored = np.empty(target.size, target.dtype)
+        self._storage.read_into(f"{self._recording}/{part}.weights", start, stored.view(np.uint8).data)
+        target[...] = stored.reshape(target.shape)
 
     def _load_piece(self, part: int, piece: Piece) -> None:
-        target = self.network.get_values(piece.parameter)
-        if piece.shape:
-            target = target[
-                (slice(None),) * piece.axis + (slice(piece.offset, piece.offset + piece.shape[piece.axis]),)
-            ]
+        target = cut_piece(self.network.get_values(piece.parameter), piece)
         if piece.start is not None:
-            stored = np.empty(target.size, target.dtype)
-            self._storage.read_into(f"{self._recording}/{part}.weights", piece.start, stored.view(np.uint8).data)
-            target[...] = stored.reshape(target.shape)
+            self.read_into(target, part, piece.start)
         if take_fingerprint(target) != piece.fingerprint:
             raise Unchecked(Reason.of("conformance_other_weights", name=self.network.names[piece.parameter]))
 
-    def _read_samples(self, job: JobPass) -> list[Array]:
-        sampling = self.network.sampling
-        arrays = self.network.feed.fetch(sampling.ids(job.step, job.micro_batch), sampling.epoch_of(job.step)).arrays
-        if job.samples != {digest_samples(arrays)}:
-            raise Unchecked(Reason.of("conformance_other_samples"))
-        return [array.copy() for array in arrays]
+
+def cut_piece(array: Array, piece: Piece) -> Array:
+    """Return the view of a whole tensor that a rank holds."""
+    if not piece.shape:
+        return array
+    return array[(slice(None),) * piece.axis + (slice(piece.offset, piece.offset + piece.shape[piece.axis]),)]
+
+
+def _is_weighted_in_job(job: JobPass, first_value: float, samples: int) -> bool:
+    """Return whether the job read a pair as (sum, weight). It multiplies a mean by the number of samples."""
+    total, weight = job.values[LOSS][0], job.values[WEIGHT][0]
+    return bool(weight != samples or abs(total - first_value) < abs(total - first_value * samples))
 
 
 def _number(columns: Sequence[Array]) -> Iterator[tuple[int, Array]]:

@@ -1,40 +1,159 @@
-"""The course of a check: compares the recorded passes in order, and yields the verdict on those so far."""
+"""The course of a check: compares batches, passes, evaluation, updates and epochs, and yields the verdict so far."""
 
+import signal
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any
 
 from workers.common.messages.reason import Reason
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.reports import Verdict
-from workers.conformance.evidence import Request, get_layout, make_verdict, read_recording, skip
-from workers.conformance.reference.judge import Comparison, Finding, find_missing_parameter
-from workers.conformance.reference.network import PlainNetwork, Unchecked
+from workers.conformance.evidence import Evidence, Request, Unchecked, get_layout, make_verdict, read_recording, skip
+from workers.conformance.process import describe_error
+from workers.conformance.reference.batches import Names, Source, compare_batch
+from workers.conformance.reference.building import build_program
+from workers.conformance.reference.epochs import compare_epochs
+from workers.conformance.reference.evaluation import EvaluationComparison
+from workers.conformance.reference.findings import Finding
+from workers.conformance.reference.judge import Comparison, find_missing_parameter
+from workers.conformance.reference.network import PlainNetwork
 from workers.conformance.reference.passes import JobPass, Replayer, join_passes
+from workers.conformance.reference.updates import UpdateComparison
+from workers.conformance.samples import Batch, Survey
 
 CPU_SECONDS = 60
 """No further pass is begun after this much time in passes."""
+ITERATION_SECONDS = 300
+"""The timeout for iterating the datasets. It ends the process, because a stuck pipeline cannot be interrupted."""
 PASSED = {
     "pynative": "conformance_passed_pynative",
     "streamed": "conformance_passed_streamed",
     "graph": "conformance_passed_graph",
 }
+Part = tuple[Reason, Callable[[], Finding]]
+"""What a comparison is about, and the function that makes it."""
 
 
-def list_verdicts(request: Request) -> Iterator[Verdict]:
-    """Yield a verdict after each pass; the last one is final. Raises Unchecked, or whatever the program raises."""
-    layout, storage = get_layout(request.recording), open_job_storage(request.work.storage)
-    parts, network = read_recording(storage, request.recording), PlainNetwork(request)
-    if [tuple(item.shape) for item in network.parameters] != parts[0].shapes:
-        raise Unchecked(Reason.of("conformance_other_network"))
-    replayer = Replayer(network, storage, request.recording, has_gradients=request.method != "streamed")
-    passes = list(join_passes(parts))
-    if missing := find_missing_parameter(replayer, passes[0]):
-        yield make_verdict(layout, "failed", missing)
-        return
-    replayer.load_weights(passes[0])
-    if request.method != "streamed":
-        network.create_optimizer()
-    yield from _compare_passes(request, replayer, passes)
+def list_verdicts(request: Request, survey: Survey) -> Iterator[Verdict]:
+    """Yield a verdict after each comparison; the last one is final. Raises whatever `build` or a dataset raises."""
+    return Check(request, survey).list_verdicts()
+
+
+class Check:
+    """The comparisons of one recording."""
+
+    def __init__(self, request: Request, survey: Survey) -> None:
+        self._request = request
+        self._survey = survey
+        self._layout = get_layout(request.recording)
+        self._storage = open_job_storage(request.work.storage)
+        self._evidence: Sequence[Evidence] = read_recording(self._storage, request.recording)
+        self._passes = list(join_passes(self._evidence))
+        self._program, hooks = build_program(request)
+        hooks.steps = survey.steps
+        self._sources = [Source(self._program, request.work.seed, is_training=True)]
+        if self._program.evaluate is not None:
+            self._sources.append(Source(self._program, request.work.seed, is_training=False))
+        self._names = list[Names]()
+        """The names of each source's columns."""
+        self._replayer: Replayer | None = None
+
+    def list_verdicts(self) -> Iterator[Verdict]:
+        """See the module's function. The data is compared even if the network cannot run here."""
+        if difference := self._compare_batches():
+            yield make_verdict(self._layout, "failed", difference)
+            return
+        try:
+            for verdict in self._compare_passes():
+                yield verdict
+        except Exception as error:  # noqa: BLE001 - user code may raise anything
+            verdict = skip(self._layout, self._explain(error))
+            self._replayer = None
+        if verdict.outcome != "failed":
+            yield from self._compare_parts(verdict, self._list_parts())
+
+    def _compare_batches(self) -> Reason | None:
+        all_batches: Sequence[Mapping[Any, Batch]] = self._survey.batches, self._survey.evaluation_batches
+        for source, batches in zip(self._sources, all_batches, strict=False):
+            for job in (item for item in batches.values() if item.ids):
+                plain = source.read(job)
+                if difference := compare_batch(source, job, plain):
+                    return difference
+            self._names.append(plain.names)
+        return self._find_omitted_samples()
+
+    def _find_omitted_samples(self) -> Reason | None:
+        """Return a difference if the job skips evaluation samples."""
+        if self._survey.evaluation is None:
+            return None
+        size, total = self._request.work.shard_batch, self._survey.evaluation.length
+        batches = self._survey.evaluation_batches
+        omitted = sum(min(size, total - number * size) - len(batch.ids) for number, batch in batches.items())
+        return Reason.of("conformance_omitted", count=omitted, total=total) if omitted else None
+
+    def _compare_passes(self) -> Iterator[Verdict]:
+        request = self._request
+        network = PlainNetwork(request, self._program)
+        if [tuple(item.shape) for item in network.parameters] != self._evidence[0].shapes:
+            raise Unchecked(Reason.of("conformance_other_network"))
+        replayer = self._replayer = Replayer(network, request, self._storage, self._survey, self._names[0])
+        if missing := find_missing_parameter(replayer, self._passes[0]):
+            yield make_verdict(self._layout, "failed", missing)
+            return
+        replayer.load_weights(self._passes[0])
+        if request.method != "streamed":
+            network.create_optimizer()
+        yield from _compare_passes(request, replayer, self._passes)
+
+    def _list_parts(self) -> list[Part]:
+        parts = list[Part]()
+        if (replayer := self._replayer) is not None:
+            if self._program.evaluate is not None:
+                parts.append((Reason.of("conformance_part_evaluation"), partial(self._compare_evaluation, replayer)))
+            parts.append((Reason.of("conformance_part_update"), partial(self._compare_updates, replayer)))
+        return [*parts, (Reason.of("conformance_part_epochs"), self._compare_epochs)]
+
+    def _compare_parts(self, passes: Verdict, parts: Sequence[Part]) -> Iterator[Verdict]:
+        """Add the parts' notes to the verdict on the passes. The process may be stopped during any of them."""
+        notes = [passes.reason]
+        for number, (what, compare) in enumerate(parts):
+            unfinished = [_note_omission(each, Reason.of("conformance_limits")) for each, _ in parts[number:]]
+            yield make_verdict(self._layout, passes.outcome, Reason.all([*notes, *unfinished]))
+            try:
+                finding = compare()
+            except Exception as error:  # noqa: BLE001 - user code may raise anything
+                finding = Finding(note=_note_omission(what, self._explain(error)))
+            if finding.difference is not None:
+                yield make_verdict(self._layout, "failed", finding.difference)
+                return
+            notes += [] if finding.note is None else [finding.note]
+        yield make_verdict(self._layout, passes.outcome, Reason.all(notes))
+
+    def _compare_evaluation(self, replayer: Replayer) -> Finding:
+        job, wanted, surveyed = self._evidence[0].evaluation, self._program.evaluate, self._survey.evaluation
+        if job is None or wanted is None or surveyed is None:
+            is_parallel = len(self._evidence) > 1
+            raise Unchecked(Reason.of("conformance_model_parallel" if is_parallel else "conformance_no_evidence"))
+        comparison = EvaluationComparison(replayer, self._passes[0], job, wanted, self._names[1])
+        return comparison.compare(self._request.work, surveyed.length)
+
+    def _compare_updates(self, replayer: Replayer) -> Finding:
+        if self._request.method == "streamed":
+            raise Unchecked(Reason.of("conformance_update_too_large"))
+        return UpdateComparison(replayer, self._passes[0], self._evidence, self._request).compare()
+
+    def _compare_epochs(self) -> Finding:
+        signal.alarm(ITERATION_SECONDS)
+        drops_remainder = self._program.drop_remainder
+        return compare_epochs(self._request.work, self._sources, self._survey, drops_remainder=drops_remainder)
+
+    def _explain(self, error: Exception) -> Reason:
+        return Reason.from_error(error) if isinstance(error, Unchecked) else describe_error(error, self._request.work)
+
+
+def _note_omission(what: Reason, why: Reason) -> Reason:
+    return Reason.of("conformance_part_skipped", what=what, why=why)
 
 
 def _compare_passes(request: Request, replayer: Replayer, passes: Sequence[JobPass]) -> Iterator[Verdict]:

@@ -1,0 +1,49 @@
+"""Evidence and data surveys of jobs whose programs release 0.3.0 misread, for the tests of the conformance check.
+
+`python -m tests.conformance.misread` records them. That must run on release 0.3.0 with this `workers/conformance`.
+"""
+
+import tarfile
+import tempfile
+from pathlib import Path
+
+from service.settings import ROOT
+from tests.conformance.faults import record
+from tests.conformance.replay import make_request, replay
+from workers.common.local_spec import read_spec
+
+PROGRAM, ARCHIVE = ROOT / "tests" / "programs" / "misread", Path(__file__).with_name("misread.tar.gz")
+CASES = {
+    "middle_fold": {},
+    "evaluation_remainder": {},
+    "subset_per_epoch": {},
+    "flipped_masks": {},
+    "mixup": {},
+    "keyword_column": {},
+    "single_prediction": {"shards": 2, "shard_batch": 12},
+    "accuracy": {},
+    "frozen_statistics": {},
+    "late_term": {"layout": {"tensor": 2}, "steps": 13},
+    "sparse_table": {},
+    "divided_rate": {"execution": "eager"},
+}
+
+
+def make_spec(case):
+    return read_spec(PROGRAM) | CASES[case] | {"params": {"case": case}}
+
+
+def main():
+    with tempfile.TemporaryDirectory() as name, tarfile.open(ARCHIVE, "w:gz") as archive:
+        folder = Path(name)
+        for case in CASES:
+            record(make_spec(case), PROGRAM, folder / case)
+        verdicts = replay({case: make_request(make_spec(case), PROGRAM, folder / case) for case in CASES}, folder)
+        for case, verdict in verdicts.items():
+            print(f"{case}: {verdict.outcome}: {verdict.text}")
+            for item in (case, f"{case}.survey"):
+                archive.add(folder / item, item, filter=lambda entry: entry.replace(uname="", gname="", deep=False))
+
+
+if __name__ == "__main__":
+    main()

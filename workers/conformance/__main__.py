@@ -1,0 +1,85 @@
+"""Entry point of the reference process. It reads a Request from standard input, and writes its verdict to a file.
+
+A forked child first surveys the data with the job's code. The reference gets only the child's output.
+"""
+
+import gc
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import msgspec
+
+from workers.common.messages.reason import Reason
+from workers.common.storage.retrying import open_job_storage
+from workers.common.wire.protocol import decode
+from workers.common.wire.reports import Verdict
+from workers.compute.internals.lazy_imports import deferring_scipy
+from workers.conformance.evidence import Request, Unchecked, get_layout, read_recording, skip
+from workers.conformance.process import VERDICT_FILE, describe_error, end_with_parent, yield_to_ranks
+from workers.conformance.samples import Survey
+
+
+def check(request: Request, target: Path) -> None:
+    """Survey the job's data, and keep the latest verdict in `target`."""
+    gc.disable()  # imports create many objects and little garbage
+    with deferring_scipy():
+        import workers.conformance.reference.verdicts  # noqa: F401 - before the fork, so that it is imported once
+    gc.freeze()
+    gc.enable()
+    survey = target.with_suffix(".survey")
+    if (child := os.fork()) == 0:
+        end_with_parent()
+        write_survey(request, survey, target)
+        os._exit(0)
+    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    if survey.exists():
+        compare(request, survey, target)
+    elif not target.exists():
+        _write_verdict(target, skip(get_layout(request.recording), Reason.of("conformance_crashed", code=code)))
+
+
+def write_survey(request: Request, survey: Path, target: Path) -> None:
+    """Write the survey of the job's data, or else a verdict to `target`."""
+    from workers.conformance.survey import take_survey
+
+    with _skipping_on_errors(request, target):
+        parts = read_recording(open_job_storage(request.work.storage), request.recording)
+        _write(survey, msgspec.msgpack.encode(take_survey(request, parts)))
+
+
+def compare(request: Request, survey: Path, target: Path) -> None:
+    """Run the reference, and keep its latest verdict in `target`."""
+    from workers.conformance.reference.verdicts import list_verdicts
+
+    with _skipping_on_errors(request, target):
+        for verdict in list_verdicts(request, msgspec.msgpack.decode(survey.read_bytes(), type=Survey)):
+            _write_verdict(target, verdict)
+
+
+@contextmanager
+def _skipping_on_errors(request: Request, target: Path) -> Iterator[None]:
+    """A program that plain MindSpore cannot run here is not at fault."""
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - user code may raise anything
+        why = Reason.from_error(error) if isinstance(error, Unchecked) else describe_error(error, request.work)
+        _write_verdict(target, skip(get_layout(request.recording), why))
+
+
+def _write_verdict(target: Path, verdict: Verdict) -> None:
+    _write(target, msgspec.json.encode(verdict))
+
+
+def _write(target: Path, data: bytes) -> None:
+    partial = target.with_suffix(".partial")
+    partial.write_bytes(data)
+    partial.replace(target)
+
+
+if __name__ == "__main__":
+    yield_to_ranks()
+    check(decode(Request, sys.stdin.buffer.read()), Path(VERDICT_FILE).resolve())
+    os._exit(0)  # without joining MindSpore's or the program's threads

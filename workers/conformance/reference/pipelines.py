@@ -1,0 +1,109 @@
+"""What the structure of a `mindspore.dataset` pipeline says about the comparisons that apply to its rows."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import mindspore.dataset as ds
+from mindspore.dataset.engine import datasets as nodes
+from mindspore.dataset.transforms.transforms import TensorOperation
+
+EXCHANGEABLE_SAMPLERS = (
+    ds.SequentialSampler,
+    ds.RandomSampler,
+    ds.SubsetSampler,
+    ds.SubsetRandomSampler,
+    ds.WeightedRandomSampler,
+)
+"""The samplers whose choice in the job is one that MindSpore makes with some seed."""
+
+
+def prepare(dataset: Any) -> Any:
+    """Remove the final batch() and shuffle(), which the job spec overrides, and use threads instead of processes."""
+    while isinstance(dataset, nodes.BatchDataset | nodes.ShuffleDataset) or _is_single_repeat(dataset):
+        dataset = dataset.children[0]
+    for node in _walk(dataset):
+        if hasattr(node, "python_multiprocessing"):
+            node.python_multiprocessing = False
+            node.num_parallel_workers = 1
+    return dataset
+
+
+def find_dropped_multiple(dataset: Any) -> int:
+    """Return the size of a `batch()` with `drop_remainder`, or 1."""
+    batches = (node for node in _walk(dataset) if isinstance(node, nodes.BatchDataset) and node.drop_remainder)
+    return next((node.batch_size for node in batches if isinstance(node.batch_size, int)), 1)
+
+
+def is_fixed_part(dataset: Any, held_out: Any) -> bool:
+    """Return whether this may be a part of a split. The job keeps its members, even if MindSpore shuffles them anew."""
+    everything = [*_walk(dataset)]
+    has_split_sampler = any(len(_list_samplers(node)) > 1 for node in everything)
+    is_cut = any(map(_is_cut, everything)) and any(map(_is_cut, _walk(held_out)))
+    has_split_shuffle = any(getattr(node, "reshuffle_each_epoch", None) is False for node in everything)
+    has_skip = any(isinstance(node, nodes.SkipDataset) for node in everything)
+    return has_split_sampler or has_split_shuffle or has_skip or is_cut
+
+
+def has_arbitrary_members(dataset: Any) -> bool:
+    """Return whether the job may choose or zip rows that MindSpore chooses with no seed.
+
+    MindSpore shuffles within a buffer and interleaves files, but the job permutes all rows and reads files in order.
+    """
+    everything = [*_walk(dataset)]
+    if any(_is_cut(node) and node.children[0].is_shuffled() for node in everything):
+        return True
+    if any(type(sampler) not in EXCHANGEABLE_SAMPLERS for node in everything for sampler in _list_samplers(node)):
+        return True
+    files = [node for node in everything if not node.children and _has_own_order(node)]
+    depends_on_order = any(_is_cut(node) or isinstance(node, nodes.ZipDataset) for node in everything)
+    return bool(files) and (depends_on_order or any(map(_is_sampled, files)))
+
+
+def list_random_operators(dataset: Any) -> list[list[str]]:
+    """Describe the built-in random operators of each `map()` that has any."""
+    maps = (node for node in _walk(dataset) if isinstance(node, nodes.MapDataset))
+    return [found for node in maps if (found := list(_describe_random(node.operations)))]
+
+
+def _describe_random(operations: Any) -> Iterator[str]:
+    for item in operations:
+        name = type(item).__name__
+        if (inner := getattr(item, "transforms", None)) is not None and isinstance(inner, list | tuple):
+            yield from _describe_random(inner)
+        is_random = name.startswith("Random") or "Augment" in name or name.endswith(("CutOut", "Masking"))
+        if isinstance(item, TensorOperation) and is_random:
+            yield f"{name}{vars(item)}"
+
+
+def _has_own_order(source: Any) -> bool:
+    return isinstance(source, ds.MindDataset) or not isinstance(source, nodes.MappableDataset)
+
+
+def _is_sampled(source: Any) -> bool:
+    samplers = _list_samplers(source)
+    is_whole = all(type(item) in EXCHANGEABLE_SAMPLERS[:2] and not item.num_samples for item in samplers)
+    return bool(getattr(source, "num_samples", None)) or len(samplers) > 1 or not is_whole
+
+
+def _list_samplers(node: Any) -> list[Any]:
+    samplers = []
+    sampler = getattr(node, "sampler", None)
+    while sampler is not None:
+        samplers.append(sampler)
+        sampler = getattr(sampler, "child_sampler", None)
+    return samplers
+
+
+def _is_cut(node: Any) -> bool:
+    return isinstance(node, nodes.TakeDataset | nodes.SkipDataset)
+
+
+def _is_single_repeat(node: Any) -> bool:
+    return isinstance(node, nodes.RepeatDataset) and node.count == 1
+
+
+def _walk(node: Any) -> Iterator[Any]:
+    if isinstance(node, ds.Dataset):
+        yield node
+        for child in node.children:
+            yield from _walk(child)

@@ -1,0 +1,154 @@
+"""The job's side of the comparison of data: reads samples with the job's own data loader, in a process of its own.
+
+The ranks store only digests of their micro-batches. These show that the survey reads what the ranks trained on.
+"""
+
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+
+from workers.common.messages.reason import Reason
+from workers.common.wire.protocol import Work
+from workers.compute.engine.evaluation import evaluate
+from workers.compute.loading.building import with_samples
+from workers.conformance.evidence import Evidence, Request, Unchecked, digest_samples
+from workers.conformance.reference.building import build_program, is_pipeline
+from workers.conformance.samples import (
+    Batch,
+    Epochs,
+    Row,
+    Survey,
+    digest_row,
+    list_values,
+    pack_column,
+    select_evaluation_batches,
+    unpack_columns,
+)
+from workers.data.feed import Feed
+from workers.data.order import MappedSampling
+from workers.numerics.sampling import Ids, Sampling
+from workers.numerics.state import Array
+from workers.program import Evaluation, Program
+
+MIN_EPOCHS, MAX_EPOCHS = 2, 8
+SAMPLE_SECONDS, SAMPLE_ROWS = 1.0, 20_000
+"""After this much CPU time or this many rows, only the first MIN_EPOCHS epochs are completed."""
+MAX_EPOCH_SECONDS, MAX_EPOCH_ROWS = 5.0, 200_000
+"""A longer epoch is sampled."""
+
+
+class RowReader:
+    """Reads a dataset's samples before `transform` and `collate`."""
+
+    def __init__(self, dataset: Any, program: Program, seed: int, *, is_indexed: bool) -> None:
+        self._feed = Feed(dataset, replace(program, transform=None, collate=self._keep), seed)
+        self._is_indexed = is_indexed
+        self._items: Sequence[Any] = ()
+        self.length = self._feed.length
+
+    def read(self, ids: Ids, epoch: int) -> Sequence[Any]:
+        """Return the samples of a pipeline. The reference reads other datasets by index."""
+        if self._is_indexed or not len(ids):
+            return ()
+        self._feed.fetch(ids, epoch)
+        return self._items
+
+    def digest(self, ids: Ids, epoch: int) -> list[Row]:
+        """Return what identifies each sample."""
+        if self._is_indexed:
+            return [(index,) for index in ids.tolist()]
+        return [digest_row(item) for item in self.read(ids, epoch)]
+
+    def describe(self, ids: Ids, epoch: int, arrays: Sequence[Array]) -> Batch:
+        """Return a micro-batch with the samples that it was made of."""
+        rows = [list(map(pack_column, list_values(item))) for item in self.read(ids, epoch)]
+        return Batch(epoch, ids.tolist(), list(map(pack_column, arrays)), rows)
+
+    def _keep(self, items: Sequence[Any]) -> tuple[Array]:
+        self._items = items
+        return (np.zeros(len(items)),)
+
+
+def take_survey(request: Request, parts: Sequence[Evidence]) -> Survey:
+    """Build the program, and read its data as a rank does. Raises Unchecked if that gives other samples."""
+    work = request.work
+    built, _ = build_program(request)
+    program = with_samples(built)
+    feed = Feed(program.dataset, program, work.seed)
+    sampling = MappedSampling(
+        feed.length, work.shards, work.shard_batch, work.seed, program.drop_remainder, work.shuffle
+    )
+    reader = RowReader(program.dataset, program, work.seed, is_indexed=not is_pipeline(built.dataset))
+    batches = {}
+    for (step, number), digests in _list_recorded_batches(parts).items():
+        ids, epoch = sampling.ids(step, number), sampling.epoch_of(step)
+        arrays = feed.fetch(ids, epoch).arrays
+        _require_digests(arrays, digests)
+        batches[step, number] = reader.describe(ids, epoch, arrays)
+    epochs = _read_epochs(reader, (_list_micro_batches(sampling, epoch) for epoch in range(MAX_EPOCHS)))
+    survey = Survey(sampling.steps_total(*work.duration), batches, epochs)
+    if built.evaluate is None or program.evaluate is None:
+        return survey
+    reader = RowReader(program.evaluate.dataset, program, 0, is_indexed=not is_pipeline(built.evaluate.dataset))
+    return Survey(survey.steps, batches, epochs, *_survey_evaluation(work, program, program.evaluate, reader, parts[0]))
+
+
+def _list_recorded_batches(parts: Sequence[Evidence]) -> dict[tuple[int, int], set[int]]:
+    """Return the digests that ranks recorded, by step and micro-batch. The first one decides the loss's form."""
+    found: dict[tuple[int, int], set[int]] = {(0, 0): set()}
+    for record in (record for part in parts for record in part.steps):
+        for item in record.passes:
+            digests = found.setdefault((record.step, item.micro_batch), set())
+            digests.update(() if item.samples is None else [item.samples])
+    return found
+
+
+def _require_digests(arrays: Sequence[Array], digests: set[int]) -> None:
+    if digests - {digest_samples(arrays)}:
+        raise Unchecked(Reason.of("conformance_other_samples"))
+
+
+def _list_micro_batches(sampling: Sampling, epoch: int) -> Iterator[Ids]:
+    for step in range(epoch * sampling.steps_per_epoch, (epoch + 1) * sampling.steps_per_epoch):
+        yield from (sampling.ids(step, number) for number in range(sampling.occupied(step)))
+
+
+def _read_epochs(reader: RowReader, epochs: Iterable[Iterable[Ids]]) -> Epochs:
+    began = time.process_time()
+    found = list[list[Row]]()
+    for epoch, micro_batches in enumerate(epochs):
+        rows = list[Row]()
+        for ids in micro_batches:
+            rows += reader.digest(ids, epoch)
+            seconds = time.process_time() - began
+            is_enough = seconds > SAMPLE_SECONDS or len(rows) + sum(map(len, found)) > SAMPLE_ROWS
+            is_long = reader.length > MAX_EPOCH_ROWS or seconds / len(rows) * reader.length > MAX_EPOCH_SECONDS
+            if is_enough and is_long and epoch == 0:
+                return Epochs(reader.length, [rows], is_complete=False)
+            if is_enough and epoch >= MIN_EPOCHS:
+                return Epochs(reader.length, found, is_complete=True)
+        found.append(rows)
+    return Epochs(reader.length, found, is_complete=True)
+
+
+def _survey_evaluation(
+    work: Work, program: Program, wanted: Evaluation, reader: RowReader, recorded: Evidence
+) -> tuple[Epochs, dict[int, Batch]]:
+    count, numbers = select_evaluation_batches(reader.length, work.shard_batch)
+    feed = Feed(wanted.dataset, program, 0, training=False)
+    # The job's evaluation loop says how many samples of a batch it counts. The step computes nothing.
+    step: Any = SimpleNamespace(model=SimpleNamespace(program=program), evaluate=lambda *_: None)
+    batches = {}
+    for number in numbers:
+        samples = sum(record.samples for record in evaluate(step, count, work.shard_batch, (number, number + 1)))
+        ids = np.arange(samples) + number * work.shard_batch
+        batches[number] = reader.describe(ids, 0, feed.fetch(ids, 0).arrays if samples else ())
+    for number, digest in recorded.evaluation.samples.items() if recorded.evaluation else ():
+        _require_digests(unpack_columns(batches[number].columns), {digest})
+    starts = range(0, reader.length, work.shard_batch)
+    everything = (np.arange(start, min(start + work.shard_batch, reader.length)) for start in starts)
+    return _read_epochs(reader, [everything]), batches
