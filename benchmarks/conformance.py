@@ -36,6 +36,16 @@ ZOO = {
     "mindone.LlamaForCausalLM": "blocks",
     "mindone.UNet2DModel": "eager",
 }
+AGREEMENT = {
+    "all",
+    "conformance_passed_pynative",
+    "conformance_evaluation_agrees",
+    "conformance_updates_agree",
+    "conformance_data_agrees",
+    "conformance_training_set",
+    "conformance_evaluation_set",
+}
+"""The messages of a verdict without a warning or an omission."""
 Case = tuple[str, Path, Json]
 STARTS = 5
 
@@ -78,7 +88,7 @@ def check(report: Report, case: Case) -> bool:
         except LocalFailed as error:
             report.row(name, spec.get("execution", "graph"), f"failed: {told(error)}")
             return False
-    is_plain = kinds_in(verdict.reason) == {"conformance_passed_pynative"}
+    is_plain = kinds_in(verdict.reason) <= AGREEMENT
     report.row(name, spec.get("execution", "graph"), "agrees" if is_plain else verdict.text)
     return verdict.outcome == "passed"
 

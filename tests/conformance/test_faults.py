@@ -6,7 +6,7 @@ import pytest
 
 from tests.conformance.faults import ARCHIVE, CASES, PROGRAM, make_spec
 from tests.conformance.replay import make_request, replay
-from workers.common.messages.reason import walk
+from workers.common.messages.reason import kinds_in, walk
 
 pytestmark = [pytest.mark.mindspore]
 EXPECTED = {
@@ -46,4 +46,4 @@ def test_the_verdict_names_the_block_or_parameter(verdicts, case):
 
 def test_streamed_weights_compare_the_loss_but_not_the_gradients(verdicts):
     assert verdicts["streamed cached_weight"].outcome == "failed"
-    assert verdicts["streamed backward_hook"].text_parts["kind"] == "conformance_passed_streamed"
+    assert "conformance_passed_streamed" in kinds_in(verdicts["streamed backward_hook"].reason)

@@ -26,8 +26,35 @@ pytestmark = [pytest.mark.mindspore]
 NOISY, TWO_FACED, FAULTS = (ROOT / "tests" / "programs" / name for name in ("noisy", "two_faced", "faults"))
 
 
+ORDINARY = NOISY.with_name("ordinary")
+DATA_AND_UPDATES = {"all", "conformance_data_agrees", "conformance_training_set", "conformance_updates_agree"}
+EVALUATION = {"conformance_evaluation_agrees", "conformance_evaluation_set"}
+
+
 def list_codes(result):
-    return [(verdict.layout, *sorted(kinds_in(verdict.reason) - {"all"})) for verdict in result.conformance]
+    return [(verdict.layout, *sorted(kinds_in(verdict.reason) - DATA_AND_UPDATES)) for verdict in result.conformance]
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize(
+    ("data", "optimizer", "ranks", "fields"),
+    [
+        ("augmented_split", "adamw", 2, {"execution": "blocks", "layout": {"optimizer": 2}}),
+        ("mixup", "momentum", 1, {}),
+        ("balanced_sampler", "adam", 1, {"precision": {"compute": "fp16"}, "steps": 12}),
+        ("arrays", "in_place", 1, {"execution": "eager"}),
+        ("arrays", "lamb", 1, {}),
+    ],
+)
+def test_every_part_of_a_correct_program_agrees(data, optimizer, ranks, fields, tmp_path):
+    params = {"data": data, "optimizer": optimizer}
+    [verdict] = train(ORDINARY, ranks, tmp_path, params=params, **fields).result.conformance
+    assert kinds_in(verdict.reason) == {"conformance_passed_pynative", *DATA_AND_UPDATES, *EVALUATION}, verdict.text
+
+
+def test_a_wrong_evaluation_fails_the_job(tmp_path):
+    with pytest.raises(LocalFailed, match=pattern("conformance_metric")):
+        train(TWO_FACED, 1, tmp_path, steps=1, params={"job": "evaluation", "evaluates": True})
 
 
 def test_random_numbers_are_replayed_in_a_pipeline_and_the_weights_do_not_change(tmp_path):
@@ -97,6 +124,7 @@ def test_each_layout_is_checked_once(tmp_path):
         ("tensor=1,stages=1", "passed"),
         ("tensor=1,stages=2,schedule=1f1b", "passed"),
     ]
+    assert all("conformance_updates_agree" in kinds_in(item.reason) for item in verdicts), verdicts
     events = [record.name_parts for record in run.ranks[1].records if record.kind == "conformance"]
     started = [parts["values"]["layout"] for parts in events if parts["kind"] == "conformance_running"]
     assert started.count("tensor=1,stages=2,schedule=1f1b") == 1
@@ -117,6 +145,7 @@ def test_muster_check_prints_a_verdict_if_the_program_raises(tmp_path):
     assert (ended.exit_code, verdict.outcome, "no such layer" in verdict.text) == (1, "failed", True)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("folder", VERIFIED, ids=lambda folder: folder.name)
 def test_a_verified_example_is_exempt_until_its_code_changes(folder, tmp_path, monkeypatch):
     monkeypatch.delenv("MUSTER_CONFORMANCE")
@@ -125,6 +154,7 @@ def test_a_verified_example_is_exempt_until_its_code_changes(folder, tmp_path, m
     work = work_of(validate(read_spec(code)), code, 0, "")
     assert "conformance_verified" in kinds_in(find_exemption(work).reason)
     assert find_exemption(msgspec.structs.replace(work, conformance="on")) is None
+    assert find_exemption(msgspec.structs.replace(work, device="npu")) is None
     with (code / "program.py").open("a") as file:
         file.write("SCALE = 2\n")
     assert find_exemption(work) is None

@@ -1,5 +1,6 @@
 """Recording of a rank's real training passes, by an executor that wraps the rank's own. It changes no result."""
 
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -54,6 +55,8 @@ MAX_GRADIENT_BYTES = 256 << 20
 """The limit for the copies of reduced gradients and optimizer state."""
 MAX_WEIGHT_BYTES = 64 << 20
 """A step after the first is recorded only while the copies of the weights stay within this size."""
+EVALUATION_SECONDS = 0.5
+"""No further evaluation batch is begun after this time, because training waits for them."""
 MAX_DRAWS = 1 << 16
 
 
@@ -143,7 +146,7 @@ class Recorder(ExecutorWrapper):
             yield
             return
         if not self._steps:
-            self._evaluation = record_evaluation(self._step)
+            self._evaluation = record_evaluation(self._step, is_graph=self._is_graph)
         pieces = self._copy_weights(index)
         self._observers = {}
         with self.attached():
@@ -279,21 +282,26 @@ class UpdateRecorder:
         return Piece(self._indices[name], tuple(parameter.shape), *_locate(parameter), 0, start)
 
 
-def record_evaluation(step: Step) -> EvaluationRecord | None:
+def record_evaluation(step: Step, *, is_graph: bool) -> EvaluationRecord | None:
     """Run the job's evaluation on a few batches. Model-parallel ranks do not, since not all of them may record."""
     program, batch = step.model.program, step.sampling.shard_batch
     if program.evaluate is None or step.model.mesh.layout.network > 1:
         return None
     length = Feed(program.evaluate.dataset, program, 0, training=False).length
     count, numbers = select_evaluation_batches(length, batch)
+    if is_graph and (program.collate or program.evaluate.collate):  # other shapes would have to be compiled
+        numbers = sorted({0, count - 1})
     records = []
     digests = {}
+    deadline = time.monotonic() + EVALUATION_SECONDS
     with step.model.restoring_buffers():
         for number in numbers:
             for record in evaluate(step, count, batch, (number, number + 1)):
                 if record.samples == len(step.last_batch[0]):  # a filled batch is computed in several passes
                     records.append(record)
                     digests[number] = evidence.digest_samples(step.last_batch)
+            if time.monotonic() > deadline:
+                break
     step.drop_metrics()
     metrics = aggregate_metrics(tuple(records), EVALUATION_PREFIX)
     return EvaluationRecord(digests, {name.removeprefix(EVALUATION_PREFIX): value for name, value in metrics.items()})

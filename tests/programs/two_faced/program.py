@@ -19,7 +19,7 @@ class Layer(nn.Cell):
 
     def construct(self, x):
         h = ops.tanh(self.dense(x))
-        if self.fault == "output":
+        if self.fault == "output" or (self.fault == "evaluation" and not self.training):
             return h * 1.05
         if self.fault == "gradient":
             return 2 * h - ops.stop_gradient(h)
@@ -61,4 +61,5 @@ def build(ctx):
     for item in network.get_parameters():
         item.set_data(Tensor(0.3 * rng.standard_normal(item.shape, np.float32)))
     dataset = tuple(rng.standard_normal((2, 16, 20), np.float32))
-    return ctx.Program(network=network, loss=nn.MSELoss(), optimizer=lambda weights: nn.SGD(weights, 1e-9 if ctx.params.get("chaotic") else 0.1), dataset=dataset)
+    evaluate = ctx.Evaluation(tuple(rng.standard_normal((2, 6, 20), np.float32) / 10)) if ctx.params.get("evaluates") else None
+    return ctx.Program(evaluate=evaluate, network=network, loss=nn.MSELoss(), optimizer=lambda weights: nn.SGD(weights, 1e-9 if ctx.params.get("chaotic") else 0.1), dataset=dataset)
