@@ -3,6 +3,7 @@
 `python -m tests.conformance.misread` records them. That must run on release 0.3.0 with this `workers/conformance`.
 """
 
+import sys
 import tarfile
 import tempfile
 from pathlib import Path
@@ -40,7 +41,7 @@ def main():
             record(make_spec(case), PROGRAM, folder / case)
         verdicts = replay({case: make_request(make_spec(case), PROGRAM, folder / case) for case in CASES}, folder)
         for case, verdict in verdicts.items():
-            print(f"{case}: {verdict.outcome}: {verdict.text}")
+            sys.stdout.write(f"{case}: {verdict.outcome}: {verdict.text}\n")
             for item in (case, f"{case}.survey"):
                 archive.add(folder / item, item, filter=lambda entry: entry.replace(uname="", gname="", deep=False))
 

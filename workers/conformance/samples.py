@@ -89,9 +89,9 @@ def _digest_value(value: Any) -> int:
     try:
         array = np.asarray(value)
     except ValueError:  # a ragged list
-        return xxhash.xxh3_64_intdigest(repr(value))
+        return xxhash.xxh3_64_intdigest(repr(value).encode())
     if array.dtype.kind in "OUS":
-        return xxhash.xxh3_64_intdigest(repr(array.tolist()))
+        return xxhash.xxh3_64_intdigest(repr(array.tolist()).encode())
     if array.dtype.kind == "f":
         array = array.astype(np.float32, copy=False)
     elif array.dtype.kind in "biu" and array.dtype != np.uint8:

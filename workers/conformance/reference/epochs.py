@@ -60,7 +60,7 @@ def compare_epochs(work: Work, sources: Sequence[Source], survey: Survey, *, dro
         if difference:
             return Finding(Reason.of("conformance_data", dataset=reading.source.name, difference=difference))
     notes = [_describe_extent(reading) for reading in readings]
-    return _compare_overlap(*readings, notes) if len(readings) > 1 else Finding(note=notes[0])
+    return _compare_overlap(readings[0], readings[1], notes) if len(readings) > 1 else Finding(note=notes[0])
 
 
 def _compare_length(reading: Reading, *, is_training: bool) -> Reason | None:

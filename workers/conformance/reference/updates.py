@@ -111,7 +111,7 @@ class UpdateComparison:
         self._replayer.forget_weights()
         self._trials += 1
         ms.set_seed(self._trials)  # a random initial state then counts as spread
-        changes = []
+        changes = list[WeightChange]()
         with _selecting_mode(is_graph=semantics == "graph"):
             optimizer = network.program.optimizer(list(network.trainable)).set_train()
             self._load_state(optimizer)
