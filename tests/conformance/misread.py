@@ -1,6 +1,7 @@
 """Evidence and data surveys of jobs whose programs release 0.3.0 misread, for the tests of the conformance check.
 
-`python -m tests.conformance.misread` records them. That must run on release 0.3.0 with this `workers/conformance`.
+`python -m tests.conformance.misread` records them. That must run with the data loader and the
+executors of release 0.3.0, to which survey.py must be adapted.
 """
 
 import sys

@@ -14,7 +14,25 @@ from workers.conformance import evidence
 from workers.conformance.reference import invariants
 
 CODE = ROOT / "tests" / "programs" / "ordinary"
-SMALL = ["arrays", "folder", "folder_with_pil", "augmented_split", "split_of_shuffled_folder", "split_after_map", "take_and_skip", "two_flips", "one_flip", "balanced_sampler", "class_sampler", "random_subset", "zipped", "mixup", "pipeline_with_mixup", "generator", "named_columns"]
+SMALL = [
+    "arrays",
+    "folder",
+    "folder_with_pil",
+    "augmented_split",
+    "split_of_shuffled_folder",
+    "split_after_map",
+    "take_and_skip",
+    "two_flips",
+    "one_flip",
+    "balanced_sampler",
+    "class_sampler",
+    "random_subset",
+    "zipped",
+    "mixup",
+    "pipeline_with_mixup",
+    "generator",
+    "named_columns",
+]
 
 
 def request_comparison(name, folder):

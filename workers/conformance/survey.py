@@ -28,6 +28,7 @@ from workers.conformance.samples import (
     select_evaluation_batches,
     unpack_columns,
 )
+from workers.data.arrangement import arrange_data
 from workers.data.feed import Feed
 from workers.data.order import MappedSampling
 from workers.numerics.sampling import Ids, Sampling
@@ -45,17 +46,15 @@ class RowReader:
     """Reads a dataset's samples before `transform` and `collate`."""
 
     def __init__(self, dataset: Any, program: Program, seed: int, *, is_indexed: bool) -> None:
-        self._feed = Feed(dataset, replace(program, transform=None, collate=self._keep), seed)
+        self._feed = Feed(dataset, replace(program, transform=None, collate=None), seed)
         self._is_indexed = is_indexed
-        self._items: Sequence[Any] = ()
         self.length = self._feed.length
 
     def read(self, ids: Ids, epoch: int) -> Sequence[Any]:
         """Return the samples of a pipeline. The reference reads other datasets by index."""
         if self._is_indexed or not len(ids):
             return ()
-        self._feed.fetch(ids, epoch)
-        return self._items
+        return self._feed.read_items(ids, epoch)
 
     def digest(self, ids: Ids, epoch: int) -> list[Row]:
         """Return what identifies each sample."""
@@ -68,16 +67,12 @@ class RowReader:
         rows = [list(map(pack_column, list_values(item))) for item in self.read(ids, epoch)]
         return Batch(epoch, ids.tolist(), list(map(pack_column, arrays)), rows)
 
-    def _keep(self, items: Sequence[Any]) -> tuple[Array]:
-        self._items = items
-        return (np.zeros(len(items)),)
-
 
 def take_survey(request: Request, parts: Sequence[Evidence]) -> Survey:
     """Build the program, and read its data as a rank does. Raises Unchecked if that gives other samples."""
     work = request.work
     built, _ = build_program(request)
-    program = with_samples(built)
+    program = arrange_data(with_samples(built), shuffle=work.shuffle, batch=work.shard_batch)
     feed = Feed(program.dataset, program, work.seed)
     sampling = MappedSampling(
         feed.length, work.shards, work.shard_batch, work.seed, program.drop_remainder, work.shuffle

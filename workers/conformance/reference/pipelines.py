@@ -24,6 +24,7 @@ def prepare(dataset: Any) -> Any:
     for node in _walk(dataset):
         if hasattr(node, "python_multiprocessing"):
             node.python_multiprocessing = False
+        if isinstance(node, ds.GeneratorDataset):  # the workers of a map() decide which numbers its operators draw
             node.num_parallel_workers = 1
     return dataset
 
