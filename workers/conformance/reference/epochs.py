@@ -1,6 +1,5 @@
 """Plain iteration of the user's datasets, and its comparison with the job's epochs."""
 
-import math
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -15,8 +14,9 @@ from workers.conformance.reference import invariants, pipelines
 from workers.conformance.reference.batches import Indexed, Source
 from workers.conformance.reference.findings import Finding
 from workers.conformance.reference.invariants import Epoch, Run
-from workers.conformance.samples import Epochs, Row, Survey, digest_row
+from workers.conformance.samples import Epochs, Row, Survey, digest_row, unpack_columns
 from workers.data.seeding import seed_sample
+from workers.numerics.state import Array
 
 MIN_RUNS, MAX_RUNS = 2, 12
 """The number of seeds with which a pipeline is iterated."""
@@ -55,8 +55,7 @@ def compare_epochs(work: Work, sources: Sequence[Source], survey: Survey, *, dro
         difference = _compare_length(reading, is_training=is_training)
         difference = difference or _compare_use(reading, work.shard_batch if is_training and drops_remainder else 1)
         if not difference and batch is not None and batch.rows:
-            scalars = [number for number, column in enumerate(batch.rows[0]) if math.prod(column.shape) == 1]
-            difference = _compare_rows(reading, scalars, held_out)
+            difference = _compare_rows(reading, unpack_columns(batch.rows[0]), held_out)
         if difference:
             return Finding(Reason.of("conformance_data", dataset=reading.source.name, difference=difference))
     notes = [_describe_extent(reading) for reading in readings]
@@ -86,8 +85,8 @@ def _compare_use(reading: Reading, multiple: int) -> Reason | None:
     return None
 
 
-def _compare_rows(reading: Reading, scalars: Sequence[int], held_out: Any) -> Reason | None:
-    """Compare a pipeline's rows, as far as its structure determines them. `scalars` are columns such as labels."""
+def _compare_rows(reading: Reading, example: Sequence[Array], held_out: Any) -> Reason | None:
+    """Compare a pipeline's rows, as far as its structure determines them. `example` is one of them."""
     job, runs, dataset = reading.job.rows, reading.runs, reading.source.dataset
     own, plain = len(job[0][0]), len(runs[0][0][0])
     if own != plain:
@@ -100,9 +99,11 @@ def _compare_rows(reading: Reading, scalars: Sequence[int], held_out: Any) -> Re
         return None
     # Under one seed, all of MindSpore's random operators draw the same numbers. In the job, only equal ones do.
     operators = pipelines.list_random_operators(dataset)
-    columns = scalars if sum(map(len, operators)) > 1 else range(own)
     are_independent = any(set(one).isdisjoint(other) for one, other in combinations(operators, 2))
     difference = None if are_independent else invariants.compare_pairing(job, runs)
+    # For that reason, and because operators round differently on single samples, only labels and ids must be exact.
+    labels = [number for number, column in enumerate(example) if column.size == 1 and column.dtype.kind != "f"]
+    columns = labels if pipelines.has_builtin_operators(dataset) else range(own)
     difference = difference or invariants.compare_values(job, runs, columns)
     return difference or invariants.compare_frequencies(job, runs, columns)
 

@@ -26,16 +26,17 @@ class Returned:
 
 
 def is_weighted_sum(once: Returned, twice: Returned) -> bool:
-    """Return whether a pair is (sum, weight), given its values for some samples and for the same samples twice."""
+    """Return whether a pair is (sum, weight), given its values for some samples and for the same samples twice.
+
+    The first value of `once` must not be zero.
+    """
     if twice.kind == NO_SCALAR:
         return False
-    is_mean = once.first != 0 and math.isclose(twice.first, once.first, rel_tol=0.01)
+    is_mean = math.isclose(twice.first, once.first, rel_tol=0.01)
     if once.second != 0 and math.isclose(twice.second, 2 * once.second, rel_tol=0.01):
         return not is_mean
     is_constant_count = twice.kind == PYTHON_INT and twice.second == once.second != 0
-    if is_constant_count or once.first == 0:
-        return True
-    return twice.first / once.first >= 1.5
+    return is_constant_count or twice.first / once.first >= 1.5
 
 
 def create_loss_function(

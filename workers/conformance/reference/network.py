@@ -73,10 +73,10 @@ class PlainNetwork:
         self.get_values(index)[...] = 0
         self._initial.fill(self.parameters[index], self.get_values(index))
 
-    def create_optimizer(self) -> None:
+    def create_optimizer(self) -> nn.Optimizer:
         """Call the optimizer factory, which may register hooks. Its state is not allocated."""
         with defer_initialization():
-            self.program.optimizer(list(self.trainable))
+            return self.program.optimizer(list(self.trainable))
 
     def run(
         self, columns: Sequence[Array], names: Names, trained: Sequence[int]
@@ -106,8 +106,8 @@ class PlainNetwork:
                 once, twice = (self._compute_loss(each, names, (), is_weighted=True)[0] for each in (half, doubled))
         except (RuntimeError, TypeError, ValueError, IndexError):  # the network takes only one batch size
             return None
-        is_random = self.replay.has_unrecorded_draws() and twice.kind != NO_SCALAR
-        return None if is_random else is_weighted_sum(once, twice)
+        is_unclear = twice.kind != NO_SCALAR and (once.first == 0 or self.replay.has_unrecorded_draws())
+        return None if is_unclear else is_weighted_sum(once, twice)
 
     def _compute_loss(
         self, columns: Sequence[Array], names: Names, trained: Sequence[int], *, is_weighted: bool

@@ -22,6 +22,7 @@ def prepare(dataset: Any) -> Any:
     while isinstance(dataset, nodes.BatchDataset | nodes.ShuffleDataset) or _is_single_repeat(dataset):
         dataset = dataset.children[0]
     for node in _walk(dataset):
+        del node.parent[1:]  # MindSpore refuses a node with two consumers, even if only one of them is iterated
         if hasattr(node, "python_multiprocessing"):
             node.python_multiprocessing = False
         if isinstance(node, ds.GeneratorDataset):  # the workers of a map() decide which numbers its operators draw
@@ -58,6 +59,12 @@ def has_arbitrary_members(dataset: Any) -> bool:
     files = [node for node in everything if not node.children and _has_own_order(node)]
     depends_on_order = any(_is_cut(node) or isinstance(node, nodes.ZipDataset) for node in everything)
     return bool(files) and (depends_on_order or any(map(_is_sampled, files)))
+
+
+def has_builtin_operators(dataset: Any) -> bool:
+    """Return whether a `map()` has one of MindSpore's own operators."""
+    maps = (node for node in _walk(dataset) if isinstance(node, nodes.MapDataset))
+    return any(type(item).__module__.startswith("mindspore.") for node in maps for item in node.operations)
 
 
 def list_random_operators(dataset: Any) -> list[list[str]]:

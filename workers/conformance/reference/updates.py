@@ -73,7 +73,7 @@ class UpdateComparison:
             raise Unchecked(Reason.of("conformance_no_update"))
         agreement = Reason.of("conformance_updates_agree", count=len(self._updates))
         is_graph = self._request.work.execution == "graph"
-        if is_graph and (self._request.method == "graph" or self._network.sparse_tables):
+        if self._request.method == "graph" or self._has_lazy_rows():
             return Finding(self._find_difference("graph"), agreement)
         try:
             difference = self._find_difference("pynative")
@@ -87,6 +87,11 @@ class UpdateComparison:
             return Finding(self._find_difference("in_place") and difference, agreement)
         warning = Reason.of("conformance_update_modes_differ", difference=difference)
         return Finding(self._find_difference("graph"), warning)
+
+    def _has_lazy_rows(self) -> bool:
+        """Return whether the update needs sparse gradients, which only graph mode has."""
+        tables = self._network.sparse_tables
+        return bool(tables and tables & _list_lazy_weights(self._network.create_optimizer()))
 
     def _find_difference(self, semantics: Semantics) -> Reason | None:
         changes = self._run(semantics)
