@@ -15,7 +15,7 @@ import xxhash
 
 from workers.common.messages.reason import Json, Reason
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import folder
+from workers.common.storage.lineage import conformance_folder
 from workers.common.wire.protocol import Layout, Work
 from workers.common.wire.reports import Verdict
 from workers.numerics.state import Array
@@ -208,7 +208,7 @@ def name_layout(layout: Layout) -> str:
 
 def locate_recordings(job: str, layout: str = "") -> str:
     """Return the key prefix of a job's evidence, or of that for one layout."""
-    return f"{folder(job)}/conformance/evidence/{layout}".rstrip("/")
+    return f"{conformance_folder(job)}/evidence/{layout}".rstrip("/")
 
 
 def locate_recording(job: str, layout: Layout, generation: int) -> str:
@@ -258,12 +258,12 @@ def skip(layout: str, why: str) -> Verdict:
 
 def put_verdict(storage: Storage, job: str, verdict: Verdict) -> None:
     """Store a layout's verdict, unless it has one, and delete its evidence."""
-    storage.put(f"{folder(job)}/conformance/verdicts/{verdict.layout}.json", msgspec.json.encode(verdict))
+    storage.put(f"{conformance_folder(job)}/verdicts/{verdict.layout}.json", msgspec.json.encode(verdict))
     if verdict.layout:
         storage.delete_tree(locate_recordings(job, verdict.layout))
 
 
 def read_verdicts(storage: Storage, job: str) -> dict[str, Verdict]:
     """Return the stored verdicts by layout."""
-    stored = map(storage.read, storage.list(f"{folder(job)}/conformance/verdicts"))
+    stored = map(storage.read, storage.list(f"{conformance_folder(job)}/verdicts"))
     return {item.layout: item for item in (msgspec.json.decode(data, type=Verdict) for data in stored if data)}
