@@ -294,14 +294,14 @@ def record_evaluation(step: Step, *, is_graph: bool) -> EvaluationRecord | None:
     records = []
     digests = {}
     deadline = time.monotonic() + EVALUATION_SECONDS
-    with step.model.restoring_buffers():
-        for number in numbers:
-            for record in evaluate(step, count, batch, (number, number + 1)):
-                if record.samples == len(step.last_batch[0]):  # a filled batch is computed in several passes
-                    records.append(record)
-                    digests[number] = evidence.digest_samples(step.last_batch)
-            if time.monotonic() > deadline:
-                break
+    for number in numbers:
+        with step.model.restoring_buffers():
+            found = evaluate(step, count, batch, (number, number + 1))
+        if found and found[0].samples == len(step.last_batch[0]):  # a filled batch is computed in several passes
+            records.append(found[0])
+            digests[number] = evidence.digest_samples(step.last_batch)
+        if time.monotonic() > deadline:
+            break
     step.drop_metrics()
     metrics = aggregate_metrics(tuple(records), EVALUATION_PREFIX)
     return EvaluationRecord(digests, {name.removeprefix(EVALUATION_PREFIX): value for name, value in metrics.items()})

@@ -10,7 +10,7 @@ from workers.conformance.evidence import EvaluationRecord, Unchecked
 from workers.conformance.reference.batches import Names
 from workers.conformance.reference.findings import PERTURBATIONS, SPREAD_FACTOR, Finding, perturb, select_tolerance
 from workers.conformance.reference.modes import evaluating
-from workers.conformance.reference.passes import Change, JobPass, Replayer
+from workers.conformance.reference.passes import BUFFER_KINDS, Change, JobPass, Replayer
 from workers.conformance.samples import unpack_columns
 from workers.numerics.state import Array
 from workers.program import Evaluation
@@ -68,6 +68,8 @@ class EvaluationComparison:
         network = replayer.network
         replayer.load_weights(self._first, change)
         network.replay.begin((), ())
+        indices = (index for kind, index in self._first.values if kind in BUFFER_KINDS)
+        buffers = {index: network.get_values(index).copy() for index in indices}
         totals = []
         with evaluating(network.roots):
             for batch in self._batches:
@@ -78,6 +80,8 @@ class EvaluationComparison:
                     totals.append(list(network.run(columns, self._names, ())[:2]))
                 else:
                     totals.append([*network.compute_sums(sums, columns, self._names), len(batch.ids)])
+                for index, before in buffers.items():
+                    network.get_values(index)[...] = before
             if replayer.decide_loss_form(is_weighted_in_job=self._is_weighted_in_job(totals)):
                 return self._evaluate(change)
         *values, weight = np.sum(totals, axis=0)

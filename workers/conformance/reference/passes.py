@@ -28,6 +28,7 @@ Quantity = tuple[str, int]
 """A kind, which is loss, weight, gradient or a buffer's reduction, and the index of the parameter."""
 Values = dict[Quantity, Array]
 LOSS, WEIGHT = ("loss", -1), ("weight", -1)
+BUFFER_KINDS = "mean", "sum", "max"
 Change = Callable[[int, Array], None]
 """Modifies a parameter's values in place. Sample columns have negative indices."""
 
@@ -99,7 +100,7 @@ class Replayer:
         self.load_weights(job, change)
         for index, array in _number(columns) if change is not None else ():
             change(index, array)  # type: ignore[misc]
-        buffers = {key: network.get_values(key[1]).copy() for key in job.values if key[0] in ("mean", "sum", "max")}
+        buffers = {key: network.get_values(key[1]).copy() for key in job.values if key[0] in BUFFER_KINDS}
         trained = [index for kind, index in job.values if kind == "gradient" and has_gradients and self._has_gradients]
         network.replay.begin(job.draws, job.segments)
         loss, weight, gradients = network.run(columns, self._names, trained)
