@@ -6,9 +6,14 @@ from collections import Counter
 import numpy as np
 import pytest
 
+from service.settings import ROOT
+from tests.fork_servers import SERVERS
 from tests.messages import pattern
+from tests.numerics import runs
+from tests.numerics.test_export import open_checkpoint
 from tests.numerics.test_samples import _as_in_a_rank  # noqa: F401
 from workers.common.errors import ProgramError
+from workers.common.local_spec import read_spec
 from workers.common.messages.reason import kind_of
 from workers.compute.loading.building import with_samples
 from workers.data import order
@@ -16,10 +21,12 @@ from workers.data.arrangement import arrange_data, list_data_notes, may_differ_f
 from workers.data.digests import data_digest
 from workers.data.feed import Feed
 from workers.data.shuffle_buffer import simulate_shuffle
+from workers.local import LocalRun
 from workers.program import Evaluation, Program
 
 pytestmark = pytest.mark.mindspore
 SEED = 3
+BALANCED = ROOT / "tests" / "programs" / "balanced"
 
 
 @pytest.fixture
@@ -86,6 +93,25 @@ def test_a_split_image_folder_is_balanced_by_weights_in_every_epoch(ds, images):
     counts = Counter(label for epoch in range(40) for label in job.read(epoch, 1))
     assert all(130 < counts[label] < 190 for label in range(3)), counts
     assert job.feed.name_rows(range(12), 7) == [*map(str, job.read(7))], "an image's value is its row in the folder"
+
+
+def test_a_balanced_job_resumes_on_more_ranks_within_an_epoch_and_evaluates_every_image(ds, images, tmp_path):
+    fields = {"params": {"images": images}, "seed": SEED}
+    whole = runs.train(BALANCED, 1, tmp_path / "whole", **fields).result
+    runs.train(BALANCED, 1, tmp_path / "parts", steps=4, **fields)
+    run = LocalRun(read_spec(BALANCED) | fields, BALANCED, 2, tmp_path / "parts", SERVERS)
+    run.below = open_checkpoint(tmp_path / "parts")[1].number + 1
+    try:
+        run.wait_all(("ready",))
+        run.send_plan(1)
+        run.wait_all(("finished",), 1)
+    finally:
+        run.end()
+    report = run.ranks[0].report
+    assert report.restored.step == 4
+    assert (report.result.weights_sha256, report.result.ledger) == (whole.weights_sha256, whole.ledger)
+    held_out = ds.ImageFolderDataset(images).split([10, 5])[1]
+    assert report.result.evaluation == whole.evaluation == {"eval_label": pytest.approx(np.mean(iterate(held_out, 1)))}
 
 
 @pytest.mark.parametrize("options", [{}, {"shuffle": True}, {"num_samples": 6}])

@@ -1,5 +1,6 @@
 """Relates a program's training and evaluation data to the job, and reports what was decided about them."""
 
+from contextlib import nullcontext
 from dataclasses import replace
 
 import numpy as np
@@ -50,7 +51,7 @@ def list_data_notes(program: Program, feed: Feed, batch: int) -> list[Reason]:
             notes += evaluation.collate.decision[1]
     for each in feeds:
         if each.column_notes is None:
-            with preserving_generators():
+            with nullcontext() if each.is_plain else preserving_generators():
                 each.fetch(np.arange(min(batch, each.length)), 0)
         notes += each.column_notes or []
         notes += each.dataset.list_notes() if is_pipeline(each.dataset) else []

@@ -98,4 +98,4 @@ def _is_random(collate: Collate, items: list[Any]) -> bool:
 def _are_close(one: Any, two: Any) -> bool:
     if one.shape != two.shape or one.dtype.kind != "f":
         return bool(np.array_equal(one, two))
-    return bool(np.allclose(one, two, rtol=8 * np.finfo(one.dtype).eps + 1e-6, atol=1e-7, equal_nan=True))
+    return bool(np.allclose(one, two, rtol=8 * float(np.finfo(one.dtype).eps) + 1e-6, atol=1e-7, equal_nan=True))

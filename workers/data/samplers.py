@@ -166,7 +166,7 @@ def _draw_classes(sampler: Any, classes: Sequence[Ids], seed: int, epoch: int) -
     """Draw as PKSampler does: class by class, with replacement. MindSpore runs it only while it reads the files."""
     generator = create_shuffler(seed, epoch)
     order = generator.permutation(len(classes)) if sampler.shuffle else np.arange(len(classes))
-    rows = np.concatenate([generator.choice(classes[number], sampler.num_val) for number in order])
+    rows: Ids = np.concatenate([generator.choice(classes[number], sampler.num_val) for number in order])
     return rows[: sampler.num_samples or None]
 
 
