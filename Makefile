@@ -113,7 +113,7 @@ test-mechanisms: system setup ## run the other tests with real ranks; needs root
 test-all: ## run make test and make test-mechanisms with every case instead of a sample
 	@$(MAKE) --no-print-directory SAMPLE= test test-mechanisms
 
-test-release: system setup ## check that this tree resumes the jobs of release 0.2.0 and reproduces its weights; needs the Git history
+test-release: system setup ## check that this tree resumes the jobs of earlier releases and reproduces their weights; needs root and the Git history
 	$(BIN)/pytest -q --durations=5 -m release tests/migrations tests/e2e/test_upgrade.py
 
 test-arm: system setup $(TOOLS)/aarch64/.installed ## train on aarch64 under emulation, and compare with x86-64; needs Debian 12

@@ -96,12 +96,14 @@ def test_an_early_stop_and_the_best_checkpoint_are_shown(tmp_path):
         page = enter(browser.new_page(locale="en"), bench.user, url)
         job, stores = bench.submit(early_stopping={"patience": 2}).json()["id"], bench.lead()
         result = {"stopped_early": True, "best": {"step": 12345, "metric": "eval_loss", "value": 0.25}}
+        result["step_counts"] = {"applied": 12000, "skipped": 1, "overflowed": 4, "rolled_back": 340}
         stored = stores.jobs.load(job)
         ended = replace(stored.snapshot.job, phase=Phase.SUCCEEDED, generation=1, steps_total=20000, result=result)
         stores.jobs.commit(stored, Decision(ended, live(), ()), utc_now())
         stores.bulk.keep(job, [Record("checkpoint", 1, 12345, "", 1.0)], utc_now())
         page.goto(f"{url}/jobs/{job}")
         expect(page.locator("#facts")).to_contain_text(re.compile("Stopped early.*Step 12345, eval_loss 0.25"))
+        expect(page.locator("#facts")).to_contain_text("12000 applied, 1 skipped, 4 overflowed, 340 rolled back")
         expect(page.locator("#checkpoints")).to_contain_text("12345 (best)")
 
 

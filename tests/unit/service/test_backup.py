@@ -191,7 +191,8 @@ def test_backups_of_earlier_releases_restore_into_an_empty_home(release, tmp_pat
     assert "unfinished jobs (2)" in ended.output
     assert (load_settings(home).home, (home / "operator.token").exists()) == (home, True)
     with closing(sqlite3.connect(home / "muster.db")) as database:
-        assert database.execute("SELECT * FROM alembic_version").fetchall() == [("0028",)], "0.2.0 can open it"
+        [(schema,)] = database.execute("SELECT * FROM alembic_version")
+    assert schema == {"3af83c1d": "0033"}.get(release.name, "0028"), "its release, or 0.2.0, can open it"
     with tarfile.open(release / "storage.tar.gz") as archive:
         archive.extractall(home)
     ended = CliRunner().invoke(app, ["storage", "reconcile"])

@@ -94,7 +94,7 @@ def named(queries: Queries, name: str) -> str:
 
 
 def test_release_fixtures_exist() -> None:
-    assert [path.name for path in RELEASES] == ["6bc8056", "bac0e278", "f36d8d5", "v0.1.0"]
+    assert [path.name for path in RELEASES] == ["3af83c1d", "6bc8056", "bac0e278", "f36d8d5", "v0.1.0"]
 
 
 def test_jobs_keep_their_outcomes(kept: Databases) -> None:
@@ -103,7 +103,8 @@ def test_jobs_keep_their_outcomes(kept: Databases) -> None:
         "trained": "SUCCEEDED", "failed": "FAILED", "cancelled": "CANCELLED", "running": "RUNNING",
         "goes-on": "RUNNING",
     }  # fmt: skip
-    assert " 3 is nan" in queries.job(named(queries, "failed"))["failure"]["traceback"]
+    failure = queries.job(named(queries, "failed"))["failure"]
+    assert " 3 is nan" in failure["traceback"] or "is nan (micro-batch 3," in failure["text"]
 
 
 def test_job_that_lost_a_rank_keeps_its_history(kept: Databases) -> None:
@@ -117,15 +118,16 @@ def test_job_that_lost_a_rank_keeps_its_history(kept: Databases) -> None:
     assert [row["step"] for row in queries.metrics(job, Series("loss"))] == list(range(1, result["steps"] + 1))
 
 
-def test_running_job_is_loaded_by_the_current_controller(kept: Databases) -> None:
+def test_running_job_is_loaded_by_the_current_controller(kept: Databases, files: Path) -> None:
     queries = Queries(kept.engine, kept.bulk_engine)
     jobs = JobStore(kept.engine, term=1)
     snapshot = jobs.load(named(queries, "running")).snapshot
     assert snapshot.job.phase is Phase.RUNNING
     assert snapshot.generation is not None
     assert {host.number for host in snapshot.hosts} >= set(snapshot.generation.hosts)
-    assert work_of(snapshot.job, 9, "").conformance == "off"
-    assert "conformance_off" in str(queries.job(snapshot.job.id)["conformance_parts"])
+    has_check = any(files.glob("storage/jobs/*/conformance"))  # from release 0.3.0 on
+    assert work_of(snapshot.job, 9, "").conformance == ("auto" if has_check else "off")
+    assert ("conformance_off" in str(queries.job(snapshot.job.id)["conformance_parts"])) != has_check
 
 
 def test_checkpoints_are_readable(kept: Databases, files: Path) -> None:

@@ -104,7 +104,8 @@ def receiver():
 
 def test_job_ends_are_signed_and_omit_private_fields(bench, receiver):
     bench.add(receiver)
-    bench.end("j1", Phase.SUCCEEDED, step=12, result={"steps": 12, "evaluation": {"loss": float("nan")}, "ledger": "l"})
+    public = {"steps": 12, "step_counts": {"applied": 9, "skipped": 1, "overflowed": 2, "rolled_back": 0}}
+    bench.end("j1", Phase.SUCCEEDED, step=12, result=public | {"evaluation": {"loss": float("nan")}, "ledger": "l"})
     bench.end("j2", Phase.FAILED, failure={"kind": "USER", "step": 3, "text": "private", "traceback": "private"})
     rows = bench.deliver()
     assert [(row["state"], row["outcome"]) for row in rows] == [("delivered", "HTTP 204")] * 2
@@ -114,7 +115,7 @@ def test_job_ends_are_signed_and_omit_private_fields(bench, receiver):
         "type": "job.succeeded", "timestamp": at(1).isoformat(),
         "data": {
             "id": "j1", "name": "训练", "team": "default", "owner": "user", "phase": "SUCCEEDED", "reason": "ended",
-            "step": 12, "steps_total": 0, "result": {"steps": 12, "evaluation": {"loss": None}}, "failure": None,
+            "step": 12, "steps_total": 0, "result": public | {"evaluation": {"loss": None}}, "failure": None,
             "created": NOW.isoformat(), "started": at(0.5).isoformat(), "ended": at(1).isoformat(),
         },
     }  # fmt: skip
