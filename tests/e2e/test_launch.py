@@ -25,6 +25,7 @@ def expected(tmp_path_factory):
     return next(line for line in output.splitlines() if line.startswith("RESULT"))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "command",
     [

@@ -169,6 +169,7 @@ def test_not_found_pages_do_not_poll(muster: Muster, page: Page) -> None:
     expect(page.locator("h1")).to_have_text("Page not found")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("width", [1280, 390], ids=["wide", "phone"])
 @pytest.mark.parametrize("theme", ["light", "dark"])
 def test_the_lists_fit_and_are_accessible(muster: Muster, page: Page, width: int, theme: str) -> None:

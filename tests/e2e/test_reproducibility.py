@@ -9,6 +9,7 @@ from tests.service_fixture import Muster
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.cluster]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("scenario", [SHORT, SHORT_IN_LAYOUTS], ids=["ranks", "layouts"])
 def test_random_faults_do_not_change_the_result(muster: Muster, scenario: Scenario) -> None:
     ended = run_scenario(Service(muster.home, muster.client), scenario, seed=7)

@@ -97,6 +97,7 @@ def measure_link(megabits: int) -> list[Link]:
         return [msgspec.json.decode(node.read_line(), type=Link) for node in nodes]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("megabits", [100, 400])
 def test_measured_bandwidth_matches_the_link_rate(megabits: int) -> None:
     rate = megabits * 1e6 / 8

@@ -49,6 +49,7 @@ def test_numpy_noise_in_construct_is_refused_in_a_pipeline(tmp_path):
         train(FOLDER, 2, tmp_path, params={"case": "NumpyNoise"}, layout={"stages": 2})
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("execution", ["graph", "eager"])
 def test_a_rarely_used_generator_of_the_dataset_is_refused(execution, tmp_path):
     """A rank freezes its objects at startup, which must not hide the generator from the monitor."""

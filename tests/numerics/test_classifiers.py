@@ -31,6 +31,7 @@ def fine_tune(name, scratch, params, ranks=1, **spec):
     return ended
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("name", "samples"), [("bert", 100), ("resnet", 30)])
 def test_training_matches_the_reference(tmp_path, name, samples):
     ended = fine_tune(name, tmp_path, {"validation": 0, "flip": False}, shards=1, shard_batch=samples)

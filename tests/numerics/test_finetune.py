@@ -57,8 +57,9 @@ def fine_tune(scratch, model, params, ranks=1, **spec):
     [
         ("llama", LORA | {"parts": 2}, 2, {"layout": {"tensor": 2}}),
         ("llama", LORA | {"lora_head": True}, 1, {"execution": "eager"}),
-        ("qwen2", {"pack": False, "length": 1024}, 1, {"execution": "eager"}),
-        ("qwen3", {"length": 1024}, 1, {}),  # long enough for blockwise attention and chunked logits
+        # Both are long enough for blockwise attention and chunked logits.
+        pytest.param("qwen2", {"pack": False, "length": 1024}, 1, {"execution": "eager"}, marks=pytest.mark.sample(1)),
+        pytest.param("qwen3", {"length": 1024}, 1, {}, marks=pytest.mark.sample(1)),
         slow("llama", {"parts": 3}, 3, {"layout": {"tensor": 3}}),
         slow("llama", {}, 2, {"layout": {"stages": 2}}),
         slow("qwen3", {"parts": 2}, 2, {"layout": {"tensor": 2}}),

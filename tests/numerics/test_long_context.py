@@ -102,6 +102,7 @@ def create_loss(table, parts, is_trained=True, **options):
     return VocabCrossEntropy(PlainSum, tables, -100, **options), tables
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("parts", "chunk_size", "masked", "scale"),
     [(1, 7, 0.0, 1.0), (3, 5, 0.6, 1.0), (2, 64, 0.3, 6.0), (2, 8, 1.0, 1.0), (2, None, 0.3, 1.0)],
@@ -131,6 +132,7 @@ def test_chunks_skip_ignored_labels_but_not_invalid_ones():
     assert np.isnan(float(loss(hidden, Tensor([-100] * 64 + [23] * 64))[0]))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("chunk_size", [1024, None])
 def test_a_frozen_head_needs_neither_all_logits_nor_its_gradient(chunk_size, monkeypatch):
     """Both take 32 MiB. Without a chunk size, chunks begin where MindSpore's kernels would fail."""
@@ -173,6 +175,7 @@ def test_invalid_arguments_are_refused():
             call()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "spec",
     [{"precision": {"compute": "fp16", "loss_scale": 8}}, {"execution": "eager"}],

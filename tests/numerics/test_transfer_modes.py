@@ -120,6 +120,7 @@ class GoingOn(LocalRun):
     below = 2
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("saves", "goes_on"), [("", "copied"), ("copied", "")], ids=["in place first", "copied first"])
 def test_checkpoints_are_portable_between_transfer_modes(
     saves: str, goes_on: str, alone: Result, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

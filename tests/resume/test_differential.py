@@ -107,9 +107,18 @@ def check_interruption(job, reference, fault, point):
         assert job.report.result.steps == result_of(reference)["updates"]
 
 
-@pytest.mark.parametrize(
-    "shape", [pytest.param(shape, marks=[pytest.mark.endurance] * (shape in EXPENSIVE | REDUNDANT)) for shape in ALL]
-)
+def mark_shape(shape):
+    """CI samples each way to recover: a resume, a resume after SIGTERM, and an early or late decision to rerun."""
+    if shape in EXPENSIVE | REDUNDANT:
+        return pytest.mark.endurance
+    if shape.startswith("sigterm"):
+        return pytest.mark.sample(1, group="terminated scripts")
+    if shape in RERUN_AT_RESTART:
+        return pytest.mark.sample(1, group="scripts rerun at the restart")
+    return pytest.mark.sample(2, group="rerun scripts" if shape in RERUN else "resumed scripts")
+
+
+@pytest.mark.parametrize("shape", [pytest.param(shape, marks=mark_shape(shape)) for shape in ALL])
 def test_sampled_interruption(new_job, plain, shape):
     rng, points, job = random.Random(shape), plain(shape).points(), new_job(shape)
     point = rng.choice(points[len(points) // 2 : -2])
@@ -118,6 +127,7 @@ def test_sampled_interruption(new_job, plain, shape):
         assert RERUN_AT_RESTART[shape] in job.events[0].name
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("shape", "fault", "point"), [("cached_graph", "pause", "0/step-3"), ("pynative_scheduler", "kill", "end")]
 )
@@ -134,6 +144,7 @@ def test_every_interruption(new_job, plain, shape):
             check_interruption(new_job(shape), plain(shape), fault, point)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("shape", "points"),
     [("callback_state", ["0/step-4", "0/epoch-2"]), ("student", ["0/after", "1/step-5", "end"])],

@@ -218,6 +218,7 @@ def test_an_unreadable_frozen_file_is_kept_and_replaced_by_a_copy_in_the_shard(s
     np.testing.assert_equal(load(storage).tensors, make_state())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("shape", "axis"), [((701, 1001), 0), ((701, 1001), 1), ((2, 350_001), 1)])
 @pytest.mark.slow
 def test_save_restore_and_export_hold_no_whole_tensor(storage, shape, axis, tmp_path):
