@@ -66,7 +66,7 @@ def test_joining_rank_with_different_data_is_refused(muster: Muster, tmp_path: P
     job = muster.submit(
         params={"fault": "changing", "folder": str(tmp_path)}, ranks=ranks, shards=4, pace_ms=50, epochs=600
     )
-    wait_step(muster, job, 5)
+    wait_step(muster, job, 2)
     muster.client.scale(job, 2)
     eventually(lambda: get_events(muster, job, "JOIN_FAILED"), 60)
     assert "differs in data" in get_events(muster, job, "JOIN_FAILED")[0]

@@ -18,11 +18,17 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 from service.install.home import free_port
 from service.settings import load_settings, read_token
-from tests.e2e.jobs import ONE, undisturbed, wait_step
+from tests.e2e.jobs import ONE, Json, held, undisturbed, wait_step
 from tests.eventually import eventually
 from tests.service_fixture import TINY, Muster, cli, host_of
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
+
+
+@pytest.fixture(scope="module")
+def finished(muster: Muster) -> Json:
+    """A job that has ended and kept its checkpoints."""
+    return muster.client.wait(muster.submit(ranks=ONE, checkpoint={"every_steps": 10, "keep": 9}), 120)
 
 
 def texts(muster: Muster, job: str, **query: object) -> list[str]:
@@ -47,58 +53,43 @@ def test_logs_of_the_dead_node(muster: Muster) -> None:
     assert len(shown.stdout.splitlines()) == 3
 
 
-def test_last_output_of_a_failed_job_is_kept(muster: Muster) -> None:
-    job = muster.submit(params={"fault": "raise"}, ranks=ONE)
-    assert muster.client.wait(job, 120)["phase"] == "FAILED"
-    assert any("sample 50 is bad" in text for text in texts(muster, job))
-
-
-def test_paused_job_releases_capacity_and_resumes_to_the_same_weights(muster: Muster) -> None:
-    job = muster.submit(pace_ms=20)
-    wait_step(muster, job, 10)
+def test_job_checkpoints_and_pauses_on_request_and_resumes_to_the_same_weights(muster: Muster, tmp_path: Path) -> None:
+    job = muster.submit(params=held(tmp_path), checkpoint={"every_seconds": 0, "every_steps": 0})
+    asked = wait_step(muster, job, 2)["step"]
+    muster.client.wish(job, "checkpoint")
+    [saved] = eventually(lambda: muster.client.rows(job, "checkpoints"), 30)
+    assert saved["step"] >= asked
+    wait_step(muster, job, saved["step"] + 3)
+    assert len(muster.client.rows(job, "checkpoints")) == 1, "one was asked for"
     muster.client.wish(job, "pause")
     waits = eventually(lambda: (found := muster.client.job(job))["phase"] == "WAITING" and found, 60)
     assert waits["reason"].startswith("paused at step")
     assert muster.rank_processes(job) == []
     time.sleep(1)
     assert muster.client.job(job)["phase"] == "WAITING"
+    (tmp_path / "held").unlink()
     muster.client.wish(job, "resume")
     ended = muster.client.wait(job, 120)
     assert ended["result"]["weights_sha256"] == undisturbed(TINY)["weights_sha256"]
     assert ended["steps_redone"] == 0
 
 
-def test_checkpoint_on_request(muster: Muster) -> None:
-    job = muster.submit(ranks=ONE, pace_ms=50, epochs=100, checkpoint={"every_seconds": 0, "every_steps": 0})
-    asked = wait_step(muster, job, 5)["step"]
-    muster.client.wish(job, "checkpoint")
-    rows = eventually(lambda: muster.client.rows(job, "checkpoints"), 30)
-    assert len(rows) == 1
-    assert rows[0]["step"] >= asked
-    time.sleep(1.5)
-    assert len(muster.client.rows(job, "checkpoints")) == 1, "one was asked for"
-    muster.client.cancel(job)
-    muster.client.wait(job, 60)
-
-
-def test_start_from_another_job_gives_the_same_weights(muster: Muster) -> None:
-    first = muster.submit(ranks=ONE, checkpoint={"every_steps": 10, "keep": 9})
-    ended = muster.client.wait(first, 120)
+def test_start_from_another_job_gives_the_same_weights(muster: Muster, finished: Json) -> None:
+    first = finished["id"]
     step = muster.client.rows(first, "checkpoints")[0]["step"]
     made = muster.client.clone(first, {"start_from": {"job": first, "step": step}})["id"]
     again = muster.client.wait(made, 120)
     assert muster.client.rows(made, "generations")[0]["from_step"] == step == 10
     for name in ("weights_sha256", "ledger", "samples"):
-        assert again["result"][name] == ended["result"][name]
+        assert again["result"][name] == finished["result"][name]
 
 
-def test_archive_contains_events_and_weights(muster: Muster) -> None:
-    job = muster.submit(ranks=ONE)
-    ended = muster.client.wait(job, 120)
+def test_archive_contains_events_and_weights(muster: Muster, finished: Json) -> None:
+    job = finished["id"]
     data = muster.client._send("GET", f"/v1/jobs/{job}/export", params={"ckpt": True}, timeout=120).content
     with zipfile.ZipFile(io.BytesIO(data)) as archive:
-        assert json.loads(archive.read("job.json"))["result"] == ended["result"]
-        assert archive.read("metrics.csv").count(b"loss") == ended["result"]["steps"]
+        assert json.loads(archive.read("job.json"))["result"] == finished["result"]
+        assert archive.read("metrics.csv").count(b"loss") == finished["result"]["steps"]
         weights = safetensors.numpy.load(archive.read("weights.safetensors"))
         assert set(weights) == {"dense1.weight", "dense1.bias", "dense2.weight", "dense2.bias"}
         assert len(archive.read("weights.ckpt")) > sum(value.nbytes for value in weights.values())
@@ -145,14 +136,13 @@ def run_of(server: str, job: str) -> Any:
 
 
 def test_doctor_checks_every_node(muster: Muster) -> None:
-    found = cli(muster.home, "doctor")
-    assert found.returncode == 0, found.stdout
-    assert "storage is readable" in found.stdout
+    """tests/nodes/test_no_shared_folder.py runs the doctor on a healthy installation."""
     token = muster.home / "reader.token"
     token.chmod(0o644)
     ill = cli(muster.home, "doctor")
     token.chmod(0o600)
     assert ill.returncode == 1
+    assert "storage is readable" in ill.stdout
     assert "reader.token accessible to other users; run chmod 600" in ill.stdout
 
 

@@ -25,11 +25,11 @@ def test_job_grows_shrinks_and_is_suspended_without_changing_its_weights(muster:
     wait_ranks(muster, job, 4)
     assert {rank.nice() for rank in muster.rank_processes(job)} == {os.nice(0)}, "training gives way to nobody"
     assert has_code(get_events(muster, job, "SCALING"), "assigned_more", have=1, ranks="4 ranks")
-    other = muster.submit(TINY, ranks={"initial": 3, "min": 3, "max": 3})
+    other = muster.submit(TINY, ranks=ONE, resources={"cpu": 3}, epochs=1)
     assert muster.client.wait(other, 120)["phase"] == "SUCCEEDED"
     assert has_code(get_events(muster, job, "SCALING"), "asked_back", ranks=r"\d ranks?")
     assert {2, 3} & {len(row["hosts"]) for row in lived(muster, job)}
-    urgent = muster.submit(TINY, ranks=ONE, resources={"cpu": 6}, priority="urgent")
+    urgent = muster.submit(TINY, ranks=ONE, resources={"cpu": 6}, priority="urgent", epochs=1)
     assert muster.client.wait(urgent, 120)["phase"] == "SUCCEEDED"
     assert has_code(get_events(muster, job, "SUSPENDED"), "suspended_for_priority")
     (tmp_path / "held").unlink()
