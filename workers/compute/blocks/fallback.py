@@ -34,10 +34,17 @@ MAX_ERROR_CHARACTERS = 200
 SAMPLED_ELEMENTS = 4096
 MAX_DIFFERENCE, MAX_HALF_DIFFERENCE = 0.02, 0.2
 """Relative to an output's norm. Far above rounding errors, because ranks compile on different samples."""
+MASK_MAGNITUDE = 1e4
+"""Masks fill in -inf, or a finite value of at least this magnitude."""
 INTERNAL_NAME = re.compile(r" (?:object at 0x|\d+_)")
 """Matches the addresses and graph names in which the errors of equal blocks differ."""
-OUT_OF_RESOURCES = re.compile(r"memory|alloc|space left|open files", re.IGNORECASE)
-"""Matches compile errors that another rank might not get."""
+OUT_OF_RESOURCES = re.compile(
+    r"out of (\w+ )?memory|memory (is ?n[o']t|not) enough|(not enough|insufficient) (\w+ )?memory|bad_alloc|"
+    r"(cannot|can't|unable to|failed to) (m?alloc|allocate)\b|\b(m?alloc|allocate|allocation)\b[\w ]{0,30} fail|"
+    r"no space left|too many open files",
+    re.IGNORECASE,
+)
+"""Matches compile errors that another rank might not get, but not the names in a user's code."""
 ATTENTION_FLAGS = ".k_is_v", ".q_is_k"
 """nn.MultiheadAttention sets these when Python calls it. They only select a faster path."""
 
@@ -89,10 +96,28 @@ def compare_outputs(trial: Trial, compiled: Sequence[Array]) -> Reason:
     if trial.outputs is None or len(trial.outputs) != len(compiled):  # graphs return only built-in containers
         return NOTHING
     for python, graph in zip(trial.outputs, compiled, strict=True):
-        with np.errstate(all="ignore"):
-            if python.shape != graph.shape or np.linalg.norm(python - graph) > limit * np.linalg.norm(python) + 1e-5:
-                return Reason.of("python_differs")
+        if python.shape != graph.shape or _differ(python, graph, limit):
+            return Reason.of("python_differs")
     return NOTHING
+
+
+def _differ(python: Array, graph: Array, limit: float) -> bool:
+    """Compare masks by their positions, and the other elements by their norm, which a mask would swamp.
+
+    In 16 bits, rounding decides whether a large value overflows, and with it whether a later one is NaN.
+    """
+    is_python_usual = np.abs(python) < MASK_MAGNITUDE
+    is_graph_usual = np.abs(graph) < MASK_MAGNITUDE
+    usual = is_python_usual & is_graph_usual
+    with np.errstate(all="ignore"):
+        if np.linalg.norm(python[usual] - graph[usual]) > limit * np.linalg.norm(python[usual]) + 1e-5:
+            return True
+        others = python[~usual], graph[~usual]
+        is_equal = np.isclose(*others, rtol=limit, equal_nan=True)
+    if autograd.is_autocasting():
+        is_equal |= np.minimum(np.abs(others[0]), np.abs(others[1])) > MASK_MAGNITUDE
+        is_equal |= np.isnan(others[0]) | np.isnan(others[1])
+    return not is_equal.all()
 
 
 def describe_compile_error(error: Exception) -> Reason:
