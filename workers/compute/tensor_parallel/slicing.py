@@ -3,23 +3,33 @@
 A layer can be column-parallel if each output partition affects only the matching input partition of later layers, as
 with attention heads or element-wise operators. Those layers become row-parallel. The condition is tested by perturbing
 one partition at a time and checking that nothing else changes.
+
+A dependency may be switched off at startup, by a gate that is zero or a term that is phased in. So the chosen pairs are
+tested again in other states of the network, and with NaN, which survives a multiplication by zero. A pair that fails
+is still sliced, but every rank holds all its slices.
 """
 
+import logging
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import product
 
 import numpy as np
 from mindspore import Parameter, Tensor, nn
 
+from workers.compute.cells.parameters import discarding_buffer_updates
 from workers.compute.tensor_parallel.sliced_layers import Span
-from workers.compute.tensor_parallel.tracing import DependencyTracer, Layers
+from workers.compute.tensor_parallel.tracing import Change, Comparison, DependencyTracer, Layers
 from workers.numerics.sampling import split_evenly
 from workers.numerics.state import Array
 from workers.program import Program
 
+log = logging.getLogger(__name__)
+BUFFER_OFFSETS = 0.0, 1e3, 1e7, -1e3
+"""How far a declared buffer, such as a step counter, may be from its initial value later in training."""
 GROUPS = (1, 3, 2)
 """The numbers of fused projections to try. A QKV layer has three, each partitioned separately."""
 MIN_VOCAB_SIZE = 1000
@@ -82,9 +92,82 @@ def plan_slices(
     cuts.vocab_parallel.update(path for path in wanted if path in trial.usual.inputs and _is_large(layers[path], parts))
     cuts.vocab_parallel.difference_update(excluded)
     cuts.replicated.update(_find_side_inputs(trial, layers, cuts, _find_updated(program, layers)))
+    for later in _trace_later_states(program, layers, batch) if regions else ():
+        cuts.replicated.update(_find_latent(later, layers, cuts, regions, parts, _find_updated(program, layers)))
     while reached := [region for region in regions if region & cuts.replicated and region - cuts.replicated]:
         cuts.replicated.update(*reached)
     return _without_used_elsewhere(trial, layers, cuts)
+
+
+def _trace_later_states(program: Program, layers: Layers, batch: Sequence[Array]) -> Iterator[DependencyTracer]:
+    """Yield a tracer for each of some states that training may reach. The network is in that state meanwhile."""
+    counters = [item for item in program.network.get_parameters() if item.name in program.buffers]
+    counters += program.extra_state
+    zeros = [item for layer in layers.values() for item in layer.trainable_params() if not item.asnumpy().any()]
+    isolating = partial(discarding_buffer_updates, program)
+    generator = np.random.get_state()  # graphs turn draws from it into constants
+    with _perturbed([*_find_updated(program, layers), *zeros]):
+        for offset in BUFFER_OFFSETS if counters else BUFFER_OFFSETS[:1]:
+            with _perturbed(counters, partial(np.add, np.float32(offset))):
+                for is_training in (True,) if program.evaluate is None else (True, False):
+                    try:
+                        yield DependencyTracer(
+                            program.network, layers, batch, is_training=is_training, isolating=isolating
+                        )
+                    except Exception:  # user code may raise anything, as when it indexes with the buffer
+                        log.info("the network does not run with its buffers moved by %g", offset, exc_info=True)
+    np.random.set_state(generator)
+
+
+def _find_latent(  # noqa: PLR0913
+    trial: DependencyTracer,
+    layers: Layers,
+    cuts: SlicePlan,
+    regions: Sequence[set[str]],
+    parts: int,
+    updated: Sequence[Parameter],
+) -> set[str]:
+    """Return the layers whose partitions are not independent in the tracer's state."""
+    found = set[str]()
+    tests: list[tuple[Callable[..., Array], Comparison]] = [(_poison_spans, _is_poisoned)]
+    if not trial.changed({}):  # otherwise the network draws random numbers, and only NaN can be followed
+        tests.append((_perturb_spans, np.not_equal))
+        found |= _find_side_inputs(trial, layers, cuts, updated)
+    for region, part, (change, differ) in product(regions, range(parts), tests):
+        firsts = {path: groups for path, groups in cuts.column_parallel.items() if path in region}
+        changes = {path: _change_part(change, layers[path], groups, part, parts) for path, groups in firsts.items()}
+        try:
+            changed = trial.changed(changes, differ)
+        except Exception:  # the code between the layers has read the values
+            log.info("the network fails if %s changes", sorted(firsts), exc_info=True)
+            found |= region
+            continue
+        seconds = region - firsts.keys()
+        if not all(path in seconds and _is_within(which, part, parts) for path, which in changed.items()):
+            found |= region
+    return found
+
+
+def _change_part(change: Callable[..., Array], layer: nn.Dense, groups: int, part: int, parts: int) -> Change:
+    return partial(change, spans=[each[part] for each in spans_of(layer.out_channels, parts, groups)])
+
+
+def _is_within(features: Array, part: int, parts: int) -> bool:
+    """Return whether a mask has only features of one partition."""
+    low, high = spans_of(len(features), parts)[0][part] if len(features) >= parts else (0, 0)
+    return not (features[:low].any() or features[high:].any())
+
+
+def _poison_spans(output: Array, spans: Sequence[Span]) -> Array:
+    changed = output.copy()
+    for low, high in spans:
+        changed[..., low:high] = np.nan
+    return changed
+
+
+def _is_poisoned(usual: Array, now: Array) -> Array:
+    found: Array = np.isfinite(usual) & ~np.isfinite(now)
+    return found
 
 
 def _find_updated(program: Program, layers: Layers) -> list[Parameter]:
@@ -118,11 +201,11 @@ def _perturb(values: Array) -> Array:
 
 
 @contextmanager
-def _perturbed(parameters: Sequence[Parameter]) -> Iterator[None]:
+def _perturbed(parameters: Sequence[Parameter], change: Change = _perturb) -> Iterator[None]:
     saved = [(item, item.asnumpy().copy()) for item in parameters]
     try:
         for item, values in saved:
-            item.set_data(Tensor(_perturb(values)))
+            item.set_data(Tensor(np.asarray(change(values), values.dtype)))
         yield
     finally:
         for item, values in saved:
@@ -146,13 +229,11 @@ def _try_column_parallel(
         return None
     seconds = set[str]()
     for part in range(parts):
-        spans = {path: [each[part] for each in spans_of(size, parts, groups)] for path, size in sizes.items()}
-        changed = trial.changed({path: partial(_perturb_spans, spans=each) for path, each in spans.items()})
+        changed = trial.changed(
+            {path: _change_part(_perturb_spans, layers[path], groups, part, parts) for path in firsts}
+        )
         for path, which in changed.items():
-            if not isinstance(layers.get(path), nn.Dense) or path in firsts:
-                return None
-            low, high = spans_of(len(which), parts)[0][part] if len(which) >= parts else (0, 0)
-            if which[:low].any() or which[high:].any():
+            if not isinstance(layers.get(path), nn.Dense) or path in firsts or not _is_within(which, part, parts):
                 return None
         seconds.update(changed)
     return SlicePlan(dict.fromkeys(firsts, groups), seconds) if seconds else None

@@ -1,8 +1,8 @@
 """Data dependency tracing for `ctx.slice`: runs a network with perturbed layer outputs and observes what changes."""
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,6 +16,8 @@ from workers.numerics.state import Array
 
 Layers = Mapping[str, nn.Cell]
 Change = Callable[[Array], Array]
+Comparison = Callable[[Array, Array], Array]
+"""Returns a mask of the elements that have changed, given the usual values and the present ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,22 +31,37 @@ class LayerTrace:
 
 
 class DependencyTracer:
-    """Compares perturbed runs of a network with a baseline run on one batch."""
+    """Compares perturbed runs of a network with a baseline run on one batch.
 
-    def __init__(self, network: nn.Cell, layers: Layers, batch: Sequence[Array]) -> None:
+    With `is_training`, the user's own cells take their training branches. Each run is enclosed by `isolating`.
+    """
+
+    def __init__(
+        self,
+        network: nn.Cell,
+        layers: Layers,
+        batch: Sequence[Array],
+        *,
+        is_training: bool = False,
+        isolating: Callable[[], AbstractContextManager[None]] = nullcontext,
+    ) -> None:
         self._network, self._layers = network, layers
+        self._is_training = is_training
+        self._isolating = isolating
         self._batch = [make_tensor(array) for array in batch]
         self.usual = self._run(lambda path, call, output: output)
 
-    def changed(self, changes: Mapping[str, Change]) -> dict[str, Array]:
+    def changed(self, changes: Mapping[str, Change], differ: Comparison = np.not_equal) -> dict[str, Array]:
         """Return a mask of the changed input features of each affected layer. The key "" is the network output.
 
         `changes` perturbs the outputs of some layers. All other layers replay their baseline outputs.
         """
         usual = self.usual
         now = self._run(lambda path, call, _: changes.get(path, _same)(usual.outputs[path][call]))
-        found = {path: _differ(usual.inputs[path], inputs) for path, inputs in now.inputs.items()}
-        found[""] = np.array([not np.array_equal(*pair) for pair in zip(usual.given, now.given, strict=True)])
+        found = {path: _find_features(map(differ, usual.inputs[path], inputs)) for path, inputs in now.inputs.items()}
+        found[""] = np.array(
+            [a.shape != b.shape or differ(a, b).any() for a, b in zip(usual.given, now.given, strict=True)]
+        )
         return {path: which for path, which in found.items() if which.any()}
 
     def _run(self, give: Callable[[str, int, Array], Array]) -> LayerTrace:
@@ -60,7 +77,7 @@ class DependencyTracer:
 
         hooks = [watch(path, layer) for path, layer in self._layers.items()]
         try:
-            with _eager_mode(self._network):
+            with self._isolating(), _eager_mode(self._network, is_training=self._is_training):
                 seen.given.extend(_arrays(self._network(*self._batch)))
         finally:
             for hook in hooks:
@@ -72,19 +89,22 @@ def _same(output: Array) -> Array:
     return output
 
 
-def _differ(usual: Sequence[Array], now: Sequence[Array]) -> Array:
-    """Return a mask of the last-axis features that differ anywhere."""
-    each = [(one != other).reshape(-1, one.shape[-1]).any(0) for one, other in zip(usual, now, strict=True)]
+def _find_features(masks: Iterable[Array]) -> Array:
+    """Return a mask of the last-axis features that are set anywhere."""
+    each = [mask.reshape(-1, mask.shape[-1]).any(0) for mask in masks]
     found: Array = np.logical_or.reduce(each)
     return found
 
 
 @contextmanager
-def _eager_mode(network: nn.Cell) -> Iterator[None]:
-    """Run cells in PyNative and evaluation mode within the context."""
+def _eager_mode(network: nn.Cell, *, is_training: bool) -> Iterator[None]:
+    """Run cells in PyNative mode within the context. MindSpore's own, such as dropout, are in evaluation mode."""
     was_graph_mode, modes = is_graph_mode(), capture_modes(network)
     set_graph_mode(False)
     modes.evaluate()
+    for path, cell in network.cells_and_names() if is_training else ():
+        if path not in modes.eval_paths and not type(cell).construct.__module__.startswith("mindspore."):
+            cell.add_flags(training=True)
     try:
         yield
     finally:
