@@ -51,7 +51,10 @@ def find_errors(found, cases):
 @pytest.mark.parametrize(
     "cases",
     [
-        [*(f"eager:{number}" for number in range(10)), "eager:2:all", "blocks:1", "blocks:3:all"],
+        pytest.param(
+            [*(f"eager:{number}" for number in range(5)), "eager:2:all", "blocks:1"], marks=pytest.mark.sample(1)
+        ),
+        pytest.param([*(f"eager:{number}" for number in range(5, 10)), "blocks:3:all"], marks=pytest.mark.sample(1)),
         longer([f"blocks:{number}" for number in range(30)]),
     ],
 )
@@ -90,7 +93,7 @@ def draw_layout(choice):
 @pytest.mark.parametrize(
     ("execution", "number"),
     [
-        *(("eager", number) for number in (1, 2, 4, 7, 9)),
+        *(pytest.param("eager", number, marks=pytest.mark.sample(1)) for number in (1, 2, 4, 7, 9)),
         ("blocks", 8),
         *(longer("eager" if number % 4 else "blocks", number) for number in range(10, 40)),
     ],

@@ -70,6 +70,7 @@ def assert_matches_one_rank(check, params, layout):
     ],
     ids=str,
 )
+@pytest.mark.sample(3)
 def test_updates_match_plain_mindspore_and_one_rank(check, optimizer, network, layout):
     assert_matches_one_rank(check, {"optimizer": optimizer, "network": network}, layout)
 
@@ -107,6 +108,7 @@ def test_sliced_state_keeps_its_checkpoint_names(check, optimizer, prefix):
 
 
 @pytest.mark.parametrize(("optimizer", "was_correct"), [("by_depth", True), full("Clip", True), ("Trust", False)])
+@pytest.mark.sample(1)
 def test_state_of_the_previous_release_is_restored(check, optimizer, was_correct):
     loss, released = check("resume_released", optimizer)
     assert (loss == pytest.approx(released, rel=1e-6)) == was_correct
@@ -160,6 +162,7 @@ def test_planner_lists_only_supported_layouts(check, params, layouts):
     ],
     ids=str,
 )
+@pytest.mark.sample(1)
 def test_training_with_frozen_layers_or_groups(check, optimizer, network, trains, ranks, layout, tmp_path):
     params = {"optimizer": optimizer, "network": network, "trains": trains}
     alone = train(FOLDER, 1, tmp_path / "alone", params=params)
@@ -171,6 +174,7 @@ def test_training_with_frozen_layers_or_groups(check, optimizer, network, trains
 
 
 @pytest.mark.parametrize("optimizer", ["AdamW", "decay", "layerwise", "closure", "LearningRateSchedule of your own"])
+@pytest.mark.sample(2)
 def test_eager_stock_optimizer_is_sharded_without_compilation(check, optimizer):
     assert not check("compare_stages", optimizer, 3)
 
@@ -198,6 +202,7 @@ def test_eager_stock_optimizers_match_compiled_ones(check):
         full("Composite", 3, None),
     ],
 )
+@pytest.mark.sample(2)
 def test_eager_user_optimizer_matches_compiled_mindspore(check, optimizer, stages, reference):
     assert check("compare_stages", optimizer, stages, reference) == (stages > 1)
 
@@ -227,6 +232,7 @@ def test_eager_layout_change_shares_the_state_that_stays(check, optimizer):
 
 
 @pytest.mark.parametrize(("optimizer", "tensors"), [("AdamW", 2), ("SGD", 2), ("Anchored", 3)])
+@pytest.mark.sample(1)
 def test_eager_optimizer_allocates_no_remote_state(check, optimizer, tensors):
     megabytes, state_per_byte = check("measure_memory", optimizer)
     assert megabytes < 150

@@ -86,7 +86,7 @@ def draw_cases(seed):
 @pytest.mark.parametrize(
     "seeds",
     [
-        pytest.param(range(1010, 1020), id="sample"),
+        *(pytest.param(range(n, n + 5), id=f"sample-{n}", marks=pytest.mark.sample(1)) for n in (1010, 1015)),
         *(pytest.param(range(n, n + BATCH), id=f"from-{n}", marks=pytest.mark.endurance) for n in range(0, 300, BATCH)),
     ],
 )
