@@ -18,6 +18,9 @@ and `mindspore.dataset`.
   epoch.
 - **Refused**: Muster reports an [error](errors.md) before training.
 - **Fails in MindSpore**: the API also fails without Muster.
+
+Optimizers are tested with dense gradients. With [sparse embeddings](../guides/programs.md#using-sparse-embeddings),
+`LazyAdam`, `Adam` with `use_lazy`, `FTRL` and `ProximalAdagrad` update only the rows that have a nonzero gradient.
 """
 TITLES = {
     "layers": "Layers",

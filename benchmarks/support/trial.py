@@ -19,6 +19,8 @@ from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.headers import ShardRecord
 from workers.common.wire.protocol import Layout, Precision
+from workers.compute.cells.modes import settle_modes
+from workers.compute.cells.parameters import get_root_cells
 from workers.compute.engine.step import Step
 from workers.compute.graph.construction import create_graph_executor
 from workers.compute.graph.partition import WHOLE
@@ -68,6 +70,7 @@ def attempt(make: Make, plain: Make, compared: Callable[[str], bool]) -> TrialRe
     Raises ProgramError if Muster rejects the program.
     """
     program = _build(make)
+    settle_modes(get_root_cells(program))
     unsharded, tp_group = UnshardedNetwork(program), TensorParallelGroup()
     executor = create_graph_executor(program, unsharded, Mesh(Layout()), [WHOLE], Precision(), tp_group)
     model = executor.model

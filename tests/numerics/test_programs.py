@@ -28,9 +28,7 @@ TRAINED = {
     "half": "parameters in float16",
     "two optimizers": "each with a loss_scale and a global_step of its own",
     "full": "a network that takes no smaller batch",
-    "enclosed": "a network that was evaluated before it was put into a cell with its loss",
     "always": "a dropout that draws in evaluations too",
-    "confident": "a weight that counts what the network chose",
 }
 REFUSED = {
     "hidden": pattern("refused_hidden", names="moving_norm"),
@@ -56,6 +54,9 @@ NOTED = {
     "centres": pattern("heard_note_loss", names="loss.centres"),
     "watched": pattern("heard_note_kept"),
     "frozen": pattern("heard_note_modes", cells=1),
+    "evaluated": pattern("note_training_mode", cells="SequentialCell"),
+    "enclosed": pattern("note_training_mode", cells="net"),
+    "confident": pattern("note_loss_weight"),
     "eager": pattern("note_pynative"),
     "sum": pattern("heard_note_sum"),
     "sum by name": pattern("heard_note_sum"),
@@ -83,10 +84,31 @@ COPIED = {
 """Cases that also run in the copied transfer mode, as on accelerators."""
 
 
+QUIET = {*TRAINED, "plain", "clipped", "open lengths"} - {"two optimizers"}
+LAYERS = {"0.weight", "0.bias", "1.weight", "1.bias"}
+MOVED = {
+    "last": {"1.weight", "1.bias"},
+    "centres": LAYERS | {"loss.centres"},
+    "kept": LAYERS | {"extra/moving_norm"},
+    "frozen": {"0.weight", "0.bias", "1.gamma", "1.beta", "3.weight", "3.bias"},
+}
+"""The parameters that training changes, apart from the optimizer's."""
+
+
+def list_selected(request: pytest.FixtureRequest, fixture: str) -> list[str]:
+    """Return the cases of this session's tests that use a fixture of this module."""
+    items = (item for item in request.session.items if item.path == request.path and fixture in item.fixturenames)
+    return [value for item in items for value in item.callspec.params.values()]
+
+
 @pytest.fixture(scope="module")
-def found(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
-    cases = [*TRAINED, *REFUSED, *NOTED, *ALIKE, *ALIKE.values(), *COPIED, "logits"]
-    return trained(tmp_path_factory.mktemp("programs"), cases)
+def found(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    return trained(tmp_path_factory.mktemp("programs"), list_selected(request, "found"))
+
+
+@pytest.fixture(scope="module")
+def copied(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    return trained(tmp_path_factory.mktemp("copied"), list_selected(request, "copied"), MUSTER_ROAD="copied")
 
 
 def trained(folder: Path, cases: Iterable[str], **environment: str) -> dict[str, Any]:
@@ -97,47 +119,35 @@ def trained(folder: Path, cases: Iterable[str], **environment: str) -> dict[str,
     return read
 
 
-def test_copied_transfer_mode_gives_the_same_weights(found: dict[str, Any], tmp_path: Path) -> None:
-    copied = trained(tmp_path, COPIED, MUSTER_ROAD="copied")
-    assert {case: copied[case]["digests"] for case in COPIED} == {case: found[case]["digests"] for case in COPIED}
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("case", COPIED)
+def test_copied_transfer_mode_gives_the_same_weights(case: str, found: dict[str, Any], copied: dict[str, Any]) -> None:
+    assert copied[case]["digests"] == found[case]["digests"]
 
 
-@pytest.mark.parametrize("case", [*TRAINED, *NOTED, *ALIKE, *COPIED, "logits"])
-def test_any_number_of_ranks_gives_the_same_weights(case: str, found: dict[str, Any]) -> None:
-    assert len(set(found[case]["digests"])) == 1, found[case]
-    assert found[case]["losses"][0] != found[case]["losses"][2], "the same samples after a step: it learns"
+@pytest.mark.sample(10)
+@pytest.mark.parametrize("case", dict.fromkeys([*TRAINED, *NOTED, *ALIKE, *COPIED, "plain", "clipped", "logits"]))
+def test_programs_train_alike_on_any_number_of_ranks_with_their_warnings(case: str, found: dict[str, Any]) -> None:
+    result = found[case]
+    assert len(set(result["digests"])) == 1, result
+    assert result["losses"][0] != result["losses"][2], "the same samples after a step: it learns"
+    if case in NOTED:
+        assert any(re.search(NOTED[case], note) for note in result["notes"]), result
+    if case in QUIET:
+        assert result["notes"] == []
+    if case in MOVED:
+        assert {name for name in result["moved"] if not name.startswith("optimizer/")} == MOVED[case]
+    if case == "open lengths":
+        assert result["graphs"] == 1, "one graph serves all lengths"
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("case", REFUSED)
 def test_invalid_programs_are_refused_with_a_remedy(case: str, found: dict[str, Any]) -> None:
     assert re.search(REFUSED[case], found[case]["refused"]), found[case]
 
 
-@pytest.mark.parametrize("case", NOTED)
-def test_surprising_behavior_causes_a_warning(case: str, found: dict[str, Any]) -> None:
-    assert any(re.search(NOTED[case], note) for note in found[case]["notes"]), found[case]
-
-
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("case", "other"), ALIKE.items())
 def test_equivalent_programs_give_the_same_weights(case: str, other: str, found: dict[str, Any]) -> None:
     assert found[case]["digests"] == found[other]["digests"]
-
-
-def test_ordinary_programs_cause_no_warning(found: dict[str, Any]) -> None:
-    quiet = {*TRAINED, "plain", "clipped", "evaluated", "open lengths"} - {"two optimizers"}
-    assert {case: found[case]["notes"] for case in quiet} == {case: [] for case in quiet}
-
-
-def test_only_trainable_parameters_change(found: dict[str, Any]) -> None:
-    def moved(case: str) -> set[str]:
-        return {name for name in found[case]["moved"] if not name.startswith("optimizer/")}
-
-    layers = {"0.weight", "0.bias", "1.weight", "1.bias"}
-    assert moved("last") == {"1.weight", "1.bias"}, "the optimizer was given no others"
-    assert moved("centres") == layers | {"loss.centres"}
-    assert moved("kept") == layers | {"extra/moving_norm"}
-    assert not {"1.moving_mean", "1.moving_variance"} & moved("frozen")
-
-
-def test_one_graph_serves_all_dynamic_lengths(found: dict[str, Any]) -> None:
-    assert found["open lengths"]["graphs"] == 1

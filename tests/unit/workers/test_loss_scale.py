@@ -3,7 +3,15 @@
 import pytest
 
 from workers.numerics.clipping import compute_clip_factor, overflows
-from workers.numerics.loss_scale import GROWTH_INTERVAL, INITIAL_SCALE, MIN_SCALE, resolve_loss_scale, update_loss_scale
+from workers.numerics.loss_scale import (
+    GROWTH_INTERVAL,
+    INITIAL_SCALE,
+    MIN_SCALE,
+    find_divisor,
+    find_min_scale,
+    resolve_loss_scale,
+    update_loss_scale,
+)
 
 
 def test_scale_halves_on_overflow_and_doubles_after_stable_steps() -> None:
@@ -26,3 +34,16 @@ def test_one_gradient_that_is_not_finite_is_an_overflow() -> None:
     assert overflows({"a": 1.0, "b": float("nan")})
     assert compute_clip_factor({"a": 9.0, "b": 16.0}, None, 1.0) == 1
     assert compute_clip_factor({"a": 9.0, "b": 16.0}, 1.0, 1.0) == pytest.approx(0.2)
+
+
+@pytest.mark.parametrize(("weight", "divisor"), [(0, 1), (0.3, 1), (1, 1), (3, 4), (256, 256), (257, 512)])
+def test_the_divisor_is_the_weight_rounded_up_to_a_power_of_two(weight, divisor):
+    assert find_divisor(weight) == divisor
+
+
+def test_a_dynamic_scale_falls_until_it_is_one_on_the_mean():
+    scale = INITIAL_SCALE
+    for _ in range(40):
+        scale, _ = update_loss_scale(scale, 0, overflows=True, minimum=find_min_scale(4096))
+    assert scale * 4096 == MIN_SCALE
+    assert update_loss_scale(scale, 0, overflows=True, minimum=find_min_scale(8)) == (scale, 0), "it never rises"

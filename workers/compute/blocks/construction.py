@@ -11,11 +11,20 @@ from workers.common.wire.protocol import Work
 from workers.compute.blocks.boundaries import find_boundaries
 from workers.compute.blocks.dependencies import DependencyFinder
 from workers.compute.blocks.executor import BlockExecutor, Stage
-from workers.compute.blocks.forward import BlockNetwork
+from workers.compute.blocks.forward import MAX_WATCHED_SIZE, BlockNetwork
 from workers.compute.blocks.memory import ParameterStore, generate_values
 from workers.compute.blocks.structure import Structure
-from workers.compute.blocks.tracing import Example, Traced, generate_weights, run_trace, trace_network
+from workers.compute.blocks.tracing import (
+    Example,
+    LossPass,
+    Traced,
+    generate_weights,
+    run_trace,
+    substituting_weights,
+    trace_network,
+)
 from workers.compute.blocks.widening import list_compactable
+from workers.compute.cells.loss_form import Returned, perturb
 from workers.compute.cells.parameters import buffers, set_trained
 from workers.compute.device.runtime import is_cpu_target
 from workers.compute.engine.executor import MicroBatch
@@ -78,13 +87,32 @@ class BlockProgram:
         self.traced = trace_network(self.blocks, batch, generate_weights(self.blocks, self._initial.fill))
         self._add_dependencies(batch, self.traced.examples)
 
-    def warm_up(self, arrays: Sequence[Array], *, is_training: bool, perturbs: bool = False) -> list[float]:
-        """Compile for a batch, and return its loss and weight or its sums. With `perturbs`, use other weights."""
-        batch = MicroBatch((self.blocks.seed, 0 if is_training else -1, 0), len(arrays[0]), arrays)
+    def measure_loss(self, arrays: Sequence[Array], nudge: float, *, is_training: bool) -> Returned:
+        """Return what the loss returns for a batch, with perturbed weights unless `nudge` is 0."""
         weights = dict(self.traced.weights)
-        for number, name in enumerate(sorted(self.optimizers.trained) if perturbs else (), 1):
-            weights[name] = generate_values(weights[name].shape, weights[name].dtype, -number)
-        tracing = run_trace(self.blocks, batch, weights)
+        trained = sorted(self.optimizers.trained, key=lambda name: (weights[name].size, name))
+        for number, name in enumerate(trained if nudge else (), 1):
+            if number == 1 or weights[name].size <= MAX_WATCHED_SIZE:
+                weights[name] = perturb(weights[name], nudge)
+            else:  # a perturbed copy would take memory
+                weights[name] = generate_values(weights[name].shape, weights[name].dtype, -number)
+        forward = LossPass(self.blocks, MicroBatch((self.blocks.seed, -1, 0), len(arrays[0]), arrays))
+        with substituting_weights(self.blocks, weights), self.blocks.network.isolating_samples(is_training=is_training):
+            try:
+                forward.run()
+            finally:
+                self.blocks.store.reattach(())
+        return forward.returned
+
+    def find_non_finite_buffers(self, arrays: Sequence[Array]) -> set[str]:
+        """Return the buffers that a training pass makes non-finite."""
+        batch = MicroBatch((self.blocks.seed, 0, 0), len(arrays[0]), arrays)
+        return run_trace(self.blocks, batch, self.traced.weights).non_finite_buffers if self.blocks.buffers else set()
+
+    def warm_up(self, arrays: Sequence[Array], *, is_training: bool) -> list[float]:
+        """Compile for a batch, and return its loss and weight or its sums."""
+        batch = MicroBatch((self.blocks.seed, 0 if is_training else -1, 0), len(arrays[0]), arrays)
+        tracing = run_trace(self.blocks, batch, self.traced.weights)
         self._add_dependencies(batch, tracing.examples)
         if not is_training:
             self.traced = replace(self.traced, evaluation_examples=tuple(tracing.examples))

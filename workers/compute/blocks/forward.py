@@ -39,7 +39,7 @@ from workers.compute.blocks.trees import Tree, flatten, unflatten
 from workers.compute.blocks.widening import WideningBuffers, call_widened
 from workers.compute.cells.chain import is_chain
 from workers.compute.cells.compact import is_compact
-from workers.compute.cells.graphs import describe_loss, weigh_loss
+from workers.compute.cells.loss_reader import weigh_loss
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.cells.precision import COMPUTE_DTYPES
 from workers.compute.device.arrays import view_tensor
@@ -319,7 +319,11 @@ class ForwardPass:
             block = self.blocks.structure.blocks[id(function)]
             self.tape.records[-1].uses.update(self.blocks.structure.list_uses(block))
             outputs = self._call(block, (outputs, *labels), {})
-        return weigh_loss(outputs, self.batch.samples, describe_loss(program)) if self._sums is None else outputs
+        return self._weigh_loss(outputs) if self._sums is None else outputs
+
+    def _weigh_loss(self, value: Any) -> tuple[Tensor, ...]:
+        reader = self.blocks.network.loss_readers[self.is_training]
+        return weigh_loss(value, self.batch.samples, reader.who, reader.is_weight)
 
     def watch(self, parameters: Sequence[Parameter]) -> None:
         """Have `check_side_effects` verify that these parameters keep their values, unless they are buffers."""

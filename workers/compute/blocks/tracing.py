@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, S
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from math import isfinite
+from typing import Any
 
 import numpy as np
 import xxhash
@@ -34,6 +35,7 @@ from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.trees import Tree
 from workers.compute.cells.compact import get_storage, is_compact
+from workers.compute.cells.loss_form import Returned, describe_returned
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import Value, borrow, digest_arrays, is_floating, make_tensor, to_device, to_host
 from workers.compute.device.runtime import read_clock
@@ -66,7 +68,6 @@ class Traced:
     weights: Mapping[str, Array]
     digest: str
     """A digest of all outputs and gradients, which ranks compare."""
-    loss_weight: float
     logs: str
     """The names of the containers that grow in every pass, if any."""
     evaluation_examples: tuple[Example, ...] = ()
@@ -99,6 +100,7 @@ class TracingPass(ForwardPass):
         """The tensors and arrays that every pass modifies in place."""
         self.written = set[Hashable]()
         """The targets of the changes that blocks have made."""
+        self.non_finite_buffers = set[str]()
         self.costs, self._meter = list[CallCost](), CallMeter()
         self._measured, self._resumed = dict[Hashable, Measured](), read_clock()
 
@@ -198,6 +200,32 @@ class TracingPass(ForwardPass):
         return seconds
 
 
+class LossPass(ForwardPass):
+    """Runs the first call of each kind as Python and without gradients, to see what the loss returns."""
+
+    returned: Returned
+
+    def __init__(self, blocks: BlockNetwork, batch: MicroBatch) -> None:
+        super().__init__(replace(blocks, compiles=False), batch, TensorParallelGroup(), Tape(blocks.store.parameters))
+        self._sums = None
+        self._outputs = dict[Hashable, Outputs]()
+
+    def call_block(self, index: int, block: Block, tensors: Sequence[Tensor], tree: Tree) -> Outputs:
+        """See ForwardPass.call_block."""
+        inputs = self.tape.cut(tensors)
+        if not block.cells or block.writes_state:
+            return self.compute(index, block, inputs, tree)
+        key = self.describe_call(block, inputs, tree, block.initial_state.find_changes())
+        if key not in self._outputs:
+            self._outputs[key] = self.compute(index, block, inputs, tree)
+        outputs, output_tree = self._outputs[key]
+        return [Variable(item.array, False) for item in outputs], output_tree
+
+    def _weigh_loss(self, value: Any) -> tuple[Tensor, ...]:
+        self.returned = describe_returned(value)
+        return ()
+
+
 def _name(block: Block, change: Change) -> str:
     return block.path + change.name if change.name.startswith(".") else change.name
 
@@ -234,8 +262,7 @@ def trace_network(blocks: BlockNetwork, batch: MicroBatch, weights: Mapping[str,
         raise ProgramError(Reason.of("refused_gradients"))
     _check_recomputation(blocks, tracing)
     _check_compact_reads(blocks, tracing, weights)
-    weight = float(tracing.results[1].array.item())
-    return Traced(_summarize(blocks, tracing), batch, tuple(tracing.examples), weights, digest, weight, logs)
+    return Traced(_summarize(blocks, tracing), batch, tuple(tracing.examples), weights, digest, logs)
 
 
 def _check_recomputation(blocks: BlockNetwork, tracing: TracingPass) -> None:
@@ -362,6 +389,7 @@ def run_trace(blocks: BlockNetwork, batch: MicroBatch, weights: Mapping[str, Arr
         changed = [
             name for name in blocks.buffers if not np.array_equal(to_host(blocks.store.arrays[name]), weights[name])
         ]
+        tracing.non_finite_buffers = {x for x in changed if not np.isfinite(to_host(blocks.store.arrays[x])).all()}
     if changed and not tracing.is_training:
         raise ProgramError(Reason.of("refused_evaluation_changes", names=", ".join(sorted(changed))))
     for record in tracing.tape.records:

@@ -39,7 +39,8 @@ def _run_uncompiled(step: Step, batch: MicroBatch) -> None:
     set_graph_mode(False)
     try:
         with step.model.restoring_buffers():
-            read_tensor(make_loss_function(step.model.program)(*map(make_tensor, batch.arrays))[0])
+            compute_loss = make_loss_function(step.model.program, step.model.network.loss_readers[True])
+            read_tensor(compute_loss(*map(make_tensor, batch.arrays))[0])
     finally:
         set_graph_mode(True)
 

@@ -1,40 +1,129 @@
-"""Startup check that the loss is a batch mean or a (sum, weight) pair.
+"""Startup checks of the loss in graph mode: the form of its return value, its reduction and its batch shapes.
 
-In graph mode, it runs micro-batches with perturbed weights or different batch sizes, then restores the state. A pair of
-two losses is refused. A summed loss, or batch shapes that cause recompilation, give a warning.
+They run micro-batches with perturbed weights or other batch sizes, and then restore the state.
 """
 
+import logging
+from collections.abc import Callable
+from typing import Any
+
 import numpy as np
-from mindspore import nn
+from mindspore import Tensor, nn
 
-from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.compute.cells.graphs import make_loss_call
+from workers.compute.cells.loss_form import LossForm, Returned, describe_returned, perturb, settle_form
+from workers.compute.device.arrays import Value, make_tensor, to_host
+from workers.compute.device.runtime import set_graph_mode
+from workers.compute.engine.executor import MicroBatch
 from workers.compute.engine.step import Step
+from workers.compute.graph.executor import GraphExecutor
+from workers.compute.graph.partition import make_dummy_tensor
+from workers.compute.optimizers.eager.update import without_jit
 from workers.numerics.sampling import Ids
-from workers.numerics.state import State
+from workers.numerics.state import Array, State
+from workers.program import Program
 
+log = logging.getLogger(__name__)
 MAX_SHARDS_CHECKED = 4
-NUDGE = np.float32(2**-6)
 SUM = Reason.of("heard_note_sum")
 
 
+def settle_loss_forms(step: Step, state: State) -> list[LossForm]:
+    """Decide how the loss is read in training and in an evaluation, once their graphs are compiled."""
+    readers = step.model.network.loss_readers
+    before = state.copy() if any(reader.has_scalars for reader in readers.values()) else {}
+    return [
+        settle_form(reader, LossMeter(step, state, before, is_training=is_training).measure, step.sampling)
+        for is_training, reader in readers.items()
+    ]
+
+
+class LossCall(nn.Cell):  # type: ignore[misc]
+    """A graph that returns whatever the user's loss does."""
+
+    def __init__(self, program: Program) -> None:
+        super().__init__()
+        self.call = make_loss_call(program)
+
+    def construct(self, *batch: Tensor) -> Any:
+        """Return the loss's values."""
+        return self.call(*batch)
+
+
+class LossMeter:
+    """Runs this rank's last stage and the loss. `before` is the state to return to."""
+
+    def __init__(self, step: Step, state: State, before: dict[str, Array], *, is_training: bool) -> None:
+        assert isinstance(step.executor, GraphExecutor)
+        self._step = step
+        self._state = state
+        self._before = before
+        self._is_training = is_training
+        self._graphs = step.executor.stages[-1]
+        self._compiled: LossCall | None = None
+
+    def measure(self, ids: Ids, repeats: int, nudge: float) -> Returned:
+        """See loss_form.Measure. Python saves two compilations, but some code runs only when it is compiled."""
+        if self._compiled is None:
+            set_graph_mode(False)
+            try:
+                with without_jit():
+                    return self._run(make_loss_call(self._graphs.program), ids, repeats, nudge)
+            except Exception:  # the graph raises the program's own errors again
+                log.info("the loss does not run in PyNative mode", exc_info=True)
+                self._compiled = LossCall(self._graphs.program)
+            finally:
+                set_graph_mode(True)
+        return self._run(self._compiled, ids, repeats, nudge)
+
+    def _run(self, call: Callable[..., Any], ids: Ids, repeats: int, nudge: float) -> Returned:
+        step = self._step
+        model = step.model
+        arrays = [*step.feed.fetch(np.tile(ids, repeats), 0).arrays]
+        if not self._graphs.stage.is_first:
+            dummy = make_dummy_tensor(self._graphs.stage.takes, len(step.sampling.ids(0, 0)))
+            arrays[0] = np.concatenate([dummy[: len(ids)]] * repeats)
+        for item in model.weights if nudge else ():
+            self._state.arrays[item.name][...] = perturb(self._before[item.name], nudge)
+        model.transfer.flush()
+        try:
+            with model.network.isolating_samples(is_training=self._is_training), step.tp_group.alone():
+                return describe_returned(call(*map(make_tensor, arrays)))
+        finally:
+            model.transfer.bind()  # an assignment in Python moves a parameter
+            self._state.write(self._before)
+            step.drop_metrics()
+
+
 def check_loss(step: Step, state: State) -> tuple[str, ...]:
-    """Return warnings about the loss. Raise ProgramError if a supposed (sum, weight) is really two losses."""
+    """Return warnings about a summed loss, and about batch shapes that cause recompilation."""
     before = state.copy()
     ids = step.sampling.ids(0, 0)
     try:
-        _, weight = _loss(step, ids)
         notes = (_note_of_lengths(step),) if step.model.program.collate is not None else ()
-        if weight == len(ids):  # the program returns a single loss
-            return (*notes, SUM if _is_sum(step) else "")
-        for item in step.model.weights:
-            if state.arrays[item.name].dtype.kind == "f":
-                state.arrays[item.name][...] += NUDGE
-        refuse_two_losses(weight, _loss(step, ids)[1])
-        return notes
+        is_single_loss = _loss(step, ids)[1] == len(ids)
+        return (*notes, SUM if is_single_loss and _is_sum(step) else "")
     finally:
         state.write(before)
         step.drop_metrics()
+
+
+def find_non_finite_buffers(step: Step, ids: Ids) -> set[str]:
+    """Return the buffers that a training pass on these samples makes non-finite."""
+    found = set[str]()
+
+    def note_buffer(name: str, value: Value) -> None:
+        if name in step.model.buffers and not np.isfinite(to_host(value)).all():
+            found.add(name)
+
+    if step.model.buffers:
+        batch = MicroBatch((step.sampling.seed, 0, 0), len(ids), step.feed.fetch(ids, 0).arrays, note_buffer)
+        for run in range(len(step.model.mesh.virtual_stages)):
+            step.executor.forward(batch, run, None)
+            step.executor.backward(batch, run, None)
+        step.drop_metrics()
+    return found
 
 
 def _loss(step: Step, ids: Ids) -> tuple[float, float]:
@@ -60,15 +149,6 @@ def _note_of_lengths(step: Step) -> str:
     count = len(batches[0]) - (step.model.program.loss is not None)
     inputs = ", ".join(f"Tensor(shape={[None] * array.ndim}, dtype=ms.{array.dtype})" for array in batches[0][:count])
     return Reason.of("heard_note_lengths", inputs=inputs)
-
-
-def refuse_two_losses(weight: float, then: float) -> None:
-    """Raise ProgramError if the loss weight depends on the parameters, which suggests a second loss.
-
-    An integer weight is taken to be a count and may change.
-    """
-    if then != weight and not (weight.is_integer() and then.is_integer()):
-        raise ProgramError(Reason.of("refused_two_losses", weight=f"{weight:.4g}"))
 
 
 def _is_sum(step: Step) -> bool:

@@ -19,6 +19,7 @@ from workers.compute.engine.model import Model
 from workers.compute.engine.side_effects import refuse_undeclared
 from workers.compute.engine.step import Clock, Step
 from workers.compute.graph.executor import GraphExecutor
+from workers.compute.optimizers.eager.update import list_hyperparameters
 from workers.data.digests import columns_digest, data_digest
 from workers.data.feed import Feed
 from workers.numerics.flat_buffer import average
@@ -29,8 +30,11 @@ RULES = "5"
 """The numerics version. Increment it when a release changes a program's results."""
 
 
-def probe(step: Step, state: State, page: ActivityPage) -> dict[str, str]:
-    """Run and roll back the first micro-batch. Return digests of initial weights, sample ids, gradient and result."""
+def probe(step: Step, state: State, page: ActivityPage) -> tuple[dict[str, str], list[str]]:
+    """Run and roll back the first micro-batch.
+
+    Return digests of the initial weights, sample ids, gradient and result, and notes about the update.
+    """
     model, executor = step.model, step.executor
     assert isinstance(executor, GraphExecutor)
     before = state.copy()
@@ -61,6 +65,7 @@ def probe(step: Step, state: State, page: ActivityPage) -> dict[str, str]:
         raise ProgramError(Reason.of("refused_detached", names=", ".join(detached)))
     executor.refuse_hidden()
     result = sha256_of(state.arrays)
+    notes = _describe_changed_rates(model, before)
     state.write(before)
     model.reduced[:] = given
     step.apply()
@@ -71,15 +76,27 @@ def probe(step: Step, state: State, page: ActivityPage) -> dict[str, str]:
     step.clock = Clock()
     executor.is_probed = True
     ids = hashlib.sha256(step.sampling.ids(0, 0).tobytes()).hexdigest()
-    return {"initial_weights": initial, "sample_ids": ids, "gradient": gradient, "result": result}
+    return {"initial_weights": initial, "sample_ids": ids, "gradient": gradient, "result": result}, notes
 
 
-def mark_corrections(digests: dict[str, str], model: Model) -> dict[str, str]:
+def _describe_changed_rates(model: Model, before: dict[str, Array]) -> list[str]:
+    """Return a note if the update has changed a learning rate, which `*=` on another name does in compiled code."""
+    rates = {id(item) for item in list_hyperparameters(model.optimizer)}
+    keys = (key for key, item in model.parameters.items() if id(item) in rates)
+    changed = [model.parameters[key].name for key in keys if not np.array_equal(before[key], model.transfer.read(key))]
+    return [Reason.of("note_rate_in_place", name=changed[0])] if changed else []
+
+
+def mark_corrections(digests: dict[str, str], model: Model, *, has_lazy_rows: bool) -> dict[str, str]:
     """Make the digests differ from those of releases that computed this program differently.
 
     The probe itself does not show these corrections, and ranks with and without them must not train together.
     """
-    applies = {"scale of the mean": model.scales_mean}
+    applies = {
+        "scale of the mean": model.scales_mean,
+        "ignored scalar": model.network.ignores_scalars,
+        "lazy rows": has_lazy_rows,
+    }
     marks = "".join(f", {name}" for name, is_applied in applies.items() if is_applied)
     return digests | {"gradient": digests["gradient"] + marks}
 
@@ -102,9 +119,10 @@ def _one_shard(step: Step, page: ActivityPage) -> str:
         total.update(repr((node, shards)).encode() + flat.tobytes())
     step.release(list(computed.sums.values()))
     record = computed.records[0]
+    # Until the loss's form is settled, the weight may be a negative logit, which would flip the padding's zeros.
     for section in step.model.layout.sections:
         part = step.model.reduced[section.begin : section.end]
-        average(section.kind, part, record.weight, float(record.samples), part)
+        average(section.kind, part, abs(record.weight), float(record.samples), part)
     return total.hexdigest()
 
 

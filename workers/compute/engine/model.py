@@ -18,6 +18,7 @@ from workers.compute.device.transfer import create_transfer
 from workers.compute.engine.accumulation import find_device_kinds
 from workers.compute.engine.network import Network
 from workers.compute.engine.notes import notes_of
+from workers.compute.optimizers.lazy_rows import LazyRows
 from workers.compute.optimizers.learning_rate import create_rate_reader
 from workers.compute.optimizers.sharding import RankOptimizer
 from workers.compute.rng.dropout import keys
@@ -94,6 +95,8 @@ class Model:
         self.hasher = GradientHasher(self.reduced, totals, {item.name for item in tied})
         self.parameters = dict(self._list_state())
         """The parameters of the training state, by their keys in it."""
+        self._lazy_rows = LazyRows(self.optimizer, network.sparse_tables, self.parameters)
+        self.notes += tuple(self._lazy_rows.notes)
         self.compact = frozenset(name for name, item in self._held.items() if is_compact(item))
         stored = {name: get_storage(item) for name, item in self.parameters.items()}
         self.transfer = create_transfer(stored, [cell.key for cell in network.generators])
@@ -160,7 +163,8 @@ class Model:
     def apply(self, factor: np.float32 = ONE) -> None:
         """Apply the gradients in `reduced`, multiplied by `factor`."""
         if self.update.graph is not None:
-            wait_for(self.transfer.run(self.update.graph, self._gradients(factor)))
+            with self._lazy_rows.keeping_unused(self.gradients, self.transfer):
+                wait_for(self.transfer.run(self.update.graph, self._gradients(factor)))
 
     @contextmanager
     def restoring_buffers(self) -> Iterator[Mapping[str, Value]]:

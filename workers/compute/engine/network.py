@@ -4,10 +4,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from mindspore import Parameter
+from mindspore import Parameter, nn
 
+from workers.compute.cells.loss_reader import LossReader
 from workers.compute.cells.modes import capture_modes
 from workers.compute.cells.parameters import get_root_cells
+from workers.compute.optimizers.lazy_rows import find_sparse_tables
+from workers.compute.rng.dropout import HashDropout
 from workers.compute.rng.substitution import FUNCTIONS, replace_random_operators
 from workers.program import Program
 
@@ -19,9 +22,17 @@ class Network:
         self.program = program
         self.roots = get_root_cells(program)
         self._modes = [capture_modes(root) for root in self.roots]
+        self.loss_readers = {is_training: LossReader(program) for is_training in (True, False)}
+        """How the loss's return value is read in training, and in an evaluation."""
+        self.sparse_tables = find_sparse_tables(self.roots)
         self.generators = replace_random_operators(self.roots)
         self.shared_generators = self.generators[-FUNCTIONS:]
         """The generators shared by all calls of functional operators such as ops.dropout."""
+
+    @property
+    def ignores_scalars(self) -> bool:
+        """Whether the loss returns a further value that has one element in some batches, and is not its weight."""
+        return any(reader.has_scalars and not reader.reads_weight for reader in self.loss_readers.values())
 
     def restrict(self, program: Program) -> None:
         """Keep only the cells of `program`, which are some of the present ones."""
@@ -55,6 +66,18 @@ class Network:
         """Put the cells into evaluation mode within the context."""
         for modes in self._modes:
             modes.evaluate()
+        try:
+            yield
+        finally:
+            self.set_train()
+
+    @contextmanager
+    def isolating_samples(self, *, is_training: bool) -> Iterator[None]:
+        """Turn off dropout and batch statistics within the context, so that a sample's loss depends on it alone."""
+        for root in self.roots:
+            for _, cell in root.cells_and_names():
+                if not is_training or isinstance(cell, HashDropout | nn.Dropout) or hasattr(cell, "moving_mean"):
+                    cell.add_flags(training=False)
         try:
             yield
         finally:

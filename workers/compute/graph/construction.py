@@ -68,8 +68,8 @@ def create_graph_executor(
     update = shard_optimizer(program, unsharded, mesh, held, all_stages)
     model = Model(network, held, update, mesh, precision, tp_group.zeros)
     weights = [*model.weights, *_require_frozen_gradients(model, unsharded)]
-    graphs = [_make_graphs(model, stage, cell, weights) for stage, cell in zip(stages, cells, strict=True)]
-    return GraphExecutor(model, graphs, tp_group)
+    pairs = [*zip(stages, cells, strict=True)]
+    return GraphExecutor(model, lambda: [_make_graphs(model, stage, cell, weights) for stage, cell in pairs], tp_group)
 
 
 def _require_host_sums(precision: Precision) -> None:
@@ -98,13 +98,14 @@ def _make_graphs(model: Model, stage: Stage, cells: nn.Cell, differentiated: Seq
     roots = (cells, *model.network.roots[1:]) if stage.is_last else (cells,)
     names = {item.name for root in roots for item in root.get_parameters()}
     weights = [item for item in differentiated if item.name in names]
+    readers = model.network.loss_readers
     if stage.is_last:
-        forward, evaluation = None, Evaluate(program)
-        gradient = (Gradient if stage.is_first else LastStage)(program, weights, model.scaling)
+        forward, evaluation = None, Evaluate(program, readers[False])
+        gradient = (Gradient if stage.is_first else LastStage)(program, weights, readers[True], model.scaling)
     else:
         forward, evaluation = StageForward(cells).set_train(), StageForward(cells)
         gradient = StageBackward(cells, weights, is_first=stage.is_first)
-    return StageGraphs(stage, forward, gradient.set_train(), evaluation.set_train(False), weights, names)
+    return StageGraphs(stage, program, forward, gradient.set_train(), evaluation.set_train(False), weights, names)
 
 
 def _fetch_each_size(program: Program, feed: Feed, sampling: Sampling) -> Iterator[Sequence[Array]]:

@@ -4,7 +4,7 @@ A graph cannot keep activations between runs, so all pipeline stages but the las
 recompute the forward pass. Before the first generation, dummy tensors replace incoming activations and gradients.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
@@ -26,6 +26,7 @@ from workers.compute.tensor_parallel.sliced_layers import ColumnParallelDense, P
 from workers.compute.tensor_parallel.sums import Sum
 from workers.data.seeding import seed_sample
 from workers.numerics.state import Array
+from workers.program import Program
 
 TENSOR_PARALLEL_CELLS = Sum, ColumnParallelDense, PartitionSum
 """The cell types that tensor parallelism partitions."""
@@ -36,6 +37,8 @@ class StageGraphs:
     """The graphs of one virtual stage, each compiled on first use."""
 
     stage: Stage
+    program: Program
+    """The program with this stage's cells as its network."""
     forward: nn.Cell | None
     """None on the last stage, whose gradient graph is its only forward pass."""
     gradient: nn.Cell
@@ -48,9 +51,19 @@ class StageGraphs:
 class GraphExecutor:
     """See Executor."""
 
-    def __init__(self, model: Model, stages: Sequence[StageGraphs], tp_group: TensorParallelGroup) -> None:
-        self.model, self.stages, self._tp_group = model, stages, tp_group
-        self.load = sum(each.stage.load for each in stages)
+    def __init__(
+        self, model: Model, make_graphs: Callable[[], Sequence[StageGraphs]], tp_group: TensorParallelGroup
+    ) -> None:
+        self.model = model
+        self._make_graphs = make_graphs
+        self._tp_group = tp_group
+        self.reset_graphs()
+        self.load = sum(each.stage.load for each in self.stages)
+
+    def reset_graphs(self) -> None:
+        """Replace the graphs by ones that are not compiled yet."""
+        model = self.model
+        self.stages = self._make_graphs()
         self.is_probed = False
         """After the startup probe, the order in which graphs are compiled depends on the rank."""
         constants = {item.name: key for key, item in model.parameters.items() if key not in model.buffers}

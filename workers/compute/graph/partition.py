@@ -17,6 +17,7 @@ from workers.common.errors import ProgramError, StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Storage
 from workers.compute.cells.chain import CellSequence, chain_of
+from workers.compute.cells.loss_reader import LossReader
 from workers.compute.cells.modes import capture_modes
 from workers.compute.cells.parameters import discarding_buffer_updates
 from workers.compute.device.arrays import make_tensor
@@ -136,7 +137,9 @@ def make_last_stage_runner(
     name, cell = [*chain_of(program, "layout.stages").items()][-1]
     own = {id(item) for item in cell.get_parameters()}
     graph = LastStage(
-        replace(program, network=CellSequence({name: cell})), [item for item in weights if id(item) in own]
+        replace(program, network=CellSequence({name: cell})),
+        [item for item in weights if id(item) in own],
+        LossReader(program),
     )
     graph.set_train()
     given = [make_tensor(array) for array in batch]

@@ -11,6 +11,7 @@ import mindspore as ms
 from mindspore import Parameter, ParameterTuple, Tensor, nn, ops
 
 from workers.compute.cells.graphs import make_loss_function
+from workers.compute.cells.loss_reader import LossReader
 from workers.compute.cells.loss_scale import Scaling
 from workers.program import Program
 
@@ -62,9 +63,11 @@ class StageBackward(nn.Cell):  # type: ignore[misc]
 class LastStage(nn.Cell):  # type: ignore[misc]
     """The loss of the last stage, and its gradients."""
 
-    def __init__(self, program: Program, weights: Sequence[Parameter], scaling: Scaling | None = None) -> None:
+    def __init__(
+        self, program: Program, weights: Sequence[Parameter], reader: LossReader, scaling: Scaling | None = None
+    ) -> None:
         super().__init__()
-        self.both = ms.value_and_grad(make_loss_function(program, scaling), 0, weights or None, has_aux=True)
+        self.both = ms.value_and_grad(make_loss_function(program, reader, scaling), 0, weights or None, has_aux=True)
         self.is_frozen = not weights
 
     def construct(self, *batch: Tensor) -> Any:

@@ -49,6 +49,7 @@ FEATURES = (
         ".dataset.transforms.transforms": "TensorOperation Implementation.PY Compose._execute_py",
         ".dataset.transforms.py_transforms_util": "random_order",
     }),
+    Feature("the samplers of mindspore.dataset", {"._c_dataengine": "GeneratorOp.GetMappedIndex"}),
     Feature("optimizer sharding and the learning_rate metric", {
         ".nn.optim.optimizer": "_IteratorLearningRate _ConvertToCell Optimizer._parameters_base_check",
         ".ops.operations.other_ops": "Load",

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -14,15 +15,21 @@ from workers.common.wire.activity import ActivityPage
 from workers.common.wire.progress import STARTUP
 from workers.common.wire.protocol import Work
 from workers.compute.blocks.construction import BlockProgram
-from workers.compute.checks.loss_check import SUM, is_sum_by_name, refuse_two_losses
+from workers.compute.cells.loss_form import Returned, settle_form
+from workers.compute.cells.modes import settle_modes
+from workers.compute.cells.parameters import get_root_cells
+from workers.compute.checks.batch_statistics import check_single_sample
+from workers.compute.checks.loss_check import SUM, is_sum_by_name
 from workers.compute.checks.probe import mark_corrections
 from workers.compute.engine.evaluation import batches_of_each_size, check_sums
 from workers.compute.engine.notes import describe_fallbacks
 from workers.compute.loading.building import refuse_free_gradients
 from workers.compute.optimizers.eager.probe import probe_optimizer
+from workers.compute.optimizers.lazy_rows import has_lazy_rows
 from workers.data.seeding import freeze_objects
 from workers.numerics.flat_buffer import Floats
 from workers.numerics.mesh import Mesh
+from workers.numerics.sampling import Ids
 from workers.numerics.stage_partition import StageRanges
 from workers.numerics.state import Array
 from workers.rank.preparation.block_costs import store_cost_profile
@@ -49,10 +56,16 @@ class BlockPartitioner:
         if self.loaded.hooks.marked:
             raise ProgramError(Reason.of("blocks_slice", execution=work.execution))
         freeze_objects()  # MindSpore's compiler allocates enough objects to trigger full collections
+        self.loaded.notes.extend(settle_modes(get_root_cells(self.loaded.program)))
         self.program = BlockProgram(self.loaded.program, work)
         with STARTUP.track("checking"), self.loaded.hooks.aside():
             self._trace_training()
             self._trace_evaluation()
+            self._settle_loss_forms()
+            if self.program.blocks.network.ignores_scalars:  # the trace has read one as a weight
+                self._trace_training()
+                self._trace_evaluation()
+            self._check_training()
             self._numeric_class = self.loaded.read_numeric_class()
         self.loaded.notes.extend(describe_fallbacks(self.program.blocks.fallbacks))
         self.memory = MemoryPlanner(self.program, work)
@@ -83,12 +96,6 @@ class BlockPartitioner:
         first, *smaller = (loaded.feed.fetch(ids, 0).arrays for ids in batches)
         with self._explaining(first):
             self.program.trace(first)
-        if not (weight := self.program.traced.loss_weight).is_integer():
-            refuse_two_losses(weight, self.program.warm_up(first, is_training=True, perturbs=True)[1])
-        if is_sum_by_name(loaded.program.loss):
-            loaded.notes.append(SUM)
-        if logs := self.program.traced.logs:
-            loaded.notes.append(Reason.of("heard_note_logs", names=logs))
         for arrays in smaller:
             with self._explaining(arrays):
                 self.program.warm_up(arrays, is_training=True)
@@ -99,10 +106,38 @@ class BlockPartitioner:
                 with self._explaining(arrays):
                     check_sums(evaluation, self.program.warm_up(arrays, is_training=False))
 
+    def _settle_loss_forms(self) -> None:
+        sampling = self.loaded.sampling
+        readers = self.program.blocks.network.loss_readers.items()
+        notes = [settle_form(reader, partial(self._measure_loss, mode), sampling).note for mode, reader in readers]
+        self.loaded.notes.extend(filter(None, dict.fromkeys(notes)))
+
+    def _measure_loss(self, is_training: bool, ids: Ids, repeats: int, nudge: float) -> Returned:
+        return self.program.measure_loss(self._fetch(np.tile(ids, repeats)), nudge, is_training=is_training)
+
+    def _check_training(self) -> None:
+        loaded = self.loaded
+        if is_sum_by_name(loaded.program.loss):
+            loaded.notes.append(SUM)
+        if logs := self.program.traced.logs:
+            loaded.notes.append(Reason.of("heard_note_logs", names=logs))
+        notes = check_single_sample(
+            loaded.sampling,
+            loaded.sampling.steps_total(*self._work.duration),
+            lambda ids: self.program.find_non_finite_buffers(self._fetch(ids)),
+            is_fatal=self._work.anomaly.action == "fail",
+        )
+        loaded.notes.extend(notes)
+
+    def _fetch(self, ids: Ids) -> Sequence[Array]:
+        return self.loaded.feed.fetch(ids, 0).arrays
+
     def _explaining(self, arrays: Sequence[Array]) -> AbstractContextManager[None]:
         return explaining_pass(Path(self._work.code), lambda: arrays, self._work.shard_batch)
 
     def _probe(self, prepared: Prepared, page: ActivityPage) -> dict[str, str]:
         """Return digests that do not depend on the layout."""
         update = probe_optimizer(self.program.optimizers, lambda: prepared.step.model.reseed(self._work.seed, 0, -1))
-        return mark_corrections({"gradient": self.program.traced.digest, "result": update}, prepared.step.model)
+        is_lazy = has_lazy_rows(self.program.optimizers.search.whole, self.program.blocks.network.sparse_tables)
+        digests = {"gradient": self.program.traced.digest, "result": update}
+        return mark_corrections(digests, prepared.step.model, has_lazy_rows=is_lazy)

@@ -9,15 +9,20 @@ from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.errors import ProgramError
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.protocol import Work
+from workers.compute.cells.modes import settle_modes
+from workers.compute.cells.parameters import get_root_cells
 from workers.compute.cells.precision import add_boundary_casts
-from workers.compute.checks.loss_check import check_loss
+from workers.compute.checks.batch_statistics import check_single_sample
+from workers.compute.checks.loss_check import check_loss, find_non_finite_buffers, settle_loss_forms
 from workers.compute.checks.probe import mark_corrections, probe
 from workers.compute.engine.side_effects import describe_python_state, read_numeric_attributes
 from workers.compute.graph.construction import create_graph_executor, plan_stages
+from workers.compute.graph.executor import GraphExecutor
 from workers.compute.loading.building import refuse_free_gradients
 from workers.compute.loading.pretrained import find_file_sources, load_parameters
 from workers.compute.loading.recomputing import recompute
 from workers.compute.loading.rewriting import slice_marked
+from workers.compute.optimizers.lazy_rows import has_lazy_rows
 from workers.compute.optimizers.search import OptimizerSearch
 from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.compute.tensor_parallel.sums import drop_remote_partitions, refuse_tied
@@ -34,6 +39,7 @@ def prepare_graph(work: Work, zeros: Callable[[int], Floats], *, for_planning: b
     tp_group = TensorParallelGroup(work.layout.tensor, mesh.tensor_rank, zeros, mesh.get_speeds(mesh.stage))
     loaded = load_program(work, tp_group)
     program, feed, sampling = loaded.program, loaded.feed, loaded.sampling
+    loaded.notes.extend(settle_modes(get_root_cells(program)))
     refuse_tied(program.network)
     refuse_free_gradients(program, work.layout)
     pretrained = find_file_sources(program)
@@ -47,9 +53,7 @@ def prepare_graph(work: Work, zeros: Callable[[int], Floats], *, for_planning: b
     program = add_boundary_casts(program, work.precision)
     stages = plan_stages(work, program, feed, sampling)
     executor = create_graph_executor(program, unsharded, mesh, stages, work.precision, tp_group)
-    # A joining rank skips the loss check: the running ranks have done it and are waiting.
-    run = partial(probe_graphs, code=Path(work.code), checks_loss=not work.is_newcomer and work.layout.stages == 1)
-    prepared = assemble(loaded, executor, tp_group, loaded.read_numeric_class(), run)
+    prepared = assemble(loaded, executor, tp_group, loaded.read_numeric_class(), partial(_probe_and_check, work))
     _check_memory(prepared, work)
     obstacle = OptimizerSearch(program, unsharded).find_obstacle() if for_planning else ""
     return replace(prepared, sharding_obstacle=obstacle)
@@ -66,15 +70,37 @@ def _check_memory(prepared: Prepared, work: Work) -> None:
         prepared.notes.append(why)
 
 
+def _probe_and_check(work: Work, prepared: Prepared, page: ActivityPage) -> dict[str, str]:
+    # A joining rank skips the checks: the running ranks have done them and are waiting.
+    digests = probe_graphs(
+        prepared, page, Path(work.code), checks_loss=not work.is_newcomer and work.layout.stages == 1
+    )
+    if not work.is_newcomer:
+        sampling = prepared.step.sampling
+        find = partial(find_non_finite_buffers, prepared.step)
+        is_fatal = work.anomaly.action == "fail"
+        prepared.notes.extend(
+            check_single_sample(sampling, sampling.steps_total(*work.duration), find, is_fatal=is_fatal)
+        )
+    return digests
+
+
 def probe_graphs(
     prepared: Prepared, page: ActivityPage, code: Path = Path(), *, checks_loss: bool = True
 ) -> dict[str, str]:
     """Compile the graphs, and run the reproducibility probe."""
-    step, network = prepared.step, prepared.step.model.program.network
+    step, model = prepared.step, prepared.step.model
+    assert isinstance(step.executor, GraphExecutor)
     with explaining_pass(code, lambda: step.last_batch, step.sampling.shard_batch):
-        attributes = read_numeric_attributes(network)
-        digests = probe(step, prepared.state, page)
-        prepared.notes.extend(describe_python_state(attributes, read_numeric_attributes(network)))
+        attributes = read_numeric_attributes(model.program.network)
+        digests, notes = probe(step, prepared.state, page)
+        notes += describe_python_state(attributes, read_numeric_attributes(model.program.network))
+        notes += [form.note for form in settle_loss_forms(step, prepared.state)]
+        if model.network.ignores_scalars:  # the graphs have read one as a weight
+            step.executor.reset_graphs()
+            model.reduced.fill(0)  # a weight of 0 leaves NaN in the padding
+            digests, _ = probe(step, prepared.state, page)
         if checks_loss:
-            prepared.notes.extend(note for note in check_loss(step, prepared.state) if note)
-    return mark_corrections(digests, step.model)
+            notes += check_loss(step, prepared.state)
+    prepared.notes.extend(filter(None, dict.fromkeys(notes)))
+    return mark_corrections(digests, model, has_lazy_rows=has_lazy_rows(model.optimizer, model.network.sparse_tables))

@@ -26,16 +26,20 @@ class EagerUpdate(nn.Cell):  # type: ignore[misc]
     """Runs an update without compiling it.
 
     `user_code`: the parts of it to check, by name. `known`: the ids of the parameters that it may modify.
+    `constants`: the ids of those that an operator such as `*=` does not modify.
     """
 
-    def __init__(self, apply: Apply, user_code: Mapping[str, Any], known: Collection[int]) -> None:
+    def __init__(
+        self, apply: Apply, user_code: Mapping[str, Any], known: Collection[int], constants: Collection[int]
+    ) -> None:
         super().__init__()
+        self._constants = constants
         self._update, self._user_code, self._known = apply.update, user_code, known
 
     def construct(self, *gradients: Tensor) -> Any:
         """Apply the gradients. Raise ProgramError if that changes anything that checkpoints would miss."""
         # Stock optimizers also assign to parameters, as nn.Adam does with its beta powers.
-        with without_jit(), _writing_in_place(), self._checking() if self._user_code else nullcontext():
+        with without_jit(), _writing_in_place(self._constants), self._checking() if self._user_code else nullcontext():
             return self._update(gradients)
 
     def take_fingerprint(self) -> Fingerprint:
@@ -60,6 +64,14 @@ class EagerUpdate(nn.Cell):  # type: ignore[misc]
             raise ProgramError(Reason.of("optimizer_not_in_place", name=moved[0]))
 
 
+def list_hyperparameters(optimizer: nn.Cell) -> list[Parameter]:
+    """Return the parameters that `get_lr` and `get_weight_decay` of the possibly nested optimizers hand out."""
+    cells = (cell for _, cell in optimizer.cells_and_names() if isinstance(cell, nn.Optimizer))
+    values = (getattr(cell, name, None) for cell in cells for name in ("learning_rate", "weight_decay"))
+    items = (item for value in values for item in (value if isinstance(value, tuple | list) else [value]))
+    return [item for item in items if isinstance(item, Parameter)]
+
+
 @contextmanager
 def without_jit() -> Iterator[None]:
     """Turn off `@jit`. With it, MindSpore's optimizers would compile one graph over all parameters."""
@@ -72,21 +84,26 @@ def without_jit() -> Iterator[None]:
 
 
 @contextmanager
-def _writing_in_place() -> Iterator[None]:
+def _writing_in_place(constants: Collection[int]) -> Iterator[None]:
     """Make in-place methods and `set_data` write to the tensor's memory.
 
     On CPUs, MindSpore's `x.mul_(y)` and `x -= y` leave `x` unchanged, although compiled code modifies it. `set_data`
     replaces a parameter's memory, which would detach it from the training state.
+
+    On `constants`, operators only rebind the name, as they do in PyNative mode.
     """
+    spared: dict[str, Collection[int]] = dict.fromkeys(METHODS, ()) | dict.fromkeys(OPERATORS, constants)
     methods: Any = {
-        name: _write_back(getattr(Tensor, name)) for name in (*METHODS, *OPERATORS) if hasattr(Tensor, name)
+        name: _write_back(getattr(Tensor, name), ids) for name, ids in spared.items() if hasattr(Tensor, name)
     }
     with patch.multiple(Tensor, **methods), patch.object(Parameter, "assign_value", _assign, create=True):
         yield
 
 
-def _write_back(method: Callable[..., Tensor]) -> Callable[..., Tensor]:
+def _write_back(method: Callable[..., Tensor], spared: Collection[int]) -> Callable[..., Tensor]:
     def run(tensor: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+        if id(tensor) in spared:  # on accelerators, the method itself would write
+            return method(tensor.copy(), *args, **kwargs)
         result = method(tensor, *args, **kwargs)
         if result.shape != tensor.shape or result.is_floating_point() != tensor.is_floating_point():
             return result

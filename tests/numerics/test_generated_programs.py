@@ -1,0 +1,186 @@
+"""Whole programs train to the weights and the evaluation of a plain MindSpore loop that shares no code with Muster.
+
+The programs are seeded combinations of the loss's form, remainders, precision, optimizer, modes and evaluation.
+"""
+
+import os
+import pickle
+import random
+import re
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+
+from service.settings import ROOT
+from tests.messages import pattern
+from tests.numerics.runs import train
+from tests.sampling import session_seed
+
+pytestmark = [pytest.mark.mindspore, pytest.mark.slow]
+CODE = ROOT / "tests" / "programs" / "generated"
+DRAWS, DRAWS_IN_CI = 100, 10
+FIXED = {"compute": "fp16", "loss_scale": 1024}
+DYNAMIC = {"compute": "fp16"}
+METRICS = "with_accuracy", "with_percent", "with_hits"
+FORMS = "mean", "with_logits", "with_squeezed_logits", "with_two_outputs", *METRICS, "counted", "weighted", "tokens"
+BATCH_STATISTICS = "untouched", "left over"
+DEFAULTS = {
+    "number": 0,
+    "execution": "graph",
+    "precision": {},
+    "steps": 6,
+    "shards": 2,
+    "micro_batch": 4,
+    "samples": 16,
+    "held_out": 5,
+    "drop_remainder": False,
+    "form": "mean",
+    "enclosed": False,
+    "modes": "no norm",
+    "optimizer": "sgd",
+    "clip_norm": None,
+    "evaluation": "none",
+    "sparse": False,
+}
+TRAINED = {
+    "fixed scale": {"precision": FIXED, "micro_batch": 256, "samples": 512},
+    "fixed scale of tokens": {"precision": FIXED, "form": "tokens", "execution": "blocks"},
+    "optimizer's scale": {
+        "precision": {"compute": "fp16", "loss_scale": 1},
+        "form": "tokens",
+        "optimizer": "scaled",
+        "execution": "eager",
+    },
+    "last logit": {"form": "with_logits", "enclosed": True, "samples": 17, "evaluation": "loss"},
+    "single logit": {"form": "with_squeezed_logits", "micro_batch": 1, "execution": "blocks"},
+    "negative logit": {"form": "with_logits", "micro_batch": 1, "samples": 1, "shards": 1, "number": 882138949},
+    "accuracy": {"form": "with_accuracy", "modes": "untouched"},
+    "hits": {"form": "with_hits", "execution": "eager"},
+    "adapter": {"modes": "adapter", "execution": "eager"},
+    "bare adapter": {"modes": "bare adapter", "execution": "eager"},
+    "left over": {"modes": "left over", "execution": "eager"},
+    "lazy": {"sparse": True, "optimizer": "lazy"},
+    "lazy in blocks": {"sparse": True, "optimizer": "use_lazy", "execution": "blocks"},
+    "halved rate": {"optimizer": "halved", "execution": "eager"},
+    "unreached single sample": {"modes": "untouched", "samples": 17, "steps": 2, "execution": "eager"},
+}
+REFUSED = {
+    "last sample": ({"modes": "untouched", "samples": 17}, "refused_norm_remainder"),
+    "single sample": ({"modes": "untouched", "micro_batch": 1, "execution": "eager"}, "refused_norm_single"),
+    "sum and accuracy": ({"form": "summed_with_accuracy", "execution": "eager"}, "refused_loss_pair"),
+    "second loss": ({"form": "with_second_loss", "execution": "eager"}, "refused_two_losses"),
+}
+NOTED = {
+    "accuracy": "note_loss_metric",
+    "hits": "note_loss_metric",
+    "adapter": "heard_note_modes",
+    "left over": "note_training_mode",
+    "compiled rate": "note_rate_in_place",
+}
+NAMED = TRAINED | {name: case for name, (case, _) in REFUSED.items()} | {"compiled rate": {"optimizer": "halved"}}
+
+
+def draw_program(number):
+    rng = random.Random(f"{session_seed()} {number}")
+    size = rng.choice([1, 2, 3, 4, 8, 64])
+    shards = rng.randint(1, 3)
+    execution = rng.choice(["graph", "blocks", "eager"])
+    form = rng.choice(FORMS)
+    optimizer = rng.choice(["sgd", "scaled", "adam", "decay", *["halved"] * (execution != "graph")])
+    # Two scales would overflow in plain MindSpore too, and the dynamic one needs many steps to fall far enough.
+    precision = rng.choice([{}, {}, {"compute": "fp16", "loss_scale": 8 if optimizer == "scaled" else 1024}, DYNAMIC])
+    precision = {} if precision == DYNAMIC and (form == "tokens" or optimizer == "scaled") else precision
+    # Statistics of two or three values amplify rounding errors.
+    remainder = rng.choice([0, 1, size - 1])
+    is_stable = size >= 8 and remainder not in (2, 3)
+    modes = ["no norm", "adapter", "bare adapter", "frozen statistics", *BATCH_STATISTICS * (2 * is_stable)]
+    evaluation = rng.choice(["none", "loss", "sums"])
+    return DEFAULTS | {
+        "number": rng.randrange(1 << 30),
+        "execution": execution,
+        "precision": precision,
+        "steps": 16 if precision == DYNAMIC else 6,
+        "shards": shards,
+        "micro_batch": size,
+        "samples": size * rng.randint(shards, 2 * shards) + remainder % size,
+        "held_out": size * rng.randint(1, 2) + rng.choice([0, 1]),
+        "drop_remainder": rng.random() < 0.3,
+        "form": form,
+        "enclosed": evaluation != "sums" and rng.random() < 0.5,
+        "modes": rng.choice(modes),
+        "optimizer": optimizer,
+        "clip_norm": rng.choice([None, 0.5]),
+        "evaluation": evaluation,
+    }
+
+
+def run(module, cases, folder):
+    (folder / "cases").write_bytes(pickle.dumps(cases))
+    environment = os.environ | {"GLOG_v": "4", "PYTHONPATH": str(ROOT)}
+    command = [sys.executable, "-m", f"tests.numerics.{module}", "cases", "found"]
+    subprocess.run(command, check=True, cwd=folder, env=environment)
+    return pickle.loads((folder / "found").read_bytes())
+
+
+@pytest.fixture(scope="module")
+def results(request, tmp_path_factory):
+    """The options and both results of each selected program. One process trains them all."""
+    items = (item for item in request.session.items if item.path == request.path and "results" in item.fixturenames)
+    names = dict.fromkeys(item.callspec.params["case"] for item in items)
+    cases = [DEFAULTS | NAMED[name] if name in NAMED else draw_program(name) for name in names]
+    folder = tmp_path_factory.mktemp("generated")
+    ours = run("generated_muster", cases, folder)
+    plain = run("generated_plain", [(a, b.get("overflowed", ())) for a, b in zip(cases, ours, strict=True)], folder)
+    return dict(zip(names, zip(cases, ours, plain, strict=True), strict=True))
+
+
+def flatten(arrays):
+    return np.concatenate([array.ravel() for array in arrays])
+
+
+def assert_equal_to_plain(options, ours, plain):
+    assert "refused" not in ours, (options, ours["refused"])
+    assert len(ours["overflowed"]) <= (options["steps"] - 3 if options["precision"] == DYNAMIC else 0), options
+    tolerance = 0.03 if options["precision"] else 1e-4
+    moved = np.linalg.norm(flatten(plain["weights"]) - flatten(plain["initial"]))
+    assert np.linalg.norm(flatten(ours["weights"]) - flatten(plain["weights"])) < tolerance * moved, options
+    evaluation = {name: ours["evaluation"][f"eval_{name}"] for name in plain["evaluation"]}
+    assert evaluation == pytest.approx(plain["evaluation"], rel=tolerance, abs=tolerance / 10), options
+
+
+@pytest.mark.parametrize("case", TRAINED)
+def test_known_pitfalls_train_as_in_plain_mindspore(case, results):
+    assert_equal_to_plain(*results[case])
+
+
+@pytest.mark.sample(DRAWS_IN_CI)
+@pytest.mark.parametrize("case", range(DRAWS))
+def test_generated_programs_train_as_in_plain_mindspore(case, results):
+    options, ours, plain = results[case]
+    if np.isfinite(flatten(plain["weights"])).all():
+        assert_equal_to_plain(options, ours, plain)
+    else:
+        assert re.search(pattern("refused_norm_remainder"), ours["refused"]), options
+
+
+@pytest.mark.parametrize("case", REFUSED)
+def test_programs_without_a_meaning_are_refused_at_startup(case, results):
+    assert re.search(pattern(REFUSED[case][1]), results[case][1]["refused"])
+
+
+@pytest.mark.parametrize("case", NOTED)
+def test_ambiguous_programs_get_a_note(case, results):
+    assert any(re.search(pattern(NOTED[case]), note) for note in results[case][1]["notes"])
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("execution", ["graph", "blocks"])
+def test_pipeline_stages_agree_on_a_fixed_scale_of_the_mean(execution, tmp_path):
+    fields = {"execution": execution, "precision": FIXED, "params": DEFAULTS | {"form": "tokens", "is_chain": True}}
+    one = train(CODE, 1, tmp_path / "one", **fields)
+    two = train(CODE, 2, tmp_path / "two", layout={"stages": 2}, **fields)
+    losses = [record.value for record in two.records if record.name == "loss"]
+    assert losses[-2] < losses[0]
+    assert two.result.weights_sha256 == one.result.weights_sha256

@@ -1,0 +1,192 @@
+"""The startup decision whether a scalar that follows the loss is its weight, by a test of additivity.
+
+A sum and its weight double when the samples are repeated. A mean and an accuracy do not, and logits get more elements.
+"""
+
+import logging
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import numpy as np
+from mindspore import Tensor
+
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import NOTHING, Reason
+from workers.compute.cells.loss_reader import LossReader
+from workers.compute.device.arrays import read_tensor
+from workers.numerics.sampling import Ids, Sampling
+from workers.numerics.state import Array
+
+log = logging.getLogger(__name__)
+TOLERANCE = 0.01
+SUM_GROWTH = 1.5
+"""A first value that grows by this factor with twice the samples is a sum."""
+NUDGES = 2.0**-4, 2.0**-4 + 2.0**-16, 2.0**-4 + 2.0**-15
+"""Perturbations of the weights, so close to each other that they change a loss but hardly ever a prediction."""
+PERCENT = 100
+MAX_BATCHES = 4
+NOISE = np.random.default_rng(0).standard_normal(4099, np.float32)
+
+
+@dataclass(frozen=True, slots=True)
+class Returned:
+    """What one call of the loss has returned."""
+
+    count: int
+    has_scalars: bool
+    """Whether a value after the first has one element."""
+    has_scalar_tensors: bool
+    first: float
+    second: float
+    is_literal: bool
+    """Whether the second value is a Python int."""
+
+
+@dataclass(frozen=True, slots=True)
+class LossForm:
+    """Whether the loss is (sum, weight), and a note if that was ambiguous."""
+
+    is_weighted: bool
+    note: Reason = NOTHING
+
+
+Measure = Callable[[Ids, int, float], Returned]
+"""Runs the forward pass on samples that are repeated some times, with the weights perturbed by a factor of noise."""
+
+
+def describe_returned(value: Any) -> Returned:
+    """Summarize the return value of a loss that ran as Python."""
+    values = [*value] if isinstance(value, tuple | list) else [value]
+    tensors = any(isinstance(item, Tensor) and item.size == 1 for item in values[1:])
+    has_scalars = tensors or any(isinstance(item, int | float) for item in values[1:])
+    second = values[1] if len(values) > 1 else None
+    return Returned(len(values), has_scalars, tensors, _read(values[0]), _read(second), isinstance(second, int))
+
+
+def _read(value: Any) -> float:
+    if isinstance(value, Tensor) and value.size == 1:
+        return float(read_tensor(value.float()).item())
+    return float(value) if isinstance(value, int | float) else math.nan
+
+
+def perturb(weight: Array, nudge: float) -> Array:
+    """Return a weight with noise that varies by element, because a softmax cancels a uniform shift."""
+    return np.asarray(weight + np.float32(nudge) * np.resize(NOISE, weight.shape), weight.dtype)
+
+
+def settle_form(reader: LossReader, measure: Measure, sampling: Sampling) -> LossForm:
+    """Fix how a loss is read from now on. Call it once the loss has run for every batch size."""
+    if not reader.has_scalars:
+        reader.reads_weight = not reader.has_outputs
+        return LossForm(is_weighted=False)
+    subject, _, name = reader.who.partition(" ")
+    who = Reason.of(subject, name=name)
+    batches = [sampling.ids(0, shard) for shard in range(min(MAX_BATCHES, sampling.occupied(0)))]
+    form = _try(partial(decide_form, measure, batches, who))
+    form = form or _try(partial(decide_fixed_form, measure, batches[0], who))
+    if form is None:
+        form = LossForm(False) if reader.has_outputs else LossForm(True, Reason.of("note_loss_untested", who=who))
+    reader.reads_weight = form.is_weighted
+    return form
+
+
+def _try(decide: Callable[[], LossForm]) -> LossForm | None:
+    try:
+        return decide()
+    except ProgramError:
+        raise
+    except Exception:  # user code may need one batch size, or its training mode; it has run in the job's own way
+        log.info("the loss does not run on other samples", exc_info=True)
+        return None
+
+
+def decide_form(measure: Measure, batches: Sequence[Ids], who: Reason) -> LossForm:
+    """Compare half a micro-batch with the same samples twice. Raise ProgramError if the loss has no valid form."""
+    half, once = _select_samples(measure, batches)
+    if len(batches[0]) == 1 and _is_count(once):  # two samples may not fit the memory
+        return LossForm(is_weighted=True)
+    twice = measure(half, 2, 0.0)
+    if not _is_pair(twice, who):
+        return LossForm(is_weighted=False)
+    is_additive = once.second != 0 and _is_close(twice.second, 2 * once.second)
+    is_mean = once.first != 0 and _is_close(twice.first, once.first)
+    if is_additive and not is_mean and _is_count(once) and once.second > len(half):
+        return LossForm(is_weighted=True)
+    varies = _varies_with_weights(partial(measure, half, 1), once)
+    if is_additive and not is_mean:
+        return LossForm(True, Reason.of("note_loss_weight", who=who) if varies else NOTHING)
+    if once.is_literal and once.second == twice.second != 0 and not varies:
+        return LossForm(is_weighted=True)
+    return _decide_by_growth(once, twice, who)
+
+
+def _select_samples(measure: Measure, batches: Sequence[Ids]) -> tuple[Ids, Returned]:
+    """Return half a micro-batch and its result. Zeros, as of masked samples, show no growth and are avoided."""
+    size = max(1, len(batches[0]) // 2)
+    ids = np.concatenate(batches)
+    tried = []
+    for begin in range(0, min(len(ids) - size + 1, MAX_BATCHES * size), size):
+        half = ids[begin : begin + size]
+        once = measure(half, 1, 0.0)
+        if once.first != 0 and once.second != 0:
+            return half, once
+        tried.append((half, once))
+    return max(tried, key=lambda pair: pair[1].first != 0)
+
+
+def _decide_by_growth(once: Returned, twice: Returned, who: Reason) -> LossForm:
+    weighted = LossForm(True, Reason.of("note_loss_weight", who=who))
+    if once.first == 0:  # all samples are masked, as pseudo-labels are at first
+        return weighted
+    is_sum = not twice.first / once.first < SUM_GROWTH
+    if not is_sum:
+        return LossForm(False, Reason.of("note_loss_metric", who=who))
+    if twice.second <= once.second:
+        raise ProgramError(Reason.of("refused_loss_pair", who=who, second=f"{once.second:.4g}"))
+    return weighted
+
+
+def decide_fixed_form(measure: Measure, ids: Ids, who: Reason) -> LossForm:
+    """Decide for a network that takes only one batch size. Raise ProgramError if the scalar may be an accuracy."""
+    full = measure(ids, 1, 0.0)
+    if not _is_pair(full, who):
+        return LossForm(is_weighted=False)
+    varies = _varies_with_weights(partial(measure, ids, 1), full)
+    if full.second < 1 or (varies and full.second == 1):
+        raise ProgramError(Reason.of("refused_loss_pair", who=who, second=f"{full.second:.4g}"))
+    return LossForm(True, Reason.of("note_loss_weight", who=who) if varies else NOTHING)
+
+
+def _is_pair(returned: Returned, who: Reason) -> bool:
+    """Return whether there are exactly two scalars. Raise ProgramError for a scalar among more values."""
+    if returned.count > 2 and returned.has_scalar_tensors:
+        raise ProgramError(Reason.of("refused_values", who=who, count=returned.count))
+    return returned.count == 2 and returned.has_scalars
+
+
+def _is_count(returned: Returned) -> bool:
+    """Return whether the second value cannot be the accuracy or the logit of one sample."""
+    second = returned.second
+    return returned.count == 2 and second.is_integer() and second > 1 and second != PERCENT
+
+
+def _is_close(value: float, wanted: float) -> bool:
+    return math.isclose(value, wanted, rel_tol=TOLERANCE)
+
+
+def _varies_with_weights(measure: Callable[[float], Returned], usual: Returned) -> bool:
+    """Return whether the second value depends on the weights. Raise ProgramError if it does so as a loss does."""
+    found: list[float] = [measure(NUDGES[0]).second]
+    if not math.isfinite(found[0]) or found[0] == usual.second:
+        return False
+    found += [measure(nudge).second for nudge in NUDGES[1:]]
+    if _is_continuous(found):
+        raise ProgramError(Reason.of("refused_two_losses", weight=f"{usual.second:.4g}"))
+    return True
+
+
+def _is_continuous(values: Sequence[float]) -> bool:
+    return len(set(values)) == len(values) and not all(value.is_integer() for value in values)
