@@ -25,7 +25,7 @@ def train(options, page):
     fields = {name: options[name] for name in ("execution", "precision", "steps", "shards")}
     spec = read_spec(CODE) | fields | {"shard_batch": options["micro_batch"], "params": options}
     prepared = prepare(work_of(checked(spec, 1), CODE, 0, ""))
-    prepared.probe(page)
+    digests = prepared.probe(page)
     overflowed = []
     for index in range(options["steps"]):
         step(prepared, index, min(2, options["shards"]), page)
@@ -37,6 +37,7 @@ def train(options, page):
         "weights": [model.views[item.name].copy() for item in model.network.list_parameters()],
         "evaluation": aggregate_metrics(records, "eval_") if records else {},
         "overflowed": overflowed if model.scaler is not None else [],
+        "corrections": digests["gradient"].split(", ")[1:],
         "notes": [*map(str, prepared.notes)],
     }
 

@@ -79,6 +79,12 @@ NOTED = {
     "left over": "note_training_mode",
     "compiled rate": "note_rate_in_place",
 }
+CORRECTED = {
+    "fixed scale of tokens": ["scale of the mean"],
+    "hits": ["ignored scalar"],
+    "lazy in blocks": ["lazy rows"],
+    "left over": [],
+}
 NAMED = TRAINED | {name: case for name, (case, _) in REFUSED.items()} | {"compiled rate": {"optimizer": "halved"}}
 
 
@@ -173,6 +179,11 @@ def test_programs_without_a_meaning_are_refused_at_startup(case, results):
 @pytest.mark.parametrize("case", NOTED)
 def test_ambiguous_programs_get_a_note(case, results):
     assert any(re.search(pattern(NOTED[case]), note) for note in results[case][1]["notes"])
+
+
+@pytest.mark.parametrize("case", CORRECTED)
+def test_only_corrected_programs_have_another_probe_than_in_earlier_releases(case, results):
+    assert results[case][1]["corrections"] == CORRECTED[case]
 
 
 @pytest.mark.sample(1)
