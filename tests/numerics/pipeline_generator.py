@@ -81,7 +81,8 @@ class Generator:
             self.rng.setstate(state)
         two = self.make(column + "1", depth - 1)
         both = ds.zip((one.dataset, two.dataset))
-        return Generated(both, f"zip({one.text}, {two.text})", one.kinds | two.kinds | {kind})
+        kinds = {kind} if one.text == two.text else {kind, "unlike"}
+        return Generated(both, f"zip({one.text}, {two.text})", one.kinds | two.kinds | kinds)
 
     def _make_source(self, column):
         self.sources += 1

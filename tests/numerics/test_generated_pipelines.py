@@ -17,6 +17,8 @@ from workers.program import Program
 pytestmark = pytest.mark.mindspore
 PIPELINES, CHUNKS, EPOCHS = 500, 10, 3
 PLAIN_EPOCHS = 6
+CONFIRMING_EPOCHS = 1000
+"""A few epochs may agree by chance, as those of a small shuffle buffer do."""
 SPLITS = {"split", "source_split"}
 
 
@@ -53,27 +55,31 @@ def check_ordered_job(made, seed, plain, ordered):
         assert ordered[1:] == [iterate(made.dataset, seed + 1_000_003 * epoch)[0] for epoch in range(1, EPOCHS)]
 
 
-def check_epochs(made, plain, ours):
+def count_distinct(epochs):
+    return len({frozenset(Counter(rows).items()) for rows in epochs})
+
+
+def check_epochs(made, seed, plain, ours):
     """What is the same in all of MindSpore's epochs must be the same in the job's, and what varies must vary."""
     assert {len(rows) for rows in ours} == {len(plain[0])}
-    is_seeded_alike = bool(made.kinds & {"weighted", "weighted_once"})  # MindSpore then repeats its first draw
-    distinct = len({frozenset(Counter(rows).items()) for rows in plain})
-    ours_distinct = len({frozenset(Counter(rows).items()) for rows in ours})
-    if distinct == PLAIN_EPOCHS and not made.kinds & SPLITS:
-        assert ours_distinct > 1
-    if distinct == 1 and not is_seeded_alike and len(plain[0]) > 5:
-        assert ours_distinct == 1
+    if count_distinct(plain) == PLAIN_EPOCHS and not made.kinds & SPLITS:
+        assert count_distinct(ours) > 1
+    repeats_first_draw = bool(made.kinds & {"weighted", "weighted_once"})  # as MindSpore does if it has a seed
+    if count_distinct(plain) == 1 < count_distinct(ours) and not repeats_first_draw:
+        assert count_distinct(iterate(made.dataset, seed, CONFIRMING_EPOCHS)) > 1
 
 
-def check_pairing(made, plain, ours):
+def check_pairing(made, seed, plain, ours):
     """Columns that always come from the same row of their sources must do so in the job."""
 
-    def is_aligned(epochs, one, two):
-        return all(row[one] % 1000 == row[two] % 1000 for rows in epochs for row in rows)
+    def is_aligned(epochs, column):
+        return all(row[0] % 1000 == row[column] % 1000 for rows in epochs for row in rows)
 
-    for two in range(1, len(plain[0][0])):
-        if is_aligned(plain, 0, two) and len(list_members(plain, 0)) > 3:
-            assert is_aligned(ours, 0, two)
+    if made.kinds & SPLITS and "unlike" in made.kinds:  # such parts are aligned only by chance
+        return
+    for column in range(1, len(plain[0][0])):
+        if is_aligned(plain, column) and not is_aligned(ours, column) and len(list_members(plain, 0)) > 5:
+            assert not is_aligned(iterate(made.dataset, seed, CONFIRMING_EPOCHS), column)
 
 
 def check_split(made, seed, shuffle, ours):
@@ -91,8 +97,8 @@ def check_pipeline(made, seed):
     for shuffle in (False, True):
         ours = read(made.dataset, seed, shuffle, range(PLAIN_EPOCHS))
         assert read(made.dataset, seed, shuffle, [4, 1]) == [ours[4], ours[1]], "a new rank starts at any epoch"
-        check_epochs(made, plain, ours)
-        check_pairing(made, plain, ours)
+        check_epochs(made, seed, plain, ours)
+        check_pairing(made, seed, plain, ours)
         if made.other_parts:
             check_split(made, seed, shuffle, ours)
         is_first_pass = "repeat" not in made.kinds

@@ -78,7 +78,7 @@ def run_shuffle(buffer_size: int, length: int, seed: int) -> Ids:
 
 
 def _run_shuffle(buffer_size: int, length: int, seed: int) -> Ids:
-    """Run MindSpore's shuffle. It takes about 30 s per million rows, so many rows are simulated if that agrees."""
+    """Run MindSpore's shuffle. It takes about 30 s per million rows, so a large one is simulated if that agrees."""
     trial = (min(buffer_size, MAX_ITERATED_ROWS // 2), MAX_ITERATED_ROWS, seed)
     if length > MAX_ITERATED_ROWS and np.array_equal(simulate_shuffle(*trial), _iterate_shuffle(*trial)):
         return simulate_shuffle(buffer_size, length, seed)

@@ -52,24 +52,21 @@ class InheritedCollate:
 
     def _can_unmix(self, items: list[Any]) -> bool:
         """Return whether samples that are collated separately have the batch's shapes, and are not random."""
+        if len({tuple(_to_array(part).shape for part in _list_parts(item)) for item in items}) > 1:
+            return False  # it pads, and each sample would get its own length
         try:
-            alone = [_list_columns(self._collate(_repeat(item, len(items)))) for item in items[:2]]
-        except (ValueError, IndexError):  # it needs different samples, as a choice of negatives does
+            unmixed = _list_columns(self._collate_unmixed(items))
+        except (ValueError, IndexError, AssertionError):  # it needs different samples, or a full batch
             return False
-        shapes = [column.shape for column in _list_columns(self._collate(copy_sample(items)))]
-        is_padded = len({tuple(np.shape(part) for part in _list_parts(item)) for item in items}) > 1
-        has_same_shapes = all([column.shape for column in columns] == shapes for columns in alone)
-        return has_same_shapes and not is_padded and not _is_random(self._collate, _repeat(items[0], len(items)))
+        mixed = _list_columns(self._collate(copy_sample(items)))
+        has_same_shapes = [column.shape for column in unmixed] == [column.shape for column in mixed]
+        return has_same_shapes and not _is_random(self._collate_unmixed, items)
 
     def _collate_unmixed(self, items: Sequence[Any]) -> Any:
-        batches = [self._collate(_repeat(item, 2)) for item in items]  # some mixup functions need an even number
+        batches = [self._collate(copy_sample([item, item])) for item in items]  # mixup may need an even number
         rows = [[column[0] for column in _list_columns(batch)] for batch in batches]
         columns = tuple(np.stack(column) for column in zip(*rows, strict=True))
         return dict(zip(batches[0], columns, strict=True)) if isinstance(batches[0], Mapping) else columns
-
-
-def _repeat(item: Any, count: int) -> list[Any]:
-    return [copy_sample(item) for _ in range(count)]
 
 
 def _list_parts(value: Any) -> list[Any]:
@@ -79,7 +76,16 @@ def _list_parts(value: Any) -> list[Any]:
 
 
 def _list_columns(batch: Any) -> list[Any]:
-    return [np.asarray(column) for column in _list_parts(batch)]
+    return [_to_array(column) for column in _list_parts(batch)]
+
+
+def _to_array(value: Any) -> Any:
+    """Return a comparable array, also for a ragged column or one of objects, which the network does not take."""
+    try:
+        array = np.asarray(value)
+    except ValueError:
+        return np.array([*map(repr, value)])
+    return np.vectorize(repr, otypes=[str])(array) if array.dtype == object else array
 
 
 def _is_random(collate: Collate, items: list[Any]) -> bool:
@@ -88,7 +94,7 @@ def _is_random(collate: Collate, items: list[Any]) -> bool:
     before = repr(capture_generators())
     first = _list_columns(collate(copy_sample(items)))
     has_drawn = repr(capture_generators()) != before
-    for seed in range(1, TRIALS if has_drawn else 2):  # MindSpore's operators leave no trace in these generators
+    for seed in range(1, TRIALS if has_drawn else 2):  # MindSpore's operators do not advance these generators
         seed_sample(seed)
         if not all(map(_are_close, first, _list_columns(collate(copy_sample(items))))):
             return True

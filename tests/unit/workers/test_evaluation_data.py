@@ -31,6 +31,11 @@ def mask(items):
     return inputs * (np.random.rand(*inputs.shape) < 0.5), labels
 
 
+def mix_full_batches(items):
+    assert len(items) == BATCH
+    return mix(items)
+
+
 def arrange(collate=None, own=None, **options):
     program = Program(None, list, (X, Y), collate=collate, evaluate=Evaluation((X, Y), ("total",), sum, own), **options)
     return arrange_data(program, shuffle=True, batch=BATCH)
@@ -55,6 +60,16 @@ def test_an_evaluation_is_converted_but_not_mixed(collate, own, notes):
     assert np.allclose(labels[::2], np.eye(3)[Y])
     assert np.allclose(inputs[::2], X / 2) == (notes != ["note_collate_random"])
     assert may_differ_from_release(program, BATCH) == (collate is mix)
+
+
+def test_a_collate_that_cannot_be_unmixed_is_kept_with_a_note():
+    program = arrange(mix_full_batches)
+    assert [*map(kind_of, list_data_notes(program, Feed((X, Y), program, 0), BATCH))] == ["note_collate_random"]
+
+
+def test_a_deterministic_collate_may_return_columns_of_objects():
+    program = arrange(lambda items: {"x": convert(items)[0], "boxes": [[1], [1, 2]], "info": [{"a": X}, {"a": Y}]})
+    assert program.evaluate.collate.decision[1] == []
 
 
 def run_evaluation(program, compute):
