@@ -15,6 +15,7 @@ from tests.messages import has_code
 from tests.numerics.runs import train
 from tests.numerics.test_early_stopping import finish, send_plan
 from tests.numerics.test_resharding import list_members
+from workers import local
 from workers.common.local_spec import read_spec
 from workers.common.storage.answers import list_answers
 from workers.common.storage.folder import FolderStorage
@@ -188,6 +189,19 @@ def test_a_full_queue_and_a_layout_change_wait_for_the_store(tmp_path, baseline)
         assert_same(finish(run, 2, 0, 1), tmp_path, baseline)
 
 
+def test_the_only_holder_hands_its_state_over_after_its_uploads(tmp_path, baseline):
+    with start(tmp_path, 2) as run:
+        run.send_plan(1, [0])
+        run.train_to(1, 0)
+        run.begin_outage()
+        run.train_to(7, 0)
+        run.send_plan(2, [1], leaving=[0], givers=[0])
+        run.open_gate(30)
+        assert run.wait_blocked() >= 8
+        run.end_outage()
+        assert_same(finish(run, 2, 1), tmp_path, baseline)
+
+
 def test_answers_follow_after_the_outage_and_a_lost_rank(tmp_path):
     storage = FolderStorage(tmp_path / "storage")
     with start(tmp_path, 2, {"evaluate_every": 2, "steps": 10}, generates=True, bad=[]) as run:
@@ -206,3 +220,20 @@ def test_answers_follow_after_the_outage_and_a_lost_rank(tmp_path):
     assert answers == [(step, [{"checkpoint": step}]) for step in (2, 4, 6, 8, 10)]
     assert find(storage, "local", 8).pins == [(step, ANSWERS) for step in (4, 6, 8)]
     assert find(storage, "local", 10).pins == [(10, ANSWERS)]
+
+
+def test_a_trial_reports_its_rung_only_after_its_checkpoints_are_published(tmp_path, baseline, monkeypatch):
+    work_of = local.work_of
+    monkeypatch.setattr(local, "work_of", lambda *args: msgspec.structs.replace(work_of(*args), rung_divisor=4))
+    with start(tmp_path, 1) as run:
+        run.send_plan(1)
+        run.train_to(1, 0)
+        run.begin_outage()
+        run.open_gate(30)
+        assert run.wait_blocked() == 8
+        assert "rung" not in {record.kind for record in run.ranks[0].records}
+        run.end_outage()
+        eventually(lambda: "rung" in {record.kind for record in run.ranks[0].records}, 20)
+        assert read_saved(tmp_path) == [each for each in baseline[1] if each[0] <= 8]
+        send_plan(run, 2, is_closing=True)
+        assert run.wait_all(("stopped",), 2) == "stopped"

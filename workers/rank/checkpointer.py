@@ -67,7 +67,7 @@ class Checkpointer(Hook):
             generation.begin_save()
 
     def _enqueue_copy(self) -> bool:
-        """Queue a save from a local copy, and return whether all members had room for one."""
+        """Queue a save from a local copy, and return whether all members had space for one."""
         local = self._local
         generation = self._generation
         if local.is_mixed or not local.storage.is_remote:  # writing a shard to a folder is faster than a whole copy

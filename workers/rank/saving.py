@@ -253,7 +253,7 @@ class Checkpointing:
             self.blocked_seconds += time.perf_counter() - began
 
     def copy_state(self, state: State, frozen: frozenset[str], plan: Plan, rank: int) -> LocalCopy | None:
-        """Copy the tensors that this rank can write. Return None if there is no room."""
+        """Copy the tensors that this rank can write. Return None if there is no space."""
         with self.blocking(), self._page.within(Activity.SAVE):
             return self._copier.copy(_read_tensors(state, plan, rank), frozen, self.saving.queue.list_copies())
 

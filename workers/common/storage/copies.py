@@ -17,6 +17,7 @@ import xxhash
 
 from workers.common.storage import staging
 from workers.common.storage.index import TensorSpec
+from workers.common.storage.interface import CHUNK_BYTES
 from workers.common.storage.tensors import Array
 
 MAX_COPIES = 512
@@ -60,8 +61,8 @@ class LocalCopy:
         """See Snapshot.read_chunks."""
         tensor = self.tensors[name]
         size = self.specs[name].nbytes
-        for begin in range(0, size, staging.CHUNK_BYTES):
-            end = min(begin + staging.CHUNK_BYTES, size)
+        for begin in range(0, size, CHUNK_BYTES):
+            end = min(begin + CHUNK_BYTES, size)
             if isinstance(tensor, _Extent):
                 chunk = np.empty(end - begin, np.uint8)
                 if os.preadv(tensor.file.descriptor, [chunk.data], tensor.offset + begin) != chunk.size:
@@ -91,7 +92,7 @@ class Copier:
     def copy(
         self, arrays: Mapping[str, Array], frozen: Container[str], held: Collection[LocalCopy]
     ) -> LocalCopy | None:
-        """Return a copy, or None if there is no room for one besides the `held` ones."""
+        """Return a copy, or None if there is no space for one besides the `held` ones."""
         if len(held) >= MAX_COPIES:
             return None
         specs = {name: TensorSpec(array.dtype.name, array.shape) for name, array in arrays.items()}
