@@ -35,6 +35,7 @@ class EvaluationComparison:
 
     def compare(self, work: Work, total: int) -> Finding:
         """Compare the metrics. `total` is the size of the evaluation set. Raises Unchecked."""
+        self._replayer.network.forget_loss_form()
         plain = self._evaluate()
         if not np.isfinite(plain).all():
             raise Unchecked(Reason.of("conformance_not_finite"))

@@ -15,6 +15,8 @@ from workers.program import Program
 NO_SCALAR, SCALAR, PYTHON_INT = 0, 1, 2
 """What follows the loss in a returned pair."""
 
+PERCENT = 100
+
 
 @dataclass(frozen=True, slots=True)
 class Returned:
@@ -23,6 +25,12 @@ class Returned:
     first: float
     second: float
     kind: int
+
+
+def is_count(returned: Returned) -> bool:
+    """Return whether the second value for one sample is a whole number that cannot be its accuracy."""
+    second = returned.second
+    return returned.kind != NO_SCALAR and second.is_integer() and second > 1 and second != PERCENT
 
 
 def is_weighted_sum(once: Returned, twice: Returned) -> bool:

@@ -24,6 +24,7 @@ from workers.conformance.reference.loss import (
     bind_network,
     create_loss_function,
     create_sums_function,
+    is_count,
     is_weighted_sum,
 )
 from workers.conformance.reference.modes import enter_training_mode, evaluating
@@ -95,6 +96,11 @@ class PlainNetwork:
         values = self._functions[key](*_to_tensors(columns))
         return [_read(Tensor(item)).item() for item in (values if isinstance(values, tuple | list) else [values])]
 
+    def forget_loss_form(self) -> None:
+        """Leave the loss's form open again. It may return other values in another mode."""
+        self.is_weighted = None
+        self.has_returned_pair = False
+
     def probe_loss_form(self, columns: Sequence[Array], names: Names) -> bool | None:
         """Return whether the loss is (sum, weight), from half of a micro-batch. None if that cannot be told."""
         half = [column[: max(1, len(column) // 2)] for column in columns]
@@ -103,7 +109,10 @@ class PlainNetwork:
         self.replay.begin((), ())
         try:
             with evaluating(noisy):
-                once, twice = (self._compute_loss(each, names, (), is_weighted=True)[0] for each in (half, doubled))
+                once, _ = self._compute_loss(half, names, (), is_weighted=True)
+                if len(columns[0]) == 1 and is_count(once):  # two samples may not fit in memory
+                    return True
+                twice, _ = self._compute_loss(doubled, names, (), is_weighted=True)
         except (RuntimeError, TypeError, ValueError, IndexError):  # the network takes only one batch size
             return None
         is_unclear = twice.kind != NO_SCALAR and (once.first == 0 or self.replay.has_unrecorded_draws())
