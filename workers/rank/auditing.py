@@ -25,7 +25,7 @@ from workers.rank.hooks import NO_OBSERVER, Hook, ReducedStep
 
 
 class Auditor(Hook):
-    """The audits of one generation."""
+    """The audits of one generation. Without `audit` it is no hook, and only confirms bad steps."""
 
     def __init__(self, generation: Generation) -> None:
         super().__init__(generation)
@@ -41,7 +41,7 @@ class Auditor(Hook):
 
     def before_step(self) -> None:
         """Recompute the next replica's micro-batches if an audit is due."""
-        if self._local.work.audit and self._is_due(self._local.state.step + 1):
+        if self._is_due(self._local.state.step + 1):
             self._tracer = self.create_tracer()
             self._recomputed = self.recompute()
 
@@ -68,7 +68,7 @@ class Auditor(Hook):
     def before_leave(self) -> bool:
         """Request an audit of the next step unless this one had it: no later audit can test a departing rank."""
         local = self._local
-        is_unaudited = local.work.audit > 0 and local.journal.history.audited < local.state.step
+        is_unaudited = local.journal.history.audited < local.state.step
         self._is_requested = is_unaudited and local.state.step < local.rung
         return not self._is_requested
 

@@ -119,7 +119,9 @@ class Checkpointer(Hook):
 
     def after_reduce(self, step: ReducedStep) -> None:
         """Note whether a member requests a checkpoint."""
-        self._is_requested = after_step(self._generation.plan.generation, step.headers) == Continue(save=True)
+        number = self._generation.plan.generation
+        is_wanted = any(header.save for header in step.headers)
+        self._is_requested = is_wanted and isinstance(after_step(number, step.headers), Continue)
 
     def before_leave(self) -> bool:
         """Publish the pinned checkpoints if the ranks that stay could not complete them."""

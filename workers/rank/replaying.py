@@ -63,7 +63,7 @@ class Replayer(Trainer):
     def _create_hooks(self, serve_commands: Callable[[], None]) -> list[Hook]:
         """Add the breakpoint before the AnomalyGuard, which would overwrite the gradients of a bad step."""
         hooks = super()._create_hooks(serve_commands)
-        hooks.insert(hooks.index(self._auditor) + 1, _Breakpoint(self.generation, self._must_stop))
+        hooks.insert(hooks.index(self._guard), _Breakpoint(self.generation, self._must_stop))
         return hooks
 
     def _train(self, serve_commands: Callable[[], None]) -> Result:

@@ -74,19 +74,24 @@ class Trainer:
         """Set if the generation spans numeric classes."""
         self._auditor = Auditor(self.generation)
         self._checkpointer = Checkpointer(self.generation)
+        self._guard = AnomalyGuard(self.generation, self._auditor, self._checkpointer)
         self._evaluator = Evaluator(self.generation, self._checkpointer, self._leave_if_planned)
         self._hooks: list[Hook] = []
 
     def _create_hooks(self, serve_commands: Callable[[], None]) -> list[Hook]:
-        """Return the hooks in the order of their calls."""
-        return [
-            RungGate(self.generation, self._checkpointer, self._evaluator, self._leave_if_planned, serve_commands),
-            ConformanceRecorder(self.generation),
-            self._auditor,
-            AnomalyGuard(self.generation, self._auditor, self._checkpointer),
-            self._evaluator,
-            self._checkpointer,
-        ]
+        """Return the hooks that the job uses, in the order of their calls."""
+        work = self.local.work
+        hooks: list[Hook] = []
+        if work.rung_divisor > 1:
+            leave = self._leave_if_planned
+            hooks.append(RungGate(self.generation, self._checkpointer, self._evaluator, leave, serve_commands))
+        hooks.append(ConformanceRecorder(self.generation))
+        if work.audit:
+            hooks.append(self._auditor)
+        hooks.append(self._guard)
+        if work.evaluate_every or work.eval_on_start or work.monitor is not None:
+            hooks.append(self._evaluator)
+        return [*hooks, self._checkpointer]
 
     def run(self, serve_commands: Callable[[], None]) -> Outcome:
         """Train until the generation ends. Raise PeerLost if a peer is lost. `serve_commands` runs between steps."""
