@@ -94,7 +94,7 @@ class Generator:
             numbers = lines.map(
                 lambda text: np.int64(offset + int(text.item())), "text", column, num_parallel_workers=1
             )
-            return Generated(numbers, f"text(shuffle={shuffle})", {kind})
+            return Generated(numbers, f"text(shuffle={shuffle})", {kind, "shuffled" if shuffle else "ordered"})
         rows = FILE_ROWS if kind == "images" else self.rng.choice([6, 11, FILE_ROWS])
         name, options = self._choose_sampler(rows)
         if kind == "slices":

@@ -20,6 +20,7 @@ PLAIN_EPOCHS = 6
 CONFIRMING_EPOCHS = 1000
 """A few epochs may agree by chance, as those of a small shuffle buffer do."""
 SPLITS = {"split", "source_split"}
+SHUFFLES = {"shuffle", "shuffled", "one_shard", "random", "subset_random"}
 
 
 def iterate(dataset, seed, epochs=1):
@@ -65,7 +66,9 @@ def check_epochs(made, seed, plain, ours):
     if count_distinct(plain) == PLAIN_EPOCHS and not made.kinds & SPLITS:
         assert count_distinct(ours) > 1
     repeats_first_draw = bool(made.kinds & {"weighted", "weighted_once"})  # as MindSpore does if it has a seed
-    if count_distinct(plain) == 1 < count_distinct(ours) and not repeats_first_draw:
+    # The job reshuffles a part of shuffled data, whereas MindSpore redraws it and may keep some positions.
+    has_shuffled_part = bool(made.kinds & SPLITS and made.kinds & SHUFFLES)
+    if count_distinct(plain) == 1 < count_distinct(ours) and not (repeats_first_draw or has_shuffled_part):
         assert count_distinct(iterate(made.dataset, seed, CONFIRMING_EPOCHS)) > 1
 
 
