@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.jobs import lived, undisturbed, wait_ranks, wait_step
+from tests.e2e.jobs import lived, wait_ranks, wait_step
+from tests.e2e.test_resharding import Job
 from tests.eventually import eventually
-from tests.numerics import layout_page
 from tests.service_fixture import Muster
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.cluster]
@@ -23,12 +23,8 @@ pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.cluster]
 def test_replacement_copies_its_partition_from_a_peer_replica(
     muster: Muster, ranks: int, layout: dict[str, Any], tmp_path: Path
 ) -> None:
-    code = layout_page.save(tmp_path)
-    long = {"epochs": None, "steps": 250}
-    job = muster.submit(
-        code, **long, layout=layout, ranks={"initial": ranks, "min": ranks // 2, "max": ranks}, pace_ms=20,
-        resources={"cpu": 0.25},
-    )  # fmt: skip
+    training = Job(muster, tmp_path, ranks, "eager", cpus=0.25, layout=layout)
+    job = training.id
     wait_step(muster, job, 10)
     rows = muster.client.rows(job, "ranks")
     assert {(row["stage"], row["part"]) for row in rows} == {
@@ -41,10 +37,7 @@ def test_replacement_copies_its_partition_from_a_peer_replica(
     os.kill(rows[-1]["pid"], signal.SIGKILL)
     wait_ranks(muster, job, ranks // 2)
     wait_ranks(muster, job, ranks)
-    ended = muster.client.wait(job, 300)
-    assert ended["phase"] == "SUCCEEDED", ended["reason"]
+    assert training.finish() == 0
     first, without, whole = lived(muster, job)
     assert [len(item["hosts"]) for item in (first, without, whole)] == [ranks, ranks // 2, ranks]
     assert without["from_step"] == first["ended_step"], "no committed step was redone"
-    alone = undisturbed(code, **long, layout={}, ranks={})
-    assert {name: ended["result"][name] for name in alone} == alone

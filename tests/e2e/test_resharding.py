@@ -17,13 +17,13 @@ PROGRAM = ROOT / "tests" / "programs" / "resharded"
 class Job:
     """A job that trains slowly until `finish`."""
 
-    def __init__(self, muster, folder, ranks=2, execution="blocks", hook=False, **spec):
+    def __init__(self, muster, folder, ranks=2, execution="blocks", hook=False, cpus=1, **spec):
         self.muster, self.client, self.folder = muster, muster.client, folder
         self.numerics = {"execution": execution}
         (folder / "slow").touch()
         spec |= {"ranks": {"initial": ranks, "min": 1, "max": ranks}, "checkpoint": {"every_steps": 7}}
         params = {"faults": str(folder), "hook": hook}
-        self.id = muster.submit(PROGRAM, params=params, resources={"cpu": 1}, **self.numerics, **spec)
+        self.id = muster.submit(PROGRAM, params=params, resources={"cpu": cpus}, **self.numerics, **spec)
         wait_step(muster, self.id, 1)
         wait_ranks(muster, self.id, ranks)
 

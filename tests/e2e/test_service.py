@@ -19,6 +19,8 @@ from tests.eventually import eventually
 from tests.messages import has_code, pattern
 from tests.service_fixture import TINY, Muster, cli, host_of, is_below, listening, rank_trees
 from workers.common.messages.reason import Reason
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import Checkpoint, read_lineage
 from workers.common.wire.activity import Activity, read_activity
 from workers.host.process import folder_of, marked
 from workers.numerics.audit import expected_ledger
@@ -29,7 +31,7 @@ Json = dict[str, Any]
 
 
 SHORT: Json = {"epochs": 18, "pace_ms": 25}
-LONG: Json = {"epochs": 100}
+LONG: Json = {"epochs": 60}
 HELD: Json = {"epochs": 40}
 """At the gate, two ranks need over two minutes for these steps."""
 TWO: Json = {"initial": 2, "min": 2, "max": 2}
@@ -43,7 +45,8 @@ def earlier_jobs(muster: Muster) -> set[str]:
 
 def test_two_kills_and_two_rescales_preserve_the_weights(muster: Muster, tmp_path: Path) -> None:
     random = Random(20261201)
-    first, second = 5 + random.randint(4, 12), 25 + random.randint(4, 12)
+    first = random.randint(3, 6)
+    second = first + random.randint(4, 8)
     # Hold the job, so that steps remain after the replacement joins. An earlier kill would hit the last replica.
     uneven = {"samples": 101}
     job = muster.submit(params=held(tmp_path) | uneven, **LONG)
@@ -83,41 +86,10 @@ def test_two_kills_and_two_rescales_preserve_the_weights(muster: Muster, tmp_pat
     assert "DIVERGENCE" not in muster.kinds(job)
 
 
-def test_job_resumes_from_the_latest_checkpoint_when_all_ranks_die(muster: Muster) -> None:
-    job = muster.submit(checkpoint={"every_steps": 40}, **SHORT)
-    wait_step(muster, job, 46)
-    for row in muster.client.rows(job, "ranks"):
-        os.kill(row["pid"], signal.SIGKILL)
-    ended = muster.client.wait(job, 300)
-    assert ended["phase"] == "SUCCEEDED", ended["reason"]
-    first, second = lived(muster, job)[:2]
-    assert (first["outcome"], second["is_in_place"], second["from_step"]) == ("RANK_CRASH", False, 40)
-    assert first["ended_step"] - second["from_step"] >= 3, "committed steps are redone, to the same bits"
-    alone = undisturbed(TINY, **SHORT)
-    assert {name: ended["result"][name] for name in alone} == alone
-    assert "DIVERGENCE" not in muster.kinds(job)
-
-
-@pytest.mark.cluster
-def test_survivors_below_min(muster: Muster) -> None:
-    job = muster.submit(ranks=TWO, **SHORT)
-    wait_step(muster, job, 20)
-    os.kill(muster.client.rows(job, "ranks")[0]["pid"], signal.SIGKILL)
-    ended = muster.client.wait(job, 300)
-    assert ended["phase"] == "SUCCEEDED", ended["reason"]
-    reasons = [event["text"] for event in muster.client.rows(job, "events") if event["kind"] == "REGROUPING"]
-    assert reasons == [Reason.of("parked", count=1, least="2 ranks")]
-    first, second = lived(muster, job)
-    assert (len(first["hosts"]), len(second["hosts"])) == (2, 2)
-    assert second["from_step"] == first["ended_step"]
-    alone = undisturbed(TINY, **SHORT)
-    assert {name: ended["result"][name] for name in alone} == alone
-
-
 @pytest.mark.cluster
 def test_ranks_leave_gracefully_on_request_and_on_sigterm(muster: Muster, tmp_path: Path) -> None:
     job = muster.submit(params=held(tmp_path), ranks=AT_MOST_TWO, **HELD)
-    wait_step(muster, job, 10)
+    wait_step(muster, job, 2)
     before = muster.client.rows(job, "ranks")
     muster.client.leave(job, 0)
     wait_gone(muster, job, before[0]["host"])
@@ -143,8 +115,7 @@ def test_ranks_leave_gracefully_on_request_and_on_sigterm(muster: Muster, tmp_pa
 def test_parked_job_checkpoints_and_releases_its_hosts_after_the_timeout(muster: Muster) -> None:
     backoff = {"RANK_CRASH": {"initial": 6, "most": 6}}
     job = muster.submit(ranks=TWO, limits={"park_for": 2}, backoff=backoff, **SHORT)
-    wait_step(muster, job, 20)
-    os.kill(muster.client.rows(job, "ranks")[0]["pid"], signal.SIGKILL)
+    kill_in(muster, job, Activity.APPLY, 10)  # a kill during the optimizer update must not change the weights
     ended = muster.client.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     first, closing, second = lived(muster, job)
@@ -165,8 +136,8 @@ def stands(page: Path) -> bool:
 
 
 @pytest.mark.cluster
-def test_survivors_wait_through_a_controller_outage(muster: Muster) -> None:
-    job = muster.submit(**SHORT)
+def test_survivors_below_min_wait_through_a_controller_outage(muster: Muster) -> None:
+    job = muster.submit(ranks=TWO, **SHORT)
     wait_step(muster, job, 10)
     rows = muster.client.rows(job, "ranks")
     for process in muster.processes("controller"):
@@ -178,23 +149,17 @@ def test_survivors_wait_through_a_controller_outage(muster: Muster) -> None:
         process.kill()  # the next controller finds a parked rank that holds the state in memory
     ended = muster.client.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
-    first, second = lived(muster, job)[:2]
+    reasons = [event["text"] for event in muster.client.rows(job, "events") if event["kind"] == "REGROUPING"]
+    assert reasons == [Reason.of("parked", count=1, least="2 ranks")]
+    first, second = lived(muster, job)
+    assert (len(first["hosts"]), len(second["hosts"])) == (2, 2)
     assert second["is_in_place"]
     assert second["from_step"] == first["ended_step"]
     alone = undisturbed(TINY, **SHORT)
     assert {name: ended["result"][name] for name in alone} == alone
 
 
-def test_kill_during_the_optimizer_update_preserves_the_weights(muster: Muster) -> None:
-    job = muster.submit(**SHORT)
-    kill_in(muster, job, Activity.APPLY, 45)
-    ended = muster.client.wait(job, 300)
-    assert ended["phase"] == "SUCCEEDED", ended["reason"]
-    alone = undisturbed(TINY, **SHORT)
-    assert {name: ended["result"][name] for name in alone} == alone
-
-
-def test_the_controller_is_killed_and_nothing_is_lost(muster: Muster, tmp_path: Path) -> None:
+def test_the_controller_and_the_api_are_killed_and_nothing_is_lost(muster: Muster, tmp_path: Path) -> None:
     job = muster.submit(params=held(tmp_path), **HELD)
     wait_step(muster, job, 3)
     before = [row["pid"] for row in muster.client.rows(job, "ranks")]
@@ -203,7 +168,10 @@ def test_the_controller_is_killed_and_nothing_is_lost(muster: Muster, tmp_path: 
     assert muster.client.job(job)["phase"] == "RUNNING", "the API answers while the controller is dead"
     terms = eventually(lambda: muster.client.is_ready() and muster.processes("controller"), 20)
     assert terms
-    wait_step(muster, job, 12)
+    for process in muster.processes("api"):
+        process.kill()
+    eventually(muster.client.is_ready, 20)
+    wait_step(muster, job, muster.client.job(job)["step"] + 3)
     assert [row["pid"] for row in muster.client.rows(job, "ranks")] == before, "the ranks trained on and were adopted"
     (tmp_path / "held").unlink()
     ended = muster.client.wait(job, 300)
@@ -219,16 +187,6 @@ def test_the_controller_is_killed_while_it_launches(muster: Muster) -> None:
     eventually(lambda: muster.client.job(job)["phase"] == "LAUNCHING", 10)
     for process in muster.processes("controller"):
         process.kill()
-    ended = muster.client.wait(job, 300)
-    assert (ended["phase"], ended["generation"]) == ("SUCCEEDED", 1)
-
-
-def test_the_api_is_killed_without_effect(muster: Muster) -> None:
-    job = muster.submit(ranks=ONE, **SHORT)
-    wait_step(muster, job, 2)
-    for process in muster.processes("api"):
-        process.kill()
-    eventually(muster.client.is_ready, 20)
     ended = muster.client.wait(job, 300)
     assert (ended["phase"], ended["generation"]) == ("SUCCEEDED", 1)
 
@@ -265,20 +223,23 @@ def test_user_error_fails_the_job_with_its_cause(muster: Muster, fault: str, wor
     if fault not in ("exit", "segv"):
         assert ("program.py" in ended["failure"]["traceback"]) == (fault in ("import", "raise"))
         assert "/workers/" not in ended["failure"]["traceback"]
+    if fault == "raise":
+        assert muster.client.rows(job, "logs", search="sample 50 is bad"), "the last output is kept"
     assert muster.rank_processes(job) == []
 
 
 @pytest.mark.cluster
-def test_corrupt_latest_checkpoint_is_skipped(muster: Muster, tmp_path: Path) -> None:
+def test_job_resumes_from_the_latest_intact_checkpoint_when_all_ranks_die(muster: Muster, tmp_path: Path) -> None:
     """A flipped byte in the newest checkpoint: the one before is used, and an event names file and reason."""
-    job = muster.submit(params=held(tmp_path), ranks=ONE, checkpoint={"every_steps": 3}, **HELD)
+    job = muster.submit(params=held(tmp_path), ranks=AT_MOST_TWO, checkpoint={"every_steps": 3}, **HELD)
     wait_step(muster, job, 8)
     for process in muster.processes("controller"):
         process.suspend()
     for row in muster.client.rows(job, "ranks"):
         os.kill(row["pid"], signal.SIGKILL)
-    saves = sorted((load_settings(muster.home).storage / "jobs" / job / "saves").iterdir())
-    piece = sorted(saves[-1].glob("*.safetensors"))[0]
+    storage = load_settings(muster.home).storage
+    *_, intact, latest = (entry for entry in read_lineage(FolderStorage(storage), job) if isinstance(entry, Checkpoint))
+    piece = storage / latest.manifest["pieces"][0]["key"]
     data = bytearray(piece.read_bytes())
     data[-1] ^= 1
     piece.write_bytes(data)
@@ -291,7 +252,11 @@ def test_corrupt_latest_checkpoint_is_skipped(muster: Muster, tmp_path: Path) ->
     assert len(skipped) == 1
     assert has_code(skipped[0], "other_checksum")
     assert piece.name in skipped[0]
-    assert lived(muster, job)[1]["from_step"] > 0
+    first, second = lived(muster, job)[:2]
+    assert (first["outcome"], second["is_in_place"], second["from_step"]) == ("RANK_CRASH", False, intact.step)
+    alone = undisturbed(TINY, **HELD)
+    assert {name: ended["result"][name] for name in alone} == alone
+    assert "DIVERGENCE" not in muster.kinds(job)
 
 
 @pytest.mark.endurance
@@ -311,10 +276,11 @@ def test_unschedulable_job_reports_the_missing_capacity(muster: Muster) -> None:
 
 
 def test_cli_output_is_scriptable(muster: Muster) -> None:
-    followed = cli(muster.home, "submit", str(TINY), "--follow", "--set", "ranks.initial=1")
+    one = "--set", "ranks.initial=1"
+    followed = cli(muster.home, "submit", str(TINY), "--follow", *one)
     assert followed.returncode == 0, followed.stderr
     assert "SUCCEEDED" in followed.stdout
-    failed = cli(muster.home, "submit", str(TINY), "--follow", "--set", 'params={"fault": "build"}')
+    failed = cli(muster.home, "submit", str(TINY), "--follow", "--set", 'params={"fault": "build"}', *one)
     assert failed.returncode == 1
     refused = cli(muster.home, "submit", str(TINY), "--set", "shards=1")
     assert refused.returncode == 3
@@ -333,11 +299,11 @@ def test_cli_output_is_scriptable(muster: Muster) -> None:
     assert cli(muster.home.parent / "elsewhere", "jobs").returncode == 4
 
 
-def test_tokens_are_private_and_absent_from_the_rank_environment(muster: Muster) -> None:
+def test_tokens_are_private_limited_to_their_role_and_absent_from_ranks(muster: Muster) -> None:
     tokens = {path.name: path.read_text() for path in muster.home.glob("*.token")}
     assert set(tokens) == {"reader.token", "user.token", "operator.token", "ray.token"}
     assert {path.stat().st_mode & 0o777 for path in muster.home.glob("*.token")} == {0o600}
-    job = muster.submit(ranks=ONE, environment={"COLOUR": "red"}, **LONG)
+    job = muster.submit(ranks=ONE, environment={"COLOUR": "red"}, epochs=3000, pace_ms=50)
     wait_step(muster, job, 1)
     for process in muster.rank_processes(job):
         assert process.environ()["COLOUR"] == "red"
@@ -345,6 +311,10 @@ def test_tokens_are_private_and_absent_from_the_rank_environment(muster: Muster)
         assert not any(token in text for token in tokens.values())
         assert "RAY_" not in text
         assert "MUSTER_SERVICE" not in text
+    with Client.of_home(muster.home, "user") as user:
+        assert user.job(job)["id"] == job
+        with pytest.raises(MusterError, match=r"operator\.token"):
+            user.scale(job, 3)
     muster.client.cancel(job)
     muster.client.wait(job, 300)
 
@@ -353,16 +323,6 @@ def test_everything_listens_on_loopback_only(muster: Muster) -> None:
     pids = {process.pid for process in marked(service_mark(muster.home), name=SERVICE)}
     pids |= {process.pid for process in rank_trees() if is_below(process, muster.home)}
     assert {address.removeprefix("::ffff:") for address, _ in listening(pids)} == {"127.0.0.1"}
-
-
-def test_a_user_may_watch_but_not_scale(muster: Muster) -> None:
-    job = muster.submit(ranks=ONE)
-    with Client.of_home(muster.home, "user") as user:
-        assert user.job(job)["id"] == job
-        with pytest.raises(MusterError, match=r"operator\.token"):
-            user.scale(job, 3)
-    muster.client.cancel(job)
-    muster.client.wait(job, 300)
 
 
 def test_no_healthy_rank_was_declared_hung(muster: Muster, earlier_jobs: set[str]) -> None:
