@@ -268,8 +268,8 @@ def test_equal_operators_on_two_columns_agree_where_they_do_in_mindspore(ds, wor
         return dataset.map(operators, column, num_parallel_workers=count)
 
     if is_zipped:
-        one, two = (ds.NumpySlicesDataset({name: pictures}) for name in ("image", "mask"))
-        dataset = ds.zip((augment(one, "image", 1), augment(two, "mask", workers)))
+        one, two = (ds.NumpySlicesDataset({"image": pictures}) for _ in range(2))
+        dataset = ds.zip((augment(one, "image", 1), augment(two, "image", workers).rename("image", "mask")))
     else:
         both = ds.NumpySlicesDataset({"image": pictures, "mask": pictures})
         dataset = augment(augment(both, "image", 1), "mask", workers)
@@ -279,6 +279,22 @@ def test_equal_operators_on_two_columns_agree_where_they_do_in_mindspore(ds, wor
     assert np.array_equal(*first) == agrees == (workers == 1)
     assert not np.array_equal(first[0], second[0])
     assert set(job.notes) == {note}
+
+
+def test_contrastive_views_draw_independently_as_in_release_0_3_0(ds):
+    """That release called the operators one after another, as a Python function does."""
+    pictures = np.random.default_rng(0).integers(0, 255, (16, 6, 6, 3), np.uint8)
+    crop = ds.vision.RandomCrop(4)
+
+    def duplicate():
+        return ds.NumpySlicesDataset({"a": pictures}).map(ds.transforms.Duplicate(), "a", ["a", "b"])
+
+    views = Job(duplicate().map(crop, "a").map(crop, "b"))
+    expected = Job(duplicate().map(lambda a, b: (crop(a), crop(b)), ["a", "b"]))
+    assert views.notes == ["note_independent_views"]
+    assert views.read(1, 0) == expected.read(1, 0) != views.read(1, 1) == expected.read(1, 1)
+    restoration = Job(ds.NumpySlicesDataset({"a": pictures, "b": ~pictures}).map(crop, "a").map(crop, "b"))
+    assert restoration.read(1, 0) == [255 - value for value in restoration.read(1, 1)]
 
 
 def test_an_operator_that_is_applied_twice_to_one_column_is_not_paired(ds):

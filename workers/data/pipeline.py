@@ -15,7 +15,7 @@ from mindspore.dataset import config
 from mindspore.dataset.engine import datasets as operations
 
 from workers.common.errors import ProgramError
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Reason, kind_of
 from workers.data.nodes import Rows, SubsetNode
 from workers.data.sources import Source
 from workers.data.structure import Need, Order, Scope, TreeBuilder, depends_on_order
@@ -105,7 +105,11 @@ class Pipeline:
     @property
     def selects_rows(self) -> bool:
         """Whether its operations, apart from the sources' samplers, drop or pair anything."""
-        return len(self) != self._builder.count(self._root) or bool(self.list_notes()) or depends_on_order(self._root)
+        return (
+            len(self) != self._builder.count(self._root)
+            or "note_paired_operators" in map(kind_of, self.list_notes())
+            or depends_on_order(self._root)
+        )
 
     def __len__(self) -> int:
         return len(self._rows)

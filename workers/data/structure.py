@@ -30,7 +30,7 @@ from workers.data.nodes import (
     ZipNode,
 )
 from workers.data.order import map_permutation
-from workers.data.pairing import pair_operators
+from workers.data.pairing import Operators, pair_operators
 from workers.data.samplers import Draw, SamplerChain
 from workers.data.sources import Source, open_source
 from workers.numerics.sampling import Ids
@@ -105,11 +105,21 @@ class TreeBuilder:
         self._seed = seed
         self._shuffle = shuffle
         self.sources = {id(each): open_source(each) for each in list(_walk(root)) if not each.children}
-        self._operators, self.notes = pair_operators(root)
+        self._operators: Operators = {}
+        self.notes: list[Reason] = []
         self.held_out: set[int] = set()
         """The ids of the take() and skip() operations that act as a split."""
         self.is_drawn_per_epoch = False
         self._chains: dict[Hashable, SamplerChain] = {}
+        self._operators, notes = pair_operators(root, self._read_first_row)
+        self.notes += notes
+
+    def _read_first_row(self, dataset: Any, operators: Operators) -> None:
+        self._operators = operators
+        rows = self.build(dataset, Need(Order.ANY, Scope.EVALUATION))
+        if not len(rows):
+            raise ProgramError(Reason.of("refused_empty"))
+        rows.row(0, 0)
 
     def build(self, dataset: Any, need: Need) -> Rows:  # noqa: PLR0911 - one for each operation
         """Return the rows of an operation. Raise ProgramError if it is unsupported."""
