@@ -90,7 +90,8 @@ def _name_non_finite_inputs(generation: Generation, records: Sequence[ShardRecor
     masked = set(generation.local.journal.history.masked_columns)
     shard = next(each.shard for each in records if not masked.issuperset(each.non_finite_columns))
     ids = step.sampling.ids(generation.local.state.step, shard).tolist()
-    samples = name_samples(step.feed, _select_non_finite(generation, ids), MAX_NAMED)
+    epoch = step.sampling.epoch_of(generation.local.state.step)
+    samples = name_samples(step.feed, _select_non_finite(generation, ids), epoch, MAX_NAMED)
     return Reason.of("anomaly_samples", shard=shard, samples=samples)
 
 
@@ -119,7 +120,8 @@ def name_worst(generation: Generation, measurements: Sequence[Measurement], scor
     if len(ids) == 1 and hasattr(feed.dataset, "unpack_sample"):
         feed = Feed(feed.dataset.unpack_sample(ids[0]), step.model.program, step.sampling.seed)
         ids = _bisect(generation, feed, [*range(feed.length)], worst, score)
-    return Reason.of("anomaly_samples", shard=worst.shard, samples=name_samples(feed, ids, MAX_NAMED))
+    epoch = step.sampling.epoch_of(generation.local.state.step)
+    return Reason.of("anomaly_samples", shard=worst.shard, samples=name_samples(feed, ids, epoch, MAX_NAMED))
 
 
 def _bisect(generation: Generation, feed: Feed, ids: list[int], whole: Measurement, score: Score) -> list[int]:
@@ -143,10 +145,10 @@ def _bisect(generation: Generation, feed: Feed, ids: list[int], whole: Measureme
     return ids
 
 
-def name_samples(feed: Feed, ids: Sequence[int], limit: int) -> Reason:
-    """Name samples by file and line if the dataset knows these, and otherwise by index."""
+def name_samples(feed: Feed, ids: Sequence[int], epoch: int, limit: int) -> Reason:
+    """Name samples by file and line if the dataset knows these, and otherwise by their index in its source."""
     if not hasattr(feed.dataset, "locate_sample"):
-        return Reason.of("sample_indices", indices=abridge([*map(str, ids)], limit))
+        return Reason.of("sample_indices", indices=abridge(feed.name_rows(ids, epoch), limit))
     places = [*dict.fromkeys(place for index in ids for place in feed.dataset.locate_sample(index))]
     shown = Reason.all(places[:limit])
     return Reason.of("and_more", names=shown, count=len(places) - limit) if len(places) > limit else shown

@@ -160,7 +160,8 @@ class Replayer(Trainer):
             "loss": _to_json(item.loss / weight),
             "gradient_norm": _to_json(item.norm / weight / step.model.loss_scale),
         }
-        return {"micro_batch": item.shard, **values, **describe(name_samples(step.feed, ids, MAX_LISTED), "samples")}
+        samples = name_samples(step.feed, ids, step.sampling.epoch_of(self.local.state.step), MAX_LISTED)
+        return {"micro_batch": item.shard, **values, **describe(samples, "samples")}
 
     def _find_non_finite(self, measurements: Sequence[Measurement], norms: dict[str, float]) -> Reason:
         """Return where the first non-finite value appears: in the samples, the forward pass or the backward pass."""
