@@ -23,6 +23,7 @@ SMALL = [
     "split_after_map",
     "take_and_skip",
     "two_flips",
+    "two_views",
     "one_flip",
     "balanced_sampler",
     "class_sampler",

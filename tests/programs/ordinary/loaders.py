@@ -75,6 +75,12 @@ def two_flips():
     return {"dataset": prepare(open_folder(), vision.RandomHorizontalFlip(), vision.RandomVerticalFlip())}
 
 
+def two_views():
+    images, labels = make_arrays(60)
+    dataset = ds.NumpySlicesDataset((images, images, labels), ["first", "second", "label"])
+    return {"dataset": dataset.map(vision.RandomHorizontalFlip(), "first").map(vision.RandomHorizontalFlip(), "second")}
+
+
 def one_flip():
     return {"dataset": prepare(open_folder(), vision.RandomHorizontalFlip(0.1))}
 

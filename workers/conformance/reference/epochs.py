@@ -3,7 +3,7 @@
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import combinations, islice
+from itertools import islice
 from typing import Any
 
 import mindspore.dataset as ds
@@ -97,11 +97,8 @@ def _compare_rows(reading: Reading, example: Sequence[Array], held_out: Any) -> 
         return difference
     if pipelines.has_arbitrary_members(dataset):
         return None
-    # Under one seed, all of MindSpore's random operators draw the same numbers. In the job, only equal ones do.
-    operators = pipelines.list_random_operators(dataset)
-    are_independent = any(set(one).isdisjoint(other) for one, other in combinations(operators, 2))
-    difference = None if are_independent else invariants.compare_pairing(job, runs)
-    # For that reason, and because operators round differently on single samples, only labels and ids must be exact.
+    difference = None if pipelines.has_independent_draws(dataset) else invariants.compare_pairing(job, runs)
+    # MindSpore's operators share their random numbers, and round differently on single samples.
     labels = [number for number, column in enumerate(example) if column.size == 1 and column.dtype.kind != "f"]
     columns = labels if pipelines.has_builtin_operators(dataset) else range(own)
     difference = difference or invariants.compare_values(job, runs, columns)

@@ -1,12 +1,15 @@
 """What the structure of a `mindspore.dataset` pipeline says about the comparisons that apply to its rows."""
 
+import re
 from collections.abc import Iterator
+from itertools import combinations
 from typing import Any
 
 import mindspore.dataset as ds
 from mindspore.dataset.engine import datasets as nodes
 from mindspore.dataset.transforms.transforms import TensorOperation
 
+ANNOTATION = re.compile(r"mask|label|seg|target|depth|annot|(?<![a-z])gt(?![a-z])", re.IGNORECASE)
 EXCHANGEABLE_SAMPLERS = (
     ds.SequentialSampler,
     ds.RandomSampler,
@@ -67,10 +70,19 @@ def has_builtin_operators(dataset: Any) -> bool:
     return any(type(item).__module__.startswith("mindspore.") for node in maps for item in node.operations)
 
 
-def list_random_operators(dataset: Any) -> list[list[str]]:
-    """Describe the built-in random operators of each `map()` that has any."""
+def has_independent_draws(dataset: Any) -> bool:
+    """Return whether the job may draw separately for `map()` calls that MindSpore correlates through its one seed.
+
+    The job pairs only equal operators, and not those on contrastive views. Only its name tells a mask from a view.
+    """
     maps = (node for node in _walk(dataset) if isinstance(node, nodes.MapDataset))
-    return [found for node in maps if (found := list(_describe_random(node.operations)))]
+    random = [(node, found) for node in maps if (found := set(_describe_random(node.operations)))]
+    if len(random) < 2:
+        return False
+    if any(one.isdisjoint(other) for (_, one), (_, other) in combinations(random, 2)):
+        return True
+    columns = {name for node, _ in random for name in node.input_columns}.intersection(dataset.get_col_names())
+    return not any(map(ANNOTATION.search, columns))
 
 
 def _describe_random(operations: Any) -> Iterator[str]:
