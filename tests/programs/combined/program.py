@@ -13,8 +13,8 @@ from mindspore import nn
 from workers.numerics.sampling import Sampling
 
 SHARDS, FEATURES, HELD_OUT = 4, 6, 16
-DELAY_SECONDS = 0.02
-"""The delay of a micro-batch, per step beyond the gate."""
+DELAY_SECONDS = 0.01
+"""The delay of a micro-batch is this times the square of its distance from the gate, in steps."""
 
 
 def make_samples(count, seed):
@@ -23,12 +23,12 @@ def make_samples(count, seed):
 
 
 def make_throttle(gate, steps_by_label):
-    """Return a `count_tokens` function that sleeps. Unlike a dataset, it is called only for the job's own steps."""
+    """Return a `count_tokens` function that sleeps. Unlike a dataset, it runs neither ahead nor in the reference."""
 
     def count_tokens(inputs, labels):
-        step = steps_by_label[labels.tobytes()]
+        step = steps_by_label.get(labels.tobytes(), 0)  # the search for a bad sample makes other batches
         began = time.monotonic()
-        while time.monotonic() - began < DELAY_SECONDS * (step - int(gate.read_text())):
+        while time.monotonic() - began < DELAY_SECONDS * max(0, step - int(gate.read_text())) ** 2:
             time.sleep(0.05)
         return len(labels)
 
