@@ -58,11 +58,10 @@ def plant_markers(installation, muster, job):
     }
 
 
-@pytest.fixture(scope="module", params=["folder", "s3"])
-def findings(request, environment):
+def collect_findings(environment, storage):
     """Run the same two jobs in each mode of one installation."""
     found = {}
-    with public_folder() as folder, run_moto() if request.param == "s3" else nullcontext() as s3:
+    with public_folder() as folder, run_moto() if storage == "s3" else nullcontext() as s3:
         installation = Installation(*environment, folder, {"PLANTED": "marker"} | (s3.environment() if s3 else {}))
         (folder / "shared").mkdir()
         for mode, options in MODES.items():
@@ -79,14 +78,13 @@ def findings(request, environment):
     return found
 
 
-@pytest.mark.parametrize("mode", ["landlock", "uids"])
-@pytest.mark.parametrize("row", ROWS)
-def test_a_job_reaches_this_only_without_isolation(findings, row, mode):
-    is_open = row == "Paths that are not shared" and not (mode == "landlock" and find_landlock_version())
-    assert set(findings["off"][row]) == {True}
-    assert set(findings[mode][row]) == {is_open}
-
-
-def test_shared_paths_stay_open_and_every_row_is_documented(findings):
-    assert [each["shared"] for each in findings.values()] == [[True, True]] * 3
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("storage", ["folder", "s3"])
+def test_a_job_reaches_the_documented_places_only_without_isolation(environment, storage):
+    findings = collect_findings(environment, storage)
     assert [*findings["off"]] == [*ROWS, "shared"]
+    for mode, found in findings.items():
+        expected = dict.fromkeys(ROWS, mode == "off")
+        expected["Paths that are not shared"] = not (mode == "landlock" and find_landlock_version())
+        assert {row: set(found[row]) for row in ROWS} == {row: {is_open} for row, is_open in expected.items()}, mode
+        assert found["shared"] == [True, True], mode

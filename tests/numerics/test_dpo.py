@@ -39,12 +39,14 @@ def assert_matches_trl(run, model):
     assert run.result.evaluation == pytest.approx(EXPECTED[model]["evaluation"], abs=1e-3)
 
 
-def test_lora_matches_trl_without_a_second_copy_in_any_layout(tmp_path):
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("layout", [{"tensor": 2}, {"stages": 2}], ids=str)
+def test_lora_matches_trl_without_a_second_copy_in_any_layout(tmp_path, layout):
     single = train_pairs(tmp_path / "single", "qwen3", execution="eager")
     assert_matches_trl(single, "qwen3")
     stored = sum(values.size for values in export(tmp_path / "single", raw=True).values())
     assert stored == sum(values.size for values in export(tmp_path / "single").values())
-    parallel = train_pairs(tmp_path / "parallel", "qwen3", 4, layout={"tensor": 2, "stages": 2}, execution="eager")
+    parallel = train_pairs(tmp_path / "parallel", "qwen3", 2, layout=layout, execution="eager")
     assert parallel.result.weights_sha256 == single.result.weights_sha256
 
 

@@ -18,9 +18,25 @@ def test_every_model_has_a_reference():
     assert models <= EXPECTED.keys(), "run finetune/generate_greedy.py"
 
 
+@pytest.fixture(scope="module")
+def generated(request):
+    """The results of the selected models, from one process."""
+    names = [item.callspec.params["name"] for item in request.session.items if "generated" in item.fixturenames]
+    command = [sys.executable, "-m", "tests.numerics.finetune.greedy", *names]
+    return json.loads(subprocess.check_output(command, cwd=ROOT))
+
+
+def mark_model(name):
+    """CI samples each way to generate: with an adapter, with a recurrent state, and with a key-value cache alone."""
+    if "+" in name:
+        return pytest.mark.sample(1, group="generation with an adapter")
+    if name.startswith("qwen3_5"):
+        return pytest.mark.sample(1, group="generation with linear attention")
+    return pytest.mark.sample(2, group="generation with attention")
+
+
 @pytest.mark.mindspore
-def test_greedy_tokens_match_transformers():
-    found = json.loads(subprocess.check_output([sys.executable, "-m", "tests.numerics.finetune.greedy"], cwd=ROOT))
-    for name, expected in EXPECTED.items():
-        np.testing.assert_allclose(found[name]["logits"], expected["logits"], rtol=0, atol=1e-4, err_msg=name)
-        assert found[name]["tokens"] == expected["tokens"], name
+@pytest.mark.parametrize("name", [pytest.param(name, marks=mark_model(name)) for name in EXPECTED])
+def test_greedy_tokens_match_transformers(generated, name):
+    np.testing.assert_allclose(generated[name]["logits"], EXPECTED[name]["logits"], rtol=0, atol=1e-4)
+    assert generated[name]["tokens"] == EXPECTED[name]["tokens"]

@@ -50,13 +50,13 @@ def events_of(folder: Path, number: int) -> list[Json]:
 @pytest.mark.parametrize(
     ("code", "changes"),
     [pytest.param(DIGITS, {"epochs": None, "steps": 400}, marks=pytest.mark.endurance),
-     (SPREAD, {"epochs": None, "steps": 200, "layout": {"stages": 2}}),
+     (SPREAD, {"epochs": None, "steps": 200, "shards": 2, "pace_ms": 10, "layout": {"stages": 2}}),
      pytest.param(SPREAD, {"epochs": None, "steps": 200, "layout": {"tensor": 2}}, marks=pytest.mark.endurance)],
     ids=["whole", "stages", "parts"],
 )  # fmt: skip
 def test_a_profiled_job_ends_with_the_same_weights(code: Path, changes: Json, tmp_path: Path) -> None:
     result = profiled(code, tmp_path / "profiled", **changes)
-    alone = train(code, 1, tmp_path / "alone", **changes | {"layout": {}}).result
+    alone = train(code, 1, tmp_path / "alone", **changes | {"layout": {}, "pace_ms": 0}).result
     assert (result.weights_sha256, result.ledger) == (alone.weights_sha256, alone.ledger)
     for number, steps in ((1, 4), (2, 2)):
         events = events_of(tmp_path / "profiled", number)

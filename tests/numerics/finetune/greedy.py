@@ -1,4 +1,4 @@
-"""Prints the greedy tokens and logits of each model and adapter in greedy.json, for test_generation.py."""
+"""Prints the greedy tokens and logits of the named models and adapters of greedy.json, for test_generation.py."""
 
 import json
 import sys
@@ -24,4 +24,5 @@ if __name__ == "__main__":
     model.start_runtime(1)
     model.PREFILL_CHUNK = 7  # the second chunk of the prompt attends to the cache
     cases = json.loads((FOLDER / "greedy.json").read_text())
-    json.dump({name: generate(name, case["prompt"], len(case["tokens"])) for name, case in cases.items()}, sys.stdout)
+    found = {name: generate(name, cases[name]["prompt"], len(cases[name]["tokens"])) for name in sys.argv[1:]}
+    json.dump(found, sys.stdout)
