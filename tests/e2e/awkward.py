@@ -17,6 +17,7 @@ import psutil
 from api.client import Client
 from service.install.commands import SERVICE
 from service.settings import service_mark
+from tests.e2e.jobs import held
 from tests.eventually import eventually
 from tests.service_fixture import TINY, Muster, cli
 from workers.host.process import marked
@@ -48,8 +49,8 @@ def main() -> None:
 
 
 def live(muster: Muster, most: int) -> dict[str, object]:
-    job = muster.submit(TINY, pace_ms=30, epochs=150, conformance="off")
-    eventually(lambda: muster.client.job(job)["step"] > 5, 120)
+    job = muster.submit(TINY, params=held(muster.home.parent), epochs=40, conformance="off")
+    eventually(lambda: muster.client.job(job)["step"] > 1, 120)
     pause_raylet(muster.home)
     after_pause = muster.kinds(job)
     eater = subprocess.Popen([sys.executable, "-c", EAT, str(most - used() + ROOM // 2)], stdin=subprocess.PIPE)
@@ -58,6 +59,7 @@ def live(muster: Muster, most: int) -> dict[str, object]:
     finally:
         eater.kill()
         eater.wait()
+    (muster.home.parent / "held").unlink()
     ended = muster.client.wait(job, 240)
     checked = muster.client.wait(muster.submit(TINY, epochs=1, conformance="on", ranks={"initial": 1}), 240)
     return {

@@ -39,7 +39,7 @@ def installed(tmp_path: Path) -> Path:
     """This checkout with its environment, in a folder whose name has a space."""
     folder = tmp_path / "a b"
     for part in ("api", "service", "workers", "tests"):
-        shutil.copytree(ROOT / part, folder / part, ignore=shutil.ignore_patterns("__pycache__"))
+        shutil.copytree(ROOT / part, folder / part)  # with the bytecode, which each process would otherwise compile
     (folder / ".venv").symlink_to(ROOT / ".venv")
     return folder
 

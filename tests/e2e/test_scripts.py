@@ -95,9 +95,9 @@ def test_a_burst_of_10_mb_before_a_crash_reaches_the_log_whole(muster: Muster, t
     (tmp_path / "burst.py").write_text(
         "import os\nprint('\\n'.join(f'burst {i:06d} ' + 'x' * 87 for i in range(100_000)), flush=True)\nos._exit(3)\n"
     )
-    ended = cli(muster.home, "run", str(tmp_path / "burst.py"))
-    assert ended.returncode == 1, ended.stderr
-    stored = cli(muster.home, "logs", muster.client.jobs(limit=1)[0]["id"], "--generation", "1", "-n", "200000").stdout
+    job = muster.client.run(tmp_path / "burst.py")["id"]
+    assert muster.client.wait(job, 240)["phase"] == "FAILED"
+    stored = cli(muster.home, "logs", job, "--generation", "1", "-n", "200000").stdout
     assert re.findall(r"burst (\d+) x{87}$", stored, re.MULTILINE) == [f"{i:06d}" for i in range(100_000)]
 
 

@@ -29,7 +29,7 @@ from workers.host.process import folder_of
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, pytest.mark.cluster, needs_root]
 LONG: dict[str, Any] = {"epochs": None, "steps": 1000}
-SHORT: dict[str, Any] = {"epochs": None, "steps": 350}
+SHORT: dict[str, Any] = {"epochs": None, "steps": 250}
 RANKS = 3
 
 
@@ -237,21 +237,21 @@ def test_head_loss_is_reported_and_the_job_resumes_from_a_checkpoint(cluster: Ma
     muster = cluster.muster
     cluster.wait_nodes(4)
     job = muster.submit(
-        params=held(tmp_path), ranks={"initial": 2, "min": 1, "max": 2}, checkpoint={"every_steps": 20}, **LONG
+        params=held(tmp_path), ranks={"initial": 2, "min": 1, "max": 2}, checkpoint={"every_steps": 10}, **SHORT
     )
-    before = wait_step(muster, job, 30)["step"]
+    before = wait_step(muster, job, 15)["step"]
     cluster.kill(HEAD)
     time.sleep(2)
     cluster.up(HEAD)
     eventually(lambda: muster.client.is_ready(), 120)
     eventually(lambda: len(lived(muster, job)) > 1, 180)
     restarted = lived(muster, job)[1]
-    assert restarted["from_step"] >= before - 20
+    assert restarted["from_step"] >= before - 10
     assert "the Ray cluster" in get_events(muster, job)
     (tmp_path / "held").unlink()
     ended = muster.client.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
-    alone = undisturbed(TINY, **LONG)
+    alone = undisturbed(TINY, **SHORT)
     assert {name: ended["result"][name] for name in alone} == alone
 
 
@@ -260,7 +260,7 @@ def test_node_recovers_with_its_supervisor_after_ray_is_terminated(cluster: Mach
     muster = cluster.muster
     cluster.wait_nodes(4)
     job = muster.submit(params=held(tmp_path), ranks={"initial": RANKS, "min": 1, "max": RANKS}, **SHORT)
-    wait_step(muster, job, 10)
+    wait_step(muster, job, 2)
     machine = end_ray(cluster, muster, job, signal.SIGTERM)
     cluster.down(machine)
     cluster.up(machine)
@@ -274,7 +274,7 @@ def test_sole_replica_checkpoints_before_its_node_is_removed(cluster: Machines, 
     muster = cluster.muster
     cluster.wait_nodes(4)
     job = muster.submit(params=held(tmp_path), ranks={"initial": 1, "min": 1, "max": 1}, shards=2, **SHORT)
-    wait_step(muster, job, 10)
+    wait_step(muster, job, 2)
     (mine,) = places(cluster, muster, job)
     others = [address for name, address in cluster.addresses.items() if name not in (HEAD, mine)]
     for address in others:
