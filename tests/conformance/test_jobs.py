@@ -43,7 +43,7 @@ def list_codes(result):
         ("mixup", "momentum", 1, {}),
         ("balanced_sampler", "adam", 1, {"precision": {"compute": "fp16"}, "steps": 12}),
         ("arrays", "in_place", 1, {"execution": "eager"}),
-        ("arrays", "lamb", 1, {}),
+        ("arrays", "rmsprop", 1, {}),
     ],
 )
 def test_every_part_of_a_correct_program_agrees(data, optimizer, ranks, fields, tmp_path):

@@ -52,7 +52,7 @@ def build(ctx):
         "adamw": {"optimizer": lambda weights: create_adamw(ctx, weights), "clip_norm": 0.5, "loss": weigh_loss},
         "adam": {"optimizer": lambda weights: nn.Adam(weights, nn.WarmUpLR(0.01, 3), weight_decay=1e-4)},
         "momentum": {"optimizer": lambda weights: nn.Momentum(weights, 0.1, 0.9, loss_scale=8.0), "on_gradients": clip_values},
-        "lamb": {"optimizer": lambda weights: nn.Lamb(weights, 0.01)},
+        "rmsprop": {"optimizer": lambda weights: nn.RMSProp(weights, 0.01)},
         "in_place": {"optimizer": Heavy},
     }[ctx.params["optimizer"]]
     fields = {"loss": nn.CrossEntropyLoss()} | fields | getattr(loaders, ctx.params["data"])()
