@@ -87,9 +87,10 @@ def resume_in_both(stored: Path, folder: Path, resume, tree: Path = ROOT, python
     """
     machines: Machines = {}
     outcomes = []
+    options = ("--local", str(folder)) if stored.name == "isolated" else ()  # the teams' folders outlive the service
     for name, code in (("released", extract_release(stored.parent.name, folder)), ("current", tree)):
         install(stored, folder / name, machines)
-        with run_service(code, folder / name, CPUS, "--local", str(folder), python=python) as muster:
+        with run_service(code, folder / name, CPUS, *options, python=python) as muster:
             outcomes.append(resume(muster))
         machines = read_machines(folder / name)
     return tuple(outcomes)
