@@ -57,7 +57,7 @@ class EvaluationComparison:
         return Finding(note=Reason.of("conformance_evaluation_agrees", count=self._samples, total=total))
 
     def _allow_for_counts(self, job: Array, plain: Array) -> Array:
-        """Return the extra tolerance of the metrics whose sums are whole numbers. Perturbations do not break ties."""
+        """Return the extra tolerance of the metrics whose sums are integers. Perturbations do not break ties."""
         sums = np.array([job, plain]) * self._samples
         is_count = np.isclose(sums, np.rint(sums), rtol=0, atol=1e-6).all(axis=0)
         extra: Array = is_count * (max(1.0, COUNT_ERROR * self._samples) + 0.5) / self._samples

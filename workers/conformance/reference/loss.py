@@ -28,7 +28,7 @@ class Returned:
 
 
 def is_count(returned: Returned) -> bool:
-    """Return whether the second value for one sample is a whole number that cannot be its accuracy."""
+    """Return whether the second value for one sample is an integer that cannot be its accuracy."""
     second = returned.second
     return returned.kind != NO_SCALAR and second.is_integer() and second > 1 and second != PERCENT
 

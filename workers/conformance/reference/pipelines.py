@@ -40,7 +40,7 @@ def find_dropped_multiple(dataset: Any) -> int:
 
 
 def is_fixed_part(dataset: Any, held_out: Any) -> bool:
-    """Return whether this may be a part of a split. The job keeps its members, even if MindSpore shuffles them anew."""
+    """Return whether this may be a part of a split. The job keeps its members, even if MindSpore reshuffles them."""
     everything = [*_walk(dataset)]
     has_split_sampler = any(len(_list_samplers(node)) > 1 for node in everything)
     is_cut = any(map(_is_cut, everything)) and any(map(_is_cut, _walk(held_out)))
