@@ -154,7 +154,9 @@ def test_a_verified_example_is_exempt_until_its_code_changes(folder, tmp_path, m
     work = work_of(validate(read_spec(code)), code, 0, "")
     assert "conformance_verified" in kinds_in(find_exemption(work).reason)
     assert find_exemption(msgspec.structs.replace(work, conformance="on")) is None
-    assert find_exemption(msgspec.structs.replace(work, device="npu")) is None
+    with monkeypatch.context() as on_accelerator:
+        on_accelerator.setattr(type(work), "device", "npu")
+        assert find_exemption(work) is None
     with (code / "program.py").open("a") as file:
         file.write("SCALE = 2\n")
     assert find_exemption(work) is None
