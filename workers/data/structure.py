@@ -365,7 +365,9 @@ def _is_split_part(dataset: Any) -> bool:
 
 
 def _is_shuffled_concat(dataset: Any) -> bool:
-    return isinstance(getattr(dataset, "_sampler", None), ds.RandomSampler)
+    """Return whether this is a concat() with a RandomSampler, for which MindSpore has no public attribute."""
+    is_concat = isinstance(dataset, operations.ConcatDataset)
+    return is_concat and any(isinstance(value, ds.RandomSampler) for value in vars(dataset).values())
 
 
 def _is_random(dataset: Any) -> bool:
