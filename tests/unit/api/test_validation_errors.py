@@ -73,10 +73,11 @@ def test_start_from_reports_all_mismatched_fields(bench: Bench) -> None:
     first = bench.submit().json()["id"]
     bench.save(first)
     start = {"start_from": {"job": first}}
-    assert problems(bench, **start, shards=5, shard_batch=4, seed=1, steps=4) == [
+    assert problems(bench, **start, shards=5, shard_batch=4, seed=1, shuffle=False, steps=4) == [
         ("shards", "must be 4 to match the s"),
         ("shard_batch", "must be 8 to match the s"),
         ("seed", "must be 0 to match the s"),
+        ("shuffle", "must be True to match th"),
         ("steps", "gives 4 steps in total, "),
     ]
     assert problems(bench, **start, shards="x", steps=0) == [

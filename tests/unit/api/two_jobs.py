@@ -17,7 +17,7 @@ from tests.fakes.world import SURVEY
 from workers.common.messages.reason import Reason
 from workers.common.storage.answers import put_answers
 from workers.common.storage.lineage import survey_key
-from workers.common.wire.reports import Best, Record, Result, Verdict
+from workers.common.wire.reports import Best, Record, Result, StepCounts, Verdict
 
 RECORDS = [
     Record("metric", 1, 1, "loss", 0.5), Record("epoch", 1, 1, "a digest", 0.0), Record("checkpoint", 1, 1, "", 1.0),
@@ -31,7 +31,8 @@ def add_two_jobs(made):
     stores.jobs.show_nodes([Node("a", "node-a", {"CPU": 4.0})], NOW, {"a": {"j1": (0.5, 1 << 30)}})
     best = Best(8, "eval_loss", 0.4, "ef" * 32)
     verdicts = (Verdict("tensor=1,stages=1", "passed", "they agree"),)
-    ended = Result(12, 96, {"eval_loss": 0.5}, "ab" * 32, "cd" * 32, 1, True, best, False, verdicts)
+    counts = StepCounts(9, 1, 2, 0)
+    ended = Result(12, 96, {"eval_loss": 0.5}, "ab" * 32, "cd" * 32, 1, True, best, False, verdicts, counts)
     result = msgspec.to_builtins(ended)
     for seen in (Seen({}, result=result), Seen({1: failed(1)})):
         job = made.submit().json()["id"]
