@@ -39,7 +39,7 @@ HEAD = """# Benchmark results
 This appendix to [Performance](performance.md) is generated from the files in `benchmarks/results`. Times are medians
 unless labeled otherwise, and parentheses hold the range of repeated runs. Compare figures only within one run. In a
 *paced* run, a sleep in each micro-batch simulates accelerator time. The one-time [conformance check](#conformance) is
-off in the other benchmarks.
+off unless a benchmark says otherwise.
 
 Each section shows the latest recorded run, with the method and the goals of its revision.
 A *retired* goal is still measured, but does not fail `make bench`."""
