@@ -15,13 +15,14 @@ from uuid import NAMESPACE_DNS, uuid5
 import psutil
 
 from api.client import Client
-from service.install.home import free_port
 from service.settings import ROOT, load_settings, read_token
 from tests.eventually import eventually
 from tests.network import ip, plug, space_of, switched
 from tests.service_fixture import Muster
 
 HEAD = "head"
+API_PORT = 8080
+"""Below the ephemeral ports, from which Ray takes its own in the head's network namespace."""
 SHARED = ("storage", "user.token", "operator.token", "reader.token", "ray.token")
 
 ONE_KERNEL_EACH = 'mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@"'
@@ -55,7 +56,7 @@ class Machines:
         return path
 
     def configure(self) -> None:
-        listen = ["--listen", "0.0.0.0", "--port", str(free_port()), "--name", self.addresses[HEAD]]
+        listen = ["--listen", "0.0.0.0", "--port", str(API_PORT), "--name", self.addresses[HEAD]]
         done = self.start(HEAD, self.home, "configure", "--ray", f"{HEAD}:6379", "--database", "", *listen)
         assert done.wait(60) == 0, (self.folder / f"{HEAD}.log").read_text()
 
