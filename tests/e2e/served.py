@@ -8,7 +8,7 @@ from pathlib import Path
 
 import httpx
 import uvicorn
-from playwright.sync_api import Browser, Page, sync_playwright
+from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from service.clock import utc_now
 from service.install.home import free_port
@@ -17,6 +17,8 @@ from tests.unit.api.bench import Bench
 
 NAME = "muster.test"
 """Unlike localhost, this host name is not a secure context, as in a typical plain-HTTP deployment."""
+EXPECT_TIMEOUT_MS = 60_000
+"""A page may take longer than Playwright's default of 5 s to load beside other tests."""
 QUIET = ("--disable-background-networking", "--disable-component-update", "--disable-sync", "--no-first-run")
 """Flags that disable Chromium's background network access."""
 
@@ -47,6 +49,7 @@ def chromium() -> Iterator[Browser]:
     """
     path = shutil.which("chromium-headless-shell")
     assert path is not None, "`make test` installs deploy/apt.txt"
+    expect.set_options(timeout=EXPECT_TIMEOUT_MS)
     with sync_playwright() as playwright:
         rule = f"--host-resolver-rules=MAP {NAME} 127.0.0.1"
         browser = playwright.chromium.launch(executable_path=path, args=[*QUIET, rule])

@@ -36,7 +36,6 @@ def page(muster: Muster) -> Iterator[Page]:
         made.set_default_timeout(LIMIT)
         made.goto(muster.client.link())
         made.wait_for_url(str(muster.client._http.base_url.join("/")))  # the login link redirects here
-        expect.set_options(timeout=LIMIT)
         yield made
     assert errors == []
 

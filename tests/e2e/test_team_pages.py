@@ -50,7 +50,6 @@ class Site:
 
 @pytest.fixture(scope="module")
 def browser():
-    expect.set_options(timeout=20_000)
     with chromium() as made:
         yield made
 
