@@ -15,9 +15,8 @@ NOT_CI := endurance or arm
 # Starts the slowest files first; see tests/durations.py.
 BY_FILE := --dist loadfile --no-loadscope-reorder --durations=25
 SAMPLE := --sample
-# Tests with a service wait for about half of their time, so there are more workers than cores.
+# Three workers keep two cores busy. A fourth only prolongs each test, and with it the polling of its service.
 TEST_WORKERS ?= 3
-MECHANISM_WORKERS ?= 4
 .DEFAULT_GOAL := help
 # Without bytecode caching, hundreds of test processes would each recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
@@ -108,7 +107,7 @@ test: system check ## run the checks, the fast tests, and a real run for each cl
 
 test-mechanisms: system setup ## run the other tests with real ranks; needs root and the Git history (limit, with make test: 35 minutes)
 	@test $$(id -u) = 0 || { echo "the node and isolation tests need root; run make test-mechanisms as root"; exit 2; }
-	$(BIN)/pytest -q $(SAMPLE) -n $(MECHANISM_WORKERS) $(BY_FILE) -m "($(RANKS)) and not (claim or $(NOT_CI))"
+	$(BIN)/pytest -q $(SAMPLE) -n $(TEST_WORKERS) $(BY_FILE) -m "($(RANKS)) and not (claim or $(NOT_CI))"
 
 test-all: ## run make test and make test-mechanisms with every case instead of a sample
 	@$(MAKE) --no-print-directory SAMPLE= test test-mechanisms

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.jobs import ONE, lived, undisturbed, wait_step
+from tests.e2e.jobs import ONE, held, lived, undisturbed, wait_step
 from tests.eventually import eventually
 from tests.messages import has_code
 from tests.numerics.runs import SPREAD
@@ -15,13 +15,15 @@ STEPS: dict[str, Any] = {"epochs": None, "steps": 100}
 
 
 @pytest.mark.cluster
-def test_job_continues_in_a_new_layout(muster: Muster) -> None:
-    job = muster.submit(SPREAD, **STEPS, ranks=ONE, pace_ms=50)
-    wait_step(muster, job, 3)
+def test_job_continues_in_a_new_layout(muster: Muster, tmp_path) -> None:
+    job = muster.submit(SPREAD, **STEPS, ranks=ONE, params=held(tmp_path, 0.02))
+    wait_step(muster, job, 1)
     asked = cli(muster.home, "layout", job, "stages=2")
     assert asked.returncode == 0, asked.stderr
     eventually(lambda: lived(muster, job)[-1]["layout"]["stages"] == 2, 60)
     muster.client.leave(job, 1)  # it is the sole holder of its stage, so a new rank takes over
+    eventually(lambda: len(lived(muster, job)) == 3, 60)
+    (tmp_path / "held").unlink()
     ended = muster.client.wait(job, 300)
     assert (ended["phase"], ended["steps_redone"]) == ("SUCCEEDED", 0), ended["reason"]
     first, *others = lived(muster, job)

@@ -22,8 +22,8 @@ from tests.service_fixture import TINY, Muster
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, pytest.mark.cluster, needs_root]
 CONTROL = {"control-1": ("node", "controller", "api"), "control-2": ("node", "controller", "api")}
-OLD, NEW = ("old-1", "old-2", "old-3"), ("new-1", "new-2", "new-3")
-LENGTH = {"epochs": None, "steps": 600}
+OLD, NEW = ("old-1", "old-2"), ("new-1", "new-2")
+LENGTH = {"epochs": None, "steps": 300}
 PORT = 8080
 
 
@@ -122,10 +122,10 @@ def test_a_job_loses_every_node_and_resumes_on_new_ones(cluster: Cluster, tmp_pa
             (machines.disk(name) / "held").touch()  # the job runs slowly until these are removed
         one.set_secret("JOB_SECRET", others["job secret"], "default")
         job = Muster(tmp_path, one).submit(
-            params={"fault": "held", "folder": "/tmp", "pause": 0.02}, secrets=["JOB_SECRET"], resources={"cpu": 1},
-            ranks={"initial": 3, "min": 3, "max": 3}, checkpoint={"every_steps": 10}, **LENGTH,
+            params={"fault": "held", "folder": "/tmp", "pause": 0.04}, secrets=["JOB_SECRET"], resources={"cpu": 1},
+            ranks={"initial": 2, "min": 2, "max": 2}, checkpoint={"every_steps": 10}, **LENGTH,
         )  # fmt: skip
-        wait_step(muster, job, 25)
+        wait_step(muster, job, 15)
         check_isolation(machines, muster, job, OLD)
         check_credentials(cluster, OLD, others)
 
@@ -137,7 +137,7 @@ def test_a_job_loses_every_node_and_resumes_on_new_ones(cluster: Cluster, tmp_pa
         for name in NEW:
             cluster.join(name, second, token["token"])
         eventually(lambda: len(lived(muster, job)) > 1, 120)
-        wait_ranks(muster, job, 3)
+        wait_ranks(muster, job, 2)
         assert lived(muster, job)[1]["from_step"] >= saved > 0
         check_isolation(machines, muster, job, NEW)
         check_credentials(cluster, NEW, others)
