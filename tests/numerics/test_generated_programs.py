@@ -64,6 +64,7 @@ TRAINED = {
     "lazy": {"sparse": True, "optimizer": "lazy"},
     "lazy in blocks": {"sparse": True, "optimizer": "use_lazy", "execution": "blocks"},
     "halved rate": {"optimizer": "halved", "execution": "eager"},
+    "schedule in place": {"optimizer": "scheduled", "execution": "eager"},
     "unreached single sample": {"modes": "untouched", "samples": 17, "steps": 2, "execution": "eager"},
 }
 REFUSED = {

@@ -92,6 +92,33 @@ class WithLoss(nn.Cell):
         return self.loss(self.network(x), labels)
 
 
+class Decay(nn.learning_rate_schedule.LearningRateSchedule):
+    """In PyNative mode, `-=` and `*=` change neither the optimizer's step nor the base rate."""
+
+    def __init__(self):
+        super().__init__()
+        self.base = Tensor(0.05, ms.float32)
+
+    def construct(self, step):
+        rate = self.base
+        if step >= 2:
+            step -= 2
+            rate *= 0.5
+        return rate / (1 + step.astype(ms.float32))
+
+
+class Scheduled(nn.Optimizer):
+    def __init__(self, parameters):
+        super().__init__(Decay(), parameters)
+
+    def construct(self, gradients):
+        rate = self.get_lr()
+        ops.assign_add(self.global_step, self.global_step_increase_tensor)
+        for weight, gradient in zip(self.parameters, gradients):
+            ops.assign_sub(weight, rate * gradient)
+        return True
+
+
 class HalvedForBiases(nn.Optimizer):
     """In PyNative mode, `*=` leaves the optimizer's rate unchanged."""
 
@@ -113,6 +140,7 @@ OPTIMIZERS = {
     "adam": lambda parameters: nn.Adam(parameters, 0.01, eps=1e-2),
     "decay": lambda parameters: nn.AdamWeightDecay(parameters, [0.01, 0.005] * 20, eps=1e-2, weight_decay=0.1),
     "halved": HalvedForBiases,
+    "scheduled": Scheduled,
     "lazy": lambda parameters: nn.LazyAdam(parameters, 0.05, weight_decay=0.1),
     "use_lazy": lambda parameters: nn.Adam(parameters, 0.05, use_lazy=True),
 }

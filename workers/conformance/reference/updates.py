@@ -16,6 +16,7 @@ import mindspore as ms
 import numpy as np
 from mindspore import Parameter, Tensor, nn
 from mindspore.common.sparse_tensor import RowTensorInner
+from mindspore.nn.learning_rate_schedule import LearningRateSchedule
 
 from workers.common.messages.reason import Reason
 from workers.compute.device.runtime import is_graph_mode, set_graph_mode
@@ -287,6 +288,10 @@ def _writing_in_place(optimizer: nn.Optimizer) -> Iterator[None]:
     """Make in-place operators write to their operand, as they do not on CPUs. `rate *= x` only rebinds."""
     settings = [getattr(x, name, ()) for x in _list_optimizers(optimizer) for name in ("learning_rate", "weight_decay")]
     constants = {id(item) for each in settings for item in (each if isinstance(each, tuple | list) else [each])}
+    if not any(hasattr(type(each).construct, "__wrapped__") for each in _list_optimizers(optimizer)):  # no @jit
+        schedules = (cell for _, cell in optimizer.cells_and_names() if isinstance(cell, LearningRateSchedule))
+        constants |= {id(value) for cell in schedules for value in vars(cell).values()}
+        constants |= {id(each.global_step) for each in _list_optimizers(optimizer)}
 
     def write_back(name: str) -> Callable[..., Tensor]:
         method = getattr(Tensor, name)

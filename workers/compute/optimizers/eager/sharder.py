@@ -12,7 +12,7 @@ from workers.compute.device.arrays import Value
 from workers.compute.optimizers.deferred import initialize
 from workers.compute.optimizers.eager.search import DeferredSearch
 from workers.compute.optimizers.eager.stock import find_user_code
-from workers.compute.optimizers.eager.update import EagerUpdate, list_hyperparameters
+from workers.compute.optimizers.eager.update import EagerUpdate, list_constants
 from workers.compute.optimizers.factory import read_settings
 from workers.compute.optimizers.memory import allocate_like, bind, unbind
 from workers.compute.optimizers.search import Candidate
@@ -83,7 +83,7 @@ class OptimizerSharder:
             user_code["schedule"] = schedules
         if self.program.on_gradients is not None:
             user_code["on_gradients"] = self.program.on_gradients
-        constants = frozenset(map(id, list_hyperparameters(optimizer)))
+        constants = frozenset(map(id, list_constants(optimizer)))
         return EagerUpdate(Apply(self.program, optimizer, self.scale), user_code, known, constants)
 
     def _allocate(self, optimizer: nn.Cell, previous: RankOptimizer | None) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 from unittest.mock import patch
 
 from mindspore import Parameter, Tensor, nn
+from mindspore.nn.learning_rate_schedule import LearningRateSchedule
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
@@ -70,6 +71,21 @@ def list_hyperparameters(optimizer: nn.Cell) -> list[Parameter]:
     values = (getattr(cell, name, None) for cell in cells for name in ("learning_rate", "weight_decay"))
     items = (item for value in values for item in (value if isinstance(value, tuple | list) else [value]))
     return [item for item in items if isinstance(item, Parameter)]
+
+
+def list_constants(optimizer: nn.Cell) -> list[Tensor]:
+    """Return the tensors on which an operator such as `*=` must only rebind a name, as it does in PyNative mode.
+
+    With `@jit`, plain MindSpore compiles the schedule too, and then does write to the step and the schedule's tensors.
+    """
+    constants: list[Tensor] = [*list_hyperparameters(optimizer)]
+    cells = [cell for _, cell in optimizer.cells_and_names()]
+    optimizers = [cell for cell in cells if isinstance(cell, nn.Optimizer)]
+    if any(hasattr(type(cell).construct, "__wrapped__") for cell in optimizers):
+        return constants
+    schedules = (cell for cell in cells if isinstance(cell, LearningRateSchedule))
+    attributes = [value for cell in schedules for value in vars(cell).values() if isinstance(value, Tensor)]
+    return [*constants, *(cell.global_step for cell in optimizers), *attributes]
 
 
 @contextmanager
