@@ -278,7 +278,44 @@ def test_equal_operators_on_two_columns_agree_where_they_do_in_mindspore(ds, wor
     first, second = (job.feed.fetch(np.arange(32), epoch).arrays for epoch in range(2))
     assert np.array_equal(*first) == agrees == (workers == 1)
     assert not np.array_equal(first[0], second[0])
-    assert set(job.notes) == {note}
+    assert set(job.notes) - {"note_aligned_zip"} == {note}
+
+
+@pytest.mark.parametrize("kind", ["optional", "boxes"])
+def test_a_mask_follows_its_image_through_wrapped_operators(ds, kind):
+    pictures = np.random.default_rng(0).integers(0, 255, (32, 6, 6, 3), np.uint8)
+    boxes = np.tile(np.float32([[0, 0, 5, 5]]), (32, 1, 1))
+    dataset = ds.NumpySlicesDataset({"image": pictures, "boxes": boxes, "mask": pictures})
+    if kind == "boxes":
+        dataset = dataset.map(ds.vision.RandomCropWithBBox(4), ["image", "boxes"], num_parallel_workers=1)
+        dataset = dataset.map(ds.vision.RandomCrop(4), "mask", num_parallel_workers=1)
+    else:
+        optional = ds.transforms.RandomApply
+        never = optional([ds.vision.RandomInvert(1)], 0.0)
+        dataset = dataset.map([never, optional([ds.vision.RandomRotation(60)])], "image", num_parallel_workers=1)
+        dataset = dataset.map(optional([ds.vision.RandomRotation(60)]), "mask", num_parallel_workers=1)
+    dataset = dataset.project(["image", "mask"])
+    assert all(np.array_equal(*row) for row in dataset.create_tuple_iterator(num_epochs=1, output_numpy=True))
+    first, second = (Job(dataset).feed.fetch(np.arange(32), epoch).arrays for epoch in range(2))
+    assert np.array_equal(*first)
+    assert not np.array_equal(first[0], second[0])
+
+
+def test_a_part_that_build_copies_into_arrays_is_not_trained_on(ds):
+    train, held_out = numbers(ds, 32, shuffle=False).map(lambda value: value).split([0.75, 0.25])
+    copied = iterate(held_out)
+    job = Job(train, (np.array(copied),))
+    assert sorted(job.read(0) + copied) == sorted(job.read(1) + copied) == list(range(32))
+
+
+def test_notes_name_a_shuffled_sampler_and_an_aligned_zip(ds):
+    assert Job(numbers(ds, sampler=Curriculum())).notes == ["note_sampler_order"]
+    assert Job(numbers(ds, sampler=Curriculum()), shuffle=False).notes == []
+    one, other = (ds.NumpySlicesDataset({name: np.arange(16)}, shuffle=True) for name in "ab")
+    aligned = Job(ds.zip((one, other)))
+    assert (aligned.notes, aligned.read(1, 0)) == (["note_aligned_zip"], aligned.read(1, 1))
+    mixed = Job(ds.zip((one, other.shuffle(16))))
+    assert (mixed.notes, mixed.read(1, 0) == mixed.read(1, 1)) == ([], False)
 
 
 def test_contrastive_views_draw_independently_as_in_release_0_3_0(ds):

@@ -25,6 +25,8 @@ def arrange_data(program: Program, *, shuffle: bool, batch: int) -> Program:
         evaluation.dataset.configure(shuffle=shuffle, is_evaluation=True)
         if is_pipeline(training):
             training.hold_out(evaluation.dataset)
+    elif is_pipeline(training):
+        training.follow_split()
     if evaluation.collate is None and program.collate is not None:
         evaluation = replace(evaluation, collate=InheritedCollate(program, program.collate, batch))
     return replace(program, evaluate=evaluation)

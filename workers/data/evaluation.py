@@ -60,7 +60,17 @@ class InheritedCollate:
             return False
         mixed = _list_columns(self._collate(copy_sample(items)))
         has_same_shapes = [column.shape for column in unmixed] == [column.shape for column in mixed]
-        return has_same_shapes and not _is_random(self._collate_unmixed, items)
+        return has_same_shapes and not _is_random(self._collate_unmixed, items) and self._blends(items, unmixed)
+
+    def _blends(self, items: list[Any], unmixed: list[Any]) -> bool:
+        """Return whether batches have new rows. A function that picks other samples as negatives only copies rows."""
+        known = {row.tobytes() for column in unmixed for row in column}
+        for seed in range(TRIALS):
+            seed_sample(seed)
+            columns = _list_columns(self._collate(copy_sample(items)))
+            if any(row.tobytes() not in known for column in columns for row in column):
+                return True
+        return False
 
     def _collate_unmixed(self, items: Sequence[Any]) -> Any:
         batches = [self._collate(copy_sample([item, item])) for item in items]  # mixup may need an even number

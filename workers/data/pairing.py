@@ -154,10 +154,20 @@ def _list_uses(dataset: Any, concats: list[Any]) -> list[Use]:
         if not places and not uses:
             return []
         columns = tuple(dataset.input_columns or dataset.children[0].get_col_names()[:1])
-        uses += [Use(dataset, place, type(operator).__name__, columns) for place, operator in places]
+        uses += [Use(dataset, place, _name_kind(operator), columns) for place, operator in places]
         if len(columns) == len(dataset.output_columns):
             renamed = dict(zip(columns, dataset.output_columns, strict=True))
     return [replace(use, columns=tuple(renamed.get(name, name) for name in use.columns)) for use in uses]
+
+
+def _name_kind(operator: Operator) -> str:
+    """Return a name that operators share if they make the same draw, as a crop with and without boxes does."""
+    name = type(operator).__name__.removesuffix("WithBBox")
+    inner = getattr(operator, "transforms", None)
+    if not isinstance(inner, list | tuple):
+        return name
+    random_kinds = [_name_kind(each) for each in _flatten(inner) if _is_random(each)]
+    return f"{name}({', '.join(random_kinds)})" if random_kinds else name
 
 
 def _flatten(operators: Iterable[Operator]) -> list[Operator]:

@@ -92,6 +92,10 @@ class Pipeline:
                 self._builder.held_out.add(id(window.operation))
                 self._builder.notes.append(Reason.of("note_held_out", rows=window.total))
 
+    def follow_split(self) -> None:
+        """Split as MindSpore does, because the evaluation may hold a part that `build` has copied into arrays."""
+        self._builder.follow_split(self._root)
+
     def list_notes(self) -> list[Reason]:
         """Return what was decided about the pipeline. Raise ProgramError if it is unsupported."""
         len(self)

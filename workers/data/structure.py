@@ -104,6 +104,8 @@ class TreeBuilder:
     def __init__(self, root: Any, seed: int, shuffle: bool) -> None:
         self._seed = seed
         self._shuffle = shuffle
+        self._permutes = shuffle
+        """Whether a fixed draw uses the order FIXED instead of MindSpore's."""
         self.sources = {id(each): open_source(each) for each in list(_walk(root)) if not each.children}
         self._operators: Operators = {}
         self.notes: list[Reason] = []
@@ -120,6 +122,11 @@ class TreeBuilder:
         if not len(rows):
             raise ProgramError(Reason.of("refused_empty"))
         rows.row(0, 0)
+
+    def follow_split(self, root: Any) -> None:
+        """Give the parts of a `split()` MindSpore's own members, since `build` may have read another part."""
+        if any(map(_is_split_shuffle, _walk(root))):
+            self._permutes = False
 
     def build(self, dataset: Any, need: Need) -> Rows:  # noqa: PLR0911 - one for each operation
         """Return the rows of an operation. Raise ProgramError if it is unsupported."""
@@ -200,13 +207,13 @@ class TreeBuilder:
     def _choose_order(self, dataset: Any, need: Need) -> Order:
         """Return the order in which an operation's rows are taken or skipped."""
         is_drawn_once = need.scope is not Scope.EPOCH or not _is_random(dataset)
-        is_permuted = need.order is Order.FIXED or (is_drawn_once and self._shuffle)
+        is_permuted = need.order is Order.FIXED or (is_drawn_once and self._permutes)
         return Order.FIXED if is_permuted else Order.EXACT
 
     def _build_shuffle(self, dataset: Any, need: Need) -> Rows:
         child = dataset.children[0]
         if _is_split_shuffle(dataset):
-            is_permuted = self._shuffle and need.order is not Order.ANY
+            is_permuted = self._permutes and need.order is not Order.ANY
             need = Need(Order.FIXED if is_permuted else need.order, Scope.SPLIT)
         if need.order is Order.ANY:
             return self.build(child, need)
@@ -244,6 +251,8 @@ class TreeBuilder:
     def _build_zip(self, dataset: Any, need: Need) -> Rows:
         # MindSpore gives all operations the same seed, so inputs with the same structure stay aligned.
         is_aligned = len({self._describe_order(child) for child in dataset.children}) == 1
+        if is_aligned and _is_random(dataset) and (note := Reason.of("note_aligned_zip")) not in self.notes:
+            self.notes.append(note)
         if not is_aligned and need.order is Order.ANY:
             need = replace(need, order=Order.EXACT)
         return ZipNode([self.build(child, need) for child in dataset.children])
@@ -281,6 +290,8 @@ class TreeBuilder:
         chain = samplers.list_samplers(dataset)
         fixed = samplers.count_split_samplers(chain)
         self._check_split_samplers(chain if need.scope is Scope.SPLIT else chain[:fixed])
+        if self._shuffle and need.scope is Scope.EPOCH:
+            self._note_shuffled_sampler(chain)
         is_random = any(map(samplers.is_random, chain[fixed:]))
         is_part_of_shuffled = not is_random and any(map(samplers.is_random, chain[:fixed]))
         if need.order is Order.ANY or not (is_random or fixed):
@@ -294,6 +305,13 @@ class TreeBuilder:
             return self._draw(rows, len(drawn.first), drawn.draw, need)
         part = SubsetNode(rows, drawn.first)
         return self._reshuffle_part(part, need) if is_part_of_shuffled else part
+
+    def _note_shuffled_sampler(self, chain: list[Any]) -> None:
+        """Say that the job shuffles the output of a sampler whose order may be meant to form the batches."""
+        for sampler in chain[-1:]:
+            note = Reason.of("note_sampler_order", sampler=samplers.name_sampler(sampler))
+            if isinstance(sampler, ds.Sampler | ds.PKSampler) and note not in self.notes:
+                self.notes.append(note)
 
     def _run_chain(self, dataset: Any, count: int) -> SamplerChain:
         """Run the first `count` samplers of a source."""

@@ -62,8 +62,14 @@ def test_an_evaluation_is_converted_but_not_mixed(collate, own, notes):
     assert may_differ_from_release(program, BATCH) == (collate is mix)
 
 
-def test_a_collate_that_cannot_be_unmixed_is_kept_with_a_note():
-    program = arrange(mix_full_batches)
+def pick_negatives(items):
+    inputs, labels = convert(items)
+    return inputs, np.roll(inputs, np.random.randint(1, len(items)), 0), labels
+
+
+@pytest.mark.parametrize("collate", [mix_full_batches, pick_negatives])
+def test_a_collate_that_cannot_be_unmixed_is_kept_with_a_note(collate):
+    program = arrange(collate)
     assert [*map(kind_of, list_data_notes(program, Feed((X, Y), program, 0), BATCH))] == ["note_collate_random"]
 
 
