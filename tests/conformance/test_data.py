@@ -30,6 +30,7 @@ SMALL = [
     "random_subset",
     "zipped",
     "mixup",
+    "negatives",
     "pipeline_with_mixup",
     "generator",
     "named_columns",

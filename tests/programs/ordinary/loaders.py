@@ -118,6 +118,15 @@ def mixup():
     return arrays() | {"transform": add_noise, "collate": mix}
 
 
+def pick_negatives(items):
+    images, labels = map(np.stack, zip(*items))
+    return images, np.roll(labels, np.random.randint(1, len(items)))
+
+
+def negatives():
+    return arrays() | {"collate": pick_negatives}
+
+
 def pipeline_with_mixup():
     return augmented_split() | {"transform": add_noise, "collate": mix}
 

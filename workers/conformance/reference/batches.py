@@ -149,7 +149,10 @@ def _mixes_samples(collate: Collate, items: Sequence[Any]) -> bool:
         return False
     try:
         alone = _collate_with_seeds(collate, [items[0]] * len(items), SEEDS)
-    except (ValueError, IndexError):  # it needs different samples
+        pairs = [_collate_with_seeds(collate, [item, item], 1)[0] for item in items]
+    except (ValueError, IndexError, AssertionError):  # it needs different samples, or a full batch
+        return False
+    if _list_rows(mixed) <= _list_rows(pairs):  # it only picks other samples, such as negatives
         return False
     has_same_shapes = [column.shape for column in alone[0]] == [column.shape for column in mixed[0]]
     return has_same_shapes and all(_are_equal(alone[0], batch) for batch in alone)
@@ -161,6 +164,10 @@ def _collate_with_seeds(collate: Collate, items: Sequence[Any], count: int) -> l
         seed_sample(seed)
         batches.append(_list_arrays(collate(list(map(_copy_arrays, items)))))
     return batches
+
+
+def _list_rows(batches: Sequence[Sequence[Array]]) -> set[bytes]:
+    return {np.asarray(row).tobytes() for batch in batches for column in batch for row in column}
 
 
 def _list_arrays(batch: Any) -> list[Array]:
