@@ -47,6 +47,11 @@ REMAINING = {
         "users' programs use them, so Muster checks them",
         f"{COMPUTE}/checks/operator_cases.py {COMPUTE}/optimizers/factory.py workers/tools/workload/network.py",
     ),
+    "nn.EmbeddingLookup nn.LazyAdam nn.FTRL nn.ProximalAdagrad": (
+        "users' programs use them, and their sparse updates differ from dense ones",
+        f"{COMPUTE}/optimizers/lazy_rows.py workers/conformance/reference/network.py "
+        "workers/conformance/reference/updates.py",
+    ),
     "_extends.parse.resources": ("a fallback for releases before 2.9", f"{COMPUTE}/internals/compiler.py"),
     "nn.AdamWeightDecay": ("another optimizer would change the weights", "examples/gpt2_mindformers/program.py"),
 }

@@ -42,7 +42,7 @@ def make_scaling(scale: float, scaler: LossScale | None, *, scales_mean: bool) -
 
     def apply_scales(total: Tensor, weight: Tensor) -> Tensor:
         if scales_mean:  # the same divisor as `find_divisor`
-            fits = weight.astype(ms.float32).reshape(()) <= divisors
+            fits = ops.Cast()(weight, ms.float32).reshape(()) <= divisors
             total = total / ops.stop_gradient(ops.reduce_min(ops.where(fits, divisors, largest)))
         if scaler is not None:
             total = scaler(total)
