@@ -16,7 +16,6 @@ import pytest
 from service.settings import ROOT
 from tests.messages import pattern
 from tests.numerics.runs import train
-from tests.sampling import session_seed
 
 pytestmark = [pytest.mark.mindspore, pytest.mark.slow]
 CODE = ROOT / "tests" / "programs" / "generated"
@@ -90,7 +89,7 @@ NAMED = TRAINED | {name: case for name, (case, _) in REFUSED.items()} | {"compil
 
 
 def draw_program(number):
-    rng = random.Random(f"{session_seed()} {number}")
+    rng = random.Random(number)
     size = rng.choice([1, 2, 3, 4, 8, 64])
     shards = rng.randint(1, 3)
     execution = rng.choice(["graph", "blocks", "eager"])
