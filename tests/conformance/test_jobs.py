@@ -14,7 +14,7 @@ from service.settings import ROOT
 from tests.eventually import eventually
 from tests.fork_servers import SERVERS
 from tests.messages import pattern
-from tests.numerics.runs import train
+from tests.numerics.runs import SPREAD, train
 from workers.common.local_spec import LocalFailed, read_spec, validate, work_of
 from workers.common.messages.reason import kinds_in
 from workers.common.wire.protocol import Layout
@@ -64,6 +64,11 @@ def test_random_numbers_are_replayed_in_a_pipeline_and_the_weights_do_not_change
     assert list_codes(unchecked) == [("", "conformance_off", "conformance_skipped")]
     assert checked.weights_sha256 == unchecked.weights_sha256
     assert not list((tmp_path / "on" / "storage" / "jobs" / "local" / "conformance").rglob("*.weights"))
+
+
+def test_a_dropout_after_a_tensor_parallel_sum_is_replayed(tmp_path):
+    checked = train(SPREAD, 2, tmp_path, layout={"tensor": 2}, steps=1, epochs=None, conformance="on").result
+    assert list_codes(checked) == [("tensor=2,stages=1", "conformance_passed_pynative")]
 
 
 def test_mixed_precision_and_compression_raise_no_alarm(tmp_path):

@@ -24,6 +24,7 @@ from workers.compute.loading.pretrained import list_parameters
 from workers.compute.rng.dropout import Hashing, keys
 from workers.compute.rng.substitution import REPLACED
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
+from workers.compute.tensor_parallel.sums import CopyToPartitions, ReduceFromPartitions
 from workers.conformance import evidence
 from workers.conformance.evidence import (
     Draws,
@@ -71,14 +72,22 @@ class Inventory:
         self._indices = {id(item): index for index, item in enumerate(parameters)}
         counts = Counter(item.name for item in parameters)
         self._names = {item.name: index for index, item in enumerate(parameters) if counts[item.name] == 1}
-        cells = reversed([*enumerate(evidence.list_cells(program))])
-        self.dropouts = {cell: index for index, (_, cell) in cells if isinstance(cell, nn.Dropout)}
+        cells = reversed([*enumerate(_list_plain_cells(program))])
+        self.dropouts = {cell: index for index, cell in cells if isinstance(cell, nn.Dropout)}
 
     def find(self, parameter: Parameter) -> int | None:
         """Return the index of a parameter, or of the one that it is a slice of."""
         if (info := get_slice_info(parameter)) is not None:
             return self._names.get(info.name)
         return self._indices[id(parameter)] if id(parameter) in self._alive else None
+
+
+def _list_plain_cells(program: Program) -> list[nn.Cell]:
+    """Return the cells that the reference has too. With tensor parallelism, a `ctx.Sum` adds two that communicate."""
+    cells = [cell for _, cell in evidence.list_cells(program)]
+    added = (cell for cell in cells if isinstance(cell, CopyToPartitions | ReduceFromPartitions))
+    hidden = {id(inner) for cell in added for _, inner in cell.cells_and_names()}
+    return [cell for cell in cells if id(cell) not in hidden]
 
 
 class WeightsFile:
