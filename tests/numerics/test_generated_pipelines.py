@@ -1,6 +1,6 @@
 """Compares generated pipelines with plain MindSpore over several epochs: rows, pairing and the overlap of splits.
 
-A failure names the pipeline. The pipelines are fixed, and the commit chooses among them: about one in a thousand hits a
+A failure names the pipeline. The pipelines are fixed, and the commit chooses among them: other seeds can hit a
 coincidence in MindSpore's own seeding, such as a shuffle of two rows that repeats in every epoch.
 """
 
