@@ -104,22 +104,101 @@ if TYPE_CHECKING:
     from typing_extensions import Self
 
 __all__ = [
-    "Advice", "AllowedPrefix", "Answer", "Answers", "AuditRecord", "Autoscaling", "BlockReport", "Checkpoint", "Client",
-    "DeletedJob", "Delivery", "Diff", "DiffCause", "Disk",
-    "Drill", "DryRun", "DueJob", "Epoch", "Event", "Failure", "Fault",
-    "Generation", "Grouping", "HeldBy", "Identity", "Job", "JobOnNode", "JobStorage", "JobWish", "JoinToken",
-    "LayoutChoice", "Line", "ListedJob", "Member", "MicroBatchReport", "MusterError", "NewJoinToken", "NewToken",
-    "NewWebhook", "Newcomer", "Node", "NodeWish", "NonFinite", "NotReachable", "Part", "Phase", "Point", "Policy",
-    "Priority", "Profile", "Queue", "QueuedJob", "Rank", "Replay", "Replays", "ReservedSeries", "Result", "Retention",
-    "RetentionLimits", "RetentionRule", "SchedulerSettings", "Secret", "StepFingerprint", "StorageUsage", "Stretch",
-    "Strike", "Submission", "Sweep", "SweepSubmission", "SweepSummary", "Team", "TeamRole", "TeamStorage", "Token",
-    "Trial", "UsageHistory", "UsageReport", "UsageRow", "User", "Verification", "Webhook", "WebhookEvent",
-    "WebhookFormat", "WebhookLanguage", "WorkerGroup", "changed", "of_script", "read_spec", "with_field",
-]  # fmt: skip
+    "Advice",
+    "AllowedPrefix",
+    "Answer",
+    "Answers",
+    "AuditRecord",
+    "Autoscaling",
+    "BlockReport",
+    "Checkpoint",
+    "Client",
+    "DeletedJob",
+    "Delivery",
+    "Diff",
+    "DiffCause",
+    "Disk",
+    "Drill",
+    "DryRun",
+    "DueJob",
+    "Epoch",
+    "Event",
+    "Failure",
+    "Fault",
+    "Generation",
+    "Grouping",
+    "HeldBy",
+    "Identity",
+    "Job",
+    "JobOnNode",
+    "JobStorage",
+    "JobWish",
+    "JoinToken",
+    "LayoutChoice",
+    "Line",
+    "ListedJob",
+    "Member",
+    "MicroBatchReport",
+    "MusterError",
+    "NewJoinToken",
+    "NewToken",
+    "NewWebhook",
+    "Newcomer",
+    "Node",
+    "NodeWish",
+    "NonFinite",
+    "NotReachable",
+    "Part",
+    "Phase",
+    "Point",
+    "Policy",
+    "Priority",
+    "Profile",
+    "Queue",
+    "QueuedJob",
+    "Rank",
+    "Replay",
+    "Replays",
+    "ReservedSeries",
+    "Result",
+    "Retention",
+    "RetentionLimits",
+    "RetentionRule",
+    "SchedulerSettings",
+    "Secret",
+    "StepFingerprint",
+    "StorageUsage",
+    "Stretch",
+    "Strike",
+    "Submission",
+    "Sweep",
+    "SweepSubmission",
+    "SweepSummary",
+    "Team",
+    "TeamRole",
+    "TeamStorage",
+    "Token",
+    "Trial",
+    "UsageHistory",
+    "UsageReport",
+    "UsageRow",
+    "User",
+    "Verification",
+    "Webhook",
+    "WebhookEvent",
+    "WebhookFormat",
+    "WebhookLanguage",
+    "WorkerGroup",
+    "changed",
+    "of_script",
+    "read_spec",
+    "with_field",
+]
 """The public names of `muster.client`."""
 
 Json = dict[str, Any]
-MAX_OUTAGE_SECONDS, RETRY_SECONDS = 120.0, 0.5
+MAX_OUTAGE_SECONDS = 120.0
+RETRY_SECONDS = 0.5
 """How long `watch` tolerates an unavailable API, and its retry interval."""
 LARGE_UPLOAD_BYTES = 32 << 20
 """Above this data size, `finetune` has the model and the options checked before it uploads."""
@@ -148,7 +227,8 @@ class Client(
     def of_home(cls, home: Path, role: str = "operator") -> Self:
         """Connect with the URL and token stored in a home directory. Raises NotReachable if there are none."""
         try:
-            settings, token = load_settings(home), read_token(home, role)
+            settings = load_settings(home)
+            token = read_token(home, role)
         except FileNotFoundError as error:
             raise NotReachable(f"Muster is not running in {home}; start it with `muster up`") from error
         if settings.tls_cert is None:
@@ -202,16 +282,24 @@ class Client(
         return self._submit("/v1/sweeps", lambda job: sweep | {"job": job}, sweep["job"], code, dry_run, progress)
 
     def _submit(
-        self, path: str, wrap: Callable[[Json], Json], spec: Json, code: Path | None, dry_run: bool,
+        self,
+        path: str,
+        wrap: Callable[[Json], Json],
+        spec: Json,
+        code: Path | None,
+        dry_run: bool,
         progress: UploadProgress | None,
-    ) -> Any:  # fmt: skip
+    ) -> Any:
         paths, digests = parse_data_field(spec.get("data"), code or Path())
-        sources, warnings = open_sources(paths), list[str]()
+        sources = open_sources(paths)
+        warnings = list[str]()
         spec = {name: value for name, value in spec.items() if name != "data"} | ({"data": digests} if digests else {})
         if code is not None:
             replaced = [code.resolve() / name for name in paths]
             choice, overflow = split_folder(code, [*paths.values(), *replaced], [code / str(spec.get("python"))])
-            spec["bundle"], sources, warnings = self._upload(choice), overflow | sources, choice.warnings()
+            spec["bundle"] = self._upload(choice)
+            sources = overflow | sources
+            warnings = choice.warnings()
         if sources and not dry_run:
             self._call("POST", path, json=wrap(spec), params={"dry_run": True})  # fail before a long upload
             spec["data"] = digests | self._upload_sources(sources, progress)
@@ -260,7 +348,8 @@ class Client(
         route = f"{_job_path(job)}/clone"
         if changes.get("data"):
             paths, digests = parse_data_field(changes["data"], Path())
-            sources, changes = open_sources(paths), changes | {"data": digests}
+            sources = open_sources(paths)
+            changes = changes | {"data": digests}
             if sources and not dry_run:
                 self._call("POST", route, json=changes, params={"dry_run": True})  # fail before a long upload
                 changes["data"] = digests | self._upload_sources(sources, progress)
@@ -279,7 +368,8 @@ class Client(
         while cursor is not None and len(matches) < limit:
             query = filters | {"limit": min(1000, limit - len(matches)), "cursor": cursor}
             page = self._call("GET", "/v1/jobs", params=query)
-            matches, cursor = matches + page["jobs"], page["next"]
+            matches = matches + page["jobs"]
+            cursor = page["next"]
         return matches
 
     def job(self, job: str) -> Job:
@@ -296,12 +386,15 @@ class Client(
         An unchanged job is yielded again after `every` seconds, with a current `as_of`. After the first response, API
         outages of up to two minutes are tolerated.
         """
-        etag, until, heard = "", math.inf if limit is None else time.monotonic() + limit, -math.inf
+        etag = ""
+        until = math.inf if limit is None else time.monotonic() + limit
+        heard = -math.inf
         while True:
             left = until - time.monotonic()
             if left <= 0:
                 raise TimeoutError(f"job {job} did not end within {limit:g} s")
-            wait, known = min(LONG_POLL_SECONDS, left, every), {"If-None-Match": f'"{etag}"'}
+            wait = min(LONG_POLL_SECONDS, left, every)
+            known = {"If-None-Match": f'"{etag}"'}
             try:
                 answer = self._send("GET", _job_path(job), params={"wait": wait}, headers=known)
             except (NotReachable, MusterError) as error:
@@ -380,9 +473,17 @@ class Client(
         return self._call("GET", f"{_job_path(job)}/{part}", params=query)["items"]
 
     def export(  # noqa: PLR0913
-        self, job: str, target: Path, ckpt: bool = False, raw: bool = False, checkpoint: int | str | None = None,
-        *, weights: bool = True, files: bool = True, dtype: Literal["bf16"] | None = None,
-    ) -> bool:  # fmt: skip
+        self,
+        job: str,
+        target: Path,
+        ckpt: bool = False,
+        raw: bool = False,
+        checkpoint: int | str | None = None,
+        *,
+        weights: bool = True,
+        files: bool = True,
+        dtype: Literal["bf16"] | None = None,
+    ) -> bool:
         """Write a job's archive to a file, and return whether it has weights, which a job may not have saved yet.
 
         With `raw`, the weights are as stored, with slices not merged. Lost or damaged weights or script output files
@@ -397,17 +498,28 @@ class Client(
         return "none" not in headers.get_list("Muster-Weights")
 
     def export_model(
-        self, job: str, folder: Path | str, format: Literal["hf", "peft"] = "hf", checkpoint: int | str | None = None,
-        *, dtype: Literal["bf16"] | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        job: str,
+        folder: Path | str,
+        format: Literal["hf", "peft"] = "hf",
+        checkpoint: int | str | None = None,
+        *,
+        dtype: Literal["bf16"] | None = None,
+    ) -> None:
         """Write a Hugging Face model with LoRA merged ("hf") or a LoRA adapter ("peft") to a new or empty folder."""
-        route, query = f"{_job_path(job)}/export", {"format": format, "checkpoint": checkpoint, "dtype": dtype}
+        route = f"{_job_path(job)}/export"
+        query = {"format": format, "checkpoint": checkpoint, "dtype": dtype}
         fill_folder(Path(folder), lambda path: self._download(route, path, **query))
 
     def weights(
-        self, job: str, target: Path, network: int | None = None, checkpoint: int | str | None = None,
-        *, dtype: Literal["bf16"] | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        job: str,
+        target: Path,
+        network: int | None = None,
+        checkpoint: int | str | None = None,
+        *,
+        dtype: Literal["bf16"] | None = None,
+    ) -> None:
         """Write a job's weights as safetensors. `network` selects one of a script's networks, from 0."""
         self._download(f"{_job_path(job)}/weights", target, network=network, checkpoint=checkpoint, dtype=dtype)
 

@@ -46,7 +46,9 @@ class MusterError(Exception):
 
     def __init__(self, status: int, detail: str, errors: list[dict[str, Any]]) -> None:
         super().__init__(detail)
-        self.status, self.detail, self.errors = status, detail, errors
+        self.status = status
+        self.detail = detail
+        self.errors = errors
         self.code = ""
         self.params: dict[str, Any] = {}
         self.errors_parts: list[dict[str, Any]] = []
@@ -77,7 +79,8 @@ class Connection:
     """
 
     def __init__(self, url: str, token: str, ca: str | Path | ssl.SSLContext | None = None) -> None:
-        headers, verify = {"Authorization": f"Bearer {token}"}, _select_trust(ca or os.environ.get(CA_VARIABLE))
+        headers = {"Authorization": f"Bearer {token}"}
+        verify = _select_trust(ca or os.environ.get(CA_VARIABLE))
         # An explicit transport makes httpx ignore the proxy environment variables.
         direct = httpx.HTTPTransport(verify=verify) if is_local_url(url) else None
         try:
@@ -225,5 +228,7 @@ def _parse_error(answer: httpx.Response) -> MusterError:
 def _convert_problem(status: int, problem: dict[str, Any]) -> MusterError:
     error = MusterError(status, problem["detail"], problem.get("errors", []))
     if parts := problem.get("detail_parts"):
-        error.code, error.params, error.errors_parts = parts["kind"], parts["values"], problem.get("errors_parts", [])
+        error.code = parts["kind"]
+        error.params = parts["values"]
+        error.errors_parts = problem.get("errors_parts", [])
     return error

@@ -8,8 +8,9 @@ from pathlib import Path
 from service.settings import write_private
 from service.trust import CA_VARIABLE, trust_ca
 
-URL, TOKEN = "MUSTER_URL", "MUSTER_TOKEN"
-"""Environment variables that select a remote service."""
+# The environment variables that select a service.
+URL = "MUSTER_URL"
+TOKEN = "MUSTER_TOKEN"
 HOME = "MUSTER_HOME"
 Credentials = tuple[str, str] | tuple[str, str, ssl.SSLContext]
 """The arguments of `Client`: the URL, the token, and a context that trusts the private CA if one is stored."""
@@ -42,7 +43,9 @@ def load_login(environment: Mapping[str, str]) -> Credentials | None:
     path = locate_login(environment)
     try:
         stored = json.loads(path.read_text(encoding="utf-8"))
-        url, token, ca = str(stored["url"]), str(stored["token"]), stored.get("ca")
+        url = str(stored["url"])
+        token = str(stored["token"])
+        ca = stored.get("ca")
         return (url, token, trust_ca(ca)) if ca and not environment.get(CA_VARIABLE) else (url, token)
     except (FileNotFoundError, NotADirectoryError):
         return None

@@ -18,66 +18,127 @@ from workers.recipes.finetune.settings import Params
 CONJUNCTIONS = (", ", " or "), ("、", " 或 ")
 
 
-# fmt: off
 @dataclass(frozen=True)
 class JobOptions:
     """Options that set the job spec field or alias of their name. The recipe's job.yaml has further defaults."""
 
-    epochs: Annotated[float | None, Option(
-        "Training", ("Epochs", "训练轮数"), ("passes over the data, such as 0.5", "遍历数据的次数，可以是小数"),
-        is_basic=True,
-    )] = None
-    steps: Annotated[int | None, Option(
-        "Training", ("Steps", "训练步数"), ("optimizer steps, instead of epochs", "优化器步数，用于代替训练轮数"),
-        minimum=1,
-    )] = None
-    global_batch_size: Annotated[int | None, Option(
-        "Training", ("Global batch size", "全局批大小"),
-        ("sequences per step over all ranks", "所有 rank 每步处理的序列总数"), minimum=1, aliases=["--batch-size"],
-    )] = None
-    micro_batch_size: Annotated[int | None, Option(
-        "Training", ("Micro-batch size", "Micro-batch 大小"), ("sequences per forward pass", "每次前向计算的序列数"),
-        minimum=1,
-    )] = None
+    epochs: Annotated[
+        float | None,
+        Option(
+            "Training",
+            ("Epochs", "训练轮数"),
+            ("passes over the data, such as 0.5", "遍历数据的次数，可以是小数"),
+            is_basic=True,
+        ),
+    ] = None
+    steps: Annotated[
+        int | None,
+        Option(
+            "Training",
+            ("Steps", "训练步数"),
+            ("optimizer steps, instead of epochs", "优化器步数，用于代替训练轮数"),
+            minimum=1,
+        ),
+    ] = None
+    global_batch_size: Annotated[
+        int | None,
+        Option(
+            "Training",
+            ("Global batch size", "全局批大小"),
+            ("sequences per step over all ranks", "所有 rank 每步处理的序列总数"),
+            minimum=1,
+            aliases=["--batch-size"],
+        ),
+    ] = None
+    micro_batch_size: Annotated[
+        int | None,
+        Option(
+            "Training",
+            ("Micro-batch size", "Micro-batch 大小"),
+            ("sequences per forward pass", "每次前向计算的序列数"),
+            minimum=1,
+        ),
+    ] = None
     seed: Annotated[int, Option("Training", ("Seed", "随机种子"), ("random seed", "决定初始化和样本顺序"))] = 0
-    evaluate_every: Annotated[int | None, Option(
-        "Training", ("Evaluation interval", "评估间隔"), ("evaluation interval, in steps", "单位为步"),
-    )] = None
-    eval_on_start: Annotated[bool | None, Option(
-        "Training", ("Evaluate before training", "训练前评估"),
-        ("report the validation loss of the initial model, as step 0", "将初始模型的验证损失记为第 0 步"),
-    )] = None
-    early_stopping: Annotated[int | None, Option(
-        "Training", ("Early stopping", "早停容忍次数"),
-        ("stop after this number of evaluations without a lower validation loss", "验证损失连续未下降的评估次数"),
-        minimum=1,
-    )] = None
-    keep_best: Annotated[bool, Option(
-        "Training", ("Keep the best checkpoint", "保留最佳检查点"),
-        ("keep and export the checkpoint with the lowest validation loss", "保留并导出验证损失最低的检查点"),
-    )] = False
-    ranks: Annotated[int, Option(
-        "Parallelism", ("Ranks", "Rank 数"),
-        ("training processes; the result is the same for any number", "训练进程数，不影响训练结果"),
-        minimum=1, is_basic=True,
-    )] = 1
-    max_ranks: Annotated[int | None, Option(
-        "Parallelism", ("Maximum ranks", "最大 rank 数"),
-        ("upper limit for autoscaling and `muster scale`", "自动扩缩容和 muster scale 的上限"), minimum=1,
-    )] = None
-    tensor_parallel: Annotated[int | None, Option(
-        "Parallelism", ("Tensor-parallel degree", "张量并行度"),
-        ("tensor-parallel degree, at most the number of partitions (--parts)", "不超过张量并行分区数"), minimum=1,
-    )] = None
-    pipeline_parallel: Annotated[int | None, Option(
-        "Parallelism", ("Pipeline stages", "流水线阶段数"), ("number of pipeline stages", "流水线并行的阶段数"),
-        minimum=1,
-    )] = None
-    name: Annotated[str | None, Option(
-        "Options", ("Job name", "作业名称"), ("job name; MODEL-DATA by default", "默认由模型名和数据文件名组成"),
-        shows_default=False,
-    )] = None
-# fmt: on
+    evaluate_every: Annotated[
+        int | None,
+        Option(
+            "Training",
+            ("Evaluation interval", "评估间隔"),
+            ("evaluation interval, in steps", "单位为步"),
+        ),
+    ] = None
+    eval_on_start: Annotated[
+        bool | None,
+        Option(
+            "Training",
+            ("Evaluate before training", "训练前评估"),
+            ("report the validation loss of the initial model, as step 0", "将初始模型的验证损失记为第 0 步"),
+        ),
+    ] = None
+    early_stopping: Annotated[
+        int | None,
+        Option(
+            "Training",
+            ("Early stopping", "早停容忍次数"),
+            ("stop after this number of evaluations without a lower validation loss", "验证损失连续未下降的评估次数"),
+            minimum=1,
+        ),
+    ] = None
+    keep_best: Annotated[
+        bool,
+        Option(
+            "Training",
+            ("Keep the best checkpoint", "保留最佳检查点"),
+            ("keep and export the checkpoint with the lowest validation loss", "保留并导出验证损失最低的检查点"),
+        ),
+    ] = False
+    ranks: Annotated[
+        int,
+        Option(
+            "Parallelism",
+            ("Ranks", "Rank 数"),
+            ("training processes; the result is the same for any number", "训练进程数，不影响训练结果"),
+            minimum=1,
+            is_basic=True,
+        ),
+    ] = 1
+    max_ranks: Annotated[
+        int | None,
+        Option(
+            "Parallelism",
+            ("Maximum ranks", "最大 rank 数"),
+            ("upper limit for autoscaling and `muster scale`", "自动扩缩容和 muster scale 的上限"),
+            minimum=1,
+        ),
+    ] = None
+    tensor_parallel: Annotated[
+        int | None,
+        Option(
+            "Parallelism",
+            ("Tensor-parallel degree", "张量并行度"),
+            ("tensor-parallel degree, at most the number of partitions (--parts)", "不超过张量并行分区数"),
+            minimum=1,
+        ),
+    ] = None
+    pipeline_parallel: Annotated[
+        int | None,
+        Option(
+            "Parallelism",
+            ("Pipeline stages", "流水线阶段数"),
+            ("number of pipeline stages", "流水线并行的阶段数"),
+            minimum=1,
+        ),
+    ] = None
+    name: Annotated[
+        str | None,
+        Option(
+            "Options",
+            ("Job name", "作业名称"),
+            ("job name; MODEL-DATA by default", "默认由模型名和数据文件名组成"),
+            shows_default=False,
+        ),
+    ] = None
 
 
 def describe_families(language: int = 0) -> str:
@@ -107,7 +168,8 @@ def format_help(option: Option) -> str:
 
 def name_inputs(data: Any, options: dict[str, Any]) -> tuple[dict[str, Path], dict[str, str]]:
     """Return the paths of all local files by name, and the name of each file option's file."""
-    paths, names = name_files(data, Path()), {}
+    paths = name_files(data, Path())
+    names = {}
     for option in filter(options.get, FILE_OPTIONS):
         [path] = name_files(options[option], Path()).values()
         names[option] = f"{option}/{path.name}"  # a training file may have the same name

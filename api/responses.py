@@ -9,9 +9,18 @@ from typing import Annotated, Any, Literal, TypedDict
 Phase = Literal["WAITING", "LAUNCHING", "RUNNING", "REGROUPING", "DRAINING", "SUCCEEDED", "FAILED", "CANCELLED"]
 TERMINAL_PHASES = frozenset({"SUCCEEDED", "FAILED", "CANCELLED"})
 Part = Literal[
-    "generations", "ranks", "layouts", "advice", "newcomers", "events", "metrics", "logs", "checkpoints", "epochs",
+    "generations",
+    "ranks",
+    "layouts",
+    "advice",
+    "newcomers",
+    "events",
+    "metrics",
+    "logs",
+    "checkpoints",
+    "epochs",
     "answers",
-]  # fmt: skip
+]
 """The list resources of a job."""
 JobWish = Literal["pause", "resume", "checkpoint", "cancel"]
 NodeWish = Literal["drain", "cordon", "uncordon"]

@@ -33,7 +33,8 @@ class Uploader(Connection):
         return {name: self._upload_source(name, item, progress or (lambda *_: None)) for name, item in sources.items()}
 
     def _upload_source(self, name: str, source: DataSource, progress: UploadProgress) -> str:
-        total, size = hashlib.sha256(), 0
+        total = hashlib.sha256()
+        size = 0
         for _, chunk in _read_chunks(source, 0):
             total.update(chunk)
             size += len(chunk)
@@ -52,7 +53,8 @@ class Uploader(Connection):
         return total.hexdigest()
 
     def _send_chunk(self, path: str, size: int, offset: int, chunk: bytes) -> Any:
-        query, headers = {"size": size, "offset": offset}, {"Content-Type": "application/octet-stream"}
+        query = {"size": size, "offset": offset}
+        headers = {"Content-Type": "application/octet-stream"}
         timeout = 120 + (size / MIN_VERIFY_RATE if offset + len(chunk) == size else 0)
         delays = iter(RETRY_DELAYS)
         while True:
@@ -68,7 +70,8 @@ class Uploader(Connection):
 
 def _read_chunks(source: DataSource, offset: int) -> Iterator[tuple[int, bytes]]:
     """Yield (offset, chunk) from `offset` on. The last chunk is shorter than the others, and may be empty."""
-    pending, to_skip = bytearray(), offset
+    pending = bytearray()
+    to_skip = offset
     for piece in source.read():
         pending += piece[to_skip:]
         to_skip = max(0, to_skip - len(piece))

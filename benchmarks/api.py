@@ -45,7 +45,8 @@ from tests.postgres import running
 from workers.common.wire.reports import Record
 
 SECTIONS = ("load", "limits")
-JOBS, POINTS = 10_000, 10_000_000
+JOBS = 10_000
+POINTS = 10_000_000
 LONG = 1_000_000
 """Number of points in the series used for chart queries."""
 BATCH = 5000
@@ -70,7 +71,8 @@ def hey(url: str, token: str, seconds: int, expected: int, *words: str) -> Load:
     """Load one URL for `seconds`. Every response must have the expected status."""
     command = ["hey", "-z", f"{seconds}s", "-H", f"Authorization: Bearer {token}", *words, url]
     text = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    rate, late = re.search(r"Requests/sec:\s+([\d.]+)", text), re.search(r"99%+ in ([\d.]+) secs", text)
+    rate = re.search(r"Requests/sec:\s+([\d.]+)", text)
+    late = re.search(r"99%+ in ([\d.]+) secs", text)
     assert rate is not None, text
     assert late is not None, text
     statuses = {int(status): int(count) for status, count in re.findall(r"\[(\d+)\]\s+(\d+) responses", text)}
@@ -80,23 +82,47 @@ def hey(url: str, token: str, seconds: int, expected: int, *words: str) -> Load:
 
 def fill(settings: Settings) -> None:
     """Populate the databases with jobs, generations and metric points."""
-    engine, bulk = open_engine(settings.database_url), open_engine(settings.metrics_url, "OFF")
+    engine = open_engine(settings.database_url)
+    bulk = open_engine(settings.metrics_url, "OFF")
     migrate(engine, "truth")
     migrate(bulk, "bulk")
-    spec, now = read_spec(DIGITS)[0] | {"bundle": "0" * 64}, utc_now()
+    spec = read_spec(DIGITS)[0] | {"bundle": "0" * 64}
+    now = utc_now()
     names = [f"j{index:09d}" for index in range(JOBS)]
     job: dict[str, Any] = {
-        "spec": spec, "desired_run": "run", "reason": "all steps are done", "probe": {},
-        "numeric_class": {}, "result": {"steps": 9}, "phase": "SUCCEEDED", "changed": now, "generation": 1,
-    }  # fmt: skip
+        "spec": spec,
+        "desired_run": "run",
+        "reason": "all steps are done",
+        "probe": {},
+        "numeric_class": {},
+        "result": {"steps": 9},
+        "phase": "SUCCEEDED",
+        "changed": now,
+        "generation": 1,
+    }
     generation = {
-        "state": "ENDED", "hosts": [1, 2], "why": "the first start", "secret": "0" * 64, "addresses": [], "seconds": {},
-        "planned_at": now, "live_at": now, "ended_at": now, "outcome": "FINISHED", "number": 1,
-    }  # fmt: skip
+        "state": "ENDED",
+        "hosts": [1, 2],
+        "why": "the first start",
+        "secret": "0" * 64,
+        "addresses": [],
+        "seconds": {},
+        "planned_at": now,
+        "live_at": now,
+        "ended_at": now,
+        "outcome": "FINISHED",
+        "number": 1,
+    }
     with writing(engine) as connection:
-        own = [{"id": name, "name": f"job-{index % 97}", "created": now - timedelta(seconds=index),
-                "metrics": dict.fromkeys(METRICS, index * 7919 % JOBS / JOBS)}
-               for index, name in enumerate(names)]  # fmt: skip
+        own = [
+            {
+                "id": name,
+                "name": f"job-{index % 97}",
+                "created": now - timedelta(seconds=index),
+                "metrics": dict.fromkeys(METRICS, index * 7919 % JOBS / JOBS),
+            }
+            for index, name in enumerate(names)
+        ]
         connection.execute(sa.insert(t.jobs), [job | fields for fields in own])
         connection.execute(sa.insert(t.generations), [generation | {"job": name} for name in names])
     each = (POINTS - LONG) // (JOBS - 1)
@@ -131,7 +157,8 @@ def serving(settings: Settings) -> Iterator[psutil.Process]:
 
 def wait_for_housekeeping(settings: Settings) -> float:
     """Return the seconds until the API has published the storage totals, which ends a housekeeping run."""
-    engine, began = open_engine(settings.database_url), time.perf_counter()
+    engine = open_engine(settings.database_url)
+    began = time.perf_counter()
     eventually(StorageUsageStore(engine).read_totals, 30)
     engine.dispose()
     return time.perf_counter() - began
@@ -146,7 +173,8 @@ def _answers(client: Client) -> bool:
 
 def ingest(settings: Settings) -> float:
     """Return the metric ingestion throughput, in points per second."""
-    engine, bulk = open_engine(settings.database_url), open_engine(settings.metrics_url, "NORMAL")
+    engine = open_engine(settings.database_url)
+    bulk = open_engine(settings.metrics_url, "NORMAL")
     store = BulkStore(engine, bulk, new_term(engine, "benchmark", utc_now()))
     batches = [
         [Record("metric", 1, step, "eval", 0.5) for step in range(at, at + BATCH)] for at in range(0, 40 * BATCH, BATCH)
@@ -195,7 +223,8 @@ def measure(settings: Settings, report: Report, name: str) -> None:
         polls = hey(f"{settings.url}/v1/jobs/j000000007", token, 15, 304, *poll)
         cpu = (sum(process.cpu_times()[:2]) - before) / (15 * polls.rate)
         lists = hey(f"{settings.url}/v1/jobs?limit=100", token, 5, 200, "-c", "1")
-        charts, sorting = chart(client), median(sort_jobs(client))
+        charts = chart(client)
+        sorting = median(sort_jobs(client))
         spec, code = read_spec(DIGITS)
         body = json.dumps(spec | {"bundle": client.upload(code)})
         submits = hey(

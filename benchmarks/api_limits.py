@@ -14,7 +14,8 @@ import httpx
 from benchmarks.report import Report
 from tests.large_requests import Selection, is_bounded, list_cases, list_routes, send_case
 
-MAX_SECONDS, MAX_HEALTH_SECONDS = 1.0, 0.2
+MAX_SECONDS = 1.0
+MAX_HEALTH_SECONDS = 0.2
 POLL_INTERVAL_SECONDS = 0.01
 
 
@@ -59,7 +60,8 @@ def poll_health(url: str, parent: Connection) -> None:
 @contextmanager
 def polling_health(url: str) -> Iterator[list[Span]]:
     """Poll from a child process, because building the cases holds this one's GIL. The list is filled on exit."""
-    context, spans = multiprocessing.get_context("spawn"), list[Span]()
+    context = multiprocessing.get_context("spawn")
+    spans = list[Span]()
     ours, theirs = context.Pipe()
     process = context.Process(target=poll_health, args=(url, theirs))
     process.start()
@@ -80,7 +82,8 @@ def send_cases(operator: httpx.Client, selection: Selection) -> Iterator[Outcome
         for case in list_cases(operator, name, route, selection):
             start = time.monotonic()
             response = send_case(operator, name, route, case)
-            span, size = Span(start, time.monotonic()), len(response.content)
+            span = Span(start, time.monotonic())
+            size = len(response.content)
             yield Outcome(f"{name}, {case.name}", span, response.status_code, size, is_bounded(case, response))
 
 
@@ -100,11 +103,14 @@ def measure_limits(url: str, token: str, report: Report, is_full: bool) -> None:
             response = f"status {outcome.status} with {outcome.size} bytes after {outcome.span.seconds:.2f} s"
             sys.stderr.write(f"{outcome.name}: {response}, /healthz {1000 * seconds:.0f} ms\n")
     slowest = max(outcomes, key=lambda outcome: outcome.span.seconds)
-    longest, unbounded = max(poll.seconds for poll in polls), sum(not outcome.is_bounded for outcome in outcomes)
+    longest = max(poll.seconds for poll in polls)
+    unbounded = sum(not outcome.is_bounded for outcome in outcomes)
     report.figures["limits"] = {
-        "requests": len(outcomes), "polls": len(polls), "slowest request": slowest.name,
+        "requests": len(outcomes),
+        "polls": len(polls),
+        "slowest request": slowest.name,
         "request during the slowest poll": max(health, key=health.__getitem__).name,
-    }  # fmt: skip
+    }
     seconds = slowest.span.seconds
     report.goal("Large requests: each is answered within 1 s", seconds, seconds <= MAX_SECONDS)
     report.goal(

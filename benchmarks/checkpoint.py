@@ -26,7 +26,8 @@ from workers.common.storage.checkpoint import Save, Saver
 
 SIZES_MB = (50, 500)
 S3_SIZE_MB = 2048
-LONG_STEP, SHORT_STEP = 1.0, 0.02
+LONG_STEP = 1.0
+SHORT_STEP = 0.02
 """Step times in seconds."""
 MAX_BLOCKED_RATIO = 0.3
 WIDTH = 1024
@@ -44,7 +45,9 @@ COLUMNS = (
 
 def compute(seconds: float) -> float:
     """Run matmuls for a time, and return the mean seconds per matmul."""
-    matrix, count, began = np.ones((256, 256), np.float32), 0, time.perf_counter()
+    matrix = np.ones((256, 256), np.float32)
+    count = 0
+    began = time.perf_counter()
     while not count or time.perf_counter() - began < seconds:
         matrix @ matrix
         count += 1
@@ -54,7 +57,8 @@ def compute(seconds: float) -> float:
 def time_muster(state: dict[str, np.ndarray], step: float) -> dict[str, float]:
     """Save as a rank does: begin, compute one step, fence. A third of the tensors count as weights, as with Adam."""
     save = Save("bench", 1, 1, 0, 1, {}, weights=frozenset(list(state)[::3]), stable=frozenset(state))
-    quiet, published = compute(0.2), list[float]()
+    quiet = compute(0.2)
+    published = list[float]()
     with tempfile.TemporaryDirectory() as folder:
         saver = Saver(open_storage(folder), lambda *_: published.append(time.perf_counter()))
         began = time.perf_counter()
@@ -73,7 +77,8 @@ def time_mindspore(parameters: list[dict], *, is_async: bool) -> float:
     import mindspore as ms
 
     with tempfile.TemporaryDirectory() as folder:
-        threads, began = set(threading.enumerate()), time.perf_counter()
+        threads = set(threading.enumerate())
+        began = time.perf_counter()
         ms.save_checkpoint(parameters, f"{folder}/state.ckpt", async_save=is_async)
         blocked = time.perf_counter() - began
         for writer in set(threading.enumerate()) - threads:
@@ -103,7 +108,9 @@ def measure(megabytes: int, repeats: int) -> dict[float, dict[str, list[float]]]
 def add_result(report: Report, size: str, step: float, samples: dict[str, list[float]]) -> None:
     """Report one state size at one step time."""
     mid = {key: 1000 * median(values) for key, values in samples.items()}
-    blocked, slower, steps = mid["Muster"], mid["beside"] / mid["quiet"], f", {1000 * step:.0f} ms steps"
+    blocked = mid["Muster"]
+    slower = mid["beside"] / mid["quiet"]
+    steps = f", {1000 * step:.0f} ms steps"
     times = blocked, 1000 * p95(samples["Muster"]), mid["whole"], mid["plain"], mid["async"]
     report.row(size, 1000 * step, *times, f"× {slower:.2f}")
     report.figures[size + steps] = mid | {"slow_down": slower}
@@ -118,7 +125,8 @@ def main() -> int:
     """Measure each size in a fresh process."""
     parser = create_parser(__doc__)
     parser.add_argument("--only-s3", type=int, metavar="MB", help="measure only S3, with a state of this size")
-    chosen, report = parser.parse_args(), Report("checkpoint", COLUMNS)
+    chosen = parser.parse_args()
+    report = Report("checkpoint", COLUMNS)
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # a rank computes on one thread by default
     for megabytes in () if chosen.only_s3 else SIZES_MB:
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:

@@ -26,22 +26,28 @@ from workers.common.storage.loading import load_newest
 from workers.common.storage.s3 import CONCURRENT_RANGES, PART_BYTES, RANGE_BYTES
 from workers.common.storage.s3_client import build_client
 
-WRITERS, READERS = 2, 3
+WRITERS = 2
+READERS = 3
 """The number of ranks that save and restore, and of those that restore in another layout."""
 LAYER = (3 << 20, 3 << 10, 1 << 20, 1 << 10, 4 << 20, 4 << 10, 4 << 20, 1 << 10)
 """The element counts of a transformer layer's weights and biases at width 1024."""
-RESTORES, WARMUP_BYTES = 3, 256 << 20
-MIN_THROUGHPUT_RATIO, MAX_READ_RATIO = 0.7, 1.1
+RESTORES = 3
+WARMUP_BYTES = 256 << 20
+MIN_THROUGHPUT_RATIO = 0.7
+MAX_READ_RATIO = 1.1
 State = dict[str, np.ndarray]
 
 
 def build_state(rank: int, size: int) -> tuple[np.ndarray, State]:
     """Return a rank's `size` bytes of random values, and its tensors, which are views of them."""
-    flat, state, begin = np.random.default_rng(rank).random(size // 4, np.float32), {}, 0
+    flat = np.random.default_rng(rank).random(size // 4, np.float32)
+    state = {}
+    begin = 0
     for count in cycle(LAYER):
         if begin >= len(flat):
             break
-        state[f"rank{rank}.{len(state):04d}"], begin = flat[begin : begin + count], begin + count
+        state[f"rank{rank}.{len(state):04d}"] = flat[begin : begin + count]
+        begin = begin + count
     return flat, state
 
 
@@ -71,8 +77,11 @@ def read_raw(client: obstore.store.S3Store, key: str, size: int) -> None:
 
 def run_rank(config: S3Config, rank: int, size: int, barrier: Barrier) -> dict[str, list[float]]:
     """Return the seconds until all ranks have finished each operation. The checkpoint is kept."""
-    (flat, state), samples = build_state(rank, size), defaultdict(list)
-    client, key, first = build_client(config, 300, 10), f"raw/{rank}", flat[::1009].copy()
+    (flat, state) = build_state(rank, size)
+    samples = defaultdict(list)
+    client = build_client(config, 300, 10)
+    key = f"raw/{rank}"
+    first = flat[::1009].copy()
 
     def measure(name: str, operation: Callable[[], object]) -> None:
         barrier.wait()
@@ -96,7 +105,8 @@ def run_rank(config: S3Config, rank: int, size: int, barrier: Barrier) -> dict[s
 
 def measure_read_ratio(server: S3Server) -> float:
     """Restore every READERS-th tensor in each rank, and return the highest ratio of bytes read to bytes held."""
-    config, ratios = server.config(), []
+    config = server.config()
+    ratios = []
     manifest = json.loads(open_storage(config.url, config).read("jobs/bench/lineage/00000001.json") or b"")
     tensors = sorted(item for piece in manifest["pieces"] for item in piece["tensors"].items())
     for rank in range(READERS):
@@ -109,7 +119,8 @@ def measure_read_ratio(server: S3Server) -> float:
 
 def add_s3_results(report: Report, megabytes: int) -> None:
     """Save and restore a state of this size, and report the goals."""
-    size, context = (megabytes << 20) // WRITERS, multiprocessing.get_context("spawn")
+    size = (megabytes << 20) // WRITERS
+    context = multiprocessing.get_context("spawn")
     with tempfile.TemporaryDirectory() as folder, run_seaweedfs(Path(folder)) as server:
         with context.Manager() as manager, ProcessPoolExecutor(WRITERS, context) as pool:
             barrier = manager.Barrier(WRITERS, timeout=300)
@@ -119,7 +130,8 @@ def add_s3_results(report: Report, megabytes: int) -> None:
     rates = {name: megabytes / median(seconds) for name, seconds in samples.items()}
     report.figures[f"S3, {megabytes} MB"] = {"MB/s": rates, "seconds": samples, "read ratio": read_ratio}
     for name in ("save", "restore"):
-        own, raw = rates[name], rates[f"raw {name}"]
+        own = rates[name]
+        raw = rates[f"raw {name}"]
         goal = f"{megabytes} MB on S3: {name} at {MIN_THROUGHPUT_RATIO} × the client's raw throughput or more"
         report.goal(goal, f"× {own / raw:.2f} ({own:.0f} of {raw:.0f} MB/s)", own >= MIN_THROUGHPUT_RATIO * raw)
     goal = f"{megabytes} MB on S3: each rank reads at most {MAX_READ_RATIO} × its own share"

@@ -43,11 +43,16 @@ from workers.local import LocalRank, LocalRun, run_local
 
 EXAMPLES = Path(__file__).resolve().parent.parent / "examples"
 GPT = EXAMPLES / "topics_gpt"
-FORMATS, NODES, RANKS = ("fp32", "bf16", "1bit"), ("a", "b"), 4
-MEGABITS, TOLERANCE, MIN_SPEEDUP = 100, 1.05, 1.5
+FORMATS = ("fp32", "bf16", "1bit")
+NODES = ("a", "b")
+RANKS = 4
+MEGABITS = 100
+TOLERANCE = 1.05
+MIN_SPEEDUP = 1.5
 RATE_FACTORS = (0.25, 0.5, 1, 2)
 """The learning rates that are tried, relative to the example's."""
-TURNS, TURN_STEPS = 6, 5
+TURNS = 6
+TURN_STEPS = 5
 LIMITED_STEPS = 2 + TURNS * (TURN_STEPS + 3)
 """A bound on the steps of all turns, each with up to three untimed ones."""
 
@@ -173,7 +178,8 @@ def time_steps(runs: Sequence[LocalRun]) -> list[float]:
 
 def finish_run(run: LocalRun, step_seconds: float) -> Measurement:
     """Train a stopped run to its end, and count its bytes."""
-    first, sent = run.ranks[0].report.step, count_sent_bytes()
+    first = run.ranks[0].report.step
+    sent = count_sent_bytes()
     signal_ranks(run, signal.SIGCONT)
     if run.wait_all(("finished", "parked"), 1) != "finished":
         raise ConnectionError("the ranks lost their connections")
@@ -200,7 +206,8 @@ def report_formats(report: Report, found: Mapping[str, Measurement]) -> None:
     exact, half, one_bit = (found[name] for name in FORMATS)
     for name, each in found.items():
         report.row(name, each.step_bytes / 1e3, 1e3 * each.step_seconds, f"{each.loss:.3f}")
-    fewer, faster = exact.step_bytes / one_bit.step_bytes, exact.step_seconds / one_bit.step_seconds
+    fewer = exact.step_bytes / one_bit.step_bytes
+    faster = exact.step_seconds / one_bit.step_seconds
     report.goal("1 bit: bytes between nodes, fp32 / 1 bit ≥ 25", fewer, fewer >= 25)
     ratio = one_bit.loss / exact.loss
     report.goal("1 bit: held-out loss at most 5% above fp32's", f"{ratio - 1:+.1%}", ratio <= TOLERANCE)

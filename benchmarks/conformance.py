@@ -21,7 +21,8 @@ from workers.host.forking import ForkServers
 from workers.local import run_local, told
 from workers.recipes import finetune
 
-EXAMPLES, PROGRAMS = ROOT / "examples", ROOT / "benchmarks" / "programs"
+EXAMPLES = ROOT / "examples"
+PROGRAMS = ROOT / "benchmarks" / "programs"
 SERVERS = ForkServers(ROOT / ".artefacts" / "forks", timedelta(seconds=60))
 SHORT = {"steps": 2, "epochs": None, "evaluate_every": 0}
 ZOO = {
@@ -95,7 +96,8 @@ def check(report: Report, case: Case) -> bool:
 
 def time_run(conformance: str) -> tuple[float, float]:
     """Return the seconds from the launch of a rank to its first step, and to the end of a job of ten steps."""
-    spec, stepped = read_spec(EXAMPLES / "topics_gpt") | SHORT | {"steps": 10, "conformance": conformance}, []
+    spec = read_spec(EXAMPLES / "topics_gpt") | SHORT | {"steps": 10, "conformance": conformance}
+    stepped = []
 
     def note_step(report: RankReport) -> None:
         if report.step and not stepped:
@@ -122,7 +124,8 @@ def main() -> int:
     groups = {"examples": list_examples, "operators": list_operators, "zoo": list_zoo}
     parser = create_parser(__doc__)
     parser.add_argument("--only", choices=[*groups, "cost"], nargs="+", help="run only these sections")
-    options, report = parser.parse_args(), Report("conformance", ("program", "mode", "result"))
+    options = parser.parse_args()
+    report = Report("conformance", ("program", "mode", "result"))
     for name in options.only or ("cost", *groups):
         if name == "cost":
             measure_cost(report)

@@ -34,7 +34,8 @@ from tests.builders import spec
 from tests.fakes.world import FakeCluster, World
 from workers.common.storage.folder import FolderStorage
 
-JOBS, KILLS = 1000, 100
+JOBS = 1000
+KILLS = 100
 NODES = 64
 LIMIT = 60.0
 TICK = timedelta(seconds=0.1)
@@ -67,7 +68,9 @@ class Plane:
         self.world = World(storage, random.Random(1), {f"n{index}": ranks * jobs / NODES + 4 for index in range(NODES)})
         self.cluster = FakeCluster(self.world)
         term = new_term(self.engine, "benchmark", utc_now())
-        self.store, self.moving, self.news = Watched(self.engine, term), Lock(), threading.Event()
+        self.store = Watched(self.engine, term)
+        self.moving = Lock()
+        self.news = threading.Event()
         stores = replace(Stores.of((self.engine, bulk), term, storage, "memory"), jobs=self.store)
         self.reconciler = Reconciler(stores, self.cluster, utc_now, lambda: "ab" * 32, ThreadPoolExecutor(1))
         self.names = [f"job{index:04d}" for index in range(jobs)]
@@ -128,14 +131,17 @@ def main() -> int:
         with tempfile.TemporaryDirectory(prefix="muster-control-") as folder:
             plane = Plane(Path(folder), jobs)
             plane.start()
-            is_over, process = threading.Event(), psutil.Process()
+            is_over = threading.Event()
+            process = psutil.Process()
             loop = threading.Thread(target=plane.run, args=(is_over,))
             loop.start()
             try:
-                began, cpu = time.perf_counter(), sum(process.cpu_times()[:2])
+                began = time.perf_counter()
+                cpu = sum(process.cpu_times()[:2])
                 time.sleep(5)
                 share = (sum(process.cpu_times()[:2]) - cpu) / (time.perf_counter() - began)
-                chance, waits = random.Random(2), []
+                chance = random.Random(2)
+                waits = []
                 for job in chance.sample(plane.names, min(jobs, KILLS if chosen.full else KILLS // 4)):
                     time.sleep(chance.uniform(0, 0.2))
                     waits.append(kill(plane, job))
@@ -144,8 +150,7 @@ def main() -> int:
                 loop.join()
             size = process.memory_info().rss / 1e6
         report.row(jobs, len(waits), 1000 * median(waits), 1000 * p95(waits), share, size)
-    report.goal(f"{JOBS} jobs: decision latency at most 50 ms", 1000 * median(waits),
-                median(waits) <= 0.05)  # fmt: skip
+    report.goal(f"{JOBS} jobs: decision latency at most 50 ms", 1000 * median(waits), median(waits) <= 0.05)
     report.goal(f"{JOBS} jobs: at most 1 GB of memory", size, size <= 1000)
     return report.end(chosen.check)
 

@@ -48,18 +48,23 @@ class Measurement:
 def measure_run(params: Json, steps: int, servers: ForkServers) -> Measurement:
     """Train on one rank with an empty cache."""
     spec = {"program": "program:build", "shards": 2, "shard_batch": 16, "steps": steps, "params": params}
-    reports, private, resident, indexing = [RankReport()], 0, 0, 0.0
+    reports = [RankReport()]
+    private = 0
+    resident = 0
+    indexing = 0.0
     with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(1) as pool:
         os.environ[FOLDER_VARIABLE] = f"{folder}/cache"
         run = pool.submit(run_local, spec, CODE, 1, Path(folder), reports.append, servers=servers)
         while not run.done():
-            began, report = time.monotonic(), reports[-1]
+            began = time.monotonic()
+            report = reports[-1]
             wait([run], 0.01)
             if report.progress is not None and report.progress.phase in ("hashing", "indexing", "tokenizing"):
                 indexing += time.monotonic() - began
             with suppress(OSError, KeyError):  # the rank has not started, or has exited
                 status = read_counters(Path(f"/proc/{report.pid}/status"))
-                private, resident = max(private, status["RssAnon"]), max(resident, status["VmHWM"])
+                private = max(private, status["RssAnon"])
+                resident = max(resident, status["VmHWM"])
         return Measurement(run.result(), private / 1e6, resident / 1e6, indexing)
 
 
@@ -99,13 +104,16 @@ def write_images(folder: Path) -> None:
 
 def compare_sizes(kind: str, megabytes: int, folder: Path, servers: ForkServers, report: Report) -> None:
     """Train on a file, and on one of ten times its size."""
-    params, found = {"kind": kind, "path": str(folder / "corpus.txt"), "tokenizer": str(folder), "prefetch": False}, []
+    params = {"kind": kind, "path": str(folder / "corpus.txt"), "tokenizer": str(folder), "prefetch": False}
+    found = []
     for size in (megabytes, 10 * megabytes):
         (write_table if kind == "CSVDataset" else write_text)(folder / "corpus.txt", size)
         found.append(measured := measure_run(params, 200, servers))
         report.row(f"{kind}, {size:,} MB", measured.private, measured.resident, measured.indexing, "")
-    (small, large), name = found, f"{kind}, {megabytes} to {10 * megabytes:,} MB"
-    growth, slowdown = 100 * (large.private / small.private - 1), large.indexing / small.indexing / 10
+    (small, large) = found
+    name = f"{kind}, {megabytes} to {10 * megabytes:,} MB"
+    growth = 100 * (large.private / small.private - 1)
+    slowdown = large.indexing / small.indexing / 10
     report.goal(f"{name}: private memory grows by at most 10 %", growth, growth <= 10)
     report.goal(f"{name}: indexing is linear, at most 1.25 × the time per byte", slowdown, slowdown <= 1.25)
 
@@ -128,7 +136,8 @@ def main() -> int:
     chosen = parser.parse_args()
     report = Report("data", ("dataset", "private memory, MB", "peak RSS, MB", "indexing, s", "step, ms"))
     with tempfile.TemporaryDirectory() as name:
-        folder, pairs = Path(name), 3 if chosen.full else 1
+        folder = Path(name)
+        pairs = 3 if chosen.full else 1
         servers = ForkServers(folder, timedelta(seconds=20))
         write_images(folder / "images")
         params = {"kind": "ImageFolderDataset", "path": str(folder / "images"), "width": 1536}

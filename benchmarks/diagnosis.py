@@ -34,7 +34,8 @@ MAX_AUDIT_COST = 1.5
 def time_steps(folder: Path, spec: Json, *, alternates: bool = False, **changes: Any) -> dict[str, Json]:
     """Return the median costs of the steps with fingerprints `on` and `off`, and of those `audited`."""
     with tempfile.TemporaryDirectory() as scratch:
-        log, rows = Path(scratch, "steps.jsonl"), defaultdict(list)
+        log = Path(scratch, "steps.jsonl")
+        rows = defaultdict(list)
         params = spec.get("params", {}) | {"folder": str(folder), "log": str(log), "alternates": alternates}
         fixed = {"program": "program:build", "conformance": "off", "checkpoint": {"every_seconds": 0}}
         run_local(spec | changes | fixed | {"params": params}, WRAPPER, 2, Path(scratch))
@@ -71,7 +72,8 @@ def measure_llm(workload: Workload, report: Report) -> None:
 def find_corrupt_record(workload: Workload, report: Report) -> None:
     """Fine-tune on the sample chats, of which one in step 14 is corrupt."""
     chats = [*map(json.loads, (PROGRAM / "chats.jsonl").read_text().splitlines())]
-    index, tokenizer = int(Sampling(len(chats), 2, 2, 0).ids(13, 1)[0]), workload.model / "tokenizer.json"
+    index = int(Sampling(len(chats), 2, 2, 0).ids(13, 1)[0])
+    tokenizer = workload.model / "tokenizer.json"
     noise = Tokenizer.from_file(str(tokenizer)).decode(random.Random(0).sample(range(1000, 40_000), 160))
     chats[index]["messages"][-1]["content"] = noise
     (data := workload.scratch / "corrupt.jsonl").write_text("".join(json.dumps(chat) + "\n" for chat in chats))
@@ -97,7 +99,8 @@ def main() -> int:
     """Run the selected sections."""
     parser = create_model_parser(__doc__)
     parser.add_argument("--only", choices=SECTIONS, nargs="+", default=SECTIONS, help="run only these sections")
-    options, report = parser.parse_args(), Report("diagnosis", ("measurement", "result"))
+    options = parser.parse_args()
+    report = Report("diagnosis", ("measurement", "result"))
     if "mlp" in options.only:
         measure_mlp(report)
     if measures := [section for name, section in MODEL_SECTIONS.items() if name in options.only]:

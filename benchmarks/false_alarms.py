@@ -12,7 +12,8 @@ from contextlib import contextmanager
 from benchmarks.report import Report, options
 from benchmarks.service import DIGITS, Service, running
 
-MINUTES, FULL = 5.0, 60.0
+MINUTES = 5.0
+FULL = 60.0
 LOAD = 4
 """Number of busy-loop processes, sized for two cores."""
 RANKS = 2
@@ -33,9 +34,16 @@ def loaded() -> Iterator[None]:
 def one_job(service: Service, number: int) -> list[str]:
     """Train with frequent evaluations and checkpoints, and return the reported failures."""
     job = service.submit(
-        DIGITS, name=f"calm-{number}", ranks={"initial": RANKS, "min": 1, "max": RANKS}, shards=4, shard_batch=16,
-        epochs=6, seed=number, evaluate_every=7, checkpoint={"every_steps": 5, "every_seconds": 0},
-    )  # fmt: skip
+        DIGITS,
+        name=f"calm-{number}",
+        ranks={"initial": RANKS, "min": 1, "max": RANKS},
+        shards=4,
+        shard_batch=16,
+        epochs=6,
+        seed=number,
+        evaluate_every=7,
+        checkpoint={"every_steps": 5, "every_seconds": 0},
+    )
     service.finish(job)
     rows = service.client.rows(job, "generations")
     return [f"{job}: {row['outcome']}: {row['cause']}" for row in rows if row["outcome"] != "FINISHED"]
@@ -46,7 +54,9 @@ def main() -> int:
     chosen = options(__doc__)
     minutes = FULL if chosen.full else MINUTES
     report = Report("false_alarms", ("minutes", "jobs", "alarms"))
-    alarms, jobs, until = list[str](), 0, time.monotonic() + minutes * 60
+    alarms = list[str]()
+    jobs = 0
+    until = time.monotonic() + minutes * 60
     with running(cpus=4) as service, loaded():
         while time.monotonic() < until:
             alarms += one_job(service, jobs)

@@ -32,7 +32,10 @@ CASES = {
     "64 experts, LoRA": ("qwen3_moe", {"lora": 8, "lora_targets": ["q_proj", "v_proj"]}),
     "Qwen3.5, LoRA": ("qwen3_5_text", {"lora": 8, "lora_targets": ["q_proj", "v_proj", "in_proj_qkv"]}),
 }
-LENGTH, STEPS, MAX_STEP_RATIO, LOSS_TOLERANCE = 1024, 5, 1.2, 1e-4
+LENGTH = 1024
+STEPS = 5
+MAX_STEP_RATIO = 1.2
+LOSS_TOLERANCE = 1e-4
 
 
 def train_transformers(params: Json, experts: str) -> Run:
@@ -44,7 +47,8 @@ def train_transformers(params: Json, experts: str) -> Run:
 
 def compare_case(report: Report, name: str, model: Path, method: Json, is_full: bool) -> None:
     """Run both frameworks in turns, and compare Muster with the faster setting of transformers."""
-    data, has_experts = write_tokens(model, LENGTH), "num_experts" in MODELS[model.name]
+    data = write_tokens(model, LENGTH)
+    has_experts = "num_experts" in MODELS[model.name]
     params = PLAIN_ADAMW | method | {"model": str(model), "data": str(data), "length": LENGTH, "weight_decay": 0}
     sides = {"Muster": partial(train_muster, model, LENGTH, {"params": params, "epochs": STEPS})}
     for experts in ("grouped_mm", *["eager"] * is_full) if has_experts else ("",):
@@ -53,7 +57,8 @@ def compare_case(report: Report, name: str, model: Path, method: Json, is_full: 
     seconds = {side: [run.step_seconds for run in each] for side, each in runs.items()}
     for side, each in runs.items():
         report.row(name, side, median(seconds[side]), median([run.peak_gb for run in each]))
-    ours, theirs = seconds.pop("Muster"), min(seconds.values(), key=median)
+    ours = seconds.pop("Muster")
+    theirs = min(seconds.values(), key=median)
     report.compare(f"{name}, step of {LENGTH:,} tokens", "s", ours, {"transformers": theirs})
     error = float(np.ptp([each[0].losses for each in runs.values()][:2], 0).max())
     report.goal(f"{name}: losses within {LOSS_TOLERANCE:g} of transformers'", error, error <= LOSS_TOLERANCE)
@@ -64,7 +69,8 @@ def compare_case(report: Report, name: str, model: Path, method: Json, is_full: 
 
 def main() -> int:
     """Run the benchmark and report its goals."""
-    given, report = options(__doc__), Report("families", ("model", "framework", "step, s", "peak RSS, GB"))
+    given = options(__doc__)
+    report = Report("families", ("model", "framework", "step, s", "peak RSS, GB"))
     with tempfile.TemporaryDirectory(prefix="muster-families-") as scratch:
         call_reference(*(("save_random_model", Path(scratch, x), x, SIZES | MODELS[x], "2GB") for x in MODELS))
         for name, (model, method) in CASES.items():

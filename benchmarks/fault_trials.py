@@ -17,9 +17,12 @@ from tests.messages import has_code
 from workers.common.local_spec import read_spec
 from workers.numerics.sampling import Sampling
 
-FAULTY, SAMPLING = ROOT / "tests" / "programs" / "faulty", Sampling(570, 6, 4, 0)
+FAULTY = ROOT / "tests" / "programs" / "faulty"
+SAMPLING = Sampling(570, 6, 4, 0)
 LAYOUTS: tuple[Json, ...] = {}, {"tensor": 2}, {"stages": 2}
-TRIALS, INTERVAL, AUDITS = 20, 4, 10_000
+TRIALS = 20
+INTERVAL = 4
+AUDITS = 10_000
 
 
 def submit(service: Service, ranks: int, code: Path = FAULTY, **changes: Any) -> str:
@@ -47,8 +50,10 @@ def count_passes(report: Report, goal: str, passes: list[bool]) -> None:
 
 def try_fault(service: Service, report: Report, kind: str, seed: int) -> bool:
     """Let a rank become faulty. Return whether it is named in time, and the job ends with the right weights."""
-    layout, random = LAYOUTS[1 + seed % 2 if kind == "activation" else seed % 3], Random(f"{kind} {seed}")
-    rank, step = random.randrange(ranks := 6 if layout else 3), random.randint(2, 12)
+    layout = LAYOUTS[1 + seed % 2 if kind == "activation" else seed % 3]
+    random = Random(f"{kind} {seed}")
+    rank = random.randrange(ranks := 6 if layout else 3)
+    step = random.randint(2, 12)
     rank -= rank % 2 if kind == "activation" and "stages" in layout else 0  # the last stage sends no activations
     bits = 1 << random.randrange(3) if kind == "gradient" else random.getrandbits(20) | 3
     params = {"fault": {"kind": kind, "hosts": [rank + 1], "step": step, "bits": bits}}
@@ -73,7 +78,8 @@ def inject_faults(service: Service, report: Report) -> None:
 
 def count_false_alarms(service: Service, report: Report) -> None:
     """Audit every step of a healthy job that is rescaled and loses ranks. It also skips a bad sample in each epoch."""
-    client, random = service.client, Random(0)
+    client = service.client
+    random = Random(0)
     spec = read_spec(FAULTY) | {"steps": AUDITS, "shards": 3, "conformance": "off", "budgets": {"RANK_CRASH": None}}
     spec |= {"on_anomaly": "skip", "anomaly": {"budget": AUDITS}, "params": {"bad": [["nan", 7]]}}
     job = service.submit(FAULTY, **spec | {"audit": 1, "ranks": {"initial": 3, "min": 2, "max": 3}})
@@ -101,9 +107,12 @@ def wait_for_replay(service: Service, job: str, replay: Json) -> Json:
 
 def try_flip(service: Service, report: Report, seed: int) -> bool:
     """Flip one bit once. Return whether a verification on one rank finds its step and rank."""
-    random, layout = Random(seed), LAYOUTS[seed % 3]
+    random = Random(seed)
+    layout = LAYOUTS[seed % 3]
     for _ in range(10):
-        rank, step, bit = random.randrange(2), random.randint(1, 24), random.randrange(23)
+        rank = random.randrange(2)
+        step = random.randint(1, 24)
+        bit = random.randrange(23)
         fault = {"kind": "gradient", "hosts": [rank + 1], "step": step, "bits": 1 << bit, "once": True}
         service.client.wait(job := submit(service, 2, layout=layout, params={"fault": fault}))
         name = f"bit {bit} on rank {rank} in step {step}, {', '.join(layout) or 'data'}"
@@ -151,10 +160,13 @@ def list_changes() -> list[tuple[str, int, str, Json]]:
 def compare_changes(service: Service, report: Report) -> None:
     """Compare changed jobs with an unchanged one. The program takes further params from its folder and from outside."""
     with tempfile.TemporaryDirectory() as scratch:
-        code, outside = shutil.copytree(FAULTY, Path(scratch, "code")), Path(scratch, "outside.txt")
-        paths, header = f"({str(outside)!r}, __file__ + '.txt')", "def build(ctx):\n"
+        code = shutil.copytree(FAULTY, Path(scratch, "code"))
+        outside = Path(scratch, "outside.txt")
+        paths = f"({str(outside)!r}, __file__ + '.txt')"
+        header = "def build(ctx):\n"
         reads = f"{header}    for path in {paths}:\n        ctx.params.update(eval(open(path).read()))\n"
-        source, passes = (FAULTY / "program.py").read_text().replace(header, reads), []
+        source = (FAULTY / "program.py").read_text().replace(header, reads)
+        passes = []
 
         def run(changes: Json) -> str:
             (code / "program.py").write_text(source.replace(*changes.pop("edit", ("", ""))))

@@ -26,11 +26,13 @@ from benchmarks.report import Report, create_parser
 from benchmarks.service import DIGITS, Json, Service, running
 
 PACE_MS = 50
-RANKS, SHARDS = 4, 8
+RANKS = 4
+SHARDS = 8
 STRETCH = 2.0
 """Minimum length of an interval used to estimate throughput, in seconds."""
 SAVE_EVERY = 5.0
-KILLS, FULL_SECONDS = 10, 600
+KILLS = 10
+FULL_SECONDS = 600
 LAST_RECOVERY = 5.0
 """No kill falls in the last seconds of a run, so that the measurement includes every recovery."""
 
@@ -63,14 +65,23 @@ def run(service: Service, mean: float, count: int, seed: int) -> Run:
     """Train through `count` kills, one every `mean` seconds on average."""
     draw = random.Random(seed)
     job = service.submit(
-        DIGITS, ranks={"initial": RANKS, "min": 1, "max": RANKS}, shards=SHARDS, shard_batch=4, steps=1_000_000,
-        pace_ms=PACE_MS, seed=7, budgets={"RANK_CRASH": None}, checkpoint={"every_seconds": SAVE_EVERY},
+        DIGITS,
+        ranks={"initial": RANKS, "min": 1, "max": RANKS},
+        shards=SHARDS,
+        shard_batch=4,
+        steps=1_000_000,
+        pace_ms=PACE_MS,
+        seed=7,
+        budgets={"RANK_CRASH": None},
+        checkpoint={"every_seconds": SAVE_EVERY},
         backoff={"RANK_CRASH": {"initial": 0.2, "most": 1}},
-    )  # fmt: skip
+    )
     while service.client.job(job)["phase"] != "RUNNING":
         time.sleep(0.05)
     time.sleep(3 * STRETCH)
-    began, kills, ranks = time.time(), list[float](), _live(service, job)
+    began = time.time()
+    kills = list[float]()
+    ranks = _live(service, job)
     watch = Watch(lambda: [page_of(service, job, row["host"]) for row in ranks])
     due = sorted(began + draw.uniform(0, count * mean - LAST_RECOVERY) for _ in range(count))
     while time.time() < began + count * mean:
@@ -82,8 +93,10 @@ def run(service: Service, mean: float, count: int, seed: int) -> Run:
             kills.append(time.time())
             del due[0]
         time.sleep(0.02)
-    ended, times = time.time(), watch.end()
-    rows, redone = service.client.rows(job, "generations"), service.client.job(job)["steps_redone"]
+    ended = time.time()
+    times = watch.end()
+    rows = service.client.rows(job, "generations")
+    redone = service.client.job(job)["steps_redone"]
     saves = [_seconds(row["at"]) for row in service.client.rows(job, "checkpoints")]
     service.client.cancel(job)
     service.client.wait(job, 60)
@@ -116,7 +129,8 @@ def spans_of(rows: Sequence[Json], kills: Sequence[float], begin: float, end: fl
 
 def rates_of(spans: Sequence[Span], times: dict[int, float]) -> dict[int, float]:
     """Return steps per second by rank count, from the complete steps of fault-free intervals."""
-    steps, seconds = dict.fromkeys(range(1, RANKS + 1), 0), dict.fromkeys(range(1, RANKS + 1), 0.0)
+    steps = dict.fromkeys(range(1, RANKS + 1), 0)
+    seconds = dict.fromkeys(range(1, RANKS + 1), 0.0)
     for span in spans:
         inside = sorted(at for at in times.values() if span.begin <= at <= span.end)
         if span.is_calm and len(inside) > 1 and inside[-1] - inside[0] >= STRETCH / 2:
@@ -129,7 +143,8 @@ def measure(
     rows: Sequence[Json], kills: Sequence[float], times: dict[int, float], redone: int, saves: list[float]
 ) -> Run:
     """Compare the committed steps with the attainable throughput of the live ranks."""
-    begin, end = min(times.values()), max(times.values())
+    begin = min(times.values())
+    end = max(times.values())
     spans = spans_of(rows, kills, begin, end)
     rates = rates_of(spans, times)
     known = [(span, rates[span.ranks]) for span in spans if span.ranks in rates]
@@ -142,10 +157,10 @@ def measure(
         alive = sum(min(after, span.end) - max(before, span.begin) for span, _ in inside)
         usual = max((1 / rate for _, rate in inside), default=alive)
         still += max(0.0, alive - usual) if after - before > 1.5 * usual else 0.0
-    done, best = len(moments) - 1, max(rates.values())
+    done = len(moments) - 1
+    best = max(rates.values())
     ages = [after - before for before, after in pairwise([begin, *(at for at in saves if begin <= at <= end), end])]
-    return Run(lived, still / lived, done / could, done / (best * (end - begin)), len(kills), rates,
-               redone, max(ages))  # fmt: skip
+    return Run(lived, still / lived, done / could, done / (best * (end - begin)), len(kills), rates, redone, max(ages))
 
 
 def main() -> int:
@@ -169,9 +184,15 @@ def main() -> int:
             shares = [100 * share for share in (got.still, got.done, got.raw)]
             report.row(f"{mean:g} s", got.kills, *shares, got.redone, got.oldest_save)
             report.figures[f"{mean:g} s"] = {
-                "still": got.still, "done": got.done, "raw": got.raw, "kills": got.kills, "rates": got.rates,
-                "seconds": got.seconds, "redone": got.redone, "oldest_save": got.oldest_save,
-            }  # fmt: skip
+                "still": got.still,
+                "done": got.done,
+                "raw": got.raw,
+                "kills": got.kills,
+                "rates": got.rates,
+                "seconds": got.seconds,
+                "redone": got.redone,
+                "oldest_save": got.oldest_save,
+            }
             report.goal(f"every {mean:g} s: stall time ≤ {still:.0%}", 100 * got.still, got.still <= still)
             report.goal(f"every {mean:g} s: ≥ {least:.0%} of attainable steps", 100 * got.done, got.done >= least)
             report.goal(f"every {mean:g} s: committed steps repeated: 0", got.redone, got.redone == 0)

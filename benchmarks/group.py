@@ -37,7 +37,8 @@ def run_group(
     spawning, so that hundreds of ranks fit in memory.
     """
     context = multiprocessing.get_context("fork" if is_light else "spawn")
-    channels, processes = [], []
+    channels = []
+    processes = []
     for rank in range(count):
         ours, theirs = context.Pipe()
         host = f"127.0.1.{rank + 1}" if is_apart else HERE

@@ -21,10 +21,12 @@ LIMIT = 120.0
 def one_stop(service: Service, job: str, rank: int) -> tuple[float, float]:
     """Suspend a rank at a random time. Return the seconds until its exclusion and until the next committed step."""
     pages = Pages(service, job)
-    victim, others = pages.ranks[rank], [row["host"] for row in pages.ranks if row["rank"] != rank]
+    victim = pages.ranks[rank]
+    others = [row["host"] for row in pages.ranks if row["rank"] != rank]
     time.sleep(random.random() * PACE_MS / 1000 * 2)
     os.kill(victim["pid"], signal.SIGSTOP)
-    stopped, wall = time.perf_counter(), time.time()
+    stopped = time.perf_counter()
+    wall = time.time()
     # Peers may still apply a step whose gradients the victim has sent; only the next one needs a new group.
     target = max([*pages.steps(others), *pages.steps([victim["host"]])]) + 2
     back = pages.wait(others, target) - stopped
@@ -50,9 +52,16 @@ def main() -> int:
     random.seed(1)
     with running(cpus=4) as service:
         job = service.submit(
-            DIGITS, ranks={"initial": RANKS, "min": 1, "max": RANKS}, shards=RANKS, shard_batch=16, steps=100_000,
-            pace_ms=PACE_MS, seed=7, budgets={"HANG": None}, backoff={"HANG": {"initial": 0, "most": 0}},
-        )  # fmt: skip
+            DIGITS,
+            ranks={"initial": RANKS, "min": 1, "max": RANKS},
+            shards=RANKS,
+            shard_batch=16,
+            steps=100_000,
+            pace_ms=PACE_MS,
+            seed=7,
+            budgets={"HANG": None},
+            backoff={"HANG": {"initial": 0, "most": 0}},
+        )
         found = []
         for number in range(count):
             wait_whole(service, job)

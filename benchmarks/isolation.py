@@ -35,7 +35,8 @@ def time_steps(service: Service) -> list[float]:
 def time_start(service: Service) -> list[float]:
     """Return the seconds from a submission to the first step."""
     time.sleep(2)  # Ray replaces the previous job's workers
-    began, job = time.perf_counter(), service.submit(DIGITS, shards=2, shard_batch=16, steps=2, **TWO)
+    began = time.perf_counter()
+    job = service.submit(DIGITS, shards=2, shard_batch=16, steps=2, **TWO)
     while not (found := service.client.job(job))["step"] and found["phase"] != "FAILED":
         time.sleep(0.05)
     seconds = time.perf_counter() - began
@@ -77,7 +78,8 @@ def measure_costs(report: Report, services: Mapping[str, Service], rounds: int) 
 
 def main() -> int:
     """Start both services, and compare them."""
-    chosen, report = options(__doc__), Report("isolation", ("measurement", "with isolation", "without"))
+    chosen = options(__doc__)
+    report = Report("isolation", ("measurement", "with isolation", "without"))
     with ExitStack() as stack:
         python, code = create_environment(stack.enter_context(public_folder()))
         services = {}

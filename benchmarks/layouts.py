@@ -92,7 +92,8 @@ def measure_layouts() -> dict[str, dict[str, float]]:
 def compare_with_torch(report: Report, execution: str, mine: dict[str, float], theirs: dict[str, float]) -> float:
     """Compare two-rank speedups with PyTorch's step times. Return the single-rank micro-batch time, in seconds."""
     for name, seconds in mine.items():
-        gain, peer_gain = mine["one rank"] / seconds, theirs["one rank"] / theirs[name]
+        gain = mine["one rank"] / seconds
+        peer_gain = theirs["one rank"] / theirs[name]
         ours_ms, peer_ms = (1000 * each / SPEC["shards"] for each in (seconds, theirs[name]))
         label = name if execution == "graph" else f"{name}, {execution} mode"
         report.row(label, ours_ms, gain, peer_ms, peer_gain)

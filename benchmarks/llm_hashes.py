@@ -12,7 +12,9 @@ from benchmarks.finetuning.workload import TIMEOUT, Batch, Workload, create_mode
 from benchmarks.report import Json, Report
 from benchmarks.service import Service, running
 
-BATCH, STEPS, PARTS = Batch(2, 16), 8, 3
+BATCH = Batch(2, 16)
+STEPS = 8
+PARTS = 3
 LAYOUTS = {
     "data parallel 2": (2, {}),
     "2 pipeline stages": (2, {"stages": 2}),

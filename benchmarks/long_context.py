@@ -36,8 +36,12 @@ from workers.local import LocalRun
 QWEN3 = {"vocab_size": 151936, "hidden_size": 1024, "intermediate_size": 3072, "num_hidden_layers": 4}
 QWEN3 |= {"num_attention_heads": 16, "num_key_value_heads": 8, "head_dim": 128, "tie_word_embeddings": True}
 SMALL = QWEN3 | {"vocab_size": 2000, "hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "head_dim": 8}
-LORA, STEPS, TIMEOUT = 8, 2, timedelta(minutes=30)
-MAX_MEMORY_RATIO, MIN_THROUGHPUT_RATIO, MAX_LONGEST_GB = 0.5, 1.1, 4
+LORA = 8
+STEPS = 2
+TIMEOUT = timedelta(minutes=30)
+MAX_MEMORY_RATIO = 0.5
+MIN_THROUGHPUT_RATIO = 1.1
+MAX_LONGEST_GB = 4
 MUSTER_SETTINGS = {"recomputation": {"recompute": "all", "epochs": 1}, "no recomputation": {}}
 TRL_SETTINGS = {"recomputation": {"max_steps": 1}, "no recomputation": {"gradient_checkpointing": False}}
 """TRL 1.20 always computes its loss in chunks."""
@@ -59,7 +63,8 @@ def call_peer(*arguments: str) -> Json:
 
 def write_tokens(model: Path, length: int) -> Path:
     """Write one document of `length` inputs beside the model, and return its path."""
-    vocab_size, path = json.loads((model / "config.json").read_bytes())["vocab_size"], model.parent / f"{length}.npy"
+    vocab_size = json.loads((model / "config.json").read_bytes())["vocab_size"]
+    path = model.parent / f"{length}.npy"
     np.save(path, np.random.default_rng(0).integers(0, vocab_size, length + 1, np.int32))
     return path
 
@@ -79,7 +84,8 @@ def train_muster(model: Path, length: int, settings: Json) -> Run:
     with tempfile.TemporaryDirectory(dir=model.parent) as scratch:
         run = LocalRun(read_spec(PROGRAM) | spec | settings, PROGRAM, 1, Path(scratch))
         try:
-            [rank], peak = run.ranks, 0
+            [rank] = run.ranks
+            peak = 0
             run.wait_all(("ready",))
             run.send_plan(1)
             while rank.report.state != "finished" and (current := read_memory(rank.process.pid, "VmHWM")):

@@ -22,7 +22,9 @@ from workers.local import LocalRun
 from workers.memory.system import read_counters
 
 CODE = ROOT / "benchmarks" / "programs" / "wide"
-BLOCKS, STEPS, MB = 8, 3, 1 << 20
+BLOCKS = 8
+STEPS = 3
+MB = 1 << 20
 MOMENTS_MB = 2 * BLOCKS * 4 * 1024 * 1024 * 4 / MB
 LAYOUTS: dict[str, tuple[int, dict[str, int]]] = {
     "one rank": (1, {}),
@@ -78,7 +80,8 @@ def measure_peaks(execution: str, blocks: int, ranks: int, layout: dict[str, int
 
 def measure_mode(report: Report, execution: str) -> dict[str, float]:
     """Add a row for each layout, and return the peaks above an idle rank, in MB."""
-    idle, found = max(measure_peaks(execution, 0, 1, {})), {}
+    idle = max(measure_peaks(execution, 0, 1, {}))
+    found = {}
     for name, (ranks, layout) in LAYOUTS.items():
         peaks = [peak - idle for peak in measure_peaks(execution, BLOCKS, ranks, layout)]
         found[name] = max(peaks)

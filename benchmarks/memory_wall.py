@@ -34,10 +34,16 @@ QWEN3_4B = {"vocab_size": 151936, "hidden_size": 2560, "intermediate_size": 9728
 QWEN3_4B |= {"num_attention_heads": 32, "num_key_value_heads": 8, "head_dim": 128}
 SMALL = {"vocab_size": 9001, "hidden_size": 512, "intermediate_size": 1024, "num_hidden_layers": 3}
 SMALL |= {"num_attention_heads": 8, "num_key_value_heads": 4, "head_dim": 64}
-RANKS, LENGTH, STEPS, LIMIT_BYTES, MAX_ERROR_PERCENT = 4, 512, 2, 3_500_000_000, 10
+RANKS = 4
+LENGTH = 512
+STEPS = 2
+LIMIT_BYTES = 3_500_000_000
+MAX_ERROR_PERCENT = 10
 JOB = {"layout": {"tensor": RANKS}, "ranks": {"initial": RANKS, "min": RANKS, "max": RANKS}}
 TIMEOUTS = {"start": 900, "step": 600, "stop": 600}
-DEADLINE_SECONDS, POLL_SECONDS, SAMPLES_PER_POLL = 3600, 1.0, 10
+DEADLINE_SECONDS = 3600
+POLL_SECONDS = 1.0
+SAMPLES_PER_POLL = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,12 +94,15 @@ def train(spec: Json, *, loses_rank: bool) -> Run:
     if loses_rank:  # the pace keeps a small model from finishing before the kill
         spec = spec | {"checkpoint": {"every_seconds": 0, "every_steps": 1}, "pace_ms": 3000 * RANKS}
     with running(RANKS) as service:
-        client, job, peaks = service.client, service.submit(PROGRAM, **spec, **JOB), [0] * RANKS
+        client = service.client
+        job = service.submit(PROGRAM, **spec, **JOB)
+        peaks = [0] * RANKS
         if loses_rank:
             watch_peaks(service, job, peaks, lambda: client.rows(job, "checkpoints"))
             os.kill(client.rows(job, "ranks")[1]["pid"], signal.SIGKILL)
         watch_peaks(service, job, peaks, lambda: client.job(job)["phase"] == "SUCCEEDED")
-        status, first_steps = client.job(job), [each["from_step"] for each in client.rows(job, "generations")]
+        status = client.job(job)
+        first_steps = [each["from_step"] for each in client.rows(job, "generations")]
     return Run(peaks, status["result"]["weights_sha256"], status["metrics"]["loss"], first_steps)
 
 
@@ -103,7 +112,9 @@ def report_runs(report: Report, planned: list[int], undisturbed: Run, disturbed:
     errors = [100 * (estimate / peak - 1) for peak, estimate in zip(peaks, planned, strict=True)]
     for rank, error in enumerate(errors):
         report.row(f"rank {rank}", peaks[rank] / 1e6, planned[rank] / 1e6, error)
-    worst, resumed, digest = max(map(abs, errors)), disturbed.first_steps[-1], disturbed.weights_sha256
+    worst = max(map(abs, errors))
+    resumed = disturbed.first_steps[-1]
+    digest = disturbed.weights_sha256
     is_equal = digest == undisturbed.weights_sha256 and len(undisturbed.first_steps) == 1
     report.goal(f"peak RSS of each rank at most {LIMIT_BYTES / 1e9:g} GB", max(peaks) / 1e9, max(peaks) <= LIMIT_BYTES)
     report.goal(f"muster plan within {MAX_ERROR_PERCENT} % for each rank", worst, worst <= MAX_ERROR_PERCENT)

@@ -110,7 +110,9 @@ def _beside_another(case: Any) -> tuple[str, str]:
     """Return the digests of an operator and its gradients in a graph that has the operator twice."""
     from workers.compute.checks.determinism import Backward, Forward, digest, inputs, summed
 
-    count, function, total = len(case.shapes), case.function, summed(case)
+    count = len(case.shapes)
+    function = case.function
+    total = summed(case)
 
     def both(*given: Any) -> Any:
         return function(*given[:count]), function(*given[count:])

@@ -54,7 +54,10 @@ def steps(cluster: Cluster) -> Factors:
 
 def _megatron(row: dict[str, Any], most: int, cluster: Cluster) -> float:
     """Return predicted / published step time. Micro-batch size and virtual stages are unpublished: use the fastest."""
-    layers, hidden, batch, stages = row["layers"], row["hidden"], row["batch"], row["stages"]
+    layers = row["layers"]
+    hidden = row["hidden"]
+    batch = row["batch"]
+    stages = row["stages"]
     model = Transformer(layers, hidden, row["heads"], WORDS, 2048)
     copies = row["devices"] // row["tensor"] // stages
     work = 96 * batch * 2048 * layers * hidden**2 * (1 + 2048 / 6 / hidden + WORDS / 16 / layers / hidden)
@@ -80,13 +83,16 @@ def recomputed(row: dict[str, Any], recompute: Any) -> tuple[Transformer, Spread
 
 def _piped(row: dict[str, Any], shards: int, runs: int) -> tuple[Transformer, Spread, Cut]:
     model = Transformer(row["layers"], row["hidden"], row["heads"], WORDS, 1024)
-    stages, each = row["stages"], (row["layers"] + 2) // row["stages"]
+    stages = row["stages"]
+    each = (row["layers"] + 2) // row["stages"]
     layers = (each - 1, *(each,) * (stages - 2), each - 1)
     return model, Spread(1, stages, 1, row["samples"], shards), Cut(layers, ("none",) * stages, runs)
 
 
 def _scheduled(row: dict[str, Any], name: str, cluster: Cluster) -> float:
-    samples, shards, stages = row["samples"], row["shards"], row["stages"]
+    samples = row["samples"]
+    shards = row["shards"]
+    stages = row["stages"]
     seconds = step_seconds(*_piped(row, shards, row["runs"] if name == "interleaved" else 1), cluster)
     if name in ZERO_BUBBLE:
         slot = seconds - step_seconds(*_piped(row, shards - 1, 1), cluster)

@@ -80,7 +80,8 @@ def of_own_curves(rows: Sequence[Measured]) -> float:
 
     The fits are in-sample, so the result indicates the best that a smooth cost model can reach.
     """
-    layouts, times = [(of.tensor, of.stages) for _, of, _ in rows], np.array([seconds for _, _, seconds in rows])
+    layouts = [(of.tensor, of.stages) for _, of, _ in rows]
+    times = np.array([seconds for _, _, seconds in rows])
     slots = np.array([[of.shards + of.stages - 1] for _, of, _ in rows]) / times[:, None]
     shards = np.hstack([slots, slots * np.array([[of.samples] for _, of, _ in rows])])
     guessed = np.empty(len(rows))
@@ -104,9 +105,11 @@ def model_rows(report: Report, rows: Sequence[Measured], reached: Efficiency) ->
 
 def _ordered(report: Report, name: str, rows: Sequence[Measured], reached: Efficiency) -> tuple[float, float]:
     """Return the rank correlation, and the slowdown of the selected configuration over the best, in percent."""
-    off, times = errors(rows, reached), [seconds for _, _, seconds in rows]
+    off = errors(rows, reached)
+    times = [seconds for _, _, seconds in rows]
     guessed = [factor * seconds for factor, seconds in zip(off, times, strict=True)]
-    order, slower = float(spearmanr(guessed, times)[0]), 100 * (times[int(np.argmin(guessed))] / min(times) - 1)
+    order = float(spearmanr(guessed, times)[0])
+    slower = 100 * (times[int(np.argmin(guessed))] / min(times) - 1)
     show(report, name, off, order, of_own_curves(rows), slower)
     report.figures[name] = {"longest beside the predicted": 1 / min(off)}
     return order, slower
@@ -151,7 +154,8 @@ def main() -> int:
         "selected layout's slowdown, %",
     )
     report = Report("planner", columns)
-    one, many = read("single"), read("multi")
+    one = read("single")
+    many = read("multi")
     reached = fitted(one)
     for name, rows in (("one node", one), ("8 to 64 nodes", many)):
         mean = show(report, name, errors(rows, reached))

@@ -7,9 +7,14 @@ from html import escape
 
 from benchmarks.report import Json, format_cell
 
-WIDTH, LEFT, RIGHT, TOP, ROW = 720, 340, 670, 38, 20
+WIDTH = 720
+LEFT = 340
+RIGHT = 670
+TOP = 38
+ROW = 20
 """The image's width, the edges of the plot area and the height of a row, in pixels."""
-BLUE, ORANGE = "#3b75af", "#d9822b"
+BLUE = "#3b75af"
+ORANGE = "#d9822b"
 PLOTTED_COMPARISONS = ("SmolLM2", "MLP", "GPT", "Script")
 
 
@@ -48,7 +53,8 @@ def draw_bar(bar: Bar, top: int, scale: float) -> Iterator[str]:
 
 def draw_chart(title: str, bars: Sequence[Bar], reference: float = 0.0) -> str:
     """Return a horizontal bar chart, with a dark line at `reference`."""
-    ticks, bottom = list_ticks(max(reference, *(bar.end for bar in bars))), TOP + ROW * len(bars)
+    ticks = list_ticks(max(reference, *(bar.end for bar in bars)))
+    bottom = TOP + ROW * len(bars)
     scale = (RIGHT - LEFT) / ticks[-1]
     size = f'width="{WIDTH}" height="{bottom + 28}"'
     lines = [
@@ -67,8 +73,10 @@ def draw_chart(title: str, bars: Sequence[Bar], reference: float = 0.0) -> str:
 
 def create_ratio_bar(comparison: Json) -> Bar:
     """Return Muster's cost relative to the strongest peer's median, with the range of Muster's runs."""
-    peer, runs = min(comparison["peers"].values()), comparison.get("runs", {}).get("Muster", ())
-    ratio, whisker = comparison["muster"] / peer, (min(runs) / peer, max(runs) / peer) if len(runs) > 1 else None
+    peer = min(comparison["peers"].values())
+    runs = comparison.get("runs", {}).get("Muster", ())
+    ratio = comparison["muster"] / peer
+    whisker = (min(runs) / peer, max(runs) / peer) if len(runs) > 1 else None
     return Bar(comparison["measurement"], ratio, whisker, ORANGE if ratio > 1 else BLUE)
 
 

@@ -15,7 +15,10 @@ from tests.e2e.jobs import held, undisturbed
 from tests.eventually import eventually
 from tests.service_fixture import TINY
 
-SHARDS, SHARD_BATCH, PAUSE_PER_SAMPLE, EPOCHS = 4, 8, 0.01, 100
+SHARDS = 4
+SHARD_BATCH = 8
+PAUSE_PER_SAMPLE = 0.01
+EPOCHS = 100
 LONGEST_STEP = SHARDS * SHARD_BATCH * PAUSE_PER_SAMPLE / 2
 """Step time in seconds of a job with two ranks, the fewest that a job has before it shrinks."""
 BACKGROUND = (("red", "normal", 1, 2), ("red", "low", 2, 2), ("blue", "normal", 1, 2), ("blue", "normal", 1, 2))
@@ -26,9 +29,16 @@ URGENT = (("shrinking", "blue", 2), ("shrinking and suspension", "red", 3))
 def submit(service: Service, team: str, priority: str, least: int, ranks: int, params: Json) -> str:
     """Submit a job with a seed of its own."""
     return service.submit(
-        TINY, team=team, priority=priority, ranks={"initial": ranks, "min": least}, shards=SHARDS,
-        shard_batch=SHARD_BATCH, epochs=EPOCHS, seed=len(service.client.jobs()), params=params,
-    )  # fmt: skip
+        TINY,
+        team=team,
+        priority=priority,
+        ranks={"initial": ranks, "min": least},
+        shards=SHARDS,
+        shard_batch=SHARD_BATCH,
+        epochs=EPOCHS,
+        seed=len(service.client.jobs()),
+        params=params,
+    )
 
 
 def wait_training(service: Service, job: str, ranks: int) -> None:
@@ -38,7 +48,8 @@ def wait_training(service: Service, job: str, ranks: int) -> None:
 
 def measure_wait(service: Service, job: str) -> float:
     """Return the seconds from a job's submission until it was given its capacity."""
-    created, first = service.client.job(job)["created"], service.client.rows(job, "generations")[0]
+    created = service.client.job(job)["created"]
+    first = service.client.rows(job, "generations")[0]
     return (datetime.fromisoformat(first["planned_at"]) - datetime.fromisoformat(created)).total_seconds()
 
 
@@ -50,7 +61,8 @@ def is_undisturbed(shown: Json) -> bool:
 
 def main() -> int:
     """Run the six jobs."""
-    chosen, waits = options(__doc__), {}
+    chosen = options(__doc__)
+    waits = {}
     report = Report("preemption", ("preemption", "urgent ranks", "submission to launch, s"))
     with running(cpus=8) as service, tempfile.TemporaryDirectory() as folder:
         params = held(Path(folder), PAUSE_PER_SAMPLE)
@@ -67,7 +79,8 @@ def main() -> int:
         suspended = [job for job in jobs if service.client.job(job)["is_suspended"]]
         Path(folder, "held").unlink()
         ended = [service.client.wait(job, 600) for job in jobs]
-    equal, redone = sum(map(is_undisturbed, ended)), sum(job["steps_redone"] + job["faults"] for job in ended)
+    equal = sum(map(is_undisturbed, ended))
+    redone = sum(job["steps_redone"] + job["faults"] for job in ended)
     report.figures = {"seconds": waits, "step_seconds": LONGEST_STEP}
     limit = 2 + LONGEST_STEP
     report.goal(

@@ -16,7 +16,9 @@ from pathlib import Path
 from benchmarks.report import Report, median, options
 from benchmarks.service import DIGITS, MLP, environment_of
 
-ROUNDS, TURN_SECONDS, RECORDED = 20, 1.0, 5
+ROUNDS = 20
+TURN_SECONDS = 1.0
+RECORDED = 5
 
 
 def step_of(code: Path) -> Callable[[], object]:
@@ -47,7 +49,8 @@ def run_worker(code: Path, channel: Connection) -> None:
                     step()
                 operators.end()
                 operators.drop()
-            took, until = list[float](), time.perf_counter() + TURN_SECONDS
+            took = list[float]()
+            until = time.perf_counter() + TURN_SECONDS
             while time.perf_counter() < until or len(took) < RECORDED:
                 began = time.perf_counter()
                 step()

@@ -33,8 +33,11 @@ GAPS = 12
 WARMUP_STEPS = (3, 6)
 """Range of the number of steps that all ranks complete before a kill."""
 LIMIT = 60.0
-SPREAD: Json = {"code": ROOT / "tests" / "programs" / "spread", "layout": {"tensor": 2, "stages": 2},
-                "resources": {"cpu": 0.25}}  # fmt: skip
+SPREAD: Json = {
+    "code": ROOT / "tests" / "programs" / "spread",
+    "layout": {"tensor": 2, "stages": 2},
+    "resources": {"cpu": 0.25},
+}
 """A job of two replicas."""
 AWAY = 2.0
 """Duration of the controller outage, in seconds."""
@@ -107,7 +110,8 @@ def _measure_kill(
     if has_outage:
         time.sleep(AWAY)
         service.controller().resume()
-    killed, wall = time.perf_counter(), time.time()
+    killed = time.perf_counter()
+    wall = time.time()
     applied = [*pages.steps(others), *pages.steps([victim["host"]])]
     target = max(applied) + 1
     back = pages.wait(others, target)
@@ -115,7 +119,8 @@ def _measure_kill(
     gap = median([after - before for before, after in pairwise(times)])
     second = _wait_for_generation(service, job, generation)
     planned = datetime.fromisoformat(second["planned_at"]).timestamp()
-    form, copy = second["seconds"]["form"], second["seconds"]["copy"]
+    form = second["seconds"]["form"]
+    copy = second["seconds"]["copy"]
     parts = (planned - wall, form, copy, (back - killed) - (planned - wall) - form - copy)
     from_step = second["from_step"]
     return Kill((back - killed) - gap, gap, parts, max(0, min(applied) - from_step), max(0, max(applied) - from_step))
@@ -160,13 +165,19 @@ def add(report: Report, name: str, runs: Sequence[Kill]) -> list[float]:
     """Add a row for a series of kills. Return their recovery times beyond a normal step, in seconds."""
     beyond = [run.beyond for run in runs]
     parts = [median([run.parts[index] for run in runs]) for index in range(len(PARTS))]
-    committed, applied = max(run.committed_redone for run in runs), max(run.applied_redone for run in runs)
+    committed = max(run.committed_redone for run in runs)
+    applied = max(run.applied_redone for run in runs)
     gap = median([run.gap for run in runs])
     report.row(name, len(runs), median(beyond), p95(beyond), gap, *parts, committed, applied)
     report.figures[name] = {
-        "beyond": median(beyond), "p95": p95(beyond), "gap": gap, "all": [round(value, 4) for value in beyond],
-        "committed_redone": committed, "applied_redone": applied, **dict(zip(PARTS, parts, strict=True)),
-    }  # fmt: skip
+        "beyond": median(beyond),
+        "p95": p95(beyond),
+        "gap": gap,
+        "all": [round(value, 4) for value in beyond],
+        "committed_redone": committed,
+        "applied_redone": applied,
+        **dict(zip(PARTS, parts, strict=True)),
+    }
     return beyond
 
 
@@ -189,7 +200,8 @@ def main() -> int:
     random.seed(1)
     count = 10 if chosen.full else 4
     whole: list[Kill] = []
-    aims, anytime = [AIMED[number % 3] if number % 2 else None for number in range(count)], [None] * count
+    aims = [AIMED[number % 3] if number % 2 else None for number in range(count)]
+    anytime = [None] * count
     by_mode: dict[str, list[Kill]] = {}
     with running(cpus=4) as service:
         for ranks in (2, 3, 4):

@@ -32,7 +32,8 @@ SIZES = {"4 KB": 4 << 10, "1 MB": 1 << 20, "16 MB": 16 << 20, "64 MB": 64 << 20}
 BYTES = ",".join(str(size) for size in SIZES.values())
 SHARDS = {2: 2, 4: 4, 3: 8}
 """Micro-batches by rank count. Three ranks do not align with the reduction tree and have no peer measurement."""
-CABLE, SO_MAX_PACING_RATE = 2_500_000_000 // 8, 47
+CABLE = 2_500_000_000 // 8
+SO_MAX_PACING_RATE = 47
 """Simulated link bandwidth in bytes per second, and the socket(7) option that enforces it."""
 LAYERS = 16
 """Layers of the simulated backward pass."""
@@ -47,7 +48,8 @@ def reduce_seconds(group: Group, plan: Plan, size: int, shards: int, repeats: in
     place = find_groups(plan, group.rank)
     zeros = aligned_zeros if group.memory is None else group.memory.floats
     reduce = tree.TreeReduce(group, layout, place.ranges, zeros(layout.size))
-    mine, result = {}, layout.empty()
+    mine = {}
+    result = layout.empty()
     for node in cover(shards, *place.shards):
         flat = layout.empty(zeros)
         flat[:] = sum(shard + 1 for shard in range(*node))
@@ -75,7 +77,8 @@ def limit_bandwidth(group: Group) -> None:
 
 def compute_for(seconds: float) -> None:
     """Use `seconds` of CPU time in kernels that release the GIL."""
-    values, end = np.ones(1 << 17, np.float32), time.thread_time() + seconds
+    values = np.ones(1 << 17, np.float32)
+    end = time.thread_time() + seconds
     while time.thread_time() < end:
         np.cos(values, out=values)
 
@@ -84,9 +87,12 @@ def time_backward(group: Group, plan: Plan, size: int, overlaps: bool, repeats: 
     """Return the seconds of each simulated backward pass and its all-reduce. Verifies every result."""
     limit_bandwidth(group)
     layout = lay_out([(str(layer), "gradient", (size // 4 // LAYERS,)) for layer in range(LAYERS)])
-    groups, flat, seconds = find_groups(plan, group.rank), layout.empty(), []
+    groups = find_groups(plan, group.rank)
+    flat = layout.empty()
+    seconds = []
     reduce = create_all_reduce(plan, group, groups, layout, aligned_zeros, overlaps=overlaps)
-    header, mine = Header(0, 0, 1, False, b"", (ShardRecord(group.rank, 1, 0.0, 1.0, b"", {}),)), {groups.shards: flat}
+    header = Header(0, 0, 1, False, b"", (ShardRecord(group.rank, 1, 0.0, 1.0, b"", {}),))
+    mine = {groups.shards: flat}
     for _ in range(repeats + 1):
         reduce.gather_headers(header)
         began = time.perf_counter()

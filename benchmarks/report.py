@@ -71,7 +71,8 @@ def load_result(benchmark: str) -> Json | None:
 
 def judge_result(result: Json, is_accepted: bool = False) -> Json:
     """Return a new result with its regressions against the stored baseline, and with the updated baselines."""
-    baselines, setup = read_baselines(load_result(result["benchmark"])), describe_setup(result)
+    baselines = read_baselines(load_result(result["benchmark"]))
+    setup = describe_setup(result)
     regressions = [] if is_accepted else find_regressions(result, baselines.get(setup, {}))
     baselines[setup] = update_baseline(result, baselines.get(setup, {}), is_accepted)
     stored = {key: {name: asdict(cost) for name, cost in costs.items()} for key, costs in baselines.items()}
@@ -98,7 +99,8 @@ def p95(values: Sequence[float]) -> float:
 
 def machine() -> Json:
     """Describe the hardware and its current load. Virtual machines give several CPU generations one name."""
-    cpu, load = numeric_cpu(), [round(value, 2) for value in os.getloadavg()]
+    cpu = numeric_cpu()
+    load = [round(value, 2) for value in os.getloadavg()]
     hardware = {"cpu": cpu_model(cpu), "instructions": cpu["instructions"], "cores": os.cpu_count()}
     return hardware | {"python": platform.python_version(), "load": load}
 

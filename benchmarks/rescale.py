@@ -35,8 +35,9 @@ from workers.common.wire.protocol import Plan
 PATH = (2, 4, 2, 1)
 ONE: Json = {}
 LAYOUTS: dict[Path, tuple[Json, ...]] = {
-    GPT: ({"tensor": 2}, {"stages": 2}, {"tensor": 2, "stages": 2}, ONE), MLP: ({"stages": 2}, ONE),
-}  # fmt: skip
+    GPT: ({"tensor": 2}, {"stages": 2}, {"tensor": 2, "stages": 2}, ONE),
+    MLP: ({"stages": 2}, ONE),
+}
 IN_PROCESS_LAYOUTS: dict[Path, tuple[Json, ...]] = {
     GPT: ({"tensor": 2}, {"stages": 2}, {"optimizer": 2}),
     MLP: ({"stages": 2}, ONE),
@@ -66,7 +67,8 @@ class Change:
 
 def bandwidth_body(group: Group, _plan: Plan, size: int, repeats: int) -> list[float]:
     """Time transfers of `size` bytes from rank 0 to rank 1, in seconds."""
-    data, seconds = np.ones(size // 4, np.float32), []
+    data = np.ones(size // 4, np.float32)
+    seconds = []
     for _ in range(repeats):
         group.exchange({1 - group.rank: Outgoing(b"ready")}, {1 - group.rank: ()})
         began = time.perf_counter()
@@ -189,7 +191,8 @@ def _list_step_times(times: dict[int, float], begin: int, end: int) -> list[floa
 def _change(
     generations: dict[int, Any], number: int, times: dict[int, float], name: str, requested_at: int | None
 ) -> Change:
-    row, earlier = generations[number], generations[number - 1]
+    row = generations[number]
+    earlier = generations[number - 1]
     step = row["from_step"]
     gap = median(_list_step_times(times, step + 1, step + GAPS + 1))
     live = datetime.fromisoformat(row["live_at"]).timestamp()
@@ -204,7 +207,8 @@ def _change(
 
 
 def _list_cases() -> Iterator[tuple[str, Callable[..., list[Change]], Path, Json]]:
-    gpt, large = {"params": read_spec(GPT)["params"], "shard_batch": 1}, {"params": LARGE}
+    gpt = {"params": read_spec(GPT)["params"], "shard_batch": 1}
+    large = {"params": LARGE}
     yield "digits", rescales, DIGITS, {}
     yield "200 MB of state", rescales, MLP, large
     yield "GPT", relayouts, GPT, gpt
@@ -240,7 +244,8 @@ def main() -> int:
         for runs in zip(*rounds, strict=True):
             limit = STALL_ALLOWANCE + _count_copied_bytes(code, runs[0].name) / rate
             shares[f"{name}, {runs[0].name}"] = _add_row(report, name, runs, limit) / limit
-    worst, over = max(shares, key=shares.__getitem__), sum(share > 1 for share in shares.values())
+    worst = max(shares, key=shares.__getitem__)
+    over = sum(share > 1 for share in shares.values())
     outcome = f"{over} of {len(shares)} changes exceed it, the highest is {shares[worst]:.2f} × ({worst})"
     report.goal(f"median stall at most {STALL_ALLOWANCE} s plus the state transfer", outcome, not over)
     redone = sum(change.redone for rounds in found.values() for change in chain(*rounds))

@@ -25,7 +25,8 @@ from service.settings import ROOT
 
 SCRIPT = ROOT / "benchmarks" / "programs" / "restart" / "train.py"
 RANKS = 2
-STEPS_BEFORE, KILLS = 20, 2
+STEPS_BEFORE = 20
+KILLS = 2
 LIMIT = 180.0
 
 
@@ -55,9 +56,14 @@ def kill_and_wait(clock: Path, pid: int) -> float:
 def under_muster(service: Service, scratch: Path) -> list[float]:
     """Return the restart times under Muster, in seconds."""
     clock = Path(tempfile.mkdtemp(dir=scratch), "steps")
-    job = service.client.run(SCRIPT, str(clock), ranks=RANKS, budgets={"RANK_CRASH": None},
-                             backoff={"RANK_CRASH": {"initial": 0.2, "most": 0.2}}, checkpoint={"every_seconds": 1}
-                             )["id"]  # fmt: skip
+    job = service.client.run(
+        SCRIPT,
+        str(clock),
+        ranks=RANKS,
+        budgets={"RANK_CRASH": None},
+        backoff={"RANK_CRASH": {"initial": 0.2, "most": 0.2}},
+        checkpoint={"every_seconds": 1},
+    )["id"]
     found = []
     for _ in range(KILLS):
         wait_steps(clock, len(steps(clock)) + STEPS_BEFORE)
@@ -70,7 +76,10 @@ def under_muster(service: Service, scratch: Path) -> list[float]:
 def under_msrun(scratch: Path) -> list[float]:
     """Return the restart times under msrun, in seconds."""
     folder = Path(tempfile.mkdtemp(dir=scratch))
-    clock, mark, found, is_over = folder / "steps", folder.name, list[float](), threading.Event()
+    clock = folder / "steps"
+    mark = folder.name
+    found = list[float]()
+    is_over = threading.Event()
 
     def loop() -> None:
         while not is_over.is_set():

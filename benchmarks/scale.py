@@ -37,7 +37,8 @@ def waited_for_a_core() -> float:
 
 def exchange(group: Group, plan: Plan) -> tuple[float, float, float]:
     """Return the CPU seconds for rendezvous and for one header exchange, and the time of failure detection."""
-    formed, place = time.process_time(), find_groups(plan, group.rank)
+    formed = time.process_time()
+    place = find_groups(plan, group.rank)
     reduce = create_all_reduce(plan, group, place, lay_out([]), aligned_zeros)
     records = (ShardRecord(group.rank, 16, 0.5, 16.0, b"x" * 32, {"loss": (8.0, 16.0)}),)
     header = Header(0, 0, 1, False, b"", records)
@@ -88,9 +89,11 @@ def measure_ranks(report: Report) -> None:
 def measure_controller(report: Report, kills: int) -> None:
     """Measure the latency from a rank failure in a large job to the commit of its next generation."""
     with tempfile.TemporaryDirectory(prefix="muster-scale-") as folder, ThreadPoolExecutor(1) as pool:
-        plane, is_over = Plane(Path(folder), 1, CONTROLLED), threading.Event()
+        plane = Plane(Path(folder), 1, CONTROLLED)
+        is_over = threading.Event()
         plane.start()
-        loop, waits = pool.submit(plane.run, is_over), []
+        loop = pool.submit(plane.run, is_over)
+        waits = []
         for _ in range(kills):
             time.sleep(1.5)
             waits.append(kill(plane, plane.names[0]))

@@ -56,7 +56,8 @@ GOALS = (
 TUNING_SETS = ("tuned-160", "tuned-320")
 HELD_OUT_GOALS = {"mean_seconds": "mean completion, s", "fairness_p99": "finish-time fairness, p99"}
 MAX_RESCALES = 30
-MAX_PASS_MS, PASSES = 200, 7
+MAX_PASS_MS = 200
+PASSES = 7
 
 
 def replay_with(policy: str, workload: Sequence[Submission]) -> list[SimulatedJob]:
@@ -67,8 +68,11 @@ def replay_with(policy: str, workload: Sequence[Submission]) -> list[SimulatedJo
 def compare_policies(report: Report, sets: Mapping[str, Sequence[Sequence[Submission]]]) -> None:
     """Replay every set with every policy. The top-level figures of a set are those of the elastic policy."""
     with ProcessPoolExecutor() as pool:
-        runs = {(name, policy): pool.map(partial(replay_with, policy), workloads)
-                for name, workloads in sets.items() for policy in POLICIES}  # fmt: skip
+        runs = {
+            (name, policy): pool.map(partial(replay_with, policy), workloads)
+            for name, workloads in sets.items()
+            for policy in POLICIES
+        }
         for name in sets:
             results = {policy: summarize(list(runs[name, policy])) for policy in POLICIES}
             report.figures[name] = results["Muster, elastic"] | {"policies": results}

@@ -21,7 +21,8 @@ from workers.common.local_spec import read_spec
 from workers.host.process import marked
 
 MLP = ROOT / "benchmarks" / "programs" / "mlp"
-DIGITS, GPT = ROOT / "examples" / "digits", ROOT / "examples" / "topics_gpt"
+DIGITS = ROOT / "examples" / "digits"
+GPT = ROOT / "examples" / "topics_gpt"
 INTERRUPTS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 """Signals that abort a benchmark: Ctrl-C, `timeout` or `kill`, and a closed terminal."""
 Json = Any
@@ -36,8 +37,12 @@ class Service:
 
     def submit(self, code: Path, **spec: Any) -> str:
         """Submit a program; return the job's id."""
-        plain = {"name": "bench", "program": "program:build", "checkpoint": {"every_seconds": 0},
-                 "environment": environment_of(code)}  # fmt: skip
+        plain = {
+            "name": "bench",
+            "program": "program:build",
+            "checkpoint": {"every_seconds": 0},
+            "environment": environment_of(code),
+        }
         job: str = self.client.submit(plain | spec, code)["id"]
         return job
 

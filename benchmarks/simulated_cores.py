@@ -12,6 +12,7 @@ def confine_to_cores(cores: int) -> list[str]:
 
 def simulate_cores(cores: int, folder: Path) -> list[str]:
     """Return a prefix under which libraries count this number of cores. Compiles a library into the folder."""
-    library, source = folder / f"cores-{cores}.so", Path(__file__).with_suffix(".c")
+    library = folder / f"cores-{cores}.so"
+    source = Path(__file__).with_suffix(".c")
     subprocess.run(["gcc", "-shared", "-fPIC", f"-DCORES={cores}", "-o", library, source], check=True)
     return ["env", f"LD_PRELOAD={library}"]

@@ -21,13 +21,15 @@ from tests.service_fixture import is_below, rank_trees, shared_memory
 from workers.common.local_spec import read_spec
 from workers.local import run_local
 
-MINUTES, FULL = 5.0, 30.0
+MINUTES = 5.0
+FULL = 30.0
 STEP = 0.25
 """Approximate duration of a paced step, in seconds."""
 PACE_MS = 50
 SAMPLE = 10.0
 MAX_MEMORY_GROWTH = 1.25
-NODES, RANKS = 4, 8
+NODES = 4
+RANKS = 8
 LAYOUT = {"tensor": 2, "stages": 2, "min": 1}
 
 

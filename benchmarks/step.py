@@ -46,7 +46,8 @@ def bare_steps(group: Group, plan: Plan, code: str, batch: int, steps: int, road
     from workers.rank.preparation import prepare
 
     os.environ.update({"GLOG_v": "3", "MUSTER_ROAD": road} | environment_of(Path(code)))  # before oneDNN loads
-    place, shards = find_groups(plan, group.rank), plan.members[-1].end
+    place = find_groups(plan, group.rank)
+    shards = plan.members[-1].end
     with tempfile.TemporaryDirectory() as folder:
         os.chdir(folder)
         work = Work(
@@ -73,13 +74,16 @@ def bare_steps(group: Group, plan: Plan, code: str, batch: int, steps: int, road
         prepared = prepare(work, group.memory.floats)
         page = ActivityPage(Path(folder) / "phase")
         prepared.probe(page)
-        step, header = prepared.step, Header(0, 0, 1, False, b"", ())
-        tree, seconds = create_all_reduce(plan, group, place, step.model.layout, group.memory.floats), []
+        step = prepared.step
+        header = Header(0, 0, 1, False, b"", ())
+        tree = create_all_reduce(plan, group, place, step.model.layout, group.memory.floats)
+        seconds = []
         samples = float(shards * batch)
         for index in range(steps):
             began = time.perf_counter()
             computed = step.compute(index, place.shards, page, lambda: None)
-            mine, occupied = dict(computed.sums), step.sampling.occupied(index)
+            mine = dict(computed.sums)
+            occupied = step.sampling.occupied(index)
             totals = tree.collect(header, occupied, mine)
             tree.finish(replace(totals, weight=samples, samples=samples), step.model.reduced)
             step.release(list(mine.values()))
@@ -130,7 +134,9 @@ def paced(service: Service, ranks: int, steps: int) -> Json:
     )
     while (found := service.client.job(job))["step"] < 5:
         time.sleep(0.02)
-    first, began, used = found["step"], time.monotonic(), service.cpu_seconds()
+    first = found["step"]
+    began = time.monotonic()
+    used = service.cpu_seconds()
     while (found := service.client.job(job))["step"] < steps - 5 and found["phase"] == "RUNNING":
         time.sleep(0.5)
     spent = sum(seconds - used.get(process, 0.0) for process, seconds in service.cpu_seconds().items())
@@ -179,15 +185,19 @@ def middle(runs: list[Json]) -> Json:
 def report_paced(report: Report, pace: dict[int, Json]) -> None:
     """Report the paced runs: time beyond the sleep, scaling efficiency, and its bound on this machine."""
     for ranks, mid in pace.items():
-        share, most = pace[1]["whole"] / (ranks * mid["whole"]), best(pace[1], ranks)
+        share = pace[1]["whole"] / (ranks * mid["whole"])
+        most = best(pace[1], ranks)
         gap = 1000 * (mid["whole"] - mid["paced"])
         name = f"paced digits, {ranks} ranks, sleep + {gap:.1f} ms"
         whole, late, graph, apply = (1000 * mid[part] for part in ("whole", "p95", "graph", "apply"))
         report.row(name, whole, late, graph, *["-"] * 4, apply, "-", "-")
         report.figures[f"paced {ranks}"] = {
-            "ms": 1000 * mid["whole"], "gap_ms": gap, "efficiency": share, "cores_allow": most,
+            "ms": 1000 * mid["whole"],
+            "gap_ms": gap,
+            "efficiency": share,
+            "cores_allow": most,
             "service_cores": mid["cores"],
-        }  # fmt: skip
+        }
         words = f"paced, {ranks} ranks: scaling efficiency at least 90 % (these cores allow {100 * most:.1f} %)"
         report.goal(words, 100 * share, share >= 0.9)
         report.goal(f"paced, {ranks} ranks: service CPU at most 0.15 cores", mid["cores"], mid["cores"] <= 0.15)

@@ -28,15 +28,26 @@ from service.control.sweep import Rules, Run, find_rung, rank_trials
 from service.settings import ROOT
 from tests.eventually import eventually
 
-PROGRAM, PRUNER = MLP.with_name("tuning"), ROOT / "benchmarks" / "peers" / "optuna_pruning.py"
+PROGRAM = MLP.with_name("tuning")
+PRUNER = ROOT / "benchmarks" / "peers" / "optuna_pruning.py"
 TASKS: Json = {"digits": {"digits": str(DIGITS / "digits.csv.gz")}, "text": {}}
 SPACE = {"params.learning_rate": "log(1e-3, 1)", "params.momentum": "linear(0.1, 0.95)", "params.width": "int(8, 128)"}
-TRIALS, SEEDS, SLOTS, STEPS, EVALUATIONS = 27, 5, 4, 180, 9
+TRIALS = 27
+SEEDS = 5
+SLOTS = 4
+STEPS = 180
+EVALUATIONS = 9
 RULES = Rules(rungs=3, factor=3, mode="min", parallel=8)
 JOB: Json = {
-    "name": "tuning", "program": "program:build", "steps": STEPS, "shards": 2, "shard_batch": 48, "conformance": "off",
-    "params": TASKS["digits"], "ranks": {"initial": 1},
-}  # fmt: skip
+    "name": "tuning",
+    "program": "program:build",
+    "steps": STEPS,
+    "shards": 2,
+    "shard_batch": 48,
+    "conformance": "off",
+    "params": TASKS["digits"],
+    "ranks": {"initial": 1},
+}
 PACED: Json = {"shards": 4, "shard_batch": 24, "pace_ms": 100}
 Curves = list[list[float]]
 
@@ -148,7 +159,8 @@ def measure_quality(report: Report) -> None:
             rows.append([judge_selection(curves, *select(curves)) for select in (halve_curves, prune_curves)])
             report.row(f"{task}, seed {seed}: winner's place, steps", *(f"{at}, {cost:.0f}%" for at, cost in rows[-1]))
     sides = [*zip(*rows, strict=True)]
-    hits, most = [sum(place <= 3 for place, _ in side) for side in sides], max(cost for _, cost in sides[0])
+    hits = [sum(place <= 3 for place, _ in side) for side in sides]
+    most = max(cost for _, cost in sides[0])
     report.row("winner among the best three", *(f"{count} of {len(rows)}" for count in hits))
     report.row("mean steps, %", *(sum(cost for _, cost in side) / len(side) for side in sides))
     report.goal("halving takes at most 35% of the steps", most, most <= 35)
@@ -160,7 +172,8 @@ def time_sweep(report: Report, name: str, **changes: Any) -> float:
     with running(SLOTS) as service:
         began = time.monotonic()
         read_outcome(service, sweep := submit_sweep(service, **PACED, **changes))
-        seconds, [usage] = time.monotonic() - began, service.client.usage(by="team")["items"]
+        seconds = time.monotonic() - began
+        [usage] = service.client.usage(by="team")["items"]
         paced = sum(job["step"] for job in list_jobs(service, sweep)) * PACED["shards"] * PACED["pace_ms"] / 1000
     busy = 100 * usage["cpu_hours"] * 3600 / (SLOTS * seconds)
     for label, value in {"busy, %": busy, "computing, %": 100 * paced / (SLOTS * seconds), "time, s": seconds}.items():
@@ -182,7 +195,8 @@ def main() -> int:
     """Run the selected sections."""
     parser = create_parser(__doc__)
     parser.add_argument("--only", choices=SECTIONS, nargs="+", default=SECTIONS, help="run only these sections")
-    options, report = parser.parse_args(), Report("sweep", ("measurement", "Muster", "Optuna"))
+    options = parser.parse_args()
+    report = Report("sweep", ("measurement", "Muster", "Optuna"))
     for name in options.only:
         SECTIONS[name](report)
     return report.end(options.check)

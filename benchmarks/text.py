@@ -34,11 +34,13 @@ def write_workloads(folder: Path) -> dict[str, Path]:
         (folder / name).mkdir()
     write_tokenizer(folder / "words")
     write_text(words := folder / "words" / "corpus.txt", 50)
-    prose, tokenizer = "\n".join(topics.values()), ByteLevelBPETokenizer()
+    prose = "\n".join(topics.values())
+    tokenizer = ByteLevelBPETokenizer()
     tokenizer.train_from_iterator([prose], 4000, show_progress=False, special_tokens=["<|im_start|>", "<|im_end|>"])
     tokenizer.save(str(folder / "bpe" / "tokenizer.json"))
     (text := folder / "bpe" / "corpus.txt").write_text((prose * 20)[: 6 * 10**6], "utf-8")
-    rng, paragraphs = random.Random(0), prose.split("\n\n")
+    rng = random.Random(0)
+    paragraphs = prose.split("\n\n")
     with (chats := folder / "bpe" / "chats.jsonl").open("w") as file:
         for _ in range(5000):
             roles = ["user", "assistant"] * rng.randint(1, 2)
@@ -50,7 +52,8 @@ def measure_indexing(path: Path, cores: list[int]) -> tuple[float, str]:
     """Return the throughput in MB/s on these cores, and the digest of the cache entries."""
     os.sched_setaffinity(0, cores)
     with tempfile.TemporaryDirectory() as cache:
-        os.environ[FOLDER_VARIABLE], began = cache, time.perf_counter()
+        os.environ[FOLDER_VARIABLE] = cache
+        began = time.perf_counter()
         load_dataset([path], path.parent, TextOptions(192, template="chatml"))
         seconds = time.perf_counter() - began
         entries = [next(Path(cache).glob(f"entries/{name}-*/data")) for name in ("tokens", "samples")]
@@ -59,14 +62,16 @@ def measure_indexing(path: Path, cores: list[int]) -> tuple[float, str]:
 
 def main() -> int:
     """Run the benchmark and report its goals."""
-    chosen, cores = options(__doc__), sorted(os.sched_getaffinity(0))[:2]
+    chosen = options(__doc__)
+    cores = sorted(os.sched_getaffinity(0))[:2]
     report = Report("text", ("tokenizer and data", "MB", "one core, MB/s", "two cores, MB/s", "speedup"))
     with tempfile.TemporaryDirectory() as folder:
         for name, path in write_workloads(Path(folder)).items():
             sides = {count: partial(measure_indexing, path, cores[:count]) for count in (1, 2)}
             runs = alternate(sides, count_rounds(chosen.full))
             one, two = ([speed for speed, _ in runs[count]] for count in sides)
-            speedup, count = median(two) / median(one), len({digest for _, digest in runs[1] + runs[2]})
+            speedup = median(two) / median(one)
+            count = len({digest for _, digest in runs[1] + runs[2]})
             report.row(name, path.stat().st_size / 1e6, format_runs(one), format_runs(two), speedup)
             report.goal(f"{name}: distinct indexes on one core and on two: 1", count, count == 1)
             if path.suffix == ".txt":

@@ -24,7 +24,8 @@ from tests.fork_servers import SERVERS
 from workers.common.local_spec import read_spec
 from workers.local import run_local
 
-MAX_RANKS, IN_LAYOUTS = 4, 8
+MAX_RANKS = 4
+IN_LAYOUTS = 8
 CPUS = 6
 """Cluster capacity. The job that changes its parallelism reserves all of it."""
 LIMIT = 300.0
@@ -35,10 +36,18 @@ Layout = tuple[int, dict[str, Any]]
 BOTH = {"tensor": 2, "stages": 2}
 FEW: list[Layout] = [(1, {}), (2, {"tensor": 2}), (2, {"stages": 2}), (4, BOTH)]
 MORE: list[Layout] = [
-    (3, {"tensor": 3}), (4, {"tensor": 4}), (3, {"stages": 3}), (2, {}), (4, {"tensor": 2}), (4, {"stages": 2}),
-    (8, BOTH), (2, {"stages": 2, "schedule": "gpipe"}), (4, BOTH | {"schedule": "gpipe"}),
-    (2, {"stages": 2, "schedule": "interleaved"}), (4, {"stages": 2, "optimizer": 2}),
-]  # fmt: skip
+    (3, {"tensor": 3}),
+    (4, {"tensor": 4}),
+    (3, {"stages": 3}),
+    (2, {}),
+    (4, {"tensor": 2}),
+    (4, {"stages": 2}),
+    (8, BOTH),
+    (2, {"stages": 2, "schedule": "gpipe"}),
+    (4, BOTH | {"schedule": "gpipe"}),
+    (2, {"stages": 2, "schedule": "interleaved"}),
+    (4, {"stages": 2, "optimizer": 2}),
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,20 +61,33 @@ class Scenario:
 
 
 DISTURBED: Json = {
-    "ranks": {"initial": 3, "min": 1, "max": MAX_RANKS}, "pace_ms": 20, "checkpoint": {"every_seconds": 5},
-    "budgets": {"RANK_CRASH": None}, "backoff": {"RANK_CRASH": {"initial": 0.2, "most": 0.5}},
-}  # fmt: skip
+    "ranks": {"initial": 3, "min": 1, "max": MAX_RANKS},
+    "pace_ms": 20,
+    "checkpoint": {"every_seconds": 5},
+    "budgets": {"RANK_CRASH": None},
+    "backoff": {"RANK_CRASH": {"initial": 0.2, "most": 0.5}},
+}
 FULL = Scenario(DIGITS, read_spec(DIGITS) | {"epochs": 90}, {"kill": 10, "scale": 10, "controller": 1}, 2.5)
 SHORT = replace(FULL, spec=FULL.spec | {"epochs": 40}, acts={"kill": 3, "scale": 3, "controller": 1})
 LAYOUTS: tuple[Json, ...] = (
-    {}, {"tensor": 2}, {"stages": 2}, {"optimizer": 2}, BOTH, {"stages": 2, "optimizer": 2},
+    {},
+    {"tensor": 2},
+    {"stages": 2},
+    {"optimizer": 2},
+    BOTH,
+    {"stages": 2, "optimizer": 2},
     BOTH | {"schedule": "gpipe"},
-)  # fmt: skip
+)
 SPREAD = ROOT / "tests" / "programs" / "spread"
 CUT: Json = {
-    "epochs": None, "steps": 3000, "shards": IN_LAYOUTS, "shard_batch": 4, "layout": BOTH | {"min": 1},
-    "ranks": {"initial": IN_LAYOUTS, "max": IN_LAYOUTS}, "resources": {"cpu": CPUS / IN_LAYOUTS},
-}  # fmt: skip
+    "epochs": None,
+    "steps": 3000,
+    "shards": IN_LAYOUTS,
+    "shard_batch": 4,
+    "layout": BOTH | {"min": 1},
+    "ranks": {"initial": IN_LAYOUTS, "max": IN_LAYOUTS},
+    "resources": {"cpu": CPUS / IN_LAYOUTS},
+}
 LOSSES = {"lose 1": 1, "lose 2": 1, "lose 3": 1}
 """Actions that kill 1, 2 or 3 ranks with no capacity for replacements, leaving 7, 6 or 5 to train."""
 FIRST = 3
@@ -88,7 +110,8 @@ def run_scenario(service: Service, scenario: Scenario, seed: int) -> Json:
 
     Raises RuntimeError if the job fails, or ends before all actions have run.
     """
-    draw, acts = random.Random(seed), [act for act, count in scenario.acts.items() for _ in range(count)]
+    draw = random.Random(seed)
+    acts = [act for act, count in scenario.acts.items() for _ in range(count)]
     changes = DISTURBED | {name: scenario.spec[name] for name in ("ranks",) if "layout" in acts}
     if "layout" in acts:
         job = _begin_small(service, scenario, changes)
@@ -131,7 +154,8 @@ def count_unavoidable_steps(generations: list[Json], killed: set[int]) -> int:
 
 
 def _loses_partition(generation: Json, lost: set[int]) -> bool:
-    hosts, size = generation["hosts"], _replica_size(generation["layout"])
+    hosts = generation["hosts"]
+    size = _replica_size(generation["layout"])
     if generation["smaller"] is not None:
         degraded = _replica_size(generation["smaller"])
         if lost.isdisjoint(hosts[-degraded:]):
@@ -200,7 +224,9 @@ def main() -> int:
         "traceless",
         ("scenario", "generations", "goodput, %", "stalled, s", "steps repeated", "weights", "sample ledger"),
     )
-    mismatches, redone, seeds = 0, 0, range(1, 6) if chosen.full else range(1, 2)
+    mismatches = 0
+    redone = 0
+    seeds = range(1, 6) if chosen.full else range(1, 2)
     scenarios = (FULL, FULL_IN_LAYOUTS) if chosen.full else (SHORT, SHORT_IN_LAYOUTS)
     with running(cpus=CPUS) as service:
         for scenario in scenarios:

@@ -31,7 +31,8 @@ from workers.common.wire.reports import RankReport
 from workers.local import LocalRun
 from workers.weights.pretrained.files import index_weights
 
-MAX_SLOWDOWN, MAX_TRAFFIC = 1.1, 2.1
+MAX_SLOWDOWN = 1.1
+MAX_TRAFFIC = 2.1
 MODES = ("", "copied")
 TURN_SECONDS = 0.5
 MLP_GRADIENT_BYTES = 4 * sum((inputs + 1) * outputs for inputs, outputs in pairwise((256, 1512, 1512, 1512, 10)))
@@ -54,7 +55,9 @@ class TimedRun(LocalRun):
         environment = environment_of(case.code) | {"MUSTER_ROAD": mode}
         fields = {"program": "program:build", "environment": environment} | case.fields
         super().__init__(fields, case.code, CORES, scratch)
-        self._steps, self._clock, self._reported_at = case.fields["steps"], 0.0, dict[int, float]()
+        self._steps = case.fields["steps"]
+        self._clock = 0.0
+        self._reported_at = dict[int, float]()
 
     @property
     def is_measured(self) -> bool:
@@ -108,8 +111,10 @@ def compare_modes(case: Case, report: Report) -> float:
             stack.callback(runs[-1].end)
         alternate_runs(runs)
         ends = [run.finish() for run in runs]
-    name, (in_place, copied) = case.name, (run.compute_step_seconds() for run in runs)
-    moved, hashes = ends[1].seconds["step_transferred"], {end.result.weights_sha256[:8] for end in ends if end.result}
+    name = case.name
+    (in_place, copied) = (run.compute_step_seconds() for run in runs)
+    moved = ends[1].seconds["step_transferred"]
+    hashes = {end.result.weights_sha256[:8] for end in ends if end.result}
     traffic = moved / case.gradient_bytes
     report.row(name, 1000 * in_place, 1000 * copied, copied / in_place, moved / 1e6, traffic)
     report.goal(f"{name}: same weights in both modes", ", ".join(sorted(hashes)), len(hashes) == 1)
@@ -134,7 +139,8 @@ def main() -> int:
     options = create_model_parser(__doc__).parse_args()
     os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:CORES])
     columns = ("model", "in-place step, ms", "copying step, ms", "ratio", "traffic, MB", "× gradient size")
-    report, scale = Report("transfer", columns), 3 if options.full else 1
+    report = Report("transfer", columns)
+    scale = 3 if options.full else 1
     with prepare_workload(options) as workload:
         name = workload.source.rpartition("/")[2]
         fields = workload.build_spec(BATCH, MICRO_BATCH // 2) | {"steps": 2 + 3 * scale}

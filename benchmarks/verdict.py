@@ -35,7 +35,9 @@ RETIRED = {
 }
 """Goals that are still measured and published, but fail no run: the reason, by benchmark and pattern."""
 
-MEMORY_TOLERANCE, PEER_TOLERANCE, TIME_TOLERANCE = 0.1, 0.3, 0.6
+MEMORY_TOLERANCE = 0.1
+PEER_TOLERANCE = 0.3
+TIME_TOLERANCE = 0.6
 """Relative increases that count as noise. Without a peer to show the machine's speed, recorded times vary by half."""
 MEMORY_UNITS = ("MB", "GB")
 NOISE_FLOORS = {"ms": 5.0, "s": 0.2, "%": 2.0, "MB": 20.0, "GB": 0.02}
@@ -96,7 +98,8 @@ def describe_setup(result: Json) -> str:
 def list_costs(result: Json) -> Iterator[tuple[str, Cost]]:
     """Yield the figures that are checked for regressions, by name."""
     for each in result.get("comparisons", ()):
-        runs, peer = each.get("runs", {}).get("Muster", [each["muster"]]), min(each["peers"].values())
+        runs = each.get("runs", {}).get("Muster", [each["muster"]])
+        peer = min(each["peers"].values())
         yield each["measurement"], Cost(each["unit"], each["muster"], min(runs), max(runs), peer)
     width, units = TRACKED_COLUMNS.get(result["benchmark"], (0, {}))
     for row in result["rows"]:

@@ -19,7 +19,9 @@ from rich.table import Table
 from api.client import Client, Generation, Job, read_spec
 from service.settings import ROOT
 
-KILL_AT, GROW_AT, SHRINK_AT = 50, 100, 170
+KILL_AT = 50
+GROW_AT = 100
+SHRINK_AT = 170
 PACE_MS = 20
 TASKS = "4"
 """Logical CPUs of the cluster, oversubscribed so that three ranks fit on two cores."""

@@ -79,12 +79,28 @@ class Backend:
         folders = _list_folders(home, others["storage"], scratch)
         disks = DiskMonitor(folders, is_database_in_home=truth.dialect.name == "sqlite")
         return cls(
-            Queries(*engines, disks), RequestStore(truth), CordonStore(truth), AutoscalingStore(truth),
-            DrillStore(truth), ProfileStore(truth), TeamStore(truth), QueueStore(truth), UsageStore(truth),
-            IdentityStore(truth), AuditStore(truth), SecretStore(truth, home), WebhookStore(truth), Outbox(truth),
-            CleanupStore(engines), FingerprintStore(engines[1]), CapacityStore(engines[1]), SweepStore(*engines),
-            disks, home, **others,
-        )  # fmt: skip
+            Queries(*engines, disks),
+            RequestStore(truth),
+            CordonStore(truth),
+            AutoscalingStore(truth),
+            DrillStore(truth),
+            ProfileStore(truth),
+            TeamStore(truth),
+            QueueStore(truth),
+            UsageStore(truth),
+            IdentityStore(truth),
+            AuditStore(truth),
+            SecretStore(truth, home),
+            WebhookStore(truth),
+            Outbox(truth),
+            CleanupStore(engines),
+            FingerprintStore(engines[1]),
+            CapacityStore(engines[1]),
+            SweepStore(*engines),
+            disks,
+            home,
+            **others,
+        )
 
     @property
     def uploads(self) -> UploadStore:

@@ -131,7 +131,8 @@ class Settings(BaseModel):
     @property
     def ray_folder(self) -> Path:
         """Ray's session directory: in the first writable temporary directory with a short enough path."""
-        usual, name = find_temporary_folder(), f"muster-ray-{service_mark(self.home)}"
+        usual = find_temporary_folder()
+        name = f"muster-ray-{service_mark(self.home)}"
         name += "/r" if self.isolation else ""  # Ray opens its directory to all users, so it needs a private parent
         places = [
             Path(place, name) for place in (usual, "/tmp", os.environ.get("XDG_RUNTIME_DIR"), "/var/tmp") if place

@@ -16,7 +16,8 @@ CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----([\sA-Za-z0-9+/=]*)-----EN
 DER_PREFIX = b"\x30\x82"
 # OpenSSL's X509_V_FLAG_NO_CHECK_TIME and X509_V_ERR_* codes, for which Python has no names.
 NO_CHECK_TIME = 0x200000
-OUTSIDE_VALIDITY, WRONG_HOST = (9, 10), (62, 64)
+OUTSIDE_VALIDITY = (9, 10)
+WRONG_HOST = (62, 64)
 
 
 def read_small_file(path: Path) -> bytes:

@@ -26,9 +26,15 @@ def at(seconds: float) -> datetime:
 def spec(**changes: Any) -> JobSpec:
     """A spec of two ranks (one to four), four shards and twelve steps."""
     body: dict[str, Any] = {
-        "name": "job", "program": "program:build", "bundle": DIGEST, "shards": 4, "shard_batch": 8, "steps": 12,
-        "ranks": {"initial": 2, "min": 1, "max": 4}, "checkpoint": {"every_steps": 4, "every_seconds": 0},
-    }  # fmt: skip
+        "name": "job",
+        "program": "program:build",
+        "bundle": DIGEST,
+        "shards": 4,
+        "shard_batch": 8,
+        "steps": 12,
+        "ranks": {"initial": 2, "min": 1, "max": 4},
+        "checkpoint": {"every_steps": 4, "every_seconds": 0},
+    }
     return JobSpec.model_validate(body | changes)
 
 
@@ -41,18 +47,25 @@ def job(phase: Phase = Phase.WAITING, **changes: Any) -> Job:
 def generation(number: int = 1, hosts: tuple[int, ...] = (1, 2), **changes: Any) -> Generation:
     """A planned generation."""
     values: dict[str, Any] = {
-        "number": number, "state": GenerationState.PLANNED, "hosts": hosts, "why": "a test", "planned_at": NOW,
+        "number": number,
+        "state": GenerationState.PLANNED,
+        "hosts": hosts,
+        "why": "a test",
+        "planned_at": NOW,
         "secret": "ab" * 32,
-    }  # fmt: skip
+    }
     return Generation(**(values | changes))
 
 
 def live(number: int = 1, hosts: tuple[int, ...] = (1, 2), **changes: Any) -> Generation:
     """Build a live generation."""
     values: dict[str, Any] = {
-        "state": GenerationState.LIVE, "seal": 1, "addresses": tuple(f"127.0.0.1:{1000 + host}" for host in hosts),
-        "live_at": NOW, "from_step": 0,
-    }  # fmt: skip
+        "state": GenerationState.LIVE,
+        "seal": 1,
+        "addresses": tuple(f"127.0.0.1:{1000 + host}" for host in hosts),
+        "live_at": NOW,
+        "from_step": 0,
+    }
     return generation(number, hosts, **(values | changes))
 
 
@@ -81,9 +94,15 @@ def report(
 ) -> Reporting:
     """Build the report of a host whose rank is in `state` and has received generation `received`."""
     values: dict[str, Any] = {
-        "state": state, "generation": received, "address": f"127.0.0.1:{1000 + number}", "pid": 100 + number,
-        "probe": {"result": "p"}, "numeric_class": {"device": "CPU"}, "restored": Restored(0, 0, ()), "steps_total": 12,
-    }  # fmt: skip
+        "state": state,
+        "generation": received,
+        "address": f"127.0.0.1:{1000 + number}",
+        "pid": 100 + number,
+        "probe": {"result": "p"},
+        "numeric_class": {"device": "CPU"},
+        "restored": Restored(0, 0, ()),
+        "steps_total": 12,
+    }
     rank = RankReport(**(values | changes))
     return Reporting(HostReport(number, 1, "a", 1, received, rank, end, 0, features=frozenset(features)))
 

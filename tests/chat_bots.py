@@ -27,7 +27,9 @@ class Bot(Receiver):
 
     def __init__(self, secret=None):
         super().__init__()
-        self.secret, self.messages, self.is_limited = secret, [], False
+        self.secret = secret
+        self.messages = []
+        self.is_limited = False
         self.hook = self.url + self.path
 
     def respond(self, handler):
@@ -44,7 +46,8 @@ class Bot(Receiver):
 
 
 class Slack(Bot):
-    path, limited = f"/services/T0/B0/{TOKEN}", (429, "rate_limited")
+    path = f"/services/T0/B0/{TOKEN}"
+    limited = (429, "rate_limited")
 
     def receive(self, message, query, request):
         if "text" not in message:
@@ -60,7 +63,8 @@ class Slack(Bot):
 
 
 class Feishu(Bot):
-    path, limited = f"/open-apis/bot/v2/hook/{TOKEN}", (200, {"code": 11232, "msg": "frequency limited"})
+    path = f"/open-apis/bot/v2/hook/{TOKEN}"
+    limited = (200, {"code": 11232, "msg": "frequency limited"})
 
     def receive(self, message, query, request):
         if "msg_type" not in message or len(request.body) > 20_000:
@@ -77,7 +81,8 @@ class Feishu(Bot):
 
 
 class DingTalk(Bot):
-    path, limited = f"/robot/send?access_token={TOKEN}", (200, {"errcode": 410100, "errmsg": "发送速度太快而限流"})
+    path = f"/robot/send?access_token={TOKEN}"
+    limited = (200, {"errcode": 410100, "errmsg": "发送速度太快而限流"})
 
     def receive(self, message, query, request):
         if query.get("access_token") != TOKEN:
@@ -95,7 +100,8 @@ class DingTalk(Bot):
 
 
 class WeCom(Bot):
-    path, limited = f"/cgi-bin/webhook/send?key={TOKEN}", (200, {"errcode": 45009, "errmsg": "api freq out of limit"})
+    path = f"/cgi-bin/webhook/send?key={TOKEN}"
+    limited = (200, {"errcode": 45009, "errmsg": "api freq out of limit"})
 
     def receive(self, message, query, request):
         if query != {"key": TOKEN}:

@@ -11,7 +11,8 @@ PATIENCE = 3.0
 
 def eventually(check: Callable[[], Seen], limit: float = 5.0) -> Seen:
     """Poll `check` and return its first truthy result. Raises AssertionError after `limit` seconds, scaled."""
-    deadline, pause = time.monotonic() + PATIENCE * limit, 0.01
+    deadline = time.monotonic() + PATIENCE * limit
+    pause = 0.01
     while not (seen := check()):
         if time.monotonic() > deadline:
             raise AssertionError(f"after {PATIENCE * limit:g} s still {seen!r}")

@@ -29,17 +29,27 @@ from workers.common.storage.uploads import MAX_CHUNK_BYTES
 
 Json = dict[str, Any]
 COUNT = body_limits.MAX_FIELD_VALUES - 100
-LONG, KEY = body_limits.MAX_STRING_CHARACTERS, body_limits.MAX_KEY_CHARACTERS
+LONG = body_limits.MAX_STRING_CHARACTERS
+KEY = body_limits.MAX_KEY_CHARACTERS
 MAX_REFUSAL_BYTES = 64 << 10
-TEAM, USER = "large", "large"
+TEAM = "large"
+USER = "large"
 SPEC = {"name": "large", "program": "program:build", "shard_batch": 1, "steps": 1}
-ZIP, OCTETS, FORM = "application/zip", "application/octet-stream", "application/x-www-form-urlencoded"
+ZIP = "application/zip"
+OCTETS = "application/octet-stream"
+FORM = "application/x-www-form-urlencoded"
 SLOW_OVERSIZED = ("150,000 labels", "90,000 unknown fields", "90,000 lists")
 SLOW_FIELDS = {
-    ("script", "combining marks"), ("script", "duration"), ("script", "list of mappings"),
-    ("track", "list of mappings"), ("labels", "mapping of lists"), ("budgets", "mapping of strings"),
-    ("backoff", "mapping of strings"), ("backoff", "mapping of lists"), ("data", "list of mappings"),
-}  # fmt: skip
+    ("script", "combining marks"),
+    ("script", "duration"),
+    ("script", "list of mappings"),
+    ("track", "list of mappings"),
+    ("labels", "mapping of lists"),
+    ("budgets", "mapping of strings"),
+    ("backoff", "mapping of strings"),
+    ("backoff", "mapping of lists"),
+    ("data", "list of mappings"),
+}
 """The fields and kinds of values that were slowest with `Selection.ALL`."""
 
 
@@ -76,7 +86,8 @@ def list_routes(operator: httpx.Client) -> dict[str, Route]:
     """Create the objects that the paths name, and return the routes that take a body."""
     spec = SPEC | {"bundle": upload(operator, {"program.py": b"build = 1"})}
     job = "/v1/jobs/" + operator.post("/v1/jobs", json=spec).raise_for_status().json()["id"]
-    team, url = f"/v1/teams/{TEAM}", str(operator.base_url)
+    team = f"/v1/teams/{TEAM}"
+    url = str(operator.base_url)
     operator.put(team, json={}).raise_for_status()
     operator.post("/v1/users", json={"name": USER}).raise_for_status()
     joining = {"authorization": "Bearer " + operator.post("/v1/join-tokens", json={"name": "a"}).json()["token"]}
@@ -137,7 +148,8 @@ def is_bounded(case: Case, response: httpx.Response) -> bool:
 
 def list_cases(operator: httpx.Client, name: str, route: Route, selection: Selection) -> Iterator[Case]:
     """Yield a route's cases."""
-    is_full, is_all = selection is not Selection.SMALL, selection is Selection.ALL
+    is_full = selection is not Selection.SMALL
+    is_all = selection is Selection.ALL
     if route.base is not None:
         fields = _list_fields(_get_schema(operator), name)
         yield from _vary_body(route.base, [path[0] for path in fields if len(path) == 1], is_full)
@@ -356,7 +368,8 @@ def upload_archive(operator: httpx.Client, data: bytes) -> str:
 
 
 def _list_archives(is_full: bool) -> Iterator[tuple[str, bytes]]:
-    count, directory = bundle.MAX_FILES, bundle.MAX_FILES * bundle.MAX_ENTRY
+    count = bundle.MAX_FILES
+    directory = bundle.MAX_FILES * bundle.MAX_ENTRY
     yield "deep folders", pack({"a/" * 509 + f"{n}": b"" for n in range(count if is_full else 100)})
     if is_full:
         yield "many extra fields", pack({f"{n}": b"" for n in range(36)}, extra=struct.pack("<HH", 9, 0) * 16_000)

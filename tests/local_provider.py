@@ -23,7 +23,8 @@ class LocalProvider(NodeProvider):
     def __init__(self, provider_config, cluster_name):
         super().__init__(provider_config, cluster_name)
         self.tags = {}
-        self._numbers, self._lock = count(1), threading.Lock()
+        self._numbers = count(1)
+        self._lock = threading.Lock()
 
     def non_terminated_nodes(self, tag_filters):
         return [name for name, tags in list(self.tags.items()) if tag_filters.items() <= tags.items()]
@@ -58,11 +59,22 @@ class RayNodeProvider(LocalProvider):
 
     def start(self, name, node_config, resources, variables):
         command = [
-            sys.executable, "-m", "service.cluster.node", "--block", "--disable-usage-stats",
-            "--address", self.provider_config["address"], "--node-ip-address", "127.0.0.1",
-            "--num-cpus", str(resources["CPU"]), "--object-store-memory", str(80 << 20),
-        ]  # fmt: skip
-        log, environment = Path(self.provider_config["folder"], f"{name}.log"), os.environ | {"PYTHONUNBUFFERED": "1"}
+            sys.executable,
+            "-m",
+            "service.cluster.node",
+            "--block",
+            "--disable-usage-stats",
+            "--address",
+            self.provider_config["address"],
+            "--node-ip-address",
+            "127.0.0.1",
+            "--num-cpus",
+            str(resources["CPU"]),
+            "--object-store-memory",
+            str(80 << 20),
+        ]
+        log = Path(self.provider_config["folder"], f"{name}.log")
+        environment = os.environ | {"PYTHONUNBUFFERED": "1"}
         with log.open("w") as output:
             self.processes[name] = subprocess.Popen(
                 command, env=environment | variables, stdout=output, stderr=output, start_new_session=True

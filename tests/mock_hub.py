@@ -21,8 +21,10 @@ class MockHub(ThreadingHTTPServer):
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.xet = xet
         """Stands for Hugging Face's Xet servers, and refuses every request."""
-        self.repositories, self.tokens = {}, {}
-        self.requests, self.downloads = [], []
+        self.repositories = {}
+        self.tokens = {}
+        self.requests = []
+        self.downloads = []
         self.outages = 0
         """Number of requests that still fail."""
         self.before_download = lambda file: None

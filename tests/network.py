@@ -25,7 +25,8 @@ def ip(*argv: str) -> None:
 @contextmanager
 def switched(names: Sequence[str]) -> Iterator[dict[str, str]]:
     """Create a network namespace per name, in which all names resolve. Yield their addresses."""
-    bridge, addresses = f"m{os.getpid()}", {name: f"{BLOCK}.{number}" for number, name in enumerate(names, 2)}
+    bridge = f"m{os.getpid()}"
+    addresses = {name: f"{BLOCK}.{number}" for number, name in enumerate(names, 2)}
     hosts = "".join(f"{address} {name}\n" for name, address in (("localhost", "127.0.0.1"), *addresses.items()))
     _remove_left()
     with ExitStack() as stack:
@@ -34,7 +35,8 @@ def switched(names: Sequence[str]) -> Iterator[dict[str, str]]:
         ip("addr", "add", f"{BLOCK}.1/24", "dev", bridge)
         ip("link", "set", bridge, "up")
         for number, (name, address) in enumerate(addresses.items()):
-            space, end = space_of(name), f"{bridge}-{number}"
+            space = space_of(name)
+            end = f"{bridge}-{number}"
             ip("netns", "add", space)
             stack.callback(ip, "netns", "del", space)
             (NAMES / space).mkdir(parents=True)
@@ -61,7 +63,8 @@ def _remove_left() -> None:
         ["ip", "-brief", "address", "show", "type", "bridge"], check=True, capture_output=True, text=True
     )
     for line in listed.stdout.splitlines():
-        name, is_ours = line.split()[0], f" {BLOCK}.1/" in line
+        name = line.split()[0]
+        is_ours = f" {BLOCK}.1/" in line
         if is_ours and not Path("/proc", name[1:]).exists():
             ip("link", "del", name)
 

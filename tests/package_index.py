@@ -12,7 +12,8 @@ PASSWORD = "hunter2-secret"
 
 def build_wheel(folder, name, version, *requires, source=""):
     folder.mkdir(parents=True, exist_ok=True)
-    info, path = f"{name}-{version}.dist-info", folder / f"{name}-{version}-py3-none-any.whl"
+    info = f"{name}-{version}.dist-info"
+    path = folder / f"{name}-{version}-py3-none-any.whl"
     dependencies = "".join(f"Requires-Dist: {item}\n" for item in requires)
     files = {
         f"{name}.py": f"VERSION = {version!r}\n{source}",
@@ -44,7 +45,8 @@ class Index(ThreadingHTTPServer):
 
     def __init__(self, folder):
         super().__init__(("127.0.0.1", 0), partial(Handler, directory=folder))
-        self.folder, self.url = folder, f"http://me:{PASSWORD}@127.0.0.1:{self.server_port}/"
+        self.folder = folder
+        self.url = f"http://me:{PASSWORD}@127.0.0.1:{self.server_port}/"
 
     def publish(self, name, version, *requires):
         return build_wheel(self.folder / name, name, version, *requires)

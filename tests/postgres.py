@@ -30,7 +30,8 @@ class Postgres:
     """A running server; it can be stopped and started."""
 
     def __init__(self, folder: Path, address: str = "") -> None:
-        self.folder, self.address = folder, address
+        self.folder = folder
+        self.address = address
         self.numbers = count()
         self.user = USER if os.geteuid() == 0 else None
         if self.user is not None:

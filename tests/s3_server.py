@@ -27,8 +27,10 @@ from workers.common.storage.config import S3Config, Timeouts
 from workers.common.storage.multipart import connect
 
 WEED = Path(__file__).resolve().parents[1] / ".tools" / "bin" / "weed"
-LOOPBACK, BUCKET = "127.0.0.1", "muster"
-ACCESS_KEY, SECRET_KEY = "MUSTERTESTACCESSKEY", "muster-test-secret-key"
+LOOPBACK = "127.0.0.1"
+BUCKET = "muster"
+ACCESS_KEY = "MUSTERTESTACCESSKEY"
+SECRET_KEY = "muster-test-secret-key"
 START_SECONDS = 90
 SERVERS = ("master", "volume", "filer", "s3")
 GRPC_OFFSET = 10_000
@@ -43,7 +45,8 @@ class S3Server:
     port: int
 
     def config(self, prefix: str = "test") -> S3Config:
-        url, endpoint = f"s3://{BUCKET}/{prefix}".rstrip("/"), f"http://{self.host}:{self.port}"
+        url = f"s3://{BUCKET}/{prefix}".rstrip("/")
+        endpoint = f"http://{self.host}:{self.port}"
         return S3Config(url, endpoint, access_key_id=ACCESS_KEY, secret_access_key=SECRET_KEY)
 
     def environment(self, prefix: str = "test") -> dict[str, str]:
@@ -72,7 +75,8 @@ def run_moto(address: str = LOOPBACK) -> Iterator[S3Server]:
 
     logging.getLogger("werkzeug").setLevel(logging.ERROR)
     s3_backends.reset()  # all servers of a process share their objects
-    app, lock = create_backend_app("s3"), threading.Lock()
+    app = create_backend_app("s3")
+    lock = threading.Lock()
 
     def serve(environ, respond):
         with lock:  # moto's conditional puts and reads are not atomic
@@ -101,16 +105,29 @@ def run_seaweedfs(folder: Path, address: str = LOOPBACK) -> Iterator[S3Server]:
     if not WEED.exists():
         raise FileNotFoundError(f"{WEED} is missing; run `make tools`")
     (folder / "data").mkdir(parents=True, exist_ok=True)
-    identity = {"name": "muster", "credentials": [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}],
-                "actions": ["Admin", "Read", "Write", "List"]}  # fmt: skip
+    identity = {
+        "name": "muster",
+        "credentials": [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}],
+        "actions": ["Admin", "Read", "Write", "List"],
+    }
     (folder / "s3.json").write_text(json.dumps({"identities": [identity]}))
     ports = _find_free_ports(address, len(SERVERS))
     command = [
-        str(WEED), "server", "-dir=data", f"-ip={address}", f"-ip.bind={address}", "-master.telemetry=false",
-        "-master.peers=none", "-master.volumeSizeLimitMB=1024", "-volume.max=100", "-volume.preStopSeconds=0", "-s3",
-        "-s3.config=s3.json", "-s3.port.iceberg=0",
+        str(WEED),
+        "server",
+        "-dir=data",
+        f"-ip={address}",
+        f"-ip.bind={address}",
+        "-master.telemetry=false",
+        "-master.peers=none",
+        "-master.volumeSizeLimitMB=1024",
+        "-volume.max=100",
+        "-volume.preStopSeconds=0",
+        "-s3",
+        "-s3.config=s3.json",
+        "-s3.port.iceberg=0",
         *(f"-{name}.port={port}" for name, port in zip(SERVERS, ports, strict=True)),
-    ]  # fmt: skip
+    ]
     with (folder / "weed.log").open("ab") as log, tempfile.TemporaryDirectory(prefix="weed-") as temporary:
         environment = {"PATH": os.environ["PATH"], "HOME": str(folder), "TMPDIR": temporary}
         process = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
@@ -192,14 +209,19 @@ class FaultProxy(S3Server):
     """The header of a conditional put."""
 
     def __init__(self, server: S3Server, address: str = LOOPBACK) -> None:
-        self.upstream, self.fault, self.delay, self.remaining = server, None, 1.0, None
+        self.upstream = server
+        self.fault = None
+        self.delay = 1.0
+        self.remaining = None
         self.requests: list[tuple[str, str]] = []
         """The method and the path of each request."""
         self.responded: list[tuple[str, str]] = []
         """The same for each request that the server has answered."""
         self.bytes_read = 0
         """The total size of the bodies of GET responses."""
-        self._lost, self._lock, self._stack = set(), threading.Lock(), ExitStack()
+        self._lost = set()
+        self._lock = threading.Lock()
+        self._stack = ExitStack()
         self._server = _ProxyServer((address, 0), _ProxyHandler)
         self._server.proxy = self
         super().__init__(address, self._server.server_address[1])
@@ -230,7 +252,8 @@ class FaultProxy(S3Server):
             if fault and self.remaining is not None:
                 self.remaining -= 1
                 if self.remaining == 0:
-                    self.fault = self.remaining = None
+                    self.fault = None
+                    self.remaining = None
             return fault
 
     def forward(self, request: Request) -> Response:
@@ -261,15 +284,19 @@ class _ProxyHandler(BaseHTTPRequestHandler):
         pass
 
     def relay(self) -> None:
-        proxy, size = self.server.proxy, int(self.headers.get("Content-Length", 0))
+        proxy = self.server.proxy
+        size = int(self.headers.get("Content-Length", 0))
         body = self.rfile.read(size)
         fault = proxy.choose_fault(self.command, self.path, proxy.condition in self.headers)
         while fault == "stalled" and proxy.fault == "stalled":
             time.sleep(0.02)
         if fault == "slow":
             time.sleep(proxy.delay)
-        errors = {"503": (503, "SlowDown"), "409": (409, "ConditionalRequestConflict"),
-                  "reject_condition": (400, "NotImplemented")}  # fmt: skip
+        errors = {
+            "503": (503, "SlowDown"),
+            "409": (409, "ConditionalRequestConflict"),
+            "reject_condition": (400, "NotImplemented"),
+        }
         if fault == "down" or len(body) < size:
             self.close_connection = True
         elif fault in errors:
@@ -277,7 +304,11 @@ class _ProxyHandler(BaseHTTPRequestHandler):
         else:
             self._forward(proxy, fault, body)
 
-    do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = relay  # noqa: N815 - names of http.server
+    do_GET = relay
+    do_HEAD = relay
+    do_PUT = relay
+    do_POST = relay
+    do_DELETE = relay
 
     def _forward(self, proxy: FaultProxy, fault: str | None, body: bytes) -> None:
         if fault == "ignore_condition":  # the header is signed and cannot be removed, so make the condition true

@@ -18,11 +18,13 @@ HOST = "store.invalid"
 class VirtualHostedStore(FaultProxy):
     """A store that needs the bucket in the host name, and has its own put-if-absent header."""
 
-    path_style_code = exists_code = ""
+    path_style_code = ""
+    exists_code = ""
 
     def __init__(self, server):
         super().__init__(server)
-        self.is_versioned, self._write_lock = False, threading.Lock()
+        self.is_versioned = False
+        self._write_lock = threading.Lock()
 
     def __enter__(self):
         super().__enter__()
@@ -73,7 +75,9 @@ class AliyunOss(VirtualHostedStore):
     """
 
     condition = "x-oss-forbid-overwrite"
-    path_style_code, exists_code, rejection_status = "SecondLevelDomainForbidden", "FileAlreadyExists", 400
+    path_style_code = "SecondLevelDomainForbidden"
+    exists_code = "FileAlreadyExists"
+    rejection_status = 400
 
     def refuse_write(self, request):
         if "If-None-Match" in request.headers:
@@ -85,7 +89,8 @@ class HuaweiObs(VirtualHostedStore):
     """It ignores If-None-Match. The header is known from clients' code, not from Huawei's API reference."""
 
     condition = "x-amz-forbid-overwrite"
-    path_style_code, exists_code = "VirtualHostDomainRequired", "ObjectAlreadyExists"
+    path_style_code = "VirtualHostDomainRequired"
+    exists_code = "ObjectAlreadyExists"
 
     def refuse_write(self, request):
         del request.headers["If-None-Match"]

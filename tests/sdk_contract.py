@@ -51,7 +51,8 @@ def check_list_resources(client):
 def check_jobs_drills_profiles_and_nodes(client):
     assert misfits(client.jobs(column=["metrics.loss"]), list[sdk.ListedJob]) == []
     assert misfits(client.edit_job("j1", note="baseline"), sdk.Job) == []
-    done, broken = client.job("j1"), client.job("j2")
+    done = client.job("j1")
+    broken = client.job("j2")
     assert misfits(done["result"], sdk.Result) == misfits(broken["failure"], sdk.Failure) == []
     assert [len(node["jobs"]) for node in client.nodes()] == [1]
     assert misfits(client.nodes(), list[sdk.Node]) == []

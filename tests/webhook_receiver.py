@@ -39,7 +39,9 @@ class Receiver(ThreadingHTTPServer):
     def __init__(self):
         super().__init__(("127.0.0.1", 0), Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
-        self.requests, self.status, self.gate = [], 204, threading.Event()
+        self.requests = []
+        self.status = 204
+        self.gate = threading.Event()
         self.gate.set()
 
     def respond(self, handler):

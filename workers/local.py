@@ -90,7 +90,8 @@ class LocalResult:
 
 def local_python(spec: JobFields, folder: Path, scratch: Path) -> str:
     """Return the interpreter for the spec's `python`, and build its environment if necessary. Raises LocalRefused."""
-    asked, cache = spec.python or "", Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "muster"
+    asked = spec.python or ""
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "muster"
     if asked and not (asked.startswith("/") or (asked.endswith(".txt") and (folder / asked).is_file())):
         raise LocalRefused(f"python is {asked!r}; give an interpreter's absolute path, or a .txt file in {folder}")
     variables = spec.environment | read_secrets(spec)
@@ -110,10 +111,17 @@ class LocalRun:
     """Ranks resume from the latest checkpoint in the scratch folder with a lower number, if there is one."""
 
     def __init__(
-        self, fields: dict[str, Any], folder: Path, ranks: int, scratch: Path, servers: ForkServers | None = None,
+        self,
+        fields: dict[str, Any],
+        folder: Path,
+        ranks: int,
+        scratch: Path,
+        servers: ForkServers | None = None,
         started: int | None = None,
-    ) -> None:  # fmt: skip
-        self.spec, self.folder, self.scratch = checked(fields, ranks), folder, scratch.resolve()
+    ) -> None:
+        self.spec = checked(fields, ranks)
+        self.folder = folder
+        self.scratch = scratch.resolve()
         self._secrets = read_secrets(self.spec)
         self._redactor = Redactor(self._secrets.values())
         self.servers = servers or ForkServers(self.scratch, timedelta(seconds=5))
@@ -136,7 +144,8 @@ class LocalRun:
 
     def add(self, layout: Layout | None = None) -> int:
         """Start one more rank process, by default in the spec's layout, and return its host's number."""
-        host, layout = len(self.ranks), layout or self.spec.layout.wire
+        host = len(self.ranks)
+        layout = layout or self.spec.layout.wire
         seat = sum(rank.layout == layout for rank in self.ranks) % layout.ranks
         self.ranks.append(LocalRank(self._start(host, layout, seat), layout))
         self._readers.append(threading.Thread(target=self._read, args=(self.ranks[host],), daemon=True))
@@ -220,9 +229,12 @@ class LocalRun:
             return max((rank.report.state for rank in ranks), key=states.index)
 
     def send_plan(
-        self, generation: int, hosts: Sequence[int] | None = None, leaving: Sequence[int] = (),
+        self,
+        generation: int,
+        hosts: Sequence[int] | None = None,
+        leaving: Sequence[int] = (),
         givers: Sequence[int] = (),
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Send a plan to its members (default: all ranks) and to leaving ranks. Generation 1 initializes the state.
 
         In a layout change, `givers` are the hosts that send the state to the new members.
@@ -231,10 +243,19 @@ class LocalRun:
         restore = Restore(self.below) if generation == 1 else None
         first, last = (self.ranks[members[end].host].layout for end in (0, -1))
         plan = Plan(
-            "local", generation, TERM, members, secrets.token_hex(32), restore, tuple(leaving),
-            layout=first, smaller=None if last == first else last, givers=self._members(givers),
-            given_in=self.ranks[givers[0]].layout if givers else Layout(), is_grid=needs_grid(len(members)),
-        )  # fmt: skip
+            "local",
+            generation,
+            TERM,
+            members,
+            secrets.token_hex(32),
+            restore,
+            tuple(leaving),
+            layout=first,
+            smaller=None if last == first else last,
+            givers=self._members(givers),
+            given_in=self.ranks[givers[0]].layout if givers else Layout(),
+            is_grid=needs_grid(len(members)),
+        )
         for host in {member.host for member in members} | {*leaving}:
             with contextlib.suppress(OSError):  # the rank has died: its peers will report that
                 send_frame(self.ranks[host].process.channel, encode(plan))
@@ -277,16 +298,22 @@ def _raise_failures(ranks: Sequence[LocalRank], folder: Path) -> None:
 
 
 def run_local(
-    fields: dict[str, Any], folder: Path, ranks: int, scratch: Path, told: Told | None = None,
-    wrote: Wrote | None = None, servers: ForkServers | None = None,
-) -> LocalResult:  # fmt: skip
+    fields: dict[str, Any],
+    folder: Path,
+    ranks: int,
+    scratch: Path,
+    told: Told | None = None,
+    wrote: Wrote | None = None,
+    servers: ForkServers | None = None,
+) -> LocalResult:
     """Train a program to completion on `ranks` processes. Raises LocalFailed.
 
     `told` is called with rank 0's report whenever any rank reports, and `wrote` with each line of output. Runs can
     share `servers` to import MindSpore only once.
     """
     run = LocalRun(fields, folder.resolve(), ranks, scratch, servers)
-    run.told, run.wrote = told or run.told, wrote or run.wrote
+    run.told = told or run.told
+    run.wrote = wrote or run.wrote
     generation = 0
     try:
         run.wait_all(("ready",))
@@ -325,7 +352,8 @@ class Progress:
         place = f"step {report.step}/{report.steps_total}  {metrics}" if report.steps_total else ""
         state = report.progress.describe() if report.progress else report.state
         if (line := f"{state}  {place}".rstrip()) != self._line:
-            self._line, self._next = line, now + 1.0
+            self._line = line
+            self._next = now + 1.0
             print(line, file=sys.stderr)
 
 
@@ -358,7 +386,8 @@ def train(path: Path, ranks: int, changes: Sequence[str] = (), scratch: Path | N
 
     Rank output and progress go to stderr. If `scratch` is given, logs, checkpoints and weights are kept there.
     """
-    began, fields = time.monotonic(), read_spec(path, changes)
+    began = time.monotonic()
+    fields = read_spec(path, changes)
     folder = path if path.is_dir() else path.parent
     validate(fields, lambda text: print(f"warning: {text}", file=sys.stderr))
     if fields.get("python"):
@@ -371,9 +400,11 @@ def train(path: Path, ranks: int, changes: Sequence[str] = (), scratch: Path | N
         _export_weights(scratch, fields)
     body: dict[str, Any] = msgspec.to_builtins(ended.result)
     return body | {
-        "metrics": ended.reports[0].metrics, "seconds": round(time.monotonic() - began, 2), "ranks": ranks,
+        "metrics": ended.reports[0].metrics,
+        "seconds": round(time.monotonic() - began, 2),
+        "ranks": ranks,
         "rank_seconds": [report.seconds for report in ended.reports],
-    }  # fmt: skip
+    }
 
 
 class _Checked(Exception):
@@ -382,7 +413,8 @@ class _Checked(Exception):
 
 def check(path: Path, changes: Sequence[str] = ()) -> Verdict:
     """Train one replica of a job until it has been compared with plain MindSpore. Raises LocalFailed."""
-    fields, progress = read_spec(path, changes), Progress()
+    fields = read_spec(path, changes)
+    progress = Progress()
     validate(fields, lambda text: print(f"warning: {text}", file=sys.stderr))
     fields["conformance"] = "on"
     with tempfile.TemporaryDirectory(prefix="muster-check-") as temporary:
@@ -394,8 +426,14 @@ def check(path: Path, changes: Sequence[str] = ()) -> Verdict:
                 raise _Checked
 
         try:
-            ended = run_local(fields, path if path.is_dir() else path.parent, ranks_of(fields), Path(temporary),
-                              show_until_checked, _print_line)  # fmt: skip
+            ended = run_local(
+                fields,
+                path if path.is_dir() else path.parent,
+                ranks_of(fields),
+                Path(temporary),
+                show_until_checked,
+                _print_line,
+            )
             return ended.result.conformance[0]
         except (_Checked, LocalFailed):
             if verdicts := read_verdicts(storage, "local"):

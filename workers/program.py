@@ -121,7 +121,8 @@ class Context:
         self.batch = batch
         """The global batch size: shards × shard_batch."""
         self.params = dict(params)
-        self._code, self._hooks = code, hooks or RankHooks()
+        self._code = code
+        self._hooks = hooks or RankHooks()
 
     @property
     def steps(self) -> int:

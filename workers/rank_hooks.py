@@ -55,7 +55,8 @@ class RankHooks:
 
     def take_metrics(self, is_first: bool = False) -> Metrics:
         """Return and clear the accumulated metrics. With `is_first`, include those from `build`."""
-        taken, self.metrics = self.metrics, {}
+        taken = self.metrics
+        self.metrics = {}
         return self.build_metrics | taken if is_first else taken
 
     def merge_metrics(self, metrics: Metrics) -> bool:

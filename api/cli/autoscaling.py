@@ -21,7 +21,8 @@ def autoscaling(
     as_json: AsJson = False,
 ) -> None:
     """Show the workers of node autoscaling, or change their bounds. Changes require the operator role."""
-    least, most = _parse_bound("--min-workers", min_workers), _parse_bound("--max-workers", max_workers)
+    least = _parse_bound("--min-workers", min_workers)
+    most = _parse_bound("--max-workers", max_workers)
     changes = drop_none(min_workers=least, max_workers=most)
     state = connect().configure_autoscaling(**changes) if changes else connect().autoscaling()
     if as_json:
@@ -49,10 +50,15 @@ def _show_workers(state: Autoscaling) -> None:
         f"unneeded ones are released after {format_duration(state['idle_timeout'])}",
     )
     rows = [
-        {**group, "group": group["name"], "resources": format_amounts(group["resources"], "\n"),
-         "min": group["min_workers"], "max": group["max_workers"]}
+        {
+            **group,
+            "group": group["name"],
+            "resources": format_amounts(group["resources"], "\n"),
+            "min": group["min_workers"],
+            "max": group["max_workers"],
+        }
         for group in state["groups"]
-    ]  # fmt: skip
+    ]
     show(rows, COLUMNS)
     if state["problem"]:
         err.print(f"warning: {sanitize(state['problem'])}")

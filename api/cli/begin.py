@@ -24,7 +24,8 @@ def example(
     if name not in EXAMPLES:
         there = f"{did_you_mean(name, EXAMPLES)}choose from {', '.join(EXAMPLES)}"
         raise ValueError(f"unknown example {name!r}; {there}")
-    source, folder = EXAMPLES[name], target or Path(name)
+    source = EXAMPLES[name]
+    folder = target or Path(name)
     if folder.exists():
         raise ValueError(f"{folder} already exists; choose another folder: `muster example {name} FOLDER`")
     shutil.copytree(source, folder, ignore=shutil.ignore_patterns("__pycache__"))

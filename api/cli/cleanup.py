@@ -26,8 +26,12 @@ from api.sdk.cleanup import Retention, RetentionRule
 retention_app = add_group("retention", "Delete old jobs and checkpoints automatically.")
 storage_app = add_group("storage", "Inspect or migrate the storage, or replace its keys.")
 
-PERIODS = {"succeeded": "succeeded_days", "failed": "failed_days", "cancelled": "cancelled_days",
-           "checkpoints": "checkpoint_days"}  # fmt: skip
+PERIODS = {
+    "succeeded": "succeeded_days",
+    "failed": "failed_days",
+    "cancelled": "cancelled_days",
+    "checkpoints": "checkpoint_days",
+}
 """The field of a retention rule behind each option and column."""
 LIMITS = {"log-rate": "log_mib_per_hour", "profile-events": "profile_events"}
 CLUSTER_LIMITS = {"unused-inputs": "input_days", "deliveries": "delivery_days", "audit": "audit_days"}

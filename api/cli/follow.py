@@ -96,15 +96,18 @@ class JobFeed:
     """Cursors into a job's events and logs, so that each entry is printed once."""
 
     def __init__(self, client: Client, job: str) -> None:
-        self._client, self._job = client, job
-        self._after, self._printed = 0, {"submitted", ""}
+        self._client = client
+        self._job = job
+        self._after = 0
+        self._printed = {"submitted", ""}
         self._last_line = 0
         self._is_stale = False
         self._next_progress = time.monotonic() + PROGRESS_LINE_SECONDS
 
     def news(self, status: Json) -> Iterator[str]:
         """Yield lines for new events, a changed waiting reason, startup progress and a controller outage."""
-        reason, failure = status["reason"], (status["failure"] or {}).get("text")
+        reason = status["reason"]
+        failure = (status["failure"] or {}).get("text")
         events = self._client.rows(self._job, "events", after=self._after)
         if failure is None and any(event["kind"] == "DRAINING" for event in events):  # newer than `status`
             failure = (self._client.job(self._job)["failure"] or {}).get("text")

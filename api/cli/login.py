@@ -73,7 +73,8 @@ def whoami(as_json: AsJson = False) -> None:
     """Show your user name and teams, and which service and credentials commands use."""
     identity = connect().whoami()
     found = find_credentials(os.environ)
-    service, source = str(home()) if found is None else found[0], find_credentials_source()
+    service = str(home()) if found is None else found[0]
+    source = find_credentials_source()
     if as_json:
         print_json({**identity, "service": service, "source": source})
         return

@@ -44,15 +44,24 @@ def set_oidc(
     """Turn OIDC sign-in on, replacing any earlier configuration. The client secret is read from a prompt or stdin."""
     groups = [*_parse_groups(member, "member"), *_parse_groups(admin, "admin")]
     optional = {
-        "allowed_groups": allow_group, "allowed_domains": allow_domain, "allow_everyone": allow_everyone,
-        "scope": scope, "ca": ca and "".join(read_certificates(ca)),
-    }  # fmt: skip
+        "allowed_groups": allow_group,
+        "allowed_domains": allow_domain,
+        "allow_everyone": allow_everyone,
+        "scope": scope,
+        "ca": ca and "".join(read_certificates(ca)),
+    }
     given = {name: value for name, value in optional.items() if value}  # older services reject these fields
     secret = None if public else read_secret("Client secret")
     redirect_uri = connect().set_oidc(
-        issuer, client_id, client_secret=secret, create_users=create_users, groups=groups,
-        groups_claim=groups_claim, base_url=base_url, **given,
-    )  # fmt: skip
+        issuer,
+        client_id,
+        client_secret=secret,
+        create_users=create_users,
+        groups=groups,
+        groups_claim=groups_claim,
+        base_url=base_url,
+        **given,
+    )
     text = f"OIDC sign-in is on; register this redirect URI with the provider: {redirect_uri}"
     out.print(sanitize(text))
 

@@ -72,7 +72,8 @@ def plan(
     as_json: AsJson = False,
 ) -> None:
     """Estimate step time and memory for each parallel layout. The fastest layout that fits is listed first."""
-    limit, note = parse_option(parse_memory_limit, "--memory", memory), ""
+    limit = parse_option(parse_memory_limit, "--memory", memory)
+    note = ""
     if device:
         require_full_installation("`muster plan --device`")
         from api.cli.full import on_devices
@@ -80,7 +81,8 @@ def plan(
         _reject_options(context, LOCAL_OPTIONS, "with --device")
         parsed = on_devices.read_model(model, changes or (), length, approximate=approximate)
         host_path = parse_option(on_devices.parse_host_path, "--host", host)
-        cluster, shape = on_devices.load_cluster(device, network, limit, host_path), replace(parsed.model, flash=flash)
+        cluster = on_devices.load_cluster(device, network, limit, host_path)
+        shape = replace(parsed.model, flash=flash)
         layouts = on_devices.plan_on_devices(shape, cluster, ranks, batch, search, recompute, transport)
         labels = {"approximate": bool(parsed.untested), "language_model_only": parsed.is_multimodal}
         candidates = [layout | labels for layout in layouts]
@@ -135,9 +137,15 @@ def _layout_row(choice: Json, limit: int) -> Json:
         layout |= {"layers": _format_stages(choice["layers"])} if len(set(choice["layers"])) > 1 else {}
     written = ",".join(f"{name}={value}" for name, value in layout.items())
     lacks = -(-(choice["memory"] - limit) >> 20)
-    return {"layout": written or None, "copies": choice["copies"], "step_seconds": choice["seconds"],
-            "host_step_s": choice.get("host_seconds"), "direct_step_s": choice["seconds"],
-            "memory_MiB": choice["memory"] >> 20, "fits": "yes" if choice["fits"] else f"{lacks} MiB over"}  # fmt: skip
+    return {
+        "layout": written or None,
+        "copies": choice["copies"],
+        "step_seconds": choice["seconds"],
+        "host_step_s": choice.get("host_seconds"),
+        "direct_step_s": choice["seconds"],
+        "memory_MiB": choice["memory"] >> 20,
+        "fits": "yes" if choice["fits"] else f"{lacks} MiB over",
+    }
 
 
 def _format_stages(values: Sequence[object]) -> str:

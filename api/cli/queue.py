@@ -20,7 +20,8 @@ def queue(
 ) -> None:
     """List waiting jobs with their position, what holds them, and an estimated start."""
     waiting = connect().queue(team)
-    jobs, now = waiting["items"], datetime.now().astimezone()
+    jobs = waiting["items"]
+    now = datetime.now().astimezone()
     if as_json:
         print_json(waiting)
         return

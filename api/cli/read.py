@@ -46,7 +46,8 @@ LOG_POLL_SECONDS = 0.5
 MAX_LINES = 10_000
 """The API's maximum page size."""
 TOP_REFRESH_SECONDS = 1.0
-POINTS, RESERVED_COLUMNS = 40, 56
+POINTS = 40
+RESERVED_COLUMNS = 56
 """Maximum width of a sparkline, and the width of the other columns."""
 
 

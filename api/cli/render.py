@@ -18,24 +18,41 @@ Json = Any
 """An API response, or a table row derived from one."""
 STALE_SECONDS = 10.0
 """Age after which a job's status is flagged as stale."""
-PAUSED, SUSPENDED = "PAUSED", "SUSPENDED"
+PAUSED = "PAUSED"
+SUSPENDED = "SUSPENDED"
 OWNERSHIP = ("owner", "team", "priority")
 """Job fields that older servers omit."""
 TYPE_LABELS, CLASS_LABELS = ([f"{kind}-{name}" for kind in ("cpu", "npu", "gpu")] for name in ("type", "class"))
 """The node labels that Muster detects."""
 MAX_JOBS_NAMED = 5
-UNTRUNCATED_WIDTH, MIN_WRAP_WIDTH = 24, 12
+UNTRUNCATED_WIDTH = 24
+MIN_WRAP_WIDTH = 12
 """Width up to which a cell is never truncated, and minimum width of a wrapped column, in characters."""
 WRAPPED_COLUMNS = frozenset(
     {"closed", "reason", "text", "why", "total", "seconds", "types", "labels", "health", "samples", "note"}
 )
 HEADERS = {
-    "why": "start_reason", "from_step": "start_step", "ended_step": "end_step", "at": "time", "text": "message",
-    "part": "tp_rank", "reduce_share": "all_reduce", "bubble_share": "bubble", "left": "eta",
-    "is_alive": "alive", "closed": "cordon_reason", "total": "capacity", "copies": "data_parallel",
-    "whole": "step_total", "fetch": "data", "graph": "fwd_bwd", "sum": "accumulate", "exchange": "all_reduce",
-    "add": "peer_sum", "apply": "optimizer",
-}  # fmt: skip
+    "why": "start_reason",
+    "from_step": "start_step",
+    "ended_step": "end_step",
+    "at": "time",
+    "text": "message",
+    "part": "tp_rank",
+    "reduce_share": "all_reduce",
+    "bubble_share": "bubble",
+    "left": "eta",
+    "is_alive": "alive",
+    "closed": "cordon_reason",
+    "total": "capacity",
+    "copies": "data_parallel",
+    "whole": "step_total",
+    "fetch": "data",
+    "graph": "fwd_bwd",
+    "sum": "accumulate",
+    "exchange": "all_reduce",
+    "add": "peer_sum",
+    "apply": "optimizer",
+}
 """Column headers for API fields. --json keeps the field names."""
 REGROUP_PHASES = ("detect", "decide", "form", "copy", "start", "import", "build", "probe")
 """The phases during which training stalls, followed by the startup phases of a joining rank."""
@@ -144,13 +161,16 @@ def drill_text(drill: Json) -> str:
     verdicts = {None: "inconclusive", True: "passed", False: "FAILED"}
     labels = {None: "unknown", True: "yes", False: "NO"}
     lines = [
-        f"# Fire drill {drill['id']}: {verdicts[drill['holds']]}", "",
+        f"# Fire drill {drill['id']}: {verdicts[drill['holds']]}",
+        "",
         f"- committed steps redone: {drill['steps_redone']}",
         f"- each sample exactly once: {labels[drill['each_sample_once']]}",
         f"- weights match the baseline run: {labels[drill['equals_twin']] if drill['twin'] else 'not requested'}",
-        f"- seed {drill['seed']}", "",
-        "| fault | host | detection (s) | recovery (s) | steps redone | |", "|---|---:|---:|---:|---:|---|",
-    ]  # fmt: skip
+        f"- seed {drill['seed']}",
+        "",
+        "| fault | host | detection (s) | recovery (s) | steps redone | |",
+        "|---|---:|---:|---:|---:|---|",
+    ]
     for strike in drill["strikes"]:
         cells = [format_cell(strike[name]) for name in ("fault", "host", "found", "back", "redone", "said")]
         lines.append(f"| {' | '.join(cells)} |")
@@ -214,10 +234,13 @@ def metric_row(buckets: list[Json], latest: dict[str, float | None]) -> Json:
     bounds = [bucket[key] for bucket in buckets for key in ("min", "max") if bucket[key] is not None]
     ordered = [value for value in bounds if not math.isnan(value)] or bounds
     return {
-        "metric": last["name"], "step": last["step"], "last": latest.get(last["name"], last["mean"]),
-        "min": min(ordered, default=None), "max": max(ordered, default=None),
+        "metric": last["name"],
+        "step": last["step"],
+        "last": latest.get(last["name"], last["mean"]),
+        "min": min(ordered, default=None),
+        "max": max(ordered, default=None),
         "curve": sparkline([math.nan if bucket.get("nan_count") else bucket["mean"] for bucket in buckets]),
-    }  # fmt: skip
+    }
 
 
 BLOCKS = "▁▂▃▄▅▆▇█"
@@ -227,7 +250,8 @@ NON_FINITE_MARKS = {"inf": "↑", "-inf": "↓", "nan": "×"}  # noqa: RUF001
 def sparkline(values: list[float | None]) -> str:
     """Render values as block characters, with gaps for None and marks for non-finite values."""
     known = [value for value in values if value is not None and math.isfinite(value)]
-    low, high = min(known, default=0.0), max(known, default=0.0)
+    low = min(known, default=0.0)
+    high = max(known, default=0.0)
     blocks = {value: BLOCKS[round((value - low) / (high - low or 1) * (len(BLOCKS) - 1))] for value in known}
     return "".join(" " if value is None else blocks.get(value) or NON_FINITE_MARKS[str(value)] for value in values)
 
@@ -256,11 +280,17 @@ def job_row(job: Json) -> Json:
     if (job.get("reason_parts") or {}).get("kind") in CAPACITY_CODES:
         reason = reason.partition(f"; {Reason.of('free', rooms='')}")[0]
     return job | {
-        "step": format_step(job), "reason": reason, "phase": display_phase(job),
-        "steps/s": job.get("steps_per_second"), "left": format_duration(job.get("seconds_left")),
-        "loss": decode_latest_metrics(job).get("loss"), "age": format_duration(_seconds_since(job["created"])),
-        "labels": job.get("spec", {}).get("labels") or None, "note": job.get("note") or None, **job.get("columns", {}),
-    }  # fmt: skip
+        "step": format_step(job),
+        "reason": reason,
+        "phase": display_phase(job),
+        "steps/s": job.get("steps_per_second"),
+        "left": format_duration(job.get("seconds_left")),
+        "loss": decode_latest_metrics(job).get("loss"),
+        "age": format_duration(_seconds_since(job["created"])),
+        "labels": job.get("spec", {}).get("labels") or None,
+        "note": job.get("note") or None,
+        **job.get("columns", {}),
+    }
 
 
 def format_step(job: Json) -> str | None:
@@ -394,7 +424,8 @@ def _format_result(result: Json) -> list[str]:
     if counts := result.get("step_counts"):
         lines.append("steps: " + ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in counts.items()))
     if best := result.get("best"):
-        value, digest = format_cell(best["value"]), format_cell(best["weights_sha256"])
+        value = format_cell(best["value"])
+        digest = format_cell(best["weights_sha256"])
         lines.append(f"best checkpoint: step {best['step']}  {best['metric']} {value}  weights {digest}")
     lines += [f"conformance: {verdict['text']}" for verdict in result.get("conformance", ())]
     lines.append(f"weights_sha256 {result['weights_sha256'] or '–'}")
@@ -405,7 +436,8 @@ def _format_result(result: Json) -> list[str]:
 
 def format_epoch(job: Json) -> str:
     """Format the epoch, counted from 1, with the total if the spec sets one."""
-    whole, now = job.get("spec", {}).get("epochs"), job["epoch"] + 1
+    whole = job.get("spec", {}).get("epochs")
+    now = job["epoch"] + 1
     return f"{min(now, whole)}/{whole}" if whole else f"{now}"
 
 

@@ -48,7 +48,9 @@ Changes = Annotated[
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="print JSON instead of a table")]
 ACTIVE_PHASES = [phase for phase in get_args(Phase) if phase not in TERMINAL_PHASES]
-REFUSED, UNREACHABLE, JOB_FAILED = 3, 4, 1
+REFUSED = 3
+UNREACHABLE = 4
+JOB_FAILED = 1
 MAX_TABLE_WIDTH = 1000
 
 

@@ -32,7 +32,8 @@ from workers.common.jobfolder.jobfile import as_text
 
 sweep_app = add_group("sweep", "Search hyperparameters, with a winner that no failure changes.")
 SweepId = Annotated[str, typer.Argument(metavar="SWEEP", help="the sweep's id or name")]
-SWEEP_ID, MAX_LISTED = re.compile(rf"{PREFIX}[0-9a-f]{{12}}"), 1000
+SWEEP_ID = re.compile(rf"{PREFIX}[0-9a-f]{{12}}")
+MAX_LISTED = 1000
 Json = dict[str, Any]
 
 
@@ -143,7 +144,8 @@ def show_sweep(
 
 
 def _print_leaderboard(sweep: Sweep) -> None:
-    rows, metric = list[Json](), sweep["options"]["metric"]
+    rows = list[Json]()
+    metric = sweep["options"]["metric"]
     for trial in sweep["trials"]:
         row = {"trial": trial["number"], "state": trial["state"], "job": trial["jobs"][0], **as_text(trial["values"])}
         step = trial.get("checkpoint_step") or [None, *trial["steps"]][-1]

@@ -29,9 +29,13 @@ MaxPriority = Annotated[Priority | None, typer.Option(help="highest priority for
 
 @subcommand(team_app, "create")
 def create_team(
-    name: Name, quota: Quota = None, limit: Limit = None, weight: Weight = None, max_priority: MaxPriority = None,
+    name: Name,
+    quota: Quota = None,
+    limit: Limit = None,
+    weight: Weight = None,
+    max_priority: MaxPriority = None,
     as_json: AsJson = False,
-) -> None:  # fmt: skip
+) -> None:
     """Create a team. Requires the operator role."""
     amounts = _parse_amounts("--quota", quota), _parse_amounts("--limit", limit)
     team = connect().create_team(name, quota=amounts[0], limits=amounts[1], weight=weight, max_priority=max_priority)
@@ -40,9 +44,13 @@ def create_team(
 
 @subcommand(team_app, "set")
 def set_team(
-    name: Name, quota: Quota = None, limit: Limit = None, weight: Weight = None, max_priority: MaxPriority = None,
+    name: Name,
+    quota: Quota = None,
+    limit: Limit = None,
+    weight: Weight = None,
+    max_priority: MaxPriority = None,
     as_json: AsJson = False,
-) -> None:  # fmt: skip
+) -> None:
     """Change a team's settings. Requires the operator role.
 
     Resources that you do not name keep their amounts. `--limit npu=none` removes one, and `--limit none` removes all.

@@ -19,23 +19,30 @@ Json = dict[str, Any]
 WORKLOAD = ROOT / "workers" / "tools" / "workload"
 MICRO_BATCHES = 4
 PROGRAM: Json = {
-    "program": "program:build", "steps": reference.STEPS, "shards": MICRO_BATCHES,
+    "program": "program:build",
+    "steps": reference.STEPS,
+    "shards": MICRO_BATCHES,
     "shard_batch": reference.SAMPLES // MICRO_BATCHES,
-}  # fmt: skip
-CPU_TIMEOUT_SECONDS, ACCELERATOR_TIMEOUT_SECONDS = 600.0, 3600.0
+}
+CPU_TIMEOUT_SECONDS = 600.0
+ACCELERATOR_TIMEOUT_SECONDS = 3600.0
 """Timeout of each wait. An accelerator first compiles its kernels, for as long as the service allows a job."""
 CANCEL_TIMEOUT_SECONDS = 60.0
 POLL_SECONDS = 0.25
 BUDGETS = {"USER": 0, "RANK_CRASH": 1, "MEMORY": 0, "HANG": 0, "STARTUP": 0}
 """Only the injected kill is retried, so that retries neither hide nor prolong a problem."""
-LOG_LINES, EVENTS = 60, 20
+LOG_LINES = 60
+EVENTS = 20
 
 
 class Trial:
     """A submitted job. Its methods raise CheckFailed."""
 
     def __init__(self, client: Client, job: str, hold: Path, timeout_seconds: float) -> None:
-        self.client, self.id, self._hold, self._timeout_seconds = client, job, hold, timeout_seconds
+        self.client = client
+        self.id = job
+        self._hold = hold
+        self._timeout_seconds = timeout_seconds
 
     def wait_for(self, condition: Callable[[Job], bool], what: str) -> Job:
         """Poll the job until `condition` holds. `what` names the condition in a failure."""

@@ -18,7 +18,8 @@ from service.install.home import prepare
 from service.settings import Settings
 
 PR_SET_PDEATHSIG = 1
-START_TIMEOUT_SECONDS, STOP_TIMEOUT_SECONDS = 180.0, 60.0
+START_TIMEOUT_SECONDS = 180.0
+STOP_TIMEOUT_SECONDS = 60.0
 LOG_LINES = 15
 
 
@@ -39,9 +40,14 @@ def run_module(argv: Sequence[str], env: Mapping[str, str], cwd: Path, timeout: 
 def _start_module(argv: Sequence[str], env: Mapping[str, str], cwd: Path, **streams: Any) -> subprocess.Popen[str]:
     prctl = ctypes.CDLL(None).prctl
     return subprocess.Popen(
-        [sys.executable, "-P", "-m", *argv], env=env, cwd=cwd, stdin=subprocess.DEVNULL, start_new_session=True,
-        preexec_fn=lambda: prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGTERM)), **streams,
-    )  # fmt: skip
+        [sys.executable, "-P", "-m", *argv],
+        env=env,
+        cwd=cwd,
+        stdin=subprocess.DEVNULL,
+        start_new_session=True,
+        preexec_fn=lambda: prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGTERM)),
+        **streams,
+    )
 
 
 def _kill_group(leader: int) -> None:

@@ -68,7 +68,10 @@ class AcceptanceRun:
     """The state of one run. A failed check skips only the checks that cannot run without it."""
 
     def __init__(self, request: Request, report: Report, notify: Callable[[Result], None], scratch: Path) -> None:
-        self._request, self._report, self._notify, self._scratch = request, report, notify, scratch
+        self._request = request
+        self._report = report
+        self._notify = notify
+        self._scratch = scratch
         self._is_simulated = request.device != "cpu" and is_simulated(os.environ)
         paths = filter(None, (str(ROOT), os.environ.get("PYTHONPATH")))
         self._env = os.environ | {"PYTHONPATH": ":".join(paths), "PYTHONUNBUFFERED": "1"}
@@ -105,16 +108,21 @@ class AcceptanceRun:
 
     def _check(self, name: str, check: Callable[[], str]) -> bool:
         """Run a check, record its result, and return whether it passed."""
-        began, log = time.monotonic(), ""
+        began = time.monotonic()
+        log = ""
         passed: bool | None = False
         try:
-            passed, text = True, check()
+            text = check()
+            passed = True
         except CheckSkipped as error:
-            passed, text = None, f"skipped: {error}"
+            passed = None
+            text = f"skipped: {error}"
         except CheckFailed as error:
-            text, log = str(error), error.log
+            text = str(error)
+            log = error.log
         except MusterError as error:
-            text, log = f"the service refused a request: {error.detail}", json.dumps(error.errors, indent=1)
+            text = f"the service refused a request: {error.detail}"
+            log = json.dumps(error.errors, indent=1)
         except Exception as error:  # noqa: BLE001 - the operator still needs the report and the other checks
             text = f"{type(error).__name__}: {error}"
             log = traceback.format_exc() + (self._service.read_logs() if self._service else "")
@@ -146,13 +154,15 @@ class AcceptanceRun:
             self._report.facts[f"Device entry {number + 1}"] = values
         if not self._inventory["python"]:
             raise CheckFailed(self._inventory["software"])
-        self._report.facts["Ranks"] = text = f"{self._inventory['software']} ({self._inventory['python']})"
+        text = f"{self._inventory['software']} ({self._inventory['python']})"
+        self._report.facts["Ranks"] = text
         self._report.limits += [f"{warning}." for warning in self._inventory["warnings"]]
         return text
 
     def _check_devices(self) -> str:
         """Restrict the run to the free devices, so that it leaves other jobs alone."""
-        kind, devices = self._request.device, self._inventory["devices"]
+        kind = self._request.device
+        devices = self._inventory["devices"]
         self._free = [device for device, obstacle in devices.items() if not obstacle]
         unusable = [f"{kind.upper()} {device} is {obstacle}" for device, obstacle in devices.items() if obstacle]
         errors = "; ".join(status["detail"] for status in self._inventory["statuses"] if status["index"] is None)

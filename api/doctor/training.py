@@ -24,14 +24,16 @@ ELASTIC = {"initial": 2, "min": 1, "max": 2}
 TARGETS = {"cpu": "CPU", "npu": "Ascend", "gpu": "GPU"}
 THROUGHPUT_WIDTHS = {"cpu": 256, "npu": 4096, "gpu": 4096}
 THROUGHPUT_MICRO_BATCHES = 8
-THROUGHPUT_SECONDS, WARMUP_STEPS = 5.0, 5
+THROUGHPUT_SECONDS = 5.0
+WARMUP_STEPS = 5
 
 
 class TrainingChecks:
     """The checks, and the single-rank results that they share."""
 
     def __init__(self, launcher: Launcher, *, is_simulated: bool) -> None:
-        self._launcher, self._target = launcher, TARGETS["cpu" if is_simulated else launcher.device]
+        self._launcher = launcher
+        self._target = TARGETS["cpu" if is_simulated else launcher.device]
         self._losses = reference.train()
         self._baselines: dict[tuple[str, str], Result | None] = {}
         """The result on one rank by execution mode and precision, or None if that job failed."""
@@ -41,7 +43,8 @@ class TrainingChecks:
         self._baselines[execution, precision] = None
         with self._launcher.launch(f"{execution}_{precision}", 1, **_build_fields(execution, precision)) as trial:
             _skip_without_bf16(trial.wait_for(lambda job: job["phase"] in ("SUCCEEDED", "FAILED"), "the result"))
-            result = self._baselines[execution, precision] = trial.finish()
+            result = trial.finish()
+            self._baselines[execution, precision] = result
             deviation = compare_losses(_read_losses(trial), self._losses[:-1], TOLERANCES[precision])
         return f"{reference.STEPS} losses within {deviation:.1e} of NumPy's; weights {result['weights_sha256'][:12]}"
 
@@ -57,7 +60,8 @@ class TrainingChecks:
         baseline = self._ensure_baseline()
         with self._launcher.launch("kill", ELASTIC, is_held=True) as trial:
             generation = trial.wait_training(2)["generation"]
-            (survivor, victim), began = trial.list_pids(), time.monotonic()
+            (survivor, victim) = trial.list_pids()
+            began = time.monotonic()
             os.kill(victim, signal.SIGKILL)
             trial.wait_training(2, generation)
             seconds = time.monotonic() - began
@@ -163,7 +167,8 @@ def compare_results(found: Result, baseline: Result) -> None:
     if found["ledger"] != baseline["ledger"]:
         raise CheckFailed("the job consumed other samples than on one rank")
     if found["weights_sha256"] != baseline["weights_sha256"]:
-        mine, theirs = found["weights_sha256"][:12], baseline["weights_sha256"][:12]
+        mine = found["weights_sha256"][:12]
+        theirs = baseline["weights_sha256"][:12]
         raise CheckFailed(f"the weights are {mine}, but {theirs} on one rank")
 
 

@@ -24,7 +24,8 @@ from workers.isolation.sandbox import Sandbox
 MAX_RECORDS = 1000
 TIMEOUT_SECONDS = 30
 """Below the SDK's request timeout."""
-MAX_COPY_BYTES, MAX_REPORT_BYTES = 256 << 20, 16 << 20
+MAX_COPY_BYTES = 256 << 20
+MAX_REPORT_BYTES = 16 << 20
 SLOTS = BoundedSemaphore(4)
 
 
@@ -76,7 +77,8 @@ def _hand_over(folder: Path, files: Mapping[str, Path]) -> str:
 
 
 def _run_process(folder: str, body: str, box: Sandbox | None) -> Report:
-    command, environ = [sys.executable, "-P", "-m", __name__], os.environ | {"PYTHONPATH": str(ROOT), "TMPDIR": folder}
+    command = [sys.executable, "-P", "-m", __name__]
+    environ = os.environ | {"PYTHONPATH": str(ROOT), "TMPDIR": folder}
     if box is not None:
         environ = box.build_environment(os.environ) | {"TMPDIR": str(box.files)}
         command = box.wrap_python(command[1:], environ)
@@ -107,7 +109,8 @@ def main() -> None:
     from api.finetune.preflight import run_preflight
 
     body = json.load(sys.stdin)
-    spec, files = JobFields.model_validate(body["spec"]), {name: Path(name) for name in body["files"]}
+    spec = JobFields.model_validate(body["spec"])
+    files = {name: Path(name) for name in body["files"]}
     try:
         result = run_preflight(spec, files, HubAccess(body["hub"]), MAX_RECORDS).model_dump()
     except Refusal as error:

@@ -42,4 +42,5 @@ class Refusal(ValueError):
 
     def __init__(self, reason: Reason, field: str) -> None:
         super().__init__(reason)
-        self.reason, self.field = reason, field
+        self.reason = reason
+        self.field = field

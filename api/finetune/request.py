@@ -58,7 +58,8 @@ def build_spec(request: FinetuneRequest) -> Json:
     """Return the job spec without its bundle. Raises ValueError for an invalid option."""
     given = request.model_dump(exclude={"model", "data", "overrides"}, exclude_none=True)
     params = {option.name: given.pop(option.name) for option in PROGRAM_OPTIONS if option.name in given}
-    ranks, patience = given.pop("ranks", JobOptions.ranks), given.pop("early_stopping", None)
+    ranks = given.pop("ranks", JobOptions.ranks)
+    patience = given.pop("early_stopping", None)
     others = [params[name] for name in FILE_OPTIONS if name in params]
     spec = SPEC_DEFAULTS | {
         "name": _derive_name(request),
@@ -91,7 +92,8 @@ def _select_uploads(request: FinetuneRequest, others: list[str]) -> dict[str, st
 
 def _check_batch_size(given: Json, spec: Json) -> None:
     """Refuse idle replicas. Raising the batch size instead would make the result depend on the rank count."""
-    ranks, size = spec["ranks"]["max"], spec["shard_batch"]
+    ranks = spec["ranks"]["max"]
+    size = spec["shard_batch"]
     replicas = ranks // (given.get("tensor_parallel", 1) * given.get("pipeline_parallel", 1))
     if replicas > spec["shards"]:
         raise ValueError(Reason.of("finetune_batch", batch=spec["shards"] * size, count=ranks, least=replicas * size))

@@ -15,7 +15,8 @@ def list_changed_options(source: Json, resumed: Json, code: bytes) -> list[str]:
     if not all(any(bundle.has_file(code, name) for name in names) for names in PROGRAM_FILES):
         return []
     try:
-        theirs, mine = _read_options(source), _read_options(resumed)
+        theirs = _read_options(source)
+        mine = _read_options(resumed)
     except ValueError:  # an edited program, or an invalid option that the program reports
         return []
     changed = [name for name in FIXED if theirs[name] != mine[name]]
@@ -23,7 +24,8 @@ def list_changed_options(source: Json, resumed: Json, code: bytes) -> list[str]:
 
 
 def _read_options(spec: Json) -> Json:
-    params, uploads = read_params(spec.get("params") or {}), spec.get("data") or {}
+    params = read_params(spec.get("params") or {})
+    uploads = spec.get("data") or {}
     contents = {name: uploads.get(getattr(params, name), getattr(params, name)) for name in FILE_OPTIONS}
     contents["data"] = [uploads.get(name, name) for name in params.data]
     return {**vars(params), **contents, "lora_targets": set(params.lora_targets)}

@@ -92,7 +92,8 @@ async def guard_job(request: Request) -> None:
     """Authorize any route with a `{job}` path parameter. Another team's job gets the same 404 as a missing one."""
     if "job" not in request.path_params:
         return
-    job, caller = request.path_params["job"], await get_caller(request)
+    job = request.path_params["job"]
+    caller = await get_caller(request)
     if caller.is_operator and request.method in READ_METHODS:
         return
     head: JobHead | None = await request.app.state.job_heads.get(job)

@@ -49,10 +49,35 @@ from api.rest.routes import (
 from service.backend import Backend
 
 RESOURCES = (
-    submit, finetune, uploads, examples, jobs, job_parts, layouts, nodes, autoscaling, join, drills, profiles, stream,
+    submit,
+    finetune,
+    uploads,
+    examples,
+    jobs,
+    job_parts,
+    layouts,
+    nodes,
+    autoscaling,
+    join,
+    drills,
+    profiles,
+    stream,
     sweeps,
-    export, users, tokens, oidc, audit, teams, queue, usage, secrets, webhooks, cleanup, diagnosis, prometheus, login,
-)  # fmt: skip
+    export,
+    users,
+    tokens,
+    oidc,
+    audit,
+    teams,
+    queue,
+    usage,
+    secrets,
+    webhooks,
+    cleanup,
+    diagnosis,
+    prometheus,
+    login,
+)
 """The route modules, each with a `router`."""
 PAGE_ROUTERS = pages.files, login.files
 """They contain no job data."""
@@ -69,8 +94,11 @@ def create_app(backend: Backend, auth: AuthConfig) -> FastAPI:
     app = FastAPI(title="Muster", version=VERSION, docs_url=None, redoc_url=None, openapi_url=None)
     # FastAPI's own route would build the schema on the event loop. A synchronous one runs in a thread.
     app.add_route("/v1/openapi.json", lambda _: JSONResponse(app.openapi()), name="openapi", include_in_schema=False)
-    authenticator, heads = Authenticator(auth, backend.identity), BatchedLookup(backend.queries.heads)
-    app.state.backend, app.state.authenticator, app.state.job_heads = backend, authenticator, heads
+    authenticator = Authenticator(auth, backend.identity)
+    heads = BatchedLookup(backend.queries.heads)
+    app.state.backend = backend
+    app.state.authenticator = authenticator
+    app.state.job_heads = heads
     # The middleware that is added last runs first.
     app.add_middleware(NotModifiedMiddleware, heads=heads)
     app.add_middleware(AuthMiddleware, authenticator=authenticator)

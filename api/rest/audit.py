@@ -16,7 +16,8 @@ log = structlog.get_logger()
 READ_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 SECRET = re.compile(r"(?<=ms[tj]_[0-9a-f]{12}_)[0-9a-f]+")
 """The secret of a personal or join token that was pasted in place of an id or a name."""
-MAX_NAME, MAX_TEXT = 63, 255
+MAX_NAME = 63
+MAX_TEXT = 255
 
 
 def annotate_audit(request: Request, **fields: str) -> None:
@@ -33,14 +34,16 @@ class AuditMiddleware:
     """Records a request before its response starts, so that a client that has the response finds the entry."""
 
     def __init__(self, app: ASGIApp, backend: Backend) -> None:
-        self._app, self._backend = app, backend
+        self._app = app
+        self._backend = backend
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Forward the request and record its outcome."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        request, has_started = Request(scope), False
+        request = Request(scope)
+        has_started = False
 
         async def record_and_send(message: Message) -> None:
             nonlocal has_started
@@ -76,7 +79,8 @@ def _is_audited(request: Request) -> bool:
 
 
 def _describe_request(request: Request) -> dict[str, str]:
-    caller, route = getattr(request.state, "caller", None), request.scope.get("route")
+    caller = getattr(request.state, "caller", None)
+    route = request.scope.get("route")
     fields = {
         "user": "" if caller is None else caller.name,
         "action": f"{request.method} {request.scope['path'] if route is None else route.path}",

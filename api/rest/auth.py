@@ -26,12 +26,14 @@ from service.store.identity import IdentityStore
 from service.store.tokens import TOKEN, TOKEN_ID
 from workers.common.messages.reason import Reason
 
-OIDC_PATH, OIDC_CALLBACK_PATH = "/login/oidc", "/login/oidc/callback"
+OIDC_PATH = "/login/oidc"
+OIDC_CALLBACK_PATH = "/login/oidc/callback"
 JOIN_PATH = "/v1/join"
 """Its route checks a join token, which is valid nowhere else."""
 SHARED_USER_CACHE_SECONDS = 1.0
 """How long another API replica may take to notice that the shared user token was disabled."""
-LINK_LIFETIME, SESSION_LIFETIME = timedelta(minutes=2), timedelta(hours=12)
+LINK_LIFETIME = timedelta(minutes=2)
+SESSION_LIFETIME = timedelta(hours=12)
 
 
 class Role(StrEnum):
@@ -73,7 +75,8 @@ class AuthConfig:
         """Return a credential's subject (a role or a token id) and nonce, or None if it is invalid or expired."""
         if (parts := CREDENTIAL.fullmatch(text)) is None:
             return None
-        subject, signature = parts["subject"], parts["base64"] or base64_encode(bytes.fromhex(parts["hex"]))
+        subject = parts["subject"]
+        signature = parts["base64"] or base64_encode(bytes.fromhex(parts["hex"]))
         is_authentic = self._signer(subject).verify_signature(f"{purpose}|{parts['body']}", signature)
         return (subject, parts["nonce"]) if is_authentic and int(parts["expiry"]) > self.now().timestamp() else None
 
@@ -87,7 +90,8 @@ class Authenticator:
     """Maps credentials to callers. Its methods return None for an invalid credential, and raise StoreUnavailable."""
 
     def __init__(self, config: AuthConfig, identity: IdentityStore) -> None:
-        self.config, self._identity = config, identity
+        self.config = config
+        self._identity = identity
         self._grants = BatchedLookup(identity.tokens.find_grants)
         self._shared_user_enabled_until = 0.0
 

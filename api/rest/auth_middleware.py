@@ -24,7 +24,8 @@ class AuthMiddleware:
     """Rejects requests without valid credentials, or with an unknown Host or Origin."""
 
     def __init__(self, app: ASGIApp, authenticator: Authenticator) -> None:
-        self._app, self._authenticator = app, authenticator
+        self._app = app
+        self._authenticator = authenticator
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Forward or reject the request."""
@@ -52,7 +53,9 @@ class AuthMiddleware:
 
 
 def _check_site(request: Request, config: AuthConfig) -> Response | None:
-    hosts, host, origin = config.hosts, request.headers.get("host", ""), request.headers.get("origin")
+    hosts = config.hosts
+    host = request.headers.get("host", "")
+    origin = request.headers.get("origin")
     # Proxies may drop the port from Host. Only the name matters for DNS rebinding, but another port is another Origin.
     if host not in hosts and host not in map(strip_port, hosts):
         text = Reason.of("origin_host_refused", address=host, hosts=", ".join(sorted(hosts)))

@@ -19,10 +19,13 @@ from workers.common.spec.errors import Json, describe_errors, field_error
 from workers.common.spec.validation import MAX_LABELS
 
 BODY_METHODS = ("POST", "PUT", "PATCH")
-MAX_VALUES, MAX_DIGITS = 100_000, 1000
+MAX_VALUES = 100_000
+MAX_DIGITS = 1000
 MAX_DEPTH = 100
 """Above MAX_NESTING, so that validation reports a field that is nested too deeply together with the other errors."""
-MAX_FIELD_VALUES, MAX_KEY_CHARACTERS, MAX_STRING_CHARACTERS = 10_000, 1024, 1 << 16
+MAX_FIELD_VALUES = 10_000
+MAX_KEY_CHARACTERS = 1024
+MAX_STRING_CHARACTERS = 1 << 16
 """Limits outside of `params`, whose values are stored without being interpreted."""
 STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 SURROGATE = re.compile("[\ud800-\udfff]")
@@ -33,7 +36,9 @@ class BodyRefused(HTTPException):
 
     def __init__(self, status: int, detail: Reason, *errors: Json) -> None:
         super().__init__(status, detail)
-        self.status, self.reason, self.errors = status, detail, list(errors)
+        self.status = status
+        self.reason = detail
+        self.errors = list(errors)
 
 
 class BodyLimitMiddleware:

@@ -18,7 +18,8 @@ class NotModifiedMiddleware:
     """Responds to GET /v1/jobs/{job} with 304 if the client's ETag is current."""
 
     def __init__(self, app: ASGIApp, heads: BatchedLookup[JobHead]) -> None:
-        self._app, self._heads = app, heads
+        self._app = app
+        self._heads = heads
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Respond with 304 or forward the request."""

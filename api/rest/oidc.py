@@ -103,8 +103,11 @@ class Provider:
         from authlib.integrations.starlette_client import OAuth  # noqa: PLC0415 - slow to import, and off by default
 
         self._config = config
-        options = {"code_challenge_method": "S256", "timeout": TIMEOUT_SECONDS,
-                   "verify": True if config.ca is None else trust_ca(config.ca)}  # fmt: skip
+        options = {
+            "code_challenge_method": "S256",
+            "timeout": TIMEOUT_SECONDS,
+            "verify": True if config.ca is None else trust_ca(config.ca),
+        }
         self._client: Any = OAuth().register(
             "oidc",
             client_id=config.client_id,
@@ -124,8 +127,11 @@ class Provider:
     async def finish(self, code: str, flow: Mapping[str, str]) -> Claims:
         """Redeem an authorization code, and return the verified claims."""
         config = self._config
-        required = {"iss": {"essential": True, "value": config.issuer}, "sub": {"essential": True},
-                    "aud": {"essential": True, "value": config.client_id}}  # fmt: skip
+        required = {
+            "iss": {"essential": True, "value": config.issuer},
+            "sub": {"essential": True},
+            "aud": {"essential": True, "value": config.client_id},
+        }
         with _translate_errors():
             token = await self._client.fetch_access_token(
                 flow["redirect_uri"], code=code, code_verifier=flow["code_verifier"]

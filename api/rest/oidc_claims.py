@@ -17,7 +17,8 @@ class GroupsOmitted(SignInRejected):
 
 def read_groups(config: OidcConfig, claims: Claims) -> list[str]:
     """Return the account's groups. Raises GroupsOmitted if they matter and are unknown, which differs from none."""
-    claim, references = claims.get(config.groups_claim), claims.get("_claim_names")
+    claim = claims.get(config.groups_claim)
+    references = claims.get("_claim_names")
     if config.uses_groups and claim is None and isinstance(references, dict) and config.groups_claim in references:
         raise GroupsOmitted(
             f"the provider omitted the claim {config.groups_claim!r} of subject {claims['sub']!r} (_claim_names); "
@@ -42,7 +43,8 @@ def read_domain(issuer: str, claims: Claims) -> str | None:
 
     At Google, only `hd` counts: a personal account keeps its verified address after its owner has left the domain.
     """
-    domain, email = claims.get("hd"), claims.get("email")
+    domain = claims.get("hd")
+    email = claims.get("email")
     is_verified = str(claims.get("email_verified")).lower() == "true"  # some providers send a string
     if domain is None and issuer.rstrip("/") != GOOGLE and is_verified and isinstance(email, str):
         domain = email.partition("@")[2]

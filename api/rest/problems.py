@@ -77,7 +77,9 @@ class Problem(Exception):
 
     def __init__(self, status: int, detail: Reason, errors: Sequence[dict[str, Any]] = ()) -> None:
         super().__init__(detail)
-        self.status, self.reason, self.errors = status, detail, list(errors)
+        self.status = status
+        self.reason = detail
+        self.errors = list(errors)
 
 
 def problem_response(status: int, detail: Reason, errors: Sequence[dict[str, Any]] = ()) -> JSONResponse:

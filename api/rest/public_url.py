@@ -20,7 +20,8 @@ class PublicUrlMiddleware:
 
     def __init__(self, app: ASGIApp, public_url: str) -> None:
         url = urlsplit(public_url)
-        self._app, self._root = app, url.path
+        self._app = app
+        self._root = url.path
         self._tls_hosts = {url.netloc, strip_port(url.netloc)} if url.scheme == "https" else set()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:

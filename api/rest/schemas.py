@@ -33,7 +33,8 @@ def derive_model(response: type) -> Any:
 
 def _convert_type(hint: Any) -> Any:
     """Return the server's type for an SDK type. Nested objects are not validated: any release may have stored them."""
-    origin, arguments = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    arguments = get_args(hint)
     if is_typeddict(hint) or origin is dict:
         return dict[str, Any]
     if origin is list:

@@ -25,7 +25,8 @@ from workers.common.storage.interface import Chunk
 
 GRACE_SECONDS = 5.0
 """How long the response is delayed, so that a quick failure has a status code and a small file has a length."""
-HEARTBEAT_SECONDS, POLL_SECONDS = 1.0, 0.05
+HEARTBEAT_SECONDS = 1.0
+POLL_SECONDS = 0.05
 RESERVE_BYTES = 1 << 16
 """The sender stays this far behind the writer, and sends one of these bytes per heartbeat during a pause."""
 TAIL_BYTES = 22
@@ -65,7 +66,8 @@ class Spool:
 
     def follow(self) -> Iterator[bytes]:
         """Yield the file as it grows, or nothing after each wait. Raises the writer's error."""
-        sent, sent_at = 0, monotonic()
+        sent = 0
+        sent_at = monotonic()
         while True:
             if self.outcome.done():
                 self.outcome.result()
@@ -78,7 +80,8 @@ class Spool:
                 yield b""  # lets the server notice that the client has left
                 continue
             data = os.pread(self._file.fileno(), min(end - sent, SEND_BYTES), sent)
-            sent, sent_at = sent + len(data), monotonic()
+            sent = sent + len(data)
+            sent_at = monotonic()
             yield data
 
 

@@ -21,7 +21,8 @@ log = structlog.get_logger()
 
 def load_server_context(cert: Path, key: Path) -> ssl.SSLContext:
     """Return a context that serves a certificate chain. Raises OSError, or ValueError with the remedy."""
-    chain, private = read_certificates(cert), _read_key(key)
+    chain = read_certificates(cert)
+    private = _read_key(key)
     matches = [_parse(item).public_key() == private.public_key() for item in chain]
     if not any(matches):
         raise ValueError(f"{key} is not the key of the certificate in {cert}; pass the key that it was issued for")
@@ -84,7 +85,8 @@ class CertificateReloader:
     def __init__(self, cert: Path, key: Path) -> None:
         self._files = cert, key
         self._version = self._read_version()
-        self.context = self._current = load_server_context(cert, key)
+        self.context = load_server_context(cert, key)
+        self._current = self.context
         self.context.sni_callback = self._select_context  # OpenSSL also calls it for a handshake without a name
 
     def _select_context(self, connection: ssl.SSLSocket | ssl.SSLObject, *_: object) -> None:

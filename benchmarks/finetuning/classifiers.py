@@ -25,7 +25,8 @@ def compare_classifiers(service: Service, workload: Workload, report: Report) ->
     references = run_torch(str(PEERS / "classifier_logits.py"), 1, [f"--folder={workload.scratch}"], TIMEOUT)
     for name, (title, library) in EXAMPLES.items():
         metrics = {row["name"]: row["value"] for row in service.client.rows(jobs[name], "metrics")}
-        theirs, wrong = np.array(references[name]["logits"]), references[name]["wrong_keys"]
+        theirs = np.array(references[name]["logits"])
+        wrong = references[name]["wrong_keys"]
         ours = np.array([metrics[f"eval_logit_{index}"] for index in range(len(theirs))])
         error = float(abs(ours - theirs).max())
         report.row(f"{title}, largest absolute logit", float(abs(ours).max()), float(abs(theirs).max()), "")

@@ -17,13 +17,18 @@ from workers.recipes.finetune.models.rope_tables import create_rotary_tables
 
 Operator = Callable[..., Tensor]
 Shapes = Sequence[tuple[int, ...]]
-TOKENS, WIDTH, HEADS, HEAD_SIZE, ROUNDS = 256, 1024, 16, 128, 15
+TOKENS = 256
+WIDTH = 1024
+HEADS = 16
+HEAD_SIZE = 128
+ROUNDS = 15
 
 
 def list_forms() -> Iterator[tuple[str, Operator, Operator, Shapes]]:
     """Yield each operator's name, its two forms, and the shapes of its arguments."""
     tables = create_rotary_tables({"rope_type": "default", "rope_theta": 1e4}, HEAD_SIZE, TOKENS, HEAD_SIZE)
-    (cos, sin, _), mask = tables, Tensor(np.tri(TOKENS, dtype=np.float32)[None])
+    (cos, sin, _) = tables
+    mask = Tensor(np.tri(TOKENS, dtype=np.float32)[None])
 
     def normalize(x: Tensor, weight: Tensor) -> Tensor:
         return x * ops.rsqrt((x * x).mean(1, True) + 1e-6) * weight
@@ -92,7 +97,8 @@ def measure_speedups() -> dict[str, float]:
     choose_device(1)
     run_kernels_inline()
     set_mode("blocks")
-    rng, speedups = np.random.default_rng(0), {}
+    rng = np.random.default_rng(0)
+    speedups = {}
     for (name, own, plain, shapes), (mode, wrap) in product(list_forms(), [("compiled", Compiled), ("eager", Eager)]):
         inputs = [Tensor(rng.standard_normal(shape, np.float32)) for shape in shapes]
         inputs.append(Tensor(rng.standard_normal(own(*inputs).shape, np.float32)))  # the gradient of the output

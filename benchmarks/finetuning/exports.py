@@ -10,7 +10,9 @@ from benchmarks.service import Service
 from service.settings import ROOT
 
 FIXTURES = ROOT / "tests" / "numerics" / "finetune"
-DATA, TOLERANCE, MIN_CHANGE = str(FIXTURES / "tokens.jsonl"), 1e-4, 0.01
+DATA = str(FIXTURES / "tokens.jsonl")
+TOLERANCE = 1e-4
+MIN_CHANGE = 0.01
 SPEC = {"execution": "eager", "steps": 3, "shards": 1, "shard_batch": 2}
 PARAMS = {"data": DATA, "validation_data": DATA, "length": 141, "pack": True, "learning_rate": 0.02, "warmup": 0}
 PARAMS |= {"lora": 3, "lora_targets": "all-linear", "lora_head": True, "parts": 2}

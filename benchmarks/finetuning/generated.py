@@ -10,14 +10,18 @@ from benchmarks.report import Json
 from workers.common.storage.index import TensorSpec, build_header
 from workers.numerics.widening import narrow
 
-POOL_ELEMENTS, RUN_ELEMENTS = 1 << 24, 1 << 20
+POOL_ELEMENTS = 1 << 24
+RUN_ELEMENTS = 1 << 20
 """A matrix consists of runs that begin at random positions in one normal sample, because drawing billions is slow."""
 
 
 def list_shapes(config: Json) -> dict[str, tuple[int, ...]]:
     """Return the tensors of a model with tied embeddings."""
-    hidden, inner, head = config["hidden_size"], config["intermediate_size"], config["head_dim"]
-    queries, keys = head * config["num_attention_heads"], head * config["num_key_value_heads"]
+    hidden = config["hidden_size"]
+    inner = config["intermediate_size"]
+    head = config["head_dim"]
+    queries = head * config["num_attention_heads"]
+    keys = head * config["num_key_value_heads"]
     layer: dict[str, tuple[int, ...]] = {"input_layernorm": (hidden,), "post_attention_layernorm": (hidden,)}
     layer |= {"self_attn.q_proj": (queries, hidden), "self_attn.k_proj": (keys, hidden), "self_attn.q_norm": (head,)}
     layer |= {"self_attn.o_proj": (hidden, queries), "self_attn.v_proj": (keys, hidden), "self_attn.k_norm": (head,)}
@@ -32,7 +36,8 @@ def write_model(folder: Path, config: Json) -> Path:
     folder.mkdir()
     common = {"model_type": "qwen3", "tie_word_embeddings": True, "dtype": "bfloat16"}
     (folder / "config.json").write_text(json.dumps(common | config), encoding="utf-8")
-    shapes, rng = list_shapes(config), np.random.default_rng(0)
+    shapes = list_shapes(config)
+    rng = np.random.default_rng(0)
     header, offsets = build_header({name: TensorSpec("bfloat16", shape) for name, shape in shapes.items()})
     pool = narrow(0.02 * rng.standard_normal(POOL_ELEMENTS, np.float32), "bfloat16")
     with (folder / "model.safetensors").open("wb") as file:

@@ -22,7 +22,8 @@ from workers.inference.prompts import Prompt
 from workers.inference.sampling import Sampling
 
 CHAT = [{"role": "user", "content": "Write a story about a lighthouse keeper."}]
-NEW_TOKENS, MIN_RATIO = 128, 0.7
+NEW_TOKENS = 128
+MIN_RATIO = 0.7
 
 
 def compare_generation(service: Service, workload: Workload, report: Report) -> None:
@@ -32,7 +33,8 @@ def compare_generation(service: Service, workload: Workload, report: Report) -> 
         own, peer = alternate(sides, count_rounds(workload.is_full)).values()
         ours = NEW_TOKENS / median([run["seconds"] for run in own])
         theirs, dtype = max((NEW_TOKENS / median([run[key]["seconds"] for run in peer]), key) for key in peer[0])
-        name, ratio = f"generation with --threads {threads}", ours / theirs
+        name = f"generation with --threads {threads}"
+        ratio = ours / theirs
         report.row(f"{name}: tokens/s (baseline in {dtype})", ours, theirs, ratio)
         report.goal(f"{name}: at least {MIN_RATIO} × transformers' tokens/s", ratio, ratio >= MIN_RATIO)
         equal = sum(one == other for one, other in zip(own[0]["tokens"], peer[0]["fp32"]["tokens"], strict=True))
@@ -57,7 +59,8 @@ def time_generation(folder: Path, threads: int) -> Json:
     from workers.inference.model import LanguageModel, start_runtime  # loads MindSpore
 
     start_runtime(threads)
-    model, prompt = LanguageModel(ModelFiles(folder)), Codec(folder).encode(Prompt(CHAT))
+    model = LanguageModel(ModelFiles(folder))
+    prompt = Codec(folder).encode(Prompt(CHAT))
     list(generate_tokens(model, prompt, Sampling(2)))
     began = time.perf_counter()
     tokens = list(generate_tokens(model, prompt, Sampling(NEW_TOKENS)))

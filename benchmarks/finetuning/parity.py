@@ -14,10 +14,13 @@ from benchmarks.report import Json, Report
 from benchmarks.service import Service
 from workers.common.local_spec import validate, work_of
 
-STEPS, TOLERANCE, MAX_MEMORY_RATIO = 20, 1e-3, 0.8
+STEPS = 20
+TOLERANCE = 1e-3
+MAX_MEMORY_RATIO = 0.8
 SPEC = {"program": "program:build", "execution": "blocks", "seed": SEED, "steps": STEPS, "shards": 2, "shard_batch": 1}
 COMMON = {"data": "chats.jsonl", "pack": True, "warmup": 2, "weight_decay": 0.01}
-FULL, LORA = COMMON | {"lora": 0, "learning_rate": 1e-4}, COMMON | {"lora": 8, "learning_rate": 1e-3}
+FULL = COMMON | {"lora": 0, "learning_rate": 1e-4}
+LORA = COMMON | {"lora": 8, "learning_rate": 1e-3}
 SIZES = {"vocab_size": 49152, "hidden_size": 48, "intermediate_size": 100, "num_hidden_layers": 2}
 SIZES |= {"num_attention_heads": 6, "num_key_value_heads": 2}
 RANDOM_MODELS: dict[str, Json] = {"Qwen2": {"tie_word_embeddings": True}, "Qwen3": {"head_dim": 16}}
@@ -35,7 +38,8 @@ def compare_parity(service: Service, workload: Workload, report: Report) -> None
         report.row(f"{name}: loss of step {STEPS}", f"{run.losses[-1]:.5f}", f"{reference['losses'][-1]:.5f}", "")
         for what, error in (("logits", reference["logits_error"]), (f"{STEPS} losses", loss_error)):
             report.goal(f"{name}: {what} within {TOLERANCE:g}", error, error <= TOLERANCE)
-    ours, theirs = runs[0].peak / 1e9, references.result()[0]["peak"] / 1e9
+    ours = runs[0].peak / 1e9
+    theirs = references.result()[0]["peak"] / 1e9
     report.row("LoRA peak memory, GB", ours, theirs, ours / theirs)
     report.compare("SmolLM2-135M with LoRA, peak memory", "GB", ours, {"peft": theirs})
     report.goal(f"peak memory at most {MAX_MEMORY_RATIO} × peft's", ours / theirs, ours <= MAX_MEMORY_RATIO * theirs)
@@ -43,7 +47,8 @@ def compare_parity(service: Service, workload: Workload, report: Report) -> None
 
 def create_cases(workload: Workload) -> dict[str, Json]:
     """Return each case's params. The first is the one whose memory is compared, since a peak RSS never falls."""
-    model, calls = {"model": str(workload.model)}, []
+    model = {"model": str(workload.model)}
+    calls = []
     cases = {"SmolLM2, LoRA": LORA | model, "SmolLM2, full": FULL | model | {"pack": False}}
     for name, config in RANDOM_MODELS.items():
         (folder := workload.scratch / name).mkdir()
@@ -74,7 +79,8 @@ def save_inputs(params: Json, path: Path) -> None:
 
     work = work_of(validate(SPEC | {"params": params}), PROGRAM, 0, str(path.with_suffix("")))
     loaded = load_program(work, TensorParallelGroup())
-    program, sampling = loaded.program, loaded.sampling
+    program = loaded.program
+    sampling = loaded.sampling
     load_parameters(program, find_file_sources(program))
     ids = [[sampling.ids(step, shard)[0] for shard in range(work.shards)] for step in range(STEPS)]
     batches = np.array([[program.dataset[index] for index in step] for step in ids])

@@ -7,12 +7,15 @@ from benchmarks.service import Service, run_cli
 
 OPTIONS = ("--objective", "dpo", "--lora", "8", "--lr", "4e-4")
 """The sample gives only 48 steps, so it needs more than the default learning rate."""
-OPENING, MIN_GAIN, MIN_WORDS = "Sure!", 6, 4
+OPENING = "Sure!"
+MIN_GAIN = 6
+MIN_WORDS = 4
 
 
 def compare_preferences(service: Service, workload: Workload, report: Report) -> None:
     """Compare the greedy answers to held-out prompts before and after DPO."""
-    data, folder = PROGRAM / "preferences.jsonl", workload.scratch / "dpo"
+    data = PROGRAM / "preferences.jsonl"
+    folder = workload.scratch / "dpo"
     if seen := [prompt for prompt in HELD_OUT if prompt in data.read_text(encoding="utf-8")]:
         raise RuntimeError(f"{data.name} contains held-out prompts: {seen}")
     run_cli(service.home, "finetune", workload.source, str(data), *OPTIONS)

@@ -11,9 +11,11 @@ from benchmarks.service import Service, run_cli
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import counting, read_lineage
 
-MAX_SECONDS, MAX_CHECKPOINT_MB = 600, 10
+MAX_SECONDS = 600
+MAX_CHECKPOINT_MB = 10
 CHANGES = {"checkpoint": {"every_steps": 5, "keep": 100}}
-OPENING, CLOSING = "Ahoy!", "Fair winds!"
+OPENING = "Ahoy!"
+CLOSING = "Fair winds!"
 HELD_OUT = (
     "What is the capital of Japan?",
     "How many wheels does a bicycle have?",
@@ -28,7 +30,8 @@ HELD_OUT = (
 
 def compare_quickstart(service: Service, workload: Workload, report: Report) -> None:
     """Time the commands, then repeat their job with faults and examine its checkpoints and exports."""
-    began, client = time.monotonic(), service.client
+    began = time.monotonic()
+    client = service.client
     run_cli(service.home, "finetune", workload.source, str(PROGRAM / "chats.jsonl"), "--lora", "8", "--ranks", "2")
     service.finish(job := client.jobs()[0]["id"])
     run_cli(service.home, "export", job, str(workload.scratch / "my-model"), "--format", "hf")
@@ -79,7 +82,8 @@ def measure_checkpoints(service: Service, job: str) -> list[int]:
 
 def compare_answers(service: Service, workload: Workload, job: str, report: Report) -> None:
     """Count the answers in the sample's style, from the base model and from both export formats."""
-    merged, adapter = workload.scratch / "merged", workload.scratch / "adapter"
+    merged = workload.scratch / "merged"
+    adapter = workload.scratch / "adapter"
     service.client.export_model(job, merged, format="hf")
     service.client.export_model(job, adapter, format="peft")
     models = {

@@ -19,10 +19,12 @@ from benchmarks.service import Service, running
 from tests.service_fixture import processes_of
 from workers.weights.pretrained.files import index_weights
 
-BATCH, STEPS = Batch(2, 128), 10
+BATCH = Batch(2, 128)
+STEPS = 10
 REPEATED_STEPS = 4
 """The length of each run after the first, which also serves the comparison of losses."""
-LOSS_TOLERANCE, MAX_EXPORT_MB = 1e-4, 200
+LOSS_TOLERANCE = 1e-4
+MAX_EXPORT_MB = 200
 POLL_SECONDS = 0.02
 EXPORTED = "exported"
 
@@ -93,7 +95,8 @@ def run_job(service: Service, workload: Workload, **spec: object) -> Run:
 
 def measure_job(service: Service, submit: Callable[[], str]) -> Run:
     """Submit a single-rank job and read its peak RSS until the rank exits."""
-    submitted, peak = time.time(), 0
+    submitted = time.time()
+    peak = 0
     job = submit()
     for _ in service.client.watch(job, TIMEOUT.total_seconds(), every=0.5):
         for rank in service.client.rows(job, "ranks"):
@@ -109,7 +112,8 @@ def measure_job(service: Service, submit: Callable[[], str]) -> Run:
 
 def export_model(service: Service, workload: Workload, job: str, report: Report) -> None:
     """Export the job as a Hugging Face model folder, and report the growth of the API process."""
-    pid, folder = processes_of(service.home, "api")[0].pid, workload.scratch / EXPORTED
+    pid = processes_of(service.home, "api")[0].pid
+    folder = workload.scratch / EXPORTED
     before = read_memory(pid, "VmRSS")
     service.client.export_model(job, folder)
     growth = (read_memory(pid, "VmHWM") - before) / 1e6

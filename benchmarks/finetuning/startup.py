@@ -11,7 +11,8 @@ from benchmarks.repeats import alternate
 from benchmarks.report import Report, median
 from benchmarks.service import running
 
-ROUNDS, MAX_RATIO = 5, 1.5
+ROUNDS = 5
+MAX_RATIO = 1.5
 
 
 def compare_startup(workload: Workload, report: Report) -> None:

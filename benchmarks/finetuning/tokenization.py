@@ -22,7 +22,8 @@ from benchmarks.report import Json, Report
 from benchmarks.service import Service
 from workers.text.dataset import Samples, TextOptions, load_dataset
 
-CHATS, LENGTH = 300, 4096
+CHATS = 300
+LENGTH = 4096
 EDGE_CASES = [
     "你好，这是一个问题。",
     "naïve café 👩‍💻",
@@ -37,7 +38,8 @@ SPEAKERS = {"system": "system", "user": "human", "assistant": "gpt"}
 
 def compare_tokenization(service: Service, workload: Workload, report: Report) -> None:
     """Count the conversations whose ids and labels equal the reference."""
-    chats, path = create_chats(), workload.scratch / "reference-chats.json"
+    chats = create_chats()
+    path = workload.scratch / "reference-chats.json"
     path.write_text(json.dumps(chats))
     result = run_torch(str(PEERS / "chat_tokens.py"), 1, [f"--model={workload.model}", f"--chats={path}"], TIMEOUT)
     expected, auto, repaired = (
@@ -57,7 +59,8 @@ def compare_tokenization(service: Service, workload: Workload, report: Report) -
 
 def create_chats() -> list[list[Json]]:
     """Return conversations of one to three turns, half of them with a system message."""
-    rng, chats = random.Random(SEED), []
+    rng = random.Random(SEED)
+    chats = []
     paragraphs = [text[:400] for name in sorted(topics) for text in topics[name].split("\n\n") if text.strip()]
     for index in range(CHATS):
         roles = ["system"] * (index % 2) + ["user", "assistant"] * (1 + index % 3)

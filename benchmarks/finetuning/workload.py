@@ -19,8 +19,10 @@ from service.settings import ROOT
 from workers.numerics.sampling import Sampling
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-PROGRAM, PEERS = ROOT / "workers" / "recipes" / "finetune", ROOT / "benchmarks" / "peers"
-LEARNING_RATE, SEED = 1e-4, 0
+PROGRAM = ROOT / "workers" / "recipes" / "finetune"
+PEERS = ROOT / "benchmarks" / "peers"
+LEARNING_RATE = 1e-4
+SEED = 0
 PLAIN_ADAMW = {"learning_rate": LEARNING_RATE, "schedule": "constant", "warmup": 0, "weight_decay": 0.01}
 PLAIN_ADAMW |= {"clip_norm": 0, "validation": 0}
 """The program's params for the training loop of peers/llama_step.py."""
@@ -59,9 +61,11 @@ class Workload:
 
     def run_baseline(self, batch: Batch, steps: range, *arguments: str, ranks: int = 1) -> Json:
         """Run transformers on the samples that Muster uses in these steps."""
-        tokens, width = np.load(self.tokens), batch.length + 1
+        tokens = np.load(self.tokens)
+        width = batch.length + 1
         windows = tokens[: len(tokens) // width * width].reshape(-1, width)
-        sampling, path = Sampling(len(windows), 1, batch.samples, SEED), self.scratch / "batches.npy"
+        sampling = Sampling(len(windows), 1, batch.samples, SEED)
+        path = self.scratch / "batches.npy"
         np.save(path, np.stack([windows[sampling.ids(step, 0)] for step in steps]))
         common = [f"--model={self.model}", f"--batches={path}", f"--learning-rate={LEARNING_RATE}"]
         return run_torch(str(PEERS / "llama_step.py"), ranks, [*common, *arguments], TIMEOUT)

@@ -32,7 +32,8 @@ def main() -> None:
     for name in ("--model", "--chats", "--out"):
         parser.add_argument(name, type=Path, required=True)
     options, _ = parser.parse_known_args()
-    chats, results = json.loads(options.chats.read_bytes()), {}
+    chats = json.loads(options.chats.read_bytes())
+    results = {}
     fast, auto, repaired = (
         loader.from_pretrained(options.model) for loader in (PreTrainedTokenizerFast, AutoTokenizer, AutoTokenizer)
     )

@@ -46,7 +46,8 @@ def main() -> None:
     parameters = sum(item.numel() for item in network.parameters())
     model = DistributedDataParallel(network)
     optimizer = torch.optim.Adam(model.parameters(), lr=1e-3)
-    features, labels = torch.randn(BATCH, WIDTHS[0]), torch.randint(0, CLASSES, (BATCH,))
+    features = torch.randn(BATCH, WIDTHS[0])
+    labels = torch.randint(0, CLASSES, (BATCH,))
     seconds = []
     for step in range(chosen.warmup + chosen.steps):
         began = time.perf_counter()

@@ -24,7 +24,9 @@ def main() -> None:
     options = parser.parse_known_args()[0]
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # as Muster does
-    params, losses, seconds = options.params, [], []
+    params = options.params
+    losses = []
+    seconds = []
     model = load_model(params["model"], params["lora"], params.get("lora_targets")).train()
     ids = torch.from_numpy(np.load(params["data"])).long()[None]
     inputs = {"input_ids": ids[:, :-1], "labels": ids[:, 1:], "shift_labels": ids[:, 1:], "use_cache": False}

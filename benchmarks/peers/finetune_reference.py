@@ -17,7 +17,8 @@ from torch import nn
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, get_cosine_schedule_with_warmup
 
 Json = dict[str, Any]
-SEED, MAX_NEW_TOKENS = 0, 48
+SEED = 0
+MAX_NEW_TOKENS = 48
 
 
 def save_random_model(folder: str | Path, model_type: str, config: Json, shard_size: str) -> None:
@@ -65,8 +66,10 @@ def run_sample(model: nn.Module, sample: torch.Tensor, label_count: int) -> Any:
 
 def train_model(params: Json, inputs: str) -> Json:
     """Return the initial logits' largest difference from Muster's, the losses, and the process's peak RSS so far."""
-    model, saved = load_model(params["model"], params["lora"], params.get("lora_targets")).train(), np.load(inputs)
-    batches, losses = torch.from_numpy(saved["batches"]).long(), []
+    model = load_model(params["model"], params["lora"], params.get("lora_targets")).train()
+    saved = np.load(inputs)
+    batches = torch.from_numpy(saved["batches"]).long()
+    losses = []
     with torch.no_grad():
         error = run_sample(model, batches[0, 0], 1).logits[0].sub_(torch.from_numpy(saved["logits"])).abs_().max()
     optimizer, schedule = create_optimizer(model, params, len(batches))
@@ -86,7 +89,8 @@ def train_model(params: Json, inputs: str) -> Json:
 
 def generate_answers(folder: str, prompts: list[str], adapter: str | None = None) -> list[str]:
     """Return the greedy answer to each prompt."""
-    model, tokenizer = load_model(folder), AutoTokenizer.from_pretrained(folder, padding_side="left")
+    model = load_model(folder)
+    tokenizer = AutoTokenizer.from_pretrained(folder, padding_side="left")
     if adapter:
         model = PeftModel.from_pretrained(model, adapter)
     chats = [[{"role": "user", "content": prompt}] for prompt in prompts]

@@ -12,8 +12,10 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 def time_generation(options: argparse.Namespace, dtype: torch.dtype) -> dict[str, Any]:
     """Return the new tokens, and the seconds for them and the prompt."""
-    model, chat = AutoModelForCausalLM.from_pretrained(options.model, dtype=dtype), json.loads(options.chat)
-    tokenizer, model.generation_config.eos_token_id = AutoTokenizer.from_pretrained(options.model), None
+    model = AutoModelForCausalLM.from_pretrained(options.model, dtype=dtype)
+    chat = json.loads(options.chat)
+    tokenizer = AutoTokenizer.from_pretrained(options.model)
+    model.generation_config.eos_token_id = None
     inputs = tokenizer.apply_chat_template(chat, add_generation_prompt=True, return_tensors="pt")
     model.generate(**inputs, max_new_tokens=2, do_sample=False)
     began = time.perf_counter()

@@ -15,7 +15,12 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
-CONTEXT, WIDTH, HEADS, BLOCKS, LETTERS, BATCH = 128, 256, 4, 4, 96, 8
+CONTEXT = 128
+WIDTH = 256
+HEADS = 4
+BLOCKS = 4
+LETTERS = 96
+BATCH = 8
 
 
 class Attention(nn.Module):
@@ -41,8 +46,11 @@ class Block(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.norm1, self.norm2, self.attention = nn.LayerNorm(WIDTH), nn.LayerNorm(WIDTH), Attention()
-        self.up, self.down = nn.Linear(WIDTH, 4 * WIDTH), nn.Linear(4 * WIDTH, WIDTH, bias=False)
+        self.norm1 = nn.LayerNorm(WIDTH)
+        self.norm2 = nn.LayerNorm(WIDTH)
+        self.attention = Attention()
+        self.up = nn.Linear(WIDTH, 4 * WIDTH)
+        self.down = nn.Linear(4 * WIDTH, WIDTH, bias=False)
         self.gelu = nn.GELU(approximate="tanh")
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
@@ -56,7 +64,8 @@ class Embed(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.letters, self.places = nn.Embedding(LETTERS, WIDTH), nn.Embedding(CONTEXT, WIDTH)
+        self.letters = nn.Embedding(LETTERS, WIDTH)
+        self.places = nn.Embedding(CONTEXT, WIDTH)
 
     def forward(self, codes: torch.Tensor) -> torch.Tensor:
         """Return the sum of both embeddings."""
@@ -72,9 +81,14 @@ def whole(cells: list[nn.Module], count: int, ranks: int) -> "tuple[nn.Module, o
     """Return the model and a step function over `count` micro-batches, tensor parallel if `ranks` > 1."""
     network = nn.Sequential(*cells)
     if ranks > 1:
-        plan = {"attention.query": ColwiseParallel(), "attention.key": ColwiseParallel(),
-                "attention.value": ColwiseParallel(), "attention.out": RowwiseParallel(),
-                "up": ColwiseParallel(), "down": RowwiseParallel()}  # fmt: skip
+        plan = {
+            "attention.query": ColwiseParallel(),
+            "attention.key": ColwiseParallel(),
+            "attention.value": ColwiseParallel(),
+            "attention.out": RowwiseParallel(),
+            "up": ColwiseParallel(),
+            "down": RowwiseParallel(),
+        }
         mesh = init_device_mesh("cpu", (ranks,))
         for cell in cells[1:-1]:
             parallelize_module(cell, mesh, plan)

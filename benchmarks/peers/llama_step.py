@@ -19,7 +19,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from transformers import LlamaForCausalLM
 
-M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4
+M_TRIM_THRESHOLD = -1
+M_MMAP_MAX = -4
 
 
 def parse_options() -> argparse.Namespace:
@@ -55,7 +56,9 @@ def load_model(folder: str) -> LlamaForCausalLM:
 
 def train_step(model: nn.Module, optimizer: torch.optim.Optimizer, batch: torch.Tensor, size: int) -> dict[str, float]:
     """Run one step with gradient accumulation, and return its local loss and timings."""
-    began, total, chunks = time.perf_counter(), 0.0, batch.split(size)
+    began = time.perf_counter()
+    total = 0.0
+    chunks = batch.split(size)
     for chunk in chunks:
         with model.no_sync() if dist.is_initialized() and chunk is not chunks[-1] else nullcontext():
             logits = model(chunk[:, :-1], use_cache=False).logits
@@ -85,7 +88,8 @@ def main() -> None:
     groups = [{"params": [item for item in model.parameters() if item.ndim > 1]}]
     groups += [{"params": [item for item in model.parameters() if item.ndim == 1], "weight_decay": 0}]
     optimizer = torch.optim.AdamW(groups, options.learning_rate, fused=True)
-    ready_at, sizes = time.time(), options.micro_batch
+    ready_at = time.time()
+    sizes = options.micro_batch
     steps = [
         train_step(model, optimizer, batch.chunk(options.ranks)[options.rank], sizes[index % len(sizes)])
         for index, batch in enumerate(batches)

@@ -42,7 +42,8 @@ def main() -> None:
     run_kernels_inline()
     set_mode("blocks")
     program = build(SimpleNamespace(params={}, Sum=Sum, Program=SimpleNamespace))
-    network, loss = program.network, program.loss
+    network = program.network
+    loss = program.loss
     optimizer = program.optimizer(network.trainable_params())
     gradient = ms.value_and_grad(nn.WithLossCell(network, loss), None, optimizer.parameters)
 
@@ -52,7 +53,8 @@ def main() -> None:
 
     seconds = []
     for _ in range(chosen.steps):
-        began, totals = time.perf_counter(), None
+        began = time.perf_counter()
+        totals = None
         for start in range(0, BATCH * chosen.count, BATCH):
             _, gradients = differentiate(*(Tensor(column[start : start + BATCH]) for column in program.dataset))
             totals = gradients if totals is None else tuple(map(ops.add, totals, gradients))

@@ -90,7 +90,8 @@ def compiled_step(network: nn.Cell) -> Step:
 
 def time_steps(step: Step, batch: tuple[ms.Tensor, ms.Tensor], count: int) -> tuple[list[float], list[float]]:
     """Return the duration in seconds and the loss of each step, synchronizing on the loss."""
-    seconds, losses = [], []
+    seconds = []
+    losses = []
     for _ in range(count):
         started = time.perf_counter()
         loss = step(*batch).asnumpy()
@@ -128,7 +129,8 @@ def main() -> None:
     ms.set_auto_parallel_context(parallel_mode=ms.ParallelMode.DATA_PARALLEL, gradients_mean=True)
     ms.set_seed(SEED)
     network = mlp() if options.model == "mlp" else digits()
-    step, batch = compiled_step(network), fixed_batch(options.model, get_rank())
+    step = compiled_step(network)
+    batch = fixed_batch(options.model, get_rank())
     time_steps(step, batch, options.warmup)
     seconds, losses = time_steps(step, batch, options.steps)
     check_same_weights(network)

@@ -35,7 +35,8 @@ WITHOUT_DEPENDENCIES = ("timm==1.0.32", "pillow==13.0.0")
 def python() -> Path:
     """Return the interpreter of the PyTorch environment, creating the environment if needed."""
     found = VENV / "bin" / "python"
-    marker, wanted = VENV / ".made", " ".join(WANTED)
+    marker = VENV / ".made"
+    wanted = " ".join(WANTED)
     if not marker.exists() or marker.read_text() != wanted:
         sys.stdout.write(
             f"making {VENV.name} with {', '.join(WANTED)}; a CPU build is 200 MB, PyPI's own is several GB\n"

@@ -22,7 +22,8 @@ class StepTimer(transformers.TrainerCallback):
     """Records the duration of each step."""
 
     def __init__(self) -> None:
-        self.seconds, self._began = list[float](), 0.0
+        self.seconds = list[float]()
+        self._began = 0.0
 
     def on_step_begin(self, *args: object, **kwargs: object) -> None:
         """Start the clock."""
@@ -47,7 +48,8 @@ def parse_options() -> argparse.Namespace:
 
 def train(options: argparse.Namespace) -> dict[str, object]:
     """Return the losses, the step times and the peak RSS."""
-    ids, timer = np.load(options.tokens).tolist(), StepTimer()
+    ids = np.load(options.tokens).tolist()
+    timer = StepTimer()
     settings = {"per_device_train_batch_size": 1, "max_length": len(ids), "use_cpu": True, "bf16": False}
     settings |= {"save_strategy": "no", "logging_steps": 1, "report_to": []}
     unused = Tokenizer(models.WordLevel({"<end>": 0}, "<end>"))  # SFTTrainer requires a tokenizer

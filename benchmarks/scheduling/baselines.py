@@ -11,7 +11,9 @@ DEMOTION_DEVICE_SECONDS = 16 * 3600
 
 def start_packed(cluster: Cluster, job: SimulatedJob) -> bool:
     """Start a job on the fewest nodes, and return whether it fits."""
-    missing, free, nodes = job.submission.ranks, Counter(cluster.free), list[str]()
+    missing = job.submission.ranks
+    free = Counter(cluster.free)
+    nodes = list[str]()
     if missing > free.total():
         return False
     while missing:
@@ -42,12 +44,14 @@ class Backfill:
         waiting = [job for job in cluster.jobs.values() if not job.nodes]
         if not waiting:
             return
-        spare, wait = cluster.free.total() - waiting[0].submission.ranks, 0.0
+        spare = cluster.free.total() - waiting[0].submission.ranks
+        wait = 0.0
         for seconds, ranks in sorted(
             (_seconds_left(job), len(job.nodes)) for job in cluster.jobs.values() if job.nodes
         ):
             if spare < 0:
-                spare, wait = spare + ranks, seconds
+                spare = spare + ranks
+                wait = seconds
         for job in waiting[1:]:
             is_short = _seconds_left(job) <= wait
             if (is_short or job.submission.ranks <= spare) and start_packed(cluster, job) and not is_short:
@@ -64,7 +68,8 @@ class LeastAttainedService:
 
     def schedule(self, cluster: Cluster, *, is_tick: bool) -> None:
         """See Policy.schedule."""
-        devices, chosen = NODES * DEVICES_PER_NODE, []
+        devices = NODES * DEVICES_PER_NODE
+        chosen = []
         for job in sorted(
             cluster.jobs.values(), key=lambda job: (job.attained >= DEMOTION_DEVICE_SECONDS, not job.nodes)
         ):

@@ -17,7 +17,9 @@ from service.control.state.teams import SchedulerConfig, Team
 from workers.common.messages.reason import NOTHING
 from workers.common.spec.model import JobSpec
 
-JOBS, NODES, TEAMS = 2000, 512, 20
+JOBS = 2000
+NODES = 512
+TEAMS = 20
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 CAPACITY = Capacity(tuple(Node(f"n{at}", f"n{at}", {"CPU": 96, "NPU": 8, "memory": 768 << 30}) for at in range(NODES)))
 CONFIG = SchedulerConfig(
@@ -41,7 +43,8 @@ def time_pass(jobs: Sequence[Snapshot], *, is_cached: bool) -> tuple[float, floa
 
     Without the caches, as in a new controller, the pass also builds every claim.
     """
-    claims, began = [claim_of(item, CONFIG, NOW) for item in jobs], time.perf_counter()
+    claims = [claim_of(item, CONFIG, NOW) for item in jobs]
+    began = time.perf_counter()
     approval = approve_suspensions(Problem(claims, CAPACITY, CONFIG, PAST, NOW.timestamp()))
     review = time.perf_counter() - began
     if not is_cached:
@@ -55,13 +58,20 @@ def time_pass(jobs: Sequence[Snapshot], *, is_cached: bool) -> tuple[float, floa
 
 def _build_job(number: int, random: Random) -> Snapshot:
     ranks = random.choice((1, 1, 2, 4, 8, 8, 16, 32))
-    spec = JobSpec.model_validate({
-        "name": "job", "program": "program:build", "bundle": "0" * 64, "shard_batch": 1, "steps": 1000,
-        "ranks": {"initial": ranks, "min": random.choice((1, 1, ranks)), "max": ranks * random.choice((1, 2))},
-        "resources": {"npu": 1, "cpu": random.choice((4, 8, 12)), "memory": random.choice((16, 32, 64)) << 30},
-        "priority": random.choice(("low", "normal", "normal", "high")),
-    })  # fmt: skip
-    user, created = random.randrange(200), NOW - timedelta(seconds=JOBS + 1000 - number)
+    spec = JobSpec.model_validate(
+        {
+            "name": "job",
+            "program": "program:build",
+            "bundle": "0" * 64,
+            "shard_batch": 1,
+            "steps": 1000,
+            "ranks": {"initial": ranks, "min": random.choice((1, 1, ranks)), "max": ranks * random.choice((1, 2))},
+            "resources": {"npu": 1, "cpu": random.choice((4, 8, 12)), "memory": random.choice((16, 32, 64)) << 30},
+            "priority": random.choice(("low", "normal", "normal", "high")),
+        }
+    )
+    user = random.randrange(200)
+    created = NOW - timedelta(seconds=JOBS + 1000 - number)
     job = Job(f"j{number}", spec, created, f"u{user}", f"t{user % TEAMS}", steps_total=random.randrange(1000, 100_000))
     return Snapshot(job, None, ())
 
@@ -75,7 +85,8 @@ def _settle(jobs: list[Snapshot]) -> list[Snapshot]:
 
 def _apply(item: Snapshot, offers: Mapping[str, Offer]) -> Snapshot:
     """Return the rows after the job has followed its offer, and has trained for ten minutes."""
-    job, offer = item.job, offers[item.job.id]
+    job = item.job
+    offer = offers[item.job.id]
     nodes = [*(host.node for host in item.hosts if host.number not in offer.released), *offer.nodes]
     job = replace(job, queued_at=job.queued_at or (NOW if nodes or offer.is_head else None))
     if offer.suspends or not nodes:

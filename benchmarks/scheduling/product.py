@@ -75,11 +75,15 @@ class Muster:
         known = row.step_times
         while job.measurements:
             known = add_measurement(known, StepTime(*job.measurements.pop(0)))
-        row = self._rows[submission.name] = replace(
-            row, phase=Phase.RUNNING if job.training else Phase.LAUNCHING if job.nodes else Phase.WAITING,
-            step=int(job.done), steps_total=submission.steps, step_times=known,
+        row = replace(
+            row,
+            phase=Phase.RUNNING if job.training else Phase.LAUNCHING if job.nodes else Phase.WAITING,
+            step=int(job.done),
+            steps_total=submission.steps,
+            step_times=known,
             started_at=None if job.started_at is None else _to_time(job.started_at),
-        )  # fmt: skip
+        )
+        self._rows[submission.name] = row
         generation = Generation(1, GenerationState.LIVE, job.training or tuple(job.nodes), NOTHING, _to_time(now), "")
         hosts = tuple(Host(number, 1, node) for number, node in job.nodes.items())
         rescaled_at = tuple(_to_time(when) for when, _ in job.resized[1:])
@@ -89,10 +93,17 @@ class Muster:
 @cache
 def build_spec(initial: int, most: int, shards: int, steps: int) -> JobSpec:
     """Return the spec of a job that accepts one rank."""
-    return JobSpec.model_validate({
-        "name": "job", "program": "program:build", "bundle": "0" * 64, "shard_batch": 1, "shards": shards,
-        "steps": steps, "ranks": {"initial": initial, "max": most},
-    })  # fmt: skip
+    return JobSpec.model_validate(
+        {
+            "name": "job",
+            "program": "program:build",
+            "bundle": "0" * 64,
+            "shard_batch": 1,
+            "shards": shards,
+            "steps": steps,
+            "ranks": {"initial": initial, "max": most},
+        }
+    )
 
 
 def _to_time(seconds: float) -> datetime:

@@ -11,8 +11,10 @@ from typing import Protocol
 
 from benchmarks.scheduling.workloads import DEVICES_PER_NODE, NODES, Submission
 
-STARTUP_SECONDS, STALL_SECONDS = 30.0, 0.2
-MEASURED_STEPS, MEASURED_SECONDS = 5, 5.0
+STARTUP_SECONDS = 30.0
+STALL_SECONDS = 0.2
+MEASURED_STEPS = 5
+MEASURED_SECONDS = 5.0
 """A job knows a placement's times after this many steps and seconds in it."""
 TICK_SECONDS = 60.0
 """Policies run at this interval, and after every event."""
@@ -59,7 +61,8 @@ class Cluster:
     """The devices and the jobs that have been submitted and have not ended."""
 
     def __init__(self) -> None:
-        self.now, self.free = 0.0, Counter(dict.fromkeys(NODE_NAMES, DEVICES_PER_NODE))
+        self.now = 0.0
+        self.free = Counter(dict.fromkeys(NODE_NAMES, DEVICES_PER_NODE))
         self.jobs: dict[str, SimulatedJob] = {}
 
     def launch(self, job: SimulatedJob, nodes: Iterable[str]) -> None:
@@ -67,7 +70,8 @@ class Cluster:
         for node in nodes:
             assert self.free[node] > 0, f"{node} is overbooked"
             self.free[node] -= 1
-            job.nodes[job.next_host], job.ready_at[job.next_host] = node, self.now + STARTUP_SECONDS
+            job.nodes[job.next_host] = node
+            job.ready_at[job.next_host] = self.now + STARTUP_SECONDS
             job.next_host += 1
         assert len(job.nodes) <= job.submission.shards, "every rank needs a micro-batch"
         job.version += 1
@@ -86,9 +90,12 @@ class Cluster:
         training = tuple(host for host in job.nodes if host not in job.ready_at)
         if training == job.training:
             return
-        job.resumes_at, job.training = self.now + (STALL_SECONDS if job.training else 0.0), training
+        job.resumes_at = self.now + (STALL_SECONDS if job.training else 0.0)
+        job.training = training
         if not training:
-            job.step_seconds, job.measured_at, job.started_at = inf, inf, None
+            job.step_seconds = inf
+            job.measured_at = inf
+            job.started_at = None
             return
         job.rescales += 1
         if not job.resized or job.resized[-1][1] != len(training):
@@ -99,7 +106,8 @@ class Cluster:
 
     def advance(self, until: float) -> None:
         """Train until the next event, and process it."""
-        before, self.now = self.now, until
+        before = self.now
+        self.now = until
         for job in list(self.jobs.values()):
             if not job.nodes:
                 continue
@@ -112,7 +120,8 @@ class Cluster:
             if job.measured_at <= until:
                 nodes, ranks = self._get_placement(job)
                 job.measurements.append((ranks, nodes, *reversed(job.submission.times[nodes, ranks])))  # type: ignore[arg-type]
-                job.measured_at, job.version = inf, job.version + 1
+                job.measured_at = inf
+                job.version = job.version + 1
             if any(when <= until for when in job.ready_at.values()):
                 self.regroup(job)
 
@@ -129,7 +138,9 @@ class Policy(Protocol):
 
 def replay(workload: Sequence[Submission], policy: Policy) -> list[SimulatedJob]:
     """Run a workload to its end."""
-    cluster, jobs, tick = Cluster(), [SimulatedJob(submission) for submission in workload], TICK_SECONDS
+    cluster = Cluster()
+    jobs = [SimulatedJob(submission) for submission in workload]
+    tick = TICK_SECONDS
     pending = jobs[::-1]
     while pending or cluster.jobs:
         events = [job.find_next_event(cluster.now) for job in cluster.jobs.values() if job.nodes]
@@ -150,10 +161,13 @@ def summarize(replays: Sequence[Sequence[SimulatedJob]]) -> dict[str, float]:
     seconds = [job.ended_at - job.submission.time for job in jobs]
     fairness = [value for jobs in replays for value in _compute_fairness(jobs)]
     return {
-        "mean_seconds": fmean(seconds), "p99_hours": _p99(seconds) / 3600, "fairness_p99": _p99(fairness),
-        "fairness_max": max(fairness), "rescales_mean": fmean(job.rescales for job in jobs),
+        "mean_seconds": fmean(seconds),
+        "p99_hours": _p99(seconds) / 3600,
+        "fairness_p99": _p99(fairness),
+        "fairness_max": max(fairness),
+        "rescales_mean": fmean(job.rescales for job in jobs),
         "rescales_max": max(job.rescales for job in jobs),
-    }  # fmt: skip
+    }
 
 
 def _p99(values: Sequence[float]) -> float:
@@ -163,14 +177,16 @@ def _p99(values: Sequence[float]) -> float:
 def _compute_fairness(jobs: Sequence[SimulatedJob]) -> list[float]:
     """Return each job's completion time relative to that on an equal, private share of the cluster."""
     changes = sorted([(job.submission.time, 1) for job in jobs] + [(job.ended_at, -1) for job in jobs])
-    times, present = [time for time, _ in changes], list(accumulate(change for _, change in changes))
+    times = [time for time, _ in changes]
+    present = list(accumulate(change for _, change in changes))
     areas = [
         0.0,
         *accumulate(count * (end - begin) for count, begin, end in zip(present, times, times[1:], strict=False)),
     ]
     values = []
     for job in jobs:
-        begin, end = job.submission.time, job.ended_at
+        begin = job.submission.time
+        end = job.ended_at
         mean_present = (areas[bisect_left(times, end)] - areas[bisect_left(times, begin)]) / (end - begin)
         rate = _compute_private_rate(job.submission, NODES * DEVICES_PER_NODE / mean_present)
         values.append((end - begin) / (STARTUP_SECONDS + job.submission.steps / rate))

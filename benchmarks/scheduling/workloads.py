@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from math import isfinite
 from pathlib import Path
 
-NODES, DEVICES_PER_NODE = 16, 4
+NODES = 16
+DEVICES_PER_NODE = 4
 
 
 class DataError(Exception):
@@ -34,7 +35,8 @@ class Submission:
 def read_sets(folder: Path) -> dict[str, list[list[Submission]]]:
     """Return the workloads of each set in `folder/workloads`."""
     steps = {(name, batch): int(count) for name, batch, count in _read(folder / "steps.csv", "batch_size", "steps")}
-    shards, times = {}, defaultdict[tuple[str, float, float], dict[tuple[int, int], tuple[float, float]]](dict)
+    shards = {}
+    times = defaultdict[tuple[str, float, float], dict[tuple[int, int], tuple[float, float]]](dict)
     columns = "batch_size", "num_replicas", "shards", "nodes", "ranks", "shard_seconds", "step_seconds"
     for name, batch, asked, count, nodes, ranks, shard, step in _read(folder / "speeds.csv", *columns):
         shards[name, batch, asked] = int(count)
@@ -58,7 +60,8 @@ def _read(path: Path, *numbers: str) -> Iterator[tuple]:  # type: ignore[type-ar
         lines = path.read_text("utf-8-sig").splitlines()
     except (OSError, UnicodeError) as error:
         raise DataError(f"{path}: cannot be read as UTF-8: {error}") from error
-    reader, count = csv.DictReader(lines), 0
+    reader = csv.DictReader(lines)
+    count = 0
     if missing := [name for name in ("application", *numbers) if name not in (reader.fieldnames or ())]:
         raise DataError(f"{path}: the first line lacks the comma-separated columns {', '.join(missing)}")
     for row in reader:

@@ -43,7 +43,8 @@ def sample() -> int:
     """Rerun the sample cases and return how many differ from the published matrix."""
     from benchmarks.support.sections import SECTIONS
 
-    page, mismatches = read(PAGE.read_text()), 0
+    page = read(PAGE.read_text())
+    mismatches = 0
     for section, names in SAMPLE.items():
         for verdict in SECTIONS[section].find({}, names):
             published = page[section].get(verdict.name)

@@ -28,7 +28,11 @@ class Layer:
     plain: Callable[[], Any] | None = None
 
 
-ROW, SEQUENCE, LINE, IMAGE, VOLUME = (6,), (5, 6), (3, 12), (3, 8, 8), (3, 6, 6, 6)
+ROW = (6,)
+SEQUENCE = (5, 6)
+LINE = (3, 12)
+IMAGE = (3, 8, 8)
+VOLUME = (3, 6, 6, 6)
 
 
 class WithConstants(nn.Cell):
@@ -48,7 +52,8 @@ class Unpooled(nn.Cell):
 
     def __init__(self, pool: nn.Cell, unpool: nn.Cell) -> None:
         super().__init__()
-        self.pool, self.unpool = pool, unpool
+        self.pool = pool
+        self.unpool = unpool
 
     def construct(self, x: Tensor) -> Tensor:
         out, places = self.pool(x)
@@ -83,7 +88,8 @@ class RepeatedInput(nn.Cell):
 
     def __init__(self, cell: nn.Cell, times: int) -> None:
         super().__init__()
-        self.cell, self.times = cell, times
+        self.cell = cell
+        self.times = times
 
     def construct(self, x: Tensor) -> Any:
         return self.cell(x, x, x) if self.times == 3 else self.cell(x, x)
@@ -94,16 +100,39 @@ def _plain(*names: str, columns: tuple[Column, ...] = (ROW,)) -> dict[str, Layer
 
 
 ACTIVATIONS = _plain(
-    "CELU", "ELU", "FastGelu", "GELU", "GLU", "HShrink", "HSigmoid", "HSwish", "Hardtanh", "LeakyReLU", "LogSigmoid",
-    "LogSoftmax", "LogSoftmaxExt", "Mish", "PReLUExt", "ReLU", "ReLU6", "SeLU", "SiLU", "Sigmoid", "SoftShrink",
-    "Softmax", "Softmin", "Softsign", "Tanh", "Tanhshrink",
+    "CELU",
+    "ELU",
+    "FastGelu",
+    "GELU",
+    "GLU",
+    "HShrink",
+    "HSigmoid",
+    "HSwish",
+    "Hardtanh",
+    "LeakyReLU",
+    "LogSigmoid",
+    "LogSoftmax",
+    "LogSoftmaxExt",
+    "Mish",
+    "PReLUExt",
+    "ReLU",
+    "ReLU6",
+    "SeLU",
+    "SiLU",
+    "Sigmoid",
+    "SoftShrink",
+    "Softmax",
+    "Softmin",
+    "Softsign",
+    "Tanh",
+    "Tanhshrink",
 ) | {
     "LRN": Layer(nn.LRN, (IMAGE,)),
     "PReLU": Layer(nn.PReLU, (IMAGE,)),
     "RReLU": Layer(nn.RReLU, (ROW,), draws=True),
     "Softmax2d": Layer(nn.Softmax2d, (IMAGE,)),
     "Threshold": Layer(lambda: nn.Threshold(0.1, 0.0), (ROW,)),
-}  # fmt: skip
+}
 
 POOLS = {
     "AdaptiveAvgPool1d": Layer(lambda: nn.AdaptiveAvgPool1d(4), (LINE,)),
@@ -207,7 +236,7 @@ BASIC = {
     "PixelShuffle": Layer(lambda: nn.PixelShuffle(2), ((4, 4, 4),)),
     "PixelUnshuffle": Layer(lambda: nn.PixelUnshuffle(2), (IMAGE,)),
     "TimeDistributed": Layer(lambda: nn.TimeDistributed(nn.Dense(6, 4), time_axis=1, reshape_with_axis=0), (SEQUENCE,)),
-}  # fmt: skip
+}
 
 MATHS = {
     "DiGamma": Layer(nn.DiGamma, (Positive(ROW),)),

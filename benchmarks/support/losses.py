@@ -38,7 +38,8 @@ class CTCAdapter(nn.Cell):
         self.loss = nn.CTCLoss()
 
     def construct(self, x: Tensor, labels: Tensor) -> Tensor:
-        times, texts = ops.full((x.shape[0],), 5, dtype=ms.int32), ops.full((x.shape[0],), 2, dtype=ms.int32)
+        times = ops.full((x.shape[0],), 5, dtype=ms.int32)
+        texts = ops.full((x.shape[0],), 2, dtype=ms.int32)
         return self.loss(ops.log_softmax(x, -1).swapaxes(0, 1), labels + 1, times, texts)
 
 
@@ -79,4 +80,4 @@ LOSSES: dict[str, Loss] = _pairs(
     "MarginRankingLoss": Loss(nn.MarginRankingLoss, (ROW, ROW, Signs(ROW)), inside=True),
     "TripletMarginLoss": Loss(nn.TripletMarginLoss, (ROW, ROW, ROW), inside=True),
     "TripletMarginWithDistanceLoss": Loss(nn.TripletMarginWithDistanceLoss, (ROW, ROW, ROW), inside=True),
-}  # fmt: skip
+}

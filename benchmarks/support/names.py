@@ -13,21 +13,36 @@ DEVICES = "replaced by Muster's parallelism"
 UNTESTED: dict[str, str] = {
     **dict.fromkeys(
         (
-            "TrainOneStepWithLossScaleCell", "ForwardValueAndGrad", "GetNextSingleOp", "ParameterUpdate",
-            "WithEvalCell", "WithGradCell", "GradAccumulationCell", "DynamicLossScaleUpdateCell",
-            "FixedLossScaleUpdateCell", "Jvp", "Vjp",
+            "TrainOneStepWithLossScaleCell",
+            "ForwardValueAndGrad",
+            "GetNextSingleOp",
+            "ParameterUpdate",
+            "WithEvalCell",
+            "WithGradCell",
+            "GradAccumulationCell",
+            "DynamicLossScaleUpdateCell",
+            "FixedLossScaleUpdateCell",
+            "Jvp",
+            "Vjp",
         ),
         LOOPS,
     ),
     **dict.fromkeys(
         (
-            "DistributedGradReducer", "PipelineGradReducer", "PipelineCell", "MicroBatchInterleaved",
-            "VirtualDatasetCellTriple", "AdaSumByDeltaWeightWrapCell", "AdaSumByGradWrapCell", "OptTFTWrapper",
+            "DistributedGradReducer",
+            "PipelineGradReducer",
+            "PipelineCell",
+            "MicroBatchInterleaved",
+            "VirtualDatasetCellTriple",
+            "AdaSumByDeltaWeightWrapCell",
+            "AdaSumByGradWrapCell",
+            "OptTFTWrapper",
         ),
         DEVICES,
     ),
-    **dict.fromkeys(("Cell", "Optimizer", "LossBase", "CellDict", "CellList", "SequentialCell"),
-                    "base class or container"),
+    **dict.fromkeys(
+        ("Cell", "Optimizer", "LossBase", "CellDict", "CellList", "SequentialCell"), "base class or container"
+    ),
     **dict.fromkeys(("DenseThor", "Conv2dThor", "EmbeddingThor", "EmbeddingLookupThor"), "used only by nn.thor"),
     **dict.fromkeys(("TrainOneStepCell", "WithLossCell"), "see Program patterns"),
     "GraphCell": "loads a MindIR graph without trainable weights",
@@ -36,7 +51,8 @@ UNTESTED: dict[str, str] = {
     "SparseTensorDenseMatmul": "takes a COOTensor's components, which datasets cannot produce",
     "SampledSoftmaxLoss": "takes the layer's weights as arguments, and has its own class sampler",
     "thor": "takes the network, not its parameters; for Ascend and GPU",
-    "DecodeVideo": "needs MindSpore built with FFmpeg", "VideoDecoder": "needs MindSpore built with FFmpeg",
+    "DecodeVideo": "needs MindSpore built with FFmpeg",
+    "VideoDecoder": "needs MindSpore built with FFmpeg",
     "JiebaTokenizer": "needs dictionaries that are not in the package",
     "SentencePieceTokenizer": "needs a model that is not in the package",
     "ToVectors": "needs word vectors that are not in the package",
@@ -44,7 +60,7 @@ UNTESTED: dict[str, str] = {
     "RandomDataset": "generates new samples in each epoch",
     "PaddedDataset": "pads the last batch, which Muster does not need",
     "Plugin": "loads a user library",
-}  # fmt: skip
+}
 
 
 def _cells() -> dict[str, str]:

@@ -55,7 +55,8 @@ class SumOfLayers(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, layers: Sequence[ScalarOutput], ranges: tuple[tuple[int, int], ...]) -> None:
         super().__init__()
-        self.layers, self.ranges = nn.CellList(layers), ranges
+        self.layers = nn.CellList(layers)
+        self.ranges = ranges
 
     def construct(self, *batch: Tensor) -> Tensor:
         total = 0.0
@@ -69,7 +70,9 @@ def layers_program(layers: Sequence[Layer], is_plain: bool) -> Make:
     """Return a program factory that trains the layers side by side, or their references if `is_plain`."""
 
     def make() -> Program:
-        columns, ranges, cells = [], [], []
+        columns = []
+        ranges = []
+        cells = []
         for layer in layers:
             inputs = generate_columns(layer.columns)
             ranges.append((len(columns), len(columns) + len(inputs)))
@@ -86,7 +89,8 @@ class WithInnerLoss(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, loss: nn.Cell, column: Any) -> None:
         super().__init__()
-        self.before, self.loss = Gain(column), loss
+        self.before = Gain(column)
+        self.loss = loss
 
     def construct(self, x: Tensor, *rest: Tensor) -> Any:
         return self.loss(self.before(x), *rest)

@@ -24,8 +24,10 @@ def _ordered(parameters: Sequence[Any]) -> list[dict[str, Any]]:
 
 def _centred(parameters: Sequence[Any]) -> list[dict[str, Any]]:
     wide = [item for item in parameters if len(item.shape) > 1]
-    return [{"params": wide, "grad_centralization": True},
-            {"params": [item for item in parameters if len(item.shape) < 2]}]  # fmt: skip
+    return [
+        {"params": wide, "grad_centralization": True},
+        {"params": [item for item in parameters if len(item.shape) < 2]},
+    ]
 
 
 OPTIMIZERS: dict[str, MakeOptimizer] = {
@@ -83,7 +85,8 @@ class WarmupThenDecay(LearningRateSchedule):
 
     def __init__(self) -> None:
         super().__init__()
-        self.warm, self.rest = nn.WarmUpLR(0.1, 2), nn.PolynomialDecayLR(0.1, 0.01, 6, 1.0)
+        self.warm = nn.WarmUpLR(0.1, 2)
+        self.rest = nn.PolynomialDecayLR(0.1, 0.01, 6, 1.0)
 
     def construct(self, global_step: Any) -> Any:
         if global_step < 2:

@@ -49,8 +49,11 @@ def compose(results: Mapping[str, Mapping[str, Verdict]]) -> str:
     parts = [HEAD.format(version=version("mindspore"))]
     for section, verdicts in results.items():
         parts.append(f"## {TITLES[section]}\n")
-        parts += [f"{title}: {_names(verdicts, 'works', message)}\n" for title, message in WORKS.items()
-                  if _names(verdicts, "works", message)]  # fmt: skip
+        parts += [
+            f"{title}: {_names(verdicts, 'works', message)}\n"
+            for title, message in WORKS.items()
+            if _names(verdicts, "works", message)
+        ]
         others = [each for kind in KINDS for each in verdicts.values() if each.kind == kind]
         if others:
             lines = [f"| `{each.name}` | {KINDS[each.kind]} | {each.message} |" for each in others]

@@ -44,7 +44,8 @@ class Losing(nn.Cell):
 
     def __init__(self, returned: str) -> None:
         super().__init__()
-        self.inner, self.returned = Network(), returned
+        self.inner = Network()
+        self.returned = returned
 
     def construct(self, x: Tensor, y: Tensor) -> Any:
         logits = self.inner(x)
@@ -69,7 +70,8 @@ class Tied(nn.Cell):
 
     def __init__(self) -> None:
         super().__init__()
-        self.down, self.up = nn.Dense(6, 5), nn.Dense(5, 6)
+        self.down = nn.Dense(6, 5)
+        self.up = nn.Dense(5, 6)
         self.up.weight = self.down.weight
 
     def construct(self, x: Tensor) -> Tensor:
@@ -160,7 +162,8 @@ class TwoOptimizers(nn.Optimizer):
 
     def __init__(self, parameters: Sequence[Any]) -> None:
         super().__init__(0.1, parameters)
-        self.early, self.late = nn.Momentum(parameters[:2], 0.1, 0.9), nn.Adam(parameters[2:], 0.01)
+        self.early = nn.Momentum(parameters[:2], 0.1, 0.9)
+        self.late = nn.Adam(parameters[2:], 0.01)
 
     def construct(self, gradients: tuple[Tensor, ...]) -> Any:
         return self.early(gradients[:2]), self.late(gradients[2:])

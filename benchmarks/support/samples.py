@@ -15,7 +15,8 @@ from benchmarks.support.verdicts import failed, outcome, summarize_error
 from workers.data.feed import Feed
 from workers.program import Program
 
-SAMPLES, FEW = 48, 12
+SAMPLES = 48
+FEW = 12
 """Sample counts for random and for deterministic transforms."""
 SEED = 1
 
@@ -54,7 +55,8 @@ def judge_transform(name: str, make: Callable[[], Any], given: Callable[[], tupl
     """Test a transform on identical samples."""
 
     def run_reference(count: int) -> list[int]:
-        operation, digests = make(), []
+        operation = make()
+        digests = []
         for index in range(count):
             config.set_seed(1000 + index)
             digests.append(digest(operation(*given())))

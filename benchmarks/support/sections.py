@@ -43,8 +43,11 @@ class Section:
         yield from self.judge({name: self.cases[name] for name in selected}, known)
         yield from kept.values()
         tried = {name.split(",")[0].split(" ")[0] for name in self.cases}
-        yield from (Verdict(name, "untried", explain_untested(name)) for name in self.public()
-                    if not names and name not in tried)  # fmt: skip
+        yield from (
+            Verdict(name, "untried", explain_untested(name))
+            for name in self.public()
+            if not names and name not in tried
+        )
 
 
 def _layers(cases: Cases, known: Known) -> Iterator[Verdict]:

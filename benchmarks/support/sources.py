@@ -34,7 +34,8 @@ def _pictures() -> Any:
 
 
 def _mnist(folder: Path, prefix: str = "train") -> str:
-    images, labels = folder / f"{prefix}-images-idx3-ubyte", folder / f"{prefix}-labels-idx1-ubyte"
+    images = folder / f"{prefix}-images-idx3-ubyte"
+    labels = folder / f"{prefix}-labels-idx1-ubyte"
     images.write_bytes(struct.pack(">IIII", 2051, COUNT, 28, 28) + _pictures()[..., 0].tobytes())
     labels.write_bytes(struct.pack(">II", 2049, COUNT) + bytes(index % 10 for index in range(COUNT)))
     return str(folder)

@@ -170,7 +170,7 @@ COMMON: dict[str, Trial] = {
     "Slice": (lambda: transforms.Slice(slice(0, 2)), _numbers),
     "TypeCast": (lambda: transforms.TypeCast(kinds.float32), _numbers),
     "Unique": (transforms.Unique, lambda: (_numbers()[0][None],)),
-}  # fmt: skip
+}
 
 VOCABULARY = text.Vocab.from_list(["a", "good", "day", "[UNK]", "we", "##l"])
 
@@ -202,15 +202,41 @@ COEFFICIENTS = ([0.1, 0.2, 0.3], [0.1, 0.2, 0.3])
 AUDIO: dict[str, Trial] = {
     name: (partial(getattr(audio, name), *given), wave)
     for name, given in {
-        "AllpassBiquad": (RATE, 200.0), "BandBiquad": (RATE, 200.0), "BandpassBiquad": (RATE, 200.0),
-        "BandrejectBiquad": (RATE, 200.0), "BassBiquad": (RATE, 10.0), "Biquad": (0.01, 0.02, 0.13, 1.0, 0.12, 0.3),
-        "ComputeDeltas": (), "Contrast": (), "DBToAmplitude": (0.5, 0.5), "DCShift": (0.1, 0.05),
-        "DeemphBiquad": (44100,), "DetectPitchFrequency": (RATE,), "Dither": (audio.DensityFunction.RPDF,),
-        "EqualizerBiquad": (RATE, 1500, 5.5), "Fade": (100, 100), "Filtfilt": COEFFICIENTS, "Flanger": (44100,),
-        "Gain": (2.0,), "HighpassBiquad": (RATE, 1500), "LFilter": COEFFICIENTS, "LowpassBiquad": (RATE, 1500),
-        "MuLawEncoding": (), "Overdrive": (), "Phaser": (44100,), "PitchShift": (RATE, 12), "Resample": (RATE, 4000),
-        "RiaaBiquad": (44100,), "SpectralCentroid": (RATE,), "Spectrogram": (), "TrebleBiquad": (RATE, 10.0),
-        "Vad": (RATE,), "Vol": (0.5,), "MFCC": (RATE, 20), "LFCC": (RATE, 64, 20), "MelSpectrogram": (RATE,),
+        "AllpassBiquad": (RATE, 200.0),
+        "BandBiquad": (RATE, 200.0),
+        "BandpassBiquad": (RATE, 200.0),
+        "BandrejectBiquad": (RATE, 200.0),
+        "BassBiquad": (RATE, 10.0),
+        "Biquad": (0.01, 0.02, 0.13, 1.0, 0.12, 0.3),
+        "ComputeDeltas": (),
+        "Contrast": (),
+        "DBToAmplitude": (0.5, 0.5),
+        "DCShift": (0.1, 0.05),
+        "DeemphBiquad": (44100,),
+        "DetectPitchFrequency": (RATE,),
+        "Dither": (audio.DensityFunction.RPDF,),
+        "EqualizerBiquad": (RATE, 1500, 5.5),
+        "Fade": (100, 100),
+        "Filtfilt": COEFFICIENTS,
+        "Flanger": (44100,),
+        "Gain": (2.0,),
+        "HighpassBiquad": (RATE, 1500),
+        "LFilter": COEFFICIENTS,
+        "LowpassBiquad": (RATE, 1500),
+        "MuLawEncoding": (),
+        "Overdrive": (),
+        "Phaser": (44100,),
+        "PitchShift": (RATE, 12),
+        "Resample": (RATE, 4000),
+        "RiaaBiquad": (44100,),
+        "SpectralCentroid": (RATE,),
+        "Spectrogram": (),
+        "TrebleBiquad": (RATE, 10.0),
+        "Vad": (RATE,),
+        "Vol": (0.5,),
+        "MFCC": (RATE, 20),
+        "LFCC": (RATE, 64, 20),
+        "MelSpectrogram": (RATE,),
     }.items()
 } | {
     "AmplitudeToDB": (audio.AmplitudeToDB, _spectrum),
@@ -229,6 +255,6 @@ AUDIO: dict[str, Trial] = {
     "SlidingWindowCmn": (lambda: audio.SlidingWindowCmn(5, 2), _spectrum),
     "TimeMasking": (lambda: audio.TimeMasking(iid_masks=True, time_mask_param=5), _spectrum),
     "TimeStretch": (lambda: audio.TimeStretch(512, 201, 1.3), _complex),
-}  # fmt: skip
+}
 
 TRANSFORMS = {"vision": VISION, "transforms": COMMON, "text": TEXT, "audio": AUDIO}

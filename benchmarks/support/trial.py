@@ -39,7 +39,10 @@ from workers.rank.preparation import Prepared
 from workers.rank.preparation.graph import probe_graphs
 from workers.rank_hooks import RankHooks
 
-SEED, SAMPLES, BATCH, STEPS = 1, 16, 4, 3
+SEED = 1
+SAMPLES = 16
+BATCH = 4
+STEPS = 3
 ORIGINAL_SUBSTITUTIONS = dict(convert_object_map)
 """The MindSpore parser's substitution table, before Muster adds its entries."""
 TOLERANCE = 0.01
@@ -71,7 +74,8 @@ def attempt(make: Make, plain: Make, compared: Callable[[str], bool]) -> TrialRe
     """
     program = _build(make)
     settle_modes(get_root_cells(program))
-    unsharded, tp_group = UnshardedNetwork(program), TensorParallelGroup()
+    unsharded = UnshardedNetwork(program)
+    tp_group = TensorParallelGroup()
     executor = create_graph_executor(program, unsharded, Mesh(Layout()), [WHOLE], Precision(), tp_group)
     model = executor.model
     state = State(model.views, model.weight_names())
@@ -178,7 +182,8 @@ class _Plain(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, program: Program) -> None:
         super().__init__(auto_prefix=False)
-        self.network, self.loss = program.network, program.loss
+        self.network = program.network
+        self.loss = program.loss
 
     def construct(self, *batch: Tensor) -> Any:
         if self.loss is None:
@@ -191,7 +196,8 @@ class _Update(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, plain: _Plain, optimizer: Any, on_gradients: Callable[..., Any] | None) -> None:
         super().__init__(auto_prefix=False)
-        self.optimizer, self.on_gradients = optimizer, on_gradients
+        self.optimizer = optimizer
+        self.on_gradients = on_gradients
         self.gradient = ms.value_and_grad(plain, None, optimizer.parameters)
         self.scale = float(optimizer.loss_scale)
 
@@ -208,5 +214,6 @@ def _distance(actual: Any, plain: Any, before: Any) -> str:
     """Describe the difference between two results, or return an empty string if it is within tolerance."""
     if actual.size == 0:
         return ""
-    error, update = float(np.abs(actual - plain).max()), float(np.abs(plain - before).max())
+    error = float(np.abs(actual - plain).max())
+    update = float(np.abs(plain - before).max())
     return "" if error <= TOLERANCE * update + 1e-6 else f"{error:.1e} apart after moving {update:.1e}"

@@ -63,7 +63,8 @@ def judge_layers(
     layers: Mapping[str, Any], program: Callable[[Sequence[Any], bool], Make], draws: Callable[[Any], bool]
 ) -> list[Verdict]:
     """Test many layers in one graph, which compiles ten times faster, and bisect on failure."""
-    names, cells = list(layers), list(layers.values())
+    names = list(layers)
+    cells = list(layers.values())
 
     def compared(parameter: str) -> bool:
         _, number, *_ = parameter.split(".")

@@ -9,4 +9,5 @@ if TYPE_CHECKING:  # editors cannot follow the dynamic import
     from muster.workers.script.hooks import step as step
 else:
     _module = bring("workers.script.hooks")
-    resume, step = _module.resume, _module.step
+    resume = _module.resume
+    step = _module.step

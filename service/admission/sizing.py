@@ -39,9 +39,11 @@ def check_scale_request(job: str, spec: JobSpec, ranks: int) -> Reason | None:
         return check_replica_multiple(ranks, spec.layout.ranks)
     if ranks > spec.busy_ranks and not spec.script:
         return Reason.of("scale_above_shards", shards=spec.shard_count, job=job, count=ranks)
-    name, why = "max", Reason.of("above_fixed_max", most=spec.most_ranks)
+    name = "max"
+    why = Reason.of("above_fixed_max", most=spec.most_ranks)
     if ranks < spec.least_ranks:
-        name, why = "min", Reason.of("below_fixed_min", least=spec.least_ranks)
+        name = "min"
+        why = Reason.of("below_fixed_min", least=spec.least_ranks)
     if spec.script:
         return Reason.of("scale_needs_new_job", why=why, job=job, field=name, count=ranks)
     return Reason.of("scale_needs_resume", why=why, job=job, field=name, count=ranks)

@@ -65,7 +65,8 @@ def read_bundle(digest: str, back: Backend) -> bytes | None:
 
 def _check_bundle_files(draft: Draft, data: bytes) -> Iterator[Json]:
     """Yield errors for a missing or invalid entry point or requirements file."""
-    program, python = draft.fields.program, draft.fields.python
+    program = draft.fields.program
+    python = draft.fields.python
     if script := draft.fields.script:
         try:
             bundle.check_script(data, script)
@@ -93,7 +94,8 @@ def _check_data(draft: Draft, back: Backend) -> Iterator[Json]:
 
 
 def _check_devices(draft: Draft) -> Iterator[Json]:
-    asked, layout = draft.fields.resources, draft.fields.layout
+    asked = draft.fields.resources
+    layout = draft.fields.layout
     yield from check_resources(asked)
     for field, ranks in (("ranks.initial", draft.fields.ranks.initial), ("ranks.max", draft.fields.ranks.max or 1)):
         if problem := check_script_devices(draft.fields, ranks):
@@ -115,7 +117,8 @@ def _find_source_checkpoint(start: StartFrom, can_see: Callable[[str], bool], ba
 
 def _check_sampling_matches(draft: Draft, start: Checkpoint) -> Iterator[Json]:
     """Yield errors for fields that must match the source job."""
-    spec, terms = draft.fields, start.manifest["head"].get("sampling")
+    spec = draft.fields
+    terms = start.manifest["head"].get("sampling")
     if (terms is None) != bool(spec.script):
         text = Reason.of("resume_from_script") if terms is None else Reason.of("resume_from_program")
         yield field_error("start_from.job", spec.start_from and spec.start_from.job, text)

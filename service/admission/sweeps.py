@@ -20,9 +20,11 @@ from workers.common.spec.errors import field_error
 from workers.common.spec.model import JobSpec
 from workers.common.spec.validation import Draft
 
-MAX_JOBS, MAX_CHARACTERS = 500, 2_000_000
+MAX_JOBS = 500
+MAX_CHARACTERS = 2_000_000
 """Limits on a sweep's jobs, and on the total size of their specs."""
-MAX_SPACE_CHARACTERS, MAX_VALUES = 10_000, 5000
+MAX_SPACE_CHARACTERS = 10_000
+MAX_VALUES = 5000
 RANGE = re.compile(r"\s*(\w+)\((.*)\)\s*")
 RANGE_START = re.compile(r"\s*(linear|log|int)\s*[(\N{FULLWIDTH LEFT PARENTHESIS}]")
 NUMBER_LIKE = re.compile(r"[\W_eE]*\d[\W\d_eE]*")
@@ -199,8 +201,11 @@ def _check_job(sweep: SweepSpec, base: JobSpec, spec: JobSpec) -> None:
 
 def estimate_fraction(rules: Rules, trials: int) -> float:
     """Return the fraction of all trials' steps that the sweep trains, if they are equally long."""
-    total, done, alive = 0.0, 0.0, trials
+    total = 0.0
+    done = 0.0
+    alive = trials
     for rung in range(rules.rungs):
         total += alive * ((reached := 1 / rules.get_divisor(rung)) - done)
-        done, alive = reached, math.ceil(alive / rules.factor)
+        done = reached
+        alive = math.ceil(alive / rules.factor)
     return total / trials

@@ -26,8 +26,10 @@ from workers.common.spec.quantities import (
     to_float,
 )
 
-MAX_RESOURCES, MAX_RESOURCE_CHARACTERS = 64, 128
-MAX_AMOUNT, MAX_BYTES = 1e9, 1e18
+MAX_RESOURCES = 64
+MAX_RESOURCE_CHARACTERS = 128
+MAX_AMOUNT = 1e9
+MAX_BYTES = 1e18
 WrittenAmount = Annotated[Any, WithJsonSchema({"type": ["number", "string", "null"]})]
 WrittenAmounts = Annotated[dict[str, WrittenAmount], Field(max_length=MAX_RESOURCES)]
 
@@ -105,7 +107,8 @@ def _parse_resource(name: str) -> str:
 
 
 def _parse_amount(resource: str, value: Any) -> float:
-    is_memory, amount = resource == "memory", math.nan
+    is_memory = resource == "memory"
+    amount = math.nan
     with suppress(ArithmeticError, TypeError):  # NaN fails the range check below
         parsed = to_bytes(value) if is_memory else to_float(value)
         amount = math.nan if isinstance(parsed, bool | str) else float(parsed)

@@ -20,9 +20,14 @@ RAY_IDLE_SECONDS = 10.0
 """Ray's own idle timeout. It applies only to nodes that Muster has drained, or has not seen yet."""
 HEAD_TYPE = "muster-head"
 COMMAND_FIELDS = (
-    "initialization_commands", "setup_commands", "head_setup_commands", "worker_setup_commands",
-    "head_start_ray_commands", "worker_start_ray_commands", "cluster_synced_files",
-)  # fmt: skip
+    "initialization_commands",
+    "setup_commands",
+    "head_setup_commands",
+    "worker_setup_commands",
+    "head_start_ray_commands",
+    "worker_start_ray_commands",
+    "cluster_synced_files",
+)
 """Ray's defaults for these download a nightly build, and run `ray start` with its telemetry."""
 UNSUPPORTED_PROVIDERS = ("local", "readonly", "spark", "fake_multinode", "fake_multinode_docker")
 PROVIDER_FIELDS = {
@@ -44,7 +49,8 @@ class _Loader(yaml.SafeLoader):
 
     def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
         """See yaml.SafeLoader."""
-        node, seen = super().compose_mapping_node(anchor), set()
+        node = super().compose_mapping_node(anchor)
+        seen = set()
         for key, _ in node.value:
             if not isinstance(key, yaml.ScalarNode):
                 raise ConstructorError(None, None, "put a value that begins with {{ in quotes", key.start_mark)
@@ -102,10 +108,15 @@ class ProviderConfig(_Section):
         """Return the worker groups and their bounds."""
         default = self.max_workers or 0
         groups = tuple(
-            WorkerGroup(name, item.resources, item.labels, item.min_workers,
-                        default if item.max_workers is None else item.max_workers)
+            WorkerGroup(
+                name,
+                item.resources,
+                item.labels,
+                item.min_workers,
+                default if item.max_workers is None else item.max_workers,
+            )
             for name, item in self.worker_types.items()
-        )  # fmt: skip
+        )
         total = sum(group.max_workers for group in groups)
         most = total if self.max_workers is None else min(total, self.max_workers)
         return Provider(groups, most, self.idle_timeout_minutes * 60)
@@ -121,12 +132,19 @@ class ProviderConfig(_Section):
             changes = {"labels": labels | {GROUP_LABEL: group.name}, "max_workers": group.max_workers}
             types[group.name] = {"node_config": {}} | given | changes
         defaults = {"cluster_name": default_name, "file_mounts": {}, "docker": {}, "upscaling_speed": MAX_WORKERS}
-        return defaults | {name: [] for name in COMMAND_FIELDS} | self.model_dump() | {
-            "available_node_types": types, "head_node_type": HEAD_TYPE, "max_workers": provider.max_workers,
-            "idle_timeout_minutes": RAY_IDLE_SECONDS / 60,
-            # A stopped instance keeps the storage keys, and Ray never reuses one whose node_config has a join token.
-            "provider": {"cache_stopped_nodes": False} | self.provider.model_dump(),
-        }  # fmt: skip
+        return (
+            defaults
+            | {name: [] for name in COMMAND_FIELDS}
+            | self.model_dump()
+            | {
+                "available_node_types": types,
+                "head_node_type": HEAD_TYPE,
+                "max_workers": provider.max_workers,
+                "idle_timeout_minutes": RAY_IDLE_SECONDS / 60,
+                # A stopped instance keeps the storage keys, and Ray never reuses one with a join token in node_config.
+                "provider": {"cache_stopped_nodes": False} | self.provider.model_dump(),
+            }
+        )
 
 
 def load_provider_config(path: Path, *, must_launch: bool = True) -> ProviderConfig:

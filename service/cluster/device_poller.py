@@ -40,7 +40,8 @@ class DevicePoller:
         return tuple(replace(node, devices=self._poll(node)) if node.is_alive else node for node in nodes)
 
     def _poll(self, node: Node) -> Devices:
-        now, kinds = time.monotonic(), [kind for kind in VISIBLE_VARIABLES if node.total.get(kind.upper())]
+        now = time.monotonic()
+        kinds = [kind for kind in VISIBLE_VARIABLES if node.total.get(kind.upper())]
         try:
             if node.id in self._tasks:
                 self._collect(node.id, now)

@@ -49,5 +49,6 @@ class Observations:
         """Wait up to `limit` for updates, then return and clear the set of updated jobs."""
         with self._changed:
             self._changed.wait_for(lambda: bool(self._updated_jobs), timeout=limit.total_seconds())
-            updated, self._updated_jobs = frozenset(self._updated_jobs), set()
+            updated = frozenset(self._updated_jobs)
+            self._updated_jobs = set()
             return updated

@@ -84,7 +84,8 @@ class RayCluster:
             ThreadPoolExecutor(most, name) for most, name in ((16, "tell"), (64, "end"))
         )
         self._nodes_listed_at = 0.0
-        self._devices, self._workers = DevicePoller(), WorkerRequests()
+        self._devices = DevicePoller()
+        self._workers = WorkerRequests()
         self._threads: list[threading.Thread] = []
         self._watch_once()
         self._start(self._watch, "watch")
@@ -114,13 +115,22 @@ class RayCluster:
         handle = (
             ray.remote(RankHostActor)
             .options(
-                name=str(name), namespace=NAMESPACE, lifetime="detached", get_if_exists=True,
-                max_restarts=0, max_task_retries=0, max_concurrency=16, enable_task_events=False,
-                num_cpus=wanted.pop("CPU", 0), num_gpus=wanted.pop("GPU", 0), memory=wanted.pop("memory", None),
-                resources=wanted, scheduling_strategy=NodeAffinitySchedulingStrategy(order.node, soft=False),
+                name=str(name),
+                namespace=NAMESPACE,
+                lifetime="detached",
+                get_if_exists=True,
+                max_restarts=0,
+                max_task_retries=0,
+                max_concurrency=16,
+                enable_task_events=False,
+                num_cpus=wanted.pop("CPU", 0),
+                num_gpus=wanted.pop("GPU", 0),
+                memory=wanted.pop("memory", None),
+                resources=wanted,
+                scheduling_strategy=NodeAffinitySchedulingStrategy(order.node, soft=False),
             )
             .remote(encode(work), order.node, str(self._scratch), order.earlier)
-        )  # fmt: skip
+        )
         self._placements[name] = order.node
         self._adopt(name, handle)
 
@@ -143,7 +153,8 @@ class RayCluster:
 
     def strike(self, name: HostName, fault: str) -> str:
         """See Cluster.strike."""
-        handle, observed = self._handles.get(name), self._observations.get(name)
+        handle = self._handles.get(name)
+        observed = self._observations.get(name)
         if handle is None or not isinstance(observed, Reporting):
             return "the target host no longer exists"
         mine = self._addresses.get(observed.report.node)
@@ -230,7 +241,8 @@ class RayCluster:
         self._start(self._listen, str(name), name, handle)
 
     def _listen(self, name: HostName, handle: Any) -> None:
-        after, missed = 0, 0
+        after = 0
+        missed = 0
         while not self._is_closed.is_set():
             try:
                 ref = handle.report.remote(after=after, wait=REPORT_WAIT_SECONDS)
@@ -250,7 +262,8 @@ class RayCluster:
                 self._is_closed.wait(REPORT_WAIT_SECONDS)
             else:
                 self._observations.record(name, Reporting(report), is_update=report.seq > after)
-                after, missed = report.seq, 0
+                after = report.seq
+                missed = 0
         with self._lock:
             self._handles.pop(name, None)
             self._placements.pop(name, None)
@@ -299,7 +312,8 @@ class RayCluster:
 
     def _terminate(self, name: HostName, node: str) -> Dead:
         """Terminate a host: ask it to stop its process tree, kill the actor, then kill any orphaned processes."""
-        handle, is_swept = self._handles.get(name) or find_actor(name), False
+        handle = self._handles.get(name) or find_actor(name)
+        is_swept = False
         if handle is not None:
             if isinstance(self._observations.get(name), Reporting):
                 with contextlib.suppress(RayError):

@@ -14,7 +14,8 @@ from workers.common.messages.reason import Reason
 
 def list_nodes() -> tuple[tuple[Node, ...], dict[str, str]]:
     """Return the nodes, and the address of each by its id."""
-    ray_nodes, leaving = ray.nodes(), draining()
+    ray_nodes = ray.nodes()
+    leaving = draining()
     nodes = tuple(
         Node(
             item["NodeID"],

@@ -38,20 +38,24 @@ class WorkerRequests:
         self.seen = AutoscalerSeen()
         self._published: WorkerRequest | None = None
         self._published_at = 0.0
-        self._version, self._reported_at = -1, 0.0
+        self._version = -1
+        self._reported_at = 0.0
 
     def sync(self) -> None:
         """Exchange both with Ray's head. Blocks while it is down."""
-        wanted, now = self.wanted, time.monotonic()
+        wanted = self.wanted
+        now = time.monotonic()
         if wanted is None:
             return
         gcs = internal_kv_get_gcs_client()
         if wanted != self._published or now - self._published_at >= REPUBLISH_SECONDS:
             request_cluster_resources(gcs.address, list_bundles(wanted), CALL_TIMEOUT_SECONDS)
-            self._published, self._published_at = wanted, now
+            self._published = wanted
+            self._published_at = now
         state = GetClusterStatusReply.FromString(gcs.get_cluster_status(CALL_TIMEOUT_SECONDS)).autoscaling_state
         if state.last_seen_cluster_resource_state_version != self._version:
-            self._version, self._reported_at = state.last_seen_cluster_resource_state_version, now
+            self._version = state.last_seen_cluster_resource_state_version
+            self._reported_at = now
         recent = [item for item in state.failed_instance_requests if time.time() - item.failed_ts < FAILURE_SECONDS]
         group = max(recent, key=lambda item: item.failed_ts).ray_node_type_name if recent else ""
         is_infeasible = bool(state.infeasible_cluster_resource_constraints)

@@ -81,7 +81,8 @@ def decide(snapshot: Snapshot, offer: Offer, seen: Seen, now: datetime, secret: 
             pass
         case _ as never:
             assert_never(never)
-    events, closed = tuple(draft.events), tuple(draft.closed)
+    events = tuple(draft.events)
+    closed = tuple(draft.closed)
     return Decision(draft.job, draft.generation, draft.hosts, events, draft.requeue_time, draft.next, closed)
 
 
@@ -103,7 +104,8 @@ def _waiting(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
 
 
 def _start_or_queue(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
-    job, replica = draft.job, draft.job.spec.layout.ranks
+    job = draft.job
+    replica = draft.job.spec.layout.ranks
     count = min(job.target, len(offer.nodes)) // replica * replica
     if count < job.least:
         cut = degrade_job(job, len(offer.nodes))
@@ -111,13 +113,15 @@ def _start_or_queue(draft: Draft, offer: Offer, secret: Callable[[], str]) -> No
             draft.job = replace(job, queued_at=draft.now) if offer.is_head and job.queued_at is None else job
             draft.explain("WAITING", Reason.of("needs", ranks=job.least, room=offer.text))
             return
-        draft.job, count = cut, cut.spec.layout.ranks
+        draft.job = cut
+        count = cut.spec.layout.ranks
         draft.emit("LAYOUT", Reason.of("cut_smaller", ranks=in_ranks(count), whole=replica))
     _plan(draft, offer.nodes[:count], secret())
 
 
 def _plan(draft: Draft, nodes: tuple[str, ...], secret: str) -> None:
-    job, number = draft.job, draft.next_number
+    job = draft.job
+    number = draft.next_number
     if job.spec.script or (needs_grid(len(nodes)) and not job.spec.redundancy):
         nodes = tuple(sorted(nodes))  # HCCL and hierarchical all-reduce need consecutive ranks on each node
     if job.spec.goal == "plan":
@@ -251,13 +255,15 @@ def _go_live(draft: Draft, reports: list[RankReport]) -> None:
         draft.emit("NOTE", Reason.recognize(note))
     for skipped in restored.skipped:
         draft.emit("CHECKPOINT_SKIPPED", Reason.recognize(skipped))
-    from_step, job = restored.step, draft.job
+    from_step = restored.step
+    job = draft.job
     before = draft.snapshot.before
     if before is not None and before.ended_step is not None and before.ended_step < from_step:
         # The checkpoint reveals steps that the previous generation committed while no controller was running.
         draft.closed.append(replace(before, ended_step=from_step))
-    seconds = {name: max(report.seconds.get(name, 0.0) for report in reports)
-               for name in ("import", "build", "probe", "load")}  # fmt: skip
+    seconds = {
+        name: max(report.seconds.get(name, 0.0) for report in reports) for name in ("import", "build", "probe", "load")
+    }
     draft.generation = replace(
         draft.live, state=GenerationState.LIVE, live_at=draft.now, from_step=from_step, seconds=seconds
     )
@@ -266,9 +272,11 @@ def _go_live(draft: Draft, reports: list[RankReport]) -> None:
     if restored.lineage:
         source = Reason.of("from_checkpoint", number=restored.lineage, step=from_step)
     draft.move(
-        Phase.RUNNING, Reason.of("trains" if len(reports) == 1 else "train", count=len(reports), source=source),
-        replaying_from=from_step if from_step < job.step else None, steps_total=reports[0].steps_total,
-    )  # fmt: skip
+        Phase.RUNNING,
+        Reason.of("trains" if len(reports) == 1 else "train", count=len(reports), source=source),
+        replaying_from=from_step if from_step < job.step else None,
+        steps_total=reports[0].steps_total,
+    )
     _update_progress(draft, reports)
 
 
@@ -307,9 +315,14 @@ def _update_progress(draft: Draft, reports: list[RankReport]) -> None:
     # Non-finite values become text: JSON has no such numbers, and NaN != NaN would rewrite the row in every iteration.
     metrics = {name: value if isfinite(value) else str(value) for name, value in newest.metrics.items()}
     draft.job = replace(
-        job, step=newest.step, epoch=newest.epoch, samples=newest.samples, metrics=job.metrics | metrics,
-        replaying_from=None, steps_total=newest.steps_total or job.steps_total,
-    )  # fmt: skip
+        job,
+        step=newest.step,
+        epoch=newest.epoch,
+        samples=newest.samples,
+        metrics=job.metrics | metrics,
+        replaying_from=None,
+        steps_total=newest.steps_total or job.steps_total,
+    )
 
 
 def _report_blockage(draft: Draft, reports: list[RankReport]) -> None:

@@ -80,7 +80,8 @@ Effect = LaunchHost | EndHost | SendCommand | SealLineage
 
 def required_effects(snapshot: Snapshot, seen: Seen, term: int) -> tuple[Effect, ...]:
     """Return the effects that move the observed state toward the committed state."""
-    job, generation = snapshot.job, snapshot.generation
+    job = snapshot.job
+    generation = snapshot.generation
     # Commands come first: ranks stall until they receive their plan, and terminating a host can be slow.
     effects = [] if generation is None else _commands(snapshot, generation, seen, term)
     settled = _previously_ready_hosts(snapshot)
@@ -104,7 +105,8 @@ def _layout_ahead(host: Host) -> Layout | None:
 
 def _standbys(snapshot: Snapshot, generation: Generation, seen: Seen, term: int) -> list[Effect]:
     """Return the commands that start or stop standby ranks to match the host rows."""
-    job, commands = snapshot.job, list[Effect]()
+    job = snapshot.job
+    commands = list[Effect]()
     for host in snapshot.hosts:
         report = get_host_report(seen, host.number)
         if report is None or Feature.STANDBY not in report.features or host.is_ahead:
@@ -128,7 +130,8 @@ def _is_standby_process_member(report: HostReport, generation: Generation) -> bo
 
 
 def _commands(snapshot: Snapshot, generation: Generation, seen: Seen, term: int) -> list[Effect]:
-    job, after = snapshot.job, snapshot.next
+    job = snapshot.job
+    after = snapshot.next
     if after is not None:
         return _send_plan(job.id, after, seen, plan_of(snapshot, after, term))
     match job.phase:
@@ -190,17 +193,28 @@ def work_of(
     job: Job, number: int, storage: str, is_newcomer: bool = False, seat: int = 0, layout: Layout | None = None
 ) -> Work:
     """Build the rank configuration for host `number`. The cluster adds the listen address."""
-    device, resources = job.device, job.spec.resources
+    device = job.device
+    resources = job.spec.resources
     return build_work(
-        job.spec, job.id, number, storage, is_newcomer=is_newcomer, layout=layout or job.spec.layout.wire, seat=seat,
-        npu=resources.npu if device == "npu" else 0.0, gpu=resources.gpu if device == "gpu" else 0.0,
-        legacy_numerics=_has_legacy_numerics(job), team=job.team, rung_divisor=job.desired_divisor,
-    )  # fmt: skip
+        job.spec,
+        job.id,
+        number,
+        storage,
+        is_newcomer=is_newcomer,
+        layout=layout or job.spec.layout.wire,
+        seat=seat,
+        npu=resources.npu if device == "npu" else 0.0,
+        gpu=resources.gpu if device == "gpu" else 0.0,
+        legacy_numerics=_has_legacy_numerics(job),
+        team=job.team,
+        rung_divisor=job.desired_divisor,
+    )
 
 
 def get_memory_budget(snapshot: Snapshot, number: int) -> MemoryBudget:
     """Return the budget of host `number`. A job has probe digests once its ranks have started in its current layout."""
-    job, host = snapshot.job, next(each for each in snapshot.hosts if each.number == number)
+    job = snapshot.job
+    host = next(each for each in snapshot.hosts if each.number == number)
     nodes = [each.node for each in snapshot.hosts if each.state is HostState.WANTED and not each.leaves]
     is_admitted = bool(job.probe) and not host.is_ahead
     return MemoryBudget(job.spec.resources.memory, max(1, len(nodes)), max(1, nodes.count(host.node)), is_admitted)
@@ -223,14 +237,28 @@ def plan_of(snapshot: Snapshot, generation: Generation, term: int) -> Plan:
     if not generation.is_in_place:
         assert generation.seal is not None, "ranks get addresses only once the border is sealed"
         restore = Restore(generation.seal)
-    job, before, given_in, givers = snapshot.job, snapshot.generation, Layout(), tuple[Member, ...]()
+    job = snapshot.job
+    before = snapshot.generation
+    given_in = Layout()
+    givers = tuple[Member, ...]()
     if before is not None and generation == snapshot.next and needs_handover(job, snapshot.hosts, before, generation):
-        given_in, givers = job.layout_in(before).wire, _select_senders(snapshot, before, generation)
+        given_in = job.layout_in(before).wire
+        givers = _select_senders(snapshot, before, generation)
     return Plan(
-        job.id, generation.number, term, _members(snapshot, generation), generation.secret, restore,
-        generation.leaving, generation.is_closing, job.layout_in(generation).wire, givers, given_in,
-        generation.is_grid, None if generation.smaller is None else generation.smaller.wire,
-    )  # fmt: skip
+        job.id,
+        generation.number,
+        term,
+        _members(snapshot, generation),
+        generation.secret,
+        restore,
+        generation.leaving,
+        generation.is_closing,
+        job.layout_in(generation).wire,
+        givers,
+        given_in,
+        generation.is_grid,
+        None if generation.smaller is None else generation.smaller.wire,
+    )
 
 
 def _select_senders(snapshot: Snapshot, before: Generation, after: Generation) -> tuple[Member, ...]:

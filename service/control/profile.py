@@ -45,7 +45,8 @@ def next_profile_action(
     profile: Profile, snapshot: Snapshot, seen: Seen, term: int
 ) -> StartProfile | EndProfile | None:
     """Return the next action for a profiling request, or None to wait."""
-    job, generation = snapshot.job, snapshot.generation
+    job = snapshot.job
+    generation = snapshot.generation
     if job.phase in (Phase.LAUNCHING, Phase.DRAINING):  # draining ranks may still deliver their traces
         return None
     if generation is None or job.phase is Phase.WAITING:

@@ -55,22 +55,30 @@ def _record_resume_step(draft: Draft) -> None:
 
 def _deadlocked(draft: Draft) -> dict[int, Cause]:
     """Report a deadlock once all ranks have stalled for `limits.step` seconds."""
-    members, now = draft.live.hosts, draft.now
-    stuck = {number: here.report.stuck for number in members
-             if isinstance(here := draft.seen.host(number), Reporting)
-             and here.report.stuck is not None and not here.report.rank.trouble}  # fmt: skip
+    members = draft.live.hosts
+    now = draft.now
+    stuck = {
+        number: here.report.stuck
+        for number in members
+        if isinstance(here := draft.seen.host(number), Reporting)
+        and here.report.stuck is not None
+        and not here.report.rank.trouble
+    }
     since = None if len(stuck) < len(members) else draft.live.symptom_at or now
     if since != draft.live.symptom_at:
         draft.generation = replace(draft.live, symptom_at=since)
     if since is None or draft.awaits(since + timedelta(seconds=draft.job.spec.limits.step)):
         return {}
-    return {number: Cause("HANG", describe_hang(members.index(number), each), each.step, each.stack)
-            for number, each in stuck.items()}  # fmt: skip
+    return {
+        number: Cause("HANG", describe_hang(members.index(number), each), each.step, each.stack)
+        for number, each in stuck.items()
+    }
 
 
 def _reasons(draft: Draft, offer: Offer) -> Iterator[Reason]:
     """Yield why all ranks must save and stop."""
-    job, live = draft.job, draft.live
+    job = draft.job
+    live = draft.live
     if (stop := find_stop_reason(draft)) is not None:
         yield stop
     for host in draft.hosts:

@@ -269,7 +269,9 @@ def measure_progress(rules: Rules, runs: Sequence[Run]) -> float:
     """Return the fraction of the planned training that is done, assuming that the trials are equally long."""
     rung, alive = find_rung(rules, runs)
     survivors = len({run.trial for run in runs})
-    begin = done = total = 0.0
+    begin = 0.0
+    done = 0.0
+    total = 0.0
     for index in range(rules.rungs):
         end = 1 / rules.get_divisor(index)
         work = survivors * (end - begin)

@@ -23,7 +23,9 @@ class FireDrills:
     """The drills of one controller's jobs."""
 
     def __init__(self, store: DrillStore, cluster: Cluster, term: int) -> None:
-        self._store, self._cluster, self._term = store, cluster, term
+        self._store = store
+        self._cluster = cluster
+        self._term = term
         self._drills: dict[str, Drill] = {}
         self._reading = IntervalTimer(READ_INTERVAL)
 

@@ -36,9 +36,12 @@ class NodeMonitor:
     """Tracks the cordons and health measurements of the nodes."""
 
     def __init__(self, store: CordonStore, term: int, *, is_isolated: bool = False) -> None:
-        self._store, self._term, self._is_isolated = store, term, is_isolated
+        self._store = store
+        self._term = term
+        self._is_isolated = is_isolated
         self._cordons: tuple[Cordon, ...] = ()
-        self._reading, self._health_timer = IntervalTimer(READ_INTERVAL), IntervalTimer(HEALTH_CHECK_INTERVAL)
+        self._reading = IntervalTimer(READ_INTERVAL)
+        self._health_timer = IntervalTimer(HEALTH_CHECK_INTERVAL)
         self._last: dict[str, Health] = {}
         self._healths: dict[str, Health] = {}
         self._recorded: dict[str, set[int]] = {}
@@ -91,7 +94,8 @@ class NodeMonitor:
 
     def _record_health(self, node: str, health: Health) -> None:
         """Keep the better of a node's last two measurements: other work may have slowed one of them down."""
-        before, self._last[node] = self._last.get(node), health
+        before = self._last.get(node)
+        self._last[node] = health
         if health.wrong:
             self._healths[node] = health
         elif before is not None:

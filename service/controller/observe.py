@@ -21,7 +21,8 @@ class Observer:
     """Observes jobs without waiting for an object store."""
 
     def __init__(self, stores: Stores, cluster: Cluster) -> None:
-        self._stores, self._cluster = stores, cluster
+        self._stores = stores
+        self._cluster = cluster
         self._results: dict[str, tuple[Hashable, datetime, Json | None]] = {}
         """By job: the state of its hosts before the last read, the time, and the end record."""
         self._outage_at: datetime | None = None
@@ -48,8 +49,11 @@ class Observer:
         result = self._find_result(snapshot, members, now) if _may_be_over(snapshot, members) else None
         nodes = {node.id: node for node in capacity.nodes}
         displaced = frozenset(host.number for host in snapshot.hosts if nodes and host.node not in nodes)
-        notices = {host.number: notice for host in snapshot.hosts
-                   if host.node in nodes and (notice := nodes[host.node].notice) is not None}  # fmt: skip
+        notices = {
+            host.number: notice
+            for host in snapshot.hosts
+            if host.node in nodes and (notice := nodes[host.node].notice) is not None
+        }
         blocked_at = self._update_blocked_at(snapshot.job.id, hosts.values(), now)
         is_remote = self._stores.storage.is_remote
         return Seen(hosts, seal, result, displaced, notices, is_storage_remote=is_remote, blocked_at=blocked_at)
@@ -78,7 +82,8 @@ class Observer:
 
     def _read_result(self, snapshot: Snapshot, members: list[HostSeen], now: datetime) -> Json | None:
         """Return the end record from a read that began after the hosts reached their current state."""
-        job, storage = snapshot.job, self._stores.storage
+        job = snapshot.job
+        storage = self._stores.storage
         states = tuple((type(each), _is_unfinished(each), _has_finished(each)) for each in members)
         version = job.generation, job.phase, states
         known, read_at, result = self._results.get(job.id, (None, now, None))

@@ -81,9 +81,14 @@ def run_controller(settings: Settings) -> int:
     storage = open_home_storage(settings.home)
     stores = Stores.of((engine, bulk), term, storage, find_root(settings.home), settings.home)
     reconciler = Reconciler(
-        stores, cluster, utc_now, lambda: secrets.token_hex(32), BackgroundExecutor(), provider,
+        stores,
+        cluster,
+        utc_now,
+        lambda: secrets.token_hex(32),
+        BackgroundExecutor(),
+        provider,
         is_isolated=settings.isolation is not None,
-    )  # fmt: skip
+    )
     reconciler.restart_timeouts()
     woken: frozenset[str] = frozenset()
     while True:

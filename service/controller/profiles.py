@@ -17,7 +17,9 @@ class Profiles:
     """The profiles of one controller's jobs."""
 
     def __init__(self, store: ProfileStore, cluster: Cluster, term: int) -> None:
-        self._store, self._cluster, self._term = store, cluster, term
+        self._store = store
+        self._cluster = cluster
+        self._term = term
         self._profiles: dict[str, Profile] = {}
         self._reading = IntervalTimer(READ_INTERVAL)
 

@@ -39,7 +39,10 @@ class Provisioner:
     """Sizes the cluster. A new leader rebuilds all of its state from the rows, and restarts the idle timeouts."""
 
     def __init__(self, stores: Stores, cluster: Cluster, cache: Cache, provider: Provider | None) -> None:
-        self._stores, self._cluster, self._cache, self._provider = stores, cluster, cache, provider
+        self._stores = stores
+        self._cluster = cluster
+        self._cache = cache
+        self._provider = provider
         self._timer = IntervalTimer(PLAN_INTERVAL)
         self._planned: tuple[Inputs, Plan] | None = None
         self._unneeded_since: UnneededSince = {}
@@ -62,7 +65,8 @@ class Provisioner:
             return set(), False
         if not self._timer.begin_if_due(now):
             return set(), False
-        provider, claims = self._provider, self._list_claims(now)
+        provider = self._provider
+        claims = self._list_claims(now)
         inputs = claims, capacity, config, provider, self._stores.autoscaling.load_bounds(), past
         if self._planned is None or self._planned[0] != inputs:
             self._planned = inputs, plan_workers(*inputs)
@@ -94,7 +98,8 @@ class Provisioner:
         return Capacity(tuple(node for node in capacity.nodes if node.is_alive or not provider.get_group_name(node)))
 
     def _list_claims(self, now: datetime) -> list[Claim]:
-        cache, time = self._cache, now.timestamp()
+        cache = self._cache
+        time = now.timestamp()
         known = ((job, *cache.claims[job]) for job in cache.known)
         adjusted = [adjust_claim(claim, item.snapshot.job, cache.offers.get(job), time) for job, item, claim in known]
         return [*adjusted, *cache.unread.values()]
@@ -105,7 +110,8 @@ class Provisioner:
 
     def _update_cordons(self, plan: Plan, capacity: Capacity, provider: Provider, now: datetime) -> bool:
         """Drain the workers to be released, and delete the cordons of terminated ones. Return whether any is new."""
-        store, term = self._stores.cordons, self._stores.jobs.term
+        store = self._stores.cordons
+        term = self._stores.jobs.term
         if obsolete := find_obsolete_cordons(store.list_active(), capacity.nodes, provider, now):
             store.delete(obsolete, term)
         self._unneeded_since = track_unneeded(plan, self._unneeded_since, now)
@@ -122,13 +128,15 @@ class Provisioner:
             self._shown = status, problem
 
     def _replace_explanations(self, explanations: Mapping[str, Explanation]) -> set[str]:
-        before, self._explanations = self._explanations, explanations
+        before = self._explanations
+        self._explanations = explanations
         return {job for job in {*before, *explanations} if before.get(job) != explanations.get(job)}
 
     def _clear_once(self) -> None:
         """Withdraw the request and the releases of a leader that had node autoscaling enabled."""
         if not self._is_cleared and self._stores.autoscaling.load_status()[0] is not None:
-            store, term = self._stores.cordons, self._stores.jobs.term
+            store = self._stores.cordons
+            term = self._stores.jobs.term
             store.delete([cordon for cordon in store.list_active() if cordon.kind == RELEASE], term)
             self._cluster.request_workers(WorkerRequest())
             self._stores.autoscaling.show_status(None, NOTHING, term)

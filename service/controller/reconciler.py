@@ -70,23 +70,35 @@ class Reconciler:
     """The body of the leader's loop. `now` and `secret` are its only sources of time and randomness."""
 
     def __init__(  # noqa: PLR0913
-        self, stores: Stores, cluster: Cluster, now: Callable[[], datetime], secret: Callable[[], str],
-        background: Executor, provider: Provider | None = None, *, is_isolated: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        stores: Stores,
+        cluster: Cluster,
+        now: Callable[[], datetime],
+        secret: Callable[[], str],
+        background: Executor,
+        provider: Provider | None = None,
+        *,
+        is_isolated: bool = False,
+    ) -> None:
         """`provider` enables node autoscaling."""
-        self._stores, self._cluster = stores, cluster
-        self._now, self._secret = now, secret
-        self._observer, self._retention = Observer(stores, cluster), Retention(stores, background)
+        self._stores = stores
+        self._cluster = cluster
+        self._now = now
+        self._secret = secret
+        self._observer = Observer(stores, cluster)
+        self._retention = Retention(stores, background)
         self._records = Records(stores, cluster, self._retention.start_verification)
         self._status = StatusWriter(stores.jobs)
         self._nodes = NodeMonitor(stores.cordons, stores.jobs.term, is_isolated=is_isolated)
         self._drills = FireDrills(stores.drills, cluster, stores.jobs.term)
         self._profiles = Profiles(stores.profiles, cluster, stores.jobs.term)
-        self._cache, self._queue = Cache(), WorkQueue()
+        self._cache = Cache()
+        self._queue = WorkQueue()
         self._scheduler = Scheduler(stores, self._cache)
         self._provisioner = Provisioner(stores, cluster, self._cache, provider)
         self._orphans = IntervalTimer(ORPHAN_CHECK_INTERVAL)
-        self._sweeping, self._sweep_queue = IntervalTimer(SWEEP_INTERVAL), WorkQueue()
+        self._sweeping = IntervalTimer(SWEEP_INTERVAL)
+        self._sweep_queue = WorkQueue()
         self._last_turn: datetime | None = None
 
     def turn(self, woken: frozenset[str]) -> None:
@@ -197,7 +209,8 @@ class Reconciler:
 
     def _refresh(self) -> set[str]:
         """Load the jobs whose rows changed, and forget those that have ended; return the changed ones."""
-        cache, versions = self._cache, self._stores.jobs.versions()
+        cache = self._cache
+        versions = self._stores.jobs.versions()
         for job in {*cache.known, *self._queue.jobs} - versions.keys():
             self._evict_job(job)
         changed = set()

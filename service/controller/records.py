@@ -43,7 +43,9 @@ class Records:
     """Collects host records. `on_checkpoint` is called for each job with a new checkpoint."""
 
     def __init__(self, stores: Stores, cluster: Cluster, on_checkpoint: Callable[[Snapshot], None]) -> None:
-        self._stores, self._cluster, self._on_checkpoint = stores, cluster, on_checkpoint
+        self._stores = stores
+        self._cluster = cluster
+        self._on_checkpoint = on_checkpoint
         self._taking: dict[str, IntervalTimer] = {}
         self._unstored: dict[str, list[Event]] = {}
         """By job: the events of acknowledged records, until the database has accepted them."""
@@ -94,7 +96,8 @@ class Records:
 
         Call this only after all of its hosts have exited. Raises StoragePending until the storage has responded.
         """
-        job, ended = snapshot.job, snapshot.generation
+        job = snapshot.job
+        ended = snapshot.generation
         trusted = int(ended.seconds["cause_step"]) if ended is not None and ended.outcome == CORRUPTION else None
         if trusted is not None:
             self._stores.bulk.rewind(job.id, trusted)

@@ -39,13 +39,15 @@ class Retention:
     """Deletes checkpoints beyond `checkpoint.keep`. Verification runs on `background`, since states can be large."""
 
     def __init__(self, stores: Stores, background: Executor) -> None:
-        self._stores, self._background = stores, background
+        self._stores = stores
+        self._background = background
         self._readings: dict[str, Verification] = {}
         self._deletions: dict[tuple[str, int], Future[None]] = {}
 
     def start_verification(self, snapshot: Snapshot) -> None:
         """Start verifying the latest checkpoints if the job has more than `checkpoint.keep`."""
-        job, keep = snapshot.job.id, snapshot.job.spec.checkpoint.keep
+        job = snapshot.job.id
+        keep = snapshot.job.spec.checkpoint.keep
         stored = [number for number, _ in self._stores.bulk.checkpoints(job)]
         if len(stored) > keep and job not in self._readings:
             found = self._background.submit(verify_latest, self._stores.storage, job, stored[-keep:])

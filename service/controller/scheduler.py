@@ -39,7 +39,8 @@ class Scheduler:
     """Keeps the offers in the cache up to date."""
 
     def __init__(self, stores: Stores, cache: Cache) -> None:
-        self._stores, self._cache = stores, cache
+        self._stores = stores
+        self._cache = cache
         self.config = SchedulerConfig()
         self.past: PastUsage = {}
         self._inputs: Inputs | None = None
@@ -47,12 +48,16 @@ class Scheduler:
         self._avoided: dict[str, tuple[str, ...]] = {}
         """The names of the nodes that each job avoids after a failed audit."""
         self._demand: tuple[object, ...] = ()
-        self._history, self._is_outdated = History(), False
-        self._approval, self._review_timer = Approval(), IntervalTimer(REVIEW_INTERVAL)
+        self._history = History()
+        self._is_outdated = False
+        self._approval = Approval()
+        self._review_timer = IntervalTimer(REVIEW_INTERVAL)
         self._allocation = Allocation({}, ())
         self._shown: list[tuple[str, str]] | None = None
-        self._config_timer, self._usage_timer = IntervalTimer(CONFIG_INTERVAL), IntervalTimer(USAGE_INTERVAL)
-        self._queue_timer, self._estimate_timer = IntervalTimer(QUEUE_INTERVAL), IntervalTimer(ESTIMATE_INTERVAL)
+        self._config_timer = IntervalTimer(CONFIG_INTERVAL)
+        self._usage_timer = IntervalTimer(USAGE_INTERVAL)
+        self._queue_timer = IntervalTimer(QUEUE_INTERVAL)
+        self._estimate_timer = IntervalTimer(ESTIMATE_INTERVAL)
 
     def reload(self, now: datetime) -> None:
         """Periodically reload the teams and their past usage."""
@@ -104,7 +109,8 @@ class Scheduler:
         if inputs == self._inputs and not self._is_outdated:
             return set()
         self._allocation = self._run_pass(inputs, now)
-        self._inputs, self._is_outdated = inputs, False
+        self._inputs = inputs
+        self._is_outdated = False
         offers = dict(self._allocation.offers)
         changed = {job for job, offer in offers.items() if cache.offers.get(job) != offer}
         cache.offers = offers
@@ -118,29 +124,34 @@ class Scheduler:
         approval = self._approval if len(claims) > MAX_JOBS_REVIEWED_IN_PASS else None
         damped = damp_cycles(self._history, claims)
         allocation = allocate(damped, capacity, config, past, now.timestamp(), approval=approval)
-        self._demand, self._history = demand, note_offers(self._history, claims, allocation.offers)
+        self._demand = demand
+        self._history = note_offers(self._history, claims, allocation.offers)
         return allocation
 
     def review_suspensions(self, now: datetime) -> None:
         """On a large cluster, periodically decide which suspensions the following passes may make."""
         inputs = self._inputs
         if inputs is None or len(inputs[0]) <= MAX_JOBS_REVIEWED_IN_PASS:
-            self._approval, self._reviewed = Approval(), None
+            self._approval = Approval()
+            self._reviewed = None
         elif inputs != self._reviewed and self._review_timer.begin_if_due(now):
             approval = approve_suspensions(Problem(damp_cycles(self._history, inputs[0]), *inputs[1:], now.timestamp()))
             self._is_outdated |= approval != self._approval
-            self._approval, self._reviewed = approval, inputs
+            self._approval = approval
+            self._reviewed = inputs
 
     def _get_claim(self, item: Versioned, now: datetime) -> Claim:
         """Return a job's claim: the cached one if its rows are the same, and time has not changed it."""
-        job, claims = item.snapshot.job, self._cache.claims
+        job = item.snapshot.job
+        claims = self._cache.claims
         known = claims.get(job.id)
         if known is None or known[0] is not item or (known[1].expires is not None and now >= known[1].expires):
             claim = claim_of(item.snapshot, self.config, now)
             if avoided := self._avoided.get(job.id):
                 excluded = (*claim.constraint.excluded, *avoided)
                 claim = replace(claim, constraint=claim.constraint._replace(excluded=excluded))
-            known = claims[job.id] = (item, claim)
+            known = (item, claim)
+            claims[job.id] = known
         return known[1]
 
     def _mark_awaiting(self, claim: Claim, unserved: Container[str]) -> Claim:
@@ -174,5 +185,7 @@ class Scheduler:
         claims, capacity, config, _ = self._inputs
         waits = estimate_queue(self._allocation, claims, capacity, config, now.timestamp())
         starts = {job: now + timedelta(seconds=min(seconds, MAX_WAIT_SECONDS)) for job, seconds in waits.items()}
-        return [QueueRow(job, position, hold, starts.get(job) or backoffs.get(job))
-                for position, (job, hold) in enumerate(entries, 1)]  # fmt: skip
+        return [
+            QueueRow(job, position, hold, starts.get(job) or backoffs.get(job))
+            for position, (job, hold) in enumerate(entries, 1)
+        ]

@@ -105,7 +105,8 @@ def _get_rank_status(observed: HostSeen) -> tuple[str, int, tuple[float, float, 
     """Return a rank's state, process id and measurements."""
     match observed:
         case Reporting(report):
-            rank, usage = report.rank, report.usage
+            rank = report.rank
+            usage = report.usage
             step = rank.step_seconds or 1.0
             shares = _rounded(rank.reduce_seconds / step), _rounded(rank.bubble_seconds / step)
             memory = 0 if usage is None else int(_rounded(usage.memory))

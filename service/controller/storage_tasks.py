@@ -53,7 +53,8 @@ class StorageTasks:
         tasks = self._tasks.setdefault(job, {})
         task = tasks.get(name)
         if task is None or (task.version != version and task.future.done()):
-            task = tasks[name] = Task(version, self.executor.submit(run))
+            task = Task(version, self.executor.submit(run))
+            tasks[name] = task
             if not task.future.done():
                 task.future.add_done_callback(lambda _: self._finished.put(job))
                 raise StoragePending

@@ -70,13 +70,26 @@ class Stores:
     def of(cls, engines: Engines, term: int, storage: Storage, name: str, home: Path | None = None) -> Self:
         """Return the stores for the controller of this term. `home` defaults to the storage's parent folder."""
         truth, bulk = engines
-        jobs, points = JobStore(truth, term), BulkStore(truth, bulk, term)
+        jobs = JobStore(truth, term)
+        points = BulkStore(truth, bulk, term)
         tasks = StorageTasks(DaemonExecutor() if storage.is_remote else InlineExecutor())
         stores = cls(
-            jobs, points, CordonStore(truth), AutoscalingStore(truth), DrillStore(truth), ProfileStore(truth),
-            TeamStore(truth), UsageStore(truth), SecretStore(truth, home or Path(name).parent), RetentionStore(truth),
-            CapacityStore(bulk), SweepStore(truth, bulk), storage, name, tasks,
-        )  # fmt: skip
+            jobs,
+            points,
+            CordonStore(truth),
+            AutoscalingStore(truth),
+            DrillStore(truth),
+            ProfileStore(truth),
+            TeamStore(truth),
+            UsageStore(truth),
+            SecretStore(truth, home or Path(name).parent),
+            RetentionStore(truth),
+            CapacityStore(bulk),
+            SweepStore(truth, bulk),
+            storage,
+            name,
+            tasks,
+        )
         if storage.is_remote:
             stores.nonce()  # request it now, so that the first launch has it
         return stores

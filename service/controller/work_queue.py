@@ -64,7 +64,8 @@ class WorkQueue:
 
     def take_due(self, now: datetime) -> set[str]:
         """Return the jobs that are due, and take those added by `add_now` off the queue."""
-        due, self._now = self._now, set()
+        due = self._now
+        self._now = set()
         return due | {job for job, when in self._timers.items() if when <= now}
 
     def due_resyncs(self, now: datetime) -> list[str]:
@@ -81,7 +82,9 @@ class WorkQueue:
 
     def reset(self, jobs: Collection[str]) -> None:
         """Enqueue all jobs after a backward clock jump, which invalidates the timers."""
-        self._now, self._timers, self._backoffs = set(jobs), {}, {}
+        self._now = set(jobs)
+        self._timers = {}
+        self._backoffs = {}
 
     def forget(self, job: str) -> None:
         """Remove a job that has ended."""

@@ -15,16 +15,32 @@ from workers.common.wire.fingerprints import Fingerprint, list_unequal
 from workers.numerics.numeric_class import list_platform_changes
 
 RESULT_FIELDS = {
-    "program", "params", "seed", "shard_batch", "steps", "epochs", "execution", "precision", "compress", "threads",
-    "environment", "secrets", "python", "start_from", "on_anomaly", "anomaly", "early_stopping",
-}  # fmt: skip
+    "program",
+    "params",
+    "seed",
+    "shard_batch",
+    "steps",
+    "epochs",
+    "execution",
+    "precision",
+    "compress",
+    "threads",
+    "environment",
+    "secrets",
+    "python",
+    "start_from",
+    "on_anomaly",
+    "anomaly",
+    "early_stopping",
+}
 """The spec fields that can change the weights, besides the code, the data and the number of micro-batches."""
 MAX_VALUE_CHARACTERS = 60
 
 
 def compare_jobs(back: Backend, first: str, second: str) -> Json:
     """Return the first difference between two jobs, with its possible causes. Raises NotFound or Conflict."""
-    one, other = back.queries.load(first), back.queries.load(second)
+    one = back.queries.load(first)
+    other = back.queries.load(second)
     for job in (one, other):
         require_reproducible(job)
     count, step = back.fingerprints.compare(first, second)
@@ -52,7 +68,8 @@ def compare_jobs(back: Backend, first: str, second: str) -> Json:
 
 
 def _find_causes(back: Backend, one: Job, other: Job) -> Iterator[tuple[str, Reason]]:
-    before, after = _read_fields(one), _read_fields(other)
+    before = _read_fields(one)
+    after = _read_fields(other)
     if fields := _list_changed(before, after):
         changes = [f"{name}: {_format(before.get(name))} → {_format(after.get(name))}" for name in fields]
         yield "spec", Reason.of("diff_spec", value=abridge(changes))
@@ -80,7 +97,8 @@ def _have_other_samples(one: Job, other: Job) -> bool:
 
 def _locate(back: Backend, first: str, second: str, step: int) -> tuple[list[int], list[str]]:
     """Return the micro-batches whose losses differ in a step, and the blocks whose gradients do."""
-    losses, blocks = [], []
+    losses = []
+    blocks = []
     for job in (first, second):
         found = Fingerprint.from_text(back.fingerprints.list_texts(job, step - 1, step)[step])
         roster = back.fingerprints.find_roster(job, step)

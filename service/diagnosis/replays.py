@@ -23,9 +23,21 @@ from workers.common.storage.replays import ReplayRequest, describe, report_key, 
 MAX_SEGMENTS = 16
 """The most jobs that one verification submits."""
 OMITTED_FIELDS = {
-    "start_from", "evaluate_every", "eval_on_start", "keep_best", "early_stopping", "audit", "track", "redundancy",
-    "labels", "max_runtime", "pace_ms", "balance", "priority", "checkpoint",
-}  # fmt: skip
+    "start_from",
+    "evaluate_every",
+    "eval_on_start",
+    "keep_best",
+    "early_stopping",
+    "audit",
+    "track",
+    "redundancy",
+    "labels",
+    "max_runtime",
+    "pace_ms",
+    "balance",
+    "priority",
+    "checkpoint",
+}
 """The fields that a replay resets. None changes the steps that it recomputes."""
 Files = dict[str, bytes | str]
 """By storage key, in the order of writing: the contents, or the key of the file to copy."""
@@ -97,7 +109,8 @@ def plan_verification(source: Source, first: int | None, last: int | None) -> li
     """Split the steps of an ended job at its checkpoints, into segments of similar length."""
     if not source.job.phase.is_terminal:
         raise Conflict(Reason.of("verify_not_ended", job=source.job.id))
-    reached, begin = max([source.job.step, *source.checkpoints]), min(source.starts, default=0)
+    reached = max([source.job.step, *source.checkpoints])
+    begin = min(source.starts, default=0)
     if reached <= begin:
         raise Conflict(Reason.of("replay_no_checkpoint" if reached else "replay_not_started", job=source.job.id))
     _check_step("first", first := first or begin + 1, 1, reached)
@@ -120,10 +133,15 @@ def build_spec(source: Source, segment: Segment, layout: Layout | None) -> Json:
     layout = (layout or spec.layout).model_copy(update={"choice": "given", "min": None})
     suffix = f"-replay-{segment.step}" if segment.inspects else f"-verify-{segment.start + 1}-{segment.step}"
     return spec.model_dump(mode="json", exclude=OMITTED_FIELDS) | {
-        "name": spec.name[: 63 - len(suffix)] + suffix, "replay_of": source.job.id, "team": source.job.team,
-        "layout": layout.model_dump(), "ranks": {"initial": layout.ranks}, "shards": spec.shard_count,
-        "conformance": "off", "priority": "normal" if segment.inspects and spec.priority != "low" else "low",
-    }  # fmt: skip
+        "name": spec.name[: 63 - len(suffix)] + suffix,
+        "replay_of": source.job.id,
+        "team": source.job.team,
+        "layout": layout.model_dump(),
+        "ranks": {"initial": layout.ranks},
+        "shards": spec.shard_count,
+        "conformance": "off",
+        "priority": "normal" if segment.inspects and spec.priority != "low" else "low",
+    }
 
 
 def choose_nodes(source: Source, segment: Segment, spec: JobSpec, capacity: Capacity) -> tuple[JobSpec, str]:
@@ -132,7 +150,8 @@ def choose_nodes(source: Source, segment: Segment, spec: JobSpec, capacity: Capa
     def fits(nodes: Sequence[Node]) -> bool:
         return count_fitting_ranks(spec.resources, spec.least_ranks, Capacity(tuple(nodes))) >= spec.least_ranks
 
-    wanted, label = source.job.node_class, f"{spec.resources.device}-class"
+    wanted = source.job.node_class
+    label = f"{spec.resources.device}-class"
     nodes = [node for node in capacity.nodes if node.is_schedulable and matches_placement(constraint_of(spec), node)]
     if not fits(nodes := [node for node in nodes if not wanted or node.labels.get(label, wanted) == wanted]):
         return spec, ""
@@ -153,10 +172,18 @@ def list_files(back: Backend, source: Source, segment: Segment, job: str) -> Fil
             manifest, pieces = relocate(source.checkpoints[step], job)
             files |= {**pieces, key(job, number): json.dumps(manifest).encode()}
     report: Json = {
-        "id": job, "kind": "replay" if segment.inspects else "verify", "created": back.now().isoformat(),
-        "origin": source.origin, "start": segment.start, "step": segment.step, "outcome": "pending",
-        "differs_at": None, "ranks": [], "micro_batches": [], "blocks": [],
-    }  # fmt: skip
+        "id": job,
+        "kind": "replay" if segment.inspects else "verify",
+        "created": back.now().isoformat(),
+        "origin": source.origin,
+        "start": segment.start,
+        "step": segment.step,
+        "outcome": "pending",
+        "differs_at": None,
+        "ranks": [],
+        "micro_batches": [],
+        "blocks": [],
+    }
     for name in ("text", "largest_gradient", "non_finite"):
         report |= describe(Reason(""), name)
     files[request_key(job)] = msgspec.msgpack.encode(_build_request(back, source, segment))
@@ -164,7 +191,8 @@ def list_files(back: Backend, source: Source, segment: Segment, job: str) -> Fil
 
 
 def _build_request(back: Backend, source: Source, segment: Segment) -> ReplayRequest:
-    job, end = source.job, source.checkpoints.get(segment.step)
+    job = source.job
+    end = source.checkpoints.get(segment.step)
     tensors = {
         name: entry
         for piece in (end.manifest["pieces"] if end else ())
@@ -174,7 +202,13 @@ def _build_request(back: Backend, source: Source, segment: Segment) -> ReplayReq
         host: node for row in source.generations for host, node in zip(row["hosts"], row["nodes"], strict=True) if node
     }
     return ReplayRequest(
-        job.id, segment.start, segment.step, segment.inspects, job.numeric_class,
+        job.id,
+        segment.start,
+        segment.step,
+        segment.inspects,
+        job.numeric_class,
         back.fingerprints.list_texts(job.id, segment.start, segment.step),
-        back.fingerprints.find_roster(job.id, segment.start), tensors, nodes,
-    )  # fmt: skip
+        back.fingerprints.find_roster(job.id, segment.start),
+        tensors,
+        nodes,
+    )

@@ -56,7 +56,8 @@ def _charge_job(sizes: Sizes, counted: set[tuple[str, str]]) -> dict[str, int]:
 
 def _measure_jobs(back: Backend, jobs: Sequence[StoredJob]) -> list[Sizes]:
     """Return each job's sizes. Only jobs without a valid cached measurement are scanned."""
-    sizes, settled = [job.cached or _scan_job(back, job) for job in jobs], back.now() - SETTLING_TIME
+    sizes = [job.cached or _scan_job(back, job) for job in jobs]
+    settled = back.now() - SETTLING_TIME
     final = [
         (job, size)
         for job, size in zip(jobs, sizes, strict=True)

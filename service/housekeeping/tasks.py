@@ -17,7 +17,9 @@ from service.housekeeping.retention import apply_retention, expire_records, find
 from service.housekeeping.storage_usage import publish_totals
 from workers.common.errors import DiskUnwritable
 
-PURGE_SECONDS, SWEEP_SECONDS, RETRY_SECONDS = 2, 3600, 60
+PURGE_SECONDS = 2
+SWEEP_SECONDS = 3600
+RETRY_SECONDS = 60
 DISK_SECONDS = 2
 
 log = structlog.get_logger()

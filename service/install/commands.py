@@ -45,9 +45,16 @@ def command_of(settings: Settings, part: Component) -> list[str]:
 def _ray_command(settings: Settings, *, is_head: bool) -> list[str]:
     host, port = settings.ray_endpoint
     command = [
-        sys.executable, "-m", "service.cluster.node", "--block", "--disable-usage-stats",
-        "--object-store-memory", str(OBJECT_STORE), "--include-log-monitor", "false",
-    ]  # fmt: skip
+        sys.executable,
+        "-m",
+        "service.cluster.node",
+        "--block",
+        "--disable-usage-stats",
+        "--object-store-memory",
+        str(OBJECT_STORE),
+        "--include-log-monitor",
+        "false",
+    ]
     if is_head:
         command += ["--head", "--port", str(port), "--no-monitor", "--temp-dir", str(settings.ray_folder)]
     else:

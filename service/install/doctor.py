@@ -104,7 +104,9 @@ def _check_port(name: str, host: str, port: int | str) -> Finding:
 
 def _check_storage(settings: Settings, *, sees_nodes: bool) -> Iterator[Finding]:
     """Write a test object to storage, and read it from every node."""
-    root, key, nonce = find_root(settings.home), f"doctor/{secrets.token_hex(8)}", secrets.token_bytes(8)
+    root = find_root(settings.home)
+    key = f"doctor/{secrets.token_hex(8)}"
+    nonce = secrets.token_bytes(8)
     storage = open_home_storage(settings.home, SERVICE_TIMEOUTS)
     try:
         storage.put(key, nonce)

@@ -95,7 +95,8 @@ def _probe(box: Sandbox, settings: Settings) -> None:
     """Start Python as a team, and check its file permissions, which must suffice without Landlock."""
     private = [settings.home, *(settings.home / name for name in FILES), settings.tls_key or settings.tls_cert]
     arguments = ["-c", PROBE, box.node.folder, str(ROOT), *(str(path.resolve()) for path in private if path)]
-    environ, who = box.build_environment(os.environ), f"team {box.team}" if box.team else "teams"
+    environ = box.build_environment(os.environ)
+    who = f"team {box.team}" if box.team else "teams"
     done = subprocess.run(
         box.wrap_python(arguments, environ), cwd="/", env=environ, capture_output=True, text=True, check=False
     )

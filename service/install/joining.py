@@ -70,12 +70,18 @@ def find_release_mismatch(node: Release, cluster: Release) -> Reason | None:
 
 def issue_config(home: Path, storage: Storage, now: datetime) -> NodeConfig:
     """Return the configuration for one node, and write its probe."""
-    settings, s3 = load_settings(home), load_config(home / CONFIG_FILE)
+    settings = load_settings(home)
+    s3 = load_config(home / CONFIG_FILE)
     return NodeConfig(
-        ray_address=settings.ray_address, ray_token=read_token(home, "ray"), hub=settings.hub, storage=find_root(home),
-        s3=None if s3 is None else s3.to_dict(), probe=_write_probe(storage, now),
-        isolation=settings.isolation, ray_tls=settings.ray_tls,
-    )  # fmt: skip
+        ray_address=settings.ray_address,
+        ray_token=read_token(home, "ray"),
+        hub=settings.hub,
+        storage=find_root(home),
+        s3=None if s3 is None else s3.to_dict(),
+        probe=_write_probe(storage, now),
+        isolation=settings.isolation,
+        ray_tls=settings.ray_tls,
+    )
 
 
 def _write_probe(storage: Storage, now: datetime) -> str:

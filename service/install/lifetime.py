@@ -47,9 +47,14 @@ def start_detached(home: Path, *arguments: str) -> int:
     command, environment = _supervisor(home)
     with (home / "logs" / "supervisor.log").open("ab") as output:
         popen = subprocess.Popen(
-            [*command, *arguments], stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True,
-            env=environment, cwd=home,
-        )  # fmt: skip
+            [*command, *arguments],
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            start_new_session=True,
+            env=environment,
+            cwd=home,
+        )
     note(home, popen.pid)
     return popen.pid
 

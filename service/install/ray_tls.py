@@ -25,7 +25,8 @@ VALIDITY = datetime(2020, 1, 1, tzinfo=UTC), datetime(2120, 1, 1, tzinfo=UTC)
 
 def prepare_tls(settings: Settings) -> dict[str, str]:
     """Issue this machine's certificate unless it exists, and return Ray's variables."""
-    token, names = read_token(settings.home, "ray").encode(), _list_names(settings.ray_endpoint[0])
+    token = read_token(settings.home, "ray").encode()
+    names = _list_names(settings.ray_endpoint[0])
     # Machines may share the home directory.
     path = settings.home / "ray-tls" / f"{hmac.digest(token, repr(names).encode(), 'sha256').hex()[:16]}.pem"
     if not path.exists():
@@ -45,7 +46,8 @@ def _list_names(head: str) -> list[str]:
 
 def _issue(path: Path, token: bytes, names: list[str]) -> None:
     secret = int.from_bytes(hmac.digest(token, b"muster ray tls authority", "sha256")) >> 1
-    authority, key = ec.derive_private_key(secret + 1, ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())
+    authority = ec.derive_private_key(secret + 1, ec.SECP256R1())
+    key = ec.generate_private_key(ec.SECP256R1())
 
     def sign(subject: x509.Name, holder: ec.EllipticCurvePrivateKey, extension: x509.ExtensionType) -> str:
         builder = x509.CertificateBuilder(AUTHORITY, subject, holder.public_key(), x509.random_serial_number())
@@ -53,7 +55,8 @@ def _issue(path: Path, token: bytes, names: list[str]) -> None:
         signed = builder.add_extension(extension, critical=holder is authority).sign(authority, hashes.SHA256())
         return signed.public_bytes(serialization.Encoding.PEM).decode()
 
-    subject, alternatives = x509.Name.from_rfc4514_string("CN=Muster node"), map(_encode_name, names)
+    subject = x509.Name.from_rfc4514_string("CN=Muster node")
+    alternatives = map(_encode_name, names)
     pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     path.parent.mkdir(0o700, exist_ok=True)
     write_private(path.with_suffix(".ca"), sign(AUTHORITY, authority, x509.BasicConstraints(ca=True, path_length=0)))

@@ -70,34 +70,46 @@ class Comparison:
 
     def list_missing(self) -> list[Listing]:
         """Describe the rows without files."""
-        jobs, copy = self.references.jobs, "copy the files back"
+        jobs = self.references.jobs
+        copy = "copy the files back"
         checkpoints = [
             f"{jobs[job].label} step {jobs[job].checkpoints[number]}"
-            for job, numbers in self.missing_checkpoints.items() for number in numbers
-        ]  # fmt: skip
+            for job, numbers in self.missing_checkpoints.items()
+            for number in numbers
+        ]
         found = [
             Listing("missing checkpoints", checkpoints, f"{copy}, or run `muster storage reconcile --forget-missing`"),
-            Listing("succeeded jobs without files", [jobs[job].label for job in self.missing_folders],
-                    f"{copy}, or run `muster delete JOB`"),
-            Listing("jobs without their code bundle or uploaded data", [jobs[job].label for job in self.missing_inputs],
-                    f"{copy}, submit the same code and data again, or run `muster delete JOB`"),
-        ]  # fmt: skip
+            Listing(
+                "succeeded jobs without files",
+                [jobs[job].label for job in self.missing_folders],
+                f"{copy}, or run `muster delete JOB`",
+            ),
+            Listing(
+                "jobs without their code bundle or uploaded data",
+                [jobs[job].label for job in self.missing_inputs],
+                f"{copy}, submit the same code and data again, or run `muster delete JOB`",
+            ),
+        ]
         return [listing for listing in found if listing.names]
 
     def list_orphaned(self) -> list[Listing]:
         """Describe the files without rows."""
         remedy = "they stay until you run `muster storage reconcile --delete-orphans`"
         found = [
-            Listing("folders of unknown jobs", [*map(folder, self.orphaned_jobs)],
-                    f"copy what you need, or restore a backup that has these jobs; {remedy}"),
+            Listing(
+                "folders of unknown jobs",
+                [*map(folder, self.orphaned_jobs)],
+                f"copy what you need, or restore a backup that has these jobs; {remedy}",
+            ),
             Listing("bundles and uploaded data of unknown jobs", self.orphaned_inputs, remedy),
-        ]  # fmt: skip
+        ]
         return [listing for listing in found if listing.names]
 
 
 def compare_files(store: ReferenceStore, storage: Storage, seconds: float = math.inf) -> Comparison:
     """Compare rows with files, the newest jobs first, for about `seconds`. The service may be running."""
-    start, before = monotonic(), store.load()
+    start = monotonic()
+    before = store.load()
     inputs = {*storage.list(bundle.key("").rpartition("/")[0]), *storage.list(data_key(""))}
     folders, is_listed = list_job_folders(storage, start + seconds / 2)
     jobs = [job for job in before.jobs.values() if job.checkpoints]
@@ -108,9 +120,10 @@ def compare_files(store: ReferenceStore, storage: Storage, seconds: float = math
     after = store.load()
     stable = [job for job in before.jobs.values() if job.id in after.jobs]
     missing = {
-        job.id: lost for job, numbers in zip(jobs, results, strict=False)
+        job.id: lost
+        for job, numbers in zip(jobs, results, strict=False)
         if job.id in after.jobs and (lost := sorted(numbers & after.jobs[job.id].checkpoints.keys()))
-    }  # fmt: skip
+    }
     unused = inputs.difference(*map(_list_inputs, after.jobs.values())) if after.is_held else ()
     return Comparison(
         after,
@@ -170,16 +183,19 @@ def _list_retired(storage: Storage, job: JobFiles) -> list[int]:
 
 def find_undecryptable(store: ReferenceStore, home: Path) -> Iterator[Listing]:
     """Yield the secrets and webhooks that the installation's key does not decrypt. Raises Unsupported."""
-    key, remedy = load_key(home), f"copy the original {KEY_FILE} to {home}, or"
+    key = load_key(home)
+    remedy = f"copy the original {KEY_FILE} to {home}, or"
     secrets = [
-        f"{team}/{name}" for team, name, ciphertext in store.list_secrets()
+        f"{team}/{name}"
+        for team, name, ciphertext in store.list_secrets()
         if key is None or key.decrypt(ciphertext, label_secret(team, name)) is None
-    ]  # fmt: skip
+    ]
     if secrets:
         yield Listing("undecryptable secrets", secrets, f"{remedy} run `muster secret set` for each")
     webhooks = [
-        f"{webhook} ({team})" for team, webhook, ciphertext in store.list_webhooks()
+        f"{webhook} ({team})"
+        for team, webhook, ciphertext in store.list_webhooks()
         if decrypt_endpoint(home, webhook, ciphertext) is None
-    ]  # fmt: skip
+    ]
     if webhooks:
         yield Listing("undecryptable webhooks", webhooks, f"{remedy} remove and add each again")

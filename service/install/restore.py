@@ -112,8 +112,9 @@ def _move_home(settings: Settings, home: Path) -> Settings:
     """Return the settings with each path in their home directory moved to `home`."""
     moved = {
         name: home / value.relative_to(settings.home)
-        for name, value in settings if isinstance(value, Path) and value.is_relative_to(settings.home)
-    }  # fmt: skip
+        for name, value in settings
+        if isinstance(value, Path) and value.is_relative_to(settings.home)
+    }
     return settings.model_copy(update=moved)
 
 
@@ -161,12 +162,18 @@ def _describe_new_home(settings: Settings, carried: CarryOver) -> Section:
     home = settings.home
     paths = [f"{value} ({name})" for name, value in settings if isinstance(value, Path) and not value.exists()]
     listings = [
-        Listing("new shared tokens", [name for name in ROLE_TOKENS if not (home / name).exists()],
-                f"give them to their users, or copy the old *.token files to {home}"),
+        Listing(
+            "new shared tokens",
+            [name for name in ROLE_TOKENS if not (home / name).exists()],
+            f"give them to their users, or copy the old *.token files to {home}",
+        ),
         Listing("missing paths", paths, "copy them, or change the setting"),
-        Listing("OIDC client secrets", [OIDC_SECRET] if carried.has_oidc and not (home / OIDC_SECRET).exists() else [],
-                f"copy the file to {home}, or run `muster oidc set`"),
-    ]  # fmt: skip
+        Listing(
+            "OIDC client secrets",
+            [OIDC_SECRET] if carried.has_oidc and not (home / OIDC_SECRET).exists() else [],
+            f"copy the file to {home}, or run `muster oidc set`",
+        ),
+    ]
     heading = f"The settings in {home / SETTINGS} come from the backup; `muster up` or `muster configure` changes them."
     return Section(heading, [listing for listing in listings if listing.names])
 
@@ -209,8 +216,10 @@ def reconcile(
     settings: Settings, now: datetime, *, forgets_missing: bool = False, deletes_orphans: bool = False
 ) -> list[Section]:
     """Bring a stopped installation's rows up to date with its storage, and report the remaining differences."""
-    engine, bulk = open_engine(settings.database_url), open_engine(settings.metrics_url)
-    store, report = ReferenceStore(engine), list[Section]()
+    engine = open_engine(settings.database_url)
+    bulk = open_engine(settings.metrics_url)
+    store = ReferenceStore(engine)
+    report = list[Section]()
     with disposing(engine), disposing(bulk), report_as_unsupported():
         storage = open_home_storage(settings.home)
         catch_up(store, storage, now)

@@ -10,7 +10,10 @@ from pathlib import Path
 from service.errors import Unsupported
 from service.settings import ROLES, read_credential
 
-RAY_TOKEN, JOIN_TOKEN, KEY, OIDC_SECRET = "ray.token", "join.token", "secrets.key", "oidc.secret"
+RAY_TOKEN = "ray.token"
+JOIN_TOKEN = "join.token"
+KEY = "secrets.key"
+OIDC_SECRET = "oidc.secret"
 ROLE_TOKENS = tuple(f"{role}.token" for role in ROLES)
 FILES = (*ROLE_TOKENS, RAY_TOKEN, JOIN_TOKEN, KEY, OIDC_SECRET)
 REQUIRED = {
@@ -66,7 +69,8 @@ def check_secrets(home: Path, parts: Collection[str]) -> None:
         needed.add(JOIN_TOKEN)
     seen: dict[str, Path] = {}
     for link in (home / name for name in FILES if name in needed and is_mounted(home / name)):
-        value, path = read_optional(link), link.readlink()
+        value = read_optional(link)
+        path = link.readlink()
         pattern, form = KEY_FORM if link.name == KEY else TOKEN_FORM
         if not re.fullmatch(pattern, value):
             state = "malformed" if value else "missing or empty"

@@ -40,7 +40,8 @@ LOCKS = Path("/tmp")
 """Directory of the locks that prevent duplicate supervisors. It must not depend on TMPDIR."""
 GRACE = 10.0
 TEAM_POLL_SECONDS = 2.0
-STOPPED, HUNG = 20.0, 120.0
+STOPPED = 20.0
+HUNG = 120.0
 """Controller heartbeat timeouts in seconds: when stopped by a signal, and otherwise."""
 DRAIN_SECONDS = 20.0
 """Node drain timeout on shutdown, in seconds. Together with GRACE it equals Kubernetes' grace period."""
@@ -144,7 +145,8 @@ class Supervisor:
             if service.name in RAY:
                 self._handle_ray_exit()
                 if KUBERAY in os.environ:
-                    self.is_ending = self.has_failed = True
+                    self.is_ending = True
+                    self.has_failed = True
                     return
         if now >= service.not_before and (
             service.name not in ("node", *RAY_CLIENTS) or answers(self.settings.ray_endpoint)
@@ -166,9 +168,11 @@ class Supervisor:
         """Kill a leading controller whose heartbeat has stopped."""
         if service.name != "controller" or service.popen is None:
             return
-        now, turned = time.monotonic(), _changed(self.settings.beat)
+        now = time.monotonic()
+        turned = _changed(self.settings.beat)
         if turned is None or turned != service.turned:
-            service.turned, service.seen = turned, now
+            service.turned = turned
+            service.seen = now
             return
         with contextlib.suppress(psutil.Error):
             is_stopped = psutil.Process(service.popen.pid).status() == psutil.STATUS_STOPPED
@@ -195,10 +199,19 @@ class Supervisor:
             return
         until = time.monotonic() + DRAIN_SECONDS
         command = [
-            sys.executable, "-m", "ray.scripts.scripts", "drain-node",
-            "--address", self.settings.ray_address, "--reason", "DRAIN_NODE_REASON_PREEMPTION",
-            "--reason-message", "supervisor is shutting down", "--deadline-remaining-seconds", f"{DRAIN_SECONDS:.0f}",
-        ]  # fmt: skip
+            sys.executable,
+            "-m",
+            "ray.scripts.scripts",
+            "drain-node",
+            "--address",
+            self.settings.ray_address,
+            "--reason",
+            "DRAIN_NODE_REASON_PREEMPTION",
+            "--reason-message",
+            "supervisor is shutting down",
+            "--deadline-remaining-seconds",
+            f"{DRAIN_SECONDS:.0f}",
+        ]
         environment = service_environment(self.settings) | {"RAY_ADDRESS": self.settings.ray_address}
         with contextlib.suppress(subprocess.TimeoutExpired):
             request = subprocess.run(
@@ -273,6 +286,11 @@ def _open_log(path: Path) -> BinaryIO:
 def _start(service: Service, settings: Settings, mark: str) -> subprocess.Popen[bytes]:
     with _open_log(settings.logs / f"{service.name}.log") as output:
         return subprocess.Popen(
-            service.command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True,
-            env=service_environment(settings) | {SERVICE: mark}, cwd=settings.home,
-        )  # fmt: skip
+            service.command,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            start_new_session=True,
+            env=service_environment(settings) | {SERVICE: mark},
+            cwd=settings.home,
+        )

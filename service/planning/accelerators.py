@@ -132,7 +132,8 @@ def head_seconds(model: Transformer, of: Spread, cluster: Cluster) -> float:
 
 def layer_seconds(model: Transformer, of: Spread, recompute: Recompute, cluster: Cluster) -> float:
     """Return a layer's time per micro-batch: forward, backward (twice the forward work) and recomputation."""
-    tokens, width = of.samples * model.length, model.head * model.heads
+    tokens = of.samples * model.length
+    width = model.head * model.heads
     scores = cluster.product_seconds(4 * tokens * model.length * width / of.tensor)
     if not model.flash:
         scores += cluster.moving_seconds(10 * tokens * model.heads * model.length / of.tensor)

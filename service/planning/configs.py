@@ -88,7 +88,8 @@ def parse_config(
 
 def _extract_language_model(config: Config) -> Config:
     """Return the language model's fields. The output head, and so its tying, belongs to the top-level model."""
-    wrapper, text = VISION_LANGUAGE.get(str(config["model_type"])), config.get("text_config")
+    wrapper = VISION_LANGUAGE.get(str(config["model_type"]))
+    text = config.get("text_config")
     if text is not None and not isinstance(text, Mapping):
         raise ValueError(f"text_config is {text!r}; it must be a JSON object")
     if wrapper is None:
@@ -185,7 +186,8 @@ def _build_exact(fields: Config, length: int, family: Family) -> Transformer:
     if family.options.get(INNER) is not None:
         _get_size(fields, INNER)  # Null means four times the hidden size only where it is the default.
     model = _build_shape(fields, length, gated=family.gated)
-    experts, linear = _read_experts(fields, model.layers), _read_linear_attention(fields, model.layers)
+    experts = _read_experts(fields, model.layers)
+    linear = _read_linear_attention(fields, model.layers)
     model = replace(model, output_gate=family.output_gate, experts=experts, linear=linear)
     norm = model.hidden * (1 if family.gated else 2)
     norms = model.layers * _count_norms(fields, family) * norm
@@ -235,7 +237,8 @@ def _count_norms(fields: Config, family: Family) -> int:
 
 def _count_biases(fields: Config, family: Family, model: Transformer) -> int:
     """Return the number of bias parameters in the projections of all layers."""
-    full, queries = model.layers - model.linear.layers, (1 + model.output_gate) * model.heads
+    full = model.layers - model.linear.layers
+    queries = (1 + model.output_gate) * model.heads
     sizes: list[tuple[Bias, int]] = [
         (family.qkv_bias or family.attention_bias, full * model.head * (queries + 2 * model.groups)),
         (family.attention_bias, full * model.hidden),

@@ -13,7 +13,10 @@ from workers.recipes.finetune.models.family import Bias
 from workers.recipes.finetune.models.family import Family as RecipeFamily
 
 SIZES: Final = "num_hidden_layers", "hidden_size", "num_attention_heads", "vocab_size", "max_position_embeddings"
-INNER, KV_HEADS, HEAD_DIM, TIED = "intermediate_size", "num_key_value_heads", "head_dim", "tie_word_embeddings"
+INNER = "intermediate_size"
+KV_HEADS = "num_key_value_heads"
+HEAD_DIM = "head_dim"
+TIED = "tie_word_embeddings"
 EXPERT_SIZES: Final = "num_experts", "num_experts_per_tok", "moe_intermediate_size", "shared_expert_intermediate_size"
 LINEAR_SIZES: Final = {
     "linear_num_key_heads": 16,

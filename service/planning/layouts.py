@@ -30,7 +30,8 @@ from workers.numerics.stage_partition import StageRanges, partition_stages
 
 SCHEDULES: Final[tuple[Schedule, ...]] = ("1f1b", "interleaved")
 """GPipe is omitted: it is never faster, and needs more memory."""
-COPIES, GRADIENTS = 2, 4
+COPIES = 2
+GRADIENTS = 4
 """Copies of the state and of the gradients in graph mode. Its startup probe needs more than a streaming checkpoint."""
 
 
@@ -90,9 +91,11 @@ def choices(survey: Survey, ranks: int, speeds: Sequence[int] = (), nodes: int =
     and eager mode, stage boundaries are those of a job whose `resources.memory` is `limit`, if that is given.
     """
     candidates = list[Choice]()
-    slow, ways = [max(speeds) / speed for speed in speeds] or [1.0] * ranks, build_topology(survey, ranks, nodes)
+    slow = [max(speeds) / speed for speed in speeds] or [1.0] * ranks
+    ways = build_topology(survey, ranks, nodes)
     for cut in _cut_blocks(survey, slow, ways, limit) if survey.blocks else _cuts(survey, ranks, slow, ways):
-        copies, computing = len(cut.slow), dict[StageRanges, float]()
+        copies = len(cut.slow)
+        computing = dict[StageRanges, float]()
         for optimizer in (each for each in range(1, copies + 1) if copies % each == 0):
             if survey.sharding_obstacle and cut.tensor * cut.stages * optimizer > 1:
                 continue
@@ -136,7 +139,8 @@ def _cuts(survey: Survey, ranks: int, slow: Sequence[float], ways: Topology) -> 
 
 def _cut_blocks(survey: Survey, slow: Sequence[float], ways: Topology, limit: int) -> Iterator[Cut]:
     """Like `_cuts`, for blocks and eager mode."""
-    profile, ranks = BlockProfile.from_json(survey.blocks), len(slow)
+    profile = BlockProfile.from_json(survey.blocks)
+    ranks = len(slow)
     profile = replace(profile, limit=limit or profile.limit)
     for tensor in range(1, min(survey.parts, ranks) + 1):
         cost = tabulate_costs(profile, tensor, survey.whole.update, survey.whole.crowd)
@@ -167,32 +171,40 @@ def _estimate_memory(of: Cut, survey: Survey, optimizer: int, nodes: int) -> tup
 
 def _computing_seconds(of: Cut, survey: Survey) -> float:
     """Return the forward and backward time for all micro-batches."""
-    runs, by_slowness = _runs(of, survey), dict[Slow, Counter[int]]()
+    runs = _runs(of, survey)
+    by_slowness = dict[Slow, Counter[int]]()
     for slow, shards in zip(of.slow, _shares(of, runs, survey.shards), strict=True):
         by_slowness.setdefault(slow, Counter())[shards] += 1
     return max(
         pipeline_seconds(
             of.schedule,
-            [replace(run, forward=run.forward * many, backward=run.backward * many)
-             for run, many in zip(runs, slow * count_virtual_stages(of.schedule), strict=True)],
-            copies, _slowed(of, survey, copies.total()),
+            [
+                replace(run, forward=run.forward * many, backward=run.backward * many)
+                for run, many in zip(runs, slow * count_virtual_stages(of.schedule), strict=True)
+            ],
+            copies,
+            _slowed(of, survey, copies.total()),
         )
         for slow, copies in by_slowness.items()
-    )  # fmt: skip
+    )
 
 
 def _runs(of: Cut, survey: Survey) -> list[StageCost]:
     """Return each virtual stage's cost per micro-batch on the profiled machine."""
-    cost, cells = of.cost, of.cost.cells
+    cost = of.cost
+    cells = of.cost.cells
     forward = sum(cell.forward for cell in cells)
     given = max(cell.gives for cell in cells)
     adding = cost.sums * of.ways.adding(of.tensor, given) if of.tensor > 1 else 0.0
     shares = [sum(cell.forward for cell in cells[begin:end]) / forward for begin, end in of.borders]
-    pause, backward = survey.pause / of.tensor / len(shares), cost.shard - cost.loss + adding
+    pause = survey.pause / of.tensor / len(shares)
+    backward = cost.shard - cost.loss + adding
     sent = given / 2 if survey.has_half_activations else given
     hops = of.ways.hops(of.tensor, of.stages, sent) * count_virtual_stages(of.schedule)
-    runs = [StageCost((forward + adding / 3) * share, backward * share, pause, hop)
-            for share, hop in zip(shares, hops, strict=True)]  # fmt: skip
+    runs = [
+        StageCost((forward + adding / 3) * share, backward * share, pause, hop)
+        for share, hop in zip(shares, hops, strict=True)
+    ]
     if of.profile is not None:  # stages keep their activations, and the simulation fuses the last one's passes
         backwards = [sum(cell.backward for cell in cells[begin:end]) for begin, end in of.borders]
         backwards[-1] += runs[-1].forward
@@ -218,8 +230,11 @@ def _slowed(of: Cut, survey: Survey, copies: int) -> Slowed:
 
 def _ending_seconds(of: Cut, survey: Survey, optimizer: int) -> float:
     """Return the time of the gradient all-reduce and the optimizer step."""
-    cost, cells, copies = of.cost, of.cost.cells, len(of.slow)
-    most, weights = max(_weights(of, stage) for stage in range(of.stages)), sum(cell.weights for cell in cells)
+    cost = of.cost
+    cells = of.cost.cells
+    copies = len(of.slow)
+    most = max(_weights(of, stage) for stage in range(of.stages))
+    weights = sum(cell.weights for cell in cells)
     exchange = of.ways.exchange(of.tensor * of.stages, most)
     update = cost.update * most / max(1, weights) / optimizer * max(map(max, of.slow))
     return _slowed(of, survey, copies)(copies * of.stages) * (exchange + update)
@@ -242,9 +257,11 @@ def slowness(cost: Cost, each: float) -> float:
 
 def _needs(of: Cut, stage: int, optimizer: int, survey: Survey) -> Needs:
     """Return the memory breakdown of a stage's rank in graph mode."""
-    cost, cells = of.cost, of.cost.cells
+    cost = of.cost
+    cells = of.cost.cells
     mine = [cells[cell] for cell in of.cells_of(stage)]
-    weights, own = sum(cell.weights for cell in cells), sum(cell.weights for cell in mine)
+    weights = sum(cell.weights for cell in cells)
+    own = sum(cell.weights for cell in mine)
     frozen = sum(cell.frozen for cell in mine)
     states = (cost.state - weights - sum(cell.frozen for cell in cells)) * own / max(1, weights) / optimizer
     kept = cost.kept * sum(cell.forward for cell in mine) / sum(cell.forward for cell in cells)
@@ -262,7 +279,8 @@ def _shared(survey: Survey, tensor: int) -> Cost:
     def between(part: float, whole: float) -> float:
         return part + (whole - part) * share
 
-    one, all_ = survey.part, survey.whole
+    one = survey.part
+    all_ = survey.whole
     cells = tuple(
         CellCost(
             between(a.forward, b.forward),
@@ -272,6 +290,13 @@ def _shared(survey: Survey, tensor: int) -> Cost:
         )
         for a, b in zip(one.cells, all_.cells, strict=True)
     )
-    return Cost(cells, between(one.shard, all_.shard), between(one.update, all_.update),
-                round(between(one.state, all_.state)), round(between(one.kept, all_.kept)), one.sums,
-                between(one.loss, all_.loss), one.crowd)  # fmt: skip
+    return Cost(
+        cells,
+        between(one.shard, all_.shard),
+        between(one.update, all_.update),
+        round(between(one.state, all_.state)),
+        round(between(one.kept, all_.kept)),
+        one.sums,
+        between(one.loss, all_.loss),
+        one.crowd,
+    )

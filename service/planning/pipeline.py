@@ -42,10 +42,13 @@ def pipeline_seconds(
 
 def _generate_tasks(schedule: Schedule, stages: Sequence[StageCost], shards: int, rank: int) -> Iterator[Task]:
     """Yield one rank's tasks in schedule order."""
-    ranks, last = len(stages) // count_virtual_stages(schedule), len(stages) - 1
+    ranks = len(stages) // count_virtual_stages(schedule)
+    last = len(stages) - 1
     for each in schedule_passes(schedule, ranks, rank, range(shards)):
-        number, is_backward = each.run * ranks + rank, isinstance(each, Backward)
-        cost, back = stages[number], stages[number - 1].travel
+        number = each.run * ranks + rank
+        is_backward = isinstance(each, Backward)
+        cost = stages[number]
+        back = stages[number - 1].travel
         before, after = ((shards, False, other, each.shard) for other in (number - 1, number))
         if number == last:  # the last stage fuses its forward and backward passes
             if is_backward:

@@ -18,7 +18,7 @@ from service.planning.accelerators import (
     layer_seconds,
     step_seconds,
     update_seconds,
-)  # fmt: skip
+)
 from service.planning.needs import Needs
 from service.planning.search import Floats, Partition, Search, Stages, dynamic, exhaustive, genetic, greedy
 from service.planning.spread import RECOMPUTE, Cut, Recompute, Spread, build_stage_memory, needs, spreads
@@ -29,8 +29,11 @@ REACHED: Final = Efficiency(2.83e6, 0.59, 0.00349, 0.0249)
 USABLE_MEMORY_SHARE = 0.9
 """Usable fraction of device memory. The rest is reserved for the runtime and fragmentation."""
 SEARCHES: Final[Mapping[str, Search]] = {
-    "dynamic": dynamic, "exhaustive": exhaustive, "greedy": greedy, "genetic": genetic,
-}  # fmt: skip
+    "dynamic": dynamic,
+    "exhaustive": exhaustive,
+    "greedy": greedy,
+    "genetic": genetic,
+}
 Ways = tuple[Recompute, ...]
 
 
@@ -91,7 +94,8 @@ def stages_of(model: Transformer, of: Spread, cluster: Cluster, ways: Ways = REC
         each = layer_seconds(model, of, recompute, cluster)
         count_bytes = build_stage_memory(model, of, recompute, runs)
         for stage in range(of.stages):
-            none, one = count_bytes(stage, 0), count_bytes(stage, 1)
+            none = count_bytes(stage, 0)
+            one = count_bytes(stage, 1)
             most = int((USABLE_MEMORY_SHARE * cluster.device.memory - none) // (one - none))
             seconds[stage, 1 : most + 1, way] = layers[1 : most + 1] * each + hop if most > 0 else np.inf
     seconds[-1] += head_seconds(model, of, cluster)

@@ -16,7 +16,8 @@ Floats = NDArray[np.float64]
 Partition = tuple[tuple[int, int], ...]
 """Layer count and recomputation mode index of each stage."""
 MAX_WAYS: Final = 100_000
-GUESSES, ROUNDS = 32, 40
+GUESSES = 32
+ROUNDS = 40
 """The population size and the generation count of the genetic search."""
 
 
@@ -100,21 +101,24 @@ def dynamic(of: Stages) -> Partition | None:
     """Find the optimum by dynamic programming: minimize the total stage time for each bottleneck bound."""
     times = of.seconds.min(axis=2)
     limits = np.unique(times[np.isfinite(times)])
-    low, high = 0, len(limits)
+    low = 0
+    high = len(limits)
     while low < high:  # binary search for the smallest feasible bound
         middle = (low + high) // 2
         most = (times <= limits[middle]).sum(axis=1)
         low, high = (low, middle) if most.all() and most.sum() >= of.layers else (middle + 1, high)
     if low == len(limits):
         return None
-    best, least = None, np.inf
+    best = None
+    least = np.inf
     lower = _least_sum(times, of.after, limits[-1])[0]
     for limit in limits[low:]:
         if lower + (of.shards - 1) * limit >= least:
             break  # no larger bound can improve the result
         partition = of.deal(_least_sum(times, of.after, limit)[1])
         if (seconds := of.step(partition)) < least:
-            best, least = partition, seconds
+            best = partition
+            least = seconds
     return best
 
 
@@ -130,7 +134,8 @@ def _least_sum(times: Floats, after: Floats, limit: float) -> tuple[float, tuple
         each = np.where(before > 0, sums[before], np.inf) + np.where(stage[few] <= limit, stage[few], np.inf)
         best_counts.append(each.argmin(axis=1) + 1)
         sums = each.min(axis=1)
-    left, assigned = layers, list[int]()
+    left = layers
+    assigned = list[int]()
     for choice in reversed(best_counts):
         assigned.append(int(choice[left]))
         left -= assigned[-1]
@@ -144,7 +149,8 @@ def genetic(of: Stages) -> Partition | None:
     """
     if (first := greedy(of)) is None:
         return None
-    chance, count = np.random.default_rng(0), len(of.seconds)
+    chance = np.random.default_rng(0)
+    count = len(of.seconds)
     places = np.arange(count - 1)
     borders = (places + 1) * of.layers // count + chance.integers(-1, 2, (GUESSES, count - 1))
     times = of.seconds.min(axis=2)

@@ -16,7 +16,9 @@ Recompute = Literal["none", "selective", "full"]
 RECOMPUTE: Final[tuple[Recompute, ...]] = get_args(Recompute)
 SIZES: Final = (1, 2, 4, 8, 16)
 """Candidate micro-batch sizes."""
-WEIGHT, GRADIENT, ADAM = 2, 4, 12
+WEIGHT = 2
+GRADIENT = 4
+ADAM = 12
 """Bytes per parameter."""
 STATE = WEIGHT + GRADIENT + ADAM
 

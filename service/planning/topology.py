@@ -51,7 +51,8 @@ class Topology:
 
     def exchange(self, network: int, size: float) -> float:
         """Return the time to all-reduce `size` bytes of gradients across replicas of `network` ranks each."""
-        copies, away = len(self.nodes) // network, Counter[int]()
+        copies = len(self.nodes) // network
+        away = Counter[int]()
         for place in range(network):
             column = Counter(self.nodes[place::network])
             away.update({node: here * (copies - here) for node, here in column.items()})

@@ -10,8 +10,11 @@ from typing import IO, cast
 
 from service.errors import Unsupported
 
-MAIN, METRICS, DUMP = "muster.db", "metrics.db", "muster.dump"
-SETTINGS, BUCKET = "settings.json", "bucket.json"
+MAIN = "muster.db"
+METRICS = "metrics.db"
+DUMP = "muster.dump"
+SETTINGS = "settings.json"
+BUCKET = "bucket.json"
 MEMBERS = (MAIN, f"{MAIN}-wal", METRICS, f"{METRICS}-wal", DUMP, SETTINGS, BUCKET)
 """The files that a restore reads. Write-ahead logs occur only in the directories of replaced databases."""
 GZIP_SIGNATURE = b"\x1f\x8b"

@@ -149,7 +149,8 @@ def _replace_postgres(
             raise Unsupported(
                 "a newer Muster migrated this database; restore with that version, or into an empty --database"
             )
-        ours, existing = {*metadata.tables, *bulk_metadata.tables, *VERSION_TABLES.values()}, sa.MetaData()
+        ours = {*metadata.tables, *bulk_metadata.tables, *VERSION_TABLES.values()}
+        existing = sa.MetaData()
         existing.reflect(connection, only=lambda name, _: name in ours, resolve_fks=False)
         if existing.tables:
             _dump_previous(settings.database, previous / DUMP)

@@ -33,7 +33,9 @@ class BulkStore:
     """Stores the records that hosts report."""
 
     def __init__(self, engine: Engine, bulk: Engine, term: int) -> None:
-        self._engine, self._bulk, self._term = engine, bulk, term
+        self._engine = engine
+        self._bulk = bulk
+        self._term = term
 
     def take(self, job: str, host: int, last: int, records: Sequence[Record], now: datetime) -> list[Event]:
         """Store a host's records, of which the last has number `last`, and acknowledge them; return their events."""
@@ -88,7 +90,8 @@ class BulkStore:
             known = _known(connection, job, metrics)
             fresh: list[dict[str, Any]] = []
             for record in metrics:
-                key, value = (record.name, record.step), _stored(record.value)
+                key = (record.name, record.step)
+                value = _stored(record.value)
                 if key not in known:
                     known[key] = value
                     names = {"job": job, "name": record.name, "step": record.step}
@@ -137,7 +140,8 @@ def _stored(value: float) -> float | None:
 def _known(connection: Connection, job: str, metrics: Sequence[Record]) -> dict[tuple[str, int], float | None]:
     if not metrics:
         return {}
-    low, high = min(item.step for item in metrics), max(item.step for item in metrics)
+    low = min(item.step for item in metrics)
+    high = max(item.step for item in metrics)
     wanted = sa.select(points.c.name, points.c.step, points.c.value).where(
         points.c.job == job, points.c.name.in_({item.name for item in metrics}), points.c.step.between(low, high)
     )
@@ -145,7 +149,8 @@ def _known(connection: Connection, job: str, metrics: Sequence[Record]) -> dict[
 
 
 def _put_epoch(connection: Connection, job: str, record: Record) -> list[Event]:
-    epoch, table = int(record.value), t.epochs
+    epoch = int(record.value)
+    table = t.epochs
     known = connection.scalar(sa.select(table.c.ledger).where(table.c.job == job, table.c.epoch == epoch))
     if known is None:
         values = {"job": job, "epoch": epoch, "step": record.step, "ledger": record.name}
@@ -169,7 +174,8 @@ def _put_anomaly(connection: Connection, job: str, record: Record, now: datetime
 
 
 def _put_checkpoint(connection: Connection, job: str, record: Record, now: datetime) -> None:
-    number, table = int(record.value), t.checkpoints
+    number = int(record.value)
+    table = t.checkpoints
     if connection.scalar(sa.select(table.c.number).where(table.c.job == job, table.c.number == number)) is None:
         values = {"job": job, "number": number, "step": record.step, "generation": record.generation, "at": now}
         connection.execute(sa.insert(table).values(**values))

@@ -8,17 +8,19 @@ from service.store.utc import Utc
 bulk_metadata = MetaData()
 
 points = Table(
-    "points", bulk_metadata,
+    "points",
+    bulk_metadata,
     Column("job", sa.String(40), primary_key=True),
     Column("name", sa.String(120), primary_key=True),
     Column("step", sa.Integer, primary_key=True, autoincrement=False),
     Column("value", sa.Double),  # NULL is NaN, which SQLite cannot hold
     Column("generation", sa.Integer, nullable=False),
     Column("at", Utc),  # when the point was stored; NULL for points of v0.1.0
-)  # fmt: skip
+)
 
 blocks = Table(
-    "blocks", bulk_metadata,
+    "blocks",
+    bulk_metadata,
     Column("job", sa.String(40), primary_key=True),
     Column("name", sa.String(120), primary_key=True),
     Column("number", sa.Integer, primary_key=True, autoincrement=False),  # step // BLOCK
@@ -29,20 +31,22 @@ blocks = Table(
     Column("total", sa.Double),
     Column("valued", sa.Integer, nullable=False),
     Column("count", sa.Integer, nullable=False),
-)  # fmt: skip
+)
 
 fingerprints = Table(
-    "fingerprints", bulk_metadata,
+    "fingerprints",
+    bulk_metadata,
     Column("job", sa.String(40), primary_key=True),
     Column("step", sa.Integer, primary_key=True, autoincrement=False),
     Column("generation", sa.Integer, nullable=False),
     Column("gradients", sa.BigInteger, nullable=False),
     Column("has_roster", sa.Boolean, nullable=False),
     Column("text", sa.Text, nullable=False),  # workers/common/wire/fingerprints.py
-)  # fmt: skip
+)
 
 lines = Table(
-    "lines", bulk_metadata,
+    "lines",
+    bulk_metadata,
     Column("id", sa.BigInteger().with_variant(sa.Integer, "sqlite"), primary_key=True, autoincrement=True),
     Column("job", sa.String(40), nullable=False),
     Column("host", sa.Integer, nullable=False),
@@ -53,13 +57,14 @@ lines = Table(
     Column("text", sa.Text, nullable=False),
     sa.UniqueConstraint("job", "host", "number", name="uq_lines_number"),
     sqlite_autoincrement=True,  # never reuse an id: readers ask for the lines after the last id they have seen
-)  # fmt: skip
+)
 Index("ix_lines_job", lines.c.job, lines.c.id)
 
 capacity_changes = Table(
-    "capacity_changes", bulk_metadata,
+    "capacity_changes",
+    bulk_metadata,
     Column("at", sa.Double, primary_key=True, autoincrement=False),  # Unix seconds, as in usage_records
     Column("total", sa.JSON, nullable=False),  # by Ray resource name
-)  # fmt: skip
+)
 
 BULK_JOB_TABLES = tuple(table for table in bulk_metadata.sorted_tables if "job" in table.c)

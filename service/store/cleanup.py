@@ -30,9 +30,19 @@ from service.store.tables.identity import audit
 from workers.common.messages.reason import Reason
 
 JOB_TABLES = (
-    t.strikes, t.drills, t.profiles, t.ranks, t.epochs, t.checkpoints, t.events, t.hosts, t.generations, t.queue,
-    pruned_jobs, job_storage,
-)  # fmt: skip
+    t.strikes,
+    t.drills,
+    t.profiles,
+    t.ranks,
+    t.epochs,
+    t.checkpoints,
+    t.events,
+    t.hosts,
+    t.generations,
+    t.queue,
+    pruned_jobs,
+    job_storage,
+)
 """The tables of the main database whose rows are deleted with their job, in foreign key order."""
 BATCH_ROWS = 20_000
 BATCH_PAUSE_SECONDS = 0.1
@@ -53,7 +63,8 @@ class CleanupStore:
 
     def __init__(self, engines: Engines) -> None:
         self._engine, self._bulk = engines
-        self.retention, self.inputs = RetentionStore(self._engine), InputStore(self._engine)
+        self.retention = RetentionStore(self._engine)
+        self.inputs = InputStore(self._engine)
         self.usage = StorageUsageStore(self._engine)
 
     @spending_reserve

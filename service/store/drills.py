@@ -77,7 +77,14 @@ def _drills(connection: Connection, where: sa.ColumnElement[bool]) -> tuple[Dril
         strikes.setdefault(row["drill"], []).append(Strike(**{name: row[name] for name in Strike.__slots__}))
     return tuple(
         # A drill ends with its job.
-        Drill(row.id, row.job, tuple(row.faults), row.seed, row.twin, tuple(strikes.get(row.id, ())),
-              row.ended or (row.changed if row.phase in OVER else None))
+        Drill(
+            row.id,
+            row.job,
+            tuple(row.faults),
+            row.seed,
+            row.twin,
+            tuple(strikes.get(row.id, ())),
+            row.ended or (row.changed if row.phase in OVER else None),
+        )
         for row in rows
-    )  # fmt: skip
+    )

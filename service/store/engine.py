@@ -53,9 +53,13 @@ _WRITE_LOCKS: WeakKeyDictionary[Engine, Lock] = WeakKeyDictionary()
 log = structlog.get_logger()
 
 POSTGRES_OPTIONS = {
-    "connect_timeout": 10, "keepalives_idle": 5, "keepalives_interval": 3, "keepalives_count": 3,
-    "tcp_user_timeout": 20_000, "prepare_threshold": None,
-}  # fmt: skip
+    "connect_timeout": 10,
+    "keepalives_idle": 5,
+    "keepalives_interval": 3,
+    "keepalives_count": 3,
+    "tcp_user_timeout": 20_000,
+    "prepare_threshold": None,
+}
 """Connection options that detect a dead server within 20 seconds.
 
 Prepared statements are disabled, because they break under PgBouncer's transaction pooling.
@@ -231,7 +235,8 @@ def _find_disk_problem(error: BaseException | None, folder: Path | None) -> Reas
 
 
 def _migrations(schema: Schema) -> Config:
-    config, scripts = Config(), Path(__file__).parent / "migrations"
+    config = Config()
+    scripts = Path(__file__).parent / "migrations"
     options = {"script_location": scripts, "version_locations": scripts / schema, "path_separator": "newline"}
     for name, value in options.items():
         config.set_main_option(name, str(value).replace("%", "%%"))
@@ -263,7 +268,8 @@ def upgrade(connection: Connection, schema: Schema, revision: str) -> None:
 
 def open_databases(url: str, bulk_url: str) -> Engines:
     """Open and migrate both databases, retrying while either is unavailable."""
-    engine, bulk = open_engine(url), open_engine(bulk_url, "NORMAL")
+    engine = open_engine(url)
+    bulk = open_engine(bulk_url, "NORMAL")
     wait_for_database(partial(_migrate_if_outdated, engine, "truth"))
     wait_for_database(partial(_migrate_if_outdated, bulk, "bulk"))
     return engine, bulk

@@ -24,7 +24,8 @@ def put_fingerprints(connection: Connection, job: str, records: Sequence[Record]
     steps = [record.step for record in records]
     wanted = sa.select(table).where(table.c.job == job, table.c.step.between(min(steps), max(steps)))
     stored = {row["step"]: dict(row) for row in connection.execute(wanted).mappings()}
-    rows, differing = dict(stored), []
+    rows = dict(stored)
+    differing = []
     for record in records:
         if (known := rows.get(record.step)) and known["text"] == record.name:
             continue

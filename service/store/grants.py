@@ -65,7 +65,9 @@ def read_grants(connection: Connection) -> Grants:
 
 def salvage_grants(url: str) -> Grants:
     """Read the tables of a database that can be read."""
-    engine, tables, errors = open_engine(url), {}, []
+    engine = open_engine(url)
+    tables = {}
+    errors = []
     if engine.dialect.name == "sqlite":
         if not (path := Path(engine.url.database or "")).exists():
             return Grants({}, "there was no database to compare the backup with")

@@ -15,7 +15,8 @@ from service.store.teams import TEAM_NAMES, require_team
 from service.store.tokens import TeamRole, TokenStore, lock_user
 from workers.common.messages.reason import Json, Reason
 
-SHARED_USER, SHARED_OPERATOR = "user", "operator"
+SHARED_USER = "user"
+SHARED_OPERATOR = "operator"
 """The user names of the shared tokens."""
 
 

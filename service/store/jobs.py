@@ -45,24 +45,33 @@ Usage = Mapping[str, tuple[float, int]]
 
 # Hot-path statements are built once, because building them takes longer than executing them.
 OF: sa.BindParameter[str] = sa.bindparam("of")
-VERSIONS = sa.select(t.jobs.c.id, t.jobs.c.version, t.jobs.c.desired_version).where(
-    t.jobs.c.phase.in_([phase.value for phase in Phase if not phase.is_terminal])  # so that the index is used
-).order_by(t.jobs.c.created)  # fmt: skip
+VERSIONS = (
+    sa.select(t.jobs.c.id, t.jobs.c.version, t.jobs.c.desired_version)
+    .where(
+        t.jobs.c.phase.in_([phase.value for phase in Phase if not phase.is_terminal])  # so that the index is used
+    )
+    .order_by(t.jobs.c.created)
+)
 JOB = (
     sa.select(t.jobs, TROUBLE_PARTS, *t.sweeps.trials.c["sweep", "cause", "cause_parts"])
     .outerjoin_from(t.jobs, t.sweeps.trials, t.sweeps.trials.c.job == t.jobs.c.id)
     .where(t.jobs.c.id == OF)
 )
-GENERATIONS = sa.select(t.generations).where(
-    t.generations.c.job == OF, t.generations.c.number >= sa.bindparam("first")
-).order_by(t.generations.c.number)  # fmt: skip
+GENERATIONS = (
+    sa.select(t.generations)
+    .where(t.generations.c.job == OF, t.generations.c.number >= sa.bindparam("first"))
+    .order_by(t.generations.c.number)
+)
 IS_EXISTING_HOST = (t.hosts.c.job == OF) & (t.hosts.c.state != HostState.GONE.value)
 HOSTS = sa.select(t.hosts).where(IS_EXISTING_HOST).order_by(t.hosts.c.number)
 DRAINED = sa.select(t.hosts.c.drained).where(t.hosts.c.job == OF, t.hosts.c.number == sa.bindparam("host"))
 DRILLED_GENERATIONS = sa.select(t.strikes.c.generation).where(t.strikes.c.job == OF)
-LAST_RESUME_EVENT = sa.select(t.events.c.kind).where(
-    t.events.c.job == OF, t.events.c.kind.in_(("RESUMABLE", "RERUN"))
-).order_by(t.events.c.id.desc()).limit(1)  # fmt: skip
+LAST_RESUME_EVENT = (
+    sa.select(t.events.c.kind)
+    .where(t.events.c.job == OF, t.events.c.kind.in_(("RESUMABLE", "RERUN")))
+    .order_by(t.events.c.id.desc())
+    .limit(1)
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,8 +148,11 @@ class JobStore:
         """Commit a decision if it changes anything, and return the new rows. Raises Fenced on a concurrent update."""
         old = before.snapshot
         is_same = (decision.job, decision.generation, decision.next, decision.hosts) == (
-            old.job, old.generation, old.next, old.hosts,
-        )  # fmt: skip
+            old.job,
+            old.generation,
+            old.next,
+            old.hosts,
+        )
         is_same_code = parts_of(decision.job.reason) == parts_of(old.job.reason)  # `==` above compares only their texts
         if is_same and is_same_code and not decision.events:
             return before
@@ -148,8 +160,11 @@ class JobStore:
         with writing_as_leader(self._engine, self.term) as connection:
             self._update_job(connection, before, decision, now)
             # Generations that end are written first: an index refuses two live generations of a job.
-            written = [item for item in (*decision.closed, decision.generation, decision.next)
-                       if item is not None and item not in (old.generation, old.next)]  # fmt: skip
+            written = [
+                item
+                for item in (*decision.closed, decision.generation, decision.next)
+                if item is not None and item not in (old.generation, old.next)
+            ]
             for generation in written:
                 self._put_generation(connection, job, generation, old)
             known = {host.number: host for host in old.hosts}
@@ -229,10 +244,16 @@ class JobStore:
         with writing_as_leader(self._engine, self.term) as connection:
             connection.execute(sa.delete(t.nodes))
             for node in nodes:
-                values = {"id": node.id, "name": node.name, "total": dict(node.total), "is_alive": node.is_alive,
-                          "leaves_by": node.notice.by if node.notice else None, "labels": dict(node.labels),
-                          "devices": msgspec.to_builtins(node.devices),
-                          "usage": dict((usage or {}).get(node.id, {}))}  # fmt: skip
+                values = {
+                    "id": node.id,
+                    "name": node.name,
+                    "total": dict(node.total),
+                    "is_alive": node.is_alive,
+                    "leaves_by": node.notice.by if node.notice else None,
+                    "labels": dict(node.labels),
+                    "devices": msgspec.to_builtins(node.devices),
+                    "usage": dict((usage or {}).get(node.id, {})),
+                }
                 connection.execute(sa.insert(t.nodes).values(seen=now, **values, **columns_of("closed", node.closed)))
 
     def gone_hosts(self, jobs: Collection[str]) -> dict[tuple[str, int], str]:

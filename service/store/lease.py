@@ -45,7 +45,8 @@ class ClockLease:
     """A row that expires by the database's clock, so that a stopped or disconnected controller ceases to lead."""
 
     def __init__(self, engine: Engine, holder: str) -> None:
-        self._engine, self._holder = engine, holder
+        self._engine = engine
+        self._holder = holder
         self._asked = -LEASE_DURATION.total_seconds()
 
     def is_held(self) -> bool:

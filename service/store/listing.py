@@ -107,7 +107,8 @@ def _sort_in_database(connection: sa.Connection, query: sa.Select[Any], listing:
         query = query.where(~IS_TRIAL | jobs.c.id.in_(sa.select(ranked.c.id).where(ranked.c.place == 1)))
     if listing.cursor:
         value, job = _decode_cursor(listing)
-        place, after = sa.tuple_(*order), sa.tuple_(sa.literal(value, order[0].type), sa.literal(job))
+        place = sa.tuple_(*order)
+        after = sa.tuple_(sa.literal(value, order[0].type), sa.literal(job))
         query = query.where(place < after if listing.is_descending else place > after)
     query = query.order_by(*ordering)
     return [(row[1], row.id) for row in connection.execute(query.add_columns(order[0]).limit(listing.limit + 1))]
@@ -115,7 +116,8 @@ def _sort_in_database(connection: sa.Connection, query: sa.Select[Any], listing:
 
 def _sort_by_column(connection: sa.Connection, query: sa.Select[Any], listing: Listing) -> list[Position]:
     """Return the same for a selectable column, from one pass over the matching jobs."""
-    name, is_descending = listing.sort_column, listing.is_descending
+    name = listing.sort_column
+    is_descending = listing.is_descending
 
     def build_key(position: Position) -> tuple[int, float | str, str]:
         kind, key = classify_value(position[0])

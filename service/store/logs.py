@@ -35,10 +35,18 @@ def put_lines(connection: Connection, job: str, host: int, last: int, records: S
     newest = sa.select(sa.func.max(lines.c.number)).where(lines.c.job == job, lines.c.host == host)
     known = connection.scalar(newest) or 0
     fresh = [
-        {"job": job, "host": host, "number": number, "generation": record.generation, "step": record.step,
-         "at": datetime.fromtimestamp(record.value, UTC), "text": record.name}
-        for number, record in numbered if record.kind == "line" and number > known
-    ]  # fmt: skip
+        {
+            "job": job,
+            "host": host,
+            "number": number,
+            "generation": record.generation,
+            "step": record.step,
+            "at": datetime.fromtimestamp(record.value, UTC),
+            "text": record.name,
+        }
+        for number, record in numbered
+        if record.kind == "line" and number > known
+    ]
     if fresh:
         connection.execute(sa.insert(lines), fresh)
 
@@ -52,8 +60,9 @@ def find_lines(connection: Connection, job: str, wanted: Wanted) -> Rows:
     if wanted.search:
         query = query.where(lines.c.text.icontains(wanted.search, autoescape=True))
     if wanted.within is not None:
-        each = [sa.and_(lines.c.host == host, lines.c.generation.in_(numbers))
-                for host, numbers in wanted.within.items()]  # fmt: skip
+        each = [
+            sa.and_(lines.c.host == host, lines.c.generation.in_(numbers)) for host, numbers in wanted.within.items()
+        ]
         query = query.where(sa.or_(sa.false(), *each))
     order = lines.c.id.desc() if wanted.is_newest else lines.c.id
     rows = [dict(row) for row in connection.execute(query.order_by(order).limit(wanted.limit)).mappings()]

@@ -90,23 +90,37 @@ def last_step(connection: Connection, job: str) -> int:
 
 def update_aggregates(connection: Connection, job: str, names: Collection[str], steps: Sequence[int]) -> None:
     """Recompute the block aggregates for these steps, in the transaction that writes the points."""
-    low, high = min(steps) // STEPS_PER_BLOCK, max(steps) // STEPS_PER_BLOCK
+    low = min(steps) // STEPS_PER_BLOCK
+    high = max(steps) // STEPS_PER_BLOCK
     where = (blocks.c.job == job, blocks.c.name.in_(names), blocks.c.number.between(low, high))
     connection.execute(sa.delete(blocks).where(*where))
-    value, number = points.c.value, points.c.step // STEPS_PER_BLOCK
+    value = points.c.value
+    number = points.c.step // STEPS_PER_BLOCK
     summed = sa.select(
-        points.c.job, points.c.name, number, sa.func.min(points.c.step), sa.func.max(points.c.step),
-        sa.func.min(value), sa.func.max(value), sa.func.sum(value), sa.func.count(value), sa.func.count(),
-    ).where(points.c.job == job, points.c.name.in_(names), points.c.step >= low * STEPS_PER_BLOCK)  # fmt: skip
+        points.c.job,
+        points.c.name,
+        number,
+        sa.func.min(points.c.step),
+        sa.func.max(points.c.step),
+        sa.func.min(value),
+        sa.func.max(value),
+        sa.func.sum(value),
+        sa.func.count(value),
+        sa.func.count(),
+    ).where(points.c.job == job, points.c.name.in_(names), points.c.step >= low * STEPS_PER_BLOCK)
     summed = summed.where(points.c.step < (high + 1) * STEPS_PER_BLOCK).group_by(points.c.job, points.c.name, number)
     connection.execute(sa.insert(blocks).from_select(["job", "name", "number", *PARTS[1:]], summed))
 
 
 def _build_bucket(row: RowMapping) -> dict[str, Any]:
     """Compute a bucket's mean from its sums."""
-    low, high, valued = row["min"], row["max"], row["valued"]
+    low = row["min"]
+    high = row["max"]
+    valued = row["valued"]
     if not valued:
-        low = high = mean = math.nan
+        low = math.nan
+        high = low
+        mean = low
     elif math.isinf(low) or math.isinf(high):
         mean = low + high  # SQLite sums inf and -inf to NULL, which the sum over blocks then skips
     else:
@@ -130,33 +144,37 @@ def _in_buckets(job: str, names: Sequence[str], span: tuple[int, int], most: int
     """Build a query that aggregates the inclusive step range `span` into at most `most` rows per metric."""
     first, last = span
     if last - first < most * STEPS_PER_BLOCK:
-        begin, width = first, -(-(last - first + 1) // most)
+        begin = first
+        width = -(-(last - first + 1) // most)
         parts = _single(job, names, first, last).subquery()
     else:
-        low, high = first // STEPS_PER_BLOCK, last // STEPS_PER_BLOCK
-        begin, width = low * STEPS_PER_BLOCK, STEPS_PER_BLOCK * -(-(high - low + 1) // most)
+        low = first // STEPS_PER_BLOCK
+        high = last // STEPS_PER_BLOCK
+        begin = low * STEPS_PER_BLOCK
+        width = STEPS_PER_BLOCK * -(-(high - low + 1) // most)
         # The first and last block may be partial, so their raw points are read.
-        head, tail = (
-            _single(job, names, first, begin + STEPS_PER_BLOCK - 1),
-            _single(job, names, high * STEPS_PER_BLOCK, last),
-        )
+        head = _single(job, names, first, begin + STEPS_PER_BLOCK - 1)
+        tail = _single(job, names, high * STEPS_PER_BLOCK, last)
         inner = sa.select(*[blocks.c[name] for name in PARTS]).where(*_of(blocks, job, names))
         inner = inner.where(blocks.c.number > low, blocks.c.number < high)
         parts = sa.union_all(inner, head, tail).subquery()
     bucket = (parts.c.first - begin) // width
-    return (
-        sa.select(
-            parts.c.name, sa.func.min(parts.c.first).label("first"), sa.func.max(parts.c.last).label("step"),
-            sa.func.min(parts.c.least).label("min"), sa.func.max(parts.c.most).label("max"),
-            sa.func.sum(parts.c.total).label("total"), sa.func.sum(parts.c.valued).label("valued"),
-            sa.func.sum(parts.c.count).label("count"),
-        ).group_by(parts.c.name, bucket)
-    )  # fmt: skip
+    return sa.select(
+        parts.c.name,
+        sa.func.min(parts.c.first).label("first"),
+        sa.func.max(parts.c.last).label("step"),
+        sa.func.min(parts.c.least).label("min"),
+        sa.func.max(parts.c.most).label("max"),
+        sa.func.sum(parts.c.total).label("total"),
+        sa.func.sum(parts.c.valued).label("valued"),
+        sa.func.sum(parts.c.count).label("count"),
+    ).group_by(parts.c.name, bucket)
 
 
 def _single(job: str, names: Sequence[str], first: int, last: int) -> sa.Select[Any]:
     """Return the points of these steps in the form of blocks, one for each point."""
-    step, value = points.c.step, points.c.value
+    step = points.c.step
+    value = points.c.value
     valued = sa.case((value.is_(None), 0), else_=1)
     columns = (points.c.name, step, step, value, value, value, valued, sa.literal(1))
     labels = [column.label(name) for column, name in zip(columns, PARTS, strict=True)]

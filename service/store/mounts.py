@@ -10,11 +10,37 @@ from service.errors import Unsupported
 
 NETWORK = frozenset(
     {
-        "9p", "acfs", "afs", "beegfs", "ceph", "ceph-fuse", "cifs", "davfs", "gcsfuse", "glusterfs", "gpfs", "juicefs",
-        "lustre", "mfs", "ncpfs", "nfs", "nfs3", "nfs4", "ocfs2", "orangefs", "panfs", "pvfs2", "quobyte", "rclone",
-        "s3fs", "smb3", "smbfs", "sshfs", "wekafs",
+        "9p",
+        "acfs",
+        "afs",
+        "beegfs",
+        "ceph",
+        "ceph-fuse",
+        "cifs",
+        "davfs",
+        "gcsfuse",
+        "glusterfs",
+        "gpfs",
+        "juicefs",
+        "lustre",
+        "mfs",
+        "ncpfs",
+        "nfs",
+        "nfs3",
+        "nfs4",
+        "ocfs2",
+        "orangefs",
+        "panfs",
+        "pvfs2",
+        "quobyte",
+        "rclone",
+        "s3fs",
+        "smb3",
+        "smbfs",
+        "sshfs",
+        "wekafs",
     }
-)  # fmt: skip
+)
 """Type names from /proc/self/mounts, without the `fuse.` prefix."""
 MOUNTS = Path("/proc/self/mounts")
 ESCAPED = re.compile(r"\\([0-7]{3})")
@@ -57,10 +83,12 @@ def _has_data(file: Path) -> bool:
 
 def kind_of(path: Path, mounts: str) -> str:
     """Return the file system type of a path. The last mount on a mount point hides earlier ones."""
-    filesystem, depth = "", 0
+    filesystem = ""
+    depth = 0
     for line in mounts.splitlines():
         _, point, kind, *_ = line.split(" ")
         place = Path(ESCAPED.sub(lambda code: chr(int(code[1], 8)), point))
         if path.is_relative_to(place) and len(place.parts) >= depth:
-            filesystem, depth = kind, len(place.parts)
+            filesystem = kind
+            depth = len(place.parts)
     return filesystem

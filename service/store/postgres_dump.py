@@ -47,7 +47,8 @@ def load_dump(connection: Connection, dump: Path) -> None:
     Owners and privileges are omitted, because a new server may not have the roles.
     """
     options = ("--clean", "--if-exists", "--no-owner", "--no-privileges", "--file=-", str(dump))
-    command, environment = [_find_tool("pg_restore"), *options], _in_english(dict(os.environ))
+    command = [_find_tool("pg_restore"), *options]
+    environment = _in_english(dict(os.environ))
     with tempfile.TemporaryFile("w+", errors="replace") as log:
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, env=environment) as process:
             assert process.stdout is not None

@@ -66,7 +66,13 @@ def _profiles(connection: Connection, where: sa.ColumnElement[bool]) -> tuple[Pr
     rows = connection.execute(wanted.where(where).order_by(t.profiles.c.id)).mappings()
     return tuple(
         # A profile ends with its job.
-        Profile(row["id"], row["job"], row["steps"], row["created"],
-                row["ended"] or (row["changed"] if row["phase"] in OVER else None), message_from(row, "said"))
+        Profile(
+            row["id"],
+            row["job"],
+            row["steps"],
+            row["created"],
+            row["ended"] or (row["changed"] if row["phase"] in OVER else None),
+            message_from(row, "said"),
+        )
         for row in rows
-    )  # fmt: skip
+    )

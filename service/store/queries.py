@@ -30,11 +30,39 @@ from workers.common.messages.reason import Reason
 from workers.common.spec.model import Layout
 
 JOB_COLUMNS = (
-    "id", "name", "created", "changed", "phase", "reason", "reason_parts", "step", "steps_total", "epoch", "samples",
-    "generation", "replaying_from", "desired_run", "desired_ranks", "desired_paused", "desired_layout", "metrics",
-    "result", "failure", "spec", "layout", "whole_layout", "refused_layout", "version", "desired_version", "trouble",
-    "owner", "team", "desired_priority", "is_suspended", "note",
-)  # fmt: skip
+    "id",
+    "name",
+    "created",
+    "changed",
+    "phase",
+    "reason",
+    "reason_parts",
+    "step",
+    "steps_total",
+    "epoch",
+    "samples",
+    "generation",
+    "replaying_from",
+    "desired_run",
+    "desired_ranks",
+    "desired_paused",
+    "desired_layout",
+    "metrics",
+    "result",
+    "failure",
+    "spec",
+    "layout",
+    "whole_layout",
+    "refused_layout",
+    "version",
+    "desired_version",
+    "trouble",
+    "owner",
+    "team",
+    "desired_priority",
+    "is_suspended",
+    "note",
+)
 LAST_HEARTBEAT = sa.select(sa.func.max(t.nodes.c.seen))
 HEADS = sa.select(t.jobs.c.id, t.jobs.c.version, t.jobs.c.desired_version, t.jobs.c.owner, t.jobs.c.team).where(
     t.jobs.c.id.in_(sa.bindparam("jobs", expanding=True))
@@ -159,8 +187,11 @@ class Queries(Repository):
         """Return lines that the job's ranks wrote, each with the rank that wrote it, if its host ever had one."""
         self.etag(job)
         with reading(self._engine) as connection:
-            rows = connection.execute(sa.select(t.generations.c.number, t.generations.c.hosts)
-                                      .where(t.generations.c.job == job).order_by(t.generations.c.number))  # fmt: skip
+            rows = connection.execute(
+                sa.select(t.generations.c.number, t.generations.c.hosts)
+                .where(t.generations.c.job == job)
+                .order_by(t.generations.c.number)
+            )
             members = {row.number: row.hosts for row in rows}
             beside = connection.execute(sa.select(t.hosts.c.number, t.hosts.c.generation).where(t.hosts.c.job == job))
             places = _map_hosts_to_ranks(members, {row.number: row.generation for row in beside})
@@ -182,8 +213,10 @@ class Queries(Repository):
             rows = [dict(row) for row in connection.execute(wanted.order_by(t.nodes.c.name, t.nodes.c.id)).mappings()]
         for row in rows:
             used = row.pop("usage") or {}
-            row["jobs"] = [item | dict(zip(("cpu", "memory"), used.get(item["job"], (None, None)), strict=True))
-                           for item in jobs.get(row["id"], [])]  # fmt: skip
+            row["jobs"] = [
+                item | dict(zip(("cpu", "memory"), used.get(item["job"], (None, None)), strict=True))
+                for item in jobs.get(row["id"], [])
+            ]
             row["jobs"] = merge_hidden_jobs(row["jobs"], teams)
             row["ranks"] = sum(item["ranks"] for item in row["jobs"])
         return rows
@@ -267,11 +300,19 @@ def _with_groups(connection: Connection, rows: Rows, listing: Listing) -> Rows:
 
 def _build_status(row: dict[str, Any], generations: Sequence[Generation]) -> dict[str, Any]:
     row = with_trial(with_suspension(row))
-    version, desired = row.pop("version"), row.pop("desired_version")
+    version = row.pop("version")
+    desired = row.pop("desired_version")
     summary = summarize_goodput(generations, row["changed"])
-    parts = {"goodput": summary.goodput, "stalled_seconds": summary.stalled, "steps_redone": summary.steps_redone,
-             "faults": summary.faults, "rescales": summary.rescales}  # fmt: skip
-    trouble, trouble_parts, per_second = row.pop("trouble"), row.pop("trouble_parts"), None
+    parts = {
+        "goodput": summary.goodput,
+        "stalled_seconds": summary.stalled,
+        "steps_redone": summary.steps_redone,
+        "faults": summary.faults,
+        "rescales": summary.rescales,
+    }
+    trouble = row.pop("trouble")
+    trouble_parts = row.pop("trouble_parts")
+    per_second = None
     if row["phase"] in TRAINS and trouble:  # The job cannot finish until this is resolved, so there is no estimate.
         row |= {"reason": trouble, "reason_parts": trouble_parts}
     elif row["phase"] in TRAINS and not _is_parked(generations):
@@ -280,7 +321,8 @@ def _build_status(row: dict[str, Any], generations: Sequence[Generation]) -> dic
     is_known = per_second and row["steps_total"]  # a script with a custom loop reports no total step count
     parts["seconds_left"] = max(0, row["steps_total"] - row["step"]) / per_second if is_known else None
     # The status of an ended job is final. Otherwise it is as fresh as the last controller heartbeat.
-    looked, changed = row.pop("looked"), row["changed"]
+    looked = row.pop("looked")
+    changed = row["changed"]
     is_over = looked is None or Phase(row["phase"]).is_terminal
     as_of = changed if is_over else max(looked, changed)
     row["training_seconds"] = _sum_training_seconds(generations, as_of)

@@ -58,7 +58,8 @@ class ReferenceStore(Repository):
 
     def load(self) -> References:
         """Return all references to files."""
-        jobs, saved = t.jobs.c, t.checkpoints.c
+        jobs = t.jobs.c
+        saved = t.checkpoints.c
         wanted = sa.select(jobs.id, jobs.name, jobs.phase, jobs.spec["bundle"], jobs.spec["data"])
         steps: dict[str, dict[int, int]] = {}
         with reading(self._engine) as connection:
@@ -105,7 +106,8 @@ class ReferenceStore(Repository):
         A reused number would find its old seal and resume from an old checkpoint, and the later seals would invalidate
         the checkpoints that it saves.
         """
-        rows, reason = t.generations.c, Reason.of("database_restored")
+        rows = t.generations.c
+        reason = Reason.of("database_restored")
         ended = {"state": GenerationState.ENDED.value, "ended_at": now, "outcome": RESTORED}
         ended |= columns_of("cause", reason)
         launching = (t.jobs.c.id == job, t.jobs.c.phase == Phase.LAUNCHING.value, t.jobs.c.generation <= newest)

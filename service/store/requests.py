@@ -38,9 +38,16 @@ class RequestStore(Repository):
     """The API's writes."""
 
     def submit(  # noqa: PLR0913
-        self, job: str, spec: JobSpec, now: datetime, key: str | None = None, *,
-        owner: str = SHARED_USER, team: str | None = None, node_class: str = "",
-    ) -> str:  # fmt: skip
+        self,
+        job: str,
+        spec: JobSpec,
+        now: datetime,
+        key: str | None = None,
+        *,
+        owner: str = SHARED_USER,
+        team: str | None = None,
+        node_class: str = "",
+    ) -> str:
         """Store a new job and return its id, or the existing job's id if the owner has used the idempotency key.
 
         `team` defaults to the spec's. Raises Conflict if the key was used with a different spec.
@@ -99,7 +106,8 @@ class RequestStore(Repository):
             row = _lock_open_job(connection, job, Reason.of("cannot_save"))
             if row.phase not in TRAINS:
                 raise Conflict(Reason.of("checkpoint_not_training", job=job, phase=row.phase))
-            step, pending = row.step, row.desired_save
+            step = row.step
+            pending = row.desired_save
             if row.replaying_from is not None and pending is not None:
                 step = max(step, pending + 1)  # ranks ignore duplicate requests, and `step` is constant during a replay
             update_desired_state(connection, job, desired_save=step)
@@ -197,12 +205,21 @@ def insert_job(connection: Connection, job: str, spec: JobSpec, now: datetime, *
     body = spec.model_dump(mode="json")
     connection.execute(
         sa.insert(t.jobs).values(
-            id=job, name=spec.name, spec=body, created=now, changed=now, desired_run="run",
-            phase=Phase.WAITING.value, metrics={}, probe={}, numeric_class={},
-            is_tracked=False if spec.track else None, **columns,
+            id=job,
+            name=spec.name,
+            spec=body,
+            created=now,
+            changed=now,
+            desired_run="run",
+            phase=Phase.WAITING.value,
+            metrics={},
+            probe={},
+            numeric_class={},
+            is_tracked=False if spec.track else None,
+            **columns,
             **columns_of("reason", SUBMITTED),
         )
-    )  # fmt: skip
+    )
     ranks = in_ranks(spec.first_ranks)
     text = Reason.of("described", name=spec.name, ranks=ranks, shards=spec.shard_count)
     if spec.script:

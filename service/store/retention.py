@@ -37,7 +37,8 @@ class Rules:
 
     def resolve_limits(self, team: str | None) -> Limits:
         """Return the limits in effect. Each comes from the team's rule, else from the default, else is built in."""
-        rules, names = (self.default, self.resolve(team)), [field.name for field in fields(Limits)]
+        rules = (self.default, self.resolve(team))
+        names = [field.name for field in fields(Limits)]
         return Limits(**{name: value for rule in rules for name in names if (value := getattr(rule, name, None))})
 
 
@@ -84,9 +85,16 @@ class RetentionStore(Repository):
         # Deleted checkpoints count too, so that an interrupted pruning is completed.
         saved = sa.select(sa.func.count()).where(t.checkpoints.c.job == jobs.id).scalar_subquery()
         wanted = sa.select(
-            jobs.id, jobs.name, jobs.team, jobs.phase, jobs.changed, jobs.is_tracked,
-            jobs.spec["labels"].label("labels"), saved.label("saved"), IS_PRUNED.label("is_pruned"),
-        ).where(jobs.phase.in_(OVER), jobs.team.in_(list(teams)))  # fmt: skip
+            jobs.id,
+            jobs.name,
+            jobs.team,
+            jobs.phase,
+            jobs.changed,
+            jobs.is_tracked,
+            jobs.spec["labels"].label("labels"),
+            saved.label("saved"),
+            IS_PRUNED.label("is_pruned"),
+        ).where(jobs.phase.in_(OVER), jobs.team.in_(list(teams)))
         with reading(self._engine) as connection:
             return [_parse_job(row) for row in connection.execute(wanted.order_by(jobs.changed, jobs.id))]
 
@@ -129,9 +137,15 @@ def _parse_rule(stored: Mapping[str, int | None] | None) -> Rule | None:
 
 def _parse_job(row: sa.Row[Any]) -> EndedJob:
     return EndedJob(
-        row.id, row.name, row.team, Phase(row.phase), row.changed, frozenset(row.labels or ()),
-        is_exporting=row.is_tracked is False, is_prunable=row.saved > 1 and not row.is_pruned,
-    )  # fmt: skip
+        row.id,
+        row.name,
+        row.team,
+        Phase(row.phase),
+        row.changed,
+        frozenset(row.labels or ()),
+        is_exporting=row.is_tracked is False,
+        is_prunable=row.saved > 1 and not row.is_pruned,
+    )
 
 
 def _advance(row: sa.Row[Any], now: datetime) -> RetentionClock:

@@ -21,9 +21,11 @@ def list_lost(backup: Grants, restored: Grants, newer: Grants) -> dict[str, list
 def list_reverted(restored: Grants, newer: Grants) -> dict[str, list[str]]:
     """Describe each setting that the restore has changed, by kind. Unreadable tables are not compared."""
     found: dict[str, list[str]] = {}
-    now, before = _list_settings(restored), _list_settings(newer)
+    now = _list_settings(restored)
+    before = _list_settings(newer)
     for kind, owner in sorted(now.keys() & before.keys()):
-        new, old = now[kind, owner], before[kind, owner]
+        new = now[kind, owner]
+        old = before[kind, owner]
         for name in sorted(new.keys() | old.keys()):
             if new.get(name) != old.get(name):
                 change = f"{owner} {name} is {_format_value(new.get(name))} (was {_format_value(old.get(name))})"

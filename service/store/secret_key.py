@@ -14,7 +14,8 @@ from service.settings import read_credential
 from workers.common.storage.folder import sync_path
 
 KEY_FILE = "secrets.key"
-KEY_BYTES, NONCE_BYTES = 32, 12
+KEY_BYTES = 32
+NONCE_BYTES = 12
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,7 +40,8 @@ class SecretStore:
     """Secrets by team and name."""
 
     def __init__(self, engine: Engine, home: Path) -> None:
-        self._engine, self._home = engine, home
+        self._engine = engine
+        self._home = home
 
     def put(self, team: str, name: str, value: str, user: str, now: datetime, *, is_admin: bool) -> SecretInfo:
         """Create or replace a secret. Raises NotFound, NotSecretOwner, or Conflict if the team is at its limit."""

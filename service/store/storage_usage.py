@@ -50,14 +50,27 @@ class StorageUsageStore(Repository):
 
     def list_jobs(self, teams: Collection[str] | None) -> tuple[list[str], list[StoredJob]]:
         """Return the names of these teams, or of all for None, and their jobs, oldest first."""
-        jobs, saved = t.jobs.c, t.checkpoints.c
+        jobs = t.jobs.c
+        saved = t.checkpoints.c
         kept = sa.select(sa.func.count()).where(saved.job == jobs.id, ~saved.is_deleted).scalar_subquery()
         names = sa.select(t.teams.c.name).where(sa.true() if teams is None else t.teams.c.name.in_(list(teams)))
-        wanted = sa.select(
-            jobs.id, jobs.name, jobs.team, jobs.phase, jobs.changed, jobs.is_tracked, job_storage.c.version,
-            job_storage.c.sizes, kept.label("kept"), IS_PRUNED.label("is_pruned"),
-            *(jobs.spec[field].label(field) for field in ("bundle", "data", "start_from")),
-        ).select_from(t.jobs.outerjoin(job_storage)).where(jobs.team.in_(names))  # fmt: skip
+        wanted = (
+            sa.select(
+                jobs.id,
+                jobs.name,
+                jobs.team,
+                jobs.phase,
+                jobs.changed,
+                jobs.is_tracked,
+                job_storage.c.version,
+                job_storage.c.sizes,
+                kept.label("kept"),
+                IS_PRUNED.label("is_pruned"),
+                *(jobs.spec[field].label(field) for field in ("bundle", "data", "start_from")),
+            )
+            .select_from(t.jobs.outerjoin(job_storage))
+            .where(jobs.team.in_(names))
+        )
         with reading(self._engine) as connection:
             found = list(connection.scalars(names))
             rows = connection.execute(wanted.order_by(jobs.created, jobs.id)).all()

@@ -55,7 +55,8 @@ def summarize(connection: Connection, now: datetime) -> Summary:
     waits = sa.select(sa.func.min(began.scalar_subquery())).where(
         t.jobs.c.phase == Phase.WAITING.value, ~t.jobs.c.desired_paused
     )
-    since, seen = connection.scalar(waits), connection.scalar(sa.select(sa.func.max(t.nodes.c.seen)))
+    since = connection.scalar(waits)
+    seen = connection.scalar(sa.select(sa.func.max(t.nodes.c.seen)))
     deleted = {row.counter: row.value for row in connection.execute(deleted_job_totals.select())}
     totals = {name: value + deleted[name] for name, value in _sum_counters(connection).items()}
     count = int(totals["regroups"])
@@ -63,12 +64,14 @@ def summarize(connection: Connection, now: datetime) -> Summary:
         {Phase(phase): number for phase, number in phases},
         connection.scalar(sa.select(sa.func.count(t.ranks.c.rank))) or 0,
         connection.scalar(sa.select(sa.func.count()).select_from(t.nodes).where(t.nodes.c.is_alive)) or 0,
-        int(totals["steps"]), int(totals["checkpoints"]),
+        int(totals["steps"]),
+        int(totals["checkpoints"]),
         _goodput(connection, now),
         0.0 if since is None else max(0.0, (now - since).total_seconds()),
         float("inf") if seen is None else max(0.0, (now - seen).total_seconds()),
-        (count, totals["regroup_seconds"]), (count, totals["stall_seconds"]),
-    )  # fmt: skip
+        (count, totals["regroup_seconds"]),
+        (count, totals["stall_seconds"]),
+    )
 
 
 def carry_over_counters(connection: Connection, job: str) -> None:

@@ -181,7 +181,8 @@ class SweepStore(Repository):
         """Score the jobs that have reached their rung, and commit the resulting decisions with the scores."""
         rules = read_rules(sweep)
         rows = self.list_runs(sweep["id"])
-        before = runs = [*map(read_run, rows)]
+        before = [*map(read_run, rows)]
+        runs = before
         if sweep["desired"] != "cancel" and not find_missing_metric(runs):
             runs = self._assess_fit(sweep["id"], runs)
             runs = self._check_evaluations(sweep["options"]["metric"], runs, rows)

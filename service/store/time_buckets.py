@@ -20,8 +20,11 @@ class TimeBuckets:
 
     def split_interval(self, started: float, ended: float) -> Iterator[tuple[int, float]]:
         """Yield the index of each bucket that an interval overlaps, and the fraction of the bucket that it covers."""
-        started, ended, width = max(started, self.start), min(ended, self.end), self.width
+        started = max(started, self.start)
+        ended = min(ended, self.end)
+        width = self.width
         if started < ended:
-            first, last = (started - self.start) / width, min(self.count, (ended - self.start) / width)
+            first = (started - self.start) / width
+            last = min(self.count, (ended - self.start) / width)
             for index in range(int(first), math.ceil(last)):
                 yield index, min(last, index + 1) - max(first, index)

@@ -46,7 +46,8 @@ class TrackStore:
     """The tracker's repository."""
 
     def __init__(self, engine: Engine, bulk: Engine) -> None:
-        self._engine, self._bulk = engine, bulk
+        self._engine = engine
+        self._bulk = bulk
 
     def open(self) -> list[Tracked]:
         """Return the jobs with an incomplete export, oldest first."""
@@ -85,5 +86,13 @@ class TrackStore:
 
 def _tracked(row: sa.Row[Any]) -> Tracked:
     spec = row.spec
-    return Tracked(row.id, row.name, row.created, Phase(row.phase), spec.get("track", []), spec.get("params", {}),
-                   spec.get("labels", {}), row.result)  # fmt: skip
+    return Tracked(
+        row.id,
+        row.name,
+        row.created,
+        Phase(row.phase),
+        spec.get("track", []),
+        spec.get("params", {}),
+        spec.get("labels", {}),
+        row.result,
+    )

@@ -28,16 +28,20 @@ Account = tuple[str, str, str]
 """Team, owner and resource."""
 Grouping = Literal["team", "user", "job"]
 GROUP_COLUMNS: dict[Grouping, tuple[str, ...]] = {
-    "team": ("team",), "user": ("team", "owner"), "job": ("team", "owner", "job", "job_name"),
-}  # fmt: skip
+    "team": ("team",),
+    "user": ("team", "owner"),
+    "job": ("team", "owner", "job", "job_name"),
+}
 MAX_HALF_LIVES = 30
 """Age beyond which a record is negligible in the decayed mean: its weight is below 1e-9."""
 
 IS_LIVE_HOST = (t.hosts.c.job == t.jobs.c.id) & (t.hosts.c.state != HostState.GONE.value)
 IS_ACTIVE_JOB = t.jobs.c.phase.in_([phase.value for phase in Phase if not phase.is_terminal])  # uses the index
-PLANNED_AT = sa.select(t.generations.c.planned_at).where(
-    t.generations.c.job == t.hosts.c.job, t.generations.c.number == t.hosts.c.generation
-).scalar_subquery()  # fmt: skip
+PLANNED_AT = (
+    sa.select(t.generations.c.planned_at)
+    .where(t.generations.c.job == t.hosts.c.job, t.generations.c.number == t.hosts.c.generation)
+    .scalar_subquery()
+)
 LAUNCHED_AT = sa.func.coalesce(t.hosts.c.wanted_at, PLANNED_AT)  # rows of the first release have no wanted_at
 LIVE_HOSTS = sa.select(t.hosts.c.job, LAUNCHED_AT).where(
     t.hosts.c.job.in_(sa.select(t.jobs.c.id).where(IS_ACTIVE_JOB)), t.hosts.c.state != HostState.GONE.value
@@ -120,7 +124,8 @@ class UsageStore:
         self, by: Grouping, since: datetime, until: datetime, now: datetime, teams: Collection[str] | None = None
     ) -> dict[tuple[str, ...], Amounts]:
         """Return the resource-seconds within [since, until), keyed by GROUP_COLUMNS[by]. Live hosts count up to now."""
-        start, end = since.timestamp(), until.timestamp()
+        start = since.timestamp()
+        end = until.timestamp()
         usage: dict[tuple[str, ...], dict[str, float]] = defaultdict(dict)
         with reading(self._engine) as connection:
             for *key, resource, seconds in connection.execute(_select_sums(by, start, end, teams)):
@@ -146,8 +151,10 @@ class UsageStore:
         past = past.where(records.c.ended > buckets.start, records.c.started < buckets.end)
         means: dict[tuple[str | None, str], list[float]] = defaultdict(lambda: [0.0] * buckets.count)
         with reading(self._engine) as connection:
-            running = [(live.team, live.resource, live.amount, live.started, now.timestamp())
-                       for live in _load_reservations(connection, now)]  # fmt: skip
+            running = [
+                (live.team, live.resource, live.amount, live.started, now.timestamp())
+                for live in _load_reservations(connection, now)
+            ]
             for team, resource, amount, started, ended in chain(running, connection.execute(past)):
                 key = team if teams is None or team in teams else None, resource
                 for index, fraction in buckets.split_interval(started, ended):
@@ -159,7 +166,8 @@ def record_host_usage(connection: Connection, job: Job, host: Host, now: datetim
     """Record a host's reservation, in the transaction that marks the host as gone."""
     stored = sa.select(LAUNCHED_AT).where(t.hosts.c.job == job.id, t.hosts.c.number == host.number)
     until = host.lost_at if host.fault == "PREEMPTED" and host.lost_at else now  # excludes the service's downtime
-    started, ended = (host.wanted_at or connection.scalar(stored) or now).timestamp(), until.timestamp()
+    started = (host.wanted_at or connection.scalar(stored) or now).timestamp()
+    ended = until.timestamp()
     if ended <= started:  # the clock was set back
         return
     # The shared lock excludes a concurrent change of the half-life.
@@ -238,6 +246,7 @@ def _load_reservations(connection: Connection, now: datetime) -> Iterator[Reserv
     jobs = {row.id: row for row in connection.execute(LIVE_JOBS)}
     amounts = {job.id: Resources.model_construct(**(job.resources or {})).wanted() for job in jobs.values()}
     for job_id, launched_at in connection.execute(LIVE_HOSTS).all():
-        job, started = jobs[job_id], (launched_at or now).timestamp()
+        job = jobs[job_id]
+        started = (launched_at or now).timestamp()
         for resource, amount in amounts[job_id].items():
             yield Reservation(job.team, job.owner, job.id, job.name, resource, amount, started)

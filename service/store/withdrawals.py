@@ -25,7 +25,9 @@ from service.store.reverted import list_lost, list_reverted
 from service.store.tables.identity import audit
 from workers.common.messages.reason import Reason
 
-RESTORE_USER, RESTORE_ACTION, RESTORE_TARGET = "restore", "restore backup", "backup with audit entries until "
+RESTORE_USER = "restore"
+RESTORE_ACTION = "restore backup"
+RESTORE_TARGET = "backup with audit entries until "
 UNCOMPARED = "; later withdrawals are unknown"
 PERIODS = ("succeeded_days", "failed_days", "cancelled_days", "checkpoint_days", "audit_days")
 """The fields of a retention rule in which None is never."""
@@ -130,10 +132,18 @@ class Withdrawals:
         """
         changes: dict[str, list[str]] = {}
         for kind, name in (
-            *self._revoke_tokens(), *self._restrict_users(), *self._restrict_memberships(), *self._replace_oidc(),
-            *self._withdraw_secrets(), *self._remove_webhooks(), *self._delete_jobs(undeleted, stored),
-            *self._stop_jobs(), *self._stop_sweeps(), *self._extend_retention(), *self._delete_teams(),
-        ):  # fmt: skip
+            *self._revoke_tokens(),
+            *self._restrict_users(),
+            *self._restrict_memberships(),
+            *self._replace_oidc(),
+            *self._withdraw_secrets(),
+            *self._remove_webhooks(),
+            *self._delete_jobs(undeleted, stored),
+            *self._stop_jobs(),
+            *self._stop_sweeps(),
+            *self._extend_retention(),
+            *self._delete_teams(),
+        ):
             changes.setdefault(kind, []).append(name)
         for row in self._list_added("links"):  # a sign-in link works once
             self._insert("links", row)

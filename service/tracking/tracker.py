@@ -116,7 +116,8 @@ class Tracker:
     def _follow(self, job: Tracked, place: Place) -> None:
         copy = self.copies.get(place)
         if copy is None:
-            copy = self.copies[place] = _Export(self.begin(place[1], job))
+            copy = _Export(self.begin(place[1], job))
+            self.copies[place] = copy
         if copy.is_done:
             return
         is_over = job.phase in TERMINAL
@@ -126,7 +127,8 @@ class Tracker:
             until = min(copy.step + STEPS_PER_COPY, last)
             points = self.store.points(job, copy.step, until)
             copy.curves.add(points)
-            copy.step, copy.count = until, copy.count + len(points)
+            copy.step = until
+            copy.count = copy.count + len(points)
         if is_over and copy.count == self.store.count(job.id):
             copy.curves.end(job)
             copy.is_done = True

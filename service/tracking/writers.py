@@ -18,8 +18,10 @@ from service.store.tracking import Point, Tracked
 
 EXPERIMENT = "muster"
 # The limits of MLflow's API.
-MAX_METRICS_PER_REQUEST, MAX_PARAMS_PER_REQUEST = 1000, 100
-MAX_PARAM_CHARACTERS, MAX_NAME_CHARACTERS = 6000, 250
+MAX_METRICS_PER_REQUEST = 1000
+MAX_PARAMS_PER_REQUEST = 100
+MAX_PARAM_CHARACTERS = 6000
+MAX_NAME_CHARACTERS = 250
 REFUSED = re.compile(r"[^/\w.\- :]")
 """Characters that MLflow refuses in names."""
 STATUS = {Phase.SUCCEEDED: "FINISHED", Phase.FAILED: "FAILED", Phase.CANCELLED: "KILLED"}
@@ -90,7 +92,8 @@ class MlflowRun:
         if runs:
             self._run = runs[0].info.run_id
         else:
-            tags, began = {**_sanitize_keys(job.labels), "muster.job": job.id}, int(job.created.timestamp() * 1000)
+            tags = {**_sanitize_keys(job.labels), "muster.job": job.id}
+            began = int(job.created.timestamp() * 1000)
             self._run = self._client.create_run(experiment, began, tags, run_name=job.name).info.run_id
         texts = {name: value if isinstance(value, str) else json.dumps(value) for name, value in job.params.items()}
         params = [Param(name, text[:MAX_PARAM_CHARACTERS]) for name, text in _sanitize_keys(texts).items()]

@@ -26,7 +26,8 @@ from service.webhooks.urls import is_allowed
 from workers.common.messages.reason import Reason
 
 POLL_SECONDS = 1.0
-FIRST_DELAY, MAX_DELAY = timedelta(seconds=5), timedelta(hours=6)
+FIRST_DELAY = timedelta(seconds=5)
+MAX_DELAY = timedelta(hours=6)
 BACKOFF_FACTOR = 3
 MAX_JITTER = 0.2
 """The largest fraction that is added to a delay."""

@@ -52,7 +52,8 @@ def build_request(attempt: Attempt, endpoint: Endpoint, now: datetime) -> Reques
         payload = attempt.payload.encode()
         return Request(endpoint.url, payload, sign_payload(endpoint.secret, attempt.id, payload, now))
     text = render_event(json.loads(attempt.payload), attempt.reason_parts, attempt.language)
-    url, body = endpoint.url, _build_body(attempt.format, text, attempt.language)
+    url = endpoint.url
+    body = _build_body(attempt.format, text, attempt.language)
     if endpoint.secret and attempt.format == "feishu":
         body |= _sign_feishu(endpoint.secret, now)
     if endpoint.secret and attempt.format == "dingtalk":

@@ -55,7 +55,8 @@ class BotResult:
 def classify_response(response: Response, format: str, url: str, secret: str, now: datetime) -> Verdict:
     """Decide what a response means for a webhook of the given format. `url` is the one that was requested."""
     service = detect_format(url) if format == STANDARD else format
-    status, retry_after = response.status, _parse_retry_after(response.retry_after, now)
+    status = response.status
+    retry_after = _parse_retry_after(response.retry_after, now)
     reason = Reason.of("webhook_redirect" if codes.is_redirect(status) else "webhook_status", status=status)
     result = _parse_bot_result(response.body, service)
     is_final = False

@@ -18,7 +18,8 @@ from workers.common.local_spec import read_spec
 from workers.host.forking import ForkServers
 from workers.local import LocalRun
 
-TINY, STEPS = ROOT / "tests" / "programs" / "tiny", 8
+TINY = ROOT / "tests" / "programs" / "tiny"
+STEPS = 8
 PARAMS = {"width": 8192, "learning_rate": 0.001}
 """Wide enough for the ranks to use shared memory instead of TCP."""
 DEFAULT_ENVIRONMENT = ctypes.c_void_p(-1)
@@ -28,18 +29,22 @@ DEFAULT_ENVIRONMENT = ctypes.c_void_p(-1)
 def train(mode, ranks, scratch, servers, *, loses_rank=False):
     spec = read_spec(TINY) | {"execution": mode, "epochs": None, "steps": STEPS, "params": PARAMS, "pace_ms": 500}
     spec["conformance"] = "on" if ranks == 1 else "off"
-    run, hosts, generation = LocalRun(spec, TINY, ranks, scratch, servers), list(range(ranks)), 1
+    run = LocalRun(spec, TINY, ranks, scratch, servers)
+    hosts = list(range(ranks))
+    generation = 1
     try:
         run.wait_all(("ready",))
         run.send_plan(generation)
-        shared, lost_at = 0, None
+        shared = 0
+        lost_at = None
         if ranks > 1:
             eventually(lambda: run.ranks[0].report.step >= 2 or run.ranks[0].exit, 900)
             shared = count_peer_mappings(run.ranks[0].report.pid)
         if loses_rank:
             os.kill(run.ranks[hosts.pop(0)].report.pid, signal.SIGKILL)
             run.wait_all(("parked",), generation, hosts)
-            lost_at, generation = run.ranks[hosts[0]].report.step, generation + 1
+            lost_at = run.ranks[hosts[0]].report.step
+            generation = generation + 1
             run.send_plan(generation, hosts)
         run.wait_all(("finished",), generation, hosts)
     finally:

@@ -189,7 +189,8 @@ def check_deaths(stage: Stage) -> None:
     """A host reports its killed rank. A killed host is dead, but not cleaned up until it is terminated."""
     cluster = stage.join()
     launched(stage, cluster, 1, 2)
-    first, second = HostName("j1", 1), HostName("j1", 2)
+    first = HostName("j1", 1)
+    second = HostName("j1", 2)
     stage.kill_rank(first)
 
     def has_exit() -> bool:

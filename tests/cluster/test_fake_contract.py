@@ -14,7 +14,8 @@ from workers.common.storage.folder import FolderStorage
 
 
 class FakeStage(contract.Stage):
-    code = storage = ""
+    code = ""
+    storage = ""
     autoscaler: FakeAutoscaler | None = None
 
     def __init__(self, folder: Path) -> None:

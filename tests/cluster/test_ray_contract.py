@@ -67,8 +67,10 @@ class RayStage(contract.Stage):
     def start_autoscaler(self) -> None:
         from service.cluster.autoscaler import ProviderLoop
 
-        types = {group.name: {"resources": group.resources, "max_workers": group.max_workers}
-                 for group in contract.PROVIDER.groups}  # fmt: skip
+        types = {
+            group.name: {"resources": group.resources, "max_workers": group.max_workers}
+            for group in contract.PROVIDER.groups
+        }
         provider = {
             "type": "external",
             "module": "tests.local_provider.RayNodeProvider",
@@ -144,8 +146,13 @@ def _small() -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RayStage]:
-    variables = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "RAY_AUTH_MODE": "disabled", "GLOG_v": "3",
-                 "PYTHONPATH": str(ROOT), "RAY_USAGE_STATS_ENABLED": "0"}  # fmt: skip
+    variables = {
+        "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
+        "RAY_AUTH_MODE": "disabled",
+        "GLOG_v": "3",
+        "PYTHONPATH": str(ROOT),
+        "RAY_USAGE_STATS_ENABLED": "0",
+    }
     with pytest.MonkeyPatch.context() as patch:
         for name, value in variables.items():
             patch.setenv(name, value)

@@ -17,8 +17,10 @@ from workers.common.storage.folder import FolderStorage
 from workers.conformance.evidence import list_recordings
 from workers.local import run_local
 
-PROGRAM, ARCHIVE = ROOT / "tests" / "programs" / "faults", Path(__file__).with_name("faults.tar.gz")
-WHOLE, PIPELINE = {"shards": 1, "shard_batch": 8}, {"layout": {"stages": 2}}
+PROGRAM = ROOT / "tests" / "programs" / "faults"
+ARCHIVE = Path(__file__).with_name("faults.tar.gz")
+WHOLE = {"shards": 1, "shard_batch": 8}
+PIPELINE = {"layout": {"stages": 2}}
 CASES = {
     "shared_activation": {},
     "shared_activation_dense": {},

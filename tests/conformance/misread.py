@@ -14,7 +14,8 @@ from tests.conformance.faults import record
 from tests.conformance.replay import make_request, replay
 from workers.common.local_spec import read_spec
 
-PROGRAM, ARCHIVE = ROOT / "tests" / "programs" / "misread", Path(__file__).with_name("misread.tar.gz")
+PROGRAM = ROOT / "tests" / "programs" / "misread"
+ARCHIVE = Path(__file__).with_name("misread.tar.gz")
 CASES = {
     "middle_fold": {},
     "evaluation_remainder": {},

@@ -23,7 +23,8 @@ def make_request(spec, code, storage, method="pynative"):
 
 def replay(requests, folder):
     """Return the verdict on each request, by name. A stored NAME.survey replaces the survey of the job's data."""
-    command, given = [sys.executable, "-m", "tests.conformance.replay"], msgspec.msgpack.encode(requests)
+    command = [sys.executable, "-m", "tests.conformance.replay"]
+    given = msgspec.msgpack.encode(requests)
     subprocess.run(command, input=given, cwd=folder, env=os.environ | FIXED | QUIET, check=True)
     return {name: msgspec.json.decode((folder / f"{name}.json").read_bytes(), type=Verdict) for name in requests}
 

@@ -98,6 +98,7 @@ def test_weights_above_two_gib_are_checked_within_the_spare_memory(wide, spare, 
 
 @pytest.fixture(scope="module")
 def wide(tmp_path_factory):
-    folder, code = tmp_path_factory.mktemp("wide"), CODE.with_name("wide")
+    folder = tmp_path_factory.mktemp("wide")
+    code = CODE.with_name("wide")
     record(read_spec(code), code, folder)
     return make_request(read_spec(code), code, folder)

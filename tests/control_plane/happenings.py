@@ -15,7 +15,10 @@ from workers.common.spec.model import Layout
 
 def happenings(run: Run) -> list[tuple[float, str, Callable[[], None]]]:  # noqa: C901 - one small act after another
     """Return the possible events between two reconciliations, with their weights."""
-    random, world, wishes, pairs = run.random, run.world, RequestStore(run.engine), set[str]()
+    random = run.random
+    world = run.world
+    wishes = RequestStore(run.engine)
+    pairs = set[str]()
 
     def submit() -> None:
         job = f"j{len(run.jobs)}"
@@ -35,7 +38,8 @@ def happenings(run: Run) -> list[tuple[float, str, Callable[[], None]]]:  # noqa
             changes = {"redundancy": random.randint(0, 1), "layout": layout}
             ranks = {"initial": 2 * each, "min": random.choice((1, 2)) * each, "max": 4}
             if layout and random.random() < 0.5:  # a degraded replica of one rank is allowed
-                changes["layout"], ranks["min"] = layout | {"min": 1}, 1
+                changes["layout"] = layout | {"min": 1}
+                ranks["min"] = 1
             if changes["redundancy"]:
                 world.redundant.add(job)
         if not changes and random.random() < 0.3:
@@ -57,7 +61,8 @@ def happenings(run: Run) -> list[tuple[float, str, Callable[[], None]]]:  # noqa
                 case "pause":
                     wishes.pause(job, random.random() < 0.5, run.now)
                 case "layout":
-                    schedule, copies = random.choice(("1f1b", "gpipe")), random.randint(1, 2) if job in pairs else 1
+                    schedule = random.choice(("1f1b", "gpipe"))
+                    copies = random.randint(1, 2) if job in pairs else 1
                     wishes.set_layout(job, Layout(schedule=schedule, optimizer=copies), run.now)
                 case "save":
                     wishes.save(job, run.now)
@@ -79,7 +84,8 @@ def happenings(run: Run) -> list[tuple[float, str, Callable[[], None]]]:  # noqa
     def sleep() -> None:
         if run.controller is not None and run.sleeper is None:
             run.controller.fuse.left = None
-            run.sleeper, run.controller = run.controller, None
+            run.sleeper = run.controller
+            run.controller = None
 
     def cut() -> None:
         jobs = {name.job for name in world.hosts}
@@ -94,14 +100,25 @@ def happenings(run: Run) -> list[tuple[float, str, Callable[[], None]]]:  # noqa
         world.is_away = not world.is_away
 
     return [
-        (1.0, "submit", submit), (1.5, "scale", lambda: wish("scale")), (0.4, "cancel", lambda: wish("cancel")),
-        (0.5, "pause", lambda: wish("pause")), (0.5, "save", lambda: wish("save")),
+        (1.0, "submit", submit),
+        (1.5, "scale", lambda: wish("scale")),
+        (0.4, "cancel", lambda: wish("cancel")),
+        (0.5, "pause", lambda: wish("pause")),
+        (0.5, "save", lambda: wish("save")),
         (0.5, "profile", profile),
-        (0.8, "layout", lambda: wish("layout")), (0.3, "kill standby", lambda: strike(world.kill_standby)),
-        (0.8, "leave", leave), (0.5, "notice", lambda: strike(world.notify)),
-        (2.0, "kill rank", lambda: strike(world.kill_rank)), (1.0, "kill host", lambda: strike(world.kill_host)),
-        (0.5, "lose node", lambda: world.lose_node(random.choice(("a", "b")))), (0.7, "nodes", world.return_nodes),
-        (4.0, "fuse", run.burn), (0.6, "sleep", sleep), (0.8, "wake", run.wake_sleeper), (0.3, "away", away),
-        (0.7, "cut", cut), (0.2, "clock", set_clock),
+        (0.8, "layout", lambda: wish("layout")),
+        (0.3, "kill standby", lambda: strike(world.kill_standby)),
+        (0.8, "leave", leave),
+        (0.5, "notice", lambda: strike(world.notify)),
+        (2.0, "kill rank", lambda: strike(world.kill_rank)),
+        (1.0, "kill host", lambda: strike(world.kill_host)),
+        (0.5, "lose node", lambda: world.lose_node(random.choice(("a", "b")))),
+        (0.7, "nodes", world.return_nodes),
+        (4.0, "fuse", run.burn),
+        (0.6, "sleep", sleep),
+        (0.8, "wake", run.wake_sleeper),
+        (0.3, "away", away),
+        (0.7, "cut", cut),
+        (0.2, "clock", set_clock),
         (8.0, "nothing", lambda: None),
-    ]  # fmt: skip
+    ]

@@ -38,9 +38,16 @@ from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import Checkpoint, read_lineage
 
 SETTLE = 300
-MESSAGES = ((t.jobs, "reason"), (t.events, "text"), (t.generations, "why"), (t.generations, "cause"),
-            (t.hosts, "leaves"), (t.nodes, "closed"), (t.cordons, "why"),
-            (t.profiles, "said"))  # fmt: skip
+MESSAGES = (
+    (t.jobs, "reason"),
+    (t.events, "text"),
+    (t.generations, "why"),
+    (t.generations, "cause"),
+    (t.hosts, "leaves"),
+    (t.nodes, "closed"),
+    (t.cordons, "why"),
+    (t.profiles, "said"),
+)
 FIXED = {english for english, _ in reason.MESSAGES.values()}
 """Messages that are recognized by their English text."""
 
@@ -94,7 +101,8 @@ class Fuse:
 
 class _Wrapped:
     def __init__(self, target: Any, fuse: Fuse) -> None:
-        self._target, self._fuse = target, fuse
+        self._target = target
+        self._fuse = fuse
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._target, name)
@@ -149,8 +157,10 @@ class Run:
 
     def begin(self) -> Controller:
         """Start a controller."""
-        engine, bulk = connect(self.folder / "muster.db"), connect(self.folder / "metrics.db")
-        term, fuse = new_term(engine, "simulated", self.now), Fuse()
+        engine = connect(self.folder / "muster.db")
+        bulk = connect(self.folder / "metrics.db")
+        term = new_term(engine, "simulated", self.now)
+        fuse = Fuse()
         cluster = FakeCluster(self.world)
         storage = FolderStorage(self.folder / "storage")
         stores = Stores.of((engine, bulk), term, storage, "memory")
@@ -214,8 +224,11 @@ class Run:
             self._check_lineage(kept, generations)
             self.looked = (kept, generations)
         self._check_capacity()
-        trains = [(h.order.work.job, h.rank.generation) for h in self.world.hosts.values()
-                  if h.is_well and h.has_tree and h.rank.state == "training"]  # fmt: skip
+        trains = [
+            (h.order.work.job, h.rank.generation)
+            for h in self.world.hosts.values()
+            if h.is_well and h.has_tree and h.rank.state == "training"
+        ]
         for job in self.jobs:
             _hold(len({item for item in trains if item[0] == job}) <= 1, f"two generations of {job} train")
 
@@ -256,20 +269,20 @@ class Run:
                     )
 
     def _check_job(self, row: Any) -> None:
-        job, phase = row["id"], row["phase"]
+        job = row["id"]
+        phase = row["phase"]
         known = self.phases.get(job)
         _hold(known not in TERMINAL or known == phase, f"{job} went from {known} to {phase}")
         _hold(row["step"] >= self.steps.get(job, 0), f"the step of {job} went back")
         _hold(bool(row["reason"]), f"{job} has no reason")
-        self.phases[job], self.steps[job] = phase, row["step"]
+        self.phases[job] = phase
+        self.steps[job] = row["step"]
 
     def burn(self) -> None:
         """Have the controller crash at one of its next calls."""
         if self.controller is not None:
-            self.controller.fuse.left, self.controller.fuse.is_after = (
-                self.random.randint(0, 25),
-                self.random.random() < 0.5,
-            )
+            self.controller.fuse.left = self.random.randint(0, 25)
+            self.controller.fuse.is_after = self.random.random() < 0.5
 
     def trains(self, job: str) -> int:
         """Return the job's rank count according to the controller, if it is training with no change planned."""

@@ -140,8 +140,11 @@ def choosing(run: Run) -> None:
 
 def sharing(run: Run) -> None:
     """Let three teams compete through crashes and faults. Then demand is constant, and at last it is one full quota."""
-    random, teams, wishes = run.random, TeamStore(run.engine), RequestStore(run.engine)
-    run.world.nodes, run.world.scales = {name: Node(name, f"node-{name}", {"CPU": 3}) for name in "ab"}, True
+    random = run.random
+    teams = TeamStore(run.engine)
+    wishes = RequestStore(run.engine)
+    run.world.nodes = {name: Node(name, f"node-{name}", {"CPU": 3}) for name in "ab"}
+    run.world.scales = True
     run.limits = {"red": random.choice((3, 4)), "green": random.choice((2, 6))}
     for name, quota in {"red": {"CPU": 3}, "green": {"CPU": 2}, "default": {}}.items():
         put_team(
@@ -150,7 +153,8 @@ def sharing(run: Run) -> None:
     teams.configure(policy=random.choice(("elastic", "elastic", "fifo")), min_runtime=random.choice((0, 5)))
 
     def submit(team: str, least: int, initial: int, **changes: object) -> str:
-        ranks, never = {"initial": initial, "min": least, "max": 4}, {"every_steps": 0, "every_seconds": 0}
+        ranks = {"initial": initial, "min": least, "max": 4}
+        never = {"every_steps": 0, "every_seconds": 0}
         timeouts = {"scaling": {"patience": 2}, "limits": {"park_for": 60}}  # over before the allocation is checked
         made = spec(ranks=ranks, steps=1_000_000, checkpoint=never, **timeouts, **changes)
         run.jobs.append(job := f"j{len(run.jobs)}")
@@ -221,7 +225,8 @@ def _one(seed: int) -> str | None:
 
 def run_many(first: int, count: int) -> list[str]:
     """Run schedules with one process per core, and return the failures. Progress shows where to resume with --first."""
-    seeds, broken = range(first, first + count), []
+    seeds = range(first, first + count)
+    broken = []
     with multiprocessing.get_context("spawn").Pool(os.cpu_count()) as pool:
         for seed, text in zip(seeds, pool.imap(_one, seeds), strict=True):
             broken += [text] if text else []

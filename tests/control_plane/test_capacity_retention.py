@@ -35,7 +35,8 @@ def full() -> Iterator[Run]:
 
 
 def submit(run: Run, job: str, initial: int, least: int) -> None:
-    ranks, never = {"initial": initial, "min": least, "max": initial}, {"every_steps": 0, "every_seconds": 0}
+    ranks = {"initial": initial, "min": least, "max": initial}
+    never = {"every_steps": 0, "every_seconds": 0}
     # A long job would be suspended for each new one.
     RequestStore(run.engine).submit(job, spec(ranks=ranks, steps=1_000, checkpoint=never), run.now)
     for _ in range(10):
@@ -52,7 +53,8 @@ def hosts(run: Run, job: str) -> int:
 @pytest.mark.slow
 def test_capacity_stays_allocated_after_a_reconcile_error(full: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     assert full.controller is not None
-    cluster, reconciler = full.controller.cluster, full.controller.reconciler
+    cluster = full.controller.cluster
+    reconciler = full.controller.reconciler
     observe = cluster.observe
 
     def refuse(job: str) -> Mapping[int, HostSeen]:

@@ -27,7 +27,8 @@ from workers.conformance.evidence import (
 @pytest.mark.parametrize(("seed", "faulty"), [(0, (2,)), (1, (1,)), (2, ())])
 def test_the_job_returns_to_a_trusted_checkpoint_without_the_faulty_node(seed, faulty):
     def schedule(run):
-        world, saves = run.world, {"every_steps": 2, "keep": 20}
+        world = run.world
+        saves = {"every_steps": 2, "keep": 20}
         world.nodes = {name: Node(name, name, {"CPU": 1}) for name in "abc"}
         run.jobs.append("j0")
         RequestStore(run.engine).submit(
@@ -36,7 +37,8 @@ def test_the_job_returns_to_a_trusted_checkpoint_without_the_faulty_node(seed, f
         DrillStore(run.engine).begin("j0", [], 1, None, run.now)  # a drill does not excuse the ranks that it spared
         while run.steps.get("j0", 0) < 8:
             run.advance()
-        why, old = Reason.of("audit_gradients", step=9), dict(world.hosts)
+        why = Reason.of("audit_gradients", step=9)
+        old = dict(world.hosts)
         # The other rank's report may arrive much later, and its state must not be used meanwhile.
         old[min(old)].update_report(state="failed", failure=Failure("corruption", why, "", 5, faulty))
         for _ in range(6):

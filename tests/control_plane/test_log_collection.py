@@ -19,7 +19,8 @@ from workers.host import outbox
 
 @pytest.mark.slow
 def test_a_host_is_terminated_only_after_its_log_is_stored(monkeypatch):
-    stored, put_lines = [], bulk.put_lines
+    stored = []
+    put_lines = bulk.put_lines
     monkeypatch.setattr(outbox, "MAX_BATCH_RECORDS", 10)
     monkeypatch.setattr(bulk, "put_lines", lambda *given: (stored.extend(given[-1]), put_lines(*given)))
     with databases() as folder:

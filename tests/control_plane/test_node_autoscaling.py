@@ -164,7 +164,8 @@ def test_an_urgent_job_does_not_wait_and_the_suspended_job_brings_a_worker():
 
 
 def test_the_plan_uses_the_teams_that_the_scheduler_has_loaded(monkeypatch):
-    loads, load = [], TeamStore.load_config
+    loads = []
+    load = TeamStore.load_config
     monkeypatch.setattr(TeamStore, "load_config", lambda store: loads.append(store) or load(store))
     with growing_cluster() as cluster:
         cluster.advance(3)

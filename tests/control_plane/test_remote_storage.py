@@ -27,7 +27,8 @@ class LateExecutor(Executor):
     """Runs tasks when the test says so."""
 
     def __init__(self):
-        self.waiting, self.is_running = [], False
+        self.waiting = []
+        self.is_running = False
 
     def submit(self, task, /, *arguments):
         self.waiting.append((future := Future(), lambda: task(*arguments)))
@@ -49,7 +50,10 @@ class GuardedStorage:
     is_remote = True
 
     def __init__(self, storage, is_in_loop):
-        self._storage, self._is_in_loop, self.blocking, self.failing = storage, is_in_loop, [], set()
+        self._storage = storage
+        self._is_in_loop = is_in_loop
+        self.blocking = []
+        self.failing = set()
 
     def __getattr__(self, name):
         if self._is_in_loop():
@@ -67,7 +71,8 @@ class RemoteRun(Run):
     guarded: GuardedStorage | None = None
 
     def begin(self):
-        self.executor = executor = LateExecutor()
+        executor = LateExecutor()
+        self.executor = executor
         self.guarded = GuardedStorage(self.world.storage, lambda: not executor.is_running)
         with (
             patch.object(stores, "DaemonExecutor", lambda: executor),
@@ -84,7 +89,8 @@ class RemoteRun(Run):
 
 
 def test_an_outcome_is_returned_once_and_only_for_its_own_version():
-    executor, reads = LateExecutor(), iter(("outdated", "current"))
+    executor = LateExecutor()
+    reads = iter(("outdated", "current"))
     tasks = StorageTasks(executor)
     for version in (1, 2, 2):
         with pytest.raises(StoragePending):
@@ -141,7 +147,8 @@ def test_a_checkpoint_whose_deletion_met_an_outage_is_deleted_afterward(tmp_path
 @pytest.mark.slow
 def test_a_job_regroups_while_the_store_is_stalled(tmp_path):
     put_files(tmp_path)
-    run, loop = Run(tmp_path, Random(0)), threading.current_thread()
+    run = Run(tmp_path, Random(0))
+    loop = threading.current_thread()
     with run_moto() as server, FaultProxy(server) as proxy:
         run.world.storage = open_storage(server.config().url, server.config())
         guarded = GuardedStorage(
@@ -151,7 +158,9 @@ def test_a_job_regroups_while_the_store_is_stalled(tmp_path):
             run.controller = run.begin()
         submit(run, steps=25, checkpoint={"every_steps": 20})
         eventually(lambda: run.advance() or run.trains("job"))
-        proxy.fault, proxy.requests, before = "stalled", [], run.count_launches()
+        proxy.fault = "stalled"
+        proxy.requests = []
+        before = run.count_launches()
         run.world.kill_rank(min(run.world.hosts))
         eventually(lambda: run.advance() or (run.count_launches() > before and run.trains("job") and proxy.requests))
         run.advance(30)

@@ -268,7 +268,8 @@ def test_other_jobs_do_not_yield_to_a_short_one(long, short, quota):
 def test_a_long_job_yields_for_at_most_a_quarter_of_its_remaining_time(hours_waited, yields):
     now = datetime(2026, 1, 2, tzinfo=UTC)
     made = spec(ranks={"initial": 1, "max": 2}, shards=2)
-    times, created = (StepTime(1, 1, 3600.0, 1800.0),), now - timedelta(hours=hours_waited + 5)
+    times = (StepTime(1, 1, 3600.0, 1800.0),)
+    created = now - timedelta(hours=hours_waited + 5)
     job = Job("j", made, created, step=5, steps_total=15, step_times=times, runtime=5 * 3600.0)
     assert classify_length(job, now) == (False, now + timedelta(minutes=30) if yields else None)
 

@@ -103,7 +103,8 @@ def sweep():
 @pytest.mark.sample(1)
 def test_crashes_change_neither_the_trials_nor_their_ranking(seed):
     def schedule(run):
-        store, row = SweepStore(run.engine, run.engine), {"id": "s", "name": "s", "owner": "user", "team": "default"}
+        store = SweepStore(run.engine, run.engine)
+        row = {"id": "s", "name": "s", "owner": "user", "team": "default"}
         budgets = dict.fromkeys(("RANK_CRASH", "STARTUP"))
         specs = [spec(steps=8, params={"loss": str(loss)}, budgets=budgets) for loss in LOSSES]
         for prefix in "jk":  # the second request is a retry
@@ -150,7 +151,8 @@ def test_a_damaged_sweep_does_not_stop_the_others(monkeypatch):
     monkeypatch.setattr("service.controller.reconciler.log", log := CapturingLogger())
 
     def schedule(run):
-        store, row = SweepStore(run.engine, run.engine), {"name": "s", "owner": "user", "team": "default"}
+        store = SweepStore(run.engine, run.engine)
+        row = {"name": "s", "owner": "user", "team": "default"}
         for name, options in (("damaged", {}), ("sound", asdict(RULES) | {"metric": "loss"})):
             store.create(row | {"id": name, "created": run.now, "options": options}, [NewRun(name, 0, 0, {}, spec())])
             run.jobs.append(name)
@@ -224,7 +226,8 @@ def test_a_trial_that_fits_no_node_ranks_last_and_blocks_nothing(sweep):
 @pytest.mark.slow
 def test_a_trial_waits_for_its_node_even_after_ray_has_forgotten_it(sweep):
     nodes = sweep.run.world.nodes
-    large = nodes["c"] = Node("c", "node-c", {"CPU": 8.0})
+    large = Node("c", "node-c", {"CPU": 8.0})
+    nodes["c"] = large
     sweep.run.world.lose_node("c")
     sweep.run.advance()
     sweep.create({"resources": {"cpu": 8}}, {})

@@ -4,7 +4,8 @@ from copy import deepcopy
 
 from tests.deploy.kubernetes import NAMESPACE, RELEASE
 
-HEAD_GROUP, HEAD_SERVICE = "headgroup", f"{RELEASE}-head-svc"
+HEAD_GROUP = "headgroup"
+HEAD_SERVICE = f"{RELEASE}-head-svc"
 
 
 def list_groups(cluster) -> dict[str, dict]:
@@ -23,7 +24,8 @@ def build_pod(template, name: str):
 def build_ray_pod(cluster, group: str, name: str):
     """Return a group's Pod, with the labels, variables and containers that the operator adds."""
     assert cluster["metadata"]["annotations"]["ray.io/overwrite-container-cmd"] == "true", "KubeRay runs `ray start`"
-    spec, is_head = list_groups(cluster)[group], group == HEAD_GROUP
+    spec = list_groups(cluster)[group]
+    is_head = group == HEAD_GROUP
     pod = build_pod(spec["template"], name)
     pod["metadata"]["labels"] |= spec.get("labels", {}) | {
         "ray.io/cluster": RELEASE,

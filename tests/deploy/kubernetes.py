@@ -24,7 +24,9 @@ from tests.eventually import eventually
 TOOLS = ROOT / ".tools" / "bin"
 CHART = ROOT / "deploy" / "helm" / "muster"
 CRD = Path(__file__).with_name("raycluster_crd.yaml")
-RELEASE, NAMESPACE, PORT = "muster", "training", 6443
+RELEASE = "muster"
+NAMESPACE = "training"
+PORT = 6443
 
 
 def find_tool(name: str) -> str:
@@ -143,7 +145,8 @@ def _list_servers(cluster: Kubernetes) -> dict[str, dict]:
 
 
 def _write_credentials(path: Path) -> None:
-    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+    key = ec.generate_private_key(ec.SECP256R1())
+    now = datetime.now(UTC)
     name = x509.Name.from_rfc4514_string("CN=admin,O=system:masters")
     certificate = (
         x509.CertificateBuilder(name, name, key.public_key(), 1, now - timedelta(hours=1), now + timedelta(days=1))
@@ -157,7 +160,8 @@ def _write_credentials(path: Path) -> None:
 
 
 def _write_kubeconfig(cluster: Kubernetes) -> None:
-    pem, path = str(cluster.credentials), Path(cluster.environment["KUBECONFIG"])
+    pem = str(cluster.credentials)
+    path = Path(cluster.environment["KUBECONFIG"])
     server = {"server": f"https://{LOOPBACK}:{PORT}", "certificate-authority": pem}
     config = {
         "apiVersion": "v1",

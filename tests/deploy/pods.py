@@ -39,8 +39,11 @@ class Pod:
     """The processes of a Pod: its init containers in turn, and then its containers."""
 
     def __init__(self, manifest, machine: str, address: str, cluster: "Cluster") -> None:
-        self.name, self.spec = manifest["metadata"]["name"], manifest["spec"]
-        self.machine, self.address, self.cluster = machine, address, cluster
+        self.name = manifest["metadata"]["name"]
+        self.spec = manifest["spec"]
+        self.machine = machine
+        self.address = address
+        self.cluster = cluster
         self.folder = cluster.folder / self.name
         self.stages = [*([container] for container in self.spec["initContainers"]), self.spec["containers"]]
         self.processes: dict[str, subprocess.Popen] = {}
@@ -103,7 +106,8 @@ class Pod:
             return kubernetes.get("configmap", volume["configMap"]["name"])["data"]
         if "secret" not in volume:
             return {}
-        data, items = kubernetes.read_secret(volume["secret"]["secretName"]), volume["secret"].get("items")
+        data = kubernetes.read_secret(volume["secret"]["secretName"])
+        items = volume["secret"].get("items")
         if items is None:
             return data
         is_optional = volume["secret"].get("optional")
@@ -148,7 +152,10 @@ class Cluster:
     """The pods of a release. The API server must run in the head's network namespace, for the autoscaler."""
 
     def __init__(self, kubernetes: Kubernetes, image: Image, addresses: dict[str, str], folder: Path) -> None:
-        self.kubernetes, self.image, self.addresses, self.folder = kubernetes, image, addresses, folder
+        self.kubernetes = kubernetes
+        self.image = image
+        self.addresses = addresses
+        self.folder = folder
         self.pods: dict[str, Pod] = {}
         self.numbers = count(1)
         path = f"{image.python.parent}:{os.environ['PATH']}"
@@ -211,7 +218,8 @@ def forward_port(source: tuple[str, int], target: tuple[str, int]) -> Iterator[N
                 copy(upstream, self.request)
 
     class Server(socketserver.ThreadingTCPServer):
-        allow_reuse_address = daemon_threads = True
+        allow_reuse_address = True
+        daemon_threads = True
 
     with Server(source, Handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()

@@ -66,7 +66,8 @@ def leader(muster: Muster) -> tuple[int, psutil.Process]:
 def test_job_survives_controller_failover_and_a_database_outage(
     containers: Containers, postgres: Postgres, seconds: int, tmp_path: Path
 ) -> None:
-    home, token = containers.home, read_token(containers.home, "operator")
+    home = containers.home
+    token = read_token(containers.home, "operator")
     with ExitStack() as stack:
         first, second = (stack.enter_context(Client(f"http://{name}:8080", token)) for name in containers.names)
         live(Muster(home, first), second, postgres, seconds, tmp_path)

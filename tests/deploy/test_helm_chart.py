@@ -67,7 +67,8 @@ def kubernetes(server):
 
 def list_pods(kubernetes) -> dict[str, dict]:
     """Return one Pod of each group and of the API."""
-    cluster, api = kubernetes.get("raycluster", RELEASE), kubernetes.get("deployment", f"{RELEASE}-api")
+    cluster = kubernetes.get("raycluster", RELEASE)
+    api = kubernetes.get("deployment", f"{RELEASE}-api")
     pods = {group: build_ray_pod(cluster, group, group) for group in list_groups(cluster)}
     return pods | {"api": build_pod(api["spec"]["template"], "api")}
 
@@ -144,7 +145,8 @@ def test_every_pod_mounts_a_read_write_many_claim_and_needs_no_s3_keys(kubernete
     volume = {"name": "muster-storage", "persistentVolumeClaim": {"claimName": "shared"}}
     mount = {"name": "muster-storage", "mountPath": "/mnt/muster-storage", "subPath": "home/storage"}
     for pod in list_pods(kubernetes).values():
-        configure, main = pod["spec"]["initContainers"][0], pod["spec"]["containers"][0]
+        configure = pod["spec"]["initContainers"][0]
+        main = pod["spec"]["containers"][0]
         assert volume in pod["spec"]["volumes"]
         assert mount in configure["volumeMounts"]
         assert mount in main["volumeMounts"]

@@ -119,7 +119,8 @@ def test_an_upgrade_from_the_release_keeps_a_job_running_and_refuses_the_join_to
     values = build_values(cluster, bucket, minReplicas=1)
     cluster.kubernetes.deploy("install", values, chart=extract_released_chart(tmp_path))
     wait_until_ready(cluster)
-    tokens, url = cluster.kubernetes.read_secret(f"{RELEASE}-tokens"), f"http://{cluster.addresses['api']}:8080"
+    tokens = cluster.kubernetes.read_secret(f"{RELEASE}-tokens")
+    url = f"http://{cluster.addresses['api']}:8080"
 
     def join():
         body = {"name": "outside", "release": Release.detect(VERSION).model_dump()}

@@ -46,7 +46,8 @@ def link_dependencies(requirements, site_packages):
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory):
-    folder, uv = tmp_path_factory.mktemp("light client"), Path(sys.executable).with_name("uv")
+    folder = tmp_path_factory.mktemp("light client")
+    uv = Path(sys.executable).with_name("uv")
     build = [uv, "build", "-q", "--wheel", "--no-build-isolation", "--python", sys.executable, "--out-dir", folder]
     subprocess.run([*build, ROOT / "client"], check=True)
     venv.create(folder / "venv", symlinks=True)
@@ -89,7 +90,8 @@ def test_the_wheel_has_the_whole_fine_tuning_recipe(installed, tmp_path):
 
 def test_both_distributions_must_have_the_same_version(installed, tmp_path):
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
-    laptop, (site_packages,) = Laptop(installed, tmp_path), installed.glob("lib/*/site-packages")
+    laptop = Laptop(installed, tmp_path)
+    (site_packages,) = installed.glob("lib/*/site-packages")
     full = site_packages / f"muster-{version}.dist-info"
     full.mkdir()
     try:

@@ -36,7 +36,8 @@ def run(*argv: str | Path, **environment: str) -> str:
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """An environment with the wheel; what it stands on is read from the tests' own environment."""
-    folder, uv = tmp_path_factory.mktemp("an other place"), Path(sys.executable).with_name("uv")
+    folder = tmp_path_factory.mktemp("an other place")
+    uv = Path(sys.executable).with_name("uv")
     run(
         uv, "build", "--quiet", "--wheel", "--no-build-isolation", "--python", sys.executable, "--out-dir", folder, ROOT
     )
@@ -63,7 +64,8 @@ def test_the_wheel_keeps_the_sdk_contract(installed, tmp_path):
 
 
 def test_a_job_of_an_installed_muster_in_a_path_with_a_space(installed: Path, tmp_path: Path) -> None:
-    muster, home = installed / "venv" / "bin" / "muster", str(tmp_path / "m")
+    muster = installed / "venv" / "bin" / "muster"
+    home = str(tmp_path / "m")
     code = tmp_path / "my digits"
     run(muster, "example", "digits", code)
     (code / "workers.py").write_text("RATE = 0.002")

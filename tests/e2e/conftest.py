@@ -35,7 +35,8 @@ def cancel_jobs_after_failure(request: pytest.FixtureRequest) -> Iterator[None]:
         yield
         return
     client = request.getfixturevalue("muster").client
-    failures, earlier = request.session.testsfailed, {job["id"] for job in client.jobs()}
+    failures = request.session.testsfailed
+    earlier = {job["id"] for job in client.jobs()}
     yield
     if request.session.testsfailed > failures:
         for job in client.jobs():

@@ -38,7 +38,8 @@ def replace_process(muster: Muster, part: str) -> None:
 
 def run_job(muster: Muster, folder: Path) -> dict:
     """Kill the controller while workers start and while they are released, and the autoscaler while they train."""
-    client, states = muster.client, []
+    client = muster.client
+    states = []
 
     def count(name: str) -> int:
         state = client.autoscaling()
@@ -48,7 +49,8 @@ def run_job(muster: Muster, folder: Path) -> dict:
     eventually(lambda: client.autoscaling()["is_enabled"], LIMIT)
     spec = yaml.safe_load((TINY / "job.yaml").read_text())
     spec |= {"ranks": {"initial": 2, "min": 2, "max": 4}, "params": held(folder, 0.02)}
-    before, submitted = client.nodes(), client.submit(spec, TINY)
+    before = client.nodes()
+    submitted = client.submit(spec, TINY)
     job = submitted["id"]
     eventually(lambda: count("pending") == 2 and "worker" in client.job(job)["reason"], LIMIT)
     waiting = client.job(job)["reason"]
@@ -62,14 +64,20 @@ def run_job(muster: Muster, folder: Path) -> dict:
     replace_process(muster, "controller")
     eventually(lambda: count("draining") == 0 and not list(folder.glob("*.tags")), LIMIT)
     return {
-        "nodes": [len(before), len(client.nodes())], "warnings": submitted["warnings"], "waiting": waiting,
-        "ports": sorted(ports), "job": client.job(job), "events": muster.kinds(job), "most_workers": max(states),
+        "nodes": [len(before), len(client.nodes())],
+        "warnings": submitted["warnings"],
+        "waiting": waiting,
+        "ports": sorted(ports),
+        "job": client.job(job),
+        "events": muster.kinds(job),
+        "most_workers": max(states),
         "launched": len(list(folder.glob("i*/settings.json"))),
-    }  # fmt: skip
+    }
 
 
 def main(folder: Path) -> None:
-    home, port = folder / "head", free_port()
+    home = folder / "head"
+    port = free_port()
     up = cli(home, "up", "--cpus", "0", "--port", str(port), "--autoscaler", str(write_config(folder, port)))
     assert up.returncode == 0, up.stderr
     try:

@@ -92,7 +92,8 @@ class Visitor:
 
     def check(self):
         text, banner = self.settle()
-        errors, self.errors = self.errors, []
+        errors = self.errors
+        self.errors = []
         assert not errors, "\n".join([self.page.url, *errors])
         assert not banner or STALE_DATA.match(banner), self.page.url
         assert LEAKED_VALUES.findall(text) == [], self.page.url
@@ -157,7 +158,8 @@ def test_jobs_and_sweeps_in_other_states_open_without_an_error(site, visitor, lo
 
 
 def test_a_bug_reaches_the_console_and_only_an_outage_is_called_one(visitor):
-    page, banner = visitor.page, visitor.page.locator("#notice")
+    page = visitor.page
+    banner = visitor.page.locator("#notice")
     outages = {
         "API is unreachable": {"status": 502, "body": "<h1>Bad Gateway</h1>"},
         "HTTP 200": {"body": "<h1>Hi</h1>"},

@@ -18,12 +18,14 @@ from workers.common.messages.reason import Reason
 from workers.common.wire.reports import Record
 
 pytestmark = [pytest.mark.browser]
-browser, site = test_team_pages.browser, test_team_pages.site
+browser = test_team_pages.browser
+site = test_team_pages.site
 
 
 def store_failed_job(bench, rate):
     """Store a job of two ranks that ran at 3 steps/s for 20 s, and then at 1 step/s for 20 s."""
-    job, stores = submit(bench, name=MARKUP, params={"learning_rate": rate}), bench.lead()
+    job = submit(bench, name=MARKUP, params={"learning_rate": rate})
+    stores = bench.lead()
     known = stores.jobs.load(job)
     failed = replace(known.snapshot.job, phase=Phase.FAILED, step=80, steps_total=99, generation=1)
     generation = replace(live(from_step=0), state=GenerationState.ENDED, live_at=NOW, ended_at=at(40), ended_step=80)
@@ -42,7 +44,8 @@ def store_failed_job(bench, rate):
 @pytest.mark.parametrize("locale", LOCALES)
 def test_a_failed_jobs_charts_log_and_comparison(site, locale, monkeypatch):
     monkeypatch.setattr("api.rest.routes.export.LOG_PAGE", 1)
-    job, other = store_failed_job(site.bench, 0.002), store_failed_job(site.bench, 0.003)
+    job = store_failed_job(site.bench, 0.002)
+    other = store_failed_job(site.bench, 0.003)
     page = site.open(site.bench.user, f"/jobs/{job}", locale)
     expect(page.locator("#facts")).to_contain_text("no verdict" if locale == "en" else "无结论")
     expect(page.locator(".chart .plotly")).to_have_count(2)

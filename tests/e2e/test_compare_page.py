@@ -29,7 +29,8 @@ def ended(bench: Bench, weights: str) -> str:
 def test_jobs_without_weights_are_not_reported_as_identical(tmp_path: Path) -> None:
     with served(tmp_path) as (bench, url), chromium() as browser:
         page = enter(browser.new_page(locale="en"), bench.user, url)
-        plans, trained = [ended(bench, ""), ended(bench, "")], [ended(bench, "a" * 64) for _ in range(8)]
+        plans = [ended(bench, ""), ended(bench, "")]
+        trained = [ended(bench, "a" * 64) for _ in range(8)]
         page.goto(f"{url}/compare?job={plans[0]}&job={plans[1]}")
         expect(page.locator("#compared tbody code")).to_have_text(["–", "–"])
         expect(page.locator("#verdict")).to_be_empty()

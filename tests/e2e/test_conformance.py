@@ -19,7 +19,8 @@ def get_code(job):
 
 
 def test_a_job_succeeds_only_after_the_check_and_fails_on_a_mismatch(muster, tmp_path):
-    client, gate = muster.client, tmp_path / "gate"
+    client = muster.client
+    gate = tmp_path / "gate"
     right = muster.submit(CODE, ranks={"initial": 2, "min": 2}, params={"gate": str(gate)})
     wrong = muster.submit(CODE, ranks={"initial": 1, "max": 1}, params={"job": "output"})
     failed = client.wait(wrong, 120)

@@ -58,7 +58,8 @@ def submit(muster, folder, **spec):
 
 def wait_layout(muster, job, **degrees):
     def has_trained():
-        step, last = wait_step(muster, job, 0)["step"], lived(muster, job)[-1]
+        step = wait_step(muster, job, 0)["step"]
+        last = lived(muster, job)[-1]
         return degrees.items() <= last["layout"].items() and step > last["from_step"]
 
     eventually(has_trained, 120)
@@ -109,8 +110,9 @@ def test_auto_layout_needs_no_second_process(muster, tmp_path):
 def test_a_failed_device_quarantines_its_idle_node(muster, tools):
     node = wait_node(muster, lambda node: node["devices"])
     assert [(each["index"], each["model"], each["health"]) for each in node["devices"]] == [
-        (0, "910B3", "ok"), (1, "910B3", "ok"),
-    ]  # fmt: skip
+        (0, "910B3", "ok"),
+        (1, "910B3", "ok"),
+    ]
     assert (node["devices"][1]["utilization"], node["labels"]["npu-type"], node["closed"]) == (0.87, "910B3", "")
     install_tool(tools, "npu-smi", ASCEND_910B.format(health="Critical"))
     assert has_code(wait_node(muster, lambda node: node["closed"])["closed"], "device_failed")

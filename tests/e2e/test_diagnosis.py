@@ -19,14 +19,16 @@ THREE = {"initial": 3, "min": 3, "max": 3}
 
 
 def test_a_bad_sample_is_named_and_its_step_replays_on_one_rank_in_pdb(muster):
-    params, samples = {"bad": [["zero", sample_of(5)]]}, f"micro-batch 4, dataset index {sample_of(5)}"
+    params = {"bad": [["zero", sample_of(5)]]}
+    samples = f"micro-batch 4, dataset index {sample_of(5)}"
     job = muster.submit(FAULTY, execution="graph", params=params, layout={"stages": 2})
     ended = muster.client.wait(job, 300)
     assert has_code(ended["reason"], "anomaly_failed", step="5", samples=samples), ended["reason"]
     assert (ended["failure"]["step"], muster.kinds(job).count("ANOMALY")) == (5, 1)
     assert [row["step"] for row in muster.client.rows(job, "checkpoints")] == [4]
     command = [sys.executable, "-m", "api.cli", "replay", job, "--step", "5", "--local", "--pdb", "--json"]
-    env, typed = os.environ | {"MUSTER_HOME": str(muster.home)}, "p (x.asnumpy() == 0).all(1).tolist()\nc\n"
+    env = os.environ | {"MUSTER_HOME": str(muster.home)}
+    typed = "p (x.asnumpy() == 0).all(1).tolist()\nc\n"
     done = subprocess.run(command, input=typed, env=env, capture_output=True, text=True, timeout=300)
     assert "[False, False, True, False]" in done.stderr, done.stderr
     report = json.loads(done.stdout)
@@ -35,7 +37,8 @@ def test_a_bad_sample_is_named_and_its_step_replays_on_one_rank_in_pdb(muster):
 
 
 def test_an_audit_undoes_a_faulty_rank_and_verify_finds_a_single_flip(muster, tmp_path):
-    client, fault = muster.client, {"kind": "gradient", "hosts": [2], "step": 11}
+    client = muster.client
+    fault = {"kind": "gradient", "hosts": [2], "step": 11}
     saves = {"every_steps": 3, "keep": 1}
     audited = muster.submit(FAULTY, ranks=THREE, audit=0.1, checkpoint=saves, params={"fault": fault})
     ended = client.wait(audited, 300)
@@ -64,7 +67,8 @@ def test_an_audit_undoes_a_faulty_rank_and_verify_finds_a_single_flip(muster, tm
 
 
 def test_a_rolled_back_step_replays_as_a_job_and_a_drill_fails_an_audit(muster):
-    client, params = muster.client, {"bad": [["huge", sample_of(8)]]}
+    client = muster.client
+    params = {"bad": [["huge", sample_of(8)]]}
     spec = {"on_anomaly": "rollback", "anomaly": {"rollback_steps": 3, "budget": 1000}, "audit": 0.2, "steps": 5000}
     job = muster.submit(FAULTY, ranks=THREE, params=params, pace_ms=100, **spec)
     eventually(lambda: client.job(job)["step"] > 10, 120)

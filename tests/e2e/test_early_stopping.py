@@ -35,7 +35,8 @@ def test_the_best_checkpoint_outlives_retention_and_starts_a_longer_job(muster):
 
 @pytest.mark.endurance
 def test_kills_a_pause_and_a_controller_restart_do_not_change_the_result(muster, tmp_path):
-    client, baseline = muster.client, train(MONITORED, 1, tmp_path, **STOPPING)
+    client = muster.client
+    baseline = train(MONITORED, 1, tmp_path, **STOPPING)
     faults = [["kill", "write", BEST, [1, 2]], ["hold", "step", BEST + 2, [3, 4]]]
     job = muster.submit(
         MONITORED,

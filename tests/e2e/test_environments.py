@@ -18,7 +18,8 @@ from workers.host.interpreters import interpreter
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 OWN = "mindspore>=2.9  # as Muster's own is\n"
-NUMPY, OTHER = version("numpy"), "1.26.3"
+NUMPY = version("numpy")
+OTHER = "1.26.3"
 
 
 def with_requirements(folder: Path, requirements: str) -> Path:

@@ -36,7 +36,8 @@ def test_two_commands_give_a_fine_tuned_model(muster, tmp_path):
     job = run(muster.home, "finetune base chats.jsonl --lora 2 --ranks 2").split()[0]
     run(muster.home, f"export {job} my-model --format hf")
 
-    base, tuned = create_weights(), load_file("my-model/model.safetensors")
+    base = create_weights()
+    tuned = load_file("my-model/model.safetensors")
     assert tuned.keys() == base.keys()
     updates = {name: tuned[name] - base[name] for name in base if (tuned[name] != base[name]).any()}
     ranks = {name.split(".")[-2]: np.linalg.matrix_rank(update, tol=1e-6) for name, update in updates.items()}
@@ -88,7 +89,8 @@ def test_a_rescale_or_a_pause_does_not_wait_for_the_answers(muster, tmp_path):
 
 @pytest.mark.endurance
 def test_ranks_download_from_the_operators_mirror_and_retry_after_an_outage(tmp_path, monkeypatch):
-    home, files = tmp_path / "m", {path.name: path.read_bytes() for path in (tmp_path / "base").iterdir()}
+    home = tmp_path / "m"
+    files = {path.name: path.read_bytes() for path in (tmp_path / "base").iterdir()}
     files["LICENSE"] = b"terms"
     replace_hub_variables(monkeypatch, HF_HOME=tmp_path / "cache", HF_TOKEN="granted")
     run(home, "example finetune")
@@ -96,7 +98,8 @@ def test_ranks_download_from_the_operators_mirror_and_retry_after_an_outage(tmp_
     (tmp_path / "finetune" / "job.yaml").write_text(json.dumps(json.loads(planned)["spec"]))
     with serve_hub() as hub:
         commit = hub.push("acme/base", files)
-        hub.tokens["acme/base"], hub.outages = "granted", 1
+        hub.tokens["acme/base"] = "granted"
+        hub.outages = 1
         run(home, f"up --cpus 2 --hub {hub.url}")
         try:
             first = run(home, "submit finetune --set params.model=acme/base --follow")

@@ -35,7 +35,8 @@ def site(tmp_path_factory):
 
 def test_the_form_previews_and_submits_an_uploaded_file(site, tmp_path):
     bench, open_page = site
-    page, model = open_page("en", "/finetune"), str(write_model(tmp_path / "base"))
+    page = open_page("en", "/finetune")
+    model = str(write_model(tmp_path / "base"))
     page.get_by_label("Model", exact=True).fill(model)
     page.get_by_label("Data files").set_input_files(write_chats(tmp_path / "my 对话.jsonl"))
     page.get_by_label("LoRA rank").fill("8")
@@ -66,7 +67,8 @@ def test_a_bad_record_is_reported_in_chinese(site, tmp_path):
 
 def test_the_job_page_follows_startup_progress(site):
     bench, open_page = site
-    job, jobs = bench.submit().json()["id"], bench.lead().jobs
+    job = bench.submit().json()["id"]
+    jobs = bench.lead().jobs
     page = open_page("en", f"/jobs/{job}")
     for progress in (Progress("downloading", 10**6, 10**8), Progress("compiling", 2), Progress("loading", 0, 10**8)):
         stored = jobs.load(job)

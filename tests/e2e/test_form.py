@@ -133,7 +133,8 @@ def test_a_folder_gives_the_same_job_as_from_the_command_line(
     expect(page.get_by_label("rate", exact=True)).to_have_value("1.0")
     expect(page.locator("#folder-trouble")).to_be_hidden()
     press(page, "Submit")
-    spec, (bench, _) = stored(page, site[0]), site
+    spec = stored(page, site[0])
+    (bench, _) = site
     assert repr(spec["params"]) == repr(read_spec(code)[0]["params"]), "numeric types and precision are preserved"
     assert (spec["epochs"], spec["ranks"]["initial"], spec["labels"]) == (3, 2, {"team": "vision"})
     data = bench.storage.read(bundle.key(spec["bundle"]))

@@ -100,8 +100,20 @@ def test_metrics_reach_tensorboard_and_mlflow_after_an_outage(muster: Muster, tm
     job = muster.submit(ranks=ONE, pace_ms=20, track=["tensorboard", "mlflow"], params={"rate": 0.5})
     eventually(lambda: "TRACKING" in muster.kinds(job), 60)
     server = load_settings(muster.home).mlflow
-    command = [sys.executable, "-m", "mlflow", "server", "--host", "127.0.0.1", "--port", server.rpartition(":")[2],
-               "--workers", "1", "--backend-store-uri", f"sqlite:///{tmp_path / 'mlflow.db'}"]  # fmt: skip
+    command = [
+        sys.executable,
+        "-m",
+        "mlflow",
+        "server",
+        "--host",
+        "127.0.0.1",
+        "--port",
+        server.rpartition(":")[2],
+        "--workers",
+        "1",
+        "--backend-store-uri",
+        f"sqlite:///{tmp_path / 'mlflow.db'}",
+    ]
     with (tmp_path / "log").open("w") as log:
         # Its own jobs would leave a folder in /dev/shm.
         environment = os.environ | {"MLFLOW_SERVER_ENABLE_JOB_EXECUTION": "false", "MLFLOW_DISABLE_TELEMETRY": "true"}
@@ -147,14 +159,30 @@ def test_doctor_checks_every_node(muster: Muster) -> None:
 
 
 def test_prometheus_scrapes_the_metrics(muster: Muster, tmp_path: Path) -> None:
-    settings, port = load_settings(muster.home), free_port()
-    config, target = tmp_path / "prometheus.yml", f"127.0.0.1:{settings.api_port}"
-    config.write_text(json.dumps({"scrape_configs": [{
-        "job_name": "muster", "scrape_interval": "1s", "static_configs": [{"targets": [target]}],
-        "authorization": {"credentials": read_token(muster.home, "reader")},
-    }]}))  # fmt: skip
-    command = ["prometheus", f"--config.file={config}", f"--web.listen-address=127.0.0.1:{port}",
-               f"--storage.tsdb.path={tmp_path / 'data'}"]  # fmt: skip
+    settings = load_settings(muster.home)
+    port = free_port()
+    config = tmp_path / "prometheus.yml"
+    target = f"127.0.0.1:{settings.api_port}"
+    config.write_text(
+        json.dumps(
+            {
+                "scrape_configs": [
+                    {
+                        "job_name": "muster",
+                        "scrape_interval": "1s",
+                        "static_configs": [{"targets": [target]}],
+                        "authorization": {"credentials": read_token(muster.home, "reader")},
+                    }
+                ]
+            }
+        )
+    )
+    command = [
+        "prometheus",
+        f"--config.file={config}",
+        f"--web.listen-address=127.0.0.1:{port}",
+        f"--storage.tsdb.path={tmp_path / 'data'}",
+    ]
     with (tmp_path / "log").open("w") as log:
         process = subprocess.Popen(command, stdout=log, stderr=log)
 

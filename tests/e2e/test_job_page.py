@@ -60,7 +60,9 @@ def test_only_supported_model_formats_have_links(tmp_path: Path) -> None:
 def test_non_finite_metrics_are_named_and_terminal_colors_are_stripped(tmp_path: Path) -> None:
     with served(tmp_path) as (bench, url), chromium() as browser:
         page = enter(browser.new_page(locale="en"), bench.user, url)
-        job, other, stores = store_metrics(bench), store_metrics(bench, {"up": "1.0"}), bench.lead()
+        job = store_metrics(bench)
+        other = store_metrics(bench, {"up": "1.0"})
+        stores = bench.lead()
         error = "\x1b[1;31mValueError\x1b(B\x1b[m"
         known = stores.jobs.load(job)
         failure = {"kind": "USER", "text": error, "step": 3, "traceback": error}
@@ -94,7 +96,8 @@ def test_a_paused_job_is_shown_as_paused(tmp_path: Path) -> None:
 def test_an_early_stop_and_the_best_checkpoint_are_shown(tmp_path):
     with served(tmp_path) as (bench, url), chromium() as browser:
         page = enter(browser.new_page(locale="en"), bench.user, url)
-        job, stores = bench.submit(early_stopping={"patience": 2}).json()["id"], bench.lead()
+        job = bench.submit(early_stopping={"patience": 2}).json()["id"]
+        stores = bench.lead()
         result = {"stopped_early": True, "best": {"step": 12345, "metric": "eval_loss", "value": 0.25}}
         result["step_counts"] = {"applied": 12000, "skipped": 1, "overflowed": 4, "rolled_back": 340}
         stored = stores.jobs.load(job)
@@ -132,7 +135,8 @@ def test_profile_is_requested_drawn_and_downloaded_on_the_job_page(tmp_path: Pat
 def test_advice_is_refetched_only_when_rank_timings_change(tmp_path: Path) -> None:
     with served(tmp_path) as (bench, url), chromium() as browser:
         page = enter(browser.new_page(locale="en"), bench.operator, url)
-        job, asked = running(bench), list[str]()
+        job = running(bench)
+        asked = list[str]()
         page.on("request", lambda request: asked.append(request.url.rpartition("/")[2]))
         page.goto(f"{url}/jobs/{job}")
 
@@ -209,8 +213,15 @@ def test_a_drill_whose_baseline_was_cancelled_is_inconclusive(tmp_path: Path) ->
             over = replace(stored.snapshot.job, phase=Phase.CANCELLED, step=5)
             jobs.commit(stored, Decision(over, None, ()), utc_now())
         strike = {"fault": "kill", "host": 1, "found": 0.1, "back": 0.2, "redone": 0, "said": ""}
-        drill = {"twin": twin, "equals_twin": None, "each_sample_once": True, "holds": None, "strikes": [strike],
-                 "ended": "2026-12-09T15:39:36Z", "faults": ["kill"]}  # fmt: skip
+        drill = {
+            "twin": twin,
+            "equals_twin": None,
+            "each_sample_once": True,
+            "holds": None,
+            "strikes": [strike],
+            "ended": "2026-12-09T15:39:36Z",
+            "faults": ["kill"],
+        }
         page.route("**/drills", lambda route: route.fulfill(json={"items": [drill]}))
         page.goto(f"{url}/jobs/{job}")
         expect(page.locator("#drills tbody")).to_contain_text("inconclusive")
@@ -221,7 +232,8 @@ def test_a_drill_whose_baseline_was_cancelled_is_inconclusive(tmp_path: Path) ->
 
 def test_bad_steps_replays_and_differences_are_shown(tmp_path):
     with served(tmp_path) as (bench, url), chromium() as browser:
-        page, job = enter(browser.new_page(locale="zh-CN"), bench.user, url), train(bench)
+        page = enter(browser.new_page(locale="zh-CN"), bench.user, url)
+        job = train(bench)
         page.goto(f"{url}/jobs/{job}")
         expect(page.locator("#events")).to_contain_text(
             "已跳过第 2 步：梯度不是有限值（<b>x</b>.jsonl）", timeout=30_000

@@ -13,7 +13,8 @@ from tests.unit.api.ended_jobs import end, list_ids, submit
 from workers.common.spec.model import JobSpec
 
 pytestmark = [pytest.mark.browser]
-browser, site = test_team_pages.browser, test_team_pages.site
+browser = test_team_pages.browser
+site = test_team_pages.site
 WORDS = {key: texts for path in (WEB / "words").glob("*.json") for key, texts in json.loads(path.read_bytes()).items()}
 LONG = "qwen3-lora-rank-16-warmup-cosine"
 
@@ -34,7 +35,8 @@ def test_the_view_is_in_the_url_and_bulk_actions_report_refusals(site, locale):
         end(bench, job, metrics={"loss": loss})
     waiting = submit(bench, by=site.alice, name="new")
     page = site.open(site.alice, "/", locale)
-    names, outcome = page.locator("#jobs .who a"), page.locator("#outcome")
+    names = page.locator("#jobs .who a")
+    outcome = page.locator("#outcome")
     for order in ([LONG, "bobs"], ["bobs", LONG]):
         page.locator("#jobs th button", has_text="metrics.loss").click()
         expect(names).to_have_text([*order, "diverged", "new"])

@@ -15,7 +15,8 @@ from workers.common.storage.checkpoint import Save, Saver
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.metadata import resolve_metadata
 
-ROWS, COLUMNS = 50_001, 2000
+ROWS = 50_001
+COLUMNS = 2000
 
 
 def read_peak_bytes():
@@ -24,8 +25,10 @@ def read_peak_bytes():
 
 def save_weights(bench, count):
     """Save one whole tensor, and others in two slices along the second axis."""
-    job, whole = bench.submit().json()["id"], np.zeros((ROWS, COLUMNS), np.float32)
-    state, origins = {"w0": whole}, {"w0": {"name": "w0"}}
+    job = bench.submit().json()["id"]
+    whole = np.zeros((ROWS, COLUMNS), np.float32)
+    state = {"w0": whole}
+    origins = {"w0": {"name": "w0"}}
     for name in (f"w{index}" for index in range(1, count)):
         for offset in (0, COLUMNS // 2):
             state[f"{name}.{offset}"] = whole.reshape(2, ROWS, -1)[0]
@@ -66,7 +69,8 @@ def test_merging_lora_grows_the_process_by_at_most_200_mb(tmp_path, request):
     shapes = {"q.weight": (ROWS, COLUMNS), "q.lora_A.weight": (8, COLUMNS), "q.lora_B.weight": (ROWS, 8)}
     with served(tmp_path) as (bench, url), Client(url.replace(NAME, "127.0.0.1"), "u" * 64) as client:
         client._http.headers["host"] = bench.host
-        job, state = bench.submit().json()["id"], {name: np.ones(shape, np.float32) for name, shape in shapes.items()}
+        job = bench.submit().json()["id"]
+        state = {name: np.ones(shape, np.float32) for name, shape in shapes.items()}
         saver = Saver(bench.storage, lambda *_: None)
         saver.begin(Save(job, 4, 1, 0, 1, {}, stable=frozenset(state)), state)
         saver.wait()

@@ -19,9 +19,21 @@ THIS_PYTHON = "{}.{}".format(*sys.version_info)
 OTHERS = sorted({"3.10", "3.11", "3.12", "3.13"} - {THIS_PYTHON})
 MAX_BYTES = 100e6
 LISTS = (
-    "jobs --mine", "nodes", "whoami", "queue", "usage", "audit", "team list", "user list", "retention show",
-    "storage usage", "secret list --team default", "webhook list --team default", "open --print", "--help",
-)  # fmt: skip
+    "jobs --mine",
+    "nodes",
+    "whoami",
+    "queue",
+    "usage",
+    "audit",
+    "team list",
+    "user list",
+    "retention show",
+    "storage usage",
+    "secret list --team default",
+    "webhook list --team default",
+    "open --print",
+    "--help",
+)
 FULL_ONLY = ("doctor", "local digits", "plan digits --ranks 2", "submit digits --dry-run --graphs")
 BATCH = """
 import json, sys, muster

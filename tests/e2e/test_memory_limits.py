@@ -11,7 +11,8 @@ from tests.messages import has_code
 from workers.memory.system import read_counters
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
-DENSE, TWO = ROOT / "tests" / "programs" / "dense", {"initial": 2, "min": 2, "max": 2}
+DENSE = ROOT / "tests" / "programs" / "dense"
+TWO = {"initial": 2, "min": 2, "max": 2}
 RUNNING = {"layout": {"stages": 2}, "ranks": TWO, "steps": 10_000, "pace_ms": 500}
 
 
@@ -30,11 +31,13 @@ def test_a_model_larger_than_the_machine_is_refused_with_a_layout(muster):
 
 def test_ranks_use_the_planned_memory_and_refuse_a_layout_that_needs_more(muster):
     """Two layers have one stage boundary. With more, the timings of the plan and the job may select different ones."""
-    client, params = muster.client, {"layers": 2, "width": 3584, "fanout": 1024}
+    client = muster.client
+    params = {"layers": 2, "width": 3584, "fanout": 1024}
     plan = muster.submit(DENSE, params=params, goal="plan", ranks=ONE)
     assert client.wait(plan, 120)["phase"] == "SUCCEEDED"
     found = {(row["stages"], row["schedule"], row["optimizer"]): row for row in client.rows(plan, "layouts", ranks=2)}
-    pipelined, replicated = found[2, "1f1b", 1], found[1, "1f1b", 1]
+    pipelined = found[2, "1f1b", 1]
+    replicated = found[1, "1f1b", 1]
     limit = (pipelined["memory"] + replicated["memory"]) // 2
     job = muster.submit(DENSE, params=params, resources={"memory": limit}, checkpoint={"every_steps": 2}, **RUNNING)
     try:
@@ -54,7 +57,8 @@ def test_ranks_use_the_planned_memory_and_refuse_a_layout_that_needs_more(muster
 @pytest.mark.endurance
 def test_a_layout_that_fits_only_without_the_old_one_is_reached_by_a_restart(muster):
     """Each layout needs 1,002 MB, and both 1,065 MB. Under so tight a limit, stage boundaries ignore timings."""
-    client, params = muster.client, {"layers": 16, "width": 4096, "frozen": 15}
+    client = muster.client
+    params = {"layers": 16, "width": 4096, "frozen": 15}
     job = muster.submit(DENSE, params=params, resources={"memory": "1035MB"}, **RUNNING)
     try:
         wait_step(muster, job, 1)

@@ -56,15 +56,25 @@ def test_full_lifecycle_makes_no_external_connection(installed: Path, tmp_path: 
     long = tmp_path / "slurm-job.1234567.tmp"
     long.mkdir()
     environment = os.environ | {
-        "PYTHONPATH": str(installed), "RAY_AUTH_TOKEN": 64 * "a", "RAY_ADDRESS": "127.0.0.1:9",
-        "TMPDIR": str(long), "http_proxy": NOBODY, "https_proxy": NOBODY, "ALL_PROXY": "socks5://127.0.0.1:9",
-    }  # fmt: skip
-    trace, python = tmp_path / "trace", str(installed / ".venv" / "bin" / "python")
+        "PYTHONPATH": str(installed),
+        "RAY_AUTH_TOKEN": 64 * "a",
+        "RAY_ADDRESS": "127.0.0.1:9",
+        "TMPDIR": str(long),
+        "http_proxy": NOBODY,
+        "https_proxy": NOBODY,
+        "ALL_PROXY": "socks5://127.0.0.1:9",
+    }
+    trace = tmp_path / "trace"
+    python = str(installed / ".venv" / "bin" / "python")
     life = [python, "-m", "tests.e2e.awkward", str(tmp_path / "m")]
     done = subprocess.run(
         ["unshare", "--net", "sh", "-c", 'ip link set lo up; exec "$@"', "sh", *CALLS, "-o", str(trace), *life],
-        env=environment, cwd=installed, text=True, capture_output=True, check=False,
-    )  # fmt: skip
+        env=environment,
+        cwd=installed,
+        text=True,
+        capture_output=True,
+        check=False,
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     seen = trace.read_text(errors="replace")
     assert seen.count('"127.0.0.1"') > 20, "its own connections show"

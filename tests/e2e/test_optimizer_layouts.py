@@ -49,7 +49,8 @@ def test_tied_weight_with_sharded_state_is_restored_and_transferred(muster: Must
     os.kill(muster.client.rows(job, "ranks")[1]["pid"], signal.SIGKILL)
     wait_step(muster, job, step + 5)
     muster.client.layout(job, stages=1, optimizer=2)
-    ended, alone = muster.client.wait(job, 300), undisturbed(FOLDER, **fields)
+    ended = muster.client.wait(job, 300)
+    alone = undisturbed(FOLDER, **fields)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     assert {name: ended["result"][name] for name in alone} == alone
     assert ended["steps_redone"] < 12

@@ -27,7 +27,8 @@ def test_cli_profile_does_not_change_the_weights(muster: Muster, tmp_path: Path)
     (tmp_path / "held").unlink()
     ended = muster.client.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
-    result, alone = ended["result"], undisturbed(TINY, epochs=40)
+    result = ended["result"]
+    alone = undisturbed(TINY, epochs=40)
     assert {name: result[name] for name in alone} == alone
     refused = cli(muster.home, "profile", job)
     assert (refused.returncode, f"`muster clone {job}`" in refused.stderr.replace("\n", " ")) == (3, True)

@@ -48,10 +48,16 @@ def serve(home, **options):
     (home / "operator.token").write_text(TOKEN)
     settings = prepare(Settings(home=home, ray_address="head:6379", **options))
     with closing(Bench(home)) as bench:
-        bench.now, tls = utc_now(), open_tls(settings)
+        bench.now = utc_now()
+        tls = open_tls(settings)
         auth = replace(bench.app.state.authenticator.config, hosts=settings.hosts, public_url=settings.public_url)
-        config = uvicorn.Config(create_app(bench.backend, auth), port=settings.api_port, log_level="warning",
-                                ssl_context_factory=tls and (lambda *_: tls), timeout_graceful_shutdown=1)  # fmt: skip
+        config = uvicorn.Config(
+            create_app(bench.backend, auth),
+            port=settings.api_port,
+            log_level="warning",
+            ssl_context_factory=tls and (lambda *_: tls),
+            timeout_graceful_shutdown=1,
+        )
         server = uvicorn.Server(config)
         (thread := threading.Thread(target=server.run, daemon=True)).start()
         try:
@@ -104,7 +110,8 @@ def check_clients(url, ca, folder, job):
 
 
 def check_pages(browser, url, issuer, job):
-    page, faults = browser.new_page(locale="en", ignore_https_errors=True), []
+    page = browser.new_page(locale="en", ignore_https_errors=True)
+    faults = []
     page.on("pageerror", faults.append)
     page.on("request", lambda sent: sent.url.startswith((f"{url}/", issuer, "blob:")) or faults.append(sent.url))
     page.on("response", lambda got: got.status < 400 or got.url.startswith(issuer) or faults.append(got.url))
@@ -128,7 +135,8 @@ def check_pages(browser, url, issuer, job):
 @pytest.mark.browser
 @pytest.mark.parametrize("scheme", ["https", pytest.param("http", marks=pytest.mark.endurance)])
 def test_everything_works_under_a_sub_path_on_another_port(tmp_path, scheme):
-    port, ca = free_port(), issue(tmp_path)
+    port = free_port()
+    ca = issue(tmp_path)
     url = f"{scheme}://localhost:{port}/muster"
     with serve(tmp_path, public_url=url) as (bench, settings), nginx(tmp_path, port, settings):
         job = end(bench, bench.submit().json()["id"])
@@ -158,7 +166,8 @@ def impatient(request, tmp_path, monkeypatch):
     """Yield a bench, and a client behind an nginx that waits for 1 s."""
     monkeypatch.setattr(spooling, "GRACE_SECONDS", 0)
     monkeypatch.setattr(spooling, "HEARTBEAT_SECONDS", 0.05)
-    port, ca = free_port(), issue(tmp_path)
+    port = free_port()
+    ca = issue(tmp_path)
     url = f"https://localhost:{port}/muster"
     with (
         serve(tmp_path, public_url=url) as (bench, settings),
@@ -191,7 +200,8 @@ def test_exports_from_slow_storage_outlast_the_read_timeout(impatient, tmp_path,
 
 def test_the_sdk_and_the_cli_report_why_an_export_failed_midway(impatient, tmp_path, monkeypatch):
     bench, client = impatient
-    job, target = save_steps(bench, 4, size=2_000_000), tmp_path / "target"
+    job = save_steps(bench, 4, size=2_000_000)
+    target = tmp_path / "target"
     damage(shard := find_shard(bench, job, 4))
     delay_reads(monkeypatch, 0.2)
     with pytest.raises(MusterError, match="damaged") as raised:
@@ -229,7 +239,9 @@ def test_a_browser_rejects_an_export_that_failed_midway(impatient, monkeypatch):
 
 def test_the_writer_stops_with_the_client_but_does_not_wait_for_it(impatient, monkeypatch):
     bench, client = impatient
-    job, reads, read_into = save_steps(bench, 4, size=10_000_000), [], FolderStorage.read_into
+    job = save_steps(bench, 4, size=10_000_000)
+    reads = []
+    read_into = FolderStorage.read_into
     monkeypatch.setattr(FolderStorage, "read_into", lambda *given: reads.append(time.sleep(0.1)) or read_into(*given))
     with client._http.stream("GET", f"/v1/jobs/{job}/weights"):
         pass

@@ -18,7 +18,9 @@ class Job:
     """A job that trains slowly until `finish`."""
 
     def __init__(self, muster, folder, ranks=2, execution="blocks", hook=False, cpus=1, **spec):
-        self.muster, self.client, self.folder = muster, muster.client, folder
+        self.muster = muster
+        self.client = muster.client
+        self.folder = folder
         self.numerics = {"execution": execution}
         (folder / "slow").touch()
         spec |= {"ranks": {"initial": ranks, "min": 1, "max": ranks}, "checkpoint": {"every_steps": 7}}
@@ -38,7 +40,8 @@ class Job:
         degrees = {"tensor": 1, "stages": 1, "optimizer": 1} | layout
 
         def has_trained():
-            step, last = wait_step(self.muster, self.id, 0)["step"], lived(self.muster, self.id)[-1]
+            step = wait_step(self.muster, self.id, 0)["step"]
+            last = lived(self.muster, self.id)[-1]
             return degrees.items() <= last["layout"].items() and step > last["from_step"]
 
         eventually(has_trained, 120)

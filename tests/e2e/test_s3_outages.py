@@ -56,7 +56,8 @@ def wait_for_new_checkpoint(service, job):
 
 
 def test_jobs_train_through_every_fault_and_finish_after_the_outage(service, proxy, tmp_path):
-    client, limits = service.client, {"step": 6}  # a blocked save would count as a hang after 60 s
+    client = service.client
+    limits = {"step": 6}  # a blocked save would count as a hang after 60 s
     job = service.submit(params=held(tmp_path, 0.01), epochs=500, limits=limits, ranks={"initial": 2, "max": 2})
     wait_step(service, job, 20)
     proxy.fault = "lose_put_response"
@@ -69,7 +70,8 @@ def test_jobs_train_through_every_fault_and_finish_after_the_outage(service, pro
         wait_for_new_checkpoint(service, job)
     script = run(service, "callbacks/train.py", "15", "0.1", checkpoint=OFTEN, limits=limits)
     wait_step(service, script, 20)
-    proxy.fault, began = "down", time.monotonic()
+    proxy.fault = "down"
+    began = time.monotonic()
     (tmp_path / "held").unlink()
     wait_step(service, job, 2000)
     wait_step(service, script, 300)
@@ -88,7 +90,8 @@ def test_jobs_train_through_every_fault_and_finish_after_the_outage(service, pro
 
 
 def test_a_rank_is_lost_and_replaced_across_an_outage(service, proxy, tmp_path):
-    client, ranks = service.client, {"initial": 2, "min": 1, "max": 2}
+    client = service.client
+    ranks = {"initial": 2, "min": 1, "max": 2}
     job = service.submit(params=held(tmp_path, 0.01), epochs=500, ranks=ranks)
     wait_step(service, job, 15)
     proxy.fault = "stalled"

@@ -20,7 +20,8 @@ def get_events(muster: Muster, job: str, kind: str) -> str:
 
 
 def test_job_grows_shrinks_and_is_suspended_without_changing_its_weights(muster: Muster, tmp_path: Path) -> None:
-    ranks, scaling = {"initial": 1, "min": 1, "max": 5}, {"patience": 2}
+    ranks = {"initial": 1, "min": 1, "max": 5}
+    scaling = {"patience": 2}
     job = muster.submit(params=held(tmp_path), epochs=120, shards=8, ranks=ranks, scaling=scaling)
     wait_ranks(muster, job, 4)
     assert {rank.nice() for rank in muster.rank_processes(job)} == {os.nice(0)}, "training gives way to nobody"

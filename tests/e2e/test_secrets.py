@@ -10,7 +10,8 @@ from tests.messages import has_code
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 SECRETS = {"API_KEY": "QZXJ-one-密钥", "PRIVATE_KEY": "-----BEGIN KEY-----\nQZXJ-two\n-----END KEY-----\n"}
-AS_PROGRAM, AS_SCRIPT = {"program": "program:build", "shard_batch": 1, "steps": 1}, {"script": "program.py"}
+AS_PROGRAM = {"program": "program:build", "shard_batch": 1, "steps": 1}
+AS_SCRIPT = {"script": "program.py"}
 PROGRAM = """
 import hashlib, os
 

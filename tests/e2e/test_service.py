@@ -68,7 +68,8 @@ def test_two_kills_and_two_rescales_preserve_the_weights(muster: Muster, tmp_pat
     ended = muster.client.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
 
-    result, alone = ended["result"], undisturbed(TINY, params=uneven, **LONG)
+    result = ended["result"]
+    alone = undisturbed(TINY, params=uneven, **LONG)
     assert {name: result[name] for name in alone} == alone
     sampling = Sampling(101, 4, 8, 3)
     steps = LONG["epochs"] * sampling.steps_per_epoch

@@ -7,7 +7,8 @@ from tests.e2e import test_team_pages
 from tests.e2e.test_team_pages import LOCALES, MARKUP, check_page
 
 pytestmark = [pytest.mark.browser]
-browser, site = test_team_pages.browser, test_team_pages.site
+browser = test_team_pages.browser
+site = test_team_pages.site
 
 
 def click_and_confirm(button):

@@ -12,12 +12,14 @@ from tests.unit.api.test_sweeps import post
 from workers.common.wire.reports import Record
 
 pytestmark = [pytest.mark.browser]
-browser, site = test_team_pages.browser, test_team_pages.site
+browser = test_team_pages.browser
+site = test_team_pages.site
 
 
 @pytest.mark.parametrize("locale", LOCALES)
 def test_a_sweep_from_the_form_shows_its_first_rung(site, locale):
-    job, page = site.bench.submit().json()["id"], site.open(site.bench.operator, "/sweeps", locale)
+    job = site.bench.submit().json()["id"]
+    page = site.open(site.bench.operator, "/sweeps", locale)
     page.locator("[name=job]").select_option(job)
     page.locator("[name=method]").select_option("halving")
     page.locator("[name=space]").fill("params.rate = log(1e-4, 0.01, 3)\nparams.kind = <b>x</b>, 中\nparams.n = 1..9")

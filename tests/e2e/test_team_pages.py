@@ -29,8 +29,12 @@ class Site:
     """An API with two teams, and the real reconciler on a fake node with two CPUs."""
 
     def __init__(self, browser, bench, url, path):
-        self.browser, self.bench, self.url, self.errors = browser, bench, url, []
-        self.alice, self.bob = bench.member("alice", "vision"), bench.member("bob", "vision")
+        self.browser = browser
+        self.bench = bench
+        self.url = url
+        self.errors = []
+        self.alice = bench.member("alice", "vision")
+        self.bob = bench.member("bob", "vision")
         self.carol = bench.member("carol", "nlp")
         bench.member("carol", "vision", "admin")
         self.run = Run(path, Random(1), now=bench.now)
@@ -39,7 +43,8 @@ class Site:
     def reconcile(self, turns=12):
         for _ in range(turns):
             self.run.world.advance()
-            self.bench.now = self.run.now = self.run.now + timedelta(seconds=0.6)
+            self.bench.now = self.run.now + timedelta(seconds=0.6)
+            self.run.now = self.bench.now
             self.run.turn()
 
     def open(self, client, path, locale="en"):
@@ -91,7 +96,11 @@ def check_page(page, name):
 
 @pytest.mark.parametrize("locale", LOCALES)
 def test_the_queue_shows_what_the_reconciler_published(site, locale):
-    bench, pick = site.bench, lambda english, chinese: english if locale == "en" else chinese
+    bench = site.bench
+
+    def pick(english, chinese):
+        return english if locale == "en" else chinese
+
     bench.operator.patch("/v1/teams/vision", json={"quota": {"cpu": 1}, "limits": {"cpu": 2}}).raise_for_status()
     first = submit(bench, by=site.alice, ranks=TWO, max_runtime=3600, **ENDLESS)
     site.reconcile()

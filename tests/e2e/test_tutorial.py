@@ -29,7 +29,8 @@ def read_blocks(language):
 
 
 def test_the_tutorial_job_matches_its_baseline_and_exports_trained_weights(tmp_path):
-    home, folder = tmp_path / "home", tmp_path / "classifier"
+    home = tmp_path / "home"
+    folder = tmp_path / "classifier"
     folder.mkdir()
     for name, language in (("program.py", "python"), ("job.yaml", "yaml")):
         [block] = read_blocks(language)

@@ -20,8 +20,10 @@ def test_a_cancelled_job_is_reported(muster: Muster) -> None:
             assert tested.returncode == 0, tested.stdout + tested.stderr
             job = muster.submit()
             client.cancel(job)
-            eventually(lambda: any(row["job"] == job and row["state"] == "delivered"
-                                   for row in client.webhook_deliveries()), 20)  # fmt: skip
+            eventually(
+                lambda: any(row["job"] == job and row["state"] == "delivered" for row in client.webhook_deliveries()),
+                20,
+            )
         finally:
             client.remove_webhook(webhook["id"])
             client.disallow_webhook_prefix(receiver.url)

@@ -8,7 +8,8 @@ from service.control.state.observation import Node
 from service.control.state.workers import GROUP_LABEL, AutoscalerSeen, Provider
 from tests.fakes.world import World
 
-BOOT_TICKS, IDLE_TICKS = 3, 2
+BOOT_TICKS = 3
+IDLE_TICKS = 2
 
 
 @dataclass
@@ -30,7 +31,8 @@ class FakeAutoscaler:
         for group in [group for group, ticks in self.booting if ticks == 0]:
             self._join(group)
         self.booting = [(group, ticks - 1) for group, ticks in self.booting if ticks]
-        request, workers = self.world.request, self.list_workers()
+        request = self.world.request
+        workers = self.list_workers()
         counting = [node for node in workers if node.id not in request.excluded and node.notice is None]
         booting = Counter(group for group, _ in self.booting)
         missing = Counter(request.counts) - Counter(node.labels[GROUP_LABEL] for node in counting) - booting
@@ -43,7 +45,8 @@ class FakeAutoscaler:
         self._terminate_idle(workers, Counter() if is_infeasible else Counter(request.counts))
 
     def _join(self, group: str) -> None:
-        name, config = ascii_uppercase[len(self.launched)], {item.name: item for item in self.provider.groups}[group]
+        name = ascii_uppercase[len(self.launched)]
+        config = {item.name: item for item in self.provider.groups}[group]
         self.launched.append(group)
         labels = {**config.labels, GROUP_LABEL: group}
         self.world.nodes[name] = Node(name, f"node-{name}", config.resources, labels=labels)

@@ -85,7 +85,9 @@ class FakeHost:
         """Promote the standby rank if the plan refers to it."""
         standby = self.standby
         if standby is not None and plan.counts_on(self.order.work.host, standby.rank.address):
-            self.rank, self.seat, self.standby = standby.rank, standby.seat, None
+            self.rank = standby.rank
+            self.seat = standby.seat
+            self.standby = None
 
     def update_report(self, **changes: Any) -> None:
         """Change the rank's report."""
@@ -102,17 +104,27 @@ class FakeHost:
         """Return the host's current report."""
         generation = self.plan.generation if self.plan else 0
         return HostReport(
-            self.order.work.host, self.seq, self.order.node, self.term, generation, self.rank, self.exit,
-            len(self.outbox), standby=self.standby, survey=self.survey, listens="127.0.0.1:1",
+            self.order.work.host,
+            self.seq,
+            self.order.node,
+            self.term,
+            generation,
+            self.rank,
+            self.exit,
+            len(self.outbox),
+            standby=self.standby,
+            survey=self.survey,
+            listens="127.0.0.1:1",
             features=frozenset(Feature),
-        )  # fmt: skip
+        )
 
 
 class World:
     """Fake nodes and hosts. `advance` moves time forward."""
 
     def __init__(self, storage: Storage, random: Random, cpus: Mapping[str, float]) -> None:
-        self.storage, self.random = storage, random
+        self.storage = storage
+        self.random = random
         self.nodes = {name: Node(name, f"node-{name}", {"CPU": amount}) for name, amount in cpus.items()}
         self.hosts: dict[HostName, FakeHost] = {}
         self.of: dict[str, set[HostName]] = {}
@@ -134,7 +146,8 @@ class World:
         """Generations that committed each (job, step)."""
         self.plans: dict[tuple[str, int], Plan] = {}
         """Every plan that a host has held, by job and generation."""
-        self.request, self.autoscaler = WorkerRequest(), AutoscalerSeen()
+        self.request = WorkerRequest()
+        self.autoscaler = AutoscalerSeen()
         """What controllers and a `FakeAutoscaler` exchange."""
 
     def alive(self, node: str) -> bool:
@@ -170,7 +183,8 @@ class World:
         self.nodes[node] = replace(known, is_alive=False)
         for host in self.hosts.values():
             if host.order.node == node:
-                host.is_dead, host.has_tree = True, False
+                host.is_dead = True
+                host.has_tree = False
 
     def return_nodes(self) -> None:
         """Bring all nodes back, without hosts."""
@@ -185,9 +199,12 @@ class World:
             if host.is_well and host.rank.state == "starting" and self.random.random() < 0.7:
                 number = host.order.work.host
                 host.update_report(
-                    state="ready", address=f"127.0.0.1:{9000 + number}", pid=100 + number,
-                    probe=_probe(host.order.work.layout, host.seat), numeric_class={"device": "CPU"},
-                )  # fmt: skip
+                    state="ready",
+                    address=f"127.0.0.1:{9000 + number}",
+                    pid=100 + number,
+                    probe=_probe(host.order.work.layout, host.seat),
+                    numeric_class={"device": "CPU"},
+                )
             if host.standby is not None and host.standby.rank.state == "starting" and self.random.random() < 0.7:
                 address = f"127.0.0.1:{19000 + host.order.work.host}-{host.seq}"  # never that of one before
                 probe = _probe(host.standby.layout, host.standby.seat)
@@ -199,8 +216,11 @@ class World:
         self.plans |= held
         for plan in held.values():
             self._live(plan)
-        training = {(name.job, host.rank.generation) for name, host in self.hosts.items()
-                    if host.is_well and host.rank.state == "training"}  # fmt: skip
+        training = {
+            (name.job, host.rank.generation)
+            for name, host in self.hosts.items()
+            if host.is_well and host.rank.state == "training"
+        }
         # A rank that its peers have left loses them even if every host already holds a newer plan.
         for job, generation in sorted(training - held.keys()):
             if any(other == job and newer > generation for other, newer in training):
@@ -210,7 +230,8 @@ class World:
     def _finish_end(self, name: HostName, node: str) -> None:
         host = self.hosts.get(name)
         if host is not None and (self.alive(node) or not host.has_tree):
-            host.is_dead, host.has_tree = True, False
+            host.is_dead = True
+            host.has_tree = False
 
     def _live(self, plan: Plan) -> None:
         """Advance the members of a plan, if it is the latest that any of them holds or still trains in."""
@@ -257,7 +278,8 @@ class World:
             return
         givers = [host for host in there if host.order.work.host in {member.host for member in plan.givers}]
         ahead = max(givers, key=lambda host: host.rank.applied)
-        step, samples = ahead.rank.applied, ahead.rank.samples
+        step = ahead.rank.applied
+        samples = ahead.rank.samples
         self._stop_leaving_ranks(plan)
         for host in there:
             if plan.member(host.order.work.host) is None:
@@ -266,9 +288,15 @@ class World:
             host.unsaved = [*ahead.unsaved]
             host.change_over(plan)
             host.update_report(
-                state="training", generation=plan.generation, lived=plan.generation, step=step, applied=step,
-                entered=step, steps_total=host.order.work.steps, samples=samples,
-            )  # fmt: skip
+                state="training",
+                generation=plan.generation,
+                lived=plan.generation,
+                step=step,
+                applied=step,
+                entered=step,
+                steps_total=host.order.work.steps,
+                samples=samples,
+            )
 
     @staticmethod
     def _is_in(host: FakeHost, plan: Plan) -> bool:
@@ -282,8 +310,11 @@ class World:
     def _lose(self, plan: Plan, hosts: list[FakeHost | None]) -> None:
         """Park the remaining members after one has died, or has left for a plan that excludes another member."""
         gone = [rank for rank, host in enumerate(hosts) if host is None or not host.is_well]
-        left = [(rank, host.plan) for rank, host in enumerate(hosts)
-                if host is not None and host.plan is not None and host.rank.generation > plan.generation]  # fmt: skip
+        left = [
+            (rank, host.plan)
+            for rank, host in enumerate(hosts)
+            if host is not None and host.plan is not None and host.rank.generation > plan.generation
+        ]
         for host in hosts:
             if host is None or not host.is_well or host.rank.generation != plan.generation:
                 continue
@@ -312,17 +343,27 @@ class World:
         """Leave the previous generation, and let lagging members copy the most advanced state."""
         step = max(host.rank.applied for host in group)
         assert any(host.rank.generation > 0 for host in group), "nobody holds a state"
-        held = {host.seat for rank, host in enumerate(group)
-                if host.rank.lived > 0 and host.rank.applied == step and not plan.is_smaller(rank)}  # fmt: skip
+        held = {
+            host.seat
+            for rank, host in enumerate(group)
+            if host.rank.lived > 0 and host.rank.applied == step and not plan.is_smaller(rank)
+        }
         assert held == set(range(plan.layout.ranks)), f"nobody holds some part of step {step}: {plan}"
         ahead = next(host for host in group if host.rank.applied == step)
         for host in group:
             if host.rank.applied < step:
                 host.unsaved = [*ahead.unsaved]
             host.update_report(
-                state="training", generation=plan.generation, lived=plan.generation, step=step, applied=step,
-                entered=step, lost=None, steps_total=host.order.work.steps, samples=ahead.rank.samples,
-            )  # fmt: skip
+                state="training",
+                generation=plan.generation,
+                lived=plan.generation,
+                step=step,
+                applied=step,
+                entered=step,
+                lost=None,
+                steps_total=host.order.work.steps,
+                samples=ahead.rank.samples,
+            )
         self._stop_leaving_ranks(plan)
         if plan.is_closing:
             self._save(plan, group)
@@ -342,9 +383,15 @@ class World:
         step, number = (found[-1].step, found[-1].number) if found else (0, 0)
         for host in group:
             host.update_report(
-                state="training", generation=plan.generation, lived=plan.generation, step=step, applied=step,
-                entered=step, steps_total=host.order.work.steps, restored=Restored(number, step, ()),
-            )  # fmt: skip
+                state="training",
+                generation=plan.generation,
+                lived=plan.generation,
+                step=step,
+                applied=step,
+                entered=step,
+                steps_total=host.order.work.steps,
+                restored=Restored(number, step, ()),
+            )
 
     def _train(self, plan: Plan, group: list[FakeHost]) -> None:
         total = group[0].order.work.steps or 0
@@ -379,8 +426,15 @@ class World:
             if is_reporter(rank, len(group)):
                 host.outbox.add(tuple(records))
             shard = 1.0 if self.scales else self.random.choice((1.0, 2.0, 4.0))
-            host.update_report(step=step, applied=step, samples=step * 32, step_seconds=seconds, shard_seconds=shard,
-                               load=0.5, profiled=profiled)  # fmt: skip
+            host.update_report(
+                step=step,
+                applied=step,
+                samples=step * 32,
+                step_seconds=seconds,
+                shard_seconds=shard,
+                load=0.5,
+                profiled=profiled,
+            )
         is_asked = any(host.wanted_save > host.rank.saved_step for host in group)
         if step % max(1, group[0].order.work.checkpoint.every_steps) == 0 or is_asked:
             self._save(plan, group)
@@ -476,7 +530,8 @@ class FakeCluster:
                 firsts = [command.members[copy[0]] for copy in list_dp_replicas(command)]  # the others compute the same
                 dealt = [shard for member in firsts for shard in range(member.begin, member.end)]
                 assert dealt == list(range(host.order.work.shards)), "every shard is dealt once, in order"
-                each, redundancy = command.layout.ranks, int(command.job in self._world.redundant)
+                each = command.layout.ranks
+                redundancy = int(command.job in self._world.redundant)
                 busy = [member.begin < member.end for member in command.members]
                 wanted = count_active_ranks(len(busy), each, redundancy)
                 is_mixed = command.smaller is not None

@@ -39,7 +39,9 @@ def plant(path):
 
 def plant_markers(installation, muster, job):
     """Return the attempts of each row."""
-    home, scratch, key = installation.home, installation.locate_scratch("a"), f"jobs/{job}/saves/marker"
+    home = installation.home
+    scratch = installation.locate_scratch("a")
+    key = f"jobs/{job}/saves/marker"
     for each in (key, "data/marker"):
         open_home_storage(home).put(each, b"marker")
     [rank] = [each.pid for each in muster.rank_processes(job) if "muster-rank" in each.cmdline()[0]]

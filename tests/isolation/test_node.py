@@ -48,7 +48,8 @@ def sleeping(box, mark):
 
 @needs_root
 def test_a_team_opens_only_the_devices_of_its_ranks(folder):
-    teams, devices = open_teams(folder), [folder / "davinci0", folder / "davinci1"]
+    teams = open_teams(folder)
+    devices = [folder / "davinci0", folder / "davinci1"]
     for device in devices:
         device.touch()
         device.chmod(0o666)
@@ -138,7 +139,8 @@ def test_only_nodes_with_the_installations_isolation_get_ranks(is_isolated):
 
 
 def test_auto_isolates_a_new_installation_and_changes_no_other():
-    auto, known = IsolationFlags("auto"), Isolation(shared=("/data",))
+    auto = IsolationFlags("auto")
+    known = Isolation(shared=("/data",))
     assert [auto.apply(None, is_new=True), auto.apply(None), auto.apply(known)] == [Isolation(), None, known]
     with pytest.raises(ValueError, match="--share applies only"):
         IsolationFlags(share=["/data"]).apply(None, is_new=True)

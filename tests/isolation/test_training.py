@@ -28,7 +28,8 @@ from workers.isolation.processes import list_processes
 from workers.isolation.sandbox import IDS, list_sandboxes
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.cluster, needs_root]
-LONG, FINETUNE = {"steps": 400, "epochs": None}, {"lora": 2, "steps": 2}
+LONG = {"steps": 400, "epochs": None}
+FINETUNE = {"lora": 2, "steps": 2}
 SCRIPT = """
 import os, sys, time
 with open("uids.txt", "a") as file:
@@ -51,7 +52,8 @@ def finish(muster, job):
 @pytest.fixture(scope="module")
 def converted(environment):
     with public_folder() as folder:
-        installation, shared = Installation(*environment, folder), folder / "shared"
+        installation = Installation(*environment, folder)
+        shared = folder / "shared"
         (shared / "script").mkdir(parents=True)
         (shared / "script/train.py").write_text(SCRIPT)
         write_model(shared / "base")
@@ -68,7 +70,8 @@ def converted(environment):
             for job in (program, script):
                 client.wish(job, "pause")
             client.create_team("other")
-            tuned, doctor = finish(muster, tuned), installation.cli("doctor").stdout
+            tuned = finish(muster, tuned)
+            doctor = installation.cli("doctor").stdout
             eventually(lambda: {client.job(job)["phase"] for job in (program, script)} == {"WAITING"}, 60)
         options = "--isolation=teams", "--ray-tls", f"--share={shared}", "--team-account=other=nobody"
         with installation.running(*options, "--rank-tasks=256", "--rank-scratch=64MiB") as muster:
@@ -78,7 +81,9 @@ def converted(environment):
 
 
 def test_a_paused_job_resumes_outlives_greedy_neighbours_and_keeps_its_hash(converted):
-    muster, job, client = converted.muster, converted.program, converted.muster.client
+    muster = converted.muster
+    job = converted.program
+    client = converted.muster.client
     client.wish(job, "resume")
     greedy = {
         limit: muster.submit(NEIGHBOUR, team="other", params={"exceeds": limit}, resources={"memory": "600MiB"})
@@ -112,7 +117,8 @@ def test_a_paused_script_keeps_its_files_and_its_links_are_not_followed(converte
 
 
 def test_a_fine_tune_keeps_its_hash_and_its_preview_runs_as_the_team(converted, tmp_path):
-    client, data = converted.muster.client, converted.shared / "chats.jsonl"
+    client = converted.muster.client
+    data = converted.shared / "chats.jsonl"
     made = client.finetune(converted.shared / "base", data, team="other", **FINETUNE)
     assert made["preview"]["sample"], made["warnings"]
     assert finish(converted.muster, made["id"]) == converted.tuned
@@ -166,7 +172,8 @@ def test_ray_accepts_only_the_certificates_of_its_cluster(converted):
 def test_a_joining_node_takes_over_isolation_and_tls(converted, environment):
     token = converted.installation.cli("join-token", "create", "node").stdout.split()[0]
     with public_folder() as folder:
-        node, client = Installation(*environment, folder, {"MUSTER_JOIN_TOKEN": token}), converted.muster.client
+        node = Installation(*environment, folder, {"MUSTER_JOIN_TOKEN": token})
+        client = converted.muster.client
         join = "join", load_settings(converted.installation.home).url, "--local", folder, "--cpus=1", "--detach"
         try:
             assert "the cluster has --isolation teams" in node.cli(*join, "--isolation=off").stderr
@@ -199,10 +206,14 @@ def test_doctor_warned_about_the_teams_before_the_conversion(converted):
 
 @pytest.mark.parametrize(
     ("options", "why"),
-    [(["--team-account=a=root"], "is root"), (["--team-account=a=no-such-user"], "lacks"),
-     (["--team-account=a=nobody", "--team-account=b=nobody"], "one uid"), (["--cgroup=."], "cgroup v2"),
-     (["--local=home/inner"], "other users cannot enter")],
-)  # fmt: skip
+    [
+        (["--team-account=a=root"], "is root"),
+        (["--team-account=a=no-such-user"], "lacks"),
+        (["--team-account=a=nobody", "--team-account=b=nobody"], "one uid"),
+        (["--cgroup=."], "cgroup v2"),
+        (["--local=home/inner"], "other users cannot enter"),
+    ],
+)
 def test_a_node_that_cannot_isolate_refuses_to_start(environment, options, why):
     with public_folder() as folder:
         installation = Installation(*environment, folder)

@@ -56,12 +56,25 @@ def storages(tmp_path):
 
 @pytest.mark.parametrize(
     ("key", "methods"),
-    [("jobs/j/saves/1", "read put replace delete list"), ("bundles/c.zip", "read"), ("data/d", "read"),
-     ("jobs/old/replays/j.json", "read replace"), ("jobs/j/lineage/00000001.json", "read put list"),
-     ("jobs/j/lineage/00000001.json/x", "read list"), ("jobs/j/result.json/x", "read list"),
-     ("jobs/j/replays/x.json", "read list"), ("jobs/j/files/link", ""), ("jobs/j/../k/x", ""), ("jobs/j//x", ""),
-     ("jobs/j2/x", ""), ("jobs", ""), ("/jobs/j/x", ""), ("data/e", ""), ("jobs/j/" + "x/" * 50, "")],
-)  # fmt: skip
+    [
+        ("jobs/j/saves/1", "read put replace delete list"),
+        ("bundles/c.zip", "read"),
+        ("data/d", "read"),
+        ("jobs/old/replays/j.json", "read replace"),
+        ("jobs/j/lineage/00000001.json", "read put list"),
+        ("jobs/j/lineage/00000001.json/x", "read list"),
+        ("jobs/j/result.json/x", "read list"),
+        ("jobs/j/replays/x.json", "read list"),
+        ("jobs/j/files/link", ""),
+        ("jobs/j/../k/x", ""),
+        ("jobs/j//x", ""),
+        ("jobs/j2/x", ""),
+        ("jobs", ""),
+        ("/jobs/j/x", ""),
+        ("data/e", ""),
+        ("jobs/j/" + "x/" * 50, ""),
+    ],
+)
 def test_the_gateway_allows_only_these_calls(key, methods):
     tried = "read", "put", "replace", "delete", "list", "place"
     assert [method for method in tried if is_allowed(WORK, method, key)] == methods.split()
@@ -161,7 +174,8 @@ def publish(storage, data):
 @pytest.fixture(scope="module")
 def parsers(tmp_path_factory):
     """Each parser's valid input, and a function that processes an input."""
-    storage, archive = open_storage(str(tmp_path_factory.mktemp("storage"))), io.BytesIO()
+    storage = open_storage(str(tmp_path_factory.mktemp("storage")))
+    archive = io.BytesIO()
     storage.put(PIECE["key"], bytes(16))
     with zipfile.ZipFile(archive, "w", zipfile.ZIP_DEFLATED) as made:
         made.writestr(zipfile.ZipInfo("a/program.py"), "x = 1\n" * 100, zipfile.ZIP_DEFLATED)
@@ -183,7 +197,8 @@ def parsers(tmp_path_factory):
 
 @pytest.mark.parametrize("name", ["report", "records", "manifest"])
 def test_any_odd_field_is_refused_or_harmless(parsers, name):
-    (valid, process), codec = parsers[name], msgspec.json if name == "manifest" else msgspec.msgpack
+    (valid, process) = parsers[name]
+    codec = msgspec.json if name == "manifest" else msgspec.msgpack
     assert process(valid)
     assert {process(codec.encode(each)) for each in list_variants(codec.decode(valid))} == {True, False}
 

@@ -114,9 +114,11 @@ def pause_team_jobs(muster: Muster) -> list[str]:
 
 def submit_lora(muster: Muster) -> str:
     """Submit the fine-tuning recipe with default packing and validation. The model is uploaded, so it is stored too."""
-    model, chats = write_model(muster.home / "base"), muster.home / "twice.jsonl"
+    model = write_model(muster.home / "base")
+    chats = muster.home / "twice.jsonl"
     chats.write_bytes(2 * (RECIPE / "chats.jsonl").read_bytes())  # pins how the validation split treats duplicates
-    data, params = {path.name: str(path) for path in (model, chats)}, {"model": "base", "data": chats.name, "lora": 2}
+    data = {path.name: str(path) for path in (model, chats)}
+    params = {"model": "base", "data": chats.name, "lora": 2}
     return muster.submit(RECIPE, name="lora", data=data, params=params, epochs=None, steps=20, pace_ms=PACE_MS)
 
 
@@ -163,7 +165,8 @@ def _nameless(item: tarfile.TarInfo, jobs: Collection[str]) -> tarfile.TarInfo |
     parts = Path(item.name).parts
     if parts[1:2] == ("jobs",) and parts[2:] and parts[2] not in jobs:
         return None
-    item.uname = item.gname = ""
+    item.uname = ""
+    item.gname = ""
     return item
 
 

@@ -42,7 +42,8 @@ HIDE = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" "$1"; shift; exec "
 @contextmanager
 def running(tree: Path, home: Path, *words: str) -> Iterator[None]:
     """Run a process from a source tree, and terminate it on exit. The old release's nodes cannot read this tree."""
-    command, place = [sys.executable, *words], tree
+    command = [sys.executable, *words]
+    place = tree
     if tree == ROOT:
         place = home.parent / "new"
         place.mkdir(exist_ok=True)
@@ -67,8 +68,11 @@ def served(tree: Path, home: Path) -> Iterator[None]:
 
 def main() -> None:
     """Train under the old release, replace its controller, lose a rank, and train to the end."""
-    old, folder, database = Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3]
-    home, program = folder / "home", {"epochs": None, "steps": 500, "params": held(folder, 0.025)}
+    old = Path(sys.argv[1])
+    folder = Path(sys.argv[2])
+    database = sys.argv[3]
+    home = folder / "home"
+    program = {"epochs": None, "steps": 500, "params": held(folder, 0.025)}
     words = ["configure", "--ray", "127.0.0.1:6379", "--database", database, "--port", "8080", "--local", str(folder)]
     run_cli(old, home, *words)
     with running(old, home, "-m", "api.cli", "serve", "--cpus=4", "ray"), Client.of_home(home) as client:
@@ -89,8 +93,13 @@ def main() -> None:
             (folder / "held").unlink()
             ended = client.wait(job, 400)
     alone = undisturbed(TINY, **program)["weights_sha256"]
-    found = {"phase": ended["phase"], "reason": ended["reason"], "steps_redone": ended["steps_redone"],
-             "trained_on": before == after, "same_weights": ended["result"]["weights_sha256"] == alone}  # fmt: skip
+    found = {
+        "phase": ended["phase"],
+        "reason": ended["reason"],
+        "steps_redone": ended["steps_redone"],
+        "trained_on": before == after,
+        "same_weights": ended["result"]["weights_sha256"] == alone,
+    }
     sys.stdout.write(json.dumps(found))
 
 

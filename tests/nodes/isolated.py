@@ -39,8 +39,12 @@ class IsolatedMachines(Machines):
         with (self.folder / f"{name}.log").open("ab") as log:
             return subprocess.Popen(
                 [*command, sys.executable, "-m", "api.cli", *argv],
-                env=environment, cwd="/", stdout=log, stderr=log, start_new_session=True,
-            )  # fmt: skip
+                env=environment,
+                cwd="/",
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
 
     def run(self, name: str, *argv: str, **variables: str) -> None:
         """Run a command that must succeed."""
@@ -51,7 +55,8 @@ class IsolatedMachines(Machines):
 
     def _list_mounts(self, name: str) -> str:
         """Return the shell commands that hide all other machines' files. A checkout below /tmp stays visible."""
-        disk, mounts = self.disk(name), [["-t", "tmpfs", "none", "/dev/shm"]]  # noqa: S108
+        disk = self.disk(name)
+        mounts = [["-t", "tmpfs", "none", "/dev/shm"]]
         for kept in (ROOT, Path(sys.prefix), Path(sys.base_prefix)):
             if kept.is_relative_to(TMP):
                 (disk / kept.relative_to(TMP)).mkdir(parents=True, exist_ok=True)

@@ -23,7 +23,8 @@ from workers.common.wire.protocol import Plan
 
 def main() -> None:
     """Run `member HOST RANK [stay|time]`. With `stay`, communicate once more on request."""
-    memory, rank = SharedMemory(), int(sys.argv[2])
+    memory = SharedMemory()
+    rank = int(sys.argv[2])
     listener = listen(sys.argv[1], memory)
     _write_line(listener.address)
     plan = msgspec.json.decode(sys.stdin.readline(), type=Plan)
@@ -36,7 +37,8 @@ def main() -> None:
         _write_line(f"lost {error.rank} {'cut' if error.is_cut else 'closed'}")
         return
     ranges = tuple((member.begin, member.end) for member in plan.members)
-    tree, result = TreeReduce(group, LAYOUT, ranges, memory.floats(LAYOUT.size)), LAYOUT.empty()
+    tree = TreeReduce(group, LAYOUT, ranges, memory.floats(LAYOUT.size))
+    result = LAYOUT.empty()
     records = tuple(ShardRecord(shard, 3 + shard, 0.5, 2.0, b"", {}) for shard in range(*ranges[rank]))
     header = Header(0, 0, 1, False, b"", records)
     for _ in range(2):

@@ -15,7 +15,8 @@ pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, pytest.m
 
 
 def test_a_detached_node_trains_and_stops(tmp_path: Path) -> None:
-    head, node = tmp_path / "head", tmp_path / "node"
+    head = tmp_path / "head"
+    node = tmp_path / "node"
 
     def run(home: Path, *argv: str) -> str:
         done = cli(home, *argv)
@@ -24,7 +25,8 @@ def test_a_detached_node_trains_and_stops(tmp_path: Path) -> None:
 
     try:
         run(head, "up", "--cpus", "0")
-        url, token = load_settings(head).url, run(head, "join-token", "create", "test")
+        url = load_settings(head).url
+        token = run(head, "join-token", "create", "test")
         run(node, "join", url, "--token", token, "--cpus", "1", "--detach")
         assert "already up" in run(node, "join", url, "--detach")
         with Client.of_home(head) as client:

@@ -18,7 +18,8 @@ from workers.host.process import folder_of
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, needs_mounts]
 
-EPOCHS, STEPS = 50, 200
+EPOCHS = 50
+STEPS = 200
 TWO = {"initial": 2, "min": 2, "max": 2}
 NO_RETRIES = dict.fromkeys(("USER", "RANK_CRASH", "HANG", "STARTUP", "NODE_LOST", "PREEMPTED"), 0)
 SAVE_TIMEOUT = 5.0
@@ -106,7 +107,8 @@ def test_training_and_checkpoints_wait_while_jobs_are_cancelled_and_deleted(must
     job = submit(muster, tmp_path, ranks=TWO, checkpoint={"every_steps": 5}, limits={"step": SAVE_TIMEOUT / 10})
     wait_step(muster, other, 1)
     wait_step(muster, job, 2)
-    supervisor, ranks = pid_of(muster.home), muster.rank_processes(job)
+    supervisor = pid_of(muster.home)
+    ranks = muster.rank_processes(job)
     with full(disk):
         wait_for_save(muster, job)
         (controller,) = muster.processes("controller")
@@ -126,7 +128,8 @@ def test_training_and_checkpoints_wait_while_jobs_are_cancelled_and_deleted(must
 
 @pytest.mark.sample(1, group="full disk")
 def test_the_end_waits_for_a_read_only_disk_and_for_a_full_one(muster, disk, tmp_path):
-    job, settings = submit(muster, tmp_path), load_settings(muster.home)
+    job = submit(muster, tmp_path)
+    settings = load_settings(muster.home)
     wait_step(muster, job, 1)
     with read_only(settings.scratch):
         wait_for_cause(muster, job, "disk_read_only", settings.scratch)

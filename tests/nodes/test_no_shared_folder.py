@@ -22,7 +22,8 @@ from tests.service_fixture import TINY, Muster
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, pytest.mark.cluster, needs_root]
 CONTROL = {"control-1": ("node", "controller", "api"), "control-2": ("node", "controller", "api")}
-OLD, NEW = ("old-1", "old-2"), ("new-1", "new-2")
+OLD = ("old-1", "old-2")
+NEW = ("new-1", "new-2")
 LENGTH = {"epochs": None, "steps": 300}
 PORT = 8080
 
@@ -112,9 +113,11 @@ def check_isolation(machines: IsolatedMachines, muster: Muster, job: str, nodes:
 
 def test_a_job_loses_every_node_and_resumes_on_new_ones(cluster: Cluster, tmp_path: Path) -> None:
     """The leading controller and its API are lost too, so the other replica must have all that it needs."""
-    machines, (first, second) = cluster.machines, CONTROL
+    machines = cluster.machines
+    (first, second) = CONTROL
     with cluster.connect(first) as one, cluster.connect(second) as client:
-        muster, token = Muster(tmp_path, client), one.create_join_token("test")
+        muster = Muster(tmp_path, client)
+        token = one.create_join_token("test")
         others = {"join token": token["token"], "job secret": secrets.token_hex(32)}
         for name in OLD:
             cluster.join(name, second, token["token"])
@@ -122,9 +125,13 @@ def test_a_job_loses_every_node_and_resumes_on_new_ones(cluster: Cluster, tmp_pa
             (machines.disk(name) / "held").touch()  # the job runs slowly until these are removed
         one.set_secret("JOB_SECRET", others["job secret"], "default")
         job = Muster(tmp_path, one).submit(
-            params={"fault": "held", "folder": "/tmp", "pause": 0.04}, secrets=["JOB_SECRET"], resources={"cpu": 1},
-            ranks={"initial": 2, "min": 2, "max": 2}, checkpoint={"every_steps": 10}, **LENGTH,
-        )  # fmt: skip
+            params={"fault": "held", "folder": "/tmp", "pause": 0.04},
+            secrets=["JOB_SECRET"],
+            resources={"cpu": 1},
+            ranks={"initial": 2, "min": 2, "max": 2},
+            checkpoint={"every_steps": 10},
+            **LENGTH,
+        )
         wait_step(muster, job, 15)
         check_isolation(machines, muster, job, OLD)
         check_credentials(cluster, OLD, others)

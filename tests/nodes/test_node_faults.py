@@ -37,7 +37,8 @@ class SharedCluster:
     """A cluster that starts on first use, and again after it has been stopped."""
 
     def __init__(self, folders: pytest.TempPathFactory) -> None:
-        self._folders, self._stack = folders, ExitStack()
+        self._folders = folders
+        self._stack = ExitStack()
         self._machines: Machines | None = None
 
     def start(self) -> Machines:

@@ -65,7 +65,8 @@ def compare(page, execution, case, recompute="none", stages="1"):
     except ProgramError as error:
         return str(error)
     prepared.probe(page)
-    step, model = prepared.step, prepared.step.model
+    step = prepared.step
+    model = prepared.step.model
     computed = step.compute(0, (0, 3), page, lambda: None)
     model.reduced[:] = computed.sums[0, 3]
     step.sum_tied()

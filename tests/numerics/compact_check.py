@@ -22,7 +22,9 @@ def train(fields, page):
     except ProgramError as error:
         return {"code": kind_of(Reason.from_error(error)), "text": str(error)}
     losses = [step(prepared, index, 1, page) for index in range(2)]
-    state, executor, before = prepared.state, prepared.step.executor, read_pool(USED)
+    state = prepared.state
+    executor = prepared.step.executor
+    before = read_pool(USED)
     executor.forward(MicroBatch((0, 0, 0), 3, prepared.step.last_batch), 0, None)
     saved = read_pool(USED) - before
     executor.discard()

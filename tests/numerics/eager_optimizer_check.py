@@ -23,7 +23,8 @@ from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.numerics.mesh import Mesh
 from workers.program import Program
 
-Base, FACTORIES = load_program()["Base"], load_program()["FACTORIES"]
+Base = load_program()["Base"]
+FACTORIES = load_program()["FACTORIES"]
 
 
 class Anchored(Base):
@@ -71,8 +72,11 @@ class Faulty(Base):
 
     def __init__(self, fault, parameters):
         super().__init__(parameters)
-        self.fault, self.count, self.listed = fault, 0, [Parameter(Tensor(0.0), "listed")]
-        self.tensor, self.rng = Tensor(0.0), np.random.default_rng(0)
+        self.fault = fault
+        self.count = 0
+        self.listed = [Parameter(Tensor(0.0), "listed")]
+        self.tensor = Tensor(0.0)
+        self.rng = np.random.default_rng(0)
 
     def change_all(self, gradients):
         if self.global_step > 1:
@@ -136,7 +140,8 @@ def run_steps(own, steps):
 
 def train_stages(name, stages):
     """Return the state of all stages, each of which has NaN for the weights of the others, and the probe's digest."""
-    state, digests = {}, set()
+    state = {}
+    digests = set()
     for stage in range(stages):
         sharder, weights = make_sharder(name)
         begin, end = (index * len(weights) // stages for index in (stage, stage + 1))
@@ -180,7 +185,8 @@ def change_layout(name):
     old = sharder.shard(mesh, weights[:4])
     run_steps(old, [0])
     new = sharder.shard(mesh, weights[2:], old)
-    before, after = run_steps(old, [1]), run_steps(new, [])
+    before = run_steps(old, [1])
+    after = run_steps(new, [])
     sent = run_steps(peer.shard(mesh, peer_weights[4:]), [0, 1])
     assert all(np.shares_memory(before[key], after[key]) for key in before.keys() & after.keys())
     for key in after.keys() - before.keys():

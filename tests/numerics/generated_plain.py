@@ -19,7 +19,8 @@ TRAINING_MODES = "no norm", "untouched", "left over"
 
 def list_steps(options):
     """Yield each step's micro-batches, in the documented sample order."""
-    size, count = options["micro_batch"], options["samples"]
+    size = options["micro_batch"]
+    count = options["samples"]
     used = count // size * size if options["drop_remainder"] else count
     per_step = size * options["shards"]
     for step in range(options["steps"]):

@@ -30,8 +30,10 @@ HALF = " in fp16"
 
 def step(prepared: Prepared, index: int, ranks: int, page: ActivityPage) -> float:
     """Simulate one step on the given number of ranks, and return its loss."""
-    model, sampling = prepared.step.model, prepared.step.sampling
-    sums, records = {}, []
+    model = prepared.step.model
+    sampling = prepared.step.sampling
+    sums = {}
+    records = []
     for share in reversed(split_evenly(sampling.shards, ranks)):
         computed = prepared.step.compute(index, share, page, lambda: None)
         sums |= computed.sums
@@ -58,8 +60,9 @@ def evaluated(prepared: Prepared, ranks: int) -> str:
     """Return the evaluation result on the given number of ranks, if the program has an evaluation."""
     sampling = prepared.step.sampling
     shares = reversed(split_evenly(sampling.shards, ranks))
-    records = [record for share in shares
-               for record in evaluate(prepared.step, sampling.shards, sampling.shard_batch, share)]  # fmt: skip
+    records = [
+        record for share in shares for record in evaluate(prepared.step, sampling.shards, sampling.shard_batch, share)
+    ]
     return str(aggregate_metrics(tuple(sorted(records, key=lambda record: record.shard)), "eval_") or "")
 
 
@@ -74,13 +77,18 @@ def train(work: Work, page: ActivityPage) -> dict[str, Any]:
         losses = [step(prepared, index, ranks, page) for index in range(work.steps or 1)]
         found["digests"].append(prepared.state.weights_sha256() + evaluated(prepared, ranks))
     moved = [name for name, value in start.items() if not np.array_equal(value, prepared.state.arrays[name])]
-    return found | {"notes": prepared.notes, "losses": losses, "moved": moved,
-                    "graphs": len(prepared.step.executor.stages[0].gradient.compile_cache)}  # fmt: skip
+    return found | {
+        "notes": prepared.notes,
+        "losses": losses,
+        "moved": moved,
+        "graphs": len(prepared.step.executor.stages[0].gradient.compile_cache),
+    }
 
 
 def main() -> None:
     """Train each case, or report why it is refused."""
-    folder, target = Path(sys.argv[1]), Path(sys.argv[2])
+    folder = Path(sys.argv[1])
+    target = Path(sys.argv[2])
     work = work_of(checked(read_spec(folder), 1), folder, 0, "")
     found = {}
     with tempfile.TemporaryDirectory() as scratch:

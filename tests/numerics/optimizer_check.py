@@ -77,7 +77,8 @@ def compare_updates(params, layout):
     network, optimizer = make_plain(params)
     for step in range(STEPS):
         optimizer(tuple(Tensor(make_gradient(item.name, item.shape, step)) for item in optimizer.parameters))
-    expected, state = {item.name: item.asnumpy() for item in network.get_parameters()}, {}
+    expected = {item.name: item.asnumpy() for item in network.get_parameters()}
+    state = {}
     for model in models:
         apply_gradients(model)
         for name in model.views.keys() - model.others:
@@ -136,7 +137,8 @@ def pynative_mode():
 def compare_adamw(is_eager, has_groups):
     """The large eps shows where it is added. The first shape has two chunks and a remainder."""
     load_program()
-    shapes, rates = {"weight": (513, 515), "gamma": (5,), "scalar": ()}, [0.1, 0.0, 0.05, 0.2]
+    shapes = {"weight": (513, 515), "gamma": (5,), "scalar": ()}
+    rates = [0.1, 0.0, 0.05, 0.2]
     parameters = [Parameter(Tensor(make_gradient(name, shape, 9)), name) for name, shape in shapes.items()]
     groups = [
         {"params": parameters[2:], "weight_decay": nn.ExponentialDecayLR(0.4, 0.5, 1)},
@@ -148,12 +150,15 @@ def compare_adamw(is_eager, has_groups):
         for step in range(len(rates)):
             optimizer(tuple(Tensor(make_gradient(item.name, item.shape, step)) for item in optimizer.parameters))
     for item in parameters:
-        weight, mean, square = make_gradient(item.name, item.shape, 9).astype(np.float64), 0, 0
+        weight = make_gradient(item.name, item.shape, 9).astype(np.float64)
+        mean = 0
+        square = 0
         for step, default in enumerate(rates):
             overrides = {"gamma": (0.25, 0), "scalar": (default, 0.4 * 0.5**step)} if has_groups else {}
             rate, decay = overrides.get(item.name, (default, 0.3))
             gradient = make_gradient(item.name, item.shape, step).astype(np.float64)
-            mean, square = 0.8 * mean + 0.2 * gradient, 0.999 * square + 0.001 * gradient**2
+            mean = 0.8 * mean + 0.2 * gradient
+            square = 0.999 * square + 0.001 * gradient**2
             direction = mean / (1 - 0.8 ** (step + 1)) / (np.sqrt(square / (1 - 0.999 ** (step + 1))) + 0.1)
             weight = weight - rate * (direction + decay * weight)
         np.testing.assert_allclose(item.asnumpy(), weight, rtol=0, atol=5e-6, err_msg=item.name)

@@ -44,7 +44,8 @@ def find_failures(cases, folder):
     programs = {str(case.params): case.params for case in cases}
     expected = dict(zip(programs, run_module("plain_training", [*programs.values()], folder), strict=True))
     given = [(case.params, case.mode, [LAYOUTS[name] for name in case.layouts]) for case in cases]
-    failures, firsts = [], {}
+    failures = []
+    firsts = {}
     for case, outcomes in zip(cases, run_module("simulated_layouts", given, folder), strict=True):
         for layout, found in zip(case.layouts, outcomes, strict=True):
             if isinstance(found, str):

@@ -73,7 +73,8 @@ class Generator:
         if kind == "source":
             return self._make_source(column)
         if kind == "concat":
-            one, two = self.make(column, 0), self.make(column, 0)
+            one = self.make(column, 0)
+            two = self.make(column, 0)
             return Generated(one.dataset + two.dataset, f"({one.text} + {two.text})", one.kinds | two.kinds | {kind})
         state = self.rng.getstate()
         one = self.make(column + "0", depth - 1)
@@ -163,7 +164,8 @@ class Generator:
         return part
 
     def _add_operation(self, made):
-        dataset, rng = made.dataset, self.rng
+        dataset = made.dataset
+        rng = self.rng
         kind = rng.choice(["shuffle", "shuffle", "take", "take", "skip", "repeat", "split", "split", "map"])
         if kind == "split":
             return self._split(made.then(dataset.map(np.copy, num_parallel_workers=1), ".map()"), kind)

@@ -13,13 +13,15 @@ import numpy as np
 
 from tests.programs.patterns import program
 
-SHARDS, STEPS = 3, 2
+SHARDS = 3
+STEPS = 2
 
 
 def train(params):
     """Return the final weights. Each micro-batch starts from the step's buffers, and their results are averaged."""
     job = program.build(SimpleNamespace(Program=SimpleNamespace, params=params))
-    network, weights = job.network.set_train(), job.network.trainable_params()
+    network = job.network.set_train()
+    weights = job.network.trainable_params()
     for _, cell in network.cells_and_names():
         cell.copies = True
     buffers = [item for item in network.get_parameters() if item.name in job.buffers or "moving" in item.name]
@@ -27,7 +29,8 @@ def train(params):
     collate = job.collate or (lambda samples: map(np.stack, zip(*samples, strict=True)))
     for step in range(STEPS):
         order = np.random.Generator(np.random.Philox(key=np.array([0, step], np.uint64))).permutation(len(job.dataset))
-        before, results = read(buffers), []
+        before = read(buffers)
+        results = []
         for ids in order.reshape(SHARDS, -1):
             write(buffers, before)
             gradients = differentiate(*map(ms.Tensor, collate([job.dataset[index] for index in ids])))[1]

@@ -14,8 +14,13 @@ import numpy as np
 from mindspore import Parameter, Tensor, nn, ops
 from sklearn.datasets import load_digits
 
-SEED, SHARDS, BATCH, STEPS, RATE = 7, 8, 16, 20, 0.02
-MOMENTUM, EPSILON = 0.9, 1e-5
+SEED = 7
+SHARDS = 8
+BATCH = 16
+STEPS = 20
+RATE = 0.02
+MOMENTUM = 0.9
+EPSILON = 1e-5
 
 
 class Norm(nn.Cell):  # type: ignore[misc]
@@ -70,7 +75,8 @@ def main() -> None:
     images = (digits.images[:, None] / 16.0).astype(np.float32)
     labels = digits.target.astype(np.int32)
     training = np.arange(len(labels)) % 6 != 5
-    images, labels = images[training], labels[training]
+    images = images[training]
+    labels = labels[training]
 
     network = Network()
     weights = network.trainable_params()
@@ -88,7 +94,8 @@ def main() -> None:
         key = np.array([SEED, epoch], dtype=np.uint64)
         order = np.random.Generator(np.random.Philox(key=key)).permutation(len(images))
         chosen = order[within * SHARDS * BATCH : (within + 1) * SHARDS * BATCH]
-        sums, seen = [np.zeros(w.shape) for w in weights], 0
+        sums = [np.zeros(w.shape) for w in weights]
+        seen = 0
         means = {name: [np.zeros_like(part) for part in parts] for name, parts in running.items()}
         for begin in range(0, len(chosen), BATCH):
             ids = chosen[begin : begin + BATCH]

@@ -17,7 +17,8 @@ from workers.rank.preparation import prepare
 
 
 def compare_runs(work, page):
-    first, half = prepare(work), work.steps // 2
+    first = prepare(work)
+    half = work.steps // 2
     first.probe(page)
     for index in range(work.steps):
         if index == half:
@@ -37,7 +38,8 @@ def describe(reason):
 
 
 def main():
-    folder, found = Path(sys.argv[1]), {}
+    folder = Path(sys.argv[1])
+    found = {}
     work = work_of(checked(read_spec(folder), 1), folder, 0, "")
     gc.freeze()
     for case in sys.argv[2:]:

@@ -9,8 +9,10 @@ from workers.common.local_spec import read_spec
 from workers.common.wire.reports import RankReport
 from workers.local import LocalResult, LocalRun, run_local
 
-DIGITS, GPT = ROOT / "examples" / "digits", ROOT / "examples" / "topics_gpt"
-WRAPPED, SPREAD = ROOT / "tests" / "programs" / "wrapped", ROOT / "tests" / "programs" / "spread"
+DIGITS = ROOT / "examples" / "digits"
+GPT = ROOT / "examples" / "topics_gpt"
+WRAPPED = ROOT / "tests" / "programs" / "wrapped"
+SPREAD = ROOT / "tests" / "programs" / "spread"
 
 
 def train(code: Path, ranks: int, scratch: Path, **changes: Any) -> LocalResult:

@@ -38,11 +38,13 @@ CODE = Path(__file__).parents[1] / "programs" / "patterns"
 
 def prepare_block_ranks(partitioner, initial, fields, choice):
     """Return each rank's step loop, and a context in which the parameters have that rank's memory."""
-    program, ranks = partitioner.program, []
+    program = partitioner.program
+    ranks = []
     layout, ranges = draw_stages(program.traced.trace, fields, choice)
     for seat in range(layout.ranks):
         program.blocks.store.retain(program._replicated)
-        program._initial, tp_group = initial, TensorParallelGroup()
+        program._initial = initial
+        tp_group = TensorParallelGroup()
         executor = program.create_executor(Mesh(layout, seat), ranges, tp_group, None)
         step = assemble(partitioner.loaded, executor, tp_group, {}, None).step
         ranks.append((step, partial(program.blocks.store.substituting, dict(program.blocks.store.arrays))))
@@ -67,9 +69,11 @@ def prepare_graph_ranks(work, fields):
 
 def run_passes(pipeline, index, page):
     """Accumulate a step's micro-batches on each pipeline rank, and return their results."""
-    shards, count = range(pipeline[0][0].sampling.shards), pipeline[0][0].model.mesh.stage_count
+    shards = range(pipeline[0][0].sampling.shards)
+    count = pipeline[0][0].model.mesh.stage_count
     sums = [step._create_accumulator(index, (0, len(shards))) for step, _ in pipeline]
-    passed, results = [None for _ in shards], []
+    passed = [None for _ in shards]
+    results = []
     for name, stages in (("forward", range(count)), ("backward", reversed(range(count)))):
         for run, rank in (divmod(stage, len(pipeline)) for stage in stages):
             step, activate = pipeline[rank]
@@ -147,7 +151,8 @@ def attempt(run):
 def run_case(page, params, mode, layouts):
     """Return the final weights in each layout. The layouts share the trace and the compiled blocks."""
     fields = dict(zip(("execution", "recompute"), mode.split(":"), strict=False), params=params)
-    work, choice = work_of(checked(read_spec(CODE) | fields, 1), CODE, 0, ""), random.Random(str(params))
+    work = work_of(checked(read_spec(CODE) | fields, 1), CODE, 0, "")
+    choice = random.Random(str(params))
     if work.execution == "graph":
         make_ranks = partial(prepare_graph_ranks, work)
     elif isinstance(partitioner := attempt(partial(BlockPartitioner, work, aligned_zeros)), str):

@@ -57,7 +57,8 @@ def read_arrays(tensors):
 
 def assert_adapter_gives_merged_model(scratch, base):
     """Merge the exported adapter as generation does, and compare the result with the exported model."""
-    adapter, merged = read_adapter(scratch / "peft", base), read_arrays(index_weights([scratch / "hf"]))
+    adapter = read_adapter(scratch / "peft", base)
+    merged = read_arrays(index_weights([scratch / "hf"]))
     weights = read_arrays(index_weights([base]) | adapter.weights)
     adapter.add_updates(weights)
     for name in weights:
@@ -72,7 +73,8 @@ def mark_kind(kind):
 
 @pytest.mark.parametrize("kind", [mark_kind(kind) for kind in KINDS if kind not in UNTRAINABLE])
 def test_a_continued_adapter_starts_at_the_loss_of_peft(tmp_path, kind):
-    folder, base = FIXTURES / "adapters" / kind, FIXTURES / KINDS[kind]["base"]
+    folder = FIXTURES / "adapters" / kind
+    base = FIXTURES / KINDS[kind]["base"]
     params = {"adapter": str(folder), "validation_data": str(FIXTURES / "tokens.jsonl"), "warmup": 0, "parts": 2}
     run = fine_tune(tmp_path, base.name, params, epochs=1, execution="eager")
     initial, final = list_values(run, "eval_loss")
@@ -101,7 +103,8 @@ def test_the_reference_of_dpo_has_the_continued_adapter(tmp_path):
 
 
 def test_new_tokens_are_trained_identically_in_every_layout(tmp_path):
-    base, data = write_model(tmp_path / "base", num_key_value_heads=2), write_chats(tmp_path / "chats.jsonl")
+    base = write_model(tmp_path / "base", num_key_value_heads=2)
+    data = write_chats(tmp_path / "chats.jsonl")
     params = {"model": str(base), "data": str(data), "lora": 2, "add_tokens": "你好,<unused>", "parts": 2}
     spec = {"params": params, "epochs": None, "steps": 3, "execution": "eager"}
     single = train(PROGRAM, 1, tmp_path, **spec).result

@@ -74,7 +74,8 @@ def test_pynative_idioms_are_trained_correctly_or_refused(tmp_path):
 
 
 def test_a_dependency_outside_the_tape_crosses_stages(tmp_path):
-    code, fields = CODE.with_name("idioms"), {"execution": "eager", "params": {"case": "Threshold"}}
+    code = CODE.with_name("idioms")
+    fields = {"execution": "eager", "params": {"case": "Threshold"}}
     alone = train(code, 1, tmp_path / "alone", **fields).result
     assert train(code, 3, tmp_path / "spread", layout={"stages": 3}, **fields).result == alone
 

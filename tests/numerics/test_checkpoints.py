@@ -35,7 +35,8 @@ def corrupt(storage, step, name):
     ],
 )
 def test_all_stages_fall_back_past_tensors_that_only_one_reads(ranks, fields, tmp_path):
-    first, storage = train(PROGRAM, ranks, tmp_path, **fields), FolderStorage(tmp_path / "storage")
+    first = train(PROGRAM, ranks, tmp_path, **fields)
+    storage = FolderStorage(tmp_path / "storage")
     assert first.reports[0].seconds["checkpoint_count"] == 3
     assert first.reports[0].seconds["checkpoint_blocked"] > 0
     (frozen,) = storage.list("jobs/local/frozen")

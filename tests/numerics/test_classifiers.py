@@ -20,7 +20,8 @@ from workers.weights.huggingface.folder import encode_folder
 from workers.weights.reading import write_files
 
 pytestmark = pytest.mark.mindspore
-EXAMPLES, FIXTURES = ROOT / "examples", Path(__file__).with_name("classifiers")
+EXAMPLES = ROOT / "examples"
+FIXTURES = Path(__file__).with_name("classifiers")
 
 
 def fine_tune(name, scratch, params, ranks=1, **spec):
@@ -35,7 +36,8 @@ def fine_tune(name, scratch, params, ranks=1, **spec):
 @pytest.mark.parametrize(("name", "samples"), [("bert", 100), ("resnet", 30)])
 def test_training_matches_the_reference(tmp_path, name, samples):
     ended = fine_tune(name, tmp_path, {"validation": 0, "flip": False}, shards=1, shard_batch=samples)
-    exported, expected = load_file(tmp_path / "hf" / "model.safetensors"), dict(np.load(FIXTURES / f"{name}.npz"))
+    exported = load_file(tmp_path / "hf" / "model.safetensors")
+    expected = dict(np.load(FIXTURES / f"{name}.npz"))
     assert ended.reports[0].metrics["loss"] == pytest.approx(expected.pop("loss"), abs=1e-5)
     assert exported.keys() == expected.keys()
     # The gradient of a key bias is rounding noise, which AdamW amplifies.
@@ -70,11 +72,14 @@ def test_a_doubtful_record_is_refused_with_its_line(tmp_path, row, problem):
 
 
 def test_image_variants_decode_equally_and_stray_files_are_skipped(tmp_path):
-    example, pixels = runpy.run_path(str(EXAMPLES / "resnet" / "program.py")), np.uint8([[0, 51, 102], [153, 204, 255]])
+    example = runpy.run_path(str(EXAMPLES / "resnet" / "program.py"))
+    pixels = np.uint8([[0, 51, 102], [153, 204, 255]])
     for name in ("notes.txt", "猫/Thumbs.db", "猫/._L.png", "猫/.ipynb_checkpoints/a.png", "__MACOSX/猫/a.png"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text("not an image")
-    folder, image, exif = tmp_path / "猫", Image.fromarray(pixels), Image.Exif()
+    folder = tmp_path / "猫"
+    image = Image.fromarray(pixels)
+    exif = Image.Exif()
     for mode, suffix in (("L", "png"), ("RGBA", "PNG"), ("P", "gif"), ("CMYK", "tif")):
         image.convert(mode).save(folder / f"{mode}.{suffix}")
     exif[ExifTags.Base.Orientation] = 6

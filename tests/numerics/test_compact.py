@@ -22,7 +22,8 @@ from workers.numerics.state import sha256_of
 from workers.weights.pretrained.files import index_weights
 
 pytestmark = pytest.mark.mindspore
-PROGRAM, WIDTH = ROOT / "tests" / "programs" / "compact", 259
+PROGRAM = ROOT / "tests" / "programs" / "compact"
+WIDTH = 259
 SHAPES = {f"layers.{index}.weight": (WIDTH, WIDTH) for index in range(4)}
 SHAPES |= {"table": (75, WIDTH), "trained.weight": (WIDTH, WIDTH), "trained.bias": (WIDTH,)}
 
@@ -142,7 +143,8 @@ def test_a_checkpoint_is_never_rounded(tmp_path):
 
 @pytest.mark.parametrize(("length", "table_type"), [(2048, "bfloat16"), slow(141, "float32")])
 def test_the_recipe_has_the_hash_of_a_float32_model(tmp_path, length, table_type):
-    folder, params = shutil.copytree(FIXTURES / "llama", tmp_path / "model"), LORA | {"length": length}
+    folder = shutil.copytree(FIXTURES / "llama", tmp_path / "model")
+    params = LORA | {"length": length}
     tensors = {}
     for name, stored in index_weights([folder]).items():
         stored.read_into(tensors.setdefault(name, np.empty(stored.shape, np.float32)))

@@ -12,9 +12,11 @@ from workers.local import LocalRun
 pytestmark = pytest.mark.mindspore
 DENSE, TIED, ARCHITECTURES = (ROOT / "tests" / "programs" / name for name in ("dense", "resharded", "architectures"))
 COPIED = {"environment": {"MUSTER_ROAD": "copied"}}
-WIDTH, LAYERS = 512, 2
+WIDTH = 512
+LAYERS = 2
 GRADIENT_BYTES = 4 * LAYERS * (WIDTH + 1) * WIDTH
-FP16, BF16_GRADIENTS = {"precision": {"compute": "fp16"}}, {"compress": {"gradients": "bf16"}}
+FP16 = {"precision": {"compute": "fp16"}}
+BF16_GRADIENTS = {"compress": {"gradients": "bf16"}}
 ALL_LAYOUTS = {"tensor": 2, "stages": 2}
 
 

@@ -80,7 +80,9 @@ def numbers(ds, count=20, **options):
 
 def test_a_split_image_folder_is_balanced_by_weights_in_every_epoch(ds, images):
     train, held_out = ds.ImageFolderDataset(images, decode=True).split([0.8, 0.2])
-    members, labels, plain_held_out = iterate(train), iterate(train, 1), iterate(held_out)
+    members = iterate(train)
+    labels = iterate(train, 1)
+    plain_held_out = iterate(held_out)
     train.use_sampler(ds.WeightedRandomSampler([1 / labels.count(label) for label in labels], len(labels)))
     plain = iterate(train)
     job = Job(train.batch(4), held_out.batch(4))

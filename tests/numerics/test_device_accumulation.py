@@ -59,7 +59,9 @@ def sum_in_numpy(slot, node):
 @pytest.mark.parametrize("stream", [CopyStream(), SlowStream()], ids=["blocking", "asynchronous"])
 @pytest.mark.parametrize(("shards", "begin", "end"), [(1, 0, 1), (11, 0, 11), (13, 3, 12)])
 def test_each_subtree_is_summed_in_tree_order_and_downloaded_once(shards, begin, end, stream):
-    nodes, reported, before = cover(shards, begin, end), {}, LINK.downloaded
+    nodes = cover(shards, begin, end)
+    reported = {}
+    before = LINK.downloaded
     sums = create_accumulator(nodes, stream)
     slots = {slot.name: slot for slot in LAYOUT.slots}
     sums.on_ready = lambda name: reported.setdefault(name, [slots[name].cut(sums.sums[x]).tobytes() for x in nodes])
@@ -73,7 +75,9 @@ def test_each_subtree_is_summed_in_tree_order_and_downloaded_once(shards, begin,
 
 
 def test_a_complete_slot_is_reported_while_others_are_still_computed():
-    sums, reported, (first, second, _) = create_accumulator([(0, 1)], CopyStream()), [], LAYOUT.slots
+    sums = create_accumulator([(0, 1)], CopyStream())
+    reported = []
+    (first, second, _) = LAYOUT.slots
     sums.on_ready = reported.append
     sums.push(0, first.name, upload(draw(first, 0)))
     assert reported == []  # the next block is launched first
@@ -83,7 +87,9 @@ def test_a_complete_slot_is_reported_while_others_are_still_computed():
 
 
 def test_an_aborted_step_waits_for_its_copies_and_reports_nothing():
-    sums, reported, slot = create_accumulator([(0, 1)], SlowStream()), [], LAYOUT.slots[1]
+    sums = create_accumulator([(0, 1)], SlowStream())
+    reported = []
+    slot = LAYOUT.slots[1]
     sums.on_ready = reported.append
     sums.push(0, slot.name, upload(draw(slot, 0)))
     sums.advance()
@@ -103,9 +109,13 @@ def test_a_stream_that_loses_its_copies_is_detected():
 
 @pytest.mark.parametrize("size", [4, 100_003])
 def test_no_tensor_aliases_an_array_and_every_copy_is_counted(size):
-    array, before = np.ones(size, np.float32), (LINK.uploaded, LINK.downloaded)
-    tensor, value = Tensor.from_numpy(array), upload(array)
-    array[...] = tensor.asnumpy()[...] = to_host(value)[...] = 0
+    array = np.ones(size, np.float32)
+    before = (LINK.uploaded, LINK.downloaded)
+    tensor = Tensor.from_numpy(array)
+    value = upload(array)
+    array[...] = 0
+    tensor.asnumpy()[...] = 0
+    to_host(value)[...] = 0
     assert (LINK.uploaded - before[0], LINK.downloaded - before[1]) == (8 * size, 8 * size)
     assert tensor.asnumpy().tolist() == to_host(value).tolist() == [1] * size
     with pytest.raises(TypeError):
@@ -119,7 +129,8 @@ def flush(values):
 
 def add_exactly(left, right):
     """IEEE addition, whatever this thread's flags are."""
-    libm, saved = ctypes.CDLL("libm.so.6"), (ctypes.c_uint32 * 8)()
+    libm = ctypes.CDLL("libm.so.6")
+    saved = (ctypes.c_uint32 * 8)()
     libm.fegetenv(saved)
     libm.fesetenv(ctypes.c_void_p(-1))  # FE_DFL_ENV
     total = left + right

@@ -104,7 +104,8 @@ def test_cuda_uses_deterministic_convolutions(hardware):
 @pytest.mark.parametrize("name", ["Ascend910A", "Ascend910B", "Ascend910ProB", "Ascend910PremiumA", "Ascend310P3"])
 @ACCELERATORS
 def test_bf16_is_refused_on_older_devices(hardware, kind, name):
-    hardware.name, hardware.major = name, 7
+    hardware.name = name
+    hardware.major = 7
     with pytest.raises(ProgramError, match=pattern("device_no_bf16")):
         get_device(kind).require_bf16()
 
@@ -118,9 +119,13 @@ def test_bf16_is_refused_without_kernels(monkeypatch):
 
 @pytest.mark.parametrize(
     ("missing", "code"),
-    [(cuda.DRIVER, "device_no_cuda_driver"), (cuda.CUBLAS, "device_no_cuda"), (cuda.CUDNN, "device_no_cudnn"),
-     ("", "device_no_gpu_plugin")],
-)  # fmt: skip
+    [
+        (cuda.DRIVER, "device_no_cuda_driver"),
+        (cuda.CUBLAS, "device_no_cuda"),
+        (cuda.CUDNN, "device_no_cudnn"),
+        ("", "device_no_gpu_plugin"),
+    ],
+)
 def test_a_missing_cuda_library_is_named(monkeypatch, missing, code):
     monkeypatch.setattr(ms.device_context.gpu, "is_available", lambda: False)
     monkeypatch.setattr(cuda, "_can_load", lambda library: library != missing)
@@ -187,7 +192,8 @@ def test_a_rank_refuses_what_its_device_cannot_run(tmp_path, monkeypatch, change
 @pytest.mark.endurance
 def test_a_job_trains_although_its_cost_profile_fails(tmp_path, monkeypatch):
     monkeypatch.setenv(SIMULATION_VARIABLE, "1")
-    folder, spec = TINY.with_name("failing_profile"), {"resources": {"npu": 1}}
+    folder = TINY.with_name("failing_profile")
+    spec = {"resources": {"npu": 1}}
     expected = train(folder, 1, tmp_path / "profiled", **spec).result
     assert train(folder, 1, tmp_path / "failed", params={"fails": True}, **spec).result == expected
     stored = [(tmp_path / name / "storage" / survey_key("local")).exists() for name in ("profiled", "failed")]

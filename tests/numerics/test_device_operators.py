@@ -73,10 +73,12 @@ def test_a_faulty_kernel_is_not_used(selector, monkeypatch, kernel, code):
 
 
 def test_fused_attention_needs_a_compared_head_size_and_16_bits(selector):
-    attend, positions = selector.create_attention(4, 0.7), Tensor([[0, 1, 2, 0, 1]])
+    attend = selector.create_attention(4, 0.7)
+    positions = Tensor([[0, 1, 2, 0, 1]])
     for size in 8, 6:
         inputs = *draw(*[(1, 2, 5, size)] * 3), positions
-        found, expected = attend(*inputs), attend.portable(*inputs)
+        found = attend(*inputs)
+        expected = attend.portable(*inputs)
         assert_close([found], [expected], 2e-3)
         assert bool((found == expected).all()) == (size == 6)
     (full := fused.OperatorSelector("fp32")).create_attention(4, None)
@@ -121,7 +123,9 @@ def test_the_plain_forms_compile_and_match_those_for_cpus(monkeypatch):
     cos, sin, half, mask, gradient, *inputs = draw((1, 5, 4), (1, 5, 4), (4, 4), (2, 5, 4), (6, 5, 4), (30, 4), (4,))
 
     def chain(module):
-        swap, rotate, softmax = module.SwapAxes(), module.Rotary((cos, sin, half)), module.Softmax()
+        swap = module.SwapAxes()
+        rotate = module.Rotary((cos, sin, half))
+        softmax = module.Softmax()
 
         def run(x, weight):
             heads = swap(module.rms_norm(x, weight, 0.1).reshape(2, 5, 3, 4))
@@ -135,7 +139,8 @@ def test_the_plain_forms_compile_and_match_those_for_cpus(monkeypatch):
 
 @pytest.mark.parametrize("dtype", [ms.float32, ms.float16])
 def test_rms_norm_does_not_overflow_in_fp16(dtype):
-    x, weight = Tensor([[3000, -10, 200], [257, 300, -280], [1, 2, 3]], dtype), Tensor([1.0, 2.0, 0.5])
+    x = Tensor([[3000, -10, 200], [257, 300, -280], [1, 2, 3]], dtype)
+    weight = Tensor([1.0, 2.0, 0.5])
     [gradient] = draw((3, 3), scale=4)
 
     def normalize(x, weight):

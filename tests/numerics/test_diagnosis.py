@@ -23,7 +23,8 @@ from workers.numerics.sampling import Sampling
 from workers.weights.reading import open_tensor, read_weights
 
 pytestmark = [pytest.mark.mindspore]
-FAULTY, SAMPLING = ROOT / "tests" / "programs" / "faulty", Sampling(570, 6, 4, 0)
+FAULTY = ROOT / "tests" / "programs" / "faulty"
+SAMPLING = Sampling(570, 6, 4, 0)
 
 
 def sample_of(step):
@@ -58,7 +59,8 @@ def test_bad_steps_are_dropped_alike_in_any_layout(tmp_path, action, kept, layou
     spec = {"on_anomaly": action, "anomaly": {"rollback_steps": 5}, "steps": 26}
     spec["params"] = {"bad": [[kind, sample_of(step)] for step, kind in bad.items()]}
     one = train(FAULTY, 1, tmp_path / "one", checkpoint={"every_steps": 1}, **spec)
-    events, digests, *_ = history = read_history(one)
+    history = read_history(one)
+    events, digests, *_ = history
     assert ([*events], len(digests)) == ([*bad], 26)
     for step, earlier in zip(bad, kept, strict=True):
         assert f"(micro-batch 4, dataset index {sample_of(step)})" in events[step]

@@ -20,7 +20,9 @@ EXPECTED = json.loads((FOLDER / "dpo.json").read_bytes())
 
 def train_pairs(scratch, model, ranks=1, params=None, **spec):
     """Train on one batch of pairs, and evaluate on the same pairs."""
-    folder, data, rank = write_model(model, scratch), scratch / "pairs.jsonl", dict(CASES)[model]
+    folder = write_model(model, scratch)
+    data = scratch / "pairs.jsonl"
+    rank = dict(CASES)[model]
     data.write_text("".join(f"{json.dumps(pair)}\n" for pair in list_pairs()))
     common = PARAMS | {"model": str(folder), "data": str(data), "validation_data": str(data), "parts": 2}
     common |= {"lora": rank, "lora_targets": "all-linear"} if rank else {}

@@ -149,7 +149,8 @@ def test_a_pause_between_a_step_and_its_evaluation(tmp_path, baseline, step):
 
 @pytest.mark.endurance
 def test_layout_changes_within_the_processes(tmp_path, baseline):
-    layouts, steps = [Layout(), Layout(stages=2), Layout(tensor=2), Layout(optimizer=2)], [BEST, BEST + 2, STOP]
+    layouts = [Layout(), Layout(stages=2), Layout(tensor=2), Layout(optimizer=2)]
+    steps = [BEST, BEST + 2, STOP]
     with start(tmp_path, 2, *(["hold", "step", step - 1, [0, 1]] for step in steps)) as run:
         run.send_plan(1)
         for index, step in enumerate(steps):
@@ -161,7 +162,8 @@ def test_layout_changes_within_the_processes(tmp_path, baseline):
 
 @pytest.mark.endurance
 def test_a_step_that_is_completed_during_a_layout_change_is_clipped_by_the_global_norm(tmp_path):
-    params, stages = {"clip": 0.1, "faults": [["abort", "apply", 2, [2, 3]]]}, Layout(stages=2)
+    params = {"clip": 0.1, "faults": [["abort", "apply", 2, [2, 3]]]}
+    stages = Layout(stages=2)
     baseline = train(MONITORED, 1, tmp_path / "baseline", params={"clip": 0.1}, steps=6, **STOPPING).result
     with start(tmp_path, 4, layout={"stages": 2}, params=params, steps=6) as run:
         run.send_plan(1)

@@ -127,7 +127,8 @@ def test_legacy_checkpoint_restores_and_the_next_one_records_the_slice_axes(lega
 
 @pytest.mark.endurance
 def test_deduplicated_checkpoint_restores_in_every_layout(tmp_path):
-    params, layouts = {"kind": "mlp"}, [{"optimizer": 2}, {"tensor": 3}, {"stages": 2}, {}]
+    params = {"kind": "mlp"}
+    layouts = [{"optimizer": 2}, {"tensor": 3}, {"stages": 2}, {}]
     train(PROGRAM, 8, tmp_path / "moved", params=params, layout=ALL_AXES, steps=1)
     for steps, layout in enumerate(layouts, 2):
         assert_stored_once(tmp_path / "moved")

@@ -18,7 +18,8 @@ from workers.weights.huggingface.folder import encode_folder
 from workers.weights.reading import write_files
 
 pytestmark = pytest.mark.mindspore
-PROGRAM, FIXTURES = ROOT / "workers" / "recipes" / "finetune", Path(__file__).with_name("finetune")
+PROGRAM = ROOT / "workers" / "recipes" / "finetune"
+FIXTURES = Path(__file__).with_name("finetune")
 LORA = {"lora": 3, "lora_targets": "all-linear"}
 BOUND = """
 import numpy as np
@@ -85,7 +86,8 @@ def test_lora_dropout_changes_the_training_but_not_the_evaluation(tmp_path):
 
 
 def test_trimmed_padding_does_not_change_the_losses(tmp_path):
-    rng, data = np.random.default_rng(0), tmp_path / "tokens.jsonl"
+    rng = np.random.default_rng(0)
+    data = tmp_path / "tokens.jsonl"
     documents = [{"input_ids": rng.integers(1, 37, size).tolist()} for size in (9, 72, 73, 141, 30, 2)]
     data.write_text("".join(f"{json.dumps(document)}\n" for document in documents))
     spec = {"shards": 3, "shard_batch": 1}
@@ -103,7 +105,8 @@ def test_trimmed_padding_does_not_change_the_losses(tmp_path):
 @pytest.mark.endurance
 @pytest.mark.parametrize("method", [{}, LORA | {"lora_dropout": 0.1, "lora_head": True}], ids=["full", "lora"])
 def test_shared_weights_are_bitwise_identical_across_layouts(tmp_path, method):
-    params, layout = method | {"parts": 3, "validation": 0.25}, {"tensor": 2, "stages": 2}
+    params = method | {"parts": 3, "validation": 0.25}
+    layout = {"tensor": 2, "stages": 2}
     single = fine_tune(tmp_path / "single", "qwen3", params, shard_batch=1).result
     parallel = fine_tune(
         tmp_path / "parallel", "qwen3", params, 4, shard_batch=1, layout=layout, recompute="all"
@@ -145,7 +148,8 @@ def test_graph_mode_refuses_the_parallel_loss(tmp_path):
 
 
 def test_graph_mode_loads_and_exports_bound_weights(tmp_path):
-    code, rng = tmp_path / "code", np.random.default_rng(0)
+    code = tmp_path / "code"
+    rng = np.random.default_rng(0)
     code.mkdir()
     shapes = {"summed": (4, 8), "sliced": (6, 4), "0.2.weight": (4, 6)}
     initial = {name: rng.random(shape, np.float32) for name, shape in shapes.items()}

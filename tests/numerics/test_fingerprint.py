@@ -12,7 +12,8 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize("kind", [float, np.float32, np.float64])
 def test_a_list_of_learning_rates_is_hashed_at_once_and_exactly(kind):
-    rates, fingerprint = [kind(1 / step) for step in range(1, 100)], Fingerprint(())
+    rates = [kind(1 / step) for step in range(1, 100)]
+    fingerprint = Fingerprint(())
     with patch.object(fingerprint, "add", wraps=fingerprint.add) as add:
         expected = fingerprint.add(rates)
     assert add.call_count == 1

@@ -28,7 +28,8 @@ HUGE_PAGE = 2 << 20
     ids=["short", "long", "pipeline", "eager"],
 )
 def test_memory_is_flat(tmp_path, execution, steps, layout):
-    ranks, every = layout.get("stages", 1), steps // 10
+    ranks = layout.get("stages", 1)
+    every = steps // 10
     spec = {"execution": execution, "layout": layout, "shards": ranks, "epochs": None, "steps": steps}
     train_wrapped(SPREAD, ranks, tmp_path, wrap={"record_memory": every}, checkpoint={"every_steps": every}, **spec)
     for rank in range(ranks):

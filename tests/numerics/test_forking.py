@@ -90,7 +90,8 @@ def test_a_server_that_was_killed_leaves_its_ranks_alive(rank: RankProcess, tmp_
 
 
 def test_a_server_that_hangs_is_replaced(tmp_path: Path, mark: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    servers, env = ForkServers(tmp_path, timedelta(seconds=1)), environment(os.environ, {}, mark)
+    servers = ForkServers(tmp_path, timedelta(seconds=1))
+    env = environment(os.environ, {}, mark)
     rank = spawn(mark, tmp_path / "rank", env, servers)
     server = server_of(rank)
     server.suspend()

@@ -15,7 +15,9 @@ from workers.data.feed import Feed
 from workers.program import Program
 
 pytestmark = pytest.mark.mindspore
-PIPELINES, CHUNKS, EPOCHS = 500, 10, 3
+PIPELINES = 500
+CHUNKS = 10
+EPOCHS = 3
 FIRST_SEED = 10_001
 PLAIN_EPOCHS = 6
 CONFIRMING_EPOCHS = 1000

@@ -19,7 +19,8 @@ from tests.numerics.runs import train
 
 pytestmark = [pytest.mark.mindspore, pytest.mark.slow]
 CODE = ROOT / "tests" / "programs" / "generated"
-DRAWS, DRAWS_IN_CI = 100, 10
+DRAWS = 100
+DRAWS_IN_CI = 10
 FIXED = {"compute": "fp16", "loss_scale": 1024}
 DYNAMIC = {"compute": "fp16"}
 METRICS = "with_accuracy", "with_percent", "with_hits"

@@ -27,10 +27,12 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Result:
 
 @pytest.mark.endurance
 def test_layout_changes_preserve_the_weights(alone: Result, tmp_path: Path) -> None:
-    parts, copies = Layout(tensor=2), Layout(optimizer=2)
+    parts = Layout(tensor=2)
+    copies = Layout(optimizer=2)
     with crew(tmp_path, 1, 0, SPREAD, [*[parts] * 2, *[copies] * 2], **fields()) as made:
         for count in (2, 2):
-            before, taking = made.members, [made.add() for _ in range(count)]
+            before = made.members
+            taking = [made.add() for _ in range(count)]
             made.until(made.committed() + 3)
             done = made.committed()
             made.go(taking, leaving=before, givers=before)
@@ -43,7 +45,8 @@ def test_layout_changes_preserve_the_weights(alone: Result, tmp_path: Path) -> N
 def test_senders_continue_after_a_failed_handover(alone: Result, tmp_path: Path) -> None:
     with crew(tmp_path, 2, 0, SPREAD, [Layout()], **fields(layout={"tensor": 2})) as made:
         made.until(3)
-        before, taker = made.members, made.add()
+        before = made.members
+        taker = made.add()
         made.kill(taker)
         made.generation += 1
         made.run.send_plan(made.generation, [taker], leaving=before, givers=before)
@@ -72,7 +75,8 @@ def test_survivor_trains_as_a_degraded_replica(ends_whole: bool, alone: Result, 
         made.parked([0, 1, 2])
         made.go([0, 1])
         made.until(made.committed() + 3)
-        again, smaller = [made.add(), made.add()], made.add()
+        again = [made.add(), made.add()]
+        smaller = made.add()
         made.go([0, 1, smaller], givers=[0, 1])
         made.until(made.committed() + 5)
         if ends_whole:

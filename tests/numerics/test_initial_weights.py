@@ -38,9 +38,13 @@ def build_chain(layers=2):
 
 
 def test_values_depend_only_on_seed_and_name():
-    short, long, reseeded = build_chain(), build_chain(4), build_chain()
-    read, before = capture(long), np.random.get_state()[1].copy()
-    first, second = read(long[0].weight), read(long[1].weight)
+    short = build_chain()
+    long = build_chain(4)
+    reseeded = build_chain()
+    read = capture(long)
+    before = np.random.get_state()[1].copy()
+    first = read(long[0].weight)
+    second = read(long[1].weight)
     assert (np.random.get_state()[1] == before).all()
     assert (second == read(long[1].weight)).all()
     assert (second == capture(short)(short[1].weight)).all()
@@ -66,8 +70,11 @@ def test_stock_layers_allocate_nothing():
 @pytest.mark.parametrize("is_read", [False, True])
 def test_copies_equal_their_original(is_read):
     with defer_initialization():
-        online, assigned = nn.Dense(5, 3), nn.Dense(5, 3)
-        target, average, zeros = copy.deepcopy(online), online.weight.clone(), online.weight.clone("zeros")
+        online = nn.Dense(5, 3)
+        assigned = nn.Dense(5, 3)
+        target = copy.deepcopy(online)
+        average = online.weight.clone()
+        zeros = online.weight.clone("zeros")
         assigned.weight.set_data(online.weight)
         if is_read:
             online.weight.asnumpy()
@@ -127,7 +134,8 @@ def test_slices_of_mindspore_files(tmp_path, monkeypatch, kind, dtype):
 
 
 def test_matrices_load_from_a_stacked_tensor(tmp_path):
-    network, stacked = build_chain(4), np.arange(60, dtype=np.float32).reshape(2, 6, 5)
+    network = build_chain(4)
+    stacked = np.arange(60, dtype=np.float32).reshape(2, 6, 5)
     weights = [layer.weight for layer in network]
     for shape in ((2, 5, 6), (3, 6, 5), (60,), (-2, -6, 5), 60):
         with pytest.raises(ProgramError, match=pattern("weights_bind_reshape")):
@@ -184,10 +192,12 @@ def test_invalid_bindings_are_refused():
 
 
 def test_parallel_loading_fills_every_parameter_and_raises_read_errors(tmp_path):
-    network, path = build_chain(7), tmp_path / "a.safetensors"
+    network = build_chain(7)
+    path = tmp_path / "a.safetensors"
     save_file({f"{index}.weight": np.full((3, 5), index, np.float32) for index in range(7)}, path)
     fields = {"weights": path, "new_parameters": "*.bias"}
-    weights, read = InitialWeights(Program(network, None, None, **fields), 0), capture(network, **fields)
+    weights = InitialWeights(Program(network, None, None, **fields), 0)
+    read = capture(network, **fields)
     targets = [(item, np.full(item.shape, np.nan, np.float32)) for item in network.get_parameters()]
     weights.fill_all(targets)
     assert all((out == read(item)).all() for item, out in targets)

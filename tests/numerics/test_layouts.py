@@ -93,10 +93,15 @@ def test_hierarchical_all_reduce_gives_the_same_weights(
 @pytest.mark.endurance
 @pytest.mark.parametrize(
     ("changes", "is_same"),
-    [({"recompute": "all"}, True), ({"recompute": ["1"]}, True), ({"precision": {"compute": "fp16"}}, False),
-     ({"compress": {"activations": "fp16"}}, False), ({"compress": {"gradients": "bf16"}}, False)],
+    [
+        ({"recompute": "all"}, True),
+        ({"recompute": ["1"]}, True),
+        ({"precision": {"compute": "fp16"}}, False),
+        ({"compress": {"activations": "fp16"}}, False),
+        ({"compress": {"gradients": "bf16"}}, False),
+    ],
     ids=str,
-)  # fmt: skip
+)
 def test_mixed_precision_results_are_independent_of_the_layout(
     code: Path, changes: dict[str, Any], is_same: bool, tmp_path: Path
 ) -> None:
@@ -110,7 +115,8 @@ def test_mixed_precision_results_are_independent_of_the_layout(
 @pytest.mark.endurance
 def test_a_step_that_overflows_is_skipped_by_all(code: Path, tmp_path: Path) -> None:
     """The loss scale halves until the gradients fit in fp16, and then stays constant."""
-    wrap, precision = {"first_scale": 2.0**18}, {"compute": "fp16"}
+    wrap = {"first_scale": 2.0**18}
+    precision = {"compute": "fp16"}
     one = trained(code, 1, tmp_path / "one", wrap, precision=precision)
     scales = [record.value for record in one.records if record.name == "loss_scale"]
     assert len(scales) == one.result.steps, "a skipped step is a step"

@@ -38,7 +38,8 @@ def draw(*shapes, scale=1.0):
 
 def assert_close(found, expected, tolerance=2e-5):
     for one, other in zip(found, expected, strict=True):
-        one, other = one.asnumpy(), other.asnumpy()
+        one = one.asnumpy()
+        other = other.asnumpy()
         np.testing.assert_allclose(one, other, atol=tolerance * max(1, np.abs(other).max()))
 
 
@@ -68,10 +69,12 @@ def limiting_memory(limit):
 @pytest.mark.parametrize(("case", "block_size", "scale"), [("causal", 4, None), ("packed", 3, 9), ("window", 2, 0.3)])
 @pytest.mark.usefixtures("each_device")
 def test_attention_and_its_gradients(case, block_size, scale):
-    positions, distance = np.array(POSITIONS[case]), TOKENS[:, None] - TOKENS
+    positions = np.array(POSITIONS[case])
+    distance = TOKENS[:, None] - TOKENS
     mask = Tensor(np.where((distance >= 0) & (distance <= positions[:, None, :, None]), 0, -1e9), ms.float32)
     *inputs, gradient = draw((2, 6, 13, 4), (2, 2, 13, 4), (2, 2, 13, 5), (2, 6, 13, 5))
-    attend, groups = BlockwiseAttention(block_size, scale), Tensor(np.arange(6) // 3)
+    attend = BlockwiseAttention(block_size, scale)
+    groups = Tensor(np.arange(6) // 3)
 
     def attend_densely(queries, keys, values):
         scores = ops.matmul(queries, ops.gather(keys, groups, 1).swapaxes(2, 3)) * (scale or 0.5)
@@ -85,13 +88,15 @@ def test_attention_skips_the_blocks_of_other_documents():
     """A NaN would spread through any score that is computed and then masked."""
     x = np.ones((1, 1, 13, 2), np.float32)
     x[:, :, [3, 12]] = np.nan
-    attend, positions = BlockwiseAttention(4, None), Tensor([[*range(4), *range(9)]])
+    attend = BlockwiseAttention(4, None)
+    positions = Tensor([[*range(4), *range(9)]])
     out = attend(Tensor(x), Tensor(x), Tensor(x), positions).asnumpy()
     np.testing.assert_allclose(out[:, :, 4:12], 1, rtol=1e-5)
 
 
 def test_attention_never_holds_all_scores():
-    [x], positions = draw((1, 1, 2048, 4)), Tensor(np.arange(2048)[None])
+    [x] = draw((1, 1, 2048, 4))
+    positions = Tensor(np.arange(2048)[None])
     attend = BlockwiseAttention(128, None)
     with limiting_memory(4 * 2048**2 // 2):
         ms.grad(lambda x: attend(x, x, x, positions).sum())(x).asnumpy()
@@ -147,7 +152,8 @@ def test_a_frozen_head_needs_neither_all_logits_nor_its_gradient(chunk_size, mon
 
 def test_kernels_that_fail_from_2_gib_on_get_a_remedy():
     """The zeros take no memory, because no kernel writes them."""
-    x, ids = ms.from_numpy(np.zeros((1 << 15, 1 << 14), np.float32)), ops.zeros(1 << 15, ms.int32)
+    x = ms.from_numpy(np.zeros((1 << 15, 1 << 14), np.float32))
+    ids = ops.zeros(1 << 15, ms.int32)
     for select in (
         lambda x: ops.gather_nd(x, ids.reshape(-1, 2)),
         lambda x: ops.gather_elements(x, 1, ids.reshape(-1, 1)),

@@ -23,7 +23,8 @@ PROGRAM = ROOT / "tests" / "programs" / "exported"
 @pytest.mark.parametrize("old_rank", [0, 1])
 def test_either_release_publishes_and_both_skip_a_corrupt_checkpoint(old_rank, tmp_path, monkeypatch):
     old_tree = extract_release("6bc8056", tmp_path)
-    work_of, storage = local.work_of, FolderStorage(tmp_path / "run" / "storage")
+    work_of = local.work_of
+    storage = FolderStorage(tmp_path / "run" / "storage")
     monkeypatch.setattr(local, "work_of", lambda *args: msgspec.structs.replace(work_of(*args), legacy_numerics=True))
     spec = read_spec(PROGRAM) | {"params": {"kind": "sum"}, "layout": {"tensor": 2}, "checkpoint": {"every_steps": 1}}
 

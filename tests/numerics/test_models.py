@@ -39,7 +39,8 @@ def test_plain_mindspore_agrees_over_twenty_steps(tmp_path: Path) -> None:
     with np.load(target) as reference:
         assert len(reference.files) == 14
         for name in reference.files:
-            ours, theirs = loaded.tensors[name], reference[name]
+            ours = loaded.tensors[name]
+            theirs = reference[name]
             distance = np.linalg.norm(ours - theirs) / np.linalg.norm(theirs)
             assert distance <= 1e-5, f"{name} is {distance:.1e} away"
 
@@ -97,8 +98,10 @@ class Items:
 
 
 def test_data_digest_depends_on_content_not_addresses() -> None:
-    digests = [data_digest(Feed(Items(last), Program(None, list, ()), 1), 1)
-               for last in (np.array(["a", None], dtype=object), np.array(["a", None], dtype=object), "b")]  # fmt: skip
+    digests = [
+        data_digest(Feed(Items(last), Program(None, list, ()), 1), 1)
+        for last in (np.array(["a", None], dtype=object), np.array(["a", None], dtype=object), "b")
+    ]
     assert digests[0] == digests[1] != digests[2]
     with pytest.raises(ProgramError, match=pattern("refused_item", type="object")):
         data_digest(Feed(Items(object()), Program(None, list, ()), 1), 1)

@@ -50,7 +50,8 @@ def list_values(run, name):
     ids=["data", "graph pipeline", "graph tensor", "tied pipeline", "hot standby", "ZeRO-1"],
 )
 def test_layout_and_lost_rank_keep_the_weights(tmp_path, train_alone, execution, layout, kind):
-    baseline, ranks = train_alone(execution).result, 4 if layout else 3
+    baseline = train_alone(execution).result
+    ranks = 4 if layout else 3
     with crew(tmp_path, ranks, 0, QUANTIZED, kind=kind, **make_spec(execution), layout=layout) as job:
         job.until(4)
         job.kill(ranks - 1)
@@ -88,6 +89,7 @@ def test_quantized_training_follows_exact_training(train_alone):
 def test_overflow_lowers_the_loss_scale(tmp_path):
     spec = SPEC | make_spec("eager") | {"precision": {"compute": "fp16"}, "pace_ms": 0}
     run = run_local(spec, QUANTIZED, 2, tmp_path, servers=SERVERS)
-    scales, losses = list_values(run, "loss_scale"), list_values(run, "loss")
+    scales = list_values(run, "loss_scale")
+    losses = list_values(run, "loss")
     assert scales[-1] < scales[0]
     assert sum(losses[-3:]) < sum(losses[:3])

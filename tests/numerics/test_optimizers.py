@@ -15,8 +15,12 @@ from workers.common.messages.reason import kinds_in
 
 pytestmark = [pytest.mark.mindspore]
 FOLDER = ROOT / "tests" / "programs" / "optimizers"
-ZERO, STAGES, TENSOR = {"optimizer": 2}, {"stages": 2}, {"tensor": 2}
-COUPLED, WHOLE_TENSOR, POSITIONAL = "depends on .* clip_norm=", "needs the whole tensor", "not by position"
+ZERO = {"optimizer": 2}
+STAGES = {"stages": 2}
+TENSOR = {"tensor": 2}
+COUPLED = "depends on .* clip_norm="
+WHOLE_TENSOR = "needs the whole tensor"
+POSITIONAL = "not by position"
 
 
 def full(*values):
@@ -31,7 +35,8 @@ def call_check(name, *arguments):
 @pytest.fixture(scope="module")
 def check(tmp_path_factory):
     """Call a function of optimizer_check.py or eager_optimizer_check.py in one shared MindSpore process."""
-    context, scratch = multiprocessing.get_context("spawn"), tmp_path_factory.mktemp("optimizers")
+    context = multiprocessing.get_context("spawn")
+    scratch = tmp_path_factory.mktemp("optimizers")
     with ProcessPoolExecutor(1, context, os.chdir, (scratch,)) as pool:
         yield lambda *arguments: pool.submit(call_check, *arguments).result()
 

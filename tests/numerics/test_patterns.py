@@ -12,9 +12,18 @@ from tests.numerics.patterns import LAYOUTS, Case, find_failures
 pytestmark = [pytest.mark.mindspore]
 GRAPH_LAYERS = "Plain", "Normalized", "UpdatedThenUsed", "SharedActivation", "Frozen"
 PYTHON_LAYERS = (
-    "UsedThenUpdated", "ViewedAndReplaced", "Renormalized", "Cached", "CachedInDict", "CachedInObject", "ForwardHook",
-    "BackwardHook", "AddedInPlace", "Uncompilable", "Folded",
-)  # fmt: skip
+    "UsedThenUpdated",
+    "ViewedAndReplaced",
+    "Renormalized",
+    "Cached",
+    "CachedInDict",
+    "CachedInObject",
+    "ForwardHook",
+    "BackwardHook",
+    "AddedInPlace",
+    "Uncompilable",
+    "Folded",
+)
 """Graph mode does not compile them, or computes something else than PyNative mode in plain MindSpore too."""
 CONNECTED_LAYERS = "Borrowing", "Switched", "GlobalList", "ListArgument", "SideChannel", "Masked"
 """They need the code between the blocks, which an nn.SequentialCell lacks."""
@@ -24,9 +33,21 @@ STATEFUL_LAYERS = {
     "Undeclared": "refused_forward_changes",
 }
 GRAPH_FEATURES = (
-    "twice", "twice", "feedback", "detach", "residual", "shared activation", "pseudo labels", "ema", "ema first",
-    "threshold", "integers", "detached weight", "running mean", "layer buffer",
-)  # fmt: skip
+    "twice",
+    "twice",
+    "feedback",
+    "detach",
+    "residual",
+    "shared activation",
+    "pseudo labels",
+    "ema",
+    "ema first",
+    "threshold",
+    "integers",
+    "detached weight",
+    "running mean",
+    "layer buffer",
+)
 PYTHON_FEATURES = "lengths", "numpy", "branch", "count", "items", "no grad", "rare skip", "rare weight", "cache"
 PIPELINES = [name for name, fields in LAYOUTS.items() if "stages" in fields]
 BATCH = 50
@@ -34,7 +55,8 @@ BATCH = 50
 
 def draw_program(choice, mode):
     """Return the `params` of a program. In graph mode it has only what MindSpore's compiler supports."""
-    is_sequential, kinds = choice.random() < (0.5 if mode == "graph" else 0.15), GRAPH_LAYERS
+    is_sequential = choice.random() < (0.5 if mode == "graph" else 0.15)
+    kinds = GRAPH_LAYERS
     if mode != "graph":
         kinds += PYTHON_LAYERS + (() if is_sequential else CONNECTED_LAYERS)
     layers = choice.choices(choice.sample(kinds, 2), k=choice.randint(2, 3))
@@ -50,7 +72,9 @@ def draw_program(choice, mode):
 
 def list_refusals(params, mode, layout):
     """Return the error codes that the documentation allows for a run."""
-    layers, features, codes = {*params["layers"]}, {*params["features"]}, []
+    layers = {*params["layers"]}
+    features = {*params["features"]}
+    codes = []
     codes += [STATEFUL_LAYERS[name] for name in layers & STATEFUL_LAYERS.keys()]
     if "SideChannel" in layers and (layout in PIPELINES or mode.endswith(":all")):
         codes.append("blocks_side_channel")

@@ -18,7 +18,8 @@ def describe(features, layers="Plain"):
 
 
 def test_programs_match_plain_mindspore(tmp_path):
-    stages, buffers = ("most stages",), describe("twice", "UpdatedThenUsed UsedThenUpdated ViewedAndReplaced")
+    stages = ("most stages",)
+    buffers = describe("twice", "UpdatedThenUsed UsedThenUpdated ViewedAndReplaced")
     readers = "pseudo labels", "rare skip", "numpy, detached weight"
     cases = [
         *(Case(describe(features), layouts=stages) for features in (*readers, "ema", "ema first, running mean")),

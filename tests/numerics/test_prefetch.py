@@ -59,7 +59,8 @@ def read_steps(dataset, transform, *, prefetch=True, model=lambda: None, memory=
         for step, shards in [*((n, range(2)) for n in range(6)), *((n, range(1, 3)) for n in range(5, 10))]:
             reader.begin_step(shards)
             for shard in range(shards.start, min(shards.stop, sampling.occupied(step))):
-                arrays, metrics = reader.fetch(step, shard).arrays, hooks.take_metrics()
+                arrays = reader.fetch(step, shard).arrays
+                metrics = hooks.take_metrics()
                 assert all(array.ctypes.data % 64 == 0 for array in arrays)
                 seen = [array.tobytes() for array in arrays], metrics["drawn"], np.random.rand(), random.random()
                 yield (*seen, model()), metrics["in_worker"][0] > 0
@@ -111,7 +112,8 @@ def test_mindrecord_is_prefetched(tmp_path):
 
 
 def test_error_is_raised_by_the_micro_batch_that_needs_the_sample():
-    bad, seen = Sampling(200, 3, 3, 1).ids(4, 1)[2], []
+    bad = Sampling(200, 3, 3, 1).ids(4, 1)[2]
+    seen = []
     with pytest.raises(ZeroDivisionError):
         seen.extend(read_steps(np.arange(200), lambda index: 1 / int(index - bad)))
     assert len(seen) == 2 * 4 + 1
@@ -126,7 +128,8 @@ def test_rank_takes_over_from_a_dead_hung_or_wrong_worker(fault, monkeypatch):
 def test_dataset_that_needs_the_rank_is_read_there():
     import mindspore as ms
 
-    mixup, weight = {}, ms.Parameter(ms.Tensor(X[0]))
+    mixup = {}
+    weight = ms.Parameter(ms.Tensor(X[0]))
     assert count_prefetched(X, lambda row: mixup.update(rate=random.random()) or row, model=lambda: dict(mixup)) == 0
     assert count_prefetched(X, lambda row: row + weight.asnumpy()) == 0
     client, server = socket.socketpair()
@@ -144,7 +147,8 @@ def test_reading_resets_model_state_that_an_evaluation_changed():
 
 
 def test_stopped_worker_finishes_its_read():
-    lock, is_reading = multiprocessing.Lock(), multiprocessing.RawValue("b")
+    lock = multiprocessing.Lock()
+    is_reading = multiprocessing.RawValue("b")
 
     def read(key):
         with lock:

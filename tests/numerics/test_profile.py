@@ -49,11 +49,13 @@ def events_of(folder: Path, number: int) -> list[Json]:
 
 @pytest.mark.parametrize(
     ("code", "changes"),
-    [pytest.param(DIGITS, {"epochs": None, "steps": 400}, marks=pytest.mark.endurance),
-     (SPREAD, {"epochs": None, "steps": 200, "shards": 2, "pace_ms": 10, "layout": {"stages": 2}}),
-     pytest.param(SPREAD, {"epochs": None, "steps": 200, "layout": {"tensor": 2}}, marks=pytest.mark.endurance)],
+    [
+        pytest.param(DIGITS, {"epochs": None, "steps": 400}, marks=pytest.mark.endurance),
+        (SPREAD, {"epochs": None, "steps": 200, "shards": 2, "pace_ms": 10, "layout": {"stages": 2}}),
+        pytest.param(SPREAD, {"epochs": None, "steps": 200, "layout": {"tensor": 2}}, marks=pytest.mark.endurance),
+    ],
     ids=["whole", "stages", "parts"],
-)  # fmt: skip
+)
 def test_a_profiled_job_ends_with_the_same_weights(code: Path, changes: Json, tmp_path: Path) -> None:
     result = profiled(code, tmp_path / "profiled", **changes)
     alone = train(code, 1, tmp_path / "alone", **changes | {"layout": {}, "pace_ms": 0}).result
@@ -70,7 +72,8 @@ def assert_operators_lie_within_steps(events):
     for host in (0, 1):
         mine = [event for event in events if event["pid"] == host]
         steps = [event for event in mine if event.get("cat") == "step"]
-        begin, end = steps[0]["ts"], steps[-1]["ts"] + steps[-1]["dur"]
+        begin = steps[0]["ts"]
+        end = steps[-1]["ts"] + steps[-1]["dur"]
         operators = [event for event in mine if event.get("cat") == "operator"]
         assert any(event["name"] == "MatMul" for event in operators)
         assert all(begin <= event["ts"] and event["ts"] + event["dur"] <= end for event in operators)

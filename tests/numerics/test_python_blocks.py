@@ -40,14 +40,34 @@ PYTHON = {
     "LazyInline": "python_compiler",
 }
 COMPILED = (
-    "CachedInNetwork", "Memoized", "ClassFlag", "SharedIndex", "ModeSwitch", "AddedInPlace", "DiscardedInput",
-    "Accumulating", "NestedGradient", "Recomputing", "LateFlag", "ObjectArgument",
-)  # fmt: skip
+    "CachedInNetwork",
+    "Memoized",
+    "ClassFlag",
+    "SharedIndex",
+    "ModeSwitch",
+    "AddedInPlace",
+    "DiscardedInput",
+    "Accumulating",
+    "NestedGradient",
+    "Recomputing",
+    "LateFlag",
+    "ObjectArgument",
+)
 LAYOUTS = (
-    "CachedInGlobal:all", "SharedObject:all", "ListArgument:all:2", "TwoViews:all:2", "ListInLoss:none:2",
-    "DetachedMask:none:3", "ForwardHooks:none:2", "ClassFlag:all", "ModeSwitch:all", "Noisy:all",
-    "ObjectArgument:all:2", "Evaluated:none:2", "Statistics:all:2",
-)  # fmt: skip
+    "CachedInGlobal:all",
+    "SharedObject:all",
+    "ListArgument:all:2",
+    "TwoViews:all:2",
+    "ListInLoss:none:2",
+    "DetachedMask:none:3",
+    "ForwardHooks:none:2",
+    "ClassFlag:all",
+    "ModeSwitch:all",
+    "Noisy:all",
+    "ObjectArgument:all:2",
+    "Evaluated:none:2",
+    "Statistics:all:2",
+)
 REFUSED = {
     "blocks:RunningMean": ("blocks_python_state", {"names": "layers.0.center.*"}),
     "blocks:TensorCounter": ("blocks_python_state", {"names": "calls"}),

@@ -23,8 +23,10 @@ class Doubled(LocalRun):
     def _members(self, hosts: Sequence[int]) -> tuple[Member, ...]:
         busy = count_active_ranks(len(hosts), self.ranks[0].layout.ranks, 1)
         end = self.spec.shard_count
-        rest = [Member(rank, hosts[rank], self.ranks[hosts[rank]].report.address, end, end)
-                for rank in range(busy, len(hosts))]  # fmt: skip
+        rest = [
+            Member(rank, hosts[rank], self.ranks[hosts[rank]].report.address, end, end)
+            for rank in range(busy, len(hosts))
+        ]
         return (*super()._members(hosts[:busy]), *rest)
 
 

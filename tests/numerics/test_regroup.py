@@ -100,9 +100,14 @@ class Crew:
 
 @contextmanager
 def crew(
-    folder: Path, ranks: int, spare: int, code: Path = TINY, others: Sequence[Layout] = (),
-    kind: type[LocalRun] = LocalRun, **changes: Any,
-) -> Iterator[Crew]:  # fmt: skip
+    folder: Path,
+    ranks: int,
+    spare: int,
+    code: Path = TINY,
+    others: Sequence[Layout] = (),
+    kind: type[LocalRun] = LocalRun,
+    **changes: Any,
+) -> Iterator[Crew]:
     """Start training ranks and spare ones: first those of this layout, then those of other layouts."""
     run = kind(SPEC | changes, code, ranks, folder, SERVERS)
     try:
@@ -154,7 +159,8 @@ def test_scale_up_and_down_happen_between_steps(
     monkeypatch.setenv("MUSTER_ROAD", road)
     with crew(tmp_path, 1, 2) as made:
         made.until(5)
-        first, second = made.add(), made.add()
+        first = made.add()
+        second = made.add()
         made.go([0, first, second])
         made.until(made.committed() + 5)
         made.go([second], leaving=[0, first])

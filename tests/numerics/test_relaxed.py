@@ -77,7 +77,8 @@ def test_replicas_stay_identical_in_every_layout_but_not_without_synchronization
         wait_steps(made.run, 1)
         for layout in (TENSOR, STAGES, ZERO, REPLICATED):
             change_layout(made.run, layout)
-        made.generation, joining = made.run.ranks[0].report.generation, made.run.add()
+        made.generation = made.run.ranks[0].report.generation
+        joining = made.run.add()
         made.run.wait_all(("ready",), hosts=[joining])
         made.go([1, joining], leaving=[0], givers=[0, 1])
         made.until(made.committed() + 3)

@@ -106,7 +106,8 @@ def test_each_micro_batch_is_computed_once(ranks: int, shared: Path) -> None:
 
 
 def test_ledger_has_each_sample_once_per_epoch(shared: Path) -> None:
-    sampling, state = Sampling(1498, 8, 16, 7), State({}, ())
+    sampling = Sampling(1498, 8, 16, 7)
+    state = State({}, ())
     epochs: list[str] = []
     for step in range(36):
         ids = [sampling.ids(step, shard) for shard in range(sampling.occupied(step))]

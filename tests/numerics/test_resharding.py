@@ -18,7 +18,10 @@ pytestmark = [pytest.mark.mindspore, pytest.mark.endurance]
 HIDDEN = 40_000
 STATE_MB = 3 * 4 * 4 * 33 * HIDDEN / 1e6
 """Weights and Adam moments of the four feed-forward partitions."""
-STAGES, TENSOR, ZERO, REPLICATED = Layout(stages=2), Layout(tensor=2), Layout(optimizer=2), Layout()
+STAGES = Layout(stages=2)
+TENSOR = Layout(tensor=2)
+ZERO = Layout(optimizer=2)
+REPLICATED = Layout()
 
 
 def list_members(run, layout):
@@ -30,7 +33,8 @@ def list_members(run, layout):
 
 def change_layout(run, layout):
     first = run.ranks[0]
-    generation, members = first.report.generation + 1, list_members(run, layout)
+    generation = first.report.generation + 1
+    members = list_members(run, layout)
     source = {"givers": list_members(run, first.layout), "given_in": first.layout}
     plan = Plan("local", generation, 1, members, secrets.token_hex(32), None, layout=layout, **source)
     for rank in run.ranks:
@@ -69,7 +73,8 @@ def test_memory_is_bounded_during_a_change_and_returns_afterwards(tmp_path, fuse
         run.send_plan(1)
         wait_steps(run, 1)
         process = psutil.Process(run.ranks[0].report.pid)
-        resident, descriptors = [read_resident_mb(process.pid)], [process.num_fds()]
+        resident = [read_resident_mb(process.pid)]
+        descriptors = [process.num_fds()]
         for _ in range(3):
             read_peak_mb(process.pid)
             change_layout(run, TENSOR)

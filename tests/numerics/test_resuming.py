@@ -20,7 +20,8 @@ PROGRAM = ROOT / "tests" / "programs" / "hyperparameters"
 
 def resume(source, scratch, ranks=1, **spec):
     """Continue the local run in the folder `source` from step 2."""
-    storage, original = FolderStorage(scratch / "storage"), FolderStorage(source / "storage")
+    storage = FolderStorage(scratch / "storage")
+    original = FolderStorage(source / "storage")
     start = find(original, "local", 2)
     with patch.object(storage, "copy", lambda old, new: storage.put(new, original.read(old))):
         branch(storage, start, "local")

@@ -21,7 +21,8 @@ from workers.data.seeding import install_seeding
 from workers.program import Program
 
 pytestmark = pytest.mark.mindspore
-X, Y = np.arange(60, dtype=np.float32).reshape(20, 3), np.arange(20, dtype=np.int32)
+X = np.arange(60, dtype=np.float32).reshape(20, 3)
+Y = np.arange(20, dtype=np.int32)
 IMAGES = np.random.default_rng(0).integers(0, 255, (160, 6, 6, 3)).astype(np.uint8)
 Make = Callable[[], Any]
 
@@ -45,7 +46,8 @@ def feed(dataset: Any, **parts: Any) -> Feed:
 
 def agreed(make: Callable[[], Feed]) -> tuple[Any, ...]:
     """Return a batch of all samples, after checking that reading it whole and in shuffled parts gives equal data."""
-    one, two = make(), make()
+    one = make()
+    two = make()
     ids = np.arange(one.length)
     two.fetch(ids[:5], 3)
     whole = one.fetch(ids, 1).arrays
@@ -60,11 +62,15 @@ def agreed(make: Callable[[], Feed]) -> tuple[Any, ...]:
 def flips() -> Callable[..., Any]:
     from mindspore.dataset import vision
 
-    across, down, hole = vision.RandomHorizontalFlip(0.5), vision.RandomVerticalFlip(0.5), vision.CutOut(1)
+    across = vision.RandomHorizontalFlip(0.5)
+    down = vision.RandomVerticalFlip(0.5)
+    hole = vision.CutOut(1)
     white = np.ones((6, 6, 3), np.uint8)
 
     def transform(item: Any, rng: Any) -> Any:
-        one, two, cut = across(item), down(item), np.argmin(hole(white)[..., 0]) // 18
+        one = across(item)
+        two = down(item)
+        cut = np.argmin(hole(white)[..., 0]) // 18
         return np.array([not np.array_equal(one, item), not np.array_equal(two, item), cut, np.random.rand() < 0.5])
 
     return transform
@@ -102,10 +108,13 @@ def _of_mindspore(item: Any) -> Any:
 @pytest.mark.parametrize(
     "draw",
     [
-        lambda item: np.random.rand(2), lambda item: np.array([random.random()]), _of_mindspore,
-        lambda item: np.random.default_rng().random(2), lambda item: np.random.RandomState().rand(2),
+        lambda item: np.random.rand(2),
+        lambda item: np.array([random.random()]),
+        _of_mindspore,
+        lambda item: np.random.default_rng().random(2),
+        lambda item: np.random.RandomState().rand(2),
     ],
-)  # fmt: skip
+)
 def test_global_rngs_are_seeded_per_sample(draw: Callable[[Any], Any]) -> None:
     class Drawn:
         def __len__(self) -> int:
@@ -122,7 +131,8 @@ def test_numpy_batch_mixing_is_independent_of_the_rank() -> None:
     def mixed(items: Any) -> Any:
         return np.stack(items) * np.random.rand()
 
-    one, two = feed(X, collate=mixed), feed(X, collate=mixed)
+    one = feed(X, collate=mixed)
+    two = feed(X, collate=mixed)
     two.fetch(np.arange(3), 0)
     assert np.array_equal(one.fetch(Y, 1).arrays[0], two.fetch(Y, 1).arrays[0])
 

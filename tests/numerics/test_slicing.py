@@ -15,7 +15,8 @@ FOREIGN = ROOT / "tests" / "programs" / "foreign"
 
 
 def made(kind: str, ranks: int, scratch: Path, parts: int = 2, steps: int = 3) -> LocalResult:
-    params, layout = {"kind": kind, "parts": parts}, {"tensor": ranks}
+    params = {"kind": kind, "parts": parts}
+    layout = {"tensor": ranks}
     return train(FOREIGN, ranks, scratch, params=params, layout=layout, steps=steps)
 
 
@@ -44,7 +45,8 @@ def test_only_partitionable_layers_are_sliced(kind: str, layers: int, whole: str
 
 @pytest.mark.endurance
 def test_slicing_keeps_initial_weights_and_allows_uneven_partitions(tmp_path: Path) -> None:
-    whole, one = made("gpt", 1, tmp_path / "whole", parts=0), made("gpt", 1, tmp_path / "one", parts=4)
+    whole = made("gpt", 1, tmp_path / "whole", parts=0)
+    one = made("gpt", 1, tmp_path / "one", parts=4)
     assert losses(one) == pytest.approx(losses(whole), rel=1e-4), "only rounding differs"
     assert made("gpt", 3, tmp_path / "three", parts=4).result.weights_sha256 == one.result.weights_sha256
 

@@ -56,7 +56,8 @@ def test_ties_go_to_the_lower_expert():
 
 def test_every_local_choice_gets_a_row_in_one_of_few_shapes():
     choices = np.random.default_rng(0).choice([-2, 0, 2, 3, 4], 5000, p=[0.05, 0.01, 0.8, 0.04, 0.1])
-    (sizes, sources, rows), is_local = sort_choices(choices, 4), (choices >= 0) & (choices < 4)
+    (sizes, sources, rows) = sort_choices(choices, 4)
+    is_local = (choices >= 0) & (choices < 4)
     np.testing.assert_equal(np.repeat(range(4), sizes)[rows[is_local]], choices[is_local])
     np.testing.assert_equal(sources[rows[is_local]], np.flatnonzero(is_local))
     assert set(rows[~is_local]) == {len(sources)}
@@ -86,12 +87,16 @@ def test_an_even_load_gives_its_known_metrics_and_no_validation_penalty(tmp_path
 
 @pytest.mark.parametrize("spread", [1, 1e-3], ids=["random keys", "repeated keys"])
 def test_the_chunked_delta_rule_follows_the_recurrence(spread):
-    rng, length = np.random.default_rng(0), 193
-    (q, k), v = rng.normal(0.1, spread, (2, 2, 3, length, 5)), rng.normal(size=(2, 6, length, 7))
+    rng = np.random.default_rng(0)
+    length = 193
+    (q, k) = rng.normal(0.1, spread, (2, 2, 3, length, 5))
+    v = rng.normal(size=(2, 6, length, 7))
     k /= np.linalg.norm(k, axis=3, keepdims=True)
-    log_alpha, beta = -rng.random((2, 6, length, 1)) / 100, 1 - rng.random((2, 6, length, 1)) * spread
+    log_alpha = -rng.random((2, 6, length, 1)) / 100
+    beta = 1 - rng.random((2, 6, length, 1)) * spread
     log_alpha[0, :, [64, 100, 101]] = RESET
-    state, expected = np.zeros((2, 6, 5, 7)), []
+    state = np.zeros((2, 6, 5, 7))
+    expected = []
     for at in range(length):
         query, key = (each[:, :, [at]].repeat(2, 1) for each in (q, k))
         state *= np.exp(log_alpha[:, :, [at]])

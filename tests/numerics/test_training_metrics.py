@@ -15,16 +15,21 @@ from workers.numerics.sampling import Sampling
 
 pytestmark = [pytest.mark.mindspore]
 MONITORED = ROOT / "tests" / "programs" / "monitored"
-SAMPLING, STEPS = Sampling(33, 4, 3, 0, False), 50
+SAMPLING = Sampling(33, 4, 3, 0, False)
+STEPS = 50
 
 
 def compute_reference(clip=None, is_cell=False):
     """Train the program in float64, and return each metric by step."""
-    first, left, right, last = weights = [item.astype(np.float64) for item in WEIGHTS]
-    found, warmup = defaultdict(dict), 0 if is_cell else 3
+    weights = [item.astype(np.float64) for item in WEIGHTS]
+    first, left, right, last = weights
+    found = defaultdict(dict)
+    warmup = 0 if is_cell else 3
     for index in range(STEPS):
         ids = np.concatenate([SAMPLING.ids(index, shard) for shard in range(SAMPLING.occupied(index))])
-        x, y, middle = 1.25 * TRAIN[0][ids], TRAIN[1][ids], left + right
+        x = 1.25 * TRAIN[0][ids]
+        y = TRAIN[1][ids]
+        middle = left + right
         error = (x @ (last @ middle @ first).T - y) * (y != 0)
         outer = 2 * error.T @ x / np.count_nonzero(y)
         gradients = [(last @ middle).T @ outer, *[last.T @ outer @ first.T] * 2, outer @ (middle @ first).T]
@@ -34,7 +39,8 @@ def compute_reference(clip=None, is_cell=False):
         for weight, gradient, each in zip(weights, gradients, [0.02, 0.02, 0.02, rate], strict=True):
             weight[...] -= each * min(1, (clip or norm) / norm) * gradient
         step = index + 1
-        found["loss"][step], found["tokens"][step] = np.mean(error[y != 0] ** 2), np.count_nonzero(y)
+        found["loss"][step] = np.mean(error[y != 0] ** 2)
+        found["tokens"][step] = np.count_nonzero(y)
         if not is_cell or step in (1, 50):
             found["learning_rate"][step] = rate
         found["gradient_norm"][step] = norm
@@ -84,8 +90,10 @@ def test_metrics_match_numpy_in_any_layout(tmp_path, execution, layout, params):
 @pytest.mark.endurance
 def test_a_vocabulary_parallel_validation_loss_is_weighted_by_token(tmp_path):
     spec = {"program": "program:build_vocabulary", "execution": "blocks", "steps": 1}
-    (ids, labels), table = TOKENS, WEIGHTS[1].astype(np.float64)
-    logits, targets = table[ids[labels >= 0]] @ WEIGHTS[2].T @ table.T, labels[labels >= 0]
+    (ids, labels) = TOKENS
+    table = WEIGHTS[1].astype(np.float64)
+    logits = table[ids[labels >= 0]] @ WEIGHTS[2].T @ table.T
+    targets = labels[labels >= 0]
     expected = np.mean(np.log(np.exp(logits).sum(1)) - logits[range(len(targets)), targets])
     alone = train(MONITORED, 1, tmp_path / "one", **spec).result.evaluation
     assert alone == {"eval_loss": pytest.approx(expected)}
@@ -103,7 +111,8 @@ def test_throughput_covers_the_global_batch(tmp_path):
 @pytest.mark.endurance
 def test_skipped_updates_do_not_advance_the_learning_rate(tmp_path):
     found = collect_metrics(train(MONITORED, 1, tmp_path, precision={"compute": "fp16"}).records)
-    rates, expected = found["learning_rate"], [*compute_reference()["learning_rate"].values()]
+    rates = found["learning_rate"]
+    expected = [*compute_reference()["learning_rate"].values()]
     assert 0 < len(rates) < STEPS
     assert [*rates.values()] == pytest.approx(expected[: len(rates)])
     assert found["gradient_norm"].keys() == rates.keys()

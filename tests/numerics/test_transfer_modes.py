@@ -46,7 +46,8 @@ def _graphs() -> Iterator[None]:
 @pytest.fixture(params=[ZeroCopyTransfer, CopyTransfer])
 def made(request: pytest.FixtureRequest) -> tuple[Transfer, Network, Any]:
     """Return a transfer mode, its network after two runs, and the input array."""
-    network, x = Network(), np.full(4, 3, np.float32)
+    network = Network()
+    x = np.full(4, 3, np.float32)
     set_copying(request.param is CopyTransfer)
     road: Transfer = request.param({"weight": network.weight, "calls": network.calls}, [network.key])
     for _ in range(2):
@@ -88,10 +89,12 @@ def test_transfer_preserves_every_bit(made: tuple[Transfer, Network, Any]) -> No
 def test_copies_share_no_memory_even_on_a_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise these tests could not detect code that relies on aliasing."""
     monkeypatch.setenv("MUSTER_ROAD", "copied")
-    network, x = Network(), np.full(4, 3, np.float32)
+    network = Network()
+    x = np.full(4, 3, np.float32)
     road = create_transfer({"weight": network.weight, "calls": network.calls}, [network.key])
     outputs = road.run(network, [make_tensor(x)])
-    before, given = road.views["weight"], read_tensor(outputs)
+    before = road.views["weight"]
+    given = read_tensor(outputs)
     outputs.asnumpy()[...] = 0
     assert given.tolist() == [3] * 4
     road.run(network, [make_tensor(x)])
@@ -102,7 +105,8 @@ def test_copies_share_no_memory_even_on_a_cpu(monkeypatch: pytest.MonkeyPatch) -
 def test_reading_the_state_uploads_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MUSTER_ROAD", "copied")
     road = create_transfer({"weight": Network().weight}, [])
-    state, uploaded = State(road.views, ("weight",)), LINK.uploaded
+    state = State(road.views, ("weight",))
+    uploaded = LINK.uploaded
     assert "weight" in road.views
     assert state.copy()["weight"].tolist() == [1] * 4
     state.digest(), state.weights_sha256(), road.flush()
@@ -129,7 +133,8 @@ def test_checkpoints_are_portable_between_transfer_modes(
     run_local(SPEC | {"pace_ms": 0, "epochs": 3}, TINY, 1, tmp_path, servers=SERVERS)
     monkeypatch.setenv("MUSTER_ROAD", goes_on)
     with crew(tmp_path, 1, 0, kind=GoingOn, pace_ms=0) as made:
-        ended, restored = made.result(), made.run.ranks[0].report.restored
+        ended = made.result()
+        restored = made.run.ranks[0].report.restored
     assert restored is not None
     assert restored.step == 10
     assert like(ended, alone)

@@ -40,7 +40,8 @@ def _eager():
 @pytest.fixture
 def sources(monkeypatch):
     """Whether each array that MindSpore gets is anonymous, and its size in bytes."""
-    found, wrap = [], arrays.wrap_array
+    found = []
+    wrap = arrays.wrap_array
     arrays.set_copying(True)
     with monkeypatch.context() as patch:
         patch.setattr(arrays, "MAX_STAGED_BYTES", PIECE_BYTES)
@@ -72,10 +73,8 @@ def test_a_device_without_slices_gets_one_anonymous_copy(sources, monkeypatch):
 
 
 def test_generated_values_are_anonymous_and_equal_to_the_cpus(sources):
-    generated, placeholder = (
-        memory.generate_values((700, 1000), np.float32, 5),
-        memory.get_placeholders().view((9,), "f"),
-    )
+    generated = memory.generate_values((700, 1000), np.float32, 5)
+    placeholder = memory.get_placeholders().view((9,), "f")
     assert (is_anonymous(generated), is_anonymous(placeholder), np.isnan(placeholder).all()) == (True, True, True)
     generated[...] = 0
     memory.get_noise().reset()
@@ -97,7 +96,8 @@ def test_watched_weights_are_anonymous(sources):
 def test_the_self_check_passes_if_integers_cannot_be_tracked(monkeypatch):
     """As in MindSpore 2.11."""
     monkeypatch.setattr(autograd, "CAN_TRACK_INTEGERS", False)
-    native, tracked = autograd.TensorPy._requires_grad, []
+    native = autograd.TensorPy._requires_grad
+    tracked = []
 
     def set_tracked(tensor, value):
         tracked.extend([tensor.dtype] if value else [])

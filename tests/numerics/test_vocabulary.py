@@ -22,14 +22,16 @@ class PlainSum(nn.CellList):
 def build_model(parts, sigma=1.0, ignored=-100):
     np.random.seed(0)
     tables = create_tables(11, 5, parts, Normal(sigma))
-    embedding, loss = VocabEmbedding(PlainSum, tables), VocabCrossEntropy(PlainSum, tables, ignored)
+    embedding = VocabEmbedding(PlainSum, tables)
+    loss = VocabCrossEntropy(PlainSum, tables, ignored)
     return tables, lambda ids, labels: loss(embedding(ids), labels)
 
 
 @pytest.mark.parametrize(("parts", "sigma", "ignored"), [(1, 1.0, -100), (3, 1.0, 5), (3, 20.0, -100)])
 def test_loss_and_tied_gradient(parts, sigma, ignored):
     tables, model = build_model(parts, sigma, ignored)
-    ids, labels = Tensor(IDS), Tensor(np.array([[10, ignored, 0, 2], [3, 6, ignored, 7]]))
+    ids = Tensor(IDS)
+    labels = Tensor(np.array([[10, ignored, 0, 2], [3, 6, ignored, 7]]))
 
     def reference(table):
         logits = ops.matmul(ops.gather(table, ids.reshape(-1), 0), table.T)

@@ -181,7 +181,10 @@ def go(world: World, host: int, stage: str) -> World:
 
 def commit(world: World, step: int, generation: int) -> World:
     """Record a step that a rank reports as applied by all members. It must never be repeated."""
-    if any(world.ranks[host].applied < step and world.ranks[host].generation == generation
-           for host in world.plans[generation - 1][0] if world.ranks[host].stage != "dead"):  # fmt: skip
+    if any(
+        world.ranks[host].applied < step and world.ranks[host].generation == generation
+        for host in world.plans[generation - 1][0]
+        if world.ranks[host].stage != "dead"
+    ):
         raise Wrong(f"step {step} is said to be committed, and a member has not applied it")
     return world._replace(committed=max(world.committed, step))

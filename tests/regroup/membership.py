@@ -92,12 +92,14 @@ def with_plan(world: World, hosts: tuple[int, ...], leaving: tuple[int, ...] = (
 def tidy(world: World) -> World:
     """Drop messages that no rank can receive, so that equivalent states compare equal."""
     kept = frozenset(
-        note for note in world.notes
+        note
+        for note in world.notes
         if any(host != note.sender and takes(world, host, note) for host in world.plans[note.generation - 1][0])
         or (world.ranks[note.sender].generation, world.ranks[note.sender].number) == (note.generation, note.number)
-    )  # fmt: skip
+    )
     in_flight = frozenset(
-        (generation, host) for generation, host in world.in_flight
+        (generation, host)
+        for generation, host in world.in_flight
         if generation > world.ranks[host].plan and world.ranks[host].stage not in ("dead", "done", "gone")
-    )  # fmt: skip
+    )
     return world._replace(notes=kept, in_flight=in_flight)

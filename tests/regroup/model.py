@@ -83,8 +83,16 @@ def begin(deaths: int, changes: int, steps: int, cuts: int) -> World:
     """Return the initial state: three ranks with the state and the first plan, and one rank that is ready to join."""
     ranks = tuple(Rank(applied=0 if host != NEWCOMER else -1) for host in range(RANKS + 1))
     first = (tuple(range(RANKS)), ())
-    return World(ranks, (first,), frozenset((1, host) for host in range(RANKS)), frozenset(), deaths=deaths,
-                 changes=changes, steps=steps, cuts=cuts)  # fmt: skip
+    return World(
+        ranks,
+        (first,),
+        frozenset((1, host) for host in range(RANKS)),
+        frozenset(),
+        deaths=deaths,
+        changes=changes,
+        steps=steps,
+        cuts=cuts,
+    )
 
 
 def following(world: World) -> Iterator[tuple[str, World]]:
@@ -128,10 +136,11 @@ def advance(world: World, host: int) -> Iterator[tuple[str, World]]:
     rank = world.ranks[host]
     hosts = world.plans[rank.generation - 1][0]
     sent = {
-        note.sender: note for note in world.notes
+        note.sender: note
+        for note in world.notes
         if note[:2] == (rank.generation, rank.number)
         and not (note.is_cut and note.sender != host and host in world.cut)
-    }  # fmt: skip
+    }
     if all(peer in sent for peer in hosts):
         yield f"host {host} completes {rank.stage}", complete(world, host, [header_of(sent[peer]) for peer in hosts])
     cut = next((peer for peer in hosts if peer != host and {host, peer} == {*world.cut}), None)
@@ -257,11 +266,12 @@ def renamed(world: World, names: tuple[int, ...]) -> World:
         for hosts, leaving in world.plans
     )
     return world._replace(
-        ranks=tuple(ranks), plans=plans,
+        ranks=tuple(ranks),
+        plans=plans,
         in_flight=frozenset((generation, names[host]) for generation, host in world.in_flight),
         notes=frozenset(note._replace(sender=names[note.sender]) for note in world.notes),
         cut=tuple(sorted(names[host] for host in world.cut)),
-    )  # fmt: skip
+    )
 
 
 def canonical(world: World) -> World:
@@ -271,9 +281,14 @@ def canonical(world: World) -> World:
         in_flight = sorted(generation for generation, other in world.in_flight if other == host)
         notes = sorted(note._replace(sender=0) for note in world.notes if note.sender == host)
         marks.append(
-            (world.ranks[host], host in world.cut, in_flight, notes,
-             [(host in hosts, host in leaving) for hosts, leaving in world.plans])
-        )  # fmt: skip
+            (
+                world.ranks[host],
+                host in world.cut,
+                in_flight,
+                notes,
+                [(host in hosts, host in leaving) for hosts, leaving in world.plans],
+            )
+        )
     order = sorted(range(RANKS), key=marks.__getitem__)
     if order == list(range(RANKS)):
         return world

@@ -37,7 +37,8 @@ def holders(world: World) -> set[int]:
 
 def planned(world: World) -> Iterator[tuple[str, World]]:
     """Generate the controller's moves: a plan without the lost ranks if needed, and one with a joining rank."""
-    newest, ranks = world.plans[-1][0], world.ranks
+    newest = world.plans[-1][0]
+    ranks = world.ranks
     if any(rank.stage == "done" for rank in ranks):
         return
     alive = [host for host in newest if ranks[host].stage != "dead"]
@@ -59,7 +60,8 @@ def planned(world: World) -> Iterator[tuple[str, World]]:
 
 def choices(world: World, free: list[int]) -> set[tuple[int, ...]]:
     """Return the member sets that the controller can select, over all host orders."""
-    seats, bounds = dict(enumerate(world.seats)), Bounds(2, 2, 4)
+    seats = dict(enumerate(world.seats))
+    bounds = Bounds(2, 2, 4)
     return {
         tuple(sorted(chosen))
         for order in permutations(free)
@@ -88,12 +90,15 @@ def renamed(world: World, names: tuple[int, ...]) -> World:
 def canonical(world: World) -> World:
     """Return a canonical state under renaming of identical hosts (symmetry reduction)."""
     marks = {
-        host: (world.ranks[host]._replace(sources=()), len(world.ranks[host].sources),
-               [host in members for members, _ in world.plans],
-               sorted(number for number, other in world.in_flight if other == host),
-               sorted(note._replace(sender=0) for note in world.notes if note.sender == host))
+        host: (
+            world.ranks[host]._replace(sources=()),
+            len(world.ranks[host].sources),
+            [host in members for members, _ in world.plans],
+            sorted(number for number, other in world.in_flight if other == host),
+            sorted(note._replace(sender=0) for note in world.notes if note.sender == host),
+        )
         for host in range(NEWCOMER)
-    }  # fmt: skip
+    }
     halves = [sorted(hosts, key=marks.__getitem__) for hosts in ((0, 2), (1, 3))]
     if world.seats[NEWCOMER] < 0:  # the two halves are also symmetric until a rank joins for one of them
         halves.sort(key=lambda half: [marks[host] for host in half])

@@ -76,7 +76,8 @@ def run(question: str | None, explore: Callable[..., int], **most: int) -> int:
     parser = argparse.ArgumentParser(description=question)
     for name, value in most.items():
         parser.add_argument(f"--{name}", type=int, default=value)
-    chosen, began = parser.parse_args(), time.monotonic()
+    chosen = parser.parse_args()
+    began = time.monotonic()
     count = explore(**vars(chosen))
     sys.stdout.write(f"{count} states, all as they must be, {time.monotonic() - began:.0f} s\n")
     return 0

@@ -52,7 +52,8 @@ class Process:
 
     def __init__(self, servers, folder, log, variables):
         folder.mkdir(parents=True, exist_ok=True)
-        self.report, self.records = RankReport(), list[Record]()
+        self.report = RankReport()
+        self.records = list[Record]()
         self.channel, other = socket.socketpair()
         with other, log.open("ab") as output:
             request = Fork("MUSTER_TEST=resume", str(folder), variables, 0, os.getpid())
@@ -92,12 +93,19 @@ class Job:
     """One script shape with its storage. A checkpoint is saved after every second step."""
 
     def __init__(self, servers, folder, shape, ranks=1, name="j", variables=lambda rank: {}, **fields):
-        self.servers, self.folder, self.shape, self.ranks, self.name = servers, folder, shape, ranks, name
-        self.fields, self.variables = fields, variables
+        self.servers = servers
+        self.folder = folder
+        self.shape = shape
+        self.ranks = ranks
+        self.name = name
+        self.fields = fields
+        self.variables = variables
         self.storage = FolderStorage(folder / "storage")
         self.workdir = self.storage.place(files_folder(name))
         shutil.copytree(SHAPES, self.workdir, dirs_exist_ok=True)
-        self.generation, self.report, self.events = -1, RankReport(), list[Record]()
+        self.generation = -1
+        self.report = RankReport()
+        self.events = list[Record]()
 
     @property
     def log(self):

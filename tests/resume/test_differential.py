@@ -88,7 +88,8 @@ def faults_for(shape):
 
 def check_interruption(job, reference, fault, point):
     job.run(fault, point)
-    announced, steps = job.events, steps_in(job.points())
+    announced = job.events
+    steps = steps_in(job.points())
     if job.report.state != "finished":
         steps += steps_in(job.run().points())
     if not announced and fault == "kill" and job.files() != reference.files():
@@ -120,7 +121,9 @@ def mark_shape(shape):
 
 @pytest.mark.parametrize("shape", [pytest.param(shape, marks=mark_shape(shape)) for shape in ALL])
 def test_sampled_interruption(new_job, plain, shape):
-    rng, points, job = random.Random(shape), plain(shape).points(), new_job(shape)
+    rng = random.Random(shape)
+    points = plain(shape).points()
+    job = new_job(shape)
     point = rng.choice(points[len(points) // 2 : -2])
     check_interruption(job, plain(shape), rng.choice(faults_for(shape)), point)
     if shape in RERUN_AT_RESTART:
@@ -183,7 +186,8 @@ def test_checkpoint_of_6bc8056_resumes(new_job):
     job.generation = 1
     assert job.run("kill", "0/step-6").points()[0] == "0/step-3"
     assert job.run().points()[0] == "0/step-5"
-    resumed, expected = load_final(job).tensors, load_final(new_job("simple").run()).tensors
+    resumed = load_final(job).tensors
+    expected = load_final(new_job("simple").run()).tensors
     assert resumed.keys() == expected.keys()
     for name, value in expected.items():
         np.testing.assert_allclose(resumed[name], value, rtol=0, atol=1e-6, err_msg=name)

@@ -20,7 +20,9 @@ class S3Job(Job):
     def __init__(self, servers, folder, server, shape, ranks):
         super().__init__(servers, folder, shape, ranks, variables=lambda _: {CONFIG_VARIABLE: str(folder / "s3.json")})
         save_config(folder / "s3.json", config := server.config(folder.name))
-        self.url, self.storage, self.nodes = config.url, open_storage(config.url, config), folder / "nodes"
+        self.url = config.url
+        self.storage = open_storage(config.url, config)
+        self.nodes = folder / "nodes"
 
     def locate(self, rank):
         return {"code": str(SHAPES), "storage": self.url, "workspace": str(self.nodes / str(rank) / self.name)}

@@ -95,7 +95,9 @@ def has_ended(process):
 
 
 def test_ranks_get_the_environment_of_msrun(new_job):
-    reference, on_cpus, on_npus = new_job(DUMP), new_job(DUMP).run(), new_job(DUMP, **ON_NPUS).run()
+    reference = new_job(DUMP)
+    on_cpus = new_job(DUMP).run()
+    on_npus = new_job(DUMP, **ON_NPUS).run()
     given = reference.msrun("--worker_num=2", "--local_worker_num=2", "own.py")
     for rank in range(2):
         expected = {name: value for name, value in read_dump(reference, rank).items() if given.get(name) != value}

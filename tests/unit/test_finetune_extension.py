@@ -71,7 +71,8 @@ def extended(tmp_path_factory):
     """Add a family in two files, an objective in two, and an option in one. Return what the interfaces show."""
     work = tmp_path_factory.mktemp("extended")
     recipe = shutil.copytree(FOLDER, work / "recipes" / "finetune")
-    (family, option), [objective] = read_examples("model-family.md"), read_examples("objective.md")
+    (family, option) = read_examples("model-family.md")
+    [objective] = read_examples("objective.md")
     for package, name, source in (("models", "my_llama", family), ("objectives", "chosen", objective)):
         (recipe / package / f"{name}.py").write_text(source, "utf-8")
         insert_after(recipe / package / "__init__.py", "MODULES = (", f'"{name}",')

@@ -120,7 +120,8 @@ def test_a_rope_override_that_cannot_apply_is_refused(overrides):
 
 
 def test_a_stored_program_that_ignores_a_new_theta_exports_the_old_one(tmp_path):
-    base, storage = {"rope_parameters": {"rope_theta": 500}}, FolderStorage(tmp_path / "storage")
+    base = {"rope_parameters": {"rope_theta": 500}}
+    storage = FolderStorage(tmp_path / "storage")
     (tmp_path / "config.json").write_text(json.dumps(base))
     declared = HuggingFace(tmp_path, {"rope_theta": 7})
     assert drop_unused_theta(declared, PROGRAM) is declared
@@ -131,7 +132,8 @@ def test_a_stored_program_that_ignores_a_new_theta_exports_the_old_one(tmp_path)
     assert load_metadata(storage, "j").config == base
 
 
-FULL, SLIDING = "full_attention", "sliding_attention"
+FULL = "full_attention"
+SLIDING = "sliding_attention"
 MISTRAL = {"model_type": "mistral", "num_key_value_heads": 2}
 GEMMA = {"model_type": "gemma3_text"}
 QWEN = {"model_type": "qwen2", "use_sliding_window": True, "sliding_window": 8, "max_window_layers": 1}
@@ -183,7 +185,8 @@ def test_unsupported_option_of_a_family_is_refused_by_name(base, name, value):
 
 
 def test_an_override_that_layer_types_would_hide_is_refused():
-    base, overrides = QWEN | {"use_sliding_window": False, "layer_types": [FULL, FULL]}, {"use_sliding_window": True}
+    base = QWEN | {"use_sliding_window": False, "layer_types": [FULL, FULL]}
+    overrides = {"use_sliding_window": True}
     with pytest.raises(ValueError, match=r"params\.config\.use_sliding_window"):
         read_config(base, config=overrides)
     assert read_config(base, config=overrides | {"layer_types": None}).windows == (None, 8)
@@ -221,7 +224,8 @@ def test_gemma_scales_only_the_rope_of_full_attention(tmp_path, version, overrid
 
 
 def test_an_export_keeps_the_windows_of_a_shortened_model(tmp_path):
-    base, overrides = CONFIG | GEMMA | {"layer_types": [FULL, SLIDING]}, {"num_hidden_layers": 1}
+    base = CONFIG | GEMMA | {"layer_types": [FULL, SLIDING]}
+    overrides = {"num_hidden_layers": 1}
     (tmp_path / "config.json").write_text(json.dumps(base))
     exported = resolve_metadata(HuggingFace(tmp_path, overrides), (), ()).metadata.config
     assert read_config(base, config=overrides).windows == read_config(exported).windows == (None,)
@@ -265,7 +269,8 @@ def test_an_invalid_sparse_or_hybrid_model_is_refused_by_name(changes, params, n
 @pytest.mark.parametrize("rope", [YARN, YARN | MROPE])
 def test_overrides_of_a_multimodal_model_go_to_its_language_model(rope):
     params = read_params(config={"rope_parameters": rope, "tie_word_embeddings": True})
-    config, exported = models.read_config(WRAPPER, params)[1], models.expand_overrides(WRAPPER, params)
+    config = models.read_config(WRAPPER, params)[1]
+    exported = models.expand_overrides(WRAPPER, params)
     assert (config.rope["rope_type"], config.rotary_dim, config.tie_word_embeddings) == ("yarn", 128, True)
     assert exported["text_config"]["rope_parameters"] == YARN | MROPE
     assert exported["tie_word_embeddings"] is exported["text_config"]["tie_word_embeddings"] is True

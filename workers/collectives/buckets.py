@@ -44,7 +44,8 @@ class BucketedReduce:
         dp_group: Sequence[int],
         create: Callable[[FlatLayout], GridReduce | TreeReduce],
     ) -> None:
-        self._group, self._dp_group = group, dp_group
+        self._group = group
+        self._dp_group = dp_group
         self._is_one_node = group.far.isdisjoint(dp_group)
         self._cuts = split_buckets(layout.size)
         self._layouts = [slice_layout(layout, cut) for cut in self._cuts]
@@ -60,7 +61,8 @@ class BucketedReduce:
 
     def begin(self, key: tuple[int, int], shards: int, result: Floats, sums: Accumulator) -> None:
         """Start a step, in which `sums` reports each complete slot to `mark_ready`."""
-        self._step, sums.on_ready = (shards, sums.sums, result), self.mark_ready
+        self._step = (shards, sums.sums, result)
+        sums.on_ready = self.mark_ready
         self._pending_slots = self._slot_counts.copy()
         self._ready = list[int]()
         self._started = 0
@@ -82,7 +84,8 @@ class BucketedReduce:
 
     def collect(self, header: Header, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """Wait for the overlapped buckets, then all-gather the headers and start the last bucket's reduce-scatter."""
-        began, last = time.perf_counter(), self._order[-1]
+        began = time.perf_counter()
+        last = self._order[-1]
         self._pending_slots.clear()  # a rank without micro-batches has marked nothing
         self._start_ready_buckets()
         self._group.join()
@@ -94,7 +97,9 @@ class BucketedReduce:
 
     def finish(self, totals: Totals, result: Floats) -> None:
         """Complete and normalize all buckets. `result` is the buffer given to `begin`."""
-        began, added, last = time.perf_counter(), self.times.adding, self._order[-1]
+        began = time.perf_counter()
+        added = self.times.adding
+        last = self._order[-1]
         summed = sum(reduce.times.adding for reduce in self._distinct)
         self._reduces[last].finish(totals, result[self._cuts[last]])
         for bucket in self._order[self._started : -1]:
@@ -113,7 +118,8 @@ class BucketedReduce:
             self._started += 1
 
     def _reduce_bucket(self, bucket: int, step: Totals | None = None) -> None:
-        reduce, (shards, mine, result) = self._reduces[bucket], self._step
+        reduce = self._reduces[bucket]
+        (shards, mine, result) = self._step
         totals = reduce.scatter(shards, self._cut(mine, bucket))
         if step is not None:
             totals = replace(step, mine=totals.mine, theirs=totals.theirs)
@@ -132,4 +138,5 @@ class BucketedReduce:
     def _adopt_order(self, headers: Sequence[Header]) -> None:
         """Use the order that the first computing rank observed, or one late slot could delay all buckets."""
         if order := next(filter(None, (headers[rank].bucket_order for rank in self._dp_group)), None):
-            self._order, self._is_order_observed = order, True
+            self._order = order
+            self._is_order_observed = True

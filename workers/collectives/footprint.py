@@ -36,7 +36,8 @@ def estimate_gradient_memory(
     `gradient_bytes` is the size of its flat buffer, and `ranges` holds each rank's micro-batches. `overlaps` and
     `is_one_bit` are the arguments of `create_all_reduce`.
     """
-    shards, ranks = max(end for _, end in ranges), len(ranges)
+    shards = max(end for _, end in ranges)
+    ranks = len(ranges)
     if is_one_bit:
         # Codes of the rank's own micro-batches, of its slice of the others, and of the mean replace the partial sums.
         own = ranges[index][1] - ranges[index][0]

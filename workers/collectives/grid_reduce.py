@@ -49,10 +49,12 @@ class GridReduce:
     def __init__(
         self, group: Group, layout: FlatLayout, place: RankGroups, shared: Floats, lent: SharedBuffers
     ) -> None:
-        self._group, self._lent = group, lent
+        self._group = group
+        self._lent = lent
         grid = grid_of(place.dp_group, group.size)
         self._ranges = dict(zip(place.dp_group, place.ranges, strict=True))
-        block, lane = grid.blocks[grid.block_of(group.rank)], grid.lane_of(group.rank)
+        block = grid.blocks[grid.block_of(group.rank)]
+        lane = grid.lane_of(group.rank)
         self._mates = [rank for rank in block if rank != group.rank]
         """The other ranks in this rank's block."""
         cuts = slices(layout.size, len(grid.lanes))
@@ -74,7 +76,8 @@ class GridReduce:
 
     def gather_headers(self, header: Header) -> tuple[Header, ...]:
         """All-gather the headers and return them in rank order."""
-        count, rank = self._group.size, self._group.rank
+        count = self._group.size
+        rank = self._group.rank
         gathered = [Raw(encode(header))]
         """Headers in reverse ring order, starting with this rank's."""
         for turn in distances(count):
@@ -89,7 +92,8 @@ class GridReduce:
 
     def collect(self, header: Header, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """All-gather the headers, reduce-scatter `mine` within the block, and start the lane's all-reduce."""
-        headers, started = self.gather_headers(header), self.scatter(shards, mine)
+        headers = self.gather_headers(header)
+        started = self.scatter(shards, mine)
         return totals_of(headers, shards, started.mine, started.theirs)
 
     def scatter(self, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
@@ -104,7 +108,8 @@ class GridReduce:
             return
         sent: Buffers = {}
         if self._lane is not None:
-            own, cut = self._lent.floats("result", self._layout.size), self._cuts[self._group.rank]
+            own = self._lent.floats("result", self._layout.size)
+            cut = self._cuts[self._group.rank]
             self._lane.finish(totals, own)
             np.copyto(result[cut], own)
             sent = {peer: [view] for peer, view in self._packing.sent_to(self._mates, own, cut.start).items()}
@@ -117,7 +122,8 @@ class GridReduce:
 
     def _add_block(self, shards: int, mine: Mapping[Subtree, Floats]) -> dict[Subtree, Floats]:
         """Return the sums of the block's largest subtrees, for this rank's slice."""
-        own, pack = self._cuts.get(self._group.rank), self._packing
+        own = self._cuts.get(self._group.rank)
+        pack = self._packing
         sent = {
             peer: [pack.sent(peer, flat[cut], cut.start) for flat in mine.values()]
             for peer, cut in self._cuts.items()

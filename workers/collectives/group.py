@@ -28,7 +28,8 @@ SILENCE_POLL_SECONDS = 1.0
 DONE = object()
 FRAME = struct.Struct("!4sIQIQB")
 """MAGIC, generation, sequence number, header size, payload size, flags."""
-READS, LENT = 1, 2
+READS = 1
+LENT = 2
 """READS: the sender can read the receiver's memory. LENT: the payload consists of shared-memory handles."""
 MAGIC = b"MUST"
 MAX_HEADER_BYTES = 16 << 20
@@ -90,9 +91,12 @@ class PendingReceive:
     interest = select.POLLIN
 
     def __init__(self, number: tuple[int, int], buffers: Sequence[memoryview], near: PeerMemory | None) -> None:
-        self._number, self._buffers, self._near = number, buffers, near
+        self._number = number
+        self._buffers = buffers
+        self._near = near
         self.flags = 0
-        self._loans = self._header = bytearray()
+        self._loans = bytearray()
+        self._header = bytearray()
         self._frame: bytearray | None = bytearray(FRAME.size)
         self._pieces: list[bytearray | memoryview] = [self._frame]
 
@@ -180,7 +184,8 @@ class Group:
         self._taken = None if is_whole else dict.fromkeys(links, 0)
         """Messages received per peer."""
         self.links = dict(links)
-        self.near, self.memory = near, memory
+        self.near = near
+        self.memory = memory
         self._readers: set[int] = set()
         """Peers that have reported that they can read this rank's shared memory."""
         self._borrowed: set[int] = set()
@@ -219,7 +224,8 @@ class Group:
         takes = {}
         for peer, buffers in incoming.items():
             number = self._generation, self._turn(peer, self._taken)
-            take = takes[peer] = PendingReceive(number, buffers, self.near.get(peer))
+            take = PendingReceive(number, buffers, self.near.get(peer))
+            takes[peer] = take
             if not self._advance(peer, take):
                 open_parts.setdefault(peer, []).append(take)
         if open_parts:
@@ -228,7 +234,8 @@ class Group:
 
     def post(self, peer: int, parcel: Outgoing) -> None:
         """Send a message asynchronously."""
-        send, before = PendingSend(self._message(peer, parcel)), self._posting.get(peer)
+        send = PendingSend(self._message(peer, parcel))
+        before = self._posting.get(peer)
         if before is None or not before.is_alive():
             try:
                 if send.advance(self.links[peer]):
@@ -297,9 +304,12 @@ class Group:
 
     def _message(self, peer: int, parcel: Outgoing) -> list[memoryview | bytes]:
         rest = [buffer for buffer in parcel.buffers if len(buffer)]
-        payload, flags = sum(map(len, rest)), READS if peer in self.near else 0
+        payload = sum(map(len, rest))
+        flags = READS if peer in self.near else 0
         if payload >= MIN_SHARED_BYTES and peer in self._readers and (loans := self._loans(parcel.buffers)) is not None:
-            payload, flags, rest = len(loans), flags | LENT, [memoryview(loans)]
+            payload = len(loans)
+            flags = flags | LENT
+            rest = [memoryview(loans)]
         frame = FRAME.pack(MAGIC, self._generation, self._turn(peer, self._sent), len(parcel.header), payload, flags)
         return [frame + parcel.header, *rest]
 
@@ -324,7 +334,8 @@ class Group:
         self, open_parts: dict[int, list[PendingSend | PendingReceive]], work: Iterator[None], *, has_work: bool
     ) -> None:
         """Complete all pending sends and receives, overlapping them with `work`."""
-        silent, ready = set[int](), select.poll()
+        silent = set[int]()
+        ready = select.poll()
         ready.register(self._abort_signal.reader, select.POLLIN)
         for peer, parts in open_parts.items():
             ready.register(self.links[peer], _interest(parts))

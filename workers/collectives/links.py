@@ -105,7 +105,8 @@ def run_client_handshake(plan: Plan, me: int, peer: int, place: bytes) -> Handsh
     nonce = secrets.token_bytes(NONCE_BYTES)
     yield HELLO.pack(MAGIC, plan.generation, me, peer) + nonce
     answer = yield NONCE_BYTES + LOCATOR.size + DIGEST_BYTES
-    theirs, proof = answer[NONCE_BYTES : NONCE_BYTES + LOCATOR.size], answer[NONCE_BYTES + LOCATOR.size :]
+    theirs = answer[NONCE_BYTES : NONCE_BYTES + LOCATOR.size]
+    proof = answer[NONCE_BYTES + LOCATOR.size :]
     if not hmac.compare_digest(proof, _sign(plan, peer, me, nonce + theirs)):
         raise WireError("authentication failed: the peer has the wrong secret")
     yield place + _sign(plan, me, peer, answer[:NONCE_BYTES] + place)
@@ -123,7 +124,8 @@ def run_server_handshake(plan: Plan, me: int, place: bytes) -> HandshakeSteps:
     nonce = secrets.token_bytes(NONCE_BYTES)
     yield nonce + place + _sign(plan, me, peer, hello[HELLO.size :] + place)
     answer = yield LOCATOR.size + DIGEST_BYTES
-    theirs, proof = answer[: LOCATOR.size], answer[LOCATOR.size :]
+    theirs = answer[: LOCATOR.size]
+    proof = answer[LOCATOR.size :]
     if not hmac.compare_digest(proof, _sign(plan, peer, me, nonce + theirs)):
         raise WireError("authentication failed: the caller has the wrong secret")
     yield ACK

@@ -70,8 +70,10 @@ class _Segment:
     """The memfd behind an address range. It is closed when the range is unmapped."""
 
     def __init__(self, region: mmap.mmap, nonce: bytes, serials: Iterator[int]) -> None:
-        self._nonce, self._serials = nonce, serials
-        self.address, self.size = _get_address(memoryview(region)), len(region)
+        self._nonce = nonce
+        self._serials = serials
+        self.address = _get_address(memoryview(region))
+        self.size = len(region)
         self._attach(region)
 
     def renew(self, region: mmap.mmap) -> None:
@@ -84,7 +86,8 @@ class _Segment:
         self.number = os.memfd_create(f"muster-{self.serial}", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
         self.close = weakref.finalize(region, os.close, self.number)
         os.ftruncate(self.number, self.size)
-        access, flags = mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED | MAP_FIXED
+        access = mmap.PROT_READ | mmap.PROT_WRITE
+        flags = mmap.MAP_SHARED | MAP_FIXED
         if LIBC.mmap(self.address, self.size, access, flags, self.number, 0) != self.address:
             raise _last_error()
         _seal(self.number)

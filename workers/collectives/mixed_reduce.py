@@ -27,7 +27,8 @@ class MixedReduce:
     """All-reduce for a generation whose last replica is degraded. See TreeReduce for `shared`."""
 
     def __init__(self, group: Group, layout: FlatLayout, plan: Plan, shared: Floats, lent: SharedBuffers) -> None:
-        self._group, self._slots = group, {slot.name: slot for slot in layout.slots}
+        self._group = group
+        self._slots = {slot.name: slot for slot in layout.slots}
         self._headers = TreeReduce(group, layout, ((0, 0),), shared, (group.rank,))
         self._ranges = [(member.begin, member.end) for member in plan.members]
         self._packing = GradientCodec(layout, group.far)
@@ -47,7 +48,8 @@ class MixedReduce:
 
     def _plan_routes(self, plan: Plan) -> None:
         """Derive this rank's sends and receives."""
-        rank, sizes = self._group.rank, {name: slot.end - slot.begin for name, slot in self._slots.items()}
+        rank = self._group.rank
+        sizes = {name: slot.end - slot.begin for name, slot in self._slots.items()}
         routes = agree_on_routes(self._group, plan, sizes)
         for name, slot in self._slots.items():
             route = routes[name]
@@ -72,7 +74,8 @@ class MixedReduce:
 
     def collect(self, header: Header, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """All-gather the headers and send the partial sums in `mine` to their reducing ranks."""
-        headers, pack = self.gather_headers(header), self._packing
+        headers = self.gather_headers(header)
+        pack = self._packing
         sent = {
             peer: Outgoing(
                 b"", [pack.sent(peer, slot.cut(flat), slot.begin) for slot in slots for flat in mine.values()]
@@ -97,11 +100,17 @@ class MixedReduce:
 
     def finish(self, totals: Totals, result: Floats) -> None:
         """Reduce this rank's tensors and gather the remaining ones into `result`."""
-        began, pack = time.perf_counter(), self._packing
+        began = time.perf_counter()
+        pack = self._packing
         for slot in self._adds:
             total = slot.cut(self._result)
-            average(slot.kind, sum_subtree(slot.kind, (0, totals.shards), self._sums[slot.name], total),
-                    totals.weight, totals.samples, total)  # fmt: skip
+            average(
+                slot.kind,
+                sum_subtree(slot.kind, (0, totals.shards), self._sums[slot.name], total),
+                totals.weight,
+                totals.samples,
+                total,
+            )
             np.copyto(slot.cut(result), total)
         self.times.adding += time.perf_counter() - began
         # Validate shared-memory reads before sending or applying anything derived from them.

@@ -63,7 +63,8 @@ class OneBitReduce:
         groups: RankGroups,
         create: Callable[[FlatLayout], GridReduce | MixedReduce | TreeReduce],
     ) -> None:
-        self._group, self._shards = group, range(*groups.shards)
+        self._group = group
+        self._shards = range(*groups.shards)
         self._slots = {slot.name: slot for slot in layout.slots}
         sizes = one_bit.select_quantized(layout)
         self.names = frozenset(sizes)
@@ -79,11 +80,13 @@ class OneBitReduce:
         for shard in (*self._shards, MEAN):
             self._codes.get(shard, range(len(self._identities)))
         self.times = self._inner.times
-        self._key, self._pushed = (0, 0), 0
+        self._key = (0, 0)
+        self._pushed = 0
 
     def begin(self, key: tuple[int, int], shards: int, result: Floats, sums: Accumulator) -> None:
         """Start a step, in which `sums` passes each micro-batch of the quantized slots to `push`."""
-        self._key, self._pushed = key, 0
+        self._key = key
+        self._pushed = 0
         sums.divert(self.names, self.push)
 
     def push(self, shard: int, name: str, value: NDArray[Any]) -> None:
@@ -108,7 +111,8 @@ class OneBitReduce:
         self._inner.finish(totals, rest)
         for slot in self._rest.slots:
             np.copyto(self._slots[slot.name].cut(result), slot.cut(rest))
-        began, exchanged = time.perf_counter(), self.times.exchanging
+        began = time.perf_counter()
+        exchanged = self.times.exchanging
         self._exchange(self._routes.scatter, totals.shards)
         for blocks in self._routes.reduces:
             self._reduce_blocks(blocks, totals)
@@ -174,7 +178,8 @@ def _plan_routes(group: Group, plan: Plan, groups: RankGroups, blocks: Mapping[s
     if plan.smaller is not None:
         sizes = {name: len(span) for name, span in blocks.items()}
         return route_tensors(group.rank, shards, blocks, agree_on_routes(group, plan, sizes))
-    shards, everything = {rank: shards[rank] for rank in groups.dp_group}, range(sum(map(len, blocks.values())))
+    shards = {rank: shards[rank] for rank in groups.dp_group}
+    everything = range(sum(map(len, blocks.values())))
     if plan.is_grid:
         return route_grid(group.rank, shards, everything, grid_of(groups.dp_group, group.size))
     return route_flat(group.rank, shards, everything)

@@ -43,8 +43,10 @@ class StageChannel:
     """
 
     def __init__(self, zeros: Callable[[int], Floats] = aligned_zeros, kind: Any = np.float32) -> None:
-        self._zeros, self._kind = zeros, kind
-        self.before, self.after = -1, -1
+        self._zeros = zeros
+        self._kind = kind
+        self.before = -1
+        self.after = -1
         """The ranks of the previous and next stages, or -1."""
         self._group: Group | None = None
         self._page: ActivityPage | None = None
@@ -63,8 +65,10 @@ class StageChannel:
 
     def enter(self, group: Group, before: int, after: int, page: ActivityPage) -> None:
         """Attach to a generation's process group."""
-        self._group, self._page = group, page
-        self.before, self.after = before, after
+        self._group = group
+        self._page = page
+        self.before = before
+        self.after = after
         self._free += [buffer for given in self._unread.values() for buffer in given]
         self._unread.clear()
         self._received.clear()
@@ -101,7 +105,8 @@ class StageChannel:
 
     def _receive_next(self, rank: int) -> None:
         """Wait for the next message from a neighbour."""
-        group, began = self._entered, time.perf_counter()
+        group = self._entered
+        began = time.perf_counter()
         assert self._page is not None, "the channel is attached to a process group"
         with self._page.within(Activity.SEND):  # lets hang detection blame the neighbour
             form = decode(ArrayHeader, group.exchange({}, {rank: ()})[rank].header)
@@ -115,7 +120,8 @@ class StageChannel:
             group.confirm()
         group.post(rank, Outgoing(encode(ACK)))
         if taken.dtype == self._kind != np.float32:
-            narrow, taken = taken, aligned_empty(form.shape, np.float32)
+            narrow = taken
+            taken = aligned_empty(form.shape, np.float32)
             taken[...] = narrow
         self._received[form.what].append(taken)
 

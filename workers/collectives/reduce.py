@@ -53,7 +53,8 @@ def create_all_reduce(  # noqa: PLR0913
     `is_one_bit` quantizes the gradients, which does not overlap.
     """
     # Only the pages that are written take memory.
-    shared, lent = zeros(layout.size // 2 + LINE), SharedBuffers(zeros)
+    shared = zeros(layout.size // 2 + LINE)
+    lent = SharedBuffers(zeros)
 
     def create(part: FlatLayout) -> GridReduce | TreeReduce:
         if plan.is_grid:

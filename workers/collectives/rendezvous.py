@@ -129,12 +129,14 @@ class _Rendezvous:
         if peer > self.rank:
             self.probes[sock] = peer
         else:
-            self.handshakes[sock], self.dialled[sock] = None, peer
+            self.handshakes[sock] = None
+            self.dialled[sock] = peer
         self.selector.register(sock, selectors.EVENT_WRITE)
 
     def _check_probe(self, sock: socket.socket) -> None:
         """Keep a probe connection open, and schedule another probe when it closes."""
-        peer, code = self.probes[sock], sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        peer = self.probes[sock]
+        code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if code == 0 and self.selector.get_key(sock).events == selectors.EVENT_WRITE:
             self.give_up_at.pop(peer, None)
             self.selector.modify(sock, selectors.EVENT_READ)
@@ -168,7 +170,8 @@ class _Rendezvous:
                 # The peer is alive, so the connect timeout no longer applies. It may have to finish a step first.
                 self.give_up_at.pop(self.dialled[sock], None)
                 calls = run_client_handshake(self.plan, self.rank, self.dialled[sock], self.place)
-                handshake = self.handshakes[sock] = Handshake(sock, calls)
+                handshake = Handshake(sock, calls)
+                self.handshakes[sock] = handshake
             if (proven := handshake.advance()) is not None:
                 self._link(sock, *proven)
             else:
@@ -199,7 +202,8 @@ class _Rendezvous:
         keep_alive(sock)
         for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
             sock.setsockopt(socket.SOL_SOCKET, option, SOCKET_BUFFER_BYTES)
-        self.links[peer], self.places[peer] = sock, place
+        self.links[peer] = sock
+        self.places[peer] = place
         self.selector.modify(sock, selectors.EVENT_READ)
 
     def _watch(self, sock: socket.socket) -> None:

@@ -87,13 +87,16 @@ class TensorParallelGroup:
 
     def enter(self, group: Group, ranks: Sequence[int], page: ActivityPage) -> None:
         """Attach to a generation in which `ranks` form this group."""
-        self._group, self._page, self._deferred_error = group, page, None
+        self._group = group
+        self._page = page
+        self._deferred_error = None
         self._peers = {place: rank for place, rank in enumerate(ranks) if place != self.place}
 
     @contextmanager
     def alone(self) -> Iterator[None]:
         """Disable communication within the context. Remote partitions count as zero."""
-        group, self._group = self._group, None
+        group = self._group
+        self._group = None
         try:
             yield
         finally:
@@ -102,7 +105,8 @@ class TensorParallelGroup:
     def raise_deferred(self) -> None:
         """Raise the error deferred during graph execution, if any."""
         if self._deferred_error is not None:
-            deferred, self._deferred_error = self._deferred_error, None
+            deferred = self._deferred_error
+            self._deferred_error = None
             raise deferred
 
     def add(self, number: int, parts: int, *sums: Array) -> Array:
@@ -122,7 +126,8 @@ class TensorParallelGroup:
         return np.zeros_like(sums[0])
 
     def _exchange(self, group: Group, number: int, parts: int, mine: Mapping[Subtree, Array]) -> Array:
-        like, header = next(iter(mine.values())), str(number).encode()
+        like = next(iter(mine.values()))
+        header = str(number).encode()
         nodes = {rank: self._subtrees(parts, place) for place, rank in self._peers.items()}
         incoming = {rank: self._places(rank, len(theirs), like.nbytes) for rank, theirs in nodes.items()}
         received = group.exchange(dict.fromkeys(incoming, Outgoing(header, self._lend([*mine.values()]))), incoming)
@@ -170,7 +175,8 @@ def _ensure_capacity(buffer: Floats, count: int, size: int, make: Callable[[int]
 
 
 def _split_buffer(buffer: Floats, count: int, size: int) -> list[memoryview]:
-    view, stride = memoryview(buffer.data).cast("B"), 4 * _stride(size)
+    view = memoryview(buffer.data).cast("B")
+    stride = 4 * _stride(size)
     return [view[index * stride : index * stride + size] for index in range(count)]
 
 

@@ -55,7 +55,8 @@ def sum_tied_gradients(
 
 def find_route(source: int, target: int, stages: int) -> list[int]:
     """Return the pipeline ranks on the shorter path around the ring, including both ends."""
-    forward, backward = (target - source) % stages, (source - target) % stages
+    forward = (target - source) % stages
+    backward = (source - target) % stages
     direction = 1 if forward <= backward else -1
     return [(source + direction * hop) % stages for hop in range(min(forward, backward) + 1)]
 
@@ -80,11 +81,13 @@ class _StageRing:
     """Chunked transfers between any two ranks of a pipeline."""
 
     def __init__(self, group: Group, ranks: Sequence[int]) -> None:
-        self._group, self._ranks = group, ranks
+        self._group = group
+        self._ranks = ranks
 
     def transfer(self, name: str, values: Floats, source: int, target: int) -> Iterator[tuple[slice, Floats]]:
         """Yield the source's `values` on the target, in chunks. Other ranks yield nothing, but send or relay."""
-        rank, route = self._group.rank, [self._ranks[stage] for stage in find_route(source, target, len(self._ranks))]
+        rank = self._group.rank
+        route = [self._ranks[stage] for stage in find_route(source, target, len(self._ranks))]
         if route == [rank]:
             yield slice(None), values
         elif rank == route[0]:

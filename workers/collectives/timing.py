@@ -17,7 +17,8 @@ RENDEZVOUS_TIMEOUT = timedelta(seconds=30)
 """Rendezvous timeout. Both sides receive the request at the same time."""
 SERIES = 3
 """Repetitions, of which the fastest counts: the first warms up the TCP window, and training may interfere."""
-TURNS, LOADS = 20, 4
+TURNS = 20
+LOADS = 4
 """Exchanges per repetition for latency and for bandwidth."""
 LOAD_BYTES = 4 << 20
 
@@ -46,7 +47,8 @@ def time_link(pair: Plan, host: int, listener: Listener) -> Link | None:
 
 def _seconds(group: Group, other: int, times: int, size: int) -> float:
     """Return the mean seconds per exchange of `size` bytes each way. Socket buffers could absorb a single exchange."""
-    sent, taken = memoryview(bytes(size)), memoryview(bytearray(size))
+    sent = memoryview(bytes(size))
+    taken = memoryview(bytearray(size))
     began = time.perf_counter()
     for _ in range(times):
         group.exchange({other: Outgoing(b"", (sent,))}, {other: (taken,)})

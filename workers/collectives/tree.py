@@ -137,7 +137,8 @@ class TreeReduce:
 
     def finish(self, totals: Totals, result: Floats) -> None:
         """Reduce this rank's slice and all-gather the slices into `result`."""
-        theirs, self._digests = totals.theirs, dict[int, int]()
+        theirs = totals.theirs
+        self._digests = dict[int, int]()
         for turn in range(1, self._pieces + 2):
             load = self._load(turn, totals.shards, totals.mine, result)
             digests = encode(self._digests) if turn > self._pieces and self._digests else b""
@@ -162,7 +163,8 @@ class TreeReduce:
         if self._pieces == turn == 1:
             return {}  # a single piece must be reduced before any result can be sent
         load: dict[int, tuple[list[memoryview], list[memoryview]]] = {peer: ([], []) for peer in self._peers}
-        own, results = self._cuts[self._group.rank], dict[int, memoryview]()
+        own = self._cuts[self._group.rank]
+        results = dict[int, memoryview]()
         if result is not None and turn >= 2:
             added = self._shared[self._within(turn - 2)]
             results = self._packing.sent_to(self._peers, added, own[turn - 2].start)
@@ -182,8 +184,10 @@ class TreeReduce:
 
     def _exchange(self, header: bytes, load: Load, work: Iterable[None] = ()) -> dict[int, Received]:
         """Exchange `load`, if any, and complete `work`, overlapping the two."""
-        began, added = time.perf_counter(), self.times.adding
-        rest, received = iter(work), dict[int, Received]()
+        began = time.perf_counter()
+        added = self.times.adding
+        rest = iter(work)
+        received = dict[int, Received]()
         if load:
             outgoing = {peer: Outgoing(header, sent) for peer, (sent, _) in load.items()}
             received = self._group.exchange(outgoing, {peer: places for peer, (_, places) in load.items()}, rest)
@@ -194,7 +198,8 @@ class TreeReduce:
 
     def _sums(self, shards: int, received: Mapping[int, Received], piece: int) -> dict[Subtree, Floats]:
         """Extract the peers' partial sums from their messages."""
-        begin, found = self._cuts[self._group.rank][piece].start, dict[Subtree, Floats]()
+        begin = self._cuts[self._group.rank][piece].start
+        found = dict[Subtree, Floats]()
         for peer in self._peers:
             for node, buffer in zip(cover(shards, *self._ranges[peer]), received[peer].buffers, strict=False):
                 found[node] = self._packing.taken(peer, buffer, self._place(peer, node, piece), begin)
@@ -224,7 +229,8 @@ class TreeReduce:
 
     def _stretches(self, base: int, limit: int) -> Iterator[tuple[Kind, int, int]]:
         for section in self._layout.sections:
-            first, last = max(base, section.begin), min(limit, section.end)
+            first = max(base, section.begin)
+            last = min(limit, section.end)
             for begin in range(first, last, CHUNK):
                 yield section.kind, begin, min(begin + CHUNK, last)
 

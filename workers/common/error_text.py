@@ -56,7 +56,8 @@ def format_traceback(error: BaseException, code: str | Path, *, is_script: bool 
 
     A ProgramError that involves no user frame and has no cause gives "", since its message says everything.
     """
-    folder, trace = f"{code}/", traceback.TracebackException.from_exception(error)
+    folder = f"{code}/"
+    trace = traceback.TracebackException.from_exception(error)
     full = "".join(trace.format())
     # MindSpore's errors from a compiled graph name the user's file in their message only.
     is_from_user_code = (is_script or folder in full) and not isinstance(error, WorkerError)
@@ -70,7 +71,8 @@ def format_traceback(error: BaseException, code: str | Path, *, is_script: bool 
     while isinstance(error, ProgramError) and not any(frame.filename.startswith(folder) for frame in trace.stack):
         if error.__cause__ is None or trace.__cause__ is None:
             return ""
-        error, trace = error.__cause__, trace.__cause__
+        error = error.__cause__
+        trace = trace.__cause__
     _drop_own_frames(trace, folder)
     return GRAPH_FRAME.sub(lambda frame: "" if _is_own(frame[1], folder) else frame[0], "".join(trace.format()))
 

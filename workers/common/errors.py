@@ -45,7 +45,8 @@ class Corruption(WorkerError):
 
     def __init__(self, why: str, trusted: int, hosts: tuple[int, ...] = ()) -> None:
         super().__init__(why)
-        self.trusted, self.hosts = trusted, hosts
+        self.trusted = trusted
+        self.hosts = hosts
 
 
 class DivergenceError(WorkerError):

@@ -25,9 +25,22 @@ from workers.common.wire.hub_access import read_hub_access
 from workers.common.wire.protocol import Work
 
 SERVICE_FIELDS = {
-    "name", "bundle", "labels", "budgets", "backoff", "limits", "scaling", "start_from", "track", "resume", "balance",
-    "goal", "resources.cpu", "resources.memory", "resources.custom",
-}  # fmt: skip
+    "name",
+    "bundle",
+    "labels",
+    "budgets",
+    "backoff",
+    "limits",
+    "scaling",
+    "start_from",
+    "track",
+    "resume",
+    "balance",
+    "goal",
+    "resources.cpu",
+    "resources.memory",
+    "resources.custom",
+}
 """Fields that a local run does not read."""
 RESTRICTED_FIELDS = {"program", "params", "environment", "python"}
 """Fields whose validators enforce limits of the service, such as reserved names and storable values."""
@@ -82,7 +95,9 @@ def _validate_fields(fields: Json) -> tuple[JobFields, list[Json]]:
     spec = keep_valid_fields(fields, items)
     tolerated = set()
     for item in items:
-        path, kind, value = item["loc"][:2], item["type"], item["input"]
+        path = item["loc"][:2]
+        kind = item["type"]
+        value = item["input"]
         name = ".".join(map(str, path))
         exceeds_limit = kind.startswith("less_than") and name != "redundancy"
         # A fraction of a device may be finer than Ray can count.
@@ -111,7 +126,8 @@ def _refuse(errors: Sequence[Json]) -> None:
 def checked(fields: Json, ranks: int) -> JobFields:
     """Validate a spec for a run on `ranks` ranks. Raises LocalRefused."""
     spec = validate(fields)
-    each, most = spec.layout.ranks, spec.shard_count * spec.layout.network
+    each = spec.layout.ranks
+    most = spec.shard_count * spec.layout.network
     if ranks % each:
         raise LocalRefused(f"ranks is {ranks}, but the layout needs {each} per replica; use a multiple of {each}")
     if not each <= ranks <= most:
@@ -131,12 +147,15 @@ def assign_device(kind: DeviceKind, rank: int, share: float, outer: Mapping[str,
     """
     if kind == "cpu":
         return {}
-    variable, number = VISIBLE_VARIABLES[kind], rank // max(1, int(1 / share))
+    variable = VISIBLE_VARIABLES[kind]
+    number = rank // max(1, int(1 / share))
     if variable not in outer:
         return {variable: str(number)}
     if number >= len(visible := [each for each in outer[variable].split(",") if each]):
-        raise LocalRefused(f"rank {rank} has no {kind.upper()}: {variable} lists {len(visible)}; "
-                           f"use fewer ranks, or let ranks share one: resources.{kind}=0.5")  # fmt: skip
+        raise LocalRefused(
+            f"rank {rank} has no {kind.upper()}: {variable} lists {len(visible)}; "
+            f"use fewer ranks, or let ranks share one: resources.{kind}=0.5"
+        )
     return {variable: visible[number]}
 
 
@@ -149,7 +168,8 @@ def read_secrets(spec: JobFields) -> dict[str, str]:
 
 def work_of(spec: JobFields, folder: Path, host: int, storage: str) -> Work:
     """Build the startup message for one local rank."""
-    seat, hub = host % spec.layout.ranks, read_hub_access(os.environ)
+    seat = host % spec.layout.ranks
+    hub = read_hub_access(os.environ)
     files = {"code": str(folder), "data": {}, "data_paths": _locate_data(spec, folder)}
     return build_work(spec, "local", host, storage, listen="127.0.0.1", seat=seat, hub=hub, **files)
 

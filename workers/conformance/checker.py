@@ -41,15 +41,21 @@ class Checker:
     """The conformance check of one rank, over all its generations. `announce` adds an event to the job."""
 
     def __init__(self, work: Work, inventory: Inventory, storage: Storage, announce: Callable[[Reason], None]) -> None:
-        self._work, self._inventory, self._storage, self._announce = work, inventory, storage, announce
+        self._work = work
+        self._inventory = inventory
+        self._storage = storage
+        self._announce = announce
         self._exemption = find_exemption(work)
         self._thread = ThreadPoolExecutor(1, "conformance")
         self._task: Future[None] | None = None
         self._verdicts = dict[str, Verdict]()
         self._recorder: Recorder | None = None
         self._upload: Future[None] | None = None
-        self._layout, self._recording, self._part = "", "", -1
-        self._next_search, self._search_interval = 0.0, POLL_SECONDS
+        self._layout = ""
+        self._recording = ""
+        self._part = -1
+        self._next_search = 0.0
+        self._search_interval = POLL_SECONDS
 
     def enter(self, step: Step, generation: int, micro_batches: range, *, is_restart: bool) -> None:
         """Begin a generation, and record its first steps unless its layout has been checked."""
@@ -84,11 +90,13 @@ class Checker:
 
     def publish(self) -> None:
         """End the recording, and store the steps that it has."""
-        recorder, self._recorder = self._recorder, None
+        recorder = self._recorder
+        self._recorder = None
         if recorder is not None and ((found := recorder.finish()).steps or found.obstacle):
             weights = recorder.file.chunks
             put = partial(evidence.put_evidence, self._storage, self._recording, self._part, found, weights)
-            self._upload, self._search_interval = self._submit(put), POLL_SECONDS
+            self._upload = self._submit(put)
+            self._search_interval = POLL_SECONDS
             if self._part == 0:
                 self._submit(self._check_stored)
 

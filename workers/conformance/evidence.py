@@ -23,7 +23,8 @@ from workers.numerics.state import Array
 SKETCH_SIZE = 251
 """A prime, so that the rows of a matrix do not align with it. A smaller tensor is recorded exactly."""
 FINGERPRINT_ELEMENTS = 256
-DROPOUT, UNIFORM, NORMAL = SHARED_GENERATORS = -3, -2, -1
+SHARED_GENERATORS = -3, -2, -1
+DROPOUT, UNIFORM, NORMAL = SHARED_GENERATORS
 """The ids of the generators behind functions such as `ops.dropout`. That of an `nn.Dropout` is its index."""
 
 

@@ -27,7 +27,8 @@ def digest_global_generators(seed: int | None = None) -> int:
     python: Any = random
     numpy: Any = np.random
     if seed is not None:  # RandomState(seed) would first take entropy from `random` (workers/data/seeding.py)
-        python, numpy = random.Random(seed), np.random.RandomState(np.random.MT19937(0))
+        python = random.Random(seed)
+        numpy = np.random.RandomState(np.random.MT19937(0))
         numpy.seed(seed)
     _, key, *position = numpy.get_state()
     return xxhash.xxh3_64_intdigest(np.asarray(key).tobytes() + repr((position, python.getstate())).encode())

@@ -26,8 +26,10 @@ from workers.memory.system import read_available_memory, read_counters, read_nod
 VERDICT_FILE = "verdict.json"
 RESERVE = 0.1
 """The fraction of the node's memory that must stay available."""
-MAX_CPU_SECONDS, MAX_SECONDS = 600, 1800
-PR_SET_PDEATHSIG, NICENESS = 1, 5
+MAX_CPU_SECONDS = 600
+MAX_SECONDS = 1800
+PR_SET_PDEATHSIG = 1
+NICENESS = 5
 POLL_SECONDS = 0.05
 MAX_OUTPUT_CHARACTERS = 4000
 NO_MEMORY = Reason.of("conformance_no_memory")
@@ -75,7 +77,8 @@ def check_recording(work: Work, recording: str, parts: list[Evidence]) -> Verdic
     layout = get_layout(recording)
     if obstacle := next((part.obstacle for part in parts if part.obstacle), None):
         return skip(layout, Reason(*obstacle))
-    weights, spare = _count_bytes(parts[0].shapes), measure_spare_memory()
+    weights = _count_bytes(parts[0].shapes)
+    spare = measure_spare_memory()
     trained = {item.parameter for part in parts for item in part.steps[0].passes[0].sketches}
     fits = weights + _count_bytes([parts[0].shapes[index] for index in trained]) < spare
     verdict = _run_reference(Request(work, recording, "pynative")) if fits else skip(layout, NO_MEMORY)
@@ -121,7 +124,9 @@ def _run_reference(request: Request) -> Verdict:
 
 def _watch(run: "subprocess.Popen[bytes]") -> Reason:
     """Wait until the process ends or exceeds a limit, and return what happened."""
-    process, limit, began = psutil.Process(run.pid), measure_spare_memory(), time.monotonic()
+    process = psutil.Process(run.pid)
+    limit = measure_spare_memory()
+    began = time.monotonic()
     while run.poll() is None:
         used, seconds = _measure_usage(process)
         if used > limit or not measure_spare_memory():

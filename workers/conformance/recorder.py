@@ -50,7 +50,8 @@ from workers.program import Program
 
 STEPS = 0, 1, 2, 3, 4, 7, 11, 15
 """The recorded steps, counted from a layout's first. The later ones show terms that are phased in."""
-MICRO_BATCHES, UPDATES = 2, 3
+MICRO_BATCHES = 2
+UPDATES = 3
 """The first micro-batches of each step are recorded, and the first updates."""
 MAX_GRADIENT_BYTES = 256 << 20
 """The limit for the copies of reduced gradients and optimizer state."""
@@ -109,7 +110,9 @@ class Recorder(ExecutorWrapper):
 
     def __init__(self, step: Step, inventory: Inventory, spare_bytes: int, *, is_graph: bool) -> None:
         super().__init__(step)
-        self._inventory, self._is_graph, self._spare_bytes = inventory, is_graph, spare_bytes
+        self._inventory = inventory
+        self._is_graph = is_graph
+        self._spare_bytes = spare_bytes
         found = {name: inventory.find(item) for name, item in self.model.parameters.items()}
         self._indices = {name: index for name, index in found.items() if index is not None}
         self._changing = {*(item.name for item in self.model.weights), *self.model.buffers}
@@ -120,7 +123,8 @@ class Recorder(ExecutorWrapper):
         network = self.model.network
         self._generators = {cell: inventory.dropouts.get(REPLACED.get(cell)) for cell in network.generators}
         self._generators |= zip(network.shared_generators, evidence.SHARED_GENERATORS, strict=True)
-        self._steps, self._observers = list[StepRecord](), dict[int, PassRecorder]()
+        self._steps = list[StepRecord]()
+        self._observers = dict[int, PassRecorder]()
         self._obstacle: Reason | None = None
         self._evaluation: EvaluationRecord | None = None
         self._has_all_steps = False
@@ -208,12 +212,14 @@ class Recorder(ExecutorWrapper):
         return pieces
 
     def _observe(self, batch: MicroBatch, observer: "PassRecorder") -> MicroBatch:
-        accumulate, report = partial(self._accumulate, batch, observer), partial(observer.report, batch.report)
+        accumulate = partial(self._accumulate, batch, observer)
+        report = partial(observer.report, batch.report)
         return replace(batch, accumulate=accumulate, report=report, observer=observer)
 
     def _accumulate(self, batch: MicroBatch, observer: "PassRecorder", slot: str, value: Value) -> None:
         """Record a gradient or buffer update before it is compressed or reduced."""
-        name, array = self._owners.get(slot, slot), to_host(value)
+        name = self._owners.get(slot, slot)
+        array = to_host(value)
         if (info := get_slice_info(self.model.parameters[name])) is not None:
             whole = np.zeros(info.shape, np.float32)
             whole.swapaxes(0, info.axis)[info.offset :][: array.shape[info.axis]] = array.swapaxes(0, info.axis)
@@ -293,7 +299,8 @@ class UpdateRecorder:
 
 def record_evaluation(step: Step, *, is_graph: bool) -> EvaluationRecord | None:
     """Run the job's evaluation on a few batches. Model-parallel ranks do not, since not all of them may record."""
-    program, batch = step.model.program, step.sampling.shard_batch
+    program = step.model.program
+    batch = step.sampling.shard_batch
     if program.evaluate is None or step.model.mesh.layout.network > 1:
         return None
     length = Feed(program.evaluate.dataset, program, 0, training=False).length
@@ -326,7 +333,8 @@ class PassRecorder:
     """Records which random numbers a micro-batch used, and the outputs of its blocks. See PassObserver."""
 
     def __init__(self, number: int, generators: Mapping[Hashing, int | None]) -> None:
-        self.record, self._generators = Pass(number), generators
+        self.record = Pass(number)
+        self._generators = generators
         self._keyed = dict[Hashing, tuple[tuple[int, ...], int]]()
         self._seeded: tuple[tuple[int, ...], int] | None = None
 
@@ -361,7 +369,8 @@ class PassRecorder:
 
     def _close_segment(self) -> None:
         if self._seeded is not None:
-            (position, seed), self._seeded = self._seeded, None
+            (position, seed) = self._seeded
+            self._seeded = None
             if (end := digest_global_generators()) != digest_global_generators(seed):
                 self.record.segments.append(Segment(position, seed, end))
 
@@ -369,8 +378,11 @@ class PassRecorder:
         if cell not in self._keyed:
             return
         position, first = self._keyed.pop(cell)
-        key, last, count = first, int(read_tensor(cell.key)[0]) & MASK, 0
+        key = first
+        last = int(read_tensor(cell.key)[0]) & MASK
+        count = 0
         while key != last and count < MAX_DRAWS:
-            key, count = advance_key(key), count + 1
+            key = advance_key(key)
+            count = count + 1
         if count and (generator := self._generators.get(cell)) is not None:
             self.record.draws.append(Draws(position, str(cell.layer), generator, first, count))

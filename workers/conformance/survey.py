@@ -35,10 +35,13 @@ from workers.numerics.sampling import Ids, Sampling
 from workers.numerics.state import Array
 from workers.program import Evaluation, Program
 
-MIN_EPOCHS, MAX_EPOCHS = 2, 8
-SAMPLE_SECONDS, SAMPLE_ROWS = 1.0, 20_000
+MIN_EPOCHS = 2
+MAX_EPOCHS = 8
+SAMPLE_SECONDS = 1.0
+SAMPLE_ROWS = 20_000
 """After this much CPU time or this many rows, only the first MIN_EPOCHS epochs are completed."""
-MAX_EPOCH_SECONDS, MAX_EPOCH_ROWS = 5.0, 200_000
+MAX_EPOCH_SECONDS = 5.0
+MAX_EPOCH_ROWS = 200_000
 """A longer epoch is sampled."""
 
 
@@ -80,7 +83,8 @@ def take_survey(request: Request, parts: Sequence[Evidence]) -> Survey:
     reader = RowReader(program.dataset, program, work.seed, is_indexed=not is_pipeline(built.dataset))
     batches = {}
     for (step, number), digests in _list_recorded_batches(parts).items():
-        ids, epoch = sampling.ids(step, number), sampling.epoch_of(step)
+        ids = sampling.ids(step, number)
+        epoch = sampling.epoch_of(step)
         arrays = feed.fetch(ids, epoch).arrays
         _require_digests(arrays, digests)
         batches[step, number] = reader.describe(ids, epoch, arrays)

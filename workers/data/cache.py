@@ -27,7 +27,8 @@ from workers.common.messages.reason import Reason
 from workers.common.storage.interface import CHUNK_BYTES
 from workers.common.wire.progress import STARTUP
 
-FOLDER_VARIABLE, LIMIT_VARIABLE = "MUSTER_DATA_CACHE", "MUSTER_DATA_CACHE_GIB"
+FOLDER_VARIABLE = "MUSTER_DATA_CACHE"
+LIMIT_VARIABLE = "MUSTER_DATA_CACHE_GIB"
 DEFAULT_LIMIT_GIB = 100
 MAX_ENTRIES = 2000
 MIN_MEMO_BYTES = 16 << 20
@@ -106,11 +107,13 @@ class Cache:
                 entries.append(((place / "users").stat().st_mtime_ns, int((place / "size").read_text()), place))
             except (OSError, ValueError):
                 _remove_if_unused(place)
-        total, count = sum(size for _, size, _ in entries), len(entries)
+        total = sum(size for _, size, _ in entries)
+        count = len(entries)
         limit = min(_read_limit(), (total + shutil.disk_usage(self._entries).free) / 2)
         for _, size, place in sorted(entries):
             if (total > limit or count > MAX_ENTRIES) and _remove_if_unused(place):
-                total, count = total - size, count - 1
+                total = total - size
+                count = count - 1
 
 
 def cached_folder(name: str, files: Sequence[Path], options: Mapping[str, Any], write: Writer) -> Path:
@@ -206,9 +209,11 @@ def _watching_growth(folder: Path, on_bytes: OnBytes) -> Iterator[None]:
     done = threading.Event()
 
     def watch() -> None:
-        reported, scan_seconds = 0, 0.0
+        reported = 0
+        scan_seconds = 0.0
         while not done.wait(POLL_SECONDS + 5 * scan_seconds):
-            began, size = time.monotonic(), _measure_folder(folder)
+            began = time.monotonic()
+            size = _measure_folder(folder)
             scan_seconds = time.monotonic() - began
             if size > reported:
                 on_bytes(size - reported)

@@ -33,13 +33,15 @@ def make_stamp(status: os.stat_result) -> Stamp:
 
 def scan_tree(root: Path, folder: str) -> dict[str, Stamp]:
     """Return the files, folders and symbolic links below `folder`, by path relative to `root`, except bytecode."""
-    found, pending = dict[str, Stamp](), [folder]
+    found = dict[str, Stamp]()
+    pending = [folder]
     while pending:
         parent = pending.pop()
         with suppress(FileNotFoundError, NotADirectoryError, PermissionError), os.scandir(root / parent) as children:
             for child in children:
                 with suppress(FileNotFoundError):
-                    stamp, name = make_stamp(child.stat(follow_symlinks=False)), f"{parent}/{child.name}"
+                    stamp = make_stamp(child.stat(follow_symlinks=False))
+                    name = f"{parent}/{child.name}"
                     if stat.S_ISDIR(stamp.mode) and child.name != "__pycache__":
                         found[name] = stamp
                         pending.append(name)

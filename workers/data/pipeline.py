@@ -138,12 +138,14 @@ class Pipeline:
 def _strip_batches(dataset: Any) -> tuple[Any, list[Any]]:
     """Return the pipeline's rows before batch(), and the operations from there on. Refuse those that change batches."""
     above = []
-    root, batches = dataset, []
+    root = dataset
+    batches = []
     while isinstance(dataset, operations.BatchDataset | operations.ShuffleDataset | operations.RepeatDataset):
         above.append(dataset)
         dataset = dataset.children[0]
         if isinstance(above[-1], operations.BatchDataset):
-            root, batches = dataset, above[::-1]
+            root = dataset
+            batches = above[::-1]
     for operation in batches:
         if getattr(operation, "per_batch_map", None) is not None:
             raise ProgramError(Reason.of("refused_per_batch"))

@@ -25,7 +25,8 @@ class RaggedWriter:
     """A context manager that appends rows to the files `<path>.values` and `<path>.offsets`."""
 
     def __init__(self, path: Path, dtype: DTypeLike) -> None:
-        self._dtype, self._end = np.dtype(dtype), 0
+        self._dtype = np.dtype(dtype)
+        self._end = 0
         self._values = Path(f"{path}.values").open("wb", BUFFER_BYTES)  # noqa: SIM115 - closed by __exit__
         self._offsets = Path(f"{path}.offsets").open("wb", BUFFER_BYTES)  # noqa: SIM115
         self._offsets.write(bytes(8))

@@ -67,7 +67,9 @@ class GeneratorMonitor:
 
     def begin(self, aside: Callable[[], AbstractContextManager[None]]) -> None:
         """Record the generators that exist before the program is imported, to exclude them."""
-        self.aside, self._reads, self._known = aside, 0, []
+        self.aside = aside
+        self._reads = 0
+        self._known = []
         with tempfile.NamedTemporaryFile():  # Python makes its generator of temporary names at the first use
             self._others = _find_generators()
 

@@ -32,7 +32,8 @@ class SequentialSource:
 
     def __init__(self, dataset: Any) -> None:
         plain = copy.copy(dataset)
-        plain.shuffle_flag, plain.num_parallel_workers = 0, 1
+        plain.shuffle_flag = 0
+        plain.num_parallel_workers = 1
         folder = _index(plain)
         self._rows = RaggedArray(folder / "rows", np.uint8)
         self._names: list[str] | None = json.loads((folder / "columns.json").read_text())
@@ -52,7 +53,8 @@ class SequentialSource:
 
 
 def _index(dataset: Any) -> Path:
-    kind, write = type(dataset), partial(_write_rows, dataset)
+    kind = type(dataset)
+    write = partial(_write_rows, dataset)
     if kind not in OPTIONS:  # without a list of files, there is no content key
         with STARTUP.track("indexing"):
             key = f"source-{secrets.token_hex(16)}"

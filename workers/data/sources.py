@@ -54,7 +54,8 @@ class PythonSource:
     """The Python object in a GeneratorDataset or NumpySlicesDataset."""
 
     def __init__(self, dataset: Any) -> None:
-        self.source, self.names = dataset.source, dataset.column_names
+        self.source = dataset.source
+        self.names = dataset.column_names
         if not (hasattr(self.source, "__getitem__") and hasattr(self.source, "__len__")):
             raise ProgramError(Reason.of("refused_generator"))
         if dataset.has_batch_sampler or dataset.collate_fn is not None:
@@ -78,7 +79,9 @@ class MindRecordSource:
 
     def __init__(self, dataset: Any) -> None:
         dataset.shuffle_option = ds.Shuffle.FALSE
-        self.dataset, self.length, self.names = dataset, dataset.get_dataset_size(), dataset.get_col_names()
+        self.dataset = dataset
+        self.length = dataset.get_dataset_size()
+        self.names = dataset.get_col_names()
 
     def __len__(self) -> int:
         return int(self.length)
@@ -117,7 +120,8 @@ class FileSource:
     """Files of images, audio or text, read by a pipeline that keeps running: to start one for each batch is slow."""
 
     def __init__(self, dataset: Any) -> None:
-        self.length, self.names = dataset.get_dataset_size(), dataset.get_col_names()
+        self.length = dataset.get_dataset_size()
+        self.names = dataset.get_col_names()
         self._dataset = dataset
         self._rows: dict[int, Row] = {}
         self._pipelines: dict[int, tuple[NextSamples, Any]] = {}
@@ -129,7 +133,8 @@ class FileSource:
     def _open_pipeline(self) -> tuple[NextSamples, Any]:
         """Return this process's sampler and iterator. A forked child can neither run nor destroy its parent's."""
         if os.getpid() not in self._pipelines:
-            self._dataset.sampler = sampler = NextSamples()
+            sampler = NextSamples()
+            self._dataset.sampler = sampler
             weakref.finalize(self, sampler.end)
             self._pipelines[os.getpid()] = (
                 sampler,

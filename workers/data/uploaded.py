@@ -57,7 +57,10 @@ class Upload:
     """One entry of a spec's `data`."""
 
     def __init__(self, storage: Storage, name: str, digest: str, on_bytes: OnBytes) -> None:
-        self._storage, self._name, self._digest, self._on_bytes = storage, name, digest, on_bytes
+        self._storage = storage
+        self._name = name
+        self._digest = digest
+        self._on_bytes = on_bytes
 
     def link(self, code: Path, cache: Cache) -> Manifest:
         """Link the files from the cache, and extract them there first if necessary."""
@@ -90,7 +93,8 @@ class Upload:
 
     def extract(self, folder: Path, mode: int) -> Manifest:
         """Verify the upload and write its files below a folder."""
-        key, manifest = data_key(self._digest), {}
+        key = data_key(self._digest)
+        manifest = {}
         if (size := self._storage.size(key)) is None:
             raise StorageError(Reason.of("data_damaged", name=repr(self._name), key=key))
         with self._open(key, size, folder) as file:

@@ -50,7 +50,8 @@ class CompilerWatcher:
 
     def is_compiling(self, processes: Collection[str]) -> bool:
         """Return whether there was compilation since the last call. `processes` are the names of the rank's tree."""
-        before, self._changes = self._changes, self._read_changes()
+        before = self._changes
+        self._changes = self._read_changes()
         return self._changes != before or not COMPILERS.isdisjoint(processes)
 
     def _read_changes(self) -> dict[str, int]:

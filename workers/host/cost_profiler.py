@@ -28,7 +28,9 @@ class CostProfiler:
     """Runs one measurement at a time. `notify` receives the cost profile or an error message."""
 
     def __init__(self, work: Work, here: Callable[[], LaunchContext], notify: Callable[[Survey | str], None]) -> None:
-        self._work, self._here, self._notify = work, here, notify
+        self._work = work
+        self._here = here
+        self._notify = notify
         self._found: Survey | str | None = None
         self._paired: Plan | None = None
         """The host pair of the last link measurement."""
@@ -85,7 +87,8 @@ class CostProfiler:
 
     def _keep(self, found: Survey) -> None:
         """Replace the stored cost profile. If this fails, other hosts profile again."""
-        storage, key = open_host_storage(self._work.storage), survey_key(self._work.job)
+        storage = open_host_storage(self._work.storage)
+        key = survey_key(self._work.job)
         with suppress(OSError, WorkerError):
             storage.delete(key)
             storage.put(key, msgspec.json.encode(found))

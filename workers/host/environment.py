@@ -18,30 +18,65 @@ from workers.common.wire.protocol import CONFORMANCE_VARIABLE
 from workers.data.cache import FOLDER_VARIABLE, LIMIT_VARIABLE
 
 ALLOWED = (
-    "PATH", "HOME", "LANG", "LC_ALL", "TZ", "TMPDIR", "LD_LIBRARY_PATH", "OPENBLAS_CORETYPE", "OPENBLAS_L2_SIZE",
-    "ONEDNN_MAX_CPU_ISA", "DNNL_MAX_CPU_ISA", "NPY_DISABLE_CPU_FEATURES", "NPY_ENABLE_CPU_FEATURES",
-    "ASCEND_HOME_PATH", "ASCEND_OPP_PATH", "ASCEND_CUSTOM_OPP_PATH", "ASCEND_TOOLKIT_HOME", "ASCEND_AICPU_PATH",
-    "TOOLCHAIN_HOME", "CUDA_HOME", "MUSTER_ROAD", FOLDER_VARIABLE, LIMIT_VARIABLE, CONFORMANCE_VARIABLE,
+    "PATH",
+    "HOME",
+    "LANG",
+    "LC_ALL",
+    "TZ",
+    "TMPDIR",
+    "LD_LIBRARY_PATH",
+    "OPENBLAS_CORETYPE",
+    "OPENBLAS_L2_SIZE",
+    "ONEDNN_MAX_CPU_ISA",
+    "DNNL_MAX_CPU_ISA",
+    "NPY_DISABLE_CPU_FEATURES",
+    "NPY_ENABLE_CPU_FEATURES",
+    "ASCEND_HOME_PATH",
+    "ASCEND_OPP_PATH",
+    "ASCEND_CUSTOM_OPP_PATH",
+    "ASCEND_TOOLKIT_HOME",
+    "ASCEND_AICPU_PATH",
+    "TOOLCHAIN_HOME",
+    "CUDA_HOME",
+    "MUSTER_ROAD",
+    FOLDER_VARIABLE,
+    LIMIT_VARIABLE,
+    CONFORMANCE_VARIABLE,
     DEBUG_VARIABLE,
-)  # fmt: skip
+)
 """Variables inherited from the host. All others, including service secrets, are dropped."""
 ALLOWED_PREFIXES = ("HCCL_", "NCCL_")
 """A node's settings for collective communication, such as its network interface, are inherited too."""
 HUB_SETTINGS = ("HF_HUB_DISABLE_XET",)
 """For a program's own downloads, as is a mirror's URL. The hub's other variables may hold credentials."""
 ACCELERATOR_SETTINGS = (
-    "LD_PRELOAD", "ASCEND_CACHE_PATH", "ASCEND_MAX_OP_CACHE_SIZE", "ASCEND_REMAIN_CACHE_SIZE_RATIO", "ASCEND_WORK_PATH",
-    "ASCEND_PROCESS_LOG_PATH", "ASCEND_GLOBAL_LOG_LEVEL", "ASCEND_MODULE_LOG_LEVEL", "ASCEND_GLOBAL_EVENT_ENABLE",
-    "ASCEND_SLOG_PRINT_TO_STDOUT", "ASCEND_HOST_LOG_FILE_NUM", "ASCEND_LOG_SYNC_SAVE",
-)  # fmt: skip
+    "LD_PRELOAD",
+    "ASCEND_CACHE_PATH",
+    "ASCEND_MAX_OP_CACHE_SIZE",
+    "ASCEND_REMAIN_CACHE_SIZE_RATIO",
+    "ASCEND_WORK_PATH",
+    "ASCEND_PROCESS_LOG_PATH",
+    "ASCEND_GLOBAL_LOG_LEVEL",
+    "ASCEND_MODULE_LOG_LEVEL",
+    "ASCEND_GLOBAL_EVENT_ENABLE",
+    "ASCEND_SLOG_PRINT_TO_STDOUT",
+    "ASCEND_HOST_LOG_FILE_NUM",
+    "ASCEND_LOG_SYNC_SAVE",
+)
 """Inherited only by ranks with an accelerator. A preloaded library could replace the arithmetic of a CPU rank."""
 QUIET = {"GLOG_v": "3"}
 """Defaults that a spec may change: MindSpore logs errors only."""
 
 
 LATE = (
-    MARK, *VISIBLE_VARIABLES.values(), "MUSTER_ROAD", FOLDER_VARIABLE, LIMIT_VARIABLE, CONFORMANCE_VARIABLE, "TMPDIR",
-)  # fmt: skip
+    MARK,
+    *VISIBLE_VARIABLES.values(),
+    "MUSTER_ROAD",
+    FOLDER_VARIABLE,
+    LIMIT_VARIABLE,
+    CONFORMANCE_VARIABLE,
+    "TMPDIR",
+)
 """Variables that may differ between the ranks of one fork server, because importing MindSpore does not read them."""
 
 

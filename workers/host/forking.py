@@ -28,7 +28,8 @@ from workers.common.wire.forks import GROUP_FILE, MARK_PADDING, PROGRAM, SOCKET,
 from workers.common.wire.protocol import encode
 from workers.host.environment import LATE
 
-LOCK, LOG = "lock", "log"
+LOCK = "lock"
+LOG = "log"
 """Files in a fork server's directory. Only the lock holder may start the server."""
 MAX_MARK_LENGTH = 200
 ATTEMPTS = 3
@@ -144,8 +145,14 @@ def connect(place: Path) -> socket.socket | None:
 def _start(place: Path, early: Mapping[str, str], servers: ForkServers) -> socket.socket:
     """Start a server unless another host just did, and connect to it. It responds once its imports finish."""
     place.mkdir(parents=True, exist_ok=True)
-    command = [servers.python, "-m", "workers.rank.fork_server", str(servers.linger.total_seconds()),
-               servers.kind.entry, servers.kind.loads]  # fmt: skip
+    command = [
+        servers.python,
+        "-m",
+        "workers.rank.fork_server",
+        str(servers.linger.total_seconds()),
+        servers.kind.entry,
+        servers.kind.loads,
+    ]
     env = {**early, MARK_PADDING: "-" * MAX_MARK_LENGTH}
     with (place / LOCK).open("w") as lock, (place / LOG).open("w") as log:
         fcntl.flock(lock, fcntl.LOCK_EX)

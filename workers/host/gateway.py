@@ -57,10 +57,12 @@ class Gateway:
     """Serves one job on a socket until it is closed. The socket's folder determines who can connect."""
 
     def __init__(self, storage: Storage, work: Work, path: Path) -> None:
-        self._storage, self._work = storage, work
+        self._storage = storage
+        self._work = work
         # A script's working directory cannot be in the storage, so it is mirrored as for an object store.
         self.root = f"{REMOTE if storage.is_remote or work.script else LOCAL}{path}"
-        self._listener, self._slots = socket.socket(socket.AF_UNIX), threading.Semaphore(MAX_CONNECTIONS)
+        self._listener = socket.socket(socket.AF_UNIX)
+        self._slots = threading.Semaphore(MAX_CONNECTIONS)
         self._buffering = threading.Lock()
         path.unlink(missing_ok=True)
         with shorten_address(path) as address:
@@ -102,7 +104,9 @@ class Gateway:
 
     def _perform(self, request: Request, chunks: Iterator[bytes]) -> tuple[Any, Iterable[Chunk]]:
         """Return a call's result, and the chunks to send."""
-        storage, method, key = self._storage, request.method, request.key
+        storage = self._storage
+        method = request.method
+        key = request.key
         self._authorize(method, key)
         match method:
             case "read":

@@ -21,7 +21,8 @@ from workers.host.process import RankProcess
 TICKS_PER_SECOND = 100
 """The clock ticks of /proc, the same on every Linux."""
 STACK_TIMEOUT_SECONDS = 2.0
-MAX_STACK_CHARACTERS, MAX_OUTPUT_CHARACTERS = 6000, 1000
+MAX_STACK_CHARACTERS = 6000
+MAX_OUTPUT_CHARACTERS = 1000
 """Size limits for the reported stack and output tail."""
 IN_STEPS = ("training", "evaluating", "saving")
 """The rank states in which the activity page is meaningful."""
@@ -41,7 +42,8 @@ class HangWatcher:
     """Watches one rank process for signs that it hangs."""
 
     def __init__(self, process: RankProcess, patience: float) -> None:
-        self._process, self._patience = process, patience
+        self._process = process
+        self._patience = patience
         self._standing: SampleHistory | None = None
         self._usual = 0.0
         self._stuck: Stuck | None = None
@@ -49,7 +51,8 @@ class HangWatcher:
     def sample(self, report: RankReport, tree: ProcessTree, *, is_compiling: bool) -> Stuck | None:
         """Add a sample and return the suspected hang, if any. The value is stable while the diagnosis is."""
         # The controller enforces the timeouts for startup and between generations.
-        phase, step = Activity.SEND if report.state == "forming" else Activity.IDLE, report.applied
+        phase = Activity.SEND if report.state == "forming" else Activity.IDLE
+        step = report.applied
         if report.state in IN_STEPS:
             phase, step = read_activity(self._process.folder / "phase")
         state = tree.state
@@ -81,11 +84,13 @@ def sample_process(pid: int) -> ProcessTree | None:
     """Sample a process tree; None when the process is gone."""
     try:
         head, _, tail = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")
-        children = [child for task in Path(f"/proc/{pid}/task").iterdir()
-                    for child in (task / "children").read_text().split()]  # fmt: skip
+        children = [
+            child for task in Path(f"/proc/{pid}/task").iterdir() for child in (task / "children").read_text().split()
+        ]
     except OSError:
         return None
-    name, fields = head.partition("(")[2], tail.split()
+    name = head.partition("(")[2]
+    fields = tail.split()
     below = [found for child in children if (found := sample_process(int(child))) is not None]
     # Include reaped children, or the total would drop when a child exits.
     ticks = sum(int(field) for field in fields[11:15])

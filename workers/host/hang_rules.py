@@ -19,14 +19,22 @@ MIN_CPU_SECONDS = 0.05
 MAX_USUAL_STEPS = 20.0
 """Lower bound on the activity timeouts, as a multiple of the typical step time."""
 IDLE_SHARES = {
-    Activity.FETCH: 0.5, Activity.COMPUTE: 1 / 6, Activity.APPLY: 1 / 6, Activity.COMPILE: 2.0, Activity.EVALUATE: 2.0,
+    Activity.FETCH: 0.5,
+    Activity.COMPUTE: 1 / 6,
+    Activity.APPLY: 1 / 6,
+    Activity.COMPILE: 2.0,
+    Activity.EVALUATE: 2.0,
     Activity.SAVE: 10.0,
-}  # fmt: skip
+}
 """Timeouts without CPU use, as multiples of `limits.step`. A dataset may wait for a server."""
 BUSY_SHARES = {
-    Activity.FETCH: 1.0, Activity.COMPUTE: 1.0, Activity.APPLY: 1.0, Activity.COMPILE: 60.0, Activity.EVALUATE: 60.0,
+    Activity.FETCH: 1.0,
+    Activity.COMPUTE: 1.0,
+    Activity.APPLY: 1.0,
+    Activity.COMPILE: 60.0,
+    Activity.EVALUATE: 60.0,
     Activity.SAVE: 10.0,
-}  # fmt: skip
+}
 """Timeouts with CPU use. An infinite loop resembles a long computation, and a save waits for its thread."""
 WAITING_SHARE = 1 / 6
 """Multiple of `limits.step` after which waiting counts as evidence against the peers."""
@@ -83,7 +91,9 @@ def detect_hang(standing: SampleHistory, usual: float, patience: float) -> Stuck
 
     `usual` is the typical step time in seconds, or 0 if unknown. `patience` is the spec's `limits.step`.
     """
-    now, phase, step = standing.last.at, standing.last.phase, standing.last.step
+    now = standing.last.at
+    phase = standing.last.phase
+    step = standing.last.step
 
     def since(how: str, begin: float, limit: float) -> Stuck | None:
         lasts = now - begin
@@ -109,7 +119,8 @@ class StartupClock:
     """Records when a starting rank last made progress, for the startup deadline. Times are monotonic seconds."""
 
     def __init__(self, launched_at: float, step_timeout: float) -> None:
-        self._launched_at = self._reported_at = launched_at
+        self._launched_at = launched_at
+        self._reported_at = launched_at
         self._compile_timeout = BUSY_SHARES[Activity.COMPILE] * step_timeout
         self._report = RankReport()
         self._cpu_seconds = 0.0
@@ -119,7 +130,8 @@ class StartupClock:
     def observe_report(self, report: RankReport, now: float) -> None:
         """Count a change of the reported progress. The first report shows that installation and imports are done."""
         if (report.pid, report.progress) != (self._report.pid, self._report.progress):
-            self._reported_at, self.progress_seconds = now, now - self._launched_at
+            self._reported_at = now
+            self.progress_seconds = now - self._launched_at
         self._report = report
 
     def observe_cpu(self, cpu_seconds: float, now: float, *, compiles_operators: bool = False) -> None:
@@ -128,4 +140,5 @@ class StartupClock:
         is_compiling = compiles_operators or (progress is not None and progress.phase == "compiling")
         is_busy = cpu_seconds - self._cpu_seconds >= MIN_CPU_SECONDS
         if is_busy and is_compiling and now - self._reported_at < self._compile_timeout:
-            self._cpu_seconds, self.progress_seconds = cpu_seconds, now - self._launched_at
+            self._cpu_seconds = cpu_seconds
+            self.progress_seconds = now - self._launched_at

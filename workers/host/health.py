@@ -21,10 +21,12 @@ from workers.common.wire.reports import Health
 Array = np.ndarray[Any, Any]
 MATRIX_ROWS = 128
 
-COPIED_BYTES, WRITTEN_BYTES = 16 << 20, 1 << 20
+COPIED_BYTES = 16 << 20
+WRITTEN_BYTES = 1 << 20
 
 CONNECT_TIMEOUT_SECONDS = 5.0
-MIN_RUN_SECONDS, MIN_RUNS = 0.05, 8
+MIN_RUN_SECONDS = 0.05
+MIN_RUNS = 8
 """Minimum duration and repetitions of each benchmark."""
 
 
@@ -55,7 +57,8 @@ def _calculate() -> tuple[float, float, bool]:
     floats = left.astype(np.float32), right.astype(np.float32)
     # einsum does not use BLAS, whose number of threads depends on the job: nodes could not be compared.
     compute, product = _fastest(lambda: np.einsum("ij,jk->ik", *floats))
-    source, target = np.ones(COPIED_BYTES, np.uint8), np.zeros(COPIED_BYTES, np.uint8)
+    source = np.ones(COPIED_BYTES, np.uint8)
+    target = np.zeros(COPIED_BYTES, np.uint8)
     memory, copied = _fastest(lambda: np.add(source, 0, out=target))  # in place: only the first run touches new pages
     # Integers below 2^24 are exact in float32 in any summation order, so a mismatch indicates faulty hardware.
     is_right = int(weights @ product.astype(np.int64) @ weights) == int((weights @ left) @ (right @ weights))
@@ -64,11 +67,15 @@ def _calculate() -> tuple[float, float, bool]:
 
 def _fastest(work: Callable[[], Array]) -> tuple[float, Array]:
     """Return the minimum CPU time, which excludes frequency ramp-up, and the last result."""
-    least, result, until, left = float("inf"), work(), time.monotonic() + MIN_RUN_SECONDS, MIN_RUNS
+    least = float("inf")
+    result = work()
+    until = time.monotonic() + MIN_RUN_SECONDS
+    left = MIN_RUNS
     while left > 0 or time.monotonic() < until:
         began = time.thread_time()
         result = work()
-        least, left = min(least, time.thread_time() - began), left - 1
+        least = min(least, time.thread_time() - began)
+        left = left - 1
     return least, result
 
 

@@ -46,7 +46,8 @@ def job_interpreter(work: Work, code: Path, scratch: Path) -> str:
     """Return a job's interpreter. The first node to store its lock fixes the versions for all nodes and restarts."""
     if not work.python.endswith(".txt"):
         return interpreter(work.python, code, scratch, variables=work.environment)
-    storage, key = open_host_storage(work.storage), f"{folder(work.job)}/requirements.lock"
+    storage = open_host_storage(work.storage)
+    key = f"{folder(work.job)}/requirements.lock"
     variables = work.environment | work.secrets
     while True:
         stored = storage.read(key)
@@ -90,7 +91,8 @@ def check_imports(python: str, environ: Mapping[str, str]) -> None:
         )
     except subprocess.TimeoutExpired:
         return  # inconclusive: the caller reports the original failure
-    names, errors = re.findall(r"^importing (\w+)$", ended.stdout, re.MULTILINE), EXCEPTION_LINE.findall(ended.stderr)
+    names = re.findall(r"^importing (\w+)$", ended.stdout, re.MULTILINE)
+    errors = EXCEPTION_LINE.findall(ended.stderr)
     if ended.returncode and names and errors:
         raise UnfitPython(Reason.of("heard_import_failed", name=names[-1], python=python, error=errors[-1][:1000]))
 

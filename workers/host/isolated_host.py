@@ -42,7 +42,8 @@ RELAYED = "rank", "exit", "stuck", "usage", "standby", "survey", "listens"
 """The fields of a report that the team's half decides."""
 MAX_PENDING_BYTES = 256 << 20
 """The team's half waits while the controller has not collected this much."""
-SAMPLE_SECONDS, SAMPLING_LOAD = 0.5, 0.05
+SAMPLE_SECONDS = 0.5
+SAMPLING_LOAD = 0.05
 """The shortest interval of a check, and the fraction of a core that it may take."""
 MAX_SAMPLE_SECONDS = 10.0
 
@@ -52,8 +53,10 @@ class IsolatedHost(Host):
 
     def __init__(self, isolation: NodeIsolation, work: bytes, node: str, folder: str, earlier: tuple[int, ...]) -> None:
         super().__init__(work, node, folder)
-        self._isolation, self._commands = isolation, queue.Queue[bytes](1024)
-        self._is_over, self._launching = threading.Event(), threading.Lock()
+        self._isolation = isolation
+        self._commands = queue.Queue[bytes](1024)
+        self._is_over = threading.Event()
+        self._launching = threading.Lock()
         self._begin(earlier)
 
     def end(self) -> bool:
@@ -89,7 +92,8 @@ class IsolatedHost(Host):
     def _launch(self, earlier: list[str]) -> Callable[[], None]:
         if not (work := self._work).team:
             raise CannotIsolate(Reason.of("isolation_old_controller"))
-        self._box = box = open_sandbox(self._isolation, work.team)
+        box = open_sandbox(self._isolation, work.team)
+        self._box = box
         for mark in list_leases(box).keys() & earlier:
             end_lease(box, mark)
         self._check_node_health()

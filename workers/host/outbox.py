@@ -9,7 +9,8 @@ from itertools import islice
 
 from workers.common.wire.reports import Batch, Record
 
-MAX_BATCH_RECORDS, MAX_BATCH_CHARACTERS = 5000, 2_000_000
+MAX_BATCH_RECORDS = 5000
+MAX_BATCH_CHARACTERS = 2_000_000
 """Batch limits, chosen so that any batch fits in one frame."""
 
 
@@ -35,7 +36,8 @@ class Outbox:
             while self._records and self._first <= last:
                 self.size -= _measure(self._records.popleft())
                 self._first += 1
-            handed, characters = list[Record](), 0
+            handed = list[Record]()
+            characters = 0
             for record in islice(self._records, MAX_BATCH_RECORDS):
                 characters += len(record.name)
                 if handed and characters > MAX_BATCH_CHARACTERS:

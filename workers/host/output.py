@@ -29,8 +29,10 @@ class RateLimit:
     """A token bucket that holds one hour's output, and starts full."""
 
     def __init__(self, mib_per_hour: int, clock: Callable[[], float] = time.monotonic) -> None:
-        self._capacity, self._clock = mib_per_hour << 20, clock
-        self._balance, self._refilled = float(self._capacity), clock()
+        self._capacity = mib_per_hour << 20
+        self._clock = clock
+        self._balance = float(self._capacity)
+        self._refilled = clock()
         self.marker = (
             f"[Muster dropped output here: this rank printed more than {mib_per_hour} MiB per hour. "
             "A team admin can raise log_mib_per_hour with `muster retention set --log-rate MIB`]"
@@ -38,7 +40,8 @@ class RateLimit:
 
     def has_room(self) -> bool:
         """Return whether more output may be logged now."""
-        before, self._refilled = self._refilled, self._clock()
+        before = self._refilled
+        self._refilled = self._clock()
         self._balance = min(self._capacity, self._balance + (self._refilled - before) * self._capacity / 3600)
         return self._balance > 0
 
@@ -51,7 +54,8 @@ class Output:
     """A reader of one rank's output file. With `is_kept`, consumed blocks stay on disk for users to read."""
 
     def __init__(self, path: Path, redactor: Redactor | None = None, *, is_kept: bool = False) -> None:
-        self._path, self._is_kept = path, is_kept
+        self._path = path
+        self._is_kept = is_kept
         self._redactor = redactor or Redactor()
         self._taken = 0
         self._is_after_gap = False
@@ -119,7 +123,8 @@ class Output:
             return False
         self._taken = size - 2 * BACKLOG_BYTES
         self._taken += os.pread(file, BACKLOG_BYTES, self._taken).find(b"\n") + 1
-        is_new, self._is_after_gap = not self._is_after_gap, True
+        is_new = not self._is_after_gap
+        self._is_after_gap = True
         return is_new
 
 

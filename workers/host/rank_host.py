@@ -142,7 +142,8 @@ class RankHost(Host):
         if read_node_isolation() is not None:
             raise CannotIsolate(Reason.of("isolation_old_controller"))
         self._check_node_health()
-        work, storage = self._work, open_host_storage(self._work.storage)
+        work = self._work
+        storage = open_host_storage(self._work.storage)
         if isinstance(storage, FolderStorage) and has_workspace(storage, work.job):  # the script began under isolation
             self._folder.chmod(0o700)
             self._work = msgspec.structs.replace(work, storage=Gateway(storage, work, self._folder / "gateway").root)
@@ -189,7 +190,8 @@ class RankHost(Host):
         python = job_interpreter(work, code, self._scratch)
         # Only the token: a job that chose the endpoint could have the node's token sent there.
         token = {name: value for name, value in work.secrets.items() if name == "HF_TOKEN"}
-        hub, workspace = read_hub_access(os.environ | token), str(_locate_workspace(self._folder))
+        hub = read_hub_access(os.environ | token)
+        workspace = str(_locate_workspace(self._folder))
         return msgspec.structs.replace(work, code=str(code), hub=hub, workspace=workspace), variables, python
 
     def _forward_plan(self, plan: Plan, command: bytes) -> None:
@@ -210,7 +212,8 @@ class RankHost(Host):
         if (known and (known.layout, known.seat)) == (request.layout and (request.layout, request.seat)):
             return
         with self._changed:
-            before, self._standby = self._standby, None
+            before = self._standby
+            self._standby = None
             self._update_report(standby=None if request.layout is None else Standby(request.layout, request.seat))
         if before is not None:
             before.dismiss()
@@ -242,7 +245,9 @@ class RankHost(Host):
         """Publish a rank's status. Promote a standby once it has started training."""
         with self._changed:
             if rank is self._standby and rank.report.lived > 0:
-                self._former, self._rank, self._standby = self._rank, rank, None
+                self._former = self._rank
+                self._rank = rank
+                self._standby = None
                 self._update_report(standby=None)
             if rank is self._rank:
                 status = {"rank": rank.report, "exit": rank.exit, "stuck": rank.stuck, "usage": rank.usage}

@@ -32,7 +32,8 @@ class Redactor:
 
     def mask_bytes(self, data: bytes, *, is_truncated: bool = False) -> bytes:
         """Mask all values. With `is_truncated`, also mask a partial value at either end."""
-        pieces, done = [], 0
+        pieces = []
+        done = 0
         for begin, end in sorted([*self._find_matches(data), *(self._find_fragments(data) if is_truncated else ())]):
             if begin >= done:
                 pieces += [data[done:begin], MASK.encode()]
@@ -59,7 +60,10 @@ class Redactor:
         """Mask a report's failure, notes and other messages."""
         if not self._patterns:
             return report
-        mask, failure, restored, standby = self.mask_text, report.failure, report.restored, report.standby
+        mask = self.mask_text
+        failure = report.failure
+        restored = report.restored
+        standby = report.standby
         return replace(
             report,
             failure=failure and replace(failure, summary=mask(failure.summary), traceback=mask(failure.traceback)),

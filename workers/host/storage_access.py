@@ -49,7 +49,8 @@ def locate_cache(scratch: Path) -> Path:
 
 def install_uploads(work: Work, code: Path, scratch: Path, report: Callable[[RankReport], None]) -> None:
     """Add the job's uploads to its code folder, and report the progress on behalf of the future rank."""
-    began = reported_at = time.monotonic()
+    began = time.monotonic()
+    reported_at = began
     copied = 0
 
     def advance(count: int) -> None:

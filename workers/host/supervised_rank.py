@@ -42,7 +42,8 @@ class Meter:
     def __init__(self, pid: int, folder: Path = Path()) -> None:
         self._pid = pid
         self._folder = folder
-        self._at, self._spent = time.monotonic(), 0.0
+        self._at = time.monotonic()
+        self._spent = 0.0
         self._usage: Usage | None = None
 
     def sample(self) -> Usage | None:
@@ -56,13 +57,16 @@ class Meter:
             return None
         # The total can drop when a child exits.
         cores = max(0.0, spent - self._spent) / (now - self._at)
-        self._at, self._spent, self._usage = now, spent, Usage(cores, memory, *measure_disk(self._folder))
+        self._at = now
+        self._spent = spent
+        self._usage = Usage(cores, memory, *measure_disk(self._folder))
         return self._usage
 
 
 def _measured(root: psutil.Process) -> tuple[float, int]:
     """Return a process tree's CPU seconds and proportional set size (PSS) in bytes."""
-    seconds, memory = 0.0, 0
+    seconds = 0.0
+    memory = 0
     for process in (root, *root.children(recursive=True)):
         times = process.cpu_times()
         seconds += times.user + times.system
@@ -81,8 +85,10 @@ class SupervisedRank:
         notify: Callable[["SupervisedRank", bool], None],
         launched_at: float | None = None,
     ) -> None:
-        self.process, self.work = process, work
-        self._outbox, self._notify = outbox, notify
+        self.process = process
+        self.work = work
+        self._outbox = outbox
+        self._notify = notify
         self._redactor = Redactor(work.secrets.values())
         self._reading = threading.Lock()
         self._log_limit = RateLimit(work.log_mib_per_hour)
@@ -156,7 +162,8 @@ class SupervisedRank:
         return msgspec.structs.replace(report, failure=failure)
 
     def _monitor(self, has_ended: threading.Event) -> None:
-        watcher, meter = HangWatcher(self.process, self.work.patience), Meter(self.process.pid, self.process.folder)
+        watcher = HangWatcher(self.process, self.work.patience)
+        meter = Meter(self.process.pid, self.process.folder)
         compiler = CompilerWatcher(self.process.kernel_cache)
         while not has_ended.wait(RANK_POLL_SECONDS):
             if self.process.has_ended():
@@ -167,7 +174,8 @@ class SupervisedRank:
             self._take_lines()
             self._probe_scratch()
             before = self.stuck, self.usage
-            self.stuck, self.usage = self._sample_rank(watcher, compiler), meter.sample()
+            self.stuck = self._sample_rank(watcher, compiler)
+            self.usage = meter.sample()
             if before != (self.stuck, self.usage):
                 self._notify(self, before[0] != self.stuck)
         self._take_lines(is_over=True)
@@ -209,7 +217,8 @@ class SupervisedRank:
         """Move new log lines to the outbox."""
         with self._reading:
             lines = list(self.process.output.take(self._log_limit, is_over=is_over))
-            step, now = self.report.applied, time.time()
+            step = self.report.applied
+            now = time.time()
             self._outbox.add(tuple(Record("line", self.generation, step, line, now) for line in lines))
 
 

@@ -21,7 +21,9 @@ class ChannelOutbox(Outbox):
 
     def __init__(self, channel: socket.socket) -> None:
         super().__init__()
-        self._channel, self._sending, self._sent = channel, threading.RLock(), 0
+        self._channel = channel
+        self._sending = threading.RLock()
+        self._sent = 0
 
     def add(self, records: tuple[Record, ...]) -> None:
         """See Outbox.add."""

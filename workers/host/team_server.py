@@ -24,9 +24,15 @@ from workers.isolation.leases import lock_folder
 from workers.isolation.sandbox import Sandbox
 
 PRIVATE_FOLDERS = (
-    "TMPDIR", FOLDER_VARIABLE, "ASCEND_CACHE_PATH", "ASCEND_WORK_PATH", "ASCEND_PROCESS_LOG_PATH", "UV_CACHE_DIR",
-    "PIP_CACHE_DIR", "PIP_CONFIG_FILE",
-)  # fmt: skip
+    "TMPDIR",
+    FOLDER_VARIABLE,
+    "ASCEND_CACHE_PATH",
+    "ASCEND_WORK_PATH",
+    "ASCEND_PROCESS_LOG_PATH",
+    "UV_CACHE_DIR",
+    "PIP_CACHE_DIR",
+    "PIP_CONFIG_FILE",
+)
 """The service's own paths. A team has its equivalents in its home directory."""
 TIMEOUT_SECONDS = 120.0
 
@@ -55,7 +61,8 @@ def fork_team_host(box: Sandbox, mark: str) -> tuple[socket.socket, socket.socke
 
 def _build_environment(box: Sandbox, outer: Mapping[str, str]) -> dict[str, str]:
     """Return the node's settings for ranks and for package installation. The team cannot read root's pip.conf."""
-    names, prefixes = (*ALLOWED, *ACCELERATOR_SETTINGS, SIMULATION_VARIABLE), (*ALLOWED_PREFIXES, "UV_")
+    names = (*ALLOWED, *ACCELERATOR_SETTINGS, SIMULATION_VARIABLE)
+    prefixes = (*ALLOWED_PREFIXES, "UV_")
     kept = {name: value for name, value in outer.items() if name in names or name.startswith(prefixes)}
     try:
         kept |= {f"PIP_{name.upper().replace('-', '_')}": value for name, value in read_settings(outer).items()}
@@ -80,9 +87,15 @@ def _start_server(box: Sandbox, place: Path, environ: Mapping[str, str]) -> sock
         with (place / forking.LOG).open("wb") as log:
             # The shell exits at once, because Ray kills the children of a host that ends.
             subprocess.run(
-                ["/bin/sh", "-c", '"$@" &', "sh", *command], cwd=place, env=environ, stdout=log, stderr=log,
-                pass_fds=[listener.fileno()], process_group=0, check=True,
-            )  # fmt: skip
+                ["/bin/sh", "-c", '"$@" &', "sh", *command],
+                cwd=place,
+                env=environ,
+                stdout=log,
+                stderr=log,
+                pass_fds=[listener.fileno()],
+                process_group=0,
+                check=True,
+            )
         server = forking.connect(place)
     assert server is not None, "the socket was listening"
     return server

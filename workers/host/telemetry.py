@@ -18,15 +18,25 @@ TOOL_TIMEOUT_SECONDS = 10.0
 MAX_DETAIL_CHARACTERS = 200
 MIB = 1 << 20
 NPU_HEALTH: Mapping[str, DeviceHealth] = {
-    "ok": "ok", "warning": "warning", "alarm": "failed", "critical": "failed", "unknown": "failed",
-}  # fmt: skip
+    "ok": "ok",
+    "warning": "warning",
+    "alarm": "failed",
+    "critical": "failed",
+    "unknown": "failed",
+}
 """`npu-smi` prints Warning for a minor alarm, and UNKNOWN for a device that is absent or did not start."""
 ALARMED_NPU = "310B"
 """Developer boards with this chip, such as the Orange Pi AIpro, report Alarm permanently although they work."""
 GPU_FIELDS = (
-    "index", "name", "driver_version", "utilization.gpu", "memory.used", "memory.total", "temperature.gpu",
+    "index",
+    "name",
+    "driver_version",
+    "utilization.gpu",
+    "memory.used",
+    "memory.total",
+    "temperature.gpu",
     "ecc.errors.uncorrected.volatile.total",
-)  # fmt: skip
+)
 GPU_FAULT = re.compile(r"GPU is lost|GPU requires reset|Unable to determine the device handle", re.IGNORECASE)
 GPU_QUERY_ERROR = "[Unknown Error]"
 """The value of a measurement that failed. Some working GPUs report it, so it is only a warning."""
@@ -48,10 +58,12 @@ class AcceleratorInfo:
 
 def discover_accelerators() -> dict[str, AcceleratorInfo]:
     """Return this node's accelerators by kind. A kind whose tool is missing or fails is left out."""
-    known, found = [device for device in read_devices() if device.model], dict[str, AcceleratorInfo]()
+    known = [device for device in read_devices() if device.model]
+    found = dict[str, AcceleratorInfo]()
     for kind in VISIBLE_VARIABLES:
         if devices := [device for device in known if device.kind == kind]:
-            models, drivers = {device.model for device in devices}, {device.driver for device in devices}
+            models = {device.model for device in devices}
+            drivers = {device.driver for device in devices}
             model = "+".join(sorted(models))
             entries = {"device": model} | ({"cann": read_cann_version(os.environ)} if kind == "npu" else {})
             found[kind] = AcceleratorInfo(model, "+".join(sorted(drivers)), len(devices), entries)
@@ -86,7 +98,8 @@ def encode_devices(kinds: Sequence[DeviceKind]) -> bytes:
 def parse_npu_smi(text: str) -> list[DeviceStatus]:
     """Parse `npu-smi info`, which has two rows per chip. CANN numbers the chips in this order."""
     version = re.search(r"Version:\s*([^\s|]+)", text)
-    devices, card = list[DeviceStatus](), list[str]()
+    devices = list[DeviceStatus]()
+    card = list[str]()
     for line in text.partition("Process id")[0].splitlines():
         cells = [cell.strip() for cell in line.strip().strip("|").split("|")]
         if len(cells) < 3:
@@ -104,7 +117,8 @@ def parse_nvidia_smi(text: str) -> list[DeviceStatus]:
     """Parse the CSV output of a query for GPU_FIELDS. A GPU that has left the bus gives an error line instead."""
     devices = []
     for line in text.splitlines():
-        cells, fault = [cell.strip() for cell in line.split(",")], GPU_FAULT.search(line)
+        cells = [cell.strip() for cell in line.split(",")]
+        fault = GPU_FAULT.search(line)
         if len(cells) == len(GPU_FIELDS) and cells[0].isdecimal():
             devices.append(_parse_gpu(cells, fault[0] if fault else ""))
         elif fault:
@@ -121,16 +135,25 @@ TOOLS: Mapping[DeviceKind, tuple[tuple[str, ...], Callable[[str], list[DeviceSta
 
 def _parse_npu(index: int, driver: str, card: Sequence[str], usage: str) -> DeviceStatus:
     name, status, sensors = card
-    model, health = " ".join(name.split()[1:]), NPU_HEALTH.get(status.lower(), "unknown")
+    model = " ".join(name.split()[1:])
+    health = NPU_HEALTH.get(status.lower(), "unknown")
     if status.lower() == "alarm" and ALARMED_NPU in model:
         health = "warning"
     # The last column is the HBM if the chip has any, and otherwise its DDR memory.
     sizes = [(int(used) * MIB, int(total) * MIB) for used, total in re.findall(r"(\d+)\s*/\s*(\d+)", usage)]
     used, total = next((size for size in reversed(sizes) if size[1]), (None, None))
     return DeviceStatus(
-        "npu", index, model, driver, health, "" if health == "ok" else status,
-        _parse_number(_get_word(usage, 0), 100), used, total, _parse_number(_get_word(sensors, 1)),
-    )  # fmt: skip
+        "npu",
+        index,
+        model,
+        driver,
+        health,
+        "" if health == "ok" else status,
+        _parse_number(_get_word(usage, 0), 100),
+        used,
+        total,
+        _parse_number(_get_word(sensors, 1)),
+    )
 
 
 def _parse_gpu(cells: Sequence[str], fault: str) -> DeviceStatus:
@@ -141,9 +164,17 @@ def _parse_gpu(cells: Sequence[str], fault: str) -> DeviceStatus:
     health: DeviceHealth = "failed" if fault else "warning" if warning else "ok"
     used_bytes, total_bytes = (int(size) * MIB if size.isdecimal() else None for size in (used, total))
     return DeviceStatus(
-        "gpu", int(index), "" if name.startswith("[") else name, driver, health, fault or warning,
-        _parse_number(utilization, 100), used_bytes, total_bytes, _parse_number(temperature),
-    )  # fmt: skip
+        "gpu",
+        int(index),
+        "" if name.startswith("[") else name,
+        driver,
+        health,
+        fault or warning,
+        _parse_number(utilization, 100),
+        used_bytes,
+        total_bytes,
+        _parse_number(temperature),
+    )
 
 
 def _get_word(text: str, index: int) -> str:

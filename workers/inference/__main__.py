@@ -47,7 +47,8 @@ def answer_prompts(request: Request, folder: Path) -> Iterator[Json]:
     with deferring_scipy():
         from workers.inference.model import LanguageModel, start_runtime
     start_runtime(request.work.threads)
-    codec, model = Codec(folder), LanguageModel(ModelFiles(folder))
+    codec = Codec(folder)
+    model = LanguageModel(ModelFiles(folder))
     for prompt in prompts:
         completion = Completion(model, codec, prompt, GREEDY)
         yield {"prompt": prompt.text, "answer": "".join(completion), "is_truncated": completion.is_truncated}

@@ -32,7 +32,8 @@ def _create_operator(arity: int, like: int) -> Any:
 
     # MindSpore counts the inputs in the function's signature.
     names = [inspect.Parameter(f"x{index}", inspect.Parameter.POSITIONAL_ONLY) for index in range(arity + 1)]
-    vars(call)["__signature__"], call.__name__ = inspect.Signature(names), f"call_state_{arity}_{like}"
+    vars(call)["__signature__"] = inspect.Signature(names)
+    call.__name__ = f"call_state_{arity}_{like}"
     return ops.Custom(call, describe, describe, func_type="pyfunc")
 
 
@@ -41,7 +42,8 @@ class Stateful(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, slot: int, operator: Any) -> None:
         super().__init__()
-        self.slot, self.call = Parameter(Tensor([slot], int32), requires_grad=False), operator
+        self.slot = Parameter(Tensor([slot], int32), requires_grad=False)
+        self.call = operator
 
     def construct(self, *inputs: Tensor) -> Tensor:
         """Return the output for the next tokens."""

@@ -18,7 +18,8 @@ class Codec:
     """The tokenizer, chat template and stop tokens of a folder."""
 
     def __init__(self, folder: Path, *, is_raw: bool = False, thinks: bool | None = None) -> None:
-        tokenizer = self._tokenizer = Tokenizer(folder)
+        tokenizer = Tokenizer(folder)
+        self._tokenizer = tokenizer
         self._templates = tokenizer.templates
         self.is_raw = is_raw or not tokenizer.templates
         """Whether prompts are continued as plain text."""
@@ -45,7 +46,8 @@ class Codec:
             return self._tokenize(self._render(prompt))
         if len(prompt.messages) > 1 or prompt.tools:
             raise ProgramError(Reason.of("generate_needs_template"))
-        ids, bos = self._tokenize(prompt.text), self._tokenizer.prefix
+        ids = self._tokenize(prompt.text)
+        bos = self._tokenizer.prefix
         return ids if ids[: len(bos)] == bos else bos + ids
 
     def stream_text(self, prompt: Sequence[int], tokens: Iterable[int]) -> Iterator[str]:
@@ -53,13 +55,16 @@ class Codec:
 
         Tokens are decoded after the preceding ones, because SentencePiece drops the space at the start of a text.
         """
-        before, pending, text = list(prompt), [], ""
+        before = list(prompt)
+        pending = []
+        text = ""
         for token in tokens:
             pending.append(token)
             text = self._tokenizer.decode(before + pending)[len(self._tokenizer.decode(before)) :]
             if text and not text.endswith("\N{REPLACEMENT CHARACTER}"):
                 yield text
-                before, pending = pending, []
+                before = pending
+                pending = []
         if pending and (text := text.rstrip("\N{REPLACEMENT CHARACTER}")):  # the token limit has split a character
             yield text
 

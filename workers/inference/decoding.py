@@ -29,7 +29,8 @@ def generate_tokens(
     """Yield new tokens, up to and including a stop token. Each `number` has its own random numbers."""
     if not 0 < len(prompt) < model.context:
         raise ProgramError(Reason.of("generate_context", tokens=len(prompt), most=model.context - 1))
-    ids, rng = list(prompt), np.random.default_rng([sampling.seed, number])
+    ids = list(prompt)
+    rng = np.random.default_rng([sampling.seed, number])
     for _ in range(min(sampling.max_new_tokens, model.context - len(prompt))):
         ids.append(sampling.select_token(model.compute_logits(ids), ids, rng))
         yield ids[-1]
@@ -41,9 +42,12 @@ class Completion:
     """An answer, which is generated while it is iterated."""
 
     def __init__(self, model: Model, codec: Codec, prompt: Prompt, sampling: Sampling, number: int = 0) -> None:
-        self._codec, self._prompt = codec, codec.encode(prompt)
+        self._codec = codec
+        self._prompt = codec.encode(prompt)
         self._source = generate_tokens(model, self._prompt, sampling, codec.stop_tokens, number)
-        self.text, self.tokens, self.is_truncated = "", 0, True
+        self.text = ""
+        self.tokens = 0
+        self.is_truncated = True
 
     def __iter__(self) -> Iterator[str]:
         """Yield the pieces of `text`."""

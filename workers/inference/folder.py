@@ -49,10 +49,12 @@ def locate_model(folder: Path, source: ModelSource) -> ModelFiles:
 
 def locate_base(folder: Path, source: ModelSource) -> ModelFiles:
     """Return the model that an export was trained from, at the job's revision."""
-    name = revision = None
+    name = None
+    revision = None
     if (folder / ADAPTER_CONFIG).is_file():
         config = read_adapter_config(folder)
-        name, revision = config.base_model_name_or_path, config.revision
+        name = config.base_model_name_or_path
+        revision = config.revision
     elif (folder / RECORD).is_file():
         name, revision = map(read_json(folder / RECORD).get("base", {}).get, ("name", "revision"))
     if not name:

@@ -18,7 +18,8 @@ class SharedGraph:
     """The graph of a block, which can run on the weights of any block of its kind."""
 
     def __init__(self, template: Block) -> None:
-        self._template, self._marker = template, Parameter(Tensor([0.0]), "marker", requires_grad=False)
+        self._template = template
+        self._marker = Parameter(Tensor([0.0]), "marker", requires_grad=False)
         self._graph: autograd.Graph | None = None
 
     def run(self, weights: list[Tensor], *inputs: Tensor) -> Tensor:

@@ -29,7 +29,9 @@ def load_weights(network: nn.Cell, head: Sequence[Parameter], folder: Path, adap
     for item, origin, source in bound:
         assert source.axis == 0, "without tensor parallelism, a slice is a range of rows"
         source(rows := weights[origin.name].reshape(source.tensor.shape)[source.offset :][: item.shape[0]])
-        item.init, item.init_mode, item.requires_grad = None, None, False
+        item.init = None
+        item.init_mode = None
+        item.requires_grad = False
         autograd.rebind(item, from_numpy(rows))
     if adapter:
         adapter.add_updates(weights)
@@ -40,5 +42,6 @@ def _allocate(shapes: Mapping[str, tuple[int, ...]]) -> dict[str, Array]:
     *starts, total = accumulate((size + -size % 16 for size in map(prod, shapes.values())), initial=0)
     if (needed := 4 * total) > (available := read_available_memory()):
         raise ProgramError(Reason.of("generate_memory", needed=f"{needed / 1e9:.1f}", free=f"{available / 1e9:.1f}"))
-    memory, places = aligned_empty((total,), np.float32), zip(shapes.items(), starts, strict=True)
+    memory = aligned_empty((total,), np.float32)
+    places = zip(shapes.items(), starts, strict=True)
     return {name: memory[start : start + prod(shape)].reshape(shape) for (name, shape), start in places}

@@ -51,7 +51,8 @@ class LanguageModel:
         from workers.recipes.finetune.models.scope import Scope
         from workers.recipes.finetune.training import create_model
 
-        params, stored = Params(lora_targets=()), index_weights([files.weights])
+        params = Params(lora_targets=())
+        stored = index_weights([files.weights])
         given = read_json(files.weights / "config.json")
         family, config = read_config(given, params)
         adapter = read_adapter(files.adapter, files.weights) if files.adapter else None
@@ -61,17 +62,23 @@ class LanguageModel:
             config = replace(config, tie_word_embeddings=is_head_tied(files.weights, given))
         self.context: int = min(config.values.get("max_position_embeddings", MAX_CONTEXT), MAX_CONTEXT)
         hooks = RankHooks(
-            make_sum=LocalSum, make_attention=BlockwiseAttention, bind_weight=bind_weight, vocabulary=vocabulary,
+            make_sum=LocalSum,
+            make_attention=BlockwiseAttention,
+            bind_weight=bind_weight,
+            vocabulary=vocabulary,
             make_grouped_linear=GroupedLinear,
             request_compact=lambda parameters: None,  # widening them for each token would be slow
-        )  # fmt: skip
+        )
         with defer_initialization():
             model = create_model(family, Scope(Context(0, {}, Path(), hooks), config, params, stored))
             # For long sequences, the decoder gives its layers positions instead of a square mask.
-            network = self._network = model.create_network([max(self.context, MAX_SHORT_LENGTH + 1)])
+            network = model.create_network([max(self.context, MAX_SHORT_LENGTH + 1)])
+            self._network = network
         [self._head] = model.head
         load_weights(network, model.head, files.weights, adapter)
-        self._cache, self._seen, self._project = Cache(network), list[int](), ops.MatMul(transpose_b=True)
+        self._cache = Cache(network)
+        self._seen = list[int]()
+        self._project = ops.MatMul(transpose_b=True)
         for number, item in enumerate(network.get_parameters()):
             item.name = f"weight_{number}"  # a graph needs distinct names
         vars(network)["layers"] = list(map(Compiler().compile_layer, network.layers))

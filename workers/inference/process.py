@@ -19,7 +19,8 @@ from workers.common.wire.protocol import Work, encode
 from workers.conformance.process import create_cpu_environment, measure_spare_memory
 
 RESULT_FILE = "answers.json"
-MAX_SECONDS, POLL_SECONDS = 600, 0.1
+MAX_SECONDS = 600
+POLL_SECONDS = 0.1
 
 
 class Request(msgspec.Struct, frozen=True):

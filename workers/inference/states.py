@@ -14,14 +14,17 @@ class KeyValueCache:
     """RoPE and causal attention. `tables` are the result of the recipe's `create_rotary_tables`."""
 
     def __init__(self, tables: Sequence[Array], scale: float) -> None:
-        self._tables, self._scale, self._length = tables, scale, 0
+        self._tables = tables
+        self._scale = scale
+        self._length = 0
         self._entries: Array | None = None
         """The keys and the values: (2, key-value heads, capacity, head size)."""
 
     def __call__(self, queries: Array, keys: Array, values: Array, visible: Array) -> Array:
         """See `ctx.BlockwiseAttention`. `visible` counts the earlier tokens that each token attends to."""
         groups, count, size = keys.shape[1:]
-        begin, first = self._length, self._length - visible.item(0)
+        begin = self._length
+        first = self._length - visible.item(0)
         heads = self._rotate(np.concatenate([queries[0], keys[0]]), slice(begin, begin + count))
         keys, values = self._append(heads[-groups:], values[0])[:, :, first:]
         scores = heads[:-groups].reshape(groups, -1, size) * self._scale @ keys.swapaxes(1, 2)
@@ -38,12 +41,15 @@ class KeyValueCache:
 
     def _append(self, keys: Array, values: Array) -> Array:
         """Return all entries. The capacity doubles, so that a token rarely copies the cache."""
-        begin, end = self._length, self._length + keys.shape[1]
+        begin = self._length
+        end = self._length + keys.shape[1]
         if self._entries is None:
             self._entries = np.empty((2, *keys.shape), np.float32)
         if end > self._entries.shape[2]:
             self._entries = np.pad(self._entries, ((0, 0), (0, 0), (0, end), (0, 0)))
-        self._entries[0, :, begin:end], self._entries[1, :, begin:end], self._length = keys, values, end
+        self._entries[0, :, begin:end] = keys
+        self._entries[1, :, begin:end] = values
+        self._length = end
         return self._entries[:, :, :end]
 
 
@@ -73,7 +79,8 @@ class DeltaState:
         if self._matrices is None:
             self._matrices = np.zeros((1, heads, keys.shape[3], size), np.float32)
         queries, keys = (each.repeat(heads // each.shape[1], 1) for each in (queries, keys))
-        inputs, outputs = (np.split(each, count, 2) for each in (queries, keys, values, np.exp(log_alpha), beta)), []
+        inputs = (np.split(each, count, 2) for each in (queries, keys, values, np.exp(log_alpha), beta))
+        outputs = []
         for q, k, v, alpha, rate in zip(*inputs, strict=True):
             self._matrices *= alpha
             self._matrices += k.swapaxes(2, 3) * (rate * (v - k @ self._matrices))

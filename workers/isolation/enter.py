@@ -14,10 +14,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 LIBC = ctypes.CDLL(None, use_errno=True)
-CREATE_RULESET, ADD_RULE, RESTRICT_SELF = 444, 445, 446
+CREATE_RULESET = 444
+ADD_RULE = 445
+RESTRICT_SELF = 446
 """Landlock's system calls, which have the same numbers on x86-64 and aarch64."""
 PR_SET_NO_NEW_PRIVS = 38
-READ, FILE_RIGHTS = 0b1101, 0b111 | 1 << 14
+READ = 0b1101
+FILE_RIGHTS = 0b111 | 1 << 14
 SCOPE_SOCKETS_AND_SIGNALS = 0b11
 
 
@@ -64,7 +67,8 @@ def _drop_privileges(uid: int, gid: int, groups: Sequence[int]) -> None:
 
 def main() -> None:
     """Confine this process, and replace it with the command."""
-    rules, command = json.loads(sys.argv[1]), sys.argv[2:]
+    rules = json.loads(sys.argv[1])
+    command = sys.argv[2:]
     _set_limits()
     _drop_privileges(rules["uid"], rules["gid"], rules["groups"])
     if rules["landlock"]:

@@ -15,8 +15,13 @@ from workers.isolation.sandbox import NAME_FILE, Sandbox, list_sandboxes
 
 DEVICES = Path("/dev")
 ACL = "system.posix_acl_access"
-ACL_ENTRY, NO_ID = struct.Struct("<HHI"), 0xFFFFFFFF
-OWNER, USER, GROUP, MASK, OTHER = 1, 2, 4, 16, 32
+ACL_ENTRY = struct.Struct("<HHI")
+NO_ID = 0xFFFFFFFF
+OWNER = 1
+USER = 2
+GROUP = 4
+MASK = 16
+OTHER = 32
 IDLE_SECONDS = 660
 """A team's processes may outlive its last rank by this long, which exceeds the idle timeout of fork servers."""
 MAX_UNASSIGNED_BYTES = 4 << 30

@@ -33,7 +33,10 @@ class Limits:
     """The limits of the rank with this mark. `memory` is its `resources.memory` in bytes, or 0."""
 
     def __init__(self, box: Sandbox, mark: str, memory: int) -> None:
-        self._box, self._mark, self._memory, self._options = box, mark, memory, box.node.options
+        self._box = box
+        self._mark = mark
+        self._memory = memory
+        self._options = box.node.options
         self._cgroup = Path(self._options.cgroup, mark) if self._options.cgroup else None
         self._moved = set[int]()
         if self._cgroup is not None:
@@ -59,7 +62,8 @@ class Limits:
 
     def check_scratch(self) -> Reason | None:
         """Return the limit that the rank's files exceed, if any."""
-        box, (job, _, host) = self._box, self._mark.rpartition("-")
+        box = self._box
+        (job, _, host) = self._mark.rpartition("-")
         used = box.measure(f"scratch/{job}/{host}") + box.measure(f"scratch/workspaces/jobs/{job}")
         if used > self._options.rank_scratch:
             return Reason.of("limit_scratch", limit=self._options.rank_scratch >> 20)
@@ -82,7 +86,8 @@ class Limits:
 
     def _move_to_cgroup(self, processes: Collection[TeamProcess]) -> None:
         """Ranks are forked by the team's server, so they do not start in the cgroup."""
-        moved, self._moved = self._moved, {each.pid for each in processes}
+        moved = self._moved
+        self._moved = {each.pid for each in processes}
         if self._cgroup is not None:
             for pid in self._moved - moved:
                 with suppress(ProcessLookupError), (self._cgroup / "cgroup.procs").open("a") as file:

@@ -54,7 +54,8 @@ def _read_process(pid: int, tag: int) -> TeamProcess | None:
         if b"%d" % tag not in fields[b"Groups:"] or (fields[b"State:"][0] == b"Z" and threads == 1):
             return None
         thread = Path(f"/proc/{pid}/task", os.listdir(f"/proc/{pid}/task")[-1] if b"VmRSS:" not in fields else str(pid))
-        sizes, marked = read_counters(thread / "status"), MARKED.search(_read_private(thread / "environ"))
+        sizes = read_counters(thread / "status")
+        marked = MARKED.search(_read_private(thread / "environ"))
         memory = sum(sizes.get(name, 0) for name in ("RssAnon", "RssShmem", "VmSwap"))
         mark = marked[1].decode() if marked else ""
         return TeamProcess(pid, int(fields[b"PPid:"][0]), os.getpgid(pid), threads, memory, mark)
@@ -67,7 +68,9 @@ def _read_private(path: Path) -> bytes:
     with suppress(PermissionError):
         return path.read_bytes()
     owner = path.parent.stat()
-    gid, uid = LIBC.setfsgid(owner.st_gid), LIBC.setfsuid(owner.st_uid)  # these affect only this thread
+    # These affect only this thread.
+    gid = LIBC.setfsgid(owner.st_gid)
+    uid = LIBC.setfsuid(owner.st_uid)
     try:
         return path.read_bytes()
     except PermissionError:

@@ -75,11 +75,13 @@ class Sandbox:
         named = {path for path in named if path.startswith("/") and not path.startswith(("//", str(self.files)))}
         packages = [path for path in sys.path if path.endswith("-packages")]
         rules = {
-            "uid": self.uid, "gid": self.gid, "groups": self.groups,
+            "uid": self.uid,
+            "gid": self.gid,
+            "groups": self.groups,
             "landlock": self.node.options.landlock and enter.find_landlock_version(),
             "readable": [*SYSTEM_PATHS, sys.prefix, sys.base_prefix, *packages, *sorted(named)],
             "writable": [str(self.folder), *WRITABLE_PATHS, *self.node.options.shared],
-        }  # fmt: skip
+        }
         return [sys.executable, "-I", "-S", enter.__file__, json.dumps(rules), sys.executable, "-s", *arguments]
 
     def run_on(self, command: Sequence[str], path: str) -> str:
@@ -91,9 +93,13 @@ class Sandbox:
                 folder = os.open(part, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=folder)
                 stack.callback(os.close, folder)
             return subprocess.run(
-                [*command, "--", name], cwd=f"/proc/self/fd/{folder}", stdout=subprocess.PIPE,
-                stderr=subprocess.DEVNULL, text=True, check=False,
-            ).stdout  # fmt: skip
+                [*command, "--", name],
+                cwd=f"/proc/self/fd/{folder}",
+                stdout=subprocess.PIPE,
+                stderr=subprocess.DEVNULL,
+                text=True,
+                check=False,
+            ).stdout
         return ""
 
     def remove(self, path: str) -> None:
@@ -146,7 +152,8 @@ def list_sandboxes(node: NodeIsolation) -> list[Sandbox]:
     found = []
     for name in Path(node.folder).glob("*/files"):
         with suppress(FileNotFoundError):  # it is being created
-            team, tag = os.readlink(name.with_name(NAME_FILE)), int(name.parent.name)
+            team = os.readlink(name.with_name(NAME_FILE))
+            tag = int(name.parent.name)
             found.append(Sandbox(node, team, tag, name.stat().st_uid, name.stat().st_gid, (tag,)))
     return found
 

@@ -18,11 +18,13 @@ def check_layout(
     profile: BlockProfile, mesh: Mesh, budget: MemoryBudget, node_bytes: int, is_supported: Callable[[Layout], bool]
 ) -> Reason | None:
     """Check the largest rank against the spec's limit, and this node's ranks against its memory."""
-    layout, is_one_node = mesh.layout, budget.node_ranks >= budget.ranks
+    layout = mesh.layout
+    is_one_node = budget.node_ranks >= budget.ranks
     ranks = estimate_ranks(profile, layout, fit_stages(profile, layout), budget.ranks, is_one_node=is_one_node)
     if budget.limit and (peak := max(rank.peak for rank in ranks)) > budget.limit:
         remedy = _suggest_layout(replace(profile, limit=budget.limit), is_supported)
-        needs, limit = _format_size(peak), _format_size(budget.limit)
+        needs = _format_size(peak)
+        limit = _format_size(budget.limit)
         return Reason.of("memory_rank", layout=_format_layout(layout), needs=needs, limit=limit, remedy=remedy)
     # Which other ranks share the node is unknown, so assume the smallest.
     own = ranks.pop(mesh.seat)
@@ -30,7 +32,8 @@ def check_layout(
     if (total := profile.process.shared + own.peak - own.shared + sum(others)) <= node_bytes:
         return None
     remedy = _suggest_layout(replace(profile, limit=node_bytes), is_supported)
-    needs, limit = _format_size(total), _format_size(node_bytes)
+    needs = _format_size(total)
+    limit = _format_size(node_bytes)
     return Reason.of("memory_node", ranks=in_ranks(1 + len(others)), needs=needs, limit=limit, remedy=remedy)
 
 
@@ -48,7 +51,8 @@ def check_device_layout(
         rank.weights + min(rank.gradients, rank.weights) + rank.optimizer + rank.activations for rank in estimates
     )
     if on_device > profile.limit:
-        needs, limit = _format_size(on_device), _format_size(profile.limit)
+        needs = _format_size(on_device)
+        limit = _format_size(profile.limit)
         return Reason.of("device_memory", needs=needs, limit=limit, kind=kind.upper())
     if (on_host := process_bytes + min(rank.gradients for rank in estimates)) > host_bytes:
         return Reason.of("device_host_memory", needs=_format_size(on_host), limit=_format_size(host_bytes))
@@ -75,7 +79,8 @@ def check_graph_rank(state_bytes: int, gradient_bytes: int, limit: int) -> Reaso
 def _suggest_layout(profile: BlockProfile, is_supported: Callable[[Layout], bool]) -> Reason:
     for layout, peak in list_fitting_layouts(profile):
         if peak <= SUGGESTION_MARGIN * profile.limit and is_supported(layout):
-            ranks, needs = in_ranks(layout.ranks), _format_size(peak)
+            ranks = in_ranks(layout.ranks)
+            needs = _format_size(peak)
             return Reason.of("memory_use_layout", layout=_format_layout(layout), ranks=ranks, needs=needs)
     return Reason.of("memory_no_layout")
 

@@ -13,13 +13,16 @@ def tabulate_costs(profile: BlockProfile, tensor: int, update: float, crowd: tup
     """Return the costs of the busiest rank at a tensor-parallel degree. `update` is the unpartitioned update time."""
     trace = profile.trace
     mesh = min((Mesh(Layout(tensor), seat) for seat in range(tensor)), key=lambda each: get_remote_share(trace, each))
-    remote, local = get_remote_share(trace, mesh), {None, *list_partitions(trace, mesh)}
+    remote = get_remote_share(trace, mesh)
+    local = {None, *list_partitions(trace, mesh)}
     held = {name: info for name, info in trace.parameters.items() if info.partition in local}
     cells = []
     for call in trace.calls:
-        cost, infos = call.cost, [held[name] for name in call.parameters if name in held]
+        cost = call.cost
+        infos = [held[name] for name in call.parameters if name in held]
         trained, frozen = (sum(info.nbytes for info in infos if info.is_trained == flag) for flag in (True, False))
-        share, forward = 1 - remote * cost.partitioned_share, min(cost.forward_seconds, call.seconds)
+        share = 1 - remote * cost.partitioned_share
+        forward = min(cost.forward_seconds, call.seconds)
         backward = call.seconds if cost.is_recomputed else call.seconds - forward
         cells.append(CellCost(share * forward, trained, sum(call.output_bytes), frozen, share * backward))
     own, total = (sum(info.nbytes for info in each.values() if info.is_trained) for each in (held, trace.parameters))

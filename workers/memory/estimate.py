@@ -112,11 +112,14 @@ def estimate_rank(
     is_one_node: bool = True,
 ) -> RankMemory:
     """Estimate rank `index` of a data-parallel group whose ranks compute the micro-batches `shares`."""
-    trace, process = profile.trace, profile.process
+    trace = profile.trace
+    process = profile.process
     held = _list_weights(profile, mesh, stages)
     trained = {name: size for name, size in held.items() if trace.parameters[name].is_trained}
-    weights, optimizer = sum(held.values()), sum(_list_optimizer_state(profile, mesh, held).values())
-    uses, all_uses = _count_uses(_list_calls(trace, mesh, stages)), profile.use_counts
+    weights = sum(held.values())
+    optimizer = sum(_list_optimizer_state(profile, mesh, held).values())
+    uses = _count_uses(_list_calls(trace, mesh, stages))
+    all_uses = profile.use_counts
     flat = sum(size * max(1, uses[name]) for name, size in trained.items())
     gradients = estimate_gradient_memory(
         flat, shares, index, overlaps=True, is_one_node=is_one_node, is_one_bit=profile.is_one_bit
@@ -135,7 +138,8 @@ def estimate_rank(
 
 def estimate_resharding(profile: BlockProfile, *placements: tuple[Mesh, StageRanges]) -> int:
     """Return the RSS of a rank that holds the state of several layouts at once, without gradients."""
-    weights, optimizer = dict[str, int](), dict[str, int]()
+    weights = dict[str, int]()
+    optimizer = dict[str, int]()
     for mesh, stages in placements:
         weights |= (held := _list_weights(profile, mesh, stages))
         optimizer |= _list_optimizer_state(profile, mesh, held)
@@ -145,7 +149,8 @@ def estimate_resharding(profile: BlockProfile, *placements: tuple[Mesh, StageRan
 
 def list_partitions(trace: Trace, mesh: Mesh) -> set[Partition]:
     """Return a rank's tensor-parallel partitions."""
-    tensor, speeds = mesh.layout.tensor, mesh.get_speeds(mesh.stage)
+    tensor = mesh.layout.tensor
+    speeds = mesh.get_speeds(mesh.stage)
     counts = {count for count in trace.partition_counts if count >= tensor}
     return {(index, n) for n in counts for index in range(*assign_partitions(n, tensor, speeds)[mesh.tensor_rank])}
 
@@ -165,7 +170,8 @@ def _count_uses(calls: Iterable[Call]) -> Counter[str]:
 
 
 def _list_weights(profile: BlockProfile, mesh: Mesh, stages: StageRanges) -> dict[str, int]:
-    trace, local = profile.trace, {None, *list_partitions(profile.trace, mesh)}
+    trace = profile.trace
+    local = {None, *list_partitions(profile.trace, mesh)}
     names = {name for name in profile.unplaced if mesh.stage == 0 or trace.parameters[name].is_global}
     names.update(*(call.parameters | call.reads for call in _list_calls(trace, mesh, stages)))
     return {name: info.nbytes for name in names if (info := trace.parameters[name]).partition in local}
@@ -174,7 +180,8 @@ def _list_weights(profile: BlockProfile, mesh: Mesh, stages: StageRanges) -> dic
 @lru_cache(maxsize=4096)
 def _count_in_flight(schedule: Schedule, stages: int, stage: int, micro_batches: int) -> set[tuple[int, ...]]:
     """Return, for each distinct backward pass, its virtual stage and the other micro-batches that each one keeps."""
-    counts, found = [0] * count_virtual_stages(schedule), set[tuple[int, ...]]()
+    counts = [0] * count_virtual_stages(schedule)
+    found = set[tuple[int, ...]]()
     for each in schedule_passes(schedule, stages, stage, range(micro_batches)):
         counts[each.run] += 1 if isinstance(each, Forward) else -1
         if not isinstance(each, Forward):
@@ -192,7 +199,9 @@ def _estimate_activations(
     profile: BlockProfile, mesh: Mesh, stages: StageRanges, micro_batches: range, trained: Mapping[str, int]
 ) -> int:
     """Replay the schedule, and return the high-water mark of saved activations and of one block's temporaries."""
-    trace, layout, remote = profile.trace, mesh.layout, get_remote_share(profile.trace, mesh)
+    trace = profile.trace
+    layout = mesh.layout
+    remote = get_remote_share(profile.trace, mesh)
     runs = [_estimate_pass(trace, stages[stage], remote, trained) for stage in mesh.virtual_stages]
     peaks = (
         runs[run][1] + sum(count * saved for count, (saved, _) in zip(counts, runs, strict=True))
@@ -205,9 +214,11 @@ def _estimate_activations(
 
 def _estimate_pass(trace: Trace, calls: tuple[int, int], remote: float, trained: Mapping[str, int]) -> tuple[int, int]:
     """Return the bytes that one micro-batch keeps between its passes through a stage, and its peak."""
-    saved = peak = 0
+    saved = 0
+    peak = 0
     for call in trace.calls[slice(*calls)]:
-        cost, others = call.cost, (trace.parameters[name] for name in call.parameters if name not in trained)
+        cost = call.cost
+        others = (trace.parameters[name] for name in call.parameters if name not in trained)
         remote_saved = round(remote * cost.partitioned_bytes)
         # A partition's gradients replace its activations, so the peak includes only the larger of the two.
         remote_peak = max(remote_saved, sum(info.nbytes for info in others if info.is_trained))

@@ -23,8 +23,10 @@ def fit_stages(profile: BlockProfile, layout: Layout) -> StageRanges:
 
     The result does not depend on the number of replicas, which changes while the boundaries stay.
     """
-    trace, target = profile.trace, HEADROOM * profile.limit
-    fastest, search = choose_stages(trace, Mesh(layout)), _BoundarySearch(profile, layout)
+    trace = profile.trace
+    target = HEADROOM * profile.limit
+    fastest = choose_stages(trace, Mesh(layout))
+    search = _BoundarySearch(profile, layout)
     if layout.stages == 1 or search.list_peaks(fastest)[0] <= target:
         return fastest
     # This partition ignores timings, so under a tight limit a plan and its job always agree.
@@ -40,7 +42,8 @@ class _BoundarySearch:
     """Local search over stage boundaries, which lowers the largest peaks first."""
 
     def __init__(self, profile: BlockProfile, layout: Layout) -> None:
-        self._profile, self._layout = profile, layout
+        self._profile = profile
+        self._layout = layout
         self._shares = split_evenly(profile.micro_batches, layout.optimizer)
         self._peaks = dict[tuple[int, StageRanges], int]()
 
@@ -67,7 +70,8 @@ class _BoundarySearch:
 
 def _list_shifts(trace: Trace, stages: StageRanges) -> Iterator[StageRanges]:
     """Yield the partitions in which one stage has a block less, and any other stage a block more."""
-    cuts, filled = list_cuts(trace), [0, *accumulate(bool(call.parameters) for call in trace.calls)]
+    cuts = list_cuts(trace)
+    filled = [0, *accumulate(bool(call.parameters) for call in trace.calls)]
     bounds = [0, *(end for _, end in stages)]
     # Calls without parameters do not count as a step, or the search would stall on them.
     later = [next((cut for cut in cuts if filled[cut] > filled[bound]), bound) for bound in bounds]

@@ -93,7 +93,8 @@ def _list_cgroup_files(root: Path, controller: str, v1_name: str, v2_name: str) 
     for line in os.fsdecode((root / "proc/self/cgroup").read_bytes()).splitlines():
         _, controllers, path = line.split(":", 2)
         if not controllers or controller in controllers.split(","):
-            group, name = Path(path.lstrip("/")), v1_name if controllers else v2_name
+            group = Path(path.lstrip("/"))
+            name = v1_name if controllers else v2_name
             yield from (root / "sys/fs/cgroup" / controllers / folder / name for folder in (group, *group.parents))
 
 

@@ -19,7 +19,8 @@ def expected_ledger(sampling: Sampling, steps: int, dropped: Iterable[Sequence[i
     """Return the expected ledger after `steps` steps, or None if it is too expensive. See History.dropped."""
     if steps * sampling.shards > MAX_SHARDS_AUDITED:
         return None
-    ledger, pairs = EMPTY, tuple((step, kept) for step, kept in dropped)
+    ledger = EMPTY
+    pairs = tuple((step, kept) for step, kept in dropped)
     for begin in range(0, steps, STEPS_PER_CHUNK):
         ledger = _fed(sampling, ledger, begin, min(begin + STEPS_PER_CHUNK, steps), pairs)
     return ledger.hex()
@@ -28,7 +29,8 @@ def expected_ledger(sampling: Sampling, steps: int, dropped: Iterable[Sequence[i
 @lru_cache(maxsize=1 << 14)
 def _fed(sampling: Sampling, ledger: bytes, begin: int, end: int, dropped: tuple[tuple[int, int], ...]) -> bytes:
     """Return the ledger after the steps from `begin` up to `end`, given the ledger before them."""
-    state, kept = State({}, (), ledger=ledger), dict(dropped)
+    state = State({}, (), ledger=ledger)
+    kept = dict(dropped)
     for step in range(begin, end):
         shards = range(sampling.occupied(step))
         state.feed(tuple((shard, ids_digest(sampling.ids(step, shard))) for shard in shards), False, kept.get(step + 1))

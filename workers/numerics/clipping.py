@@ -18,7 +18,8 @@ CHUNK = 8 * 8192
 
 def square_sum(gradient: Floats) -> float:
     """Return the sum of a gradient's squares."""
-    flat, total = gradient.reshape(-1), 0.0
+    flat = gradient.reshape(-1)
+    total = 0.0
     for begin in range(0, flat.size, CHUNK):
         total = float(np.square(flat[begin : begin + CHUNK], dtype=np.float64).sum(initial=total))
     return total

@@ -41,7 +41,8 @@ class GradientHasher:
     """
 
     def __init__(self, flat: Floats, slots: Mapping[str, Slot], late: Collection[str] = ()) -> None:
-        self._flat, self._address = flat, flat.ctypes.data
+        self._flat = flat
+        self._address = flat.ctypes.data
         self._starts = {name: range(slot.begin, slot.end, CHUNK) for name, slot in slots.items()}
         self._chunks = {
             begin: (min(begin + CHUNK, starts.stop), xxhash.xxh32_intdigest(name.encode()) << 32 | index)
@@ -68,7 +69,9 @@ class GradientHasher:
 
     def finish(self) -> dict[str, int]:
         """Hash the remaining chunks. Return each gradient's digest, or NON_FINITE."""
-        known, self.known, digests = self.known, {}, {}
+        known = self.known
+        self.known = {}
+        digests = {}
         for name, starts in self._starts.items():
             chunks = [known.get(begin) or self.hash_chunk(begin) for begin in starts]
             digests[name] = NON_FINITE if NON_FINITE in chunks else add_digests(chunks) | 1

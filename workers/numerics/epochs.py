@@ -26,9 +26,11 @@ def convert_place(saved: Place, epochs: int, start: Place, *, has_state: bool) -
 
     Returns None if the script itself starts later. Without callback state, an epoch's pending end is skipped.
     """
-    epoch, step = saved.epoch, min(saved.step * start.batches // max(1, saved.batches), start.batches)
+    epoch = saved.epoch
+    step = min(saved.step * start.batches // max(1, saved.batches), start.batches)
     if step == start.batches and not has_state:
-        epoch, step = epoch + 1, 0
+        epoch = epoch + 1
+        step = 0
     is_over = saved.is_over or epoch >= epochs
     if (epoch, step) < (start.epoch, start.step) and not is_over:
         return None

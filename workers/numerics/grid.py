@@ -29,7 +29,8 @@ def distances(ranks: int) -> tuple[tuple[int, ...], ...]:
 
     A rank sends everything it has to rank + offset and receives from rank - offset, modulo `ranks`.
     """
-    found, known = [], 1
+    found = []
+    known = 1
     while known < ranks:
         found.append(tuple(range(known, min(known * FANOUT, ranks), known)))
         known *= FANOUT

@@ -106,7 +106,8 @@ def find_mesh(plan: Plan, rank: int) -> Mesh:
 
 def list_dp_replicas(plan: Plan) -> tuple[range, ...]:
     """Return the ranks of each data-parallel replica."""
-    found, begin = list[range](), 0
+    found = list[range]()
+    begin = 0
     while begin < len(plan.members):
         layout, _ = _find_layout(plan, begin)
         found.append(range(begin, begin + layout.network))

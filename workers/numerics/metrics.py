@@ -36,13 +36,15 @@ def aggregate_metrics(records: tuple[ShardRecord, ...], prefix: str = "") -> dic
     """Return each metric's weighted mean, and the loss for a training step."""
     found: dict[str, float] = {}
     if not prefix and records:
-        loss, weight = tree_sum([item.loss for item in records]), tree_sum([item.weight for item in records])
+        loss = tree_sum([item.loss for item in records])
+        weight = tree_sum([item.weight for item in records])
         found["loss"] = loss / weight if weight else math.nan
     if (tokens := sum_tokens(records)) is not None:
         found["tokens"] = tokens
     for name in sorted({name for record in records for name in record.metrics}):
         pairs = [record.metrics[name] for record in records if name in record.metrics]
-        total, weight = tree_sum([pair[0] for pair in pairs]), tree_sum([pair[1] for pair in pairs])
+        total = tree_sum([pair[0] for pair in pairs])
+        weight = tree_sum([pair[1] for pair in pairs])
         found[prefix + name] = total / weight if weight else math.nan
     return found
 

@@ -51,7 +51,8 @@ def route_flat(rank: int, shards: Shards, blocks: range) -> CodeRoutes:
 
 def route_grid(rank: int, shards: Shards, blocks: range, grid: Grid) -> CodeRoutes:
     """Split the blocks among the lanes, and then within each lane. The first round only collects codes."""
-    neighbors, lane = grid.blocks[grid.block_of(rank)], grid.lane_of(rank)
+    neighbors = grid.blocks[grid.block_of(rank)]
+    lane = grid.lane_of(rank)
     slices = dict.fromkeys(neighbors, range(0)) | dict(zip(neighbors, _split(blocks, len(grid.lanes)), strict=False))
     outer = _route_slices(rank, {peer: shards[peer] for peer in neighbors}, slices)
     if not lane:

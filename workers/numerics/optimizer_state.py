@@ -45,8 +45,10 @@ def _split_into_slices(stored: Shapes, name: str, array: Array) -> dict[str, Arr
     if not first or len(first) != array.ndim:
         return {name: array}
     axis = next((axis for axis, size in enumerate(array.shape) if size != first[axis]), 0)
-    views, offset = dict[str, Array](), 0
+    views = dict[str, Array]()
+    offset = 0
     while (key := f"{name}.{offset}") in stored and key not in views:
         end = offset + stored[key][axis]
-        views[key], offset = array.swapaxes(0, axis)[offset:end].swapaxes(0, axis), end
+        views[key] = array.swapaxes(0, axis)[offset:end].swapaxes(0, axis)
+        offset = end
     return views if offset == array.shape[axis] else {name: array}

@@ -100,7 +100,8 @@ class Use:
 
 def choose_stages(trace: Trace, mesh: Mesh) -> StageRanges:
     """Return the range of calls in each virtual stage. Raise ProgramError if the network cannot be partitioned."""
-    layout, count = mesh.layout, mesh.stage_count
+    layout = mesh.layout
+    count = mesh.stage_count
     if count == 1:
         return ((0, len(trace.calls)),)
     if trace.pipeline_obstacle:
@@ -134,7 +135,8 @@ def order_calls(trace: Trace) -> Trace:
     frozen = {name for name, info in trace.parameters.items() if not (info.is_trained or info.is_buffer)}
     keys = [(call.block, *call.parameters & frozen) for call in calls]
     first = {key: call.index for call in reversed(calls) for key in keys[call.index]}
-    pending, order = sorted(range(len(calls)), key=lambda index: min(first[key] for key in keys[index])), list[int]()
+    pending = sorted(range(len(calls)), key=lambda index: min(first[key] for key in keys[index]))
+    order = list[int]()
     while pending:
         waiting = sum(1 << index for index in pending)
         # Calls that are each other's ancestors have equal sets, and are placed together.
@@ -147,7 +149,8 @@ def order_calls(trace: Trace) -> Trace:
 
 def _list_constraints(trace: Trace, calls: Sequence[Call]) -> Iterator[tuple[int, int]]:
     """Yield pairs of calls of which the second cannot be in an earlier stage than the first."""
-    chains, learning = dict[object, list[int]](), set[int]()
+    chains = dict[object, list[int]]()
+    learning = set[int]()
     written = {name for call in calls for name in call.parameters if trace.parameters[name].is_buffer}
     for call in calls:
         yield from ((index, call.index) for index, _ in call.sources | call.inputs)
@@ -175,7 +178,8 @@ def _find_ancestors(count: int, edges: Iterable[tuple[int, int]]) -> list[int]:
 
 def list_cuts(trace: Trace) -> list[int]:
     """Return the possible stage boundaries and both ends. Calls that share a gradient slot stay together."""
-    first, blocked = dict[tuple[str, str], int](), set[int]()
+    first = dict[tuple[str, str], int]()
+    blocked = set[int]()
     for position, call in enumerate(trace.calls):
         for name in call.parameters:
             if trace.parameters[name].is_trained:

@@ -69,15 +69,18 @@ def merges_after(node: Subtree, shard: int) -> int:
     while end - begin > 1:
         middle = split(begin, end)
         if shard < middle:
-            end, due = middle, 0
+            end = middle
+            due = 0
         else:
-            begin, due = middle, due + 1
+            begin = middle
+            due = due + 1
     return due
 
 
 def count_partial_sums(shards: int, begin: int, end: int) -> int:
     """Return the peak number of partial sums that a rank holds while it accumulates micro-batches [begin, end)."""
-    depth = peak = 0
+    depth = 0
+    peak = 0
     for node in cover(shards, begin, end):
         for shard in range(*node):
             depth += 1 - merges_after(node, shard)

@@ -28,7 +28,8 @@ def plan_routes(held: Sequence[Mapping[str, int]], copies: Sequence[range]) -> d
     Raises DivergenceError if a replica lacks a tensor.
     """
     sizes = {name: size for values in held for name, size in values.items()}
-    load, found = [0] * len(held), dict[str, Route]()
+    load = [0] * len(held)
+    found = dict[str, Route]()
     for name in sorted(sizes, key=lambda name: (-sizes[name], name)):
         there = [[rank for rank in copy if name in held[rank]] for copy in copies]
         if not all(there):

@@ -85,7 +85,8 @@ class Sampling:
     def list_ids_of_each_size(self) -> list[Ids]:
         """Return the sample ids of an epoch's first micro-batch, and of its last if that is smaller."""
         step = self.steps_per_epoch - 1
-        first, last = self.ids(0, 0), self.ids(step, self.occupied(step) - 1)
+        first = self.ids(0, 0)
+        last = self.ids(step, self.occupied(step) - 1)
         return [first] if len(first) == len(last) else [first, last]
 
     def ends_epoch(self, step: int) -> bool:

@@ -15,7 +15,8 @@ def partition_stages(seconds: Sequence[float], learns: Sequence[bool], speeds: S
     speed. Every stage needs a trainable cell; returns None if there are too few.
     """
     stages = len(speeds)
-    totals, known = [0.0, *accumulate(seconds)], [0, *accumulate(map(int, learns))]
+    totals = [0.0, *accumulate(seconds)]
+    known = [0, *accumulate(map(int, learns))]
     cells = len(seconds)
 
     def cost(begin: int, end: int, stage: int) -> float:

@@ -85,7 +85,8 @@ class State:
         for name, value in tensors.items():
             mine = self.arrays[name]
             if mine.shape != value.shape or mine.dtype != value.dtype:
-                stored, expected = f"{value.dtype}{value.shape}", f"{mine.dtype}{mine.shape}"
+                stored = f"{value.dtype}{value.shape}"
+                expected = f"{mine.dtype}{mine.shape}"
                 raise DivergenceError(Reason.of("refused_tensor", name=name, stored=stored, mine=expected))
             mine[...] = value
 
@@ -122,7 +123,8 @@ class State:
         self.epoch_ledger = hashlib.sha256(self.epoch_ledger + text).digest()
         if not ends_epoch:
             return None
-        whole, self.epoch_ledger = self.epoch_ledger, EMPTY
+        whole = self.epoch_ledger
+        self.epoch_ledger = EMPTY
         return whole
 
 

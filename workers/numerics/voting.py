@@ -10,7 +10,8 @@ from dataclasses import dataclass
 
 Trace = tuple[int, ...]
 """The lowest bit of an entry is set if the rank received the value. A short trace has only the last entries."""
-REPEATS, MIN_RECURRENCES = 8, 6
+REPEATS = 8
+MIN_RECURRENCES = 6
 """A fault is permanent if it recurs in this many of the repeats, while all other ranks always agree."""
 
 

@@ -125,7 +125,8 @@ class Auditor(Hook):
 
     def _update_constants(self) -> Trace:
         """Run the optimizer on constants, since the inputs of the wrong update are gone. This destroys the state."""
-        local, model = self._local, self._local.step.model
+        local = self._local
+        model = self._local.step.model
         self._generation.fence()
         names = set(local.state.names) - local.list_frozen() - local.state.others
         for array in map(local.state.arrays.__getitem__, names):

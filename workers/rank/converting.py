@@ -39,7 +39,8 @@ def load_converted(storage: Storage, checkpoint: Checkpoint, targets: Mapping[st
 
 def _convert(reader: TensorReader, dtype: str, target: Array) -> bool:
     """Return whether the conversion is exact. It reads to the end, where the reader detects a damaged file."""
-    bits, is_exact = target.reshape(-1).view(f"u{target.itemsize}"), True
+    bits = target.reshape(-1).view(f"u{target.itemsize}")
+    is_exact = True
     for begin in range(0, bits.size, CHUNK_ELEMENTS):
         chunk = bits[begin : begin + CHUNK_ELEMENTS]
         reader.read_into((stored := np.empty(chunk.size, dtype)).view(np.uint8).data)

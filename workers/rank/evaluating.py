@@ -135,7 +135,8 @@ class RungGate(Hook):
 
 def report_metrics(generation: Generation) -> None:
     """Evaluate the current weights and report the metrics, if the program has an evaluation."""
-    local, groups = generation.local, generation.groups
+    local = generation.local
+    groups = generation.groups
     if local.step.model.program.evaluate is None:
         return
     local.page.enter(Activity.EVALUATE, local.state.step)

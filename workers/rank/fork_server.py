@@ -35,7 +35,9 @@ class ForkServer:
     """Forks and reaps rank processes."""
 
     def __init__(self, listener: socket.socket, linger: float, kind: Kind) -> None:
-        self._listener, self._linger, self._kind = listener, linger, kind
+        self._listener = listener
+        self._linger = linger
+        self._kind = kind
         self._can_fork = bool(kind.loads) and len(os.listdir("/proc/self/task")) == 1
         """Whether the server has preloaded, and is single-threaded. A forked child would lack any other threads."""
         self._hosts: dict[int, socket.socket] = {}
@@ -62,7 +64,8 @@ class ForkServer:
         self._events.register(host, selectors.EVENT_READ, lambda: self._handle_request(host))
 
     def _handle_request(self, host: socket.socket) -> None:
-        data, files = b"", list[int]()
+        data = b""
+        files = list[int]()
         with contextlib.suppress(ConnectionError):
             data, files, _, _ = socket.recv_fds(host, MAX_REQUEST, 2)
         if data:

@@ -43,7 +43,9 @@ class Generation:
 
     def make_header(self, records: tuple[ShardRecord, ...] = ()) -> Header:
         """Return this rank's header. Only one with the `records` of a step requests scheduled checkpoints."""
-        local, saving, step = self.local, self.local.saving, self.local.state.step
+        local = self.local
+        saving = self.local.saving
+        step = self.local.state.step
         is_due = bool(records) and records[0].shard == 0 and saving.is_due()
         save = is_due or (bool(records) and saving.is_outstanding(local.channel.wanted_save, step + 1))
         save |= local.checkpointing.needs_new_save
@@ -76,7 +78,9 @@ class Generation:
 
     def hash_weights(self) -> str:
         """Return the SHA-256 of the whole model's weights."""
-        header, ranks, is_legacy = self.make_header(), self.plan.layout.network, self.local.work.legacy_numerics
+        header = self.make_header()
+        ranks = self.plan.layout.network
+        is_legacy = self.local.work.legacy_numerics
         return weights_sha256(self.local.state, self.group, self.reduce, header, ranks, is_legacy=is_legacy)
 
     def begin_save(self, copy: LocalCopy | None = None) -> None:

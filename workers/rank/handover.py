@@ -73,7 +73,8 @@ def plan_transfer(plan: Plan, *, is_in_process: bool) -> Transfer:
 
 def hand_over(local: "RankState", transfer: Transfer, group: Group, target: State) -> None:
     """Take part in a state transfer. A receiver fills `target`, which may be its current state."""
-    state, is_sender = local.state, group.rank in transfer.senders
+    state = local.state
+    is_sender = group.rank in transfer.senders
     applied = state.step if local.holds_state else -1
     headers_only = TreeReduce(group, local.step.model.layout, ((0, 0),), aligned_zeros(0), (group.rank,))
     generation = Generation(local, transfer.source_plan if is_sender else transfer.plan, group, headers_only)
@@ -105,7 +106,8 @@ def transfer_state(
     `local` holds this rank's up-to-date tensors. They may be shared with `target`, and are never written. Raises
     DivergenceError if a tensor is missing or fails its checksum.
     """
-    is_sender, is_receiver = group.rank in transfer.senders, group.rank in transfer.receivers
+    is_sender = group.rank in transfer.senders
+    is_receiver = group.rank in transfer.receivers
     senders = [rank for rank in transfer.senders if is_receiver and rank != group.rank]
     receivers = [rank for rank in transfer.receivers if is_sender and rank != group.rank]
     inventory = Outgoing(encode(Inventory({name: array.nbytes for name, array in local.items()}, extras)))
@@ -119,7 +121,9 @@ def transfer_state(
         extras = inventories[senders[0]].extras
     if is_receiver:
         _copy_unshared(local, target.arrays)
-        target.step, target.ledger, target.epoch_ledger = extras.step, extras.ledger, extras.epoch_ledger
+        target.step = extras.step
+        target.ledger = extras.ledger
+        target.epoch_ledger = extras.epoch_ledger
     return extras
 
 

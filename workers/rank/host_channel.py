@@ -32,7 +32,8 @@ from workers.common.wire.protocol import (
 )
 from workers.common.wire.reports import RankReport, Record
 
-MAX_RECORDS_PER_FRAME, MAX_CHARACTERS_PER_FRAME = 5000, 4_000_000
+MAX_RECORDS_PER_FRAME = 5000
+MAX_CHARACTERS_PER_FRAME = 4_000_000
 """A backlog, as after a long host stall, is split into frames of this size."""
 MIN_REPORT_INTERVAL_SECONDS = 0.1
 """Minimum interval between reports of routine training progress."""
@@ -100,7 +101,8 @@ class HostChannel:
         """Send the records, then the report: once the host has the report, it has the records before it."""
         with self._send_lock:
             with self._report_lock:  # a concurrently added record must not be lost
-                records, self._records = tuple(self._records), []
+                records = tuple(self._records)
+                self._records = []
             self._sent_at = time.monotonic()
             longest = max((len(record.name) for record in records), default=0)
             count = min(MAX_RECORDS_PER_FRAME, MAX_CHARACTERS_PER_FRAME // (longest + 1) + 1)
@@ -161,7 +163,8 @@ class HostChannel:
     def pop_prepare(self) -> Prepare | None:
         """Return the latest Prepare command, unless it was returned before."""
         with self._changed:
-            command, self._prepare = self._prepare, None
+            command = self._prepare
+            self._prepare = None
             return command
 
     def interrupt_by(self, interrupt: Callable[[Plan], None] | None) -> None:

@@ -42,7 +42,8 @@ Score = Callable[[Measurement], float]
 
 def measure_step(generation: Generation) -> list[Measurement]:
     """Measure each micro-batch of the next step on the replica that owns it."""
-    local, (begin, end) = generation.local, generation.groups.shards
+    local = generation.local
+    (begin, end) = generation.groups.shards
     count = local.step.sampling.occupied(local.state.step)
     own = [_measure_locally(generation, shard) for shard in range(begin, min(end, count))]
     parts = [part for each in generation.all_gather(own, list[Measurement]) for part in each]
@@ -60,7 +61,8 @@ def _merge(parts: Sequence[Measurement]) -> Measurement:
     """Combine the measurements of one replica's ranks."""
     squares = {name: value for part in parts for name, value in part.squares.items()}
     calls = {index: block for part in parts for index, block in part.non_finite.items()}
-    loss, weight = sum(part.loss for part in parts), sum(part.weight for part in parts)
+    loss = sum(part.loss for part in parts)
+    weight = sum(part.weight for part in parts)
     return Measurement(parts[0].shard, loss, weight, squares, calls)
 
 
@@ -112,8 +114,10 @@ def name_worst(generation: Generation, measurements: Sequence[Measurement], scor
     """Name the micro-batch with the highest score, and the samples in it that cause this."""
     if len(measurements) > 1 and all(score(each) == math.inf for each in measurements):
         return Reason.of("anomaly_everywhere")
-    step, worst = generation.local.step, max(measurements, key=score)
-    feed, ids = step.feed, step.sampling.ids(generation.local.state.step, worst.shard).tolist()
+    step = generation.local.step
+    worst = max(measurements, key=score)
+    feed = step.feed
+    ids = step.sampling.ids(generation.local.state.step, worst.shard).tolist()
     ids = _bisect(generation, feed, ids, worst, score)
     if len(ids) > 1 and score(worst) == math.inf:  # under a loss scale, a repeated clean sample may overflow too
         ids = _select_non_finite(generation, ids)
@@ -126,10 +130,12 @@ def name_worst(generation: Generation, measurements: Sequence[Measurement], scor
 
 def _bisect(generation: Generation, feed: Feed, ids: list[int], whole: Measurement, score: Score) -> list[int]:
     """Narrow down samples. A half is repeated to fill the micro-batch, whose shape is already compiled."""
-    sampling, index = generation.local.step.sampling, generation.local.state.step
+    sampling = generation.local.step.sampling
+    index = generation.local.state.step
 
     def score_half(half: list[int]) -> float:
-        size, scores = len(sampling.ids(index, whole.shard)), []
+        size = len(sampling.ids(index, whole.shard))
+        scores = []
         for begin in range(0, len(half), size):  # a packed sample may have more documents than a micro-batch has rows
             arrays = feed.fetch(np.resize(half[begin : begin + size], size), sampling.epoch_of(index)).arrays
             parts = generation.all_gather(_measure_locally(generation, whole.shard, arrays), Measurement)

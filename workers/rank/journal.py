@@ -36,7 +36,8 @@ class Journal:
         """Whether all members run a release that has fingerprints."""
         self._initial_weights = dict[str, int]()
         self._reading: Reading | None = None
-        self._headers, self._records = tuple[Header, ...](), tuple[ShardRecord, ...]()
+        self._headers = tuple[Header, ...]()
+        self._records = tuple[ShardRecord, ...]()
         self._plan: Plan | None = None
 
     def note_initial_weights(self, state: State) -> None:
@@ -51,7 +52,10 @@ class Journal:
 
     def begin(self, plan: Plan, headers: tuple[Header, ...], records: tuple[ShardRecord, ...]) -> None:
         """Take the headers of a step's all-reduce."""
-        self._plan, self._headers, self._records, self.samples = plan, headers, records, ""
+        self._plan = plan
+        self._headers = headers
+        self._records = records
+        self.samples = ""
         self.is_shared = all(header.contribution is not None for header in headers)
 
     def judge(self, step: int, stats: UpdateStats, model: Model) -> Anomaly | None:

@@ -117,8 +117,13 @@ def run(channel: HostChannel, work: Work) -> None:
         prepared.export.store(storage, work.job)
     if work.is_newcomer:
         restore_priority()
-    channel.update_report(state="ready", address=listener.address, probe=digests, numeric_class=prepared.numeric_class,
-                          load=prepared.step.load)  # fmt: skip
+    channel.update_report(
+        state="ready",
+        address=listener.address,
+        probe=digests,
+        numeric_class=prepared.numeric_class,
+        load=prepared.step.load,
+    )
     session = Session(work, prepared, channel, storage, page)
     del prepared  # the session frees it after a layout change
     plan = session.wait_plan(0)

@@ -57,21 +57,30 @@ class RankState:
     def __init__(
         self, work: Work, prepared: Prepared, channel: HostChannel, storage: Storage, page: ActivityPage
     ) -> None:
-        self.work, self.channel, self.storage, self.page = work, channel, storage, page
-        self.step, self.state, sampling = prepared.step, prepared.state, prepared.step.sampling
+        self.work = work
+        self.channel = channel
+        self.storage = storage
+        self.page = page
+        self.step = prepared.step
+        self.state = prepared.state
+        sampling = prepared.step.sampling
         self.replay = read_request(storage, work.job) if work.replay else None
         self.steps_total = sampling.steps_total(*work.duration) if self.replay is None else self.replay.step
         # A replay repeats the job's rollbacks, however many of its own steps they discard.
         job_steps = self.steps_total if self.replay is None else MAX_STEPS
         self.journal = Journal(work.anomaly, job_steps, sampling.samples_before(1))
         self.checkpointing = Checkpointing(work, sampling, channel, storage, page)
-        self.checkpointing.numeric_class, self.checkpointing.origins = prepared.numeric_class, prepared.origins
+        self.checkpointing.numeric_class = prepared.numeric_class
+        self.checkpointing.origins = prepared.origins
         self.saving = self.checkpointing.saving
         self.reporting = Reporting(channel, self.saving, sampling)
         self.profiling = Profiling(work, channel, storage, page)
         self.conformance = Checker(work, prepared.inventory, storage, self._announce_conformance)
-        self.step_commit, self.monitor, self.evaluation = StepCommit(), MonitorState(), dict[str, float]()
-        self.holds_state, self.is_reproducible = False, not work.is_relaxed
+        self.step_commit = StepCommit()
+        self.monitor = MonitorState()
+        self.evaluation = dict[str, float]()
+        self.holds_state = False
+        self.is_reproducible = not work.is_relaxed
         self.unanswered: tuple[int, ...] = ()
         """The evaluated steps whose answers to the prompts may be missing. Members may differ in answered ones."""
         self.is_mixed = False
@@ -82,7 +91,8 @@ class RankState:
     def load(self, plan: Plan, *, verify_all: bool) -> None:
         """Load the plan's checkpoint. See restoring.py for `verify_all`."""
         began = time.monotonic()
-        origins, numerics = self.checkpointing.origins, self.checkpointing.numeric_class
+        origins = self.checkpointing.origins
+        numerics = self.checkpointing.numeric_class
         frozen = digest_tensors(self.state, self.list_frozen() if is_at_branch(self.storage, plan.job) else ())
         loaded = restore(self.state, self.storage, plan, self.step.sampling, origins, numerics, verify_all=verify_all)
         found = *apply_settings(self.state, loaded.head, frozen), *describe_numeric_changes(loaded, numerics)
@@ -96,15 +106,19 @@ class RankState:
             found += warn_of_long_rollbacks(self.journal.history, self.work.anomaly, self.steps_total)
         if not loaded.step:
             self.journal.note_initial_weights(self.state)
-        self.holds_state, report = True, self.channel.report
+        self.holds_state = True
+        report = self.channel.report
         self.channel.update_report(
-            restored=Restored(loaded.number, loaded.step, loaded.skipped), applied=loaded.step, step=loaded.step,
+            restored=Restored(loaded.number, loaded.step, loaded.skipped),
+            applied=loaded.step,
+            step=loaded.step,
             seconds=report.seconds | {"load": time.monotonic() - began},
             notes=report.notes + tuple(note for note in found if note not in report.notes),
-        )  # fmt: skip
+        )
 
     def _read_history(self, head: Json) -> History:
-        history, step = msgspec.convert(head.get("history", {}), History), self.state.step
+        history = msgspec.convert(head.get("history", {}), History)
+        step = self.state.step
         if "source" in head:
             return history.start_job(step)
         # The audit that vouches for this checkpoint came after it was saved.
@@ -172,7 +186,9 @@ class RankState:
         """Continue with another partition. One that has missed a step counts as empty."""
         self.holds_state &= partition.state.step >= self.state.step
         partition.step.clock = self.step.clock
-        self.step, self.state, self.step_commit = partition.step, partition.state, StepCommit()
+        self.step = partition.step
+        self.state = partition.state
+        self.step_commit = StepCommit()
         self.checkpointing.origins = partition.origins
         self.channel.update_report(load=partition.step.load)
 
@@ -190,7 +206,8 @@ class RankState:
 
     def _repairs_gradients(self) -> bool:
         """Return whether the program's own update, such as `nan_to_num` in on_gradients, keeps the state finite."""
-        model, state = self.step.model, self.state
+        model = self.step.model
+        state = self.state
         if model.scaler is not None or not model.has_custom_update:
             return False
         names = sorted(set(state.names) - self.list_frozen())
@@ -210,7 +227,8 @@ class RankState:
 
     def update_weights(self, plan: Plan) -> None:
         """Apply or drop the judged step, unless an interrupted call has. ZeRO-1 shards are not all-gathered yet."""
-        commit, anomaly = self.step_commit, self.journal.anomaly
+        commit = self.step_commit
+        anomaly = self.journal.anomaly
         if commit.is_begun:
             return
         if anomaly is None:
@@ -225,7 +243,9 @@ class RankState:
         """Restore the tensors of a checkpoint. The step count and the data position stay."""
         self.page.enter(Activity.SAVE, self.state.step)
         plan = msgspec.structs.replace(plan, restore=Restore(number_of(self.storage, plan.job, step) + 1))
-        tensors, origins, numerics = replace(self.state), self.checkpointing.origins, self.checkpointing.numeric_class
+        tensors = replace(self.state)
+        origins = self.checkpointing.origins
+        numerics = self.checkpointing.numeric_class
         loaded = restore(tensors, self.storage, plan, self.step.sampling, origins, numerics, verify_all=False)
         if not loaded.number or loaded.step != step:
             raise RestoreError(Reason.of("rollback_checkpoint_lost", step=step))
@@ -233,14 +253,16 @@ class RankState:
 
     def complete_step(self, plan: Plan, records: tuple[ShardRecord, ...]) -> None:
         """Count the step and its samples, and record its metrics."""
-        sampling, index = self.step.sampling, self.state.step
+        sampling = self.step.sampling
+        index = self.state.step
         self.step_commit.end()
         changed_counts = self.journal.end()
         for entry in self.list_journal_records(plan):
             self.reporting.later(entry)
         kept = None if self.journal.anomaly is None else self.journal.anomaly.kept
         epoch = self.state.feed(tuple((each.shard, each.ids) for each in records), sampling.ends_epoch(index), kept)
-        self.state.step, self.moved_at = index + 1, time.monotonic()
+        self.state.step = index + 1
+        self.moved_at = time.monotonic()
         built_in = self.step.model.metrics() | self.step.update_metrics | changed_counts
         self.record_metrics(plan, built_in | aggregate_metrics(records))
         if epoch is not None:
@@ -248,7 +270,9 @@ class RankState:
 
     def list_journal_records(self, plan: Plan) -> list[Record]:
         """Return the fingerprint of the judged step, and its event if it is not applied."""
-        journal, place, records = self.journal, (plan.generation, self.state.step + 1), []
+        journal = self.journal
+        place = (plan.generation, self.state.step + 1)
+        records = []
         if journal.is_shared and not self.work.is_relaxed:
             records.append(
                 Record("fingerprint", *place, journal.take_fingerprint(self.step_commit.stats).to_text(), 0.0)
@@ -270,13 +294,23 @@ class RankState:
     def export_extras(self) -> StateExtras:
         """Return the state other than tensors, for a rank that is behind."""
         return StateExtras(
-            self.state.step, self.state.ledger, self.state.epoch_ledger, self.evaluation, self.reporting.pending(),
-            self.saving.records(), self.monitor, self.is_reproducible, self.journal.history, self.unanswered,
-        )  # fmt: skip
+            self.state.step,
+            self.state.ledger,
+            self.state.epoch_ledger,
+            self.evaluation,
+            self.reporting.pending(),
+            self.saving.records(),
+            self.monitor,
+            self.is_reproducible,
+            self.journal.history,
+            self.unanswered,
+        )
 
     def adopt_extras(self, received: StateExtras, applied: int) -> None:
         """Adopt another rank's evaluation, and its records for the steps after `applied`."""
-        self.evaluation, self.monitor, self.journal.history = received.evaluation, received.monitor, received.history
+        self.evaluation = received.evaluation
+        self.monitor = received.monitor
+        self.journal.history = received.history
         self.is_reproducible &= received.is_reproducible
         self.unanswered = received.unanswered
         self.reporting.take_over(received.pending, applied)

@@ -16,7 +16,10 @@ from workers.rank.state_sync import synchronize_state
 
 def reconcile(generation: Generation) -> None:
     """Complete any partly applied step and synchronize to the members' latest state."""
-    local, plan, group, state = generation.local, generation.plan, generation.group, generation.local.state
+    local = generation.local
+    plan = generation.plan
+    group = generation.group
+    state = generation.local.state
     has_peers = len(generation.groups.state_peers) > 1
     headers = _gather_states(
         generation, has_peers, announce_keys(state.arrays.keys() - state.others, plan.layout, group.rank)

@@ -103,7 +103,8 @@ def plan_copy_rounds(start: Start, peers: Callable[[int], Container[int]]) -> It
 
     `peers` gives a rank's connections. One round suffices unless a receiver is not connected to any holder.
     """
-    holding, behind = start.sources, start.behind
+    holding = start.sources
+    behind = start.behind
     while behind:
         near = {rank: peers(rank) for rank in behind}
         turn = {rank: found for rank in behind if (found := tuple(each for each in holding if each in near[rank]))}

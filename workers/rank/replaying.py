@@ -85,14 +85,18 @@ class Replayer(Trainer):
         return Fingerprint.from_text(text) if (text := self._request.fingerprints.get(step)) else None
 
     def _differs(self) -> bool:
-        recorded, digests = self._get_recorded(self.local.state.step + 1), self.local.step_commit.stats.digests
+        recorded = self._get_recorded(self.local.state.step + 1)
+        digests = self.local.step_commit.stats.digests
         return not self._changes and recorded is not None and recorded.gradients != add_digests(digests.values())
 
     def _finish(self) -> Result:
         """Compare the state with the job's checkpoint, from which the verification of the next steps starts."""
-        state, step, found = self.local.state, self.local.state.step, dict[str, bool]()
+        state = self.local.state
+        step = self.local.state.step
+        found = dict[str, bool]()
         for name in self._request.tensors.keys() & state.arrays.keys() - state.others:
-            array, stored = state.read(name), self._request.tensors[name]
+            array = state.read(name)
+            stored = self._request.tensors[name]
             if "xxh3" in stored and (stored["dtype"], tuple(stored["shape"])) == (array.dtype.name, array.shape):
                 found[name] = xxhash.xxh3_128_hexdigest(as_bytes(array)) == stored["xxh3"]
         parts = self.generation.all_gather(found, dict[str, bool])
@@ -116,7 +120,9 @@ class Replayer(Trainer):
         step = self.local.state.step + 1
         earlier = filter(None, map(self._get_recorded, range(step, self._request.start, -1)))
         roster = next((each.roster for each in earlier if each.roster), self._request.roster)
-        recorded, text, ranks = self._get_recorded(step), Reason.of("replay_differs", step=step), []
+        recorded = self._get_recorded(step)
+        text = Reason.of("replay_differs", step=step)
+        ranks = []
         if recorded is not None and roster is not None:
             ranks = [0] if len(roster.ranks) == 1 else list_unequal(recorded.contributions, self._contribute(roster))
             nodes = {self._request.nodes.get(roster.ranks[rank].host, "?") for rank in ranks}
@@ -126,7 +132,8 @@ class Replayer(Trainer):
 
     def _contribute(self, roster: Roster) -> bytes:
         """Return the contributions that the roster's ranks should have made."""
-        generation, digests = self.generation, defaultdict[tuple[int, int], dict[str, int]](dict)
+        generation = self.generation
+        digests = defaultdict[tuple[int, int], dict[str, int]](dict)
         self.local.step.digests_sums = True
         for shards in sorted({(each.begin, each.end) for each in roster.ranks}):
             for part in generation.all_gather(dict(generation.recompute(shards).digests), dict[str, int]):
@@ -137,7 +144,8 @@ class Replayer(Trainer):
 
     def _measure_blocks(self) -> dict[str, float]:
         """Return the norm of each block's reduced gradients, in the order of the network's parameters."""
-        model, blocks = self.local.step.model, defaultdict[str, float](float)
+        model = self.local.step.model
+        blocks = defaultdict[str, float](float)
         parts = self.generation.all_gather({k: square_sum(v) for k, v in model.gradients.items()}, dict[str, float])
         for name, squares in {name: value for part in parts for name, value in part.items()}.items():
             blocks[find_block(name)] += squares
@@ -154,7 +162,8 @@ class Replayer(Trainer):
         }
 
     def _describe_micro_batch(self, item: Measurement) -> Json:
-        step, weight = self.local.step, item.weight or 1
+        step = self.local.step
+        weight = item.weight or 1
         ids = step.sampling.ids(self.local.state.step, item.shard).tolist()
         values = {
             "loss": _to_json(item.loss / weight),
@@ -184,17 +193,21 @@ class Replayer(Trainer):
         return Reason.of("replay_backward", shard=item.shard, name=blocks[-1]) if blocks else NOTHING
 
     def _load_suspect(self) -> MicroBatch:
-        step, index = self.local.step, self.local.state.step
+        step = self.local.step
+        index = self.local.state.step
         fed = step.feed.fetch(step.sampling.ids(index, self._suspect), step.sampling.epoch_of(index))
         return MicroBatch((step.sampling.seed, index, self._suspect), len(fed.ids), fed.arrays)
 
     def _report(self, findings: Json) -> Result:
-        local, generation, step = self.local, self.generation, self.local.state.step
+        local = self.local
+        generation = self.generation
+        step = self.local.state.step
         generation.wait_saved()
         if generation.group.rank == 0:
             complete_report(local.storage, self._request.source, local.work.job, findings)
         generation.barrier()
-        digest, number = generation.hash_weights(), number_of(local.storage, local.work.job, step)
+        digest = generation.hash_weights()
+        number = number_of(local.storage, local.work.job, step)
         if local.work.replay == "debug":
             log.info("%s\nentering micro-batch %d of step %d", findings["text"], self._suspect, step + 1)
             batch = self._load_suspect()

@@ -58,7 +58,9 @@ class ReplicaSync:
 
     def __init__(self, plan: Plan, group: Group, reduce: Reduce, header: Header, sizes: Mapping[str, int]) -> None:
         """Find the holders of each tensor. `sizes` gives the bytes of those for which this rank takes part."""
-        self._group, self._reduce, self._header = group, reduce, header
+        self._group = group
+        self._reduce = reduce
+        self._header = header
         self._peers = cache(partial(peers_of, plan)) if plan.is_grid else lambda _: range(group.size)
         self._holders = find_holders(
             decode(dict[str, int], data) for data in _all_gather(reduce, header, encode(dict(sizes)))
@@ -80,7 +82,9 @@ class ReplicaSync:
 
     def _exchange(self, state: State, read: Callable[[str], Array], batch: Sequence[Chunk], turn: int) -> None:
         """Run one round of a batch. Ranks without a part call the group too, which numbers its exchanges."""
-        rank, sent, targets = self._group.rank, defaultdict(list), defaultdict(list)
+        rank = self._group.rank
+        sent = defaultdict(list)
+        targets = defaultdict(list)
         for chunk in batch:
             for receiver, senders in chunk.rounds[turn].items() if turn < len(chunk.rounds) else ():
                 sender = senders[receiver % len(senders)]
@@ -110,7 +114,8 @@ def find_holders(sizes: Iterable[Mapping[str, int]]) -> Holders:
 
 def plan_chunks(holders: Holders, digests: Sequence[bytes], peers: Callable[[int], Collection[int]]) -> Iterator[Chunk]:
     """Yield the copies that make all holders equal. `digests` has each rank's digests, in the order of `holders`."""
-    offsets, route = [0] * len(digests), cache(lambda start: tuple(plan_copy_rounds(start, peers)))
+    offsets = [0] * len(digests)
+    route = cache(lambda start: tuple(plan_copy_rounds(start, peers)))
     for (name, size), ranks in holders.items():
         found = {rank: digests[rank][offsets[rank] : offsets[rank] + DIGEST_BYTES] for rank in ranks}
         for rank in ranks:
@@ -134,11 +139,13 @@ def _check_connected(holders: Holders, peers: Callable[[int], Collection[int]]) 
 
 def _batch(chunks: Iterable[Chunk]) -> Iterator[list[Chunk]]:
     """Group chunks into batches of at most CHUNK_BYTES."""
-    batch, size = list[Chunk](), 0
+    batch = list[Chunk]()
+    size = 0
     for chunk in chunks:
         if size + chunk.end - chunk.begin > CHUNK_BYTES:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(chunk)
         size += chunk.end - chunk.begin
     if batch:

@@ -30,7 +30,9 @@ class Reporting:
     """The records of the steps that not all members have applied yet."""
 
     def __init__(self, channel: HostChannel, saving: SaveScheduler, sampling: Sampling) -> None:
-        self._channel, self._saving, self._sampling = channel, saving, sampling
+        self._channel = channel
+        self._saving = saving
+        self._sampling = sampling
         self._pending: list[tuple[int, Record]] = []
         self._is_reporter = True
         """Whether this rank is one of those that report metrics."""
@@ -66,11 +68,18 @@ class Reporting:
         kept = [] if self._is_reporter else latest
         self._pending = kept + [item for item in self._pending if item[0] > step]
         metrics = {record.name: record.value for record in due if record.kind in METRIC_KINDS}
-        self._channel.update_report(state="training", generation=generation, applied=applied,
-                                    metrics=self._channel.report.metrics | metrics, saved_step=self._saving.published,
-                                    **self.position(step), **self.times.get_report_fields())  # fmt: skip
+        self._channel.update_report(
+            state="training",
+            generation=generation,
+            applied=applied,
+            metrics=self._channel.report.metrics | metrics,
+            saved_step=self._saving.published,
+            **self.position(step),
+            **self.times.get_report_fields(),
+        )
 
     def position(self, step: int) -> dict[str, int]:
         """Return the report's fields for this number of committed steps."""
-        epoch, samples = self._sampling.epoch_of(max(step - 1, 0)), self._sampling.samples_before(step)
+        epoch = self._sampling.epoch_of(max(step - 1, 0))
+        samples = self._sampling.samples_before(step)
         return {"step": step, "epoch": epoch, "samples": samples}

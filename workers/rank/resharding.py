@@ -31,7 +31,8 @@ class Partitions(Generic[Partition]):
 
     def __init__(self, partitioner: Partitioner[Partition], mesh: Mesh, active: Partition) -> None:
         self._partitioner = partitioner
-        self._mesh, self.active = mesh, active
+        self._mesh = mesh
+        self.active = active
         self._standby: dict[Mesh, Partition] = {}
         self._previous: dict[Mesh, Partition] = {}
 
@@ -62,14 +63,16 @@ class Partitions(Generic[Partition]):
             self._drop_standby()
             raise
         self._previous = {self._mesh: self.active}
-        self._mesh, self.active = mesh, self._standby.pop(mesh)
+        self._mesh = mesh
+        self.active = self._standby.pop(mesh)
 
     def select(self, mesh: Mesh) -> None:
         """Activate the partition that a plan expects, and free the other one. Raises PartitionReleased."""
         if mesh != self._mesh:
             if mesh not in self._previous:
                 raise PartitionReleased(Reason.of("partition_released"))
-            self._mesh, self.active = mesh, self._previous[mesh]
+            self._mesh = mesh
+            self.active = self._previous[mesh]
         self.release_previous()
 
     def release_previous(self) -> None:

@@ -37,7 +37,8 @@ def apply_settings(state: State, head: Json, frozen: Mapping[str, str]) -> list[
     """
     if "source" not in head:  # a job's own checkpoint is restored as it is
         return []
-    applied, kept = list[str](), list[str]()
+    applied = list[str]()
+    kept = list[str]()
     for name, initial in _find_changed(state, head.get("settings", {})):
         setting = state.settings[name]
         if setting.is_constant or initial == _digest(state.read(name)):

@@ -37,7 +37,8 @@ from workers.weights.index import Origins
 
 Poll = Callable[[], None]
 """Polled during a wait. Raises to abort it, for example when a peer is lost."""
-MAX_CARRIED_RECORDS, MAX_CARRIED_CHARACTERS = 20_000, 4_000_000
+MAX_CARRIED_RECORDS = 20_000
+MAX_CARRIED_CHARACTERS = 4_000_000
 """Maximum records embedded in a checkpoint. Older ones have already reached the store."""
 
 
@@ -53,7 +54,8 @@ class SaveRequest:
     """Tracks whether a requested checkpoint is still outstanding."""
 
     def __init__(self) -> None:
-        self._wanted, self._least = -1, -1
+        self._wanted = -1
+        self._least = -1
 
     def is_outstanding(self, wanted: int, step: int, saved: int) -> bool:
         """Return whether to save at `step`, given the requested minimum step and the latest saved or pending one.
@@ -62,7 +64,8 @@ class SaveRequest:
         one step between ranks is normal and does not count as replaying.
         """
         if wanted != self._wanted:
-            self._wanted, self._least = wanted, wanted if step + 1 >= wanted else step
+            self._wanted = wanted
+            self._least = wanted if step + 1 >= wanted else step
         return saved < self._least
 
 
@@ -109,7 +112,8 @@ class SaveScheduler:
 
     def note_restored(self, step: int) -> None:
         """Record the step of the restored checkpoint. A fallback to an earlier checkpoint lowers it."""
-        self.published = self._agreed = step
+        self.published = step
+        self._agreed = step
 
     def enter(self, plan: Plan, start: int) -> None:
         """Enter a generation that starts after step `start`. Abandon and reschedule a save that cannot complete.
@@ -182,7 +186,8 @@ class SaveScheduler:
         self._in_save = self.records()
         self._unsaved.clear()
         self._begun = StartedSave(save.step, tuple(member.host for member in plan.members))
-        self._began_at, self._is_owed = time.monotonic(), False
+        self._began_at = time.monotonic()
+        self._is_owed = False
 
     def enqueue(self, queued: QueuedSave) -> None:
         """Queue a save from a copy. It cannot be abandoned, so the next save need not repeat its records."""
@@ -214,7 +219,10 @@ class Checkpointing:
     def __init__(
         self, work: Work, sampling: Sampling, channel: HostChannel, storage: Storage, page: ActivityPage
     ) -> None:
-        self._job, self._sampling, self._channel, self._page = work.job, sampling, channel, page
+        self._job = work.job
+        self._sampling = sampling
+        self._channel = channel
+        self._page = page
         self._storage = storage
         self._copier = Copier()
         self.numeric_class: dict[str, str] = {}
@@ -306,7 +314,8 @@ class Checkpointing:
     ) -> Save:
         """Return this rank's request to save the state. `extras` join the manifest's metadata."""
         if self._is_legacy:
-            stable = frozen = frozenset()
+            stable = frozenset()
+            frozen = stable
         head = {
             "samples": self._sampling.samples_before(state.step),
             "ledger": state.ledger.hex(),

@@ -40,7 +40,9 @@ class Session:
     def __init__(
         self, work: Work, prepared: Prepared, channel: HostChannel, storage: Storage, page: ActivityPage
     ) -> None:
-        self.work, self._channel, self._storage = work, channel, storage
+        self.work = work
+        self._channel = channel
+        self._storage = storage
         self._local = RankState(work, prepared, channel, storage, page)
         self._left_at: float | None = None
         self._partitions: Partitions[Prepared] | None = None
@@ -133,7 +135,8 @@ class Session:
     def _prepare_standby(self, command: Prepare) -> None:
         """Build or drop the standby partition, and report its status. A refused layout does not affect training."""
         assert self._partitions is not None, "in graph mode, the host handles this command"
-        own, layout = self._channel.report, command.layout
+        own = self._channel.report
+        layout = command.layout
         status = RankReport("ready", address=own.address, pid=own.pid, probe=own.probe, numeric_class=own.numeric_class)
         try:
             self._partitions.prepare_standby(None if layout is None else Mesh(layout, command.seat))
@@ -155,7 +158,8 @@ class Session:
     @contextmanager
     def _connected(self, plan: Plan, rank: int, listener: Listener, *, is_short: bool = False) -> Iterator[Group]:
         """Open a process group for the context. With `is_short`, any newer plan aborts it immediately."""
-        began, abort_signal = time.monotonic(), AbortSignal()
+        began = time.monotonic()
+        abort_signal = AbortSignal()
 
         def abort(newer: Plan, is_formed: bool = False) -> None:
             if aborts_generation(plan, is_formed, newer):

@@ -69,7 +69,8 @@ def synchronize_state(
     extras if this member was behind, and None otherwise.
     """
     state_peers = find_groups(plan, group.rank).state_peers
-    start, header = start_of(headers, state_peers), headers[group.rank]
+    start = start_of(headers, state_peers)
+    header = headers[group.rank]
     if all(other.applied == start.step for other in headers):
         return None
     received = None
@@ -87,7 +88,8 @@ def synchronize_state(
 
 def _send_state(state: State, group: Group, receivers: Mapping[int, tuple[int, ...]], extras: StateExtras) -> None:
     """Send this rank's slice of the state to each receiver. `receivers` maps receivers to their senders."""
-    arrays, text = [state.read(name) for name in state.names], encode(extras)
+    arrays = [state.read(name) for name in state.names]
+    text = encode(extras)
     shares = {receiver: _shares(arrays, sources)[sources.index(group.rank)] for receiver, sources in receivers.items()}
     group.exchange({receiver: Outgoing(text, _pieces(arrays, *share)) for receiver, share in shares.items()}, {})
 
@@ -104,7 +106,9 @@ def _receive_state(state: State, group: Group, sources: tuple[int, ...], *, has_
             copy_received(arrival, incoming[source])
         group.confirm()
         extras = decode(StateExtras, received[sources[0]].header)
-    state.step, state.ledger, state.epoch_ledger = extras.step, extras.ledger, extras.epoch_ledger
+    state.step = extras.step
+    state.ledger = extras.ledger
+    state.epoch_ledger = extras.epoch_ledger
     return extras
 
 
@@ -114,10 +118,12 @@ def _shares(arrays: Sequence[Array], sources: Sequence[int]) -> tuple[tuple[int,
 
 def _pieces(arrays: Sequence[Array], begin: int, end: int) -> list[memoryview]:
     """Return the bytes [begin, end) of all arrays, seen as one long buffer, without a copy."""
-    found, offset = [], 0
+    found = []
+    offset = 0
     for array in arrays:
         view = as_bytes(array)
-        low, high = max(begin - offset, 0), min(end - offset, len(view))
+        low = max(begin - offset, 0)
+        high = min(end - offset, len(view))
         if low < high:
             found.append(view[low:high])
         offset += len(view)

@@ -32,7 +32,9 @@ class StepCommit:
 
     def agree(self, header: Header, reduce: Reduce, records: tuple[ShardRecord, ...], local: UpdateStats) -> None:
         """Wait until all members have their reduced gradients."""
-        self.records, self._local_stats, self._index = records, local, header.applied
+        self.records = records
+        self._local_stats = local
+        self._index = header.applied
         self._merge_stats(reduce.gather_headers(self.annotate_header(header)))
 
     def annotate_header(self, header: Header) -> Header:
@@ -55,7 +57,8 @@ class StepCommit:
 
     def end(self) -> None:
         """Clear the pending step after all ranks have applied or discarded it."""
-        self.records, self.is_begun = (), False
+        self.records = ()
+        self.is_begun = False
 
     def _merge_stats(self, headers: tuple[Header, ...]) -> None:
         current = [header for header in headers if header.squares_of == self._index]

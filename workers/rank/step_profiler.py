@@ -32,7 +32,9 @@ class Recording:
     """One rank's events for a profile that ends at step `until`. It keeps the first `max_events` of each kind."""
 
     def __init__(self, number: int, until: int, rank: int, max_events: int) -> None:
-        self.number, self.until, self.rank = number, until, rank
+        self.number = number
+        self.until = until
+        self.rank = rank
         self._max_events = max_events
         self.steps: list[StepSpan] = []
         self.marks: list[Mark] = []
@@ -66,7 +68,10 @@ class Profiling:
     """Starts, stops and stores one rank's profile recordings."""
 
     def __init__(self, work: Work, channel: HostChannel, storage: Storage, page: ActivityPage) -> None:
-        self._work, self._channel, self._storage, self._page = work, channel, storage, page
+        self._work = work
+        self._channel = channel
+        self._storage = storage
+        self._page = page
         self.announced = (0, 0)
         """The latest profile known to this rank, as (number, last step). Sent in its headers."""
         self._agreed = (0, 0)
@@ -78,7 +83,8 @@ class Profiling:
 
     def read_requests(self, headers: Iterable[Header]) -> None:
         """Read profile requests from the members' headers."""
-        self._agreed = self.announced = max(self.announced, *(header.profile for header in headers))
+        self._agreed = max(self.announced, *(header.profile for header in headers))
+        self.announced = self._agreed
 
     def after(self, step: int, spent: "Clock", plan: Plan) -> None:
         """Start, extend or finish a recording after `step` was applied."""
@@ -114,7 +120,9 @@ class Profiling:
             logging.warning("the profile lacks the operators of rank %d: %s", member.rank, error)
 
     def _finish_recording(self) -> None:
-        recording, self._recording, self._page.on_change = self._recording, None, None
+        recording = self._recording
+        self._recording = None
+        self._page.on_change = None
         if recording is not None:
             recording.operators.end()
             # Write in the background, since the storage may be slow.

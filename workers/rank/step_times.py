@@ -27,13 +27,17 @@ class StepWatch:
     """Times one step. A discarded step is not counted."""
 
     def __init__(self, clock: Clock, reduce: Reduce, group: Group) -> None:
-        self._clock, self._times, self._group = clock, reduce.times, group
-        self._before, self._among = replace(clock), (reduce.times.exchanging, reduce.times.adding, group.waiting)
+        self._clock = clock
+        self._times = reduce.times
+        self._group = group
+        self._before = replace(clock)
+        self._among = (reduce.times.exchanging, reduce.times.adding, group.waiting)
         self._began = time.perf_counter()
 
     def end(self) -> Clock:
         """Count the step and return its time breakdown."""
-        clock, (exchanging, adding, waiting) = self._clock, self._among
+        clock = self._clock
+        (exchanging, adding, waiting) = self._among
         clock.exchange += self._times.exchanging - exchanging
         clock.add += self._times.adding - adding
         clock.wait += self._group.waiting - waiting

@@ -34,8 +34,11 @@ class StepSpan(NamedTuple):
 
 def clock_events(host: int, rank: int, made: Sequence[StepSpan], marks: Sequence[Mark], label: str = "") -> bytes:
     """Return a rank's step and activity events. `label` annotates the rank in the viewer."""
-    events = [_named("process_name", host, 0, name=f"rank {rank}"), _named("thread_name", host, 0, name="Muster"),
-              _named("process_sort_index", host, 0, sort_index=rank)]  # fmt: skip
+    events = [
+        _named("process_name", host, 0, name=f"rank {rank}"),
+        _named("thread_name", host, 0, name="Muster"),
+        _named("process_sort_index", host, 0, sort_index=rank),
+    ]
     if label:
         events.append(_named("process_labels", host, 0, labels=label))
     for step, began, ended, took in made:
@@ -49,7 +52,8 @@ def clock_events(host: int, rank: int, made: Sequence[StepSpan], marks: Sequence
 
 def operator_events(host: int, operators: Iterable[Operator]) -> bytes:
     """Return the events of MindSpore's operators."""
-    events, threads = list[Json](), dict[int, int]()
+    events = list[Json]()
+    threads = dict[int, int]()
     for kind, place, began, lasted, thread in operators:
         line = threads.setdefault(thread, len(threads) + 1)
         events.append(_slice(kind, "operator", (began, began + lasted), (host, line), {"place": place}))

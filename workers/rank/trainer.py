@@ -154,20 +154,30 @@ class Trainer:
 
     def _enter(self) -> None:
         """Reach the members' latest state, and report that this rank trains."""
-        local, generation, began = self.local, self.generation, time.monotonic()
+        local = self.local
+        generation = self.generation
+        began = time.monotonic()
         reconcile(generation)
         local.holds_state = True
         self._replica_sync = create_step_sync(generation)
         local.reporting.enter(local.state.step, generation.group.rank, generation.group.size)
         local.saving.enter(generation.plan, local.state.step)
         local.moved_at = time.monotonic()
-        step, number, report = local.state.step, generation.plan.generation, local.channel.report
+        step = local.state.step
+        number = generation.plan.generation
+        report = local.channel.report
         local.channel.update_report(
-            state="training", generation=number, lived=number, applied=step, entered=step,
-            steps_total=local.steps_total, seconds=report.seconds | {"copy": time.monotonic() - began},
+            state="training",
+            generation=number,
+            lived=number,
+            applied=step,
+            entered=step,
+            steps_total=local.steps_total,
+            seconds=report.seconds | {"copy": time.monotonic() - began},
             metrics=report.metrics | local.monitor.metrics | local.journal.report_counts(step),
-            **local.reporting.position(step), **local.reporting.times.get_report_fields(),
-        )  # fmt: skip
+            **local.reporting.position(step),
+            **local.reporting.times.get_report_fields(),
+        )
         local.step.enter(generation.group, generation.groups, local.page)
         local.step.digests_sums = generation.group.size > 1 and not local.work.is_relaxed
 
@@ -185,7 +195,10 @@ class Trainer:
 
     def _reduce_gradients(self, index: int, computed: Computed) -> ReducedStep:
         """Complete the all-reduce into `model.reduced`."""
-        local, generation, step, reduce = self.local, self.generation, self.local.step, self.generation.reduce
+        local = self.local
+        generation = self.generation
+        step = self.local.step
+        reduce = self.generation.reduce
         self._checkpointer.fence()  # it may raise, so it precedes the exchange after which a peer may apply the step
         header = generation.make_header(computed.records if generation.groups.reports_loss else ())
         header = local.journal.annotate_header(header, generation.plan, step.model, computed.digests)
@@ -228,7 +241,8 @@ class Trainer:
             self.generation.share_weights()
 
     def _record_throughput(self, spent: Clock, records: tuple[ShardRecord, ...]) -> None:
-        local, plan = self.local, self.generation.plan
+        local = self.local
+        plan = self.generation.plan
         local.reporting.times.add(spent)
         if (tokens := sum_tokens(records)) is not None:
             local.record(plan, "reading", "tokens_per_second", tokens / spent.whole)

@@ -32,7 +32,8 @@ def weights_sha256(state: State, group: Group, reduce: Reduce, header: Header, r
     """
     if ranks == 1:
         return state.weights_sha256()
-    total, limit = hashlib.sha256(), sys.maxsize if is_legacy else CHUNK_BYTES
+    total = hashlib.sha256()
+    limit = sys.maxsize if is_legacy else CHUNK_BYTES
     if group.rank == 0:
         for chunk in _stream_weights(state, group, _holders(state, group, ranks), limit):
             total.update(chunk)
@@ -46,7 +47,8 @@ def weights_sha256(state: State, group: Group, reduce: Reduce, header: Header, r
 
 def _split_weight(state: State, name: str, limit: int) -> Iterator[memoryview]:
     """Yield the hashed bytes of a weight in chunks of `limit` bytes. A compact weight counts as float32."""
-    flat, is_compact = state.read(name).ravel(), name in state.compact
+    flat = state.read(name).ravel()
+    is_compact = name in state.compact
     count = limit // (4 if is_compact else flat.itemsize)
     for begin in range(0, max(flat.size, 1), count):
         values = flat[begin : begin + count]

@@ -36,8 +36,10 @@ class Agreement:
     """Exchanges save and stop requests at the same steps on all ranks."""
 
     def __init__(self, gather: Gather, now: float) -> None:
-        self._gather, self._next = gather, 1
-        self._asked_at, self._asked_in = now, 0
+        self._gather = gather
+        self._next = 1
+        self._asked_at = now
+        self._asked_in = 0
 
     def exchange(self, step: int, request: Request, now: float) -> Request:
         """Return all ranks' combined requests after `step` (from 1), or NOTHING if no exchange is due."""
@@ -48,7 +50,9 @@ class Agreement:
         # All ranks derive the next exchange from the same gathered time. The interval grows gradually, because early
         # steps may be faster than later ones.
         between = min(int(POLL_INTERVAL_SECONDS / max(float(slowest), 1e-6)), 2 * (step - self._asked_in))
-        self._next, self._asked_at, self._asked_in = step + max(1, between), now, step
+        self._next = step + max(1, between)
+        self._asked_at = now
+        self._asked_in = step
         return Request(bool(save), bool(stop))
 
 

@@ -69,7 +69,8 @@ class Attempt:
     _announced: str = ""
 
     def __post_init__(self) -> None:
-        self.step = self.entered = 0 if self.reruns else self.start.step
+        self.step = 0 if self.reruns else self.start.step
+        self.entered = self.step
 
     @property
     def saved_resume(self) -> ResumeStatus:
@@ -96,13 +97,15 @@ class Attempt:
         """Add a RESUMABLE or RERUN event to the job, unless it repeats the previous one."""
         if self.rank == 0 and text != self._announced:
             self._announced = text
-            kind, reason = "rerun" if reruns else "resume", expand(text)
+            kind = "rerun" if reruns else "resume"
+            reason = expand(text)
             self.channel.record(Record(kind, self.plan.generation, self.step, str(reason), 0.0, reason.parts))
             self.channel.flush()
 
     def retry(self, write: Callable[[], Result]) -> Result:
         """Repeat a write while the storage is full or unavailable, as checkpoints do."""
-        source, has_failed = threading.get_ident(), False
+        source = threading.get_ident()
+        has_failed = False
         try:
             while True:
                 try:
@@ -148,24 +151,38 @@ class Attempt:
         """Report that the script runs."""
         restored = Restored(0 if self.reruns else self.start.number, self.step, self.start.skipped)
         generation = self.plan.generation
-        self.channel.update_report(state="training", generation=generation, lived=generation, restored=restored,
-                                   entered=self.step, step=self.step, applied=self.step)  # fmt: skip
+        self.channel.update_report(
+            state="training",
+            generation=generation,
+            lived=generation,
+            restored=restored,
+            entered=self.step,
+            step=self.step,
+            applied=self.step,
+        )
 
     def enter(self, step: int) -> None:
         """Set the step from which the script resumed, for the next report."""
-        self.step = self.entered = step
+        self.step = step
+        self.entered = step
 
     def report_step(self, step: int, epoch: int, metrics: Mapping[str, float]) -> None:
         """Report progress. Metrics differ between ranks, so only rank 0 records them."""
         now = time.monotonic()
         if step > self.step and self._since is not None:
             self._times.append((now - self._since) / (step - self.step))
-        self.step, self._since = max(self.step, step), now
+        self.step = max(self.step, step)
+        self._since = now
         generation = self.plan.generation
         if self.rank == 0:
             records = [Record("reading", generation, step, name, value) for name, value in metrics.items()]
             self.channel.record(*records)
             self._unsaved.extend(records)
-        self.channel.update_report(entered=self.entered, step=self.step, applied=self.step, epoch=epoch,
-                                   step_seconds=median(self._times or [0.0]),
-                                   metrics=self.channel.report.metrics | dict(metrics))  # fmt: skip
+        self.channel.update_report(
+            entered=self.entered,
+            step=self.step,
+            applied=self.step,
+            epoch=epoch,
+            step_seconds=median(self._times or [0.0]),
+            metrics=self.channel.report.metrics | dict(metrics),
+        )

@@ -27,7 +27,8 @@ MAX_CONFLICTS_SHOWN = 5
 
 def await_completion(attempt: Attempt, weights: str, checkpoint: int) -> Result:
     """Wait until all ranks' scripts have finished, and return the job's result."""
-    job, storage = attempt.work.job, attempt.storage
+    job = attempt.work.job
+    storage = attempt.storage
     attempt.persist_files()
     storage.put(attempt.name_marker("ended", attempt.rank), b"")
     if attempt.rank == 0:

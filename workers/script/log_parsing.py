@@ -44,7 +44,9 @@ class Epochs:
 
 def parse_progress(line: str) -> Progress | None:
     """Parse a log line. Return None unless it has a training loss and an epoch or step."""
-    loss, epoch, step = LOSS.search(line), EPOCH.search(line), STEP.search(line)
+    loss = LOSS.search(line)
+    epoch = EPOCH.search(line)
+    step = STEP.search(line)
     if loss is None or (epoch is None and step is None) or ELSE.search(line, 0, loss.start()):
         return None
     batches = int(step[2] or 0) if step is not None else 0
@@ -67,7 +69,9 @@ class ProgressReader:
 
     def read(self, text: str) -> Progress | None:
         """Return the new progress in a line or frame, or None."""
-        bar, label = BAR.search(text), BAR.sub("bar", text)  # In "Epoch: 30%|", 30 is not an epoch.
+        # In "Epoch: 30%|", 30 is not an epoch.
+        bar = BAR.search(text)
+        label = BAR.sub("bar", text)
         progress = parse_progress(label)
         if progress is not None and progress.step is not None:
             self._has_named_steps = True
@@ -84,15 +88,18 @@ class ProgressReader:
         return self._last is not None and replace(self._last, loss=0.0) == replace(progress, loss=0.0)
 
     def _read_bar(self, done: int, total: int, label: str) -> Progress | None:
-        loss, epoch = LOSS.search(label), EPOCH.search(label)
+        loss = LOSS.search(label)
+        epoch = EPOCH.search(label)
         prefix = label if loss is None else label[: loss.start()]
         if self._total not in (0, total) or ELSE.search(prefix) or EVALUATION.search(prefix):
             return None
         if done < self._position:
-            self._restarts, self._position = self._restarts + 1, 0
+            self._restarts = self._restarts + 1
+            self._position = 0
         if loss is None or done in (0, self._position):
             return None
-        self._total, self._position = total, done
+        self._total = total
+        self._position = done
         # Only a restart shows that the bar spans one epoch, and not the whole run.
         batches = total if self._restarts else 0
         return Progress(float(loss[1]), int(epoch[1]) if epoch else self._restarts, done, batches)
@@ -106,7 +113,8 @@ class Counter:
 
     def __init__(self, known: Epochs | None = None, ranks: int = 0) -> None:
         self.epochs = known if known is None or known.ranks in (0, ranks) else None
-        self._known, self._ranks = known, ranks
+        self._known = known
+        self._ranks = ranks
         self._from = Epochs(0, 0)
         """The first epoch of unknown length, and the steps before it."""
         self._is_from_zero = False
@@ -133,7 +141,8 @@ class Counter:
             self._find(0 if done > self._last else self._last + self._stride - 1)
         if epoch == self._epoch:
             self._stride = max(1, done - self._last)
-        self._epoch, self._last = epoch, done
+        self._epoch = epoch
+        self._last = done
         return done + (self._from if self.epochs is None else self.epochs).begin(epoch)
 
     def _is_open(self, done: int) -> bool:

@@ -35,7 +35,8 @@ MAX_PASSES = 5
 """A file that never stops changing, such as a log, ends the staging after this many scans."""
 CLOCK_TICK_SECONDS = 0.02
 """File times are this coarse. A write after this delay is sure to change them."""
-PARALLEL_FILES, MAX_PARALLEL_FILE_BYTES = 8, 4 << 20
+PARALLEL_FILES = 8
+MAX_PARALLEL_FILE_BYTES = 4 << 20
 """Larger files are transferred one at a time, since the storage splits each into parallel requests."""
 DEFAULT_UPLOAD_SECONDS = 60.0
 """The upload interval of a job without time-based checkpoints."""
@@ -63,8 +64,12 @@ class Mirror:
     """One rank's handle on the node's copy in `root`."""
 
     def __init__(self, stored: StoredWorkspace, root: Path, generation: int) -> None:
-        self._stored, self._root, self._generation = stored, root.resolve(), generation
-        self.files, self.resume, self._staging = self._root / FILES, self._root / RESUME, self._root / "staging"
+        self._stored = stored
+        self._root = root.resolve()
+        self._generation = generation
+        self.files = self._root / FILES
+        self.resume = self._root / RESUME
+        self._staging = self._root / "staging"
         self.untracked: Callable[[], AbstractContextManager[None]] = nullcontext
         """Hides the mirror's file accesses from the tracking of the script's."""
 
@@ -134,7 +139,8 @@ class Mirror:
             digests = {stamp: entry.digest for stamp, entry in changes.values()}  # hard links have equal stamps
             for name in pending:
                 if (change := self._stage(name, changed[name], digests)) is not None:
-                    changes[name], digests[change[0]] = change, change[1].digest
+                    changes[name] = change
+                    digests[change[0]] = change[1].digest
         return changes | dict.fromkeys(self._restored.keys() - found.keys(), (Stamp(0), Entry("deleted")))
 
     def _stage(self, name: str, stamp: Stamp, digests: dict[Stamp, str]) -> tuple[Stamp, Entry] | None:
@@ -175,7 +181,8 @@ class Mirror:
         index |= {name: replace(each, target=state.blobs[each.digest]) for name, each in index.items() if each.digest}
         published = self._stored.publish_changes(*version, index)
         unused = set(state.owned) - {state.blobs[digest] for digest in sizes}
-        state.changes, state.owned = changes, [published, *(key for key in state.owned if key not in unused)]
+        state.changes = changes
+        state.owned = [published, *(key for key in state.owned if key not in unused)]
         state.blobs = {digest: key for digest, key in state.blobs.items() if key not in unused}
         self._stored.delete_unused(self._generation, sorted(unused, reverse=True))  # the index before its blobs
 
@@ -203,14 +210,16 @@ class Mirror:
 
 def open_workspace(attempt: Attempt) -> tuple[Path, FileTracker]:
     """Return the working directory and the tracker of its files. A mirror is restored, and uploaded periodically."""
-    work, storage = attempt.work, attempt.storage
+    work = attempt.work
+    storage = attempt.storage
     if isinstance(storage, FolderStorage):
         return Path(work.code), FileTracker(Path(work.code), storage.place(resume_folder(work.job)), attempt.rank)
     nodes = list_nodes(attempt.plan)
     mirror = Mirror(StoredWorkspace(storage, work.job), Path(work.workspace), attempt.plan.generation)
     is_first = mirror.restore(Path(work.code), attempt.rank)
     files = FileTracker(mirror.files, mirror.resume, attempt.rank)
-    mirror.untracked, attempt.upload_files = files.suspended, mirror.upload
+    mirror.untracked = files.suspended
+    attempt.upload_files = mirror.upload
     if len(set(nodes)) > 1:
         note = Reason.of("workspace_per_node", nodes=len(set(nodes)))
         attempt.channel.update_report(notes=(*attempt.channel.report.notes, note))

@@ -32,7 +32,8 @@ class OutputParser:
         self._reader = ProgressReader()
         self._first_epoch = 1
         """The number that the script prints for its first epoch: 0 or 1."""
-        self._has_progress = self._has_stored_epochs = False
+        self._has_progress = False
+        self._has_stored_epochs = False
 
     def listen(self, attempt: Attempt) -> None:
         """Report the losses of an attempt that are printed from now on."""
@@ -51,7 +52,8 @@ class OutputParser:
         attempt = self._attempt
         if attempt is None or attempt.has_hooks or (progress := self._reader.read(text)) is None:
             return
-        known, step = self._counter.epochs, self._counter.count(progress)
+        known = self._counter.epochs
+        step = self._counter.count(progress)
         if not self._has_progress:
             attempt.enter(step - 1)
         self._has_progress = True

@@ -94,7 +94,8 @@ def main(channel_number: int) -> int:
             return _join_generation(work, plan, channel, output, preemption)
         except WorkerError as error:
             folder = work.workspace if is_remote(work.storage) else work.code
-            summary, text = Reason.from_error(error), log_error(error, folder)
+            summary = Reason.from_error(error)
+            text = log_error(error, folder)
             kind = "rendezvous" if isinstance(error, RendezvousFailed) else rank_main.classify_error(error)
             return _fail(channel, rank_main.failure_of(kind, summary, text, -1))
 

@@ -30,7 +30,8 @@ def get_local_rank(plan: Plan, rank: int) -> int:
 def build_rank_variables(plan: Plan, rank: int, kind: DeviceKind, inherited: Mapping[str, str]) -> dict[str, str]:
     """Return msrun's variables for a rank, with rank 0's address as the scheduler's."""
     host, port = plan.members[0].address.rsplit(":", 1)
-    size, timeout = str(len(plan.members)), inherited.get("MS_TOPO_TIMEOUT", str(RENDEZVOUS_TIMEOUT_SECONDS))
+    size = str(len(plan.members))
+    timeout = inherited.get("MS_TOPO_TIMEOUT", str(RENDEZVOUS_TIMEOUT_SECONDS))
     if not timeout.isdecimal() or int(timeout) == 0:
         raise ProgramError(Reason.of("script_bad_timeout", value=repr(timeout)))
     return {

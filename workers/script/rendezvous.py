@@ -32,9 +32,13 @@ class Rendezvous:
 
     def __init__(self, attempt: Attempt, environment: Mapping[str, str], abort: Callable[[Reason], None]) -> None:
         """Take the rank's environment from before the script runs. `abort` ends the rank from any thread."""
-        self._attempt, self._environment, self._abort = attempt, environment, abort
-        self._host, self._port = environment["MS_SCHED_HOST"], int(environment["MS_SCHED_PORT"])
-        self._ranks, self._timeout = len(attempt.plan.members), int(environment["MS_TOPO_TIMEOUT"])
+        self._attempt = attempt
+        self._environment = environment
+        self._abort = abort
+        self._host = environment["MS_SCHED_HOST"]
+        self._port = int(environment["MS_SCHED_PORT"])
+        self._ranks = len(attempt.plan.members)
+        self._timeout = int(environment["MS_TOPO_TIMEOUT"])
         self._scheduler: Scheduler | None = None
         self._is_released = False
 
@@ -62,7 +66,8 @@ class Rendezvous:
 
         MindSpore's own wait holds the GIL, so that the rank could neither report nor stop.
         """
-        attempt, deadline = self._attempt, time.monotonic() + self._timeout
+        attempt = self._attempt
+        deadline = time.monotonic() + self._timeout
         own = self._read_placement()
         if attempt.rank == 0:
             self._scheduler = self._scheduler or self._start_scheduler()
@@ -83,7 +88,8 @@ class Rendezvous:
             self._abort(reason)
 
     def _read_placement(self) -> RankPlacement:
-        kind, node = self._attempt.work.device, self._environment["MS_WORKER_IP"]
+        kind = self._attempt.work.device
+        node = self._environment["MS_WORKER_IP"]
         if kind == "cpu":
             return RankPlacement(node)
         visible = self._environment.get(VISIBLE_VARIABLES[kind], "")

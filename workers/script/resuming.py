@@ -33,7 +33,10 @@ class Resumer:
     """Takes and restores the snapshots of one rank's training calls."""
 
     def __init__(self, attempt: Attempt, cells: "Cells", files: FileTracker, gather: Gather) -> None:
-        self._attempt, self._cells, self._files, self._gather = attempt, cells, files, gather
+        self._attempt = attempt
+        self._cells = cells
+        self._files = files
+        self._gather = gather
         self._ranks = len(attempt.plan.members)
         self._earlier = msgspec.convert(attempt.start.head.get("trainings", ()), tuple[Place, ...])
         self._state: PythonState | None = None
@@ -60,9 +63,12 @@ class Resumer:
 
     def enter(self, index: int, call: Call, job_step: int, joined: int) -> Resumption | None:
         """Take the baseline of a call, and return how it resumes. `joined`: the size of the script's process group."""
-        self._files.call, self._state, self.job_step = index, None, job_step
+        self._files.call = index
+        self._state = None
+        self.job_step = job_step
         if call.is_sink:
-            self.problem, self.is_left_alone = compact("heard_resume_sink"), True
+            self.problem = compact("heard_resume_sink")
+            self.is_left_alone = True
         elif joined < self._ranks:
             self.problem = self.problem or compact("heard_resume_independent_ranks")
         if self.wants_state:
@@ -82,7 +88,8 @@ class Resumer:
     def _choose(self, index: int, call: Call) -> Resumption | None:
         stored = self._find(index)
         if why := agree_on_reason(self._detect_own_resume(call, stored), self._gather):
-            self.problem, self.is_left_alone = why, True
+            self.problem = why
+            self.is_left_alone = True
             if index == len(self._earlier) - 1:
                 self.job_step = max(self.job_step, self._attempt.saved_resume.steps_total - call.steps)
             self._report_rerun(why)
@@ -116,7 +123,8 @@ class Resumer:
         return compact("heard_resume_other_request") if differs else ""
 
     def _resume_snapshot(self, call: Call, stored: Stored) -> Resumption | None:
-        snapshot, is_forced = stored.snapshot, self._attempt.is_forced
+        snapshot = stored.snapshot
+        is_forced = self._attempt.is_forced
         apply, failure = self._prepare(snapshot)
         failure = agree_on_reason(failure, self._gather)
         why = agree_on_reason(snapshot.problem or self._find_mismatch(call, snapshot) or failure, self._gather)
@@ -134,7 +142,8 @@ class Resumer:
             self._attempt.announce(
                 compact("heard_resume_inexact", why or compact("heard_resume_rescaled")), reruns=False
             )
-        self._generation, self.job_step = snapshot.generation, snapshot.job_step
+        self._generation = snapshot.generation
+        self.job_step = snapshot.job_step
 
         def restore(skipped_rngs: Collection[str]) -> None:
             self._write_parameters(stored.tensors, snapshot.ranks, place)
@@ -179,7 +188,8 @@ class Resumer:
         if place is None:
             return None
         why = compact("heard_resume_weights_only" if self._attempt.is_inherited else "heard_resume_no_snapshot")
-        self.problem, self.job_step = self.problem or why, self._attempt.start.step
+        self.problem = self.problem or why
+        self.job_step = self._attempt.start.step
         self._attempt.announce(compact("heard_resume_inexact", why), reruns=False)
         return Resumption(place, place.steps - call.start.steps, lambda _: self.restore_checkpoint(place))
 
@@ -215,8 +225,10 @@ class Resumer:
 
     def capture(self, call: Call, place: Place, steps: int, *, is_apart: bool) -> Snapshot:
         """Take a snapshot of the current call. All ranks must call this at the same step."""
-        attempt, state = self._attempt, self._state
-        python, problem = b"", ""
+        attempt = self._attempt
+        state = self._state
+        python = b""
+        problem = ""
         files: tuple[Version, ...] = ()
         parts: tuple[str, ...] = ()
         if state is not None and self.wants_state:

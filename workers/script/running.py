@@ -48,13 +48,17 @@ def run(argv: Sequence[str], folder: Path) -> None:
     main = ModuleType("__main__")
     vars(main).update(__builtins__=builtins)
     if argv[0] == "-m":
-        sys.modules["__main__"], sys.argv, sys.path[0] = main, ["-m", *argv[2:]], str(folder)
+        sys.modules["__main__"] = main
+        sys.argv = ["-m", *argv[2:]]
+        sys.path[0] = str(folder)
         _run_module(argv[1])
         return
     path = folder / argv[0]
     prioritize_user_modules(path.parent)
     main.__file__ = str(path)
-    sys.modules["__main__"], sys.argv, sys.path[0] = main, [*argv], str(path.parent)
+    sys.modules["__main__"] = main
+    sys.argv = [*argv]
+    sys.path[0] = str(path.parent)
     exec(compile(path.read_bytes(), str(path), "exec"), vars(main))  # noqa: S102 - running user code is the purpose
 
 

@@ -28,7 +28,8 @@ class Scheduler:
     """A running scheduler process. `on_failure` is called from another thread if it exits with an error."""
 
     def __init__(self, environment: Mapping[str, str], on_failure: Callable[[Reason], None]) -> None:
-        self._environment, self._on_failure = environment, on_failure
+        self._environment = environment
+        self._on_failure = on_failure
         self._address = f"{environment['MS_SCHED_HOST']}:{environment['MS_SCHED_PORT']}"
         self._is_listening = False
         self._lifeline, writing = os.pipe()

@@ -66,7 +66,8 @@ def resume_folder(job: str) -> str:
 
 def checkpoint_tensors(attempt: Attempt) -> dict[str, Array]:
     """Return this rank's tensors in the checkpoint."""
-    tensors, prefix = attempt.start.tensors, f"rank-{attempt.rank}/"
+    tensors = attempt.start.tensors
+    prefix = f"rank-{attempt.rank}/"
     return tensors | {name.removeprefix(prefix): value for name, value in tensors.items() if name.startswith(prefix)}
 
 
@@ -97,7 +98,8 @@ def _read_completed(attempt: Attempt, call: int) -> Stored | None:
 
 def _read(attempt: Attempt, key: str) -> Stored | None:
     stored = attempt.storage.read(key) or b""
-    digest, data = stored[:DIGEST_BYTES], stored[DIGEST_BYTES:]
+    digest = stored[:DIGEST_BYTES]
+    data = stored[DIGEST_BYTES:]
     return _decode(unpack(data)) if digest == xxhash.xxh3_64_digest(data) else None
 
 

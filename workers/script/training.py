@@ -46,8 +46,10 @@ class Training:
     def __init__(
         self, attempt: Attempt, cells: "Cells", files: FileTracker, gather: Gather, joined: Callable[[], int]
     ) -> None:
-        self._attempt, self._cells = attempt, cells
-        self._gather, self._joined = gather, joined
+        self._attempt = attempt
+        self._cells = cells
+        self._gather = gather
+        self._joined = joined
         self._resumer = Resumer(attempt, cells, files, gather)
         self._agreement = Agreement(gather, time.monotonic())
         warn = attempt.channel.report_storage_error
@@ -55,12 +57,17 @@ class Training:
         self._is_save_owed = False
         self._call: Call | None = None
         self._places: list[Place] = []
-        self._job_step = self._call_steps = self._steps_total = self._completed_bytes = 0
+        self._job_step = 0
+        self._call_steps = 0
+        self._steps_total = 0
+        self._completed_bytes = 0
         self._reports = 0
         """The step reports of this attempt. In sink mode, one report covers several steps."""
-        self._is_skipped = self._is_compiled = False
+        self._is_skipped = False
+        self._is_compiled = False
         self._last_save: Save | None = None
-        self._saved, self._saved_at = attempt.step, time.monotonic()
+        self._saved = attempt.step
+        self._saved_at = time.monotonic()
         self._save_request = SaveRequest()
         self.is_under_way = False
         """Whether a stop request will be handled after the next step."""
@@ -74,9 +81,12 @@ class Training:
         """Start a call; return where it resumes, or None to run it as the script asked."""
         self._check_sharding(call)
         self._cells.add(*call.cells)
-        self._attempt.has_hooks, self._call, self._is_compiled = True, call, False
+        self._attempt.has_hooks = True
+        self._call = call
+        self._is_compiled = False
         resumption = self._resumer.enter(len(self._places), call, self._job_step, self._joined())
-        self._job_step, self._call_steps = self._resumer.job_step, resumption.steps if resumption else 0
+        self._job_step = self._resumer.job_step
+        self._call_steps = resumption.steps if resumption else 0
         self._places.append(resumption.place if resumption else call.start)
         self._is_skipped = self._places[-1].is_over
         if self._is_skipped:
@@ -133,7 +143,10 @@ class Training:
 
     def end_step(self, place: Place, steps: int, loss: Callable[[], float]) -> None:
         """Report the call's position and step count after a step. Raises Stopped if the job must stop."""
-        count, self._call_steps, self._places[-1], self._is_compiled = steps - self._call_steps, steps, place, True
+        count = steps - self._call_steps
+        self._call_steps = steps
+        self._places[-1] = place
+        self._is_compiled = True
         self._advance(count, place.epoch, {"loss": loss()} if self._attempt.rank == 0 else {})
         if place.step < place.batches:
             self._attempt.page.enter(Activity.FETCH, self._attempt.step)
@@ -146,8 +159,11 @@ class Training:
             self._attempt.report_step(self._job_step, epoch, metrics)
 
     def _advance(self, count: int, epoch: int, metrics: Mapping[str, float]) -> None:
-        attempt, now = self._attempt, time.monotonic()
-        attempt.has_hooks, self._reports, self._job_step = True, self._reports + 1, self._job_step + count
+        attempt = self._attempt
+        now = time.monotonic()
+        attempt.has_hooks = True
+        self._reports = self._reports + 1
+        self._job_step = self._job_step + count
         attempt.report_step(self._job_step, epoch, metrics)
         if not self.is_under_way:
             return
@@ -174,7 +190,8 @@ class Training:
 
     def leave(self, *, is_complete: bool) -> None:
         """End the current call, and store the state that the code after it depends on."""
-        call, self._call = self._call, None
+        call = self._call
+        self._call = None
         if not is_complete:
             self._resumer.problem = self._resumer.problem or compact("heard_resume_no_snapshot")
         elif call is not None:
@@ -186,7 +203,8 @@ class Training:
         self.is_under_way = False
 
     def _save_completed(self, call: Call) -> None:
-        attempt, resumer = self._attempt, self._resumer
+        attempt = self._attempt
+        resumer = self._resumer
         arrays = self._cells.read()
         self._completed_bytes += sum(value.nbytes for value in arrays.values())
         if self._is_skipped:
@@ -235,8 +253,11 @@ class Training:
 
     def _save(self, *, is_final: bool = False) -> bool:
         """Start writing a checkpoint; return False if the state must not be saved."""
-        attempt, ranks = self._attempt, self._joined()
-        self._saved, self._saved_at, self._is_save_owed = attempt.step, time.monotonic(), False
+        attempt = self._attempt
+        ranks = self._joined()
+        self._saved = attempt.step
+        self._saved_at = time.monotonic()
+        self._is_save_owed = False
         if not self._writes:
             return True
         if self._call is not None and self._is_handling_notice():
@@ -244,12 +265,14 @@ class Training:
         arrays = self._cells.read()
         attempt.page.enter(Activity.SAVE, attempt.step)
         shared = self._find_shared(arrays)
-        problem, is_apart = self._resumer.problem, self._is_apart(arrays, shared)
+        problem = self._resumer.problem
+        is_apart = self._is_apart(arrays, shared)
         if self._call is not None:
             snapshot = self._resumer.capture(self._call, self._places[-1], self._call_steps, is_apart=is_apart)
             if self._is_handling_notice():  # it arrived during the capture
                 return False
-            problem, arrays = snapshot.problem, arrays | snapshot.as_tensor()
+            problem = snapshot.problem
+            arrays = arrays | snapshot.as_tensor()
         if not is_final:
             self._announce(problem)
         writer = attempt.rank if ranks > 1 else 0

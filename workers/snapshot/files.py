@@ -50,7 +50,9 @@ class FileTracker:
     """The file accesses of one rank. `store` holds the journals and retained versions of all ranks."""
 
     def __init__(self, workdir: Path, store: Path, rank: int) -> None:
-        self._workdir, self._store, self._pid = f"{workdir.resolve()}/", store.resolve(), os.getpid()
+        self._workdir = f"{workdir.resolve()}/"
+        self._store = store.resolve()
+        self._pid = os.getpid()
         self._journal = self._store / f"journal-{rank}"
         self._store.mkdir(parents=True, exist_ok=True)
         self._suffix = "/".join(["", *self._workdir.split("/")[-3:]])
@@ -144,7 +146,8 @@ class FileTracker:
                 stream.flush()
                 self._written.setdefault(path, False)
             for path, is_renamed in list(self._written.items()):
-                known, stamp = self._versions.get(path), _stamp(path)
+                known = self._versions.get(path)
+                stamp = _stamp(path)
                 if stamp is None:
                     del self._written[path]
                     if known is not None:

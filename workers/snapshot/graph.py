@@ -66,7 +66,8 @@ class ObjectGraph:
 
     def _add(self, path: str, item: Any, node: Node) -> Iterator[tuple[str, Any]]:
         """Record an object, and yield the objects that it refers to."""
-        self.objects[path], self.paths[_identity(item)] = item, path
+        self.objects[path] = item
+        self.paths[_identity(item)] = path
         if node.is_opaque:
             self._opaque.append(path)
         for index, state in enumerate(node.states):
@@ -77,7 +78,8 @@ class ObjectGraph:
 
     def capture(self, exclude: Collection[Hashable] = (), reducer: Reducer = lambda item: NotImplemented) -> Delta:
         """Serialize the changes since the baseline, except those of objects whose identity is in `exclude`."""
-        changes, excluded = {}, []
+        changes = {}
+        excluded = []
         unrestorable = [*self._opaque]
         for key, tracked in self.tracked.items():
             if (change := _change(tracked)) is None:
@@ -108,7 +110,8 @@ class ObjectGraph:
                 yield self._label(key[0], changes.pop(key))
 
     def _dump(self, value: Any, reducer: Reducer) -> bytes | None:
-        paths, buffer = self.paths, io.BytesIO()
+        paths = self.paths
+        buffer = io.BytesIO()
 
         class Pickler(pickle.Pickler):
             def persistent_id(self, item: Any) -> str | Reference | None:
@@ -200,7 +203,8 @@ def _is_same(old: Any, new: Any) -> bool:
 
 def _change(tracked: Tracked) -> Any:
     """Return what `State.write` needs to get from the baseline to the current state; None if they are equal."""
-    old, new = tracked.baseline, tracked.state.read()
+    old = tracked.baseline
+    new = tracked.state.read()
     if isinstance(new, dict):
         changed = {
             name: value

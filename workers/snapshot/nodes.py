@@ -24,10 +24,25 @@ import numpy as np
 import xxhash
 
 ATOMS = (type(None), int, float, complex, str, bytes, range, slice, np.generic, np.dtype, PurePath, Enum)
-OUTPUT_ONLY = frozenset({
-    "logging", "loguru", "tqdm", "rich", "tensorboard", "tensorboardX", "wandb", "mlflow", "swanlab", "_thread",
-    "threading", "typing", "_abc", __name__.partition(".")[0], "muster_workers",
-})  # fmt: skip
+OUTPUT_ONLY = frozenset(
+    {
+        "logging",
+        "loguru",
+        "tqdm",
+        "rich",
+        "tensorboard",
+        "tensorboardX",
+        "wandb",
+        "mlflow",
+        "swanlab",
+        "_thread",
+        "threading",
+        "typing",
+        "_abc",
+        __name__.partition(".")[0],
+        "muster_workers",
+    }
+)
 """Packages whose objects are assumed not to influence training. They are referenced, but not inspected."""
 DESCRIPTORS = (types.GetSetDescriptorType, types.MemberDescriptorType, types.MethodDescriptorType, np.ufunc)
 CLASS_METADATA = frozenset({"__slotnames__", "__annotations__", "__dataclass_fields__", "__dataclass_params__"})
@@ -77,7 +92,8 @@ class Global:
 def describe(item: Any) -> Node:
     """Return the node of any object that is not an atom."""
     if isinstance(item, Global):
-        name, namespace = item.name, item.namespace
+        name = item.name
+        namespace = item.namespace
         write = functools.partial(_update, namespace)
         return Node((State(lambda: {name: namespace[name]} if name in namespace else {}, write),))
     if (node := _describe_code(item)) is not None:
@@ -265,7 +281,8 @@ def _describe_class(kind: type) -> Node:
 
 
 def _describe_function(function: types.FunctionType) -> Node:
-    code, namespace = function.__code__, function.__globals__
+    code = function.__code__
+    namespace = function.__globals__
     if str(namespace.get("__name__")).partition(".")[0] in (*OUTPUT_ONLY, "mindspore", "numpy", "dataclasses"):
         return Node(links={"__wrapped__": vars(function).get("__wrapped__")})
     links: dict[str, Any] = dict(zip(code.co_freevars, function.__closure__ or (), strict=True))

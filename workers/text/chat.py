@@ -16,7 +16,9 @@ from workers.common.messages.reason import Reason
 from workers.text.sandbox import GENERATION_END, GENERATION_START, Sandbox
 from workers.text.schemas import INLINE_REASONING, Conversation, Message, Span
 
-ANSWER, PROMPT, REASONING = "\udc03", "\udc04", "\udc05"
+ANSWER = "\udc03"
+PROMPT = "\udc04"
+REASONING = "\udc05"
 ANSWER_PLACEHOLDER = {"role": "assistant", "content": ANSWER}
 REASONING_PLACEHOLDER = ANSWER_PLACEHOLDER | {"reasoning_content": REASONING, "thinking": REASONING}
 REASONING_SECTION = re.compile(f"{REASONING}[^{ANSWER}]*")
@@ -49,7 +51,8 @@ class ChatRenderer:
             raise ProgramError(Reason.of("text_template_stop", value=ascii(tail[:40])))
         stop = min(stops, key=lambda token: (tail.index(token), -len(token)))
         self._closing = tail[: tail.index(stop) + len(stop)]
-        self.stop_text, self.stop_token = stop, added_tokens[stop]
+        self.stop_text = stop
+        self.stop_token = added_tokens[stop]
 
     def moves_reasoning(self, conversation: Conversation) -> bool:
         """Return whether think blocks at the start of answers must reach the template as `reasoning_content`."""
@@ -65,7 +68,8 @@ class ChatRenderer:
 
     def render(self, conversation: Conversation) -> tuple[str, list[Span]]:
         """Return the rendered text and the spans to train on, each including its end-of-turn token."""
-        messages, trained = conversation.messages, conversation.trained
+        messages = conversation.messages
+        trained = conversation.trained
         if self.moves_reasoning(conversation):
             messages = list(map(_move_reasoning, messages))
         call = {"messages": messages, "tools": conversation.tools}
@@ -115,7 +119,9 @@ class ChatRenderer:
         tail = tail.removeprefix(self._closing)
         if not (text.startswith(head) and text.endswith(tail)):
             return []
-        spans, start, limit = [], len(head), len(text) - len(tail)
+        spans = []
+        start = len(head)
+        limit = len(text) - len(tail)
         for context in between:
             # The end-of-turn token prevents a match inside the answer, but a tool call may end with another token.
             bare = context.removeprefix(self._closing)
@@ -187,7 +193,9 @@ def _subtract_parts(text: str, span: Span, content: str, masked: list[Span]) -> 
         return _subtract_around_reasoning(text, span, block, masked)
     if found < 0 or found != text.rfind(shown, *span):
         raise ProgramError(Reason.of("text_template_parts"))
-    start, end, shift = found, found + len(shown), found - content.index(shown)
+    start = found
+    end = found + len(shown)
+    shift = found - content.index(shown)
     edges = [min(max(edge + shift, start), end) for part in masked for edge in part]
     return _subtract(span, list(zip(edges[::2], edges[1::2], strict=True)))
 
@@ -216,8 +224,10 @@ def _vary_features(messages: list[Message], tools: object, verified: set[str]) -
         change: Message
         if calls := message.get("tool_calls"):
             renamed = [call | {"function": call["function"] | {"name": PROMPT}} for call in calls]
-            feature, change = "tool_calls", {"tool_calls": renamed}
+            feature = "tool_calls"
+            change = {"tool_calls": renamed}
         else:
-            feature, change = f"role: {message['role']}", {"content": PROMPT}
+            feature = f"role: {message['role']}"
+            change = {"content": PROMPT}
         if feature not in verified:
             yield feature, {"messages": [*messages[:index], message | change, *messages[index + 1 :]]}

@@ -46,8 +46,11 @@ class Samples:
     def __init__(
         self, documents: RaggedArray, index: RaggedArray | Array, length: int, locations: Array, files: Sequence[str]
     ) -> None:
-        self._documents, self._index, self.length = documents, index, length
-        self._locations, self._files = locations, files
+        self._documents = documents
+        self._index = index
+        self.length = length
+        self._locations = locations
+        self._files = files
 
     def __len__(self) -> int:
         return len(self._index)
@@ -65,10 +68,13 @@ class Samples:
         return type(self)(self._documents, self._index[sample][:, None], self.length, self._locations, self._files)
 
     def _pack(self, sequences: Iterable[Tokens]) -> tuple[Tokens, Tokens, Tokens]:
-        ids, positions = np.zeros(self.length, np.int32), np.zeros(self.length, np.int32)
-        labels, start = np.full(self.length, IGNORE_INDEX, np.int32), 0
+        ids = np.zeros(self.length, np.int32)
+        positions = np.zeros(self.length, np.int32)
+        labels = np.full(self.length, IGNORE_INDEX, np.int32)
+        start = 0
         for tokens in sequences:
-            inputs, targets = tokens[: self.length], tokens[1:]
+            inputs = tokens[: self.length]
+            targets = tokens[1:]
             ids[start : start + len(inputs)] = unmask(inputs)
             positions[start : start + len(inputs)] = np.arange(len(inputs))
             labels[start : start + len(targets)] = np.where(targets < 0, IGNORE_INDEX, targets)
@@ -180,7 +186,8 @@ def preview(
         _write_index(folder, folder, options)
         data = _open_dataset(folder, folder, tokenizer, options, digest="")
         has_tokenizer = tokenizer is not None and (tokenizer / "tokenizer.json").is_file()
-        first, decoder = _open_documents(folder)[0], encoder.tokenizer if has_tokenizer else None
+        first = _open_documents(folder)[0]
+        decoder = encoder.tokenizer if has_tokenizer else None
         sequences = split_pair(first) if options.pairs else [first]
         spans = [span for tokens in sequences for span in _decode_spans(tokens, decoder)]
     notes = [Reason.of("text_pair_preview")] * options.pairs
@@ -192,7 +199,8 @@ def _prepare_inputs(paths: Sequence[Path], held_out: Sequence[Path], options: Te
     if not paths:
         raise ProgramError(Reason.of("text_option", field="files", value="[]", expected='["chats.jsonl", ...]'))
     if held_out and options.validation:
-        value, expected = repr(options.validation), "0, or no validation_files"
+        value = repr(options.validation)
+        expected = "0, or no validation_files"
         raise ProgramError(Reason.of("text_option", field="validation", value=value, expected=expected))
     for path in (*paths, *held_out):
         detect_format(path, options.map_columns().fields)
@@ -233,7 +241,8 @@ def _choose_length(summary: Summary, options: TextOptions, *, is_packed: bool) -
 
 def _write_index(folder: Path, tokens: Path, options: TextOptions) -> None:
     """Write the document indices of each training and validation sample."""
-    documents, summary = _open_documents(tokens), _read_summary(tokens)
+    documents = _open_documents(tokens)
+    summary = _read_summary(tokens)
     is_packed, length = _choose_packing(summary, options)
     for name, indices in zip(("train", "validation"), _split_documents(documents, summary, options), strict=True):
         sizes = ((index, min(len(documents[index]), length)) for index in indices)
@@ -245,7 +254,8 @@ def _write_index(folder: Path, tokens: Path, options: TextOptions) -> None:
 def _split_documents(
     documents: RaggedArray, summary: Summary, options: TextOptions
 ) -> tuple[Iterable[int], Iterable[int]]:
-    count, fraction = len(documents), options.validation
+    count = len(documents)
+    fraction = options.validation
     if summary.held_out:
         return range(count - summary.held_out), range(count - summary.held_out, count)
     if not (options.group_duplicates and fraction):
@@ -255,8 +265,10 @@ def _split_documents(
 
 
 def _open_dataset(tokens: Path, index: Path, tokenizer: Path | None, options: TextOptions, digest: str) -> TextData:
-    documents, summary = _open_documents(tokens), _read_summary(tokens)
-    (is_packed, length), warnings = _choose_packing(summary, options), summary.warnings
+    documents = _open_documents(tokens)
+    summary = _read_summary(tokens)
+    (is_packed, length) = _choose_packing(summary, options)
+    warnings = summary.warnings
     kind = PairSamples if options.pairs else Samples
     sources = map_array(tokens / "locations", "<i8").reshape(-1, 3), [*summary.files]
     train, validation = (
@@ -297,7 +309,10 @@ def _open_dataset(tokens: Path, index: Path, tokenizer: Path | None, options: Te
 
 def _decode_spans(tokens: Tokens, tokenizer: Tokenizer | None) -> list[tuple[str, bool]]:
     """Decode growing prefixes, because a token's text can depend on the tokens before it."""
-    ids, spans, end, previous = unmask(tokens).tolist(), [], 0, ""
+    ids = unmask(tokens).tolist()
+    spans = []
+    end = 0
+    previous = ""
     for is_trained, run in groupby([False, *(tokens[1:] >= 0).tolist()]):
         end += len(list(run))
         text = tokenizer.decode(ids[:end]) if tokenizer else " ".join(map(str, ids[:end]))

@@ -40,7 +40,8 @@ from workers.text.threads import Task, open_pool
 from workers.text.tokenizer import Tokenizer, Tokens, unmask
 
 IGNORE_INDEX = -100
-MAX_IGNORED_FIELDS, MAX_NAME_CHARACTERS = 20, 60
+MAX_IGNORED_FIELDS = 20
+MAX_NAME_CHARACTERS = 60
 MAX_TOKEN_CHARACTERS = 512
 """Upper bound on the mean token length, used to skip text that truncation would discard."""
 Document = Tokens | tuple[Tokens, ...] | ProgramError
@@ -169,7 +170,8 @@ class DocumentEncoder(ExitStack):
     def __init__(self, folder: Path | None, options: TextOptions, threads: int = 1) -> None:
         super().__init__()
         self._pool = self.enter_context(open_pool(threads))
-        self._folder, self._options = folder, options
+        self._folder = folder
+        self._options = options
         self._columns = options.map_columns()
         self._renderers: dict[str, ChatRenderer] = {}
         self.summary = Summary()
@@ -186,7 +188,8 @@ class DocumentEncoder(ExitStack):
         """Yield the documents of both lists of files. Raise ProgramError if the files of one have none."""
         trained = set[int]()
         for paths in filter(None, (training, validation)):
-            before, reported = self.summary.documents, None
+            before = self.summary.documents
+            reported = None
             for record, tokens in self._encode_files(paths, limit):
                 if validation and not before:
                     trained.add(hash_document(tokens))
@@ -203,7 +206,9 @@ class DocumentEncoder(ExitStack):
 
     def _encode_files(self, paths: Iterable[Path], limit: int | None) -> Iterator[tuple[Record, Tokens]]:
         """Yield the documents of all files. Leave a file after `limit` candidates, once any document was kept."""
-        summary, length, before = self.summary, self._options.length, self.summary.documents
+        summary = self.summary
+        length = self._options.length
+        before = self.summary.documents
         for path in paths:
             previous = None
             first_error = None
@@ -217,7 +222,8 @@ class DocumentEncoder(ExitStack):
                     continue
                 if record is not previous:
                     summary.count_record(record)
-                previous, sequences = record, document if isinstance(document, tuple) else (document,)
+                previous = record
+                sequences = document if isinstance(document, tuple) else (document,)
                 for tokens in sequences if self._options.vocab_size is not None else ():
                     self._check_ids(record, unmask(tokens))
                 if summary.count_document(record, sequences, length):
@@ -296,7 +302,8 @@ class DocumentEncoder(ExitStack):
 
     def _cut_windows(self, segments: Iterable[list[int]]) -> Iterator[Tokens]:
         """Yield windows that overlap by one token, so that every token after the first is a label exactly once."""
-        length, pending = self._options.length, np.empty(0, np.int32)
+        length = self._options.length
+        pending = np.empty(0, np.int32)
         for ids in segments:
             pending = np.concatenate([pending, np.array(ids, np.int32)])
             while len(pending) > length + 1:
@@ -341,7 +348,8 @@ class DocumentEncoder(ExitStack):
             record.warnings.append("text_preformatted")
 
     def _open_renderer(self, record: Record, has_tools: bool) -> ChatRenderer:
-        tokenizer, template = self.tokenizer, self._options.template
+        tokenizer = self.tokenizer
+        template = self._options.template
         source = select_template(template, tokenizer.templates, has_tools, adds_bos=bool(tokenizer.prefix))
         if source not in self._renderers:
             defaults = {"tools": None, "documents": None, "add_generation_prompt": False}
@@ -375,7 +383,8 @@ class DocumentEncoder(ExitStack):
         """Yield the rows of a matrix, or the complete windows of `length` + 1 tokens of a flat array."""
         with reading(path, ValueError):
             array = np.asarray(np.load(path, mmap_mode="r"))
-        shape, width = str(array.shape), self._options.length + 1
+        shape = str(array.shape)
+        width = self._options.length + 1
         if array.ndim == 1 or array.shape[:-1] == (1,):
             array = array.ravel()[: array.size - array.size % width].reshape(-1, width)
         if array.dtype.kind not in "iu" or array.ndim != 2 or not array.size:

@@ -53,7 +53,9 @@ def _list_other_fields(item: Mapping[str, Any], known: Collection[str]) -> list[
 
 def _may_be_flag(name: object, value: object) -> bool:
     """Return whether a field's name suggests a loss flag, unless its value clearly keeps the text."""
-    plain, text = str(name).strip().lower(), str(value).strip().lower()  # a table has only strings
+    # A table has only strings.
+    plain = str(name).strip().lower()
+    text = str(value).strip().lower()
     keeps = ("1", "1.0", "true") if plain in FLAGS else ("0", "0.0", "false") if plain in NEGATIVE_FLAGS else ()
     has_word = any(FLAG_WORD.fullmatch(word.lower()) for word in WORD.findall(str(name)))
     return has_word and text not in keeps and plain not in HARMLESS

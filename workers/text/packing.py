@@ -21,7 +21,8 @@ def select_validation(count: int, fraction: float) -> Iterator[int]:
     """
     size = min(count - 1, max(1, round(count * fraction))) if fraction else 0
     for index in range(size):
-        start, end = index * count // size, (index + 1) * count // size
+        start = index * count // size
+        end = (index + 1) * count // size
         yield start + xxhash.xxh64_intdigest(index.to_bytes(8, "little")) % (end - start)
 
 
@@ -52,7 +53,8 @@ def pack_documents(sizes: Iterable[tuple[int, int]], length: int) -> Iterator[li
             if (best := bisect_left(capacities, (size, 0))) < len(capacities):
                 free, sample = capacities.pop(best)
             else:
-                free, sample = length, len(samples)
+                free = length
+                sample = len(samples)
                 samples.append([])
             samples[sample].append(index)
             insort(capacities, (free - size, sample))

@@ -53,7 +53,8 @@ def parse_preference(record: Record, *, is_plain: bool) -> list[Conversation]:
         answers[0] = answers[0][start:]
     elif any(each[0]["role"] != "assistant" for each in answers):  # whole conversations, which include the prompt
         shared = _count_common(answers[0][:-1], answers[1][:-1])
-        prompt, answers = answers[0][:shared], [each[shared:] for each in answers]
+        prompt = answers[0][:shared]
+        answers = [each[shared:] for each in answers]
     elif field := find_field(record, CONVERSATION_FIELDS):
         prompt = parse_messages(record, field)
     elif field := find_field(record, PROMPT_FIELDS + INPUT_FIELDS):
@@ -89,7 +90,8 @@ def _select_fields(record: Record) -> list[str]:
     """Return the fields of the chosen and the rejected side. ms-swift adds the latter to a supervised record."""
     chosen, rejected = (find_field(record, names) for names in PAIR_FIELDS)
     if not chosen and (added := find_field(record, ("rejected_response", "rejected_messages"))):
-        chosen, rejected = find_field(record, ("response", *CONVERSATION_FIELDS)), added
+        chosen = find_field(record, ("response", *CONVERSATION_FIELDS))
+        rejected = added
     return [chosen or "chosen", rejected or "rejected"]
 
 

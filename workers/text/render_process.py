@@ -49,7 +49,8 @@ def _raise_error(message: str) -> NoReturn:
 
 def serve() -> None:
     """Read the settings, then answer requests until the parent closes the pipe or exits."""
-    settings, template = json.loads(sys.stdin.readline()), None
+    settings = json.loads(sys.stdin.readline())
+    template = None
     resource.setrlimit(resource.RLIMIT_AS, (settings["bytes"], settings["bytes"]))
     for line in sys.stdin:
         signal.setitimer(signal.ITIMER_PROF, settings["seconds"])  # SIGPROF ends the process, also inside C code

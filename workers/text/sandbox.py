@@ -18,7 +18,8 @@ MAX_CPU_SECONDS = 10
 MAX_MEMORY_BYTES = 1 << 30
 MAX_ADDED_CHARACTERS = 1 << 20
 """Output allowed in addition to a multiple of the input size."""
-GENERATION_START, GENERATION_END = "\udc01", "\udc02"
+GENERATION_START = "\udc01"
+GENERATION_END = "\udc02"
 """Markers around `{% generation %}` blocks. Validated records contain no lone surrogates."""
 
 

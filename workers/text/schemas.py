@@ -38,7 +38,8 @@ FIELDS = frozenset(CONVERSATION_FIELDS + PROMPT_FIELDS + INPUT_FIELDS + ANSWER_F
 }
 REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
 ANSWER_KEYS = ("role", "from", "content", "value", "name", "tool_calls", "function_call", *REASONING_KEYS)
-TEXT_PARTS, ANSWER_PARTS = ("text", "input_text", "output_text"), ("reasoning", "thinking", "tool_call", "tool_use")
+TEXT_PARTS = ("text", "input_text", "output_text")
+ANSWER_PARTS = ("reasoning", "thinking", "tool_call", "tool_use")
 PART_KEYS = {"thinking": ("thinking", "signature"), "tool_use": ("id", "name", "input")}
 """The keys of Anthropic's content blocks."""
 INLINE_REASONING = re.compile(
@@ -132,7 +133,8 @@ def _refuse_negative_example(record: Record) -> None:
 
 
 def _is_pair(record: Record) -> bool:
-    has_prompt, has_answer = record.keys() & (PROMPT_FIELDS + INPUT_FIELDS), record.keys() & ANSWER_FIELDS
+    has_prompt = record.keys() & (PROMPT_FIELDS + INPUT_FIELDS)
+    has_answer = record.keys() & ANSWER_FIELDS
     if find_field(record, ("text",)):  # Alpaca also has the formatted text, and corpora may have a prompt as metadata
         return bool(has_answer and find_field(record, PROMPT_FIELDS + INPUT_FIELDS + ANSWER_FIELDS))
     return bool(has_prompt or has_answer or ("problem" in record and "text" not in record))
@@ -142,7 +144,8 @@ def _parse_pair(record: Record) -> list[Message]:
     prompt, answer = _select_pair(record)
     if answer not in record and all(record.keys() & names for names in PAIR_FIELDS):
         raise ProgramError(Reason.of("text_pair_unexpected", where=record.location))
-    messages, is_chat = parse_prompt(record, prompt), _holds_messages(record[prompt], may_be_serialized=True)
+    messages = parse_prompt(record, prompt)
+    is_chat = _holds_messages(record[prompt], may_be_serialized=True)
     if _holds_messages(record.require(answer), may_be_serialized=is_chat):
         return messages + parse_messages(record, answer)
     return [*messages, {"role": "assistant", "content": _format_reasoning(record) + record.text(answer)}]
@@ -363,15 +366,21 @@ def _add_answer_options(record: Record, field: str, message: Message, item: Mess
 
 
 def _add_reasoning(message: Message, text: str) -> None:
-    message["reasoning_content"] = message["thinking"] = message.get("thinking", "") + text
+    message["reasoning_content"] = message.get("thinking", "") + text
+    message["thinking"] = message["reasoning_content"]
 
 
 def _add_parts(record: Record, field: str, message: Message, parts: list[Any]) -> None:
     """Concatenate the text parts, since most templates would drop or misprint a list, and note the masked ones."""
-    is_answer, texts, masked, end = message["role"] == "assistant", [], [], 0
+    is_answer = message["role"] == "assistant"
+    texts = []
+    masked = []
+    end = 0
     for index, item in enumerate(parts):
-        part, place = item if isinstance(item, dict) else {"text": item}, f"{field}[{index}]"
-        kind, key = part.get("type", "text"), "value" if "value" in part and part.get("text") is None else "text"
+        part = item if isinstance(item, dict) else {"text": item}
+        place = f"{field}[{index}]"
+        kind = part.get("type", "text")
+        key = "value" if "value" in part and part.get("text") is None else "text"
         if kind not in TEXT_PARTS + ANSWER_PARTS * is_answer:
             raise record.reject(f"{place}.type", kind, Reason.of("text_expects_no_media"))
         key = "thinking" if kind == "thinking" else key
@@ -423,7 +432,8 @@ def _parse_tools(record: Record) -> list[Any] | None:
 
 def _parse_functions(record: Record, field: str, value: Any) -> list[Any]:
     """Return tool definitions or calls, each in the form {"type": "function", "function": {"name": ...}}."""
-    items, functions = deserialize(value), []
+    items = deserialize(value)
+    functions = []
     for index, item in enumerate(map(deserialize, items if isinstance(items, list) else [items])):
         wrapped = item if isinstance(item, dict) and "function" in item else {"type": "function", "function": item}
         if not isinstance(wrapped["function"], dict) or not isinstance(wrapped["function"].get("name"), str):

@@ -19,7 +19,8 @@ Task: TypeAlias = tuple[int, Iterable[T]]
 """The number of characters to tokenize, and a lazy iterable that does the work."""
 MAX_THREADS = 16
 """One thread reads and parses the records, so more would wait for it, and each needs memory."""
-BATCH_CHARACTERS, MIN_TASK_CHARACTERS = 1 << 15, 64
+BATCH_CHARACTERS = 1 << 15
+MIN_TASK_CHARACTERS = 64
 PARALLELISM_VARIABLE = "TOKENIZERS_PARALLELISM"
 
 
@@ -35,13 +36,17 @@ class OrderedPool(ThreadPoolExecutor):
         if self.threads == 1:
             yield from chain.from_iterable(items for _, items in tasks)
             return
-        pending, batch, total, failure = deque[Future[list[T]]](), list[Iterable[T]](), 0, None
+        pending = deque[Future[list[T]]]()
+        batch = list[Iterable[T]]()
+        total = 0
+        failure = None
         try:
             for size, items in tasks:
                 batch.append(items)
                 if (total := total + max(size, MIN_TASK_CHARACTERS)) >= BATCH_CHARACTERS:
                     pending.append(self.submit(list, chain(*batch)))
-                    batch, total = [], 0
+                    batch = []
+                    total = 0
                 if len(pending) > 2 * self.threads:
                     yield from pending.popleft().result()
         except ProgramError as error:

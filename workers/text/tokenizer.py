@@ -49,7 +49,8 @@ class Tokenizer:
     def __init__(self, folder: Path | None) -> None:
         if folder is None or not (path := folder / "tokenizer.json").is_file():
             raise ProgramError(Reason.of("text_no_tokenizer", folder=str(folder)))
-        library, source = import_library("tokenizers"), read_source(path)
+        library = import_library("tokenizers")
+        source = read_source(path)
         if not library.__version__.startswith("0."):  # 1.0 has no character offsets
             why = f"tokenizers=={library.__version__}"
             raise ProgramError(Reason.of("text_library", package="tokenizers<1", why=why))
@@ -77,7 +78,8 @@ class Tokenizer:
     def encode_chat(self, text: str, spans: Sequence[tuple[int, int]]) -> Tokens:
         """Tokenize a rendered conversation. A token is trained on if it overlaps one of the character spans."""
         [encoding] = self._backend.encode_batch([text])
-        ids, indices = np.array(encoding.ids, np.int32), range(len(encoding))
+        ids = np.array(encoding.ids, np.int32)
+        indices = range(len(encoding))
         tokens = ~ids
         for start, end in spans:
             first = bisect_right(indices, start, key=lambda index: encoding.token_to_chars(index)[1])
@@ -88,7 +90,8 @@ class Tokenizer:
     def encode_text(self, chunks: Iterable[str], pool: OrderedPool | None = None) -> Iterator[list[int]]:
         """Tokenize a document incrementally, and add BOS and EOS unless it has them. Blank text has no tokens."""
         eos = self._backend.token_to_id(self.special_tokens.get("eos_token", ""))
-        last, segments = None, enumerate(_split_segments(chunks))
+        last = None
+        segments = enumerate(_split_segments(chunks))
         results: Iterable[tuple[int, str, list[int]]] = map(self._encode_segment, segments)
         if pool:
             results = pool.chain((len(item[1]), map(self._encode_segment, [item])) for item in segments)
@@ -111,7 +114,8 @@ class Tokenizer:
 
     def _encode_continuation(self, segment: str) -> list[int]:
         """Encode after a temporary newline, which absorbs the space that SentencePiece tokenizers prepend."""
-        newline, ids = self._encode("\n"), self._encode("\n" + segment)
+        newline = self._encode("\n")
+        ids = self._encode("\n" + segment)
         return ids[len(newline) :] if ids[: len(newline)] == newline else self._encode(segment)
 
     def decode(self, ids: Sequence[int]) -> str:
@@ -123,7 +127,8 @@ def _split_segments(chunks: Iterable[str]) -> Iterator[str]:
     """Regroup text into segments whose boundaries do not depend on the chunks, and thus on the file's encoding."""
     pending = ""
     for chunk in chunks:
-        pending, start = pending + chunk, 0
+        pending = pending + chunk
+        start = 0
         while len(pending) > (limit := start + SEGMENT_CHARACTERS):
             matches = (pattern.match(pending, start, limit) for pattern in SEGMENT_ENDS)
             end = next((match.end() for match in matches if match), limit)

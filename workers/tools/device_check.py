@@ -64,7 +64,8 @@ def find_obstacles(
     kind: DeviceKind, statuses: Sequence[DeviceStatus], outer: Mapping[str, str], files: Path = Path("/dev")
 ) -> dict[str, str]:
     """Return why each visible accelerator cannot be used, by id; "" for one that is healthy and free."""
-    by_index, devices = {status.index: status for status in statuses}, list_visible(kind, outer, files)
+    by_index = {status.index: status for status in statuses}
+    devices = list_visible(kind, outer, files)
     if kind == "gpu" and VISIBLE_VARIABLES[kind] not in outer and (listed := by_index.keys() - {None}):
         # Device files also exist for GPUs that a cgroup hides, and WSL has none.
         devices = sorted(map(str, listed), key=int)

@@ -17,7 +17,8 @@ def dump_graphs(fields: dict[str, Any], folder: Path, target: Path) -> int:
 
     Raises LocalFailed if the build fails. `target` then holds the partial dump.
     """
-    folder, target = folder.resolve(), target.resolve()
+    folder = folder.resolve()
+    target = target.resolve()
     target.mkdir(parents=True)
     saving = {"MS_DEV_SAVE_GRAPHS": "1", "MS_DEV_SAVE_GRAPHS_PATH": str(target)}
     fields = fields | {"environment": PASSES | (fields.get("environment") or {}) | saving}

@@ -6,7 +6,8 @@ from dataclasses import dataclass
 from workers.common.storage.index import TensorSpec, build_header
 from workers.common.storage.interface import Chunk
 
-VARINT, LENGTH_DELIMITED = 0, 2
+VARINT = 0
+LENGTH_DELIMITED = 2
 """Protobuf wire types."""
 
 

@@ -79,9 +79,11 @@ def infer_script_index(keys: Collection[str], *, uses_model: bool) -> WeightInde
             cells[0][key] = key
         elif number.isdecimal():
             cells[int(number)][name] = key
-    networks, earlier = list[Origins](), dict[str, str]()
+    networks = list[Origins]()
+    earlier = dict[str, str]()
     for index in sorted({0, *cells}):
-        own, following = cells[index], cells[index + 1]
+        own = cells[index]
+        following = cells[index + 1]
         if index == 0 or _is_network(own, following, uses_model=uses_model):
             # A shared parameter is stored with the first network only, but the optimizer's state still names it.
             trained = {name.partition(".")[2] for name in following} if uses_model else set()

@@ -62,7 +62,8 @@ class Weights:
 
     def save(self, folder: Path, *, ckpt: bool = False) -> None:
         """Write the files of an export to a folder."""
-        suffix, cells = "ckpt" if ckpt else "safetensors", self.list_files()
+        suffix = "ckpt" if ckpt else "safetensors"
+        cells = self.list_files()
         write_files(folder, {f"{name}.{suffix}": self.encode(origins, ckpt=ckpt) for name, origins in cells.items()})
 
     def _merge(self, name: str, parts: Origins) -> LazyTensor:
@@ -116,7 +117,8 @@ def measure_weights(checkpoint: Checkpoint) -> int:
 
 def hash_weights(storage: Storage, checkpoint: Checkpoint) -> str:
     """Return the `weights_sha256` of a program's checkpoint."""
-    total, weights = hashlib.sha256(), read_weights(storage, checkpoint, raw=True)
+    total = hashlib.sha256()
+    weights = read_weights(storage, checkpoint, raw=True)
     for key in sorted(weights.tensors):
         tensor = weights.open_key(key)
         total.update(encode_hash_prefix(key, tensor.spec.dtype, tensor.spec.shape))

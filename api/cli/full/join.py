@@ -184,7 +184,8 @@ def _fetch_config(url: str, token: str, ca: Path | None, timeout: float) -> Node
     if url.startswith("http://") and not is_local_url(url):
         text = "warning: without TLS, the join token, Ray's token and the storage keys travel in clear text"
         err.print(text)
-    deadline, is_first = time.monotonic() + timeout, True
+    deadline = time.monotonic() + timeout
+    is_first = True
     with JoinClient(url, token, ca) as client:
         while True:
             try:

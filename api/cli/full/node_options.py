@@ -25,7 +25,8 @@ def export_labels(given: list[str] | None, previous: str = "") -> str:
         found = labels.parse_labels([os.environ.get(labels.VARIABLE, previous)], labels.VARIABLE)
     else:
         found = labels.parse_labels(given)
-    os.environ[labels.VARIABLE] = text = labels.format_labels(found)
+    text = labels.format_labels(found)
+    os.environ[labels.VARIABLE] = text
     return text
 
 

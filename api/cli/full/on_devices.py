@@ -134,7 +134,14 @@ def _check_choice(option: str, value: str, known: Mapping[str, object]) -> None:
 
 def _plan_row(plan: Plan, model: Transformer, host: Cluster, direct: Cluster) -> Json:
     seconds, host_seconds = (step_seconds(model, plan.spread, plan.cut, cluster) for cluster in (direct, host))
-    return asdict(plan.spread) | asdict(plan.cut) | {
-        "seconds": seconds, "host_seconds": host_seconds,
-        "memory": plan.needs.total, "needs": asdict(plan.needs), "fits": plan.fits,
-    }  # fmt: skip
+    return (
+        asdict(plan.spread)
+        | asdict(plan.cut)
+        | {
+            "seconds": seconds,
+            "host_seconds": host_seconds,
+            "memory": plan.needs.total,
+            "needs": asdict(plan.needs),
+            "fits": plan.fits,
+        }
+    )

@@ -52,7 +52,8 @@ def measure_log(settings: Settings) -> int:
 
 def _watch_startup(settings: Settings, since: int, is_ready: Callable[[], bool]) -> None:
     """Return once the supervisor's components are ready. Raises NotReachable with the reason if they are not."""
-    log, why = settings.logs / "supervisor.log", ""
+    log = settings.logs / "supervisor.log"
+    why = ""
 
     def is_decided() -> bool:
         nonlocal why
@@ -79,7 +80,8 @@ def progress(settings: Settings, console: Console) -> Iterator[Callable[[], None
         yield lambda: None
         return
     places = {"Ray": settings.ray_endpoint, "API": (settings.near, settings.api_port)}
-    began, answering = time.monotonic(), set[str]()
+    began = time.monotonic()
+    answering = set[str]()
     with console.status(format_startup((), 0), spinner="line") as status:
 
         def show() -> None:

@@ -19,7 +19,8 @@ def migrate(*, s3: StorageFlags) -> None:
 
     if not s3.storage:
         raise ValueError("--storage is missing; pass the target as --storage s3://BUCKET/PREFIX")
-    settings, printed_at = load_home_settings(), time.monotonic()
+    settings = load_home_settings()
+    printed_at = time.monotonic()
 
     def print_progress(done: int, total: int) -> None:
         nonlocal printed_at

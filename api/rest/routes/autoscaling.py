@@ -37,18 +37,30 @@ def get_autoscaling(back: Back) -> AutoscalingView:
     """Get the minimum and maximum number of workers, and the ready, pending and draining ones."""
     found, problem = back.autoscaling.load_status()
     status = found or DISABLED
-    provider, (least, most) = status.provider, back.autoscaling.load_bounds().clamp(status.provider)
+    provider = status.provider
+    (least, most) = back.autoscaling.load_bounds().clamp(status.provider)
     groups = [
-        {"name": group.name, "resources": group.resources, "min_workers": group.min_workers,
-         "max_workers": group.max_workers, **asdict(status.counts[group.name])}
+        {
+            "name": group.name,
+            "resources": group.resources,
+            "min_workers": group.min_workers,
+            "max_workers": group.max_workers,
+            **asdict(status.counts[group.name]),
+        }
         for group in provider.groups
-    ]  # fmt: skip
+    ]
     return AutoscalingView(
-        is_enabled=found is not None, min_workers=least, max_workers=most, idle_timeout=provider.idle_timeout,
-        provider_min_workers=provider.min_workers, provider_max_workers=provider.max_workers, groups=groups,
+        is_enabled=found is not None,
+        min_workers=least,
+        max_workers=most,
+        idle_timeout=provider.idle_timeout,
+        provider_min_workers=provider.min_workers,
+        provider_max_workers=provider.max_workers,
+        groups=groups,
         **{name: sum(group[name] for group in groups) for name in ("ready", "pending", "draining")},
-        problem=problem, problem_parts=problem.parts,
-    )  # fmt: skip
+        problem=problem,
+        problem_parts=problem.parts,
+    )
 
 
 @router.patch("/v1/autoscaling", dependencies=OPERATORS)
@@ -67,7 +79,8 @@ def _apply_changes(bounds: Bounds, changes: Mapping[str, int | None], provider: 
     bounds = replace(bounds, **changes)
     if errors := list(_check_range(changes, provider)):
         raise InvalidFields(*errors)
-    least, most = bounds.min_workers, bounds.max_workers
+    least = bounds.min_workers
+    most = bounds.max_workers
     if least is not None and most is not None and least > most:
         if "min_workers" in changes:
             raise InvalidFields(field_error("min_workers", least, Reason.of("workers_min_above_max", most=most)))

@@ -23,8 +23,11 @@ from workers.common.messages.reason import Reason, kind_of
 from workers.common.storage.disks import READ_ONLY, probe_disk
 
 router = APIRouter()
-MAX_DAYS, MAX_LISTED = 36_500, 1000
-MAX_LOG_MIB_PER_HOUR, MIN_PROFILE_EVENTS, MAX_PROFILE_EVENTS = 1024, 10_000, 100_000_000
+MAX_DAYS = 36_500
+MAX_LISTED = 1000
+MAX_LOG_MIB_PER_HOUR = 1024
+MIN_PROFILE_EVENTS = 10_000
+MAX_PROFILE_EVENTS = 100_000_000
 Days = Annotated[int, Field(ge=1, le=MAX_DAYS, strict=True)] | None
 DryRun = Annotated[bool, Query(description="only list the jobs that the change would affect")]
 
@@ -115,7 +118,8 @@ def get_storage_usage(
 @router.get("/v1/retention")
 def list_retention(back: Back, caller: Caller) -> RetentionList:
     """List the cluster-wide retention rule and that of each of the caller's teams, with the jobs that are due."""
-    rules, visible = _load_rules(back, None), caller.visible_teams
+    rules = _load_rules(back, None)
+    visible = caller.visible_teams
     teams = [team for team in rules.teams if visible is None or team in visible]
     due = _list_due(back, rules, teams)
     return RetentionList(items=[_describe_rule(rules, team, due) for team in (None, *teams)])
@@ -202,5 +206,6 @@ def _describe_rule(rules: Rules, team: str | None, due: Sequence[sdk.DueJob]) ->
     source = "team" if rules.teams.get(team or "") else "cluster" if rules.default else "none"
     # Clients send a changed copy of the rule back, so a team's must not have the cluster's own fields.
     rule = {field.name: getattr(rules.resolve(team), field.name) for field in fields(Rule if team else ClusterRule)}
-    limits, listed = asdict(rules.resolve_limits(team)), covered[:MAX_LISTED]
+    limits = asdict(rules.resolve_limits(team))
+    listed = covered[:MAX_LISTED]
     return Retention(team=team, source=source, rule=rule, limits=limits, due=listed, due_count=len(covered))

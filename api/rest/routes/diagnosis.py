@@ -115,9 +115,12 @@ def verify(job: str, body: VerifyBody, back: Back, caller: Caller) -> ReplayList
 @router.get("/v1/jobs/{job}/replays")
 def list_replays(job: str, back: Back) -> ReplayList:
     """List the job's replays and verifications with their findings."""
-    step, reports = back.queries.load(job).step, list_reports(back.storage, job)
-    items = [ReplayView(**report | (_read_status(back, report["id"]) if report["outcome"] == "pending" else {}))
-             for report in reports]  # fmt: skip
+    step = back.queries.load(job).step
+    reports = list_reports(back.storage, job)
+    items = [
+        ReplayView(**report | (_read_status(back, report["id"]) if report["outcome"] == "pending" else {}))
+        for report in reports
+    ]
     return ReplayList(items=items, verification=judge_verification(reports, step))
 
 
@@ -125,7 +128,8 @@ def list_replays(job: str, back: Back) -> ReplayList:
 def replay_inputs(job: str, step: Annotated[int, Query(ge=1, lt=MAX_NUMBER)], back: Back) -> Response:
     """Download the code, data, checkpoint and fingerprints that `muster replay --local` needs."""
     source = replays.load_source(back, job)
-    segment, spec = replays.plan_replay(source, step), source.job.spec
+    segment = replays.plan_replay(source, step)
+    spec = source.job.spec
     files = replays.list_files(back, source, segment, "local")
     files |= {key: key for key in (bundle.key(spec.bundle), *map(data_key, spec.data.values()))}
     files["spec.json"] = json.dumps(replays.build_spec(source, segment, Layout())).encode()
@@ -159,7 +163,8 @@ def _read_status(back: Backend, job: str) -> Json:
 def _submit(
     back: Backend, caller: Principal, source: replays.Source, segments: Sequence[replays.Segment], layout: Layout | None
 ) -> ReplayList:
-    team, made = source.job.team, []
+    team = source.job.team
+    made = []
     for segment in segments:
         draft = Draft.of(replays.build_spec(source, segment, layout))
         errors = [*check_submission(draft, caller.can_see, back)[1], *check_team(draft, team, back)]

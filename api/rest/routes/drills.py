@@ -59,7 +59,8 @@ def drills(job: str, back: Back) -> DrillList:
 
 def sample_faults(faults: Sequence[str], count: int, seed: int) -> list[str]:
     """Return `count` faults in random order, using every kind once before any repeats."""
-    random, order = Random(seed), list[str]()  # noqa: S311 - the order must be reproducible
+    random = Random(seed)  # noqa: S311 - the order must be reproducible
+    order: list[str] = []
     while len(order) < count:
         order += random.sample(list(faults), len(faults))
     return order[:count]
@@ -90,10 +91,17 @@ def _build_report(item: Drill, generations: Sequence[Generation], row: Json, bac
     is_equal = same_weights(row, back.queries.job(item.twin)) if item.twin and has_twin else None
     proofs = (is_exact,) if item.twin is None else (is_exact, is_equal)
     return DrillView(
-        id=item.id, faults=list(item.faults), seed=item.seed, twin=item.twin, ended=item.ended,
-        strikes=[asdict(outcome) for outcome in results], steps_redone=sum(outcome.redone for outcome in results),
-        each_sample_once=is_exact, equals_twin=is_equal, holds=holds(results, Phase(row["phase"]), proofs),
-    )  # fmt: skip
+        id=item.id,
+        faults=list(item.faults),
+        seed=item.seed,
+        twin=item.twin,
+        ended=item.ended,
+        strikes=[asdict(outcome) for outcome in results],
+        steps_redone=sum(outcome.redone for outcome in results),
+        each_sample_once=is_exact,
+        equals_twin=is_equal,
+        holds=holds(results, Phase(row["phase"]), proofs),
+    )
 
 
 def holds(results: Iterable[FaultOutcome], phase: Phase, proofs: Sequence[bool | None]) -> bool | None:
@@ -112,7 +120,8 @@ def _verify_samples(item: Drill, row: Json, back: Backend) -> bool | None:
     saved = [entry for entry in entries if isinstance(entry, Checkpoint)]
     if not saved:
         return None
-    head, step = saved[-1].manifest["head"], saved[-1].step
+    head = saved[-1].manifest["head"]
+    step = saved[-1].step
     expected = expected_ledger(Sampling(**head["sampling"]), step, head.get("history", {}).get("dropped", ()))
     return None if expected is None else bool(expected == head["ledger"])
 

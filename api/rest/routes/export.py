@@ -42,7 +42,8 @@ from workers.weights.huggingface.metadata import ModelFormat, load_metadata
 from workers.weights.reading import Weights, measure_weights, read_weights
 
 router = APIRouter()
-PAGE, LOG_PAGE = 50_000, 2000
+PAGE = 50_000
+LOG_PAGE = 2000
 MAX_ROW_OVERHEAD_BYTES = 80
 """What a line of metrics.csv or logs.txt has besides its name or text."""
 BINARY = "application/octet-stream"
@@ -204,9 +205,15 @@ def _write_folder(files: Files, weight_bytes: int, target: Spool) -> None:
 
 
 def add_stream(
-    archive: zipfile.ZipFile, name: str, chunks: Iterable[Chunk], expected_bytes: int,
-    level: int = zlib.Z_DEFAULT_COMPRESSION, *, mode: int = 0o644, modified: float | None = None,
-) -> None:  # fmt: skip
+    archive: zipfile.ZipFile,
+    name: str,
+    chunks: Iterable[Chunk],
+    expected_bytes: int,
+    level: int = zlib.Z_DEFAULT_COMPRESSION,
+    *,
+    mode: int = 0o644,
+    modified: float | None = None,
+) -> None:
     """Add a file whose size follows its data, in a form that streaming readers such as Java's accept.
 
     They find the end only of deflated data, and expect ZIP64 sizes only for a large file. zipfile selects ZIP64 if
@@ -215,7 +222,9 @@ def add_stream(
     # ZIP stores only the years 1980 to 2107.
     date = min(max(time.localtime(modified)[:6], (1980, 1, 1, 0, 0, 0)), (2107, 12, 31, 0, 0, 0))
     entry = zipfile.ZipInfo(name, date)
-    entry.compress_type, entry.external_attr, entry.file_size = zipfile.ZIP_DEFLATED, mode << 16, expected_bytes
+    entry.compress_type = zipfile.ZIP_DEFLATED
+    entry.external_attr = mode << 16
+    entry.file_size = expected_bytes
     entry._compresslevel = level  # type: ignore[attr-defined]  # noqa: SLF001 - public from Python 3.13
     # Python before 3.11.4, as on Debian 12, writes ZIP64 sizes without the matching version.
     if expected_bytes * 1.05 > zipfile.ZIP64_LIMIT:
@@ -225,7 +234,8 @@ def add_stream(
 
 
 def _find_output_files(back: Backend, shown: dict[str, Any]) -> Iterable[OutputFile]:
-    job, spec = shown["id"], shown["spec"]
+    job = shown["id"]
+    spec = shown["spec"]
     if not spec.get("script"):
         return ()
     # A running script replaces its files, and one that never started has none.

@@ -68,9 +68,12 @@ def finetune(
     done = submit_draft(draft, back, by, dry_run, idempotency_key)
     unchecked = [] if report.sample else report.notes
     return FinetuneSubmitted(
-        id=done.id, spec=done.spec, preview=report, warnings=[*done.warnings, *(note.text for note in unchecked)],
+        id=done.id,
+        spec=done.spec,
+        preview=report,
+        warnings=[*done.warnings, *(note.text for note in unchecked)],
         warnings_parts=[*done.warnings_parts, *(note.parts for note in unchecked)],
-    )  # fmt: skip
+    )
 
 
 def _check_job(spec: JobSpec, back: Backend, caller: Principal) -> Report:

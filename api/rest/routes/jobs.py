@@ -46,7 +46,8 @@ async def healthz() -> Status:
 @router.get("/readyz")
 def readyz(back: Back) -> Status:
     """Readiness check: the database responds and a controller has sent a recent heartbeat."""
-    term, beat = back.queries.term(), back.queries.heartbeat()
+    term = back.queries.term()
+    beat = back.queries.heartbeat()
     if term["term"] == 0:
         raise Problem(503, Reason.of("controller_not_started"))
     if beat is None or back.now() - beat > HEARTBEAT_TIMEOUT:

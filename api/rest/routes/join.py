@@ -22,7 +22,8 @@ from service.store.join_tokens import JOIN_TOKEN as TOKEN_PATTERN
 from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import Name, Timeout
 
-DEFAULT_LIFETIME, MAX_LIFETIME = timedelta(hours=24), timedelta(days=365)
+DEFAULT_LIFETIME = timedelta(hours=24)
+MAX_LIFETIME = timedelta(days=365)
 
 router = APIRouter()
 

@@ -34,7 +34,8 @@ def layouts(
     memory: Annotated[str, Query(max_length=40, description="memory limit per rank, such as 2GB")] = "",
 ) -> Rows:
     """List layouts with estimated step time (seconds) and rank memory (bytes), the fastest that fits first."""
-    status, encoded_profile = back.queries.job(job), back.storage.read(survey_key(job))
+    status = back.queries.job(job)
+    encoded_profile = back.storage.read(survey_key(job))
     if encoded_profile is None:
         raise Problem(404, Reason.of("job_no_cost_profile", job=job))
     survey = msgspec.json.decode(encoded_profile, type=Survey)

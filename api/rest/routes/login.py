@@ -102,7 +102,15 @@ def enter_from_other_site(request: Request, auth: Authenticator, caller: Princip
 def _start_session(request: Request, auth: Authenticator, caller: Principal, answer: Response) -> Response:
     """Set the session cookie on a response."""
     annotate_audit(request, user=caller.name, target=caller.token_id or "")
-    cookie, seconds = auth.config.sign("session", caller, SESSION_LIFETIME), int(SESSION_LIFETIME.total_seconds())
-    answer.set_cookie(session_cookie_name(request), cookie, seconds, path=get_root(request) or "/", httponly=True,
-                      samesite="strict", secure=request.url.scheme == "https")  # fmt: skip
+    cookie = auth.config.sign("session", caller, SESSION_LIFETIME)
+    seconds = int(SESSION_LIFETIME.total_seconds())
+    answer.set_cookie(
+        session_cookie_name(request),
+        cookie,
+        seconds,
+        path=get_root(request) or "/",
+        httponly=True,
+        samesite="strict",
+        secure=request.url.scheme == "https",
+    )
     return answer

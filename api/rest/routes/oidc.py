@@ -104,10 +104,18 @@ async def begin_sign_in(request: Request, auth: Auth, back: Back, to: Destinatio
     expiry = (back.now() + FLOW_LIFETIME).timestamp()
     to = to if len(to) <= MAX_DESTINATION_CHARACTERS else "/"
     cookie = _create_serializer(auth.config).dumps(flow | {"to": to, "expiry": expiry})
-    answer, is_secure = RedirectResponse(url, 303), flow["redirect_uri"].startswith("https:")
+    answer = RedirectResponse(url, 303)
+    is_secure = flow["redirect_uri"].startswith("https:")
     # Lax, because the browser withholds a Strict cookie when the provider redirects back.
-    answer.set_cookie(_name_flow_cookie(request), cookie, int(FLOW_LIFETIME.total_seconds()),
-                      path=get_root(request) + OIDC_PATH, httponly=True, samesite="lax", secure=is_secure)  # fmt: skip
+    answer.set_cookie(
+        _name_flow_cookie(request),
+        cookie,
+        int(FLOW_LIFETIME.total_seconds()),
+        path=get_root(request) + OIDC_PATH,
+        httponly=True,
+        samesite="lax",
+        secure=is_secure,
+    )
     return answer
 
 
@@ -136,11 +144,18 @@ async def finish_sign_in(request: Request, auth: Auth, back: Back, code: str = "
 
 def _admit_user(request: Request, back: Backend, config: OidcConfig, claims: Claims) -> Principal | None:
     """Start a session for verified claims, or return None for an unknown or disabled user. Raises GroupsOmitted."""
-    groups, domain = read_groups(config, claims), read_domain(config.issuer, claims)
+    groups = read_groups(config, claims)
+    domain = read_domain(config.issuer, claims)
     names = propose_names(config.issuer, claims) if may_create_user(config, groups, domain) else []
     roles = map_groups(config, groups)
-    log.info("OIDC claims received", subject=claims["sub"], claims=sorted(claims), groups=groups[:MAX_GROUPS_LOGGED],
-             domain=domain, teams=roles)  # fmt: skip
+    log.info(
+        "OIDC claims received",
+        subject=claims["sub"],
+        claims=sorted(claims),
+        groups=groups[:MAX_GROUPS_LOGGED],
+        domain=domain,
+        teams=roles,
+    )
     user = back.identity.sign_in_subject(config.issuer, claims["sub"], names, roles)
     # The operator needs the subject to add an unknown user.
     annotate_audit(request, user="" if user is None else user["name"], target=claims["sub"])

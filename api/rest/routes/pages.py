@@ -17,14 +17,24 @@ from workers.common.messages.reason import Reason
 
 WEB = Path(__file__).parents[2] / "web"
 PLAIN_PAGES = {
-    "/": "jobs", "/cluster": "cluster", "/queue": "queue", "/usage": "usage", "/compare": "compare",
-    "/account": "account", "/teams": "teams", "/users": "users", "/secrets": "secrets", "/audit": "audit",
+    "/": "jobs",
+    "/cluster": "cluster",
+    "/queue": "queue",
+    "/usage": "usage",
+    "/compare": "compare",
+    "/account": "account",
+    "/teams": "teams",
+    "/users": "users",
+    "/secrets": "secrets",
+    "/audit": "audit",
     "/sweeps": "sweeps",
-}  # fmt: skip
+}
 """The template of each page that has no path parameters."""
 LANGUAGES = ("en", "zh")
-POLICY = ("default-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data: blob:; frame-ancestors 'none'; "
-          "base-uri 'none'; form-action 'self'")  # fmt: skip
+POLICY = (
+    "default-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data: blob:; frame-ancestors 'none'; "
+    "base-uri 'none'; form-action 'self'"
+)
 # Not "no-referrer": forms would send `Origin: null`, which is indistinguishable from a cross-site request.
 HEADERS = {"Content-Security-Policy": POLICY, "Referrer-Policy": "same-origin", "X-Content-Type-Options": "nosniff"}
 

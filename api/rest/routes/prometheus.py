@@ -89,10 +89,16 @@ def _collect_usage(back: Backend, visible: Collection[str] | None) -> Iterator[M
 
 def _collect_devices(back: Backend) -> Iterator[Metric]:
     devices = {
-        (node["name"], node["id"][:12], each["kind"], "" if each["index"] is None else str(each["index"]),
-         each["model"]): each
-        for node in back.queries.nodes() for each in node["devices"]
-    }  # fmt: skip
+        (
+            node["name"],
+            node["id"][:12],
+            each["kind"],
+            "" if each["index"] is None else str(each["index"]),
+            each["model"],
+        ): each
+        for node in back.queries.nodes()
+        for each in node["devices"]
+    }
     for field, (name, description) in DEVICE_GAUGES.items():
         values = {labels: device[field] for labels, device in devices.items() if device[field] is not None}
         yield _build_gauge(name, description, DEVICE_LABELS, values)
@@ -116,7 +122,8 @@ def _collect_disks(back: Backend) -> Iterator[Metric]:
 @router.get("/metrics", response_class=Response, responses=DESCRIBED)
 def figures(back: Back, caller: Caller) -> Response:
     """Get Prometheus metrics. The reader token is sufficient. The user token gets only its own team's series."""
-    summary, teams = back.queries.summary(back.now()), caller.visible_teams
+    summary = back.queries.summary(back.now())
+    teams = caller.visible_teams
     metrics = chain(
         _collect_summary(summary),
         _collect_teams(back, teams),

@@ -84,7 +84,9 @@ async def _stop_without_access(request: Request, messages: AsyncIterator[str]) -
 
 
 async def _generate_events(back: Backend, job: str, place: Cursor, *, has_lines: bool) -> AsyncIterator[str]:
-    etag, quiet, is_over = "", 0.0, False
+    etag = ""
+    quiet = 0.0
+    is_over = False
     while True:
         now = await run_in_threadpool(back.queries.etag, job)
         messages = []
@@ -98,7 +100,8 @@ async def _generate_events(back: Backend, job: str, place: Cursor, *, has_lines:
             yield _message("end", {}, place)
             return
         if now != etag:
-            shown, etag = JobView(**await run_in_threadpool(back.queries.job, job)), now
+            shown = JobView(**await run_in_threadpool(back.queries.job, job))
+            etag = now
             is_over = Phase(shown.phase).is_terminal
             messages.append(_message("job", shown, place))
         for text in messages or [""]:  # an idle stream also needs its access checks

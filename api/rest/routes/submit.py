@@ -116,9 +116,12 @@ async def put_bundle(digest: str, request: Request, back: Back) -> Bundle:
 
 @router.post("/v1/jobs", status_code=201, responses=NO_NEW_JOB)
 def submit(
-    sent: Annotated[SentSpec, Body()], back: Back, by: Submitting, dry_run: bool = False,
+    sent: Annotated[SentSpec, Body()],
+    back: Back,
+    by: Submitting,
+    dry_run: bool = False,
     idempotency_key: IdempotencyKey = None,
-) -> Submitted:  # fmt: skip
+) -> Submitted:
     """Validate a spec and create a job. With `dry_run`, only validate it.
 
     The aliases `tensor_parallel`, `pipeline_parallel`, `micro_batch_size` and `global_batch_size` are accepted.
@@ -130,9 +133,13 @@ def submit(
 
 @router.post("/v1/jobs/{job}/clone", status_code=201, responses=NO_NEW_JOB)
 def clone(
-    job: str, changes: dict[str, Any], back: Back, by: Submitting, dry_run: bool = False,
+    job: str,
+    changes: dict[str, Any],
+    back: Back,
+    by: Submitting,
+    dry_run: bool = False,
     idempotency_key: IdempotencyKey = None,
-) -> Submitted:  # fmt: skip
+) -> Submitted:
     """Resubmit a job's spec with the top-level fields in the body replaced. null resets a field.
 
     The caller owns the new job. It stays in the source job's team unless the body sets `team`.
@@ -151,11 +158,16 @@ def clone(
 
 
 def submit_draft(
-    draft: Draft, back: Backend, by: Submitter, dry_run: bool = False, key: str | None = None,
+    draft: Draft,
+    back: Backend,
+    by: Submitter,
+    dry_run: bool = False,
+    key: str | None = None,
     default_team: str | None = None,
-) -> Submitted:  # fmt: skip
+) -> Submitted:
     """Run the admission checks and create the job. `default_team` applies if the spec names no team."""
-    spec, owner = draft.fields, by.caller.name
+    spec = draft.fields
+    owner = by.caller.name
     # A retry of an accepted submission skips the admission checks.
     if isinstance(spec, JobSpec) and key and not dry_run and (known := back.requests.submitted_with(key, owner, spec)):
         return _describe_job(known, spec, back, by, 200)
@@ -194,7 +206,8 @@ def _choose_team(draft: Draft, caller: Principal, back: Backend, default: str | 
 
 def _check_finetune_options(draft: Draft, start: Checkpoint, back: Backend) -> Iterator[Json]:
     if draft.knows("bundle", "params", "data") and (code := read_bundle(draft.fields.bundle, back)):
-        job, spec = start.manifest["job"], draft.fields.model_dump(include={"params", "data"})
+        job = start.manifest["job"]
+        spec = draft.fields.model_dump(include={"params", "data"})
         text = Reason.of("resume_option_changed", job=job)
         for name in list_changed_options(back.queries.job(job)["spec"], spec, code):
             yield field_error(f"params.{name}", None, text)
@@ -204,7 +217,8 @@ def _create_job(
     spec: JobSpec, back: Backend, by: Submitter, key: str | None, start: Checkpoint | None, team: str
 ) -> Submitted:
     """Create the job, or return the existing job for this idempotency key."""
-    job, made = back.new_id(), ""
+    job = back.new_id()
+    made = ""
     try:
         if start is not None:
             # Branch before inserting the row, or the controller could start the job from step 0.

@@ -84,7 +84,8 @@ def submit_sweep(
     if dry_run:
         skip_audit(by.request)
     sweep.job = sweep.job if isinstance(sweep.job, dict) else _read_spec(ascii(sweep.job)[:60].strip("'"), back, by)
-    trials, base = list_trials(sweep), submit_draft(Draft.of(sweep.job), back, by, dry_run=True)
+    trials = list_trials(sweep)
+    base = submit_draft(Draft.of(sweep.job), back, by, dry_run=True)
     # A retry derives the same id, and thus creates nothing.
     seed = f"{by.caller.name}\n{idempotency_key or back.new_id()}\n{sweep!r}"
     name = sdk.PREFIX + hashlib.sha256(seed.encode()).hexdigest()[:12]

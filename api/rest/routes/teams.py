@@ -66,9 +66,12 @@ def get_team(team: str, back: Back, caller: Caller) -> TeamView:
 
 @router.put("/v1/teams/{team}", status_code=201, dependencies=OPERATORS, responses={200: {"model": TeamView}})
 def put_team(
-    team: str, body: TeamSettings, back: Back, response: Response,
+    team: str,
+    body: TeamSettings,
+    back: Back,
+    response: Response,
     replace: Annotated[bool, Query(description="if false, respond with 409 when the team exists")] = True,
-) -> TeamView:  # fmt: skip
+) -> TeamView:
     """Create a team, or replace all its settings."""
     check_team_name(team)
     wanted = apply_settings(Team(team), body)
@@ -111,10 +114,12 @@ def configure_scheduler(body: SchedulerChanges, back: Back) -> SchedulerView:
 
 def describe_teams(back: Backend, names: Collection[str] | None) -> list[TeamView]:
     """Return the named teams that exist, or all teams for None."""
-    teams, capacity = back.teams.load_config().teams, back.capacity()
+    teams = back.teams.load_config().teams
+    capacity = back.capacity()
     if (status := back.autoscaling.load_status()[0]) is not None:
         capacity = estimate_largest_capacity(capacity, status.provider, back.autoscaling.load_bounds())
-    allocated, waiting = back.usage.load_allocated(back.now()), back.queue.count_waiting()
+    allocated = back.usage.load_allocated(back.now())
+    waiting = back.queue.count_waiting()
     guaranteed = {resource for team in teams.values() for resource in team.quota}
     views = []
     for team in teams.values():
@@ -122,12 +127,20 @@ def describe_teams(back: Backend, names: Collection[str] | None) -> list[TeamVie
             used = allocated.get(team.name, {})
             excess = {name: round(used.get(name, 0.0) - team.quota.get(name, 0.0), 6) for name in sorted(guaranteed)}
             warnings = list(find_warnings(team, teams, capacity))
-            views.append(TeamView(
-                name=team.name, quota=team.quota, limits=team.limits, weight=team.weight,
-                max_priority=team.max_priority, allocated=used, waiting_jobs=waiting[team.name],
-                borrowed={name: amount for name, amount in excess.items() if amount > 0},
-                warnings=warnings, warnings_parts=[warning.parts for warning in warnings],
-            ))  # fmt: skip
+            views.append(
+                TeamView(
+                    name=team.name,
+                    quota=team.quota,
+                    limits=team.limits,
+                    weight=team.weight,
+                    max_priority=team.max_priority,
+                    allocated=used,
+                    waiting_jobs=waiting[team.name],
+                    borrowed={name: amount for name, amount in excess.items() if amount > 0},
+                    warnings=warnings,
+                    warnings_parts=[warning.parts for warning in warnings],
+                )
+            )
     return views
 
 

@@ -19,7 +19,8 @@ from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import Name, Timeout
 from workers.common.spec.errors import field_error
 
-DEFAULT_LIFETIME, MAX_LIFETIME = timedelta(days=90), timedelta(days=3650)
+DEFAULT_LIFETIME = timedelta(days=90)
+MAX_LIFETIME = timedelta(days=3650)
 
 router = APIRouter()
 
@@ -61,7 +62,8 @@ class TokenList(Items[TokenView]):
 def create_token(body: TokenRequest, request: Request, response: Response, caller: Caller, back: Back) -> NewTokenView:
     """Create a personal token for the caller, who may be signed in with a web session, or for another user."""
     annotate_audit(request, target=body.user or caller.name)
-    user, now = _resolve_user(caller, body.user) or caller.name, back.now()
+    user = _resolve_user(caller, body.user) or caller.name
+    now = back.now()
     if body.user is None and caller.token_id is None:
         raise InvalidFields(field_error("user", None, Reason.of("token_user_required")))
     row = back.identity.tokens.create(user, body.name, now, timedelta(seconds=body.expires_in))

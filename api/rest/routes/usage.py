@@ -26,8 +26,12 @@ router = APIRouter()
 EPOCH = datetime.fromtimestamp(0, UTC)
 KEYS = ("team", "user", "job", "name")
 """The report's names for GROUP_COLUMNS."""
-HOURS = {"npu_hours": ("NPU", 1), "gpu_hours": ("GPU", 1), "cpu_hours": ("CPU", 1),
-         "memory_gib_hours": ("memory", 1 << 30)}  # fmt: skip
+HOURS = {
+    "npu_hours": ("NPU", 1),
+    "gpu_hours": ("GPU", 1),
+    "cpu_hours": ("CPU", 1),
+    "memory_gib_hours": ("memory", 1 << 30),
+}
 """The resource and unit of each standard column."""
 TIME_FORMATS = "a date (2026-01-31), an ISO 8601 time (2026-01-31T08:00:00+08:00) or a duration before now (30d)"
 INVALID_TIME = Reason.of("time_period_invalid")
@@ -62,10 +66,14 @@ class UsageHistoryView(BaseModel):
 
 @router.get("/v1/usage", response_model=UsageView, responses=describe_response("text/csv", "The usage report"))
 def get_usage(
-    back: Back, caller: Caller, since: Time = None, until: Time = None, by: Grouping = "user",
+    back: Back,
+    caller: Caller,
+    since: Time = None,
+    until: Time = None,
+    by: Grouping = "user",
     team: Annotated[str | None, Query(description="only this team's usage")] = None,
     format: Literal["json", "csv"] = "json",
-) -> UsageView | Response:  # fmt: skip
+) -> UsageView | Response:
     """Get the resource-hours of the caller's teams, including deleted jobs. Running ranks count up to now."""
     now = back.now()
     start, end = _parse_period(since, until, now)
@@ -79,10 +87,13 @@ def get_usage(
 
 @router.get("/v1/usage/history")
 def get_usage_history(
-    back: Back, caller: Caller, since: Time = None, until: Time = None,
+    back: Back,
+    caller: Caller,
+    since: Time = None,
+    until: Time = None,
     team: Annotated[str | None, Query(description="name only this team")] = None,
     buckets: Annotated[int, Query(ge=1, le=1000, description="number of equal parts of the period")] = 120,
-) -> UsageHistoryView:  # fmt: skip
+) -> UsageHistoryView:
     """Get the teams' reserved resources and the cluster's capacity over time. Other teams are summed without a name."""
     now = back.now()
     start, end = _parse_period(since, until, now)

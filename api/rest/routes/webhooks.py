@@ -111,7 +111,8 @@ def add_webhook(team: str, body: WebhookRequest, caller: Caller, back: Back) -> 
         raise InvalidFields(field_error("url", None, problem))
     format = body.format or detect_format(body.url)
     secret = _parse_field("secret", body.secret, partial(choose_secret, format))
-    webhook_id, endpoint = f"wh_{secrets.token_hex(6)}", Endpoint(body.url, secret)
+    webhook_id = f"wh_{secrets.token_hex(6)}"
+    endpoint = Endpoint(body.url, secret)
     ciphertext = encrypt_endpoint(back.home, webhook_id, endpoint)
     events = [event for event in EVENTS if event in body.events]
     webhook = Webhook(webhook_id, team, ciphertext, events, back.now(), caller.name, format, body.language)

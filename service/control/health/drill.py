@@ -87,7 +87,8 @@ def is_over(strike: Strike, snapshot: Snapshot, term: int, now: datetime) -> boo
 
 def plan_next_fault(drill: Drill, snapshot: Snapshot, term: int, now: datetime, chance: float) -> Strike | None:
     """Return the next fault, or None while the job is not ready. `chance`, in [0, 1), selects the target host."""
-    live, number = snapshot.generation, len(drill.strikes)
+    live = snapshot.generation
+    number = len(drill.strikes)
     if live is None or live.state is not GenerationState.LIVE or number == len(drill.faults):
         return None
     if snapshot.next is not None or snapshot.job.phase is not Phase.RUNNING:
@@ -98,7 +99,8 @@ def plan_next_fault(drill: Drill, snapshot: Snapshot, term: int, now: datetime, 
     is_whole = len(live.hosts) >= snapshot.job.target
     if now < since + (FAULT_INTERVAL if is_whole else MAX_WAIT_FOR_RANKS):
         return None
-    victim, fault = live.hosts[int(chance * len(live.hosts))], drill.faults[number]
+    victim = live.hosts[int(chance * len(live.hosts))]
+    fault = drill.faults[number]
     members = [host for host in snapshot.hosts if host.number in live.hosts]
     why_not = _find_skip_reason(fault, victim, members, snapshot.job.layout_in(live).ranks)
     return Strike(number, fault, victim, live.number, term, now, why_not)

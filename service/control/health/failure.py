@@ -56,7 +56,8 @@ def find_causes(
     `holders`: the hosts whose ranks hold the state, by default all members.
     """
     was_there = bool(generation.addresses)
-    members, rank = tuple(members), generation.hosts.index
+    members = tuple(members)
+    rank = generation.hosts.index
     causes = {number: _of_host(rank(number), number, seen, was_there) for number in members}
     failures = {number: cause for number, cause in causes.items() if cause is not None}
     hung = find_hung_ranks(
@@ -71,9 +72,20 @@ def find_causes(
 def select_most_severe(causes: Iterable[Cause], past: Iterable[PastFailure]) -> Cause:
     """Return the most severe cause, reclassified by the job's failure history."""
     order = (
-        CORRUPTION, "DISK", "USER", "STEP", "MUSTER", "STORAGE", "RENDEZVOUS", "MEMORY", "PREEMPTED", "NODE_LOST",
-        "HANG", "STARTUP", "RANK_CRASH",
-    )  # fmt: skip
+        CORRUPTION,
+        "DISK",
+        "USER",
+        "STEP",
+        "MUSTER",
+        "STORAGE",
+        "RENDEZVOUS",
+        "MEMORY",
+        "PREEMPTED",
+        "NODE_LOST",
+        "HANG",
+        "STARTUP",
+        "RANK_CRASH",
+    )
     worst = min(causes, key=lambda cause: (order.index(cause.kind), -cause.step if cause.kind == CORRUPTION else 0))
     return _classify_repeat(worst, tuple(past))
 

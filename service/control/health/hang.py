@@ -30,8 +30,9 @@ def find_hung_ranks(
     if not set(holding) <= blamed.keys():
         return blamed
     is_alone = len(holding) == 1
-    return {number: stuck for number, stuck in blamed.items()
-            if number not in holding or (is_alone and stuck.is_certain)}  # fmt: skip
+    return {
+        number: stuck for number, stuck in blamed.items() if number not in holding or (is_alone and stuck.is_certain)
+    }
 
 
 def _find_suspects(generation: Generation, members: Sequence[int], seen: Seen) -> dict[int, Stuck]:
@@ -41,8 +42,11 @@ def _find_suspects(generation: Generation, members: Sequence[int], seen: Seen) -
         return {number: Stuck("silent", waits[0].phase, waits[0].step, waits[0].seconds) for number in silent}
     are_few = 2 * len(stalled) <= len(members)
     has_witness = bool(waits) or len(members) == 1  # a single rank has no peer that could wait for it
-    return {number: stuck for number, stuck in stalled.items()
-            if stuck.how == "stopped" or (has_witness and (are_few or stuck.is_certain))}  # fmt: skip
+    return {
+        number: stuck
+        for number, stuck in stalled.items()
+        if stuck.how == "stopped" or (has_witness and (are_few or stuck.is_certain))
+    }
 
 
 def describe_stall(generation: Generation, seen: Seen) -> Reason:

@@ -69,7 +69,8 @@ class HostOutcome:
 
 def apply_cordons(nodes: Iterable[Node], cordons: Iterable[Cordon], now: datetime) -> tuple[Node, ...]:
     """Apply cordons to the nodes. A cordon also applies to a node that restarted under the same name."""
-    nodes, cordons = tuple(nodes), tuple(cordons)
+    nodes = tuple(nodes)
+    cordons = tuple(cordons)
     there = {node.id for node in nodes if node.is_alive}
     return tuple(
         _cordon_node(node, [item for item in cordons if _applies_to(item, node, there)], now) for node in nodes
@@ -115,9 +116,10 @@ def find_obsolete_cordons(
     alive = {node.id for node in nodes if node.is_alive}
     terminated = {node.id for node in nodes if not node.is_alive and provider.get_group_name(node)}
     return [
-        item for item in cordons
+        item
+        for item in cordons
         if item.node in terminated or (item.kind == RELEASE and (item.node not in alive or (item.by or now) <= now))
-    ]  # fmt: skip
+    ]
 
 
 def _with_cause(what: str, why: str) -> Reason:
@@ -178,5 +180,6 @@ def find_failing_nodes(outcomes: Iterable[HostOutcome]) -> dict[str, Reason]:
             jobs.setdefault(node, set()).add(job)
     return away | {
         node: Reason.of("deadly_node", count=len(its), jobs=", ".join(sorted(its)[:5]))
-        for node, its in jobs.items() if len(its) >= MIN_JOBS_AFFECTED
-    }  # fmt: skip
+        for node, its in jobs.items()
+        if len(its) >= MIN_JOBS_AFFECTED
+    }

@@ -27,7 +27,8 @@ TIMESTAMP_FIELDS = (
 def clamp_timestamps(draft: Draft) -> None:
     """Clamp the timestamps of every row in the draft to the current time."""
     now = draft.now
-    draft.job, draft.hosts = clamp_row(now, draft.job), tuple(clamp_row(now, host) for host in draft.hosts)
+    draft.job = clamp_row(now, draft.job)
+    draft.hosts = tuple(clamp_row(now, host) for host in draft.hosts)
     draft.generation = None if draft.generation is None else clamp_row(now, draft.generation)
     draft.next = None if draft.next is None else clamp_row(now, draft.next)
 

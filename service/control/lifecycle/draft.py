@@ -142,7 +142,8 @@ class Draft:
 
     def mark_for_eviction(self, number: int, notice: Notice) -> None:
         """Mark a host for eviction as soon as the job can continue without it."""
-        hosts, step = self.select_hosts([number]), self.job.step
+        hosts = self.select_hosts([number])
+        step = self.job.step
         self.update_hosts(replace(host, leaves=notice.why, leaves_by=notice.by, leaves_from=step) for host in hosts)
 
     def record_faults(self, causes: Mapping[int, Cause]) -> None:

@@ -26,7 +26,8 @@ from workers.common.wire.reports import StepCounts
 MAX_WAIT_FOR_CAUSE = timedelta(seconds=1)
 MAX_EVIDENCE_CHARACTERS = 8000
 """Maximum length of a lost rank's stack trace and last output in an event."""
-PAUSED, SUSPENDED = "PAUSED", "SUSPENDED"
+PAUSED = "PAUSED"
+SUSPENDED = "SUSPENDED"
 """Outcomes of a generation stopped by the user or the scheduler. They count neither as failures nor as stalls."""
 
 
@@ -68,9 +69,14 @@ def _finish(draft: Draft, result: Mapping[str, Any]) -> None:
 
     Ranks that have not reported completion get a grace period to flush their last records to their hosts.
     """
-    late = [number for number in draft.live.hosts
-            if isinstance(here := draft.seen.host(number), Reporting)
-            and here.is_reachable and here.report.exit is None and here.report.rank.result is None]  # fmt: skip
+    late = [
+        number
+        for number in draft.live.hosts
+        if isinstance(here := draft.seen.host(number), Reporting)
+        and here.is_reachable
+        and here.report.exit is None
+        and here.report.rank.result is None
+    ]
     due = _grace_deadline(draft)
     if late and draft.awaits(due):
         return
@@ -113,7 +119,8 @@ def emit_evidence(draft: Draft, causes: Iterable[Cause]) -> None:
 
 def fail(draft: Draft, cause: Cause) -> None:
     """Fail the generation. The job restarts if its retry budget allows."""
-    job, before = draft.job, draft.snapshot.before
+    job = draft.job
+    before = draft.snapshot.before
     if cause.is_final and job.phase is Phase.LAUNCHING:
         if job.whole is not None:  # the job then waits for capacity, or starts with even fewer ranks
             reason = Reason.of("cut_refused", ranks=in_ranks(job.spec.layout.ranks), why=cause.text)
@@ -140,7 +147,8 @@ def fail(draft: Draft, cause: Cause) -> None:
 def _reject_layout(draft: Draft, fallback: Job, reason: Reason) -> None:
     """Record that the job's layout failed to start, and restart it in the layout of `fallback`."""
     draft.emit("LAYOUT", reason)
-    refused, draft.job = draft.job.spec.layout, fallback
+    refused = draft.job.spec.layout
+    draft.job = fallback
     drain(draft, Phase.WAITING, "RESCALE", reason, refused_layout=refused)
 
 
@@ -150,10 +158,14 @@ def drain(
     """End the generation and its hosts; the job enters the phase `ending` once they are gone."""
     draft.close_next("SUPERSEDED", reason)
     draft.generation = replace(
-        draft.live, state=GenerationState.ENDED, ended_at=draft.now, ended_step=draft.reached, outcome=outcome,
+        draft.live,
+        state=GenerationState.ENDED,
+        ended_at=draft.now,
+        ended_step=draft.reached,
+        outcome=outcome,
         cause=reason if cause is None else cause.text,
         seconds=draft.live.seconds | ({"cause_step": cause.step} if cause is not None else {}),
-    )  # fmt: skip
+    )
     draft.terminate(*draft.wanted())
     draft.job = replace(draft.job, runtime=draft.job.runtime_at(draft.now), started_at=None)
     draft.move(Phase.DRAINING, reason, ending=ending, replaying_from=None, aim=None, room_since=None, **changes)

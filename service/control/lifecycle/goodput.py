@@ -42,7 +42,10 @@ def summarize_goodput(generations: Iterable[Generation], until: datetime) -> Goo
     if not lived or lived[0].live_at is None:
         return GoodputSummary(None, 0.0, 0)
     last = lived[-1]
-    stalled, redone, replayed, paused = 0.0, 0, 0.0, 0.0
+    stalled = 0.0
+    redone = 0
+    replayed = 0.0
+    paused = 0.0
     for before, after in pairwise(lived):
         if before.outcome in (PAUSED, SUSPENDED):
             paused += _gap_seconds(before, after)
@@ -68,7 +71,9 @@ def summarize_goodput(generations: Iterable[Generation], until: datetime) -> Goo
 
 def find_disruptions(generations: Iterable[Generation]) -> tuple[int, tuple[datetime, ...]]:
     """Return the number of recovered faults, and the time of each rescale. Replacing a lost rank is not a rescale."""
-    faults, rescaled_at, size = 0, list[datetime](), 0
+    faults = 0
+    rescaled_at = list[datetime]()
+    size = 0
     met = set[str]()
     is_counted = False  # the restart after a closing generation repeats that generation's reason
     for item in generations:
@@ -91,7 +96,8 @@ def measure_throughput(generations: Iterable[Generation], step: int, until: date
         if item.live_at is None or item.from_step is None:
             continue
         end = item.ended_at or item.parked_at or until
-        steps, seconds = (step if item.ended_step is None else item.ended_step) - item.from_step, end - item.live_at
+        steps = (step if item.ended_step is None else item.ended_step) - item.from_step
+        seconds = end - item.live_at
         if steps >= MIN_STEPS_MEASURED and seconds.total_seconds() > 0:
             return steps / seconds.total_seconds()
     return None
@@ -106,11 +112,14 @@ def _measure_generation(item: Generation) -> GenerationSpeed:
     assert item.live_at is not None, "it trained"
     is_over = item.ended_at is not None
     return GenerationSpeed(
-        len(item.hosts), (item.ended_step or 0) - (item.from_step or 0) if is_over else 0,
+        len(item.hosts),
+        (item.ended_step or 0) - (item.from_step or 0) if is_over else 0,
         0.0 if item.ended_at is None else (item.ended_at - item.live_at).total_seconds(),
         sum(float(item.seconds.get(name, 0.0)) for name in STALL) if item.is_in_place else 0.0,
-        sum(float(item.seconds.get(name, 0.0)) for name in JOINING), item.layout, frozenset(item.seconds),
-    )  # fmt: skip
+        sum(float(item.seconds.get(name, 0.0)) for name in JOINING),
+        item.layout,
+        frozenset(item.seconds),
+    )
 
 
 def _gap_seconds(before: Generation, after: Generation) -> float:

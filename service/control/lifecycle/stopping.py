@@ -38,7 +38,8 @@ def find_stop_reason(draft: Draft) -> Reason | None:
 
 def end_stopped_generation(draft: Draft, otherwise: Reason) -> None:
     """End a generation whose ranks have stopped. `otherwise` explains a restart that was not a stop."""
-    job, step = draft.job, draft.reached
+    job = draft.job
+    step = draft.reached
     is_starting = job.phase is Phase.LAUNCHING
     if is_out_of_time(draft):
         drain(draft, Phase.FAILED, TIMEOUT, describe_timeout(job), failure=build_timeout_failure(job))
@@ -53,7 +54,8 @@ def end_stopped_generation(draft: Draft, otherwise: Reason) -> None:
 
 def exclude_downtime(draft: Draft) -> None:
     """Backdate the loss of ranks that went down with the whole cluster to the job's last update."""
-    job, until = draft.job, draft.snapshot.changed
+    job = draft.job
+    until = draft.snapshot.changed
     if until is None or not (lost := draft.seen.displaced):
         return
     until = min(until, draft.now)

@@ -21,7 +21,9 @@ from workers.common.wire.costs import Survey
 
 USABLE_MEMORY_SHARE = 0.9
 """Fraction of a node's memory available to ranks. The rest is reserved for other processes."""
-MEASURED, UNMEASURED, WEIGHED = "measure_begun", "measure_failed", "weighed"
+MEASURED = "measure_begun"
+UNMEASURED = "measure_failed"
+WEIGHED = "weighed"
 """Keys in `Generation.seconds` that record when an event was emitted, so that it is emitted only once."""
 
 
@@ -43,18 +45,21 @@ def propose_layout(draft: Draft, free_ranks: int) -> Job | None:
 
     `free_ranks` is the number of additional ranks that could start now.
     """
-    job, layout = draft.job, draft.job.spec.layout
+    job = draft.job
+    layout = draft.job.spec.layout
     if not job.may_choose_layout or job.refused_layout is not None or not can_reshard(draft):
         return None
     for host in hosts_with_standby(draft):  # do not reevaluate a change in progress
         if host.next_layout is not None and (host.is_ahead or host.number in draft.live.whole):
             return job.in_layout(host.next_layout)
     ranks = min(job.in_full_layout().wanted, len(draft.live.hosts) + free_ranks)
-    survey, step = _await_cost_profile(draft), _measure_step(draft)
+    survey = _await_cost_profile(draft)
+    step = _measure_step(draft)
     # Let full replicas join or leave first.
     if survey is None or step is None or max(layout.ranks, ranks - ranks % layout.ranks) != len(draft.live.whole):
         return None
-    options, most = [*_options(draft, survey, ranks, step)], _memory_budget(draft, survey)
+    options = [*_options(draft, survey, ranks, step)]
+    most = _memory_budget(draft, survey)
     options.sort(key=lambda each: (each.holders == 1, each.seconds))
     best = next((each for each in options if each.memory <= most), None)
     if best is None or best.layout.even == layout.even or not _should_switch(draft, ranks, step, best):
@@ -81,7 +86,8 @@ def _measure_step(draft: Draft) -> float | None:
 
     Generations after the first wait for the stabilization window, so that noise does not cause flapping.
     """
-    began, steps = draft.live.live_at, draft.generation_steps
+    began = draft.live.live_at
+    steps = draft.generation_steps
     if began is None or steps < MIN_STEPS_MEASURED:
         return None
     if any(item.steps for item in draft.snapshot.lived) and not has_stabilized(draft, began):
@@ -119,9 +125,14 @@ def _is_first(draft: Draft, what: str) -> bool:
 
 def _options(draft: Draft, survey: Survey, ranks: int, step: float) -> Iterator[Option]:
     """Yield the candidate layouts for `ranks` ranks, with predictions calibrated against the current step time."""
-    job, layout, now = draft.job, draft.job.spec.layout, len(draft.live.hosts)
-    known = {item.layout.even.wire: item.seconds / item.steps for item in draft.snapshot.lived
-             if item.layout and item.ranks == ranks and item.steps >= MIN_STEPS_MEASURED}  # fmt: skip
+    job = draft.job
+    layout = draft.job.spec.layout
+    now = len(draft.live.hosts)
+    known = {
+        item.layout.even.wire: item.seconds / item.steps
+        for item in draft.snapshot.lived
+        if item.layout and item.ranks == ranks and item.steps >= MIN_STEPS_MEASURED
+    }
     if ranks == now:
         known[layout.even.wire] = step
     repeating = 1 + job.spec.redundancy  # with redundancy, half of the ranks are hot standbys
@@ -141,9 +152,17 @@ def _choices(survey: Survey, ranks: int, nodes: int) -> tuple[Choice, ...]:
 
 def _layout(job: Job, choice: Choice) -> Layout:
     """Convert a planner choice to a layout whose replicas may degrade to the job's minimum rank count."""
-    ranks, least = choice.tensor * choice.stages * choice.optimizer, job.spec.ranks.min
-    changes = {"choice": "auto", "tensor": choice.tensor, "stages": choice.stages, "schedule": choice.schedule,
-               "optimizer": choice.optimizer, "speeds": None, "min": least if least < ranks else None}  # fmt: skip
+    ranks = choice.tensor * choice.stages * choice.optimizer
+    least = job.spec.ranks.min
+    changes = {
+        "choice": "auto",
+        "tensor": choice.tensor,
+        "stages": choice.stages,
+        "schedule": choice.schedule,
+        "optimizer": choice.optimizer,
+        "speeds": None,
+        "min": least if least < ranks else None,
+    }
     return job.spec.layout.model_copy(update=changes)
 
 

@@ -55,7 +55,8 @@ def assign_micro_batches(spec: JobSpec, ranks: Sequence[int], seconds: Sequence[
 
 def propose_rebalance(draft: Draft) -> Reason | None:
     """Return why the live generation's micro-batches should be rebalanced, or None."""
-    live, job = draft.live, draft.job
+    live = draft.live
+    job = draft.job
     if job.spec.balance == "even" or live.live_at is None or hosts_with_standby(draft):
         return None  # a pending layout change reassigns the micro-batches anyway
     # Hot standbys come last and have no measured speed.
@@ -67,7 +68,8 @@ def propose_rebalance(draft: Draft) -> Reason | None:
     if not has_stabilized(draft, live.live_at):
         return None
     proposed = split_by_cost(job.spec.shard_count, seconds)
-    now, then = _slowest(shares, seconds), _slowest(proposed, seconds)
+    now = _slowest(shares, seconds)
+    then = _slowest(proposed, seconds)
     if not is_accepted(draft, Proposal(now, then, is_rebalance=True)):
         schedule_reevaluation(draft)
         return None

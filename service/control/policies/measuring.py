@@ -36,12 +36,14 @@ def get_cost_profile(generation: Generation, seen: Seen) -> Survey | str | None:
 
 def find_unmeasured_link(hosts: Iterable[Host], generation: Generation, seen: Seen) -> tuple[int, ...]:
     """Return the two hosts that must measure the inter-node link; empty if it is known or there is only one node."""
-    capable, nodes = _capable_hosts(generation, seen), {host.number: host.node for host in hosts}
+    capable = _capable_hosts(generation, seen)
+    nodes = {host.number: host.node for host in hosts}
     if _completeness(get_cost_profile(generation, seen)) != 1:
         return ()
     first = next(number for number, report in capable.items() if isinstance(report.survey, Survey))
-    other = next((number for number, report in capable.items()
-                  if report.listens and nodes.get(number) != nodes.get(first)), None)  # fmt: skip
+    other = next(
+        (number for number, report in capable.items() if report.listens and nodes.get(number) != nodes.get(first)), None
+    )
     return () if other is None or not capable[first].listens else (first, other)
 
 

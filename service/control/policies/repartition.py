@@ -20,7 +20,8 @@ FASTEST = 10
 
 def propose_repartition(draft: Draft) -> Job | None:
     """Return the job repartitioned by measured rank speeds, or None to keep the current partitioning."""
-    job, layout = draft.job, draft.job.spec.layout
+    job = draft.job
+    layout = draft.job.spec.layout
     if job.spec.balance == "even" or layout.network == 1 or draft.live.smaller is not None or not can_reshard(draft):
         return None
     if job.desired_layout is not None and job.desired_layout.speeds is not None:
@@ -45,7 +46,8 @@ def _layout_for_speeds(draft: Draft, layout: Layout) -> Layout | None:
         return None
     shares, speeds = zip(*measurements, strict=True)
     before = layout.wire.speeds or (1,) * layout.network
-    now, then = max(share / speed for share, speed in measurements), sum(shares) / sum(speeds)
+    now = max(share / speed for share, speed in measurements)
+    then = sum(shares) / sum(speeds)
     copies = len(live.hosts) // layout.network
     proposal = Proposal(now, then, repeats_per_step=draft.job.spec.shard_count / copies, is_rebalance=True)
     if not _differ(before, speeds) or not is_accepted(draft, proposal):
@@ -60,13 +62,17 @@ def _measure_speeds(draft: Draft, each: int) -> list[tuple[float, float]]:
 
     The result is empty until all ranks have reported. Hot standbys are ignored.
     """
-    live, measurements = draft.live, list[tuple[float, float]]()
+    live = draft.live
+    measurements = list[tuple[float, float]]()
     ranges = live.ranges(draft.job.spec.shard_count, each)
     for place in range(each):
         busy = [number for number, (begin, end) in zip(live.hosts, ranges, strict=True) if begin < end][place::each]
         ranks = [get_rank_report(draft.seen, number) for number in busy]
-        known = [(rank.load, rank.load / rank.shard_seconds) for rank in ranks
-                 if rank is not None and rank.load > 0 and rank.shard_seconds > 0]  # fmt: skip
+        known = [
+            (rank.load, rank.load / rank.shard_seconds)
+            for rank in ranks
+            if rank is not None and rank.load > 0 and rank.shard_seconds > 0
+        ]
         if not known or len(known) < len(ranks):
             return []
         measurements.append(min(known, key=lambda one: one[1]))

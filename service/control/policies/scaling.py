@@ -116,16 +116,18 @@ def measure_timings(draft: Draft) -> Timings | None:
     mine = [report for report in reports if report.generation == draft.live.number and report.step_seconds > 0]
     if len(mine) < len(draft.live.hosts):
         return None
-    step, shard = max(report.step_seconds for report in mine), max(report.shard_seconds for report in mine)
+    step = max(report.step_seconds for report in mine)
+    shard = max(report.shard_seconds for report in mine)
     return Timings(step, shard, estimate_stall(draft), estimate_startup(draft.snapshot.lived), step_by_ranks(draft))
 
 
 def step_by_ranks(draft: Draft) -> dict[int, float]:
     """Return the most recent step time at each other rank count, in seconds."""
     return {
-        item.ranks: item.seconds / item.steps for item in draft.snapshot.lived
+        item.ranks: item.seconds / item.steps
+        for item in draft.snapshot.lived
         if item.steps >= MIN_STEPS_MEASURED and item.ranks != len(draft.live.hosts)
-    }  # fmt: skip
+    }
 
 
 def predict_step_time(job: Job, have: int, ranks: int, measured: Timings) -> float:
@@ -161,7 +163,8 @@ def propose_scale_up(job: Job, have: int, most: int, measured: Timings) -> Scali
     fastest = min(seconds.values())
     ranks = min(count for count, value in seconds.items() if value <= fastest * 1.02)
     proposal = Proposal(measured.step, seconds[ranks], delay_steps=measured.start / measured.step)
-    verdict, saved = evaluate_proposal(job, proposal, measured.stall), proposal.estimate_savings(job)
+    verdict = evaluate_proposal(job, proposal, measured.stall)
+    saved = proposal.estimate_savings(job)
     if ranks == have or verdict is Verdict.GAIN_TOO_SMALL:
         most_faster = 1 - fastest / measured.step
         wanted = f"{job.spec.scaling.least_gain:.0%}"

@@ -38,7 +38,10 @@ class Admission:
     def __init__(
         self, fleet: Fleet, largest: Fleet, config: SchedulerConfig, alternatives: Mapping[str, Sequence[Claim]]
     ) -> None:
-        self._fleet, self._largest, self._config, self._alternatives = fleet, largest, config, alternatives
+        self._fleet = fleet
+        self._largest = largest
+        self._config = config
+        self._alternatives = alternatives
         self._bins = {item.node: item for item in fleet.bins}
         self._quotas = {name: to_units(team.quota) for name, team in config.teams.items()}
         self._limits = {name: to_units(team.limits) for name, team in config.teams.items()}
@@ -120,18 +123,22 @@ class Admission:
         if claim.is_preemptible or not claim.is_waiting or claim.job in self._guaranteed:
             return 0
         others = [(quota, self._used[team]) for team, quota in self._quotas.items() if team != claim.team]
-        idle = [(sum(max(0, quota.get(name, 0) - used[name]) for quota, used in others), units)
-                for name, units in claim.needs]  # fmt: skip
+        idle = [
+            (sum(max(0, quota.get(name, 0) - used[name]) for quota, used in others), units)
+            for name, units in claim.needs
+        ]
         return max((-(-amount // units) for amount, units in idle), default=0)
 
     def _admit_request(self, claim: Claim) -> None:
         """Admit as much of a job's requested size as its limit and the maximum allow."""
-        have, used = max(claim.least, min(claim.own, len(claim.staying))), self._used[claim.team]
+        have = max(claim.least, min(claim.own, len(claim.staying)))
+        used = self._used[claim.team]
         self._charge_running(claim, have - claim.least)
         if have >= claim.own:
             return
         # Growth takes no part of the limit from running jobs of the same priority.
-        limits, taken = self._limits.get(claim.team, {}), used + self._unserved[claim.team, claim.priority]
+        limits = self._limits.get(claim.team, {})
+        taken = used + self._unserved[claim.team, claim.priority]
         allowed = [(limits[name] - taken[name]) // units for name, units in claim.needs if name in limits]
         if (wanted := min([self._get_useful_size(claim) - have, *allowed])) <= 0:
             return

@@ -67,7 +67,8 @@ class Fleet:
     def __init__(self, bins: Iterable[Bin], templates: Sequence[Node], addable: Mapping[str, int], total: int) -> None:
         """`addable` bounds the new workers of each group, and `total` their sum."""
         self.bins = list(bins)
-        self.addable, self.total = Counter(addable), total
+        self.addable = Counter(addable)
+        self.total = total
         self._templates = [(node.name, to_units(node.total)) for node in templates]
         self._first = defaultdict[tuple[Needs, bool], int](int)
         """The first bin that may have capacity for a shape. Capacity only decreases."""
@@ -91,7 +92,8 @@ class Fleet:
         for item, ranks in packing:
             if not item.node and not item.is_needed:
                 self.add(item)
-            item.is_needed = item.is_promised = True
+            item.is_needed = True
+            item.is_promised = True
             subtract(item.free, needs, ranks)
             if is_minimum:
                 subtract(item.reclaimable, needs, ranks)

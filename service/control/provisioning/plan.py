@@ -62,16 +62,22 @@ def _is_being_suspended(job: Job) -> bool:
 
 
 def plan_workers(
-    claims: Sequence[Claim], capacity: Capacity, config: SchedulerConfig, provider: Provider, bounds: Bounds,
+    claims: Sequence[Claim],
+    capacity: Capacity,
+    config: SchedulerConfig,
+    provider: Provider,
+    bounds: Bounds,
     past: PastUsage,
-) -> Plan:  # fmt: skip
+) -> Plan:
     """Pack the admitted, requested ranks onto as few workers as possible, within the bounds."""
     least, most = bounds.clamp(provider)
-    templates, nodes = build_templates(provider, capacity.nodes, claims), _select_alive(capacity)
+    templates = build_templates(provider, capacity.nodes, claims)
+    nodes = _select_alive(capacity)
     lasting = {node.id for node in nodes if node.notice is None}
     claims = [_keep_ranks_on(claim, lasting) for claim in claims]
     binding = bind_constraints(claims, Capacity((*nodes, *templates)))
-    nodes, templates = list(binding.capacity.nodes[: len(nodes)]), list(binding.capacity.nodes[len(nodes) :])
+    templates = list(binding.capacity.nodes[len(nodes) :])
+    nodes = list(binding.capacity.nodes[: len(nodes)])
     bins = _open_bins(nodes, provider)
     occupy_nodes(binding.claims, {item.node: item for item in bins})
     # Unschedulable workers count against the maximum until they are gone.
@@ -91,7 +97,8 @@ def plan_workers(
 
 def count_fitting_at_maximum(claim: Claim, capacity: Capacity, provider: Provider, bounds: Bounds) -> int:
     """Return how many of a waiting job's minimum ranks fit in the empty cluster at its maximum size."""
-    templates, nodes = build_templates(provider, capacity.nodes, [claim]), _select_alive(capacity)
+    templates = build_templates(provider, capacity.nodes, [claim])
+    nodes = _select_alive(capacity)
     binding = bind_constraints([claim], Capacity((*nodes, *templates)))
     bound = binding.capacity.nodes
     largest = _build_largest(bound[: len(nodes)], bound[len(nodes) :], provider, bounds.clamp(provider)[1])
@@ -149,7 +156,8 @@ def _fill_groups(fleet: Fleet, groups: Sequence[str], count: int) -> None:
 
 def _select_excess(workers: Sequence[Bin], provider: Provider, most: int) -> frozenset[str]:
     """Return the least used workers beyond the maximum. Those of a job that would repeat steps stay until it ends."""
-    counts, excess = Counter(item.group for item in workers if item.node), set[str]()
+    counts = Counter(item.group for item in workers if item.node)
+    excess = set[str]()
     if counts.total() <= most:
         return frozenset()
     minimums = {group.name: group.min_workers for group in provider.groups}

@@ -25,14 +25,18 @@ def track_unneeded(plan: Plan, before: UnneededSince, now: datetime) -> Unneeded
 def select_releases(plan: Plan, since: UnneededSince, provider: Provider, now: datetime) -> dict[str, Reason]:
     """Return the workers to drain now, with the reason."""
     timeout = timedelta(seconds=provider.idle_timeout)
-    releases = {node: Reason.of("worker_underused" if jobs else "worker_unneeded")
-                for (node, jobs), began in since.items() if now - began >= timeout}  # fmt: skip
+    releases = {
+        node: Reason.of("worker_underused" if jobs else "worker_unneeded")
+        for (node, jobs), began in since.items()
+        if now - began >= timeout
+    }
     return releases | {node: Reason.of("worker_over_maximum") for node in sorted(plan.excess)}
 
 
 def build_request(plan: Plan, nodes: Iterable[Node], occupied: Container[str], provider: Provider) -> WorkerRequest:
     """Return the request for the new workers, and for the current ones that are schedulable or still have hosts."""
-    counts, excluded = Counter(plan.new), set[str]()
+    counts = Counter(plan.new)
+    excluded = set[str]()
     for node in nodes:
         if node.is_alive and (group := provider.get_group_name(node)):
             # The autoscaler does not count a preempted node, and would add a second replacement.

@@ -30,15 +30,19 @@ Seats = dict[int, tuple[Layout, int]]
 
 def prepare_survivors(draft: Draft, offer: Offer) -> None:
     """Assign standby ranks to the hosts outside full replicas, according to the available capacity."""
-    job, layout = draft.job, draft.job.spec.layout
+    job = draft.job
+    layout = draft.job.spec.layout
     is_steady = draft.next is None and job.phase is Phase.RUNNING and not job.is_in_backoff(draft.now)
     is_steady &= job.supports_standby
     if not is_steady or layout.ranks == 1 or job.whole is not None or job.spec.redundancy or draft.live.is_grid:
         return
     _note_refusal(draft)
     members = draft.live.whole
-    others = [host for host in draft.hosts if host.state is HostState.WANTED and not host.leaves
-              and not host.is_ahead and host.number not in members]  # fmt: skip
+    others = [
+        host
+        for host in draft.hosts
+        if host.state is HostState.WANTED and not host.leaves and not host.is_ahead and host.number not in members
+    ]
     copies = (len(others) + len(offer.nodes)) // layout.ranks
     seats = _seats_in_full_replicas(others, copies, layout) if copies else _seats_in_degraded_replica(draft, others)
     draft.update_hosts(assign_standby(draft, host, *seats.get(host.number, (None, None))) for host in others)
@@ -47,7 +51,8 @@ def prepare_survivors(draft: Draft, offer: Offer) -> None:
 def _seats_in_full_replicas(others: Iterable[Host], copies: int, layout: Layout) -> Seats:
     """Return the seat changes needed for these hosts and the joining ones to form full replicas."""
     left = Counter(dict.fromkeys(range(layout.ranks), copies))
-    changes, without = Seats(), list[Host]()
+    changes = Seats()
+    without = list[Host]()
     for host in others:
         if left[host.seat] > 0:
             left[host.seat] -= 1
@@ -78,7 +83,8 @@ def _note_refusal(draft: Draft) -> None:
     """Record a degraded layout as rejected if a standby reports that the program does not support it."""
     whole = draft.job.spec.layout
     for host in hosts_with_standby(draft):
-        layout, why = host.next_layout, get_refusal_reason(draft, host)
+        layout = host.next_layout
+        why = get_refusal_reason(draft, host)
         if layout is not None and layout != whole and why is not None:
             draft.emit("LAYOUT", Reason.of("rest_refused", ranks=in_ranks(layout.ranks), why=why))
             draft.job = replace(draft.job, refused_layout=layout)
@@ -96,7 +102,8 @@ def get_available_seats(draft: Draft) -> dict[int, int]:
 
 def promote_standbys(draft: Draft, after: Generation) -> None:
     """Update the seats of the hosts that entered the generation with their standby ranks."""
-    each, rest = draft.job.spec.layout.ranks, after.rest
+    each = draft.job.spec.layout.ranks
+    rest = after.rest
     draft.update_hosts(
         replace(assign_standby(draft, host, None), seat=(host.next_seat or 0) + (each if host.number in rest else 0))
         for host in hosts_to_promote(draft, after)
@@ -121,15 +128,23 @@ def select_degraded_replica(
     """
     if draft.job.spec.layout.ranks == 1:  # fast path: this runs in every iteration, even with hundreds of ranks
         return (), None
-    taken, live = set(members), draft.live
-    free = {host.number: host for host in draft.hosts
-            if host.state is HostState.WANTED and not host.leaves and host.number not in taken}  # fmt: skip
+    taken = set(members)
+    live = draft.live
+    free = {
+        host.number: host
+        for host in draft.hosts
+        if host.state is HostState.WANTED and not host.leaves and host.number not in taken
+    }
     whole = draft.job.spec.layout
-    ahead = sorted((host for host in free.values() if host.next_layout not in (None, whole) and not host.is_ahead),
-                   key=lambda host: host.next_seat or 0)  # fmt: skip
-    selected, smaller = live.rest if free.keys() >= set(live.rest) else (), live.smaller
+    ahead = sorted(
+        (host for host in free.values() if host.next_layout not in (None, whole) and not host.is_ahead),
+        key=lambda host: host.next_seat or 0,
+    )
+    selected = live.rest if free.keys() >= set(live.rest) else ()
+    smaller = live.smaller
     layout = ahead[0].next_layout if ahead else None
     is_full = layout is not None and len(ahead) == layout.ranks
     if may_change and is_full and all(get_ready_standby(draft, host, layout) for host in ahead):
-        selected, smaller = tuple(host.number for host in ahead), layout
+        selected = tuple(host.number for host in ahead)
+        smaller = layout
     return (selected, smaller) if selected and len(taken) + len(selected) <= draft.job.target else ((), None)

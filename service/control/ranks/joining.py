@@ -54,8 +54,10 @@ def admit_joining_hosts(draft: Draft) -> tuple[int, ...]:
 
     Hosts that have failed, have timed out or have a different numeric class are terminated.
     """
-    ready, is_waiting = [], False
-    rows, each = {host.number: host for host in draft.hosts}, draft.job.spec.layout.ranks
+    ready = []
+    is_waiting = False
+    rows = {host.number: host for host in draft.hosts}
+    each = draft.job.spec.layout.ranks
     whole = draft.job.spec.layout
     for number in joining_hosts(draft):
         ahead = get_ready_standby(draft, rows[number], whole)
@@ -127,7 +129,8 @@ def launch_joining_hosts(draft: Draft, offer: Offer) -> None:
     if not nodes:
         report_missing_capacity(draft, -surplus, offer)
         return
-    layout, there = draft.job.spec.layout, draft.select_hosts({*staying, *coming})
+    layout = draft.job.spec.layout
+    there = draft.select_hosts({*staying, *coming})
     taken = [(host.node, (host.next_seat or 0) if host.next_layout == layout else host.seat) for host in there]
     evicted = [host.seat for host in draft.hosts if host.number in asked and host.number in newest_plan.hosts]
     draft.launch(newest_plan.number, assign_seats(nodes, taken, layout.ranks, evicted))
@@ -150,7 +153,8 @@ def report_missing_capacity(draft: Draft, missing: int, offer: Offer) -> None:
     Running below the spec's preferred rank count is not reported.
     """
     # The live generation of a parked job still lists its lost ranks.
-    job, have = draft.job, in_ranks(len(draft.wanted() & draft.live.hosts))
+    job = draft.job
+    have = in_ranks(len(draft.wanted() & draft.live.hosts))
     is_parked = job.phase is Phase.REGROUPING and draft.next is None
     if missing > 0 and (job.desired_ranks is not None or is_parked):
         reason = Reason.of(MISSING, ranks=have, wanted=job.target, missing=missing, room=offer.text)

@@ -18,7 +18,8 @@ from workers.common.wire.reports import RankReport, Standby
 def standby_of(draft: Draft, host: Host) -> Standby | None:
     """Return the host's standby rank, once the host has started it."""
     assert host.next_layout is not None, "the host is assigned a standby"
-    layout, seat = host.next_layout.wire, host.next_seat or 0
+    layout = host.next_layout.wire
+    seat = host.next_seat or 0
     match draft.seen.host(host.number):
         case Reporting(report) if host.is_ahead:
             return Standby(layout, seat, report.rank, report.exit)
@@ -48,9 +49,12 @@ def hosts_with_standby(draft: Draft) -> list[Host]:
 
 def hosts_to_promote(draft: Draft, after: Generation) -> list[Host]:
     """Return the hosts that enter the generation with their standby ranks."""
-    return [host for host in hosts_with_standby(draft)
-            if (host.next_layout == after.layout and host.number in after.whole)
-            or (host.next_layout == after.smaller and host.number in after.rest)]  # fmt: skip
+    return [
+        host
+        for host in hosts_with_standby(draft)
+        if (host.next_layout == after.layout and host.number in after.whole)
+        or (host.next_layout == after.smaller and host.number in after.rest)
+    ]
 
 
 def get_refusal_reason(draft: Draft, host: Host) -> Reason | None:

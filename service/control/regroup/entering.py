@@ -19,11 +19,12 @@ def promote_next_generation(draft: Draft) -> None:
     after = draft.next
     if after is None or not (trained := find_trained_ranks(after, draft.seen)):
         return
-    before, step = draft.live, trained[0].entered
+    before = draft.live
+    step = trained[0].entered
     outcome, cause = (before.outcome, before.cause) if before.outcome else ("RESCALE", after.why)
-    draft.closed.append(replace(
-        before, state=GenerationState.ENDED, ended_at=draft.now, ended_step=step, outcome=outcome, cause=cause
-    ))  # fmt: skip
+    draft.closed.append(
+        replace(before, state=GenerationState.ENDED, ended_at=draft.now, ended_step=step, outcome=outcome, cause=cause)
+    )
     seconds = {name: max(report.seconds.get(name, 0.0) for report in trained) for name in STALL}
     seconds |= _measure_startup(draft, after)
     seconds["regroup"] = (draft.now - after.planned_at).total_seconds()
@@ -50,7 +51,8 @@ def _measure_startup(draft: Draft, after: Generation) -> dict[str, float]:
     wanted_at = {host.number: host.wanted_at for host in draft.hosts}
     durations: dict[str, float] = {}
     for number in after.hosts:
-        report, since = get_rank_report(draft.seen, number), wanted_at.get(number)
+        report = get_rank_report(draft.seen, number)
+        since = wanted_at.get(number)
         if number in draft.live.hosts or report is None or since is None:
             continue
         parts = {name: report.seconds.get(name, 0.0) for name in JOINING}

@@ -74,7 +74,8 @@ def change_layout(draft: Draft, staying: Sequence[int], offer: Offer, secret: Ca
 
 def _adopt_equivalent_layout(draft: Draft) -> None:
     """Adopt a requested layout that needs no resharding, such as one that pins the automatic choice."""
-    job, now = draft.job, draft.job.spec.layout
+    job = draft.job
+    now = draft.job.spec.layout
     if job.desired_layout is None or not job.has_layout_request or job.whole is not None:
         return
     target = job.desired_layout.model_copy(update={"speeds": job.desired_layout.speeds or now.speeds})
@@ -203,11 +204,19 @@ def _hand_over(draft: Draft, job: Job, secret: Callable[[], str]) -> Reason | No
     leaving = tuple(number for number in draft.live.hosts if number in draft.wanted() and number not in members)
     why = _describe_change(draft.job, job.spec.layout)
     draft.next = Generation(
-        draft.next_number, GenerationState.PLANNED, members, why, draft.now, secret(),
-        addresses=tuple(ready[number].address for number in members), is_in_place=True, leaving=leaving,
-        shares=assign_evenly(job.spec, len(members)), layout=job.spec.layout,
+        draft.next_number,
+        GenerationState.PLANNED,
+        members,
+        why,
+        draft.now,
+        secret(),
+        addresses=tuple(ready[number].address for number in members),
+        is_in_place=True,
+        leaving=leaving,
+        shares=assign_evenly(job.spec, len(members)),
+        layout=job.spec.layout,
         is_grid=forms_grid(members, draft.seen),
-    )  # fmt: skip
+    )
     draft.emit("REGROUP", Reason.of("planned", number=draft.next_number, why=why))
     return None
 
@@ -217,7 +226,9 @@ def abort_handover(draft: Draft, why: Reason) -> Reason | None:
 
     Return why the job must checkpoint and restart, or None if the current ranks continue training.
     """
-    job, after, reason = draft.job, draft.next, Reason.of("handover_failed", why=why)
+    job = draft.job
+    after = draft.next
+    reason = Reason.of("handover_failed", why=why)
     assert after is not None, "a handover is planned"
     if affects_only_survivors(draft):
         discard_standbys(draft, reason)

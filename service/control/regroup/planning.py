@@ -30,7 +30,8 @@ def plan_generation(
     `why` overrides the reason derived from the membership change. `is_broken` means that the live ranks lost peers.
     """
     rest, smaller = ((), None) if is_closing else select_degraded_replica(draft, members, may_change=not is_broken)
-    all_hosts, layout = (*members, *rest), draft.job.spec.layout
+    all_hosts = (*members, *rest)
+    layout = draft.job.spec.layout
     addresses = _addresses(draft, dict.fromkeys(members, layout) | dict.fromkeys(rest, smaller))
     if not all(addresses):
         return  # wait until every joining rank has reported to this controller
@@ -38,10 +39,21 @@ def plan_generation(
     why = why or describe_change(draft, all_hosts, leaving)
     draft.close_next("SUPERSEDED", why)
     draft.next = Generation(
-        draft.next_number, GenerationState.PLANNED, all_hosts, why, draft.now, secret(), addresses=addresses,
-        is_in_place=True, leaving=leaving, is_closing=is_closing, shares=assign_by_speed(draft, all_hosts),
-        layout=layout, smaller=smaller, is_grid=forms_grid(all_hosts, draft.seen),
-    )  # fmt: skip
+        draft.next_number,
+        GenerationState.PLANNED,
+        all_hosts,
+        why,
+        draft.now,
+        secret(),
+        addresses=addresses,
+        is_in_place=True,
+        leaving=leaving,
+        is_closing=is_closing,
+        shares=assign_by_speed(draft, all_hosts),
+        layout=layout,
+        smaller=smaller,
+        is_grid=forms_grid(all_hosts, draft.seen),
+    )
     draft.emit("REGROUP", Reason.of("planned", number=draft.next_number, why=why))
     if smaller is not None and rest != draft.live.rest:
         draft.emit("LAYOUT", Reason.of("cut_rest", ranks=in_ranks(len(rest))))
@@ -49,7 +61,8 @@ def plan_generation(
 
 def save_from_degraded_replica(draft: Draft, secret: Callable[[], str], why: Reason) -> None:
     """Checkpoint from the degraded replica when it alone holds the full state. The job then restarts."""
-    each, smaller = draft.job.spec.layout.ranks, draft.live.smaller
+    each = draft.job.spec.layout.ranks
+    smaller = draft.live.smaller
     assert smaller is not None, "the generation has a degraded replica"
     draft.terminate(*(number for number in draft.wanted() if number not in draft.live.rest))
     draft.update_hosts(replace(host, seat=host.seat - each) for host in draft.select_hosts(draft.live.rest))
@@ -70,11 +83,15 @@ def _addresses(draft: Draft, members: Mapping[int, Layout | None]) -> tuple[str,
 
     A live rank keeps its address while its host is unresponsive, because its peers will report if it is lost.
     """
-    known, rows = dict(zip(draft.live.hosts, draft.live.addresses, strict=False)), {h.number: h for h in draft.hosts}
-    ranks = [get_ready_standby(draft, rows[number], layout) or get_rank_report(draft.seen, number)
-             for number, layout in members.items()]  # fmt: skip
-    return tuple(known.get(number, "") if rank is None else rank.address
-                 for number, rank in zip(members, ranks, strict=True))  # fmt: skip
+    known = dict(zip(draft.live.hosts, draft.live.addresses, strict=False))
+    rows = {h.number: h for h in draft.hosts}
+    ranks = [
+        get_ready_standby(draft, rows[number], layout) or get_rank_report(draft.seen, number)
+        for number, layout in members.items()
+    ]
+    return tuple(
+        known.get(number, "") if rank is None else rank.address for number, rank in zip(members, ranks, strict=True)
+    )
 
 
 def select_members(draft: Draft, staying: Sequence[int], ready: Sequence[int], least: int) -> tuple[int, ...]:
@@ -83,7 +100,9 @@ def select_members(draft: Draft, staying: Sequence[int], ready: Sequence[int], l
     Evicted hosts are kept only as far as the minimum `least` requires. At least one member must be live, because
     joining ranks and members of an abandoned plan hold no state.
     """
-    asked, job, holders = draft.evicted(), draft.job, draft.live.hosts
+    asked = draft.evicted()
+    job = draft.job
+    holders = draft.live.hosts
     layout = job.spec.layout
     if layout.ranks > 1:
         seats = get_available_seats(draft)

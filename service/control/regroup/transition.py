@@ -98,9 +98,14 @@ def _close(
 
 
 def _update_membership(
-    draft: Draft, newest_plan: Generation, staying: tuple[int, ...], offer: Offer, secret: Callable[[], str],
-    *, is_broken: bool,
-) -> None:  # fmt: skip
+    draft: Draft,
+    newest_plan: Generation,
+    staying: tuple[int, ...],
+    offer: Offer,
+    secret: Callable[[], str],
+    *,
+    is_broken: bool,
+) -> None:
     """Exclude lost members, admit ready ranks and launch missing ones."""
     # `staying` already includes the joining ranks of a plan that never went live.
     ready = tuple(number for number in admit_joining_hosts(draft) if number not in staying)
@@ -124,9 +129,14 @@ def _fail_if_state_is_lost(draft: Draft, staying: tuple[int, ...], cut: Reason |
 
 
 def _change_members(
-    draft: Draft, staying: tuple[int, ...], ready: tuple[int, ...], secret: Callable[[], str], cut: Reason | None,
-    *, is_broken: bool,
-) -> None:  # fmt: skip
+    draft: Draft,
+    staying: tuple[int, ...],
+    ready: tuple[int, ...],
+    secret: Callable[[], str],
+    cut: Reason | None,
+    *,
+    is_broken: bool,
+) -> None:
     """Plan the next generation if the membership or the micro-batch assignment changes."""
     least = min(draft.job.target, draft.job.spec.least_ranks)
     next_members = select_members(draft, staying, ready, least)
@@ -172,8 +182,11 @@ def _staying(draft: Draft, newest_plan: Generation) -> tuple[int, ...]:
 def _waiting(draft: Draft, newest_plan: Generation) -> tuple[int, ...]:
     """Return the hosts that still hold state, but that the plan excludes because their replica is incomplete."""
     others = set(draft.live.hosts) & set(draft.wanted()) - {*newest_plan.hosts, *newest_plan.leaving}
-    return tuple(number for number in sorted(others)
-                 if (rank := get_rank_report(draft.seen, number)) is not None and rank.state == "parked")  # fmt: skip
+    return tuple(
+        number
+        for number in sorted(others)
+        if (rank := get_rank_report(draft.seen, number)) is not None and rank.state == "parked"
+    )
 
 
 def _find_lost_members(draft: Draft, newest_plan: Generation) -> dict[int, Cause] | None:
@@ -226,8 +239,9 @@ def _find_unresponsive_on_node(draft: Draft, number: int, members: Iterable[int]
 def _find_blocking_failures(draft: Draft, after: Generation, known: Container[int]) -> dict[int, Cause]:
     """Return the failures that keep live members from reaching the step at which the planned generation starts."""
     staying = [number for number in draft.live.hosts if number in draft.wanted() and number not in known]
-    failures = {number: cause for number, cause in find_causes(draft.live, staying, draft.seen).items()
-             if cause.kind == "HANG"}  # fmt: skip
+    failures = {
+        number: cause for number, cause in find_causes(draft.live, staying, draft.seen).items() if cause.kind == "HANG"
+    }
     if draft.now < after.planned_at + MAX_WAIT_FOR_JOIN:
         return failures
     unresponsive = [number for number in staying if _has_missed_plan(draft.seen.host(number), after)]
@@ -276,8 +290,11 @@ def _reachable(
     holders = [number for number in staying if number in draft.live.hosts]
     kept = largest_connected(holders or staying, losses.cuts)
     apart = {frozenset(pair) for pair in losses.cuts}
-    joining = [number for number in staying if number not in draft.live.hosts
-               and not any(frozenset((number, other)) in apart for other in kept)]  # fmt: skip
+    joining = [
+        number
+        for number in staying
+        if number not in draft.live.hosts and not any(frozenset((number, other)) in apart for other in kept)
+    ]
     together = tuple(number for number in staying if number in (*kept, *largest_connected(joining, losses.cuts)))
     left_out = [number for number in staying if number not in together]
     if not left_out:

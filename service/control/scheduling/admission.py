@@ -47,7 +47,8 @@ def select_guaranteed(queue: Iterable[Claim], quota: Units, used: Units) -> set[
     The jobs are in queue order. A running job that does not fit borrows, and uses up the quota for later jobs. The
     requested size of a job comes before the minimum size of one with a lower priority.
     """
-    guaranteed, promised = set[str](), Counter(used)
+    guaranteed = set[str]()
+    promised = Counter(used)
     for _, level in groupby(queue, key=lambda claim: claim.priority):
         covered = []
         for claim in order_running_first(list(level), has_passed):
@@ -71,7 +72,8 @@ def order_running_first(level: list[Claim], is_backfill: Callable[[Claim, Claim]
 def select_over_limit(queue: Iterable[Claim], limits: Units) -> list[Claim]:
     """Return the running jobs of one team that must be suspended, because its limit was lowered."""
     running = [claim for claim in queue if claim.staying]
-    excess, used = list[Claim](), Counter[str]()
+    excess = list[Claim]()
+    used = Counter[str]()
     for claim in sorted(running, key=lambda claim: claim.is_preemptible and not claim.is_protected):
         ranks = min(claim.least, len(claim.staying))
         if claim.is_preemptible and not claim.is_protected and find_exceeded(limits, used, claim.needs, ranks):

@@ -53,15 +53,19 @@ def allocate(
     problem = Problem(claims, capacity, config, past or {}, now)
     rounds = grant_without_cycles(problem) if approval is None else problem.run_rounds(problem.claims, approval)
     rounds.explain_shortages()
-    ledger, idle = rounds.ledger, problem.empty.copy()
+    ledger = rounds.ledger
+    idle = problem.empty.copy()
     for claim in problem.claims:
         if occupied := claim.staying + claim.leaving:
             idle.take(claim.needs, occupied)
     plans = assign_nodes(ledger, idle, config.policy)
     launches = _select_launches(ledger, plans, idle.copy())
-    shortages, classes = Shortages(ledger, idle, capacity, rounds.reserving), problem.binding.classes
-    offers = {plan.grant.claim.job: _build_offer(plan, nodes, shortages, classes.get(plan.grant.claim.job, ""))
-              for plan, nodes in zip(plans, launches, strict=True)}  # fmt: skip
+    shortages = Shortages(ledger, idle, capacity, rounds.reserving)
+    classes = problem.binding.classes
+    offers = {
+        plan.grant.claim.job: _build_offer(plan, nodes, shortages, classes.get(plan.grant.claim.job, ""))
+        for plan, nodes in zip(plans, launches, strict=True)
+    }
     offers |= _build_empty_offers(rounds, shortages)
     waiting = rounds.considered | {job: grant for job, grant in ledger.grants.items() if grant.claim.is_waiting}
     queue = [(grant.claim, grant.hold or "capacity") for job, grant in waiting.items() if not offers[job].nodes]
@@ -72,12 +76,17 @@ def estimate_queue(
     allocation: Allocation, claims: Iterable[Claim], capacity: Capacity, config: SchedulerConfig, now: float
 ) -> dict[str, float]:
     """Return the estimated seconds until each queued job starts, where they are known."""
-    empty, offers = FreeCapacity(capacity), allocation.offers
+    empty = FreeCapacity(capacity)
+    offers = allocation.offers
     running = [claim for claim in claims if claim.staying and not offers[claim.job].suspends]
     limits = {name: to_units(team.limits) for name, team in config.teams.items()}
-    totals = {name: empty.total(name) for name in {name for claim, _ in allocation.queue for name, _ in claim.needs}
-              if not name.startswith(VIRTUAL_PREFIX)}  # fmt: skip
-    waits, lines = dict[str, float](), defaultdict[str | None, list[Claim]](list)
+    totals = {
+        name: empty.total(name)
+        for name in {name for claim, _ in allocation.queue for name, _ in claim.needs}
+        if not name.startswith(VIRTUAL_PREFIX)
+    }
+    waits = dict[str, float]()
+    lines = defaultdict[str | None, list[Claim]](list)
     for claim, hold in allocation.queue:
         if hold == "release":
             waits[claim.job] = 0.0
@@ -98,7 +107,9 @@ def _select_launches(ledger: Ledger, plans: Sequence[Assignment], idle: FreeCapa
 
 
 def _launch(plan: Assignment, idle: FreeCapacity, used: Counter[str]) -> tuple[str, ...]:
-    grant, needs, nodes = plan.grant, plan.grant.claim.needs, list[str]()
+    grant = plan.grant
+    needs = plan.grant.claim.needs
+    nodes = list[str]()
     allowed = len(plan.new)
     while allowed and find_exceeded(grant.account.limits, used, needs, allowed):
         allowed -= 1
@@ -116,11 +127,14 @@ def _build_empty_offers(rounds: Rounds, shortages: Shortages) -> dict[str, Offer
     """Return the offers of the jobs that neither have nor get ranks. Thousands of them share a few objects."""
     considered = rounds.considered
     refused = [grant.claim for job, grant in rounds.ledger.grants.items() if job in considered and not grant.nodes]
-    heads, shared, offers = select_new_heads(refused), dict[tuple[int, bool, bool], Offer](), dict[str, Offer]()
+    heads = select_new_heads(refused)
+    shared = dict[tuple[int, bool, bool], Offer]()
+    offers = dict[str, Offer]()
     for job, grant in rounds.ledger.grants.items():
         if not (grant.nodes or grant.claim.staying):
             text = shortages.describe(grant) if grant.claim.own else NOTHING
-            key = _, is_sized, is_head = id(text), grant.claim.curve is not None, job in heads
+            key = id(text), grant.claim.curve is not None, job in heads
+            _, is_sized, is_head = key
             if key not in shared:
                 shared[key] = Offer((), text, is_sized=is_sized, is_head=is_head)
             offers[job] = shared[key]
@@ -128,23 +142,28 @@ def _build_empty_offers(rounds: Rounds, shortages: Shortages) -> dict[str, Offer
 
 
 def _build_offer(plan: Assignment, nodes: tuple[str, ...], shortages: Shortages, node_class: str) -> Offer:
-    grant, claim = plan.grant, plan.grant.claim
+    grant = plan.grant
+    claim = plan.grant.claim
     if grant.suspension is not None:
         return Offer((), NOTHING, why=grant.suspension, suspends=True, node_class=node_class)
     # Only jobs with demand get a description, since a changed text makes the job due.
     text = shortages.describe(grant) if len(claim.staying) < claim.own else NOTHING
-    released, why = tuple[int, ...](), NOTHING
+    released = tuple[int, ...]()
+    why = NOTHING
     if len(plan.kept) < len(claim.staying):
-        kept, why = set(plan.kept), _explain_release(plan)
+        kept = set(plan.kept)
+        why = _explain_release(plan)
         released = tuple(host for at, host in enumerate(claim.hosts) if at not in kept)
     if claim.bundle > 1:
         nodes = tuple(node for node in nodes for _ in range(claim.bundle))
-    ranks, is_sized = len(grant.nodes) * claim.bundle, claim.curve is not None
+    ranks = len(grant.nodes) * claim.bundle
+    is_sized = claim.curve is not None
     return Offer(nodes, text, ranks, is_sized, released, why, node_class=node_class)
 
 
 def _explain_release(plan: Assignment) -> Reason:
-    grant, claim = plan.grant, plan.grant.claim
+    grant = plan.grant
+    claim = plan.grant.claim
     ranks = in_ranks(len(claim.staying) - len(plan.kept))
     if _has_best_size(grant) and len(grant.nodes) < len(claim.staying):
         return Reason.of("released_for_speed", ranks=ranks)

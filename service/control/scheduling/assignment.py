@@ -36,7 +36,8 @@ class Assignment:
 
 def assign_nodes(ledger: Ledger, idle: FreeCapacity, policy: Policy) -> list[Assignment]:
     """Return the nodes of each job that has or gets ranks, in the order in which the jobs get the idle capacity."""
-    free, idle = ledger.empty.copy(), idle.copy()
+    free = ledger.empty.copy()
+    idle = idle.copy()
     plans = [Assignment(grant) for grant in ledger.grants.values() if grant.nodes or grant.claim.staying]
     # Jobs below their minimum size come first, since they cannot wait for a release. Large ranks are harder to place.
     plans.sort(key=lambda plan: (not 0 < len(plan.grant.claim.staying) < plan.grant.claim.least, -plan.grant.cost))
@@ -75,8 +76,10 @@ def _consolidate(plan: Assignment, free: FreeCapacity, idle: FreeCapacity) -> No
 
     The job's minimum size stays in place to hold the state. It follows in a later pass, when the other ranks train.
     """
-    claim, size = plan.grant.claim, len(plan.grant.nodes)
-    fitting, score = free.count_by_node(claim.needs), idle.count_by_node(claim.needs).clip(max=size)
+    claim = plan.grant.claim
+    size = len(plan.grant.nodes)
+    fitting = free.count_by_node(claim.needs)
+    score = idle.count_by_node(claim.needs).clip(max=size)
     minimum = Counter(claim.staying[: claim.least])
     for node, ranks in Counter(claim.staying).items():
         if (at := free.index.get(node)) is not None:
@@ -90,12 +93,14 @@ def _consolidate(plan: Assignment, free: FreeCapacity, idle: FreeCapacity) -> No
     there = [at for at in range(claim.least, len(claim.staying)) if claim.staying[at] == node][: plan.missing]
     free.take(claim.needs, [node] * plan.missing)
     plan.kept += there
-    plan.new, plan.is_consolidated = [node] * plan.missing, True
+    plan.new = [node] * plan.missing
+    plan.is_consolidated = True
     idle.take(claim.needs, plan.new)
 
 
 def _keep_ranks(plan: Assignment, free: FreeCapacity) -> None:
-    claim, missing = plan.grant.claim, plan.missing
+    claim = plan.grant.claim
+    missing = plan.missing
     for at in range(claim.least, len(claim.staying)):
         if missing and free.take_if_free(claim.needs, claim.staying[at]):
             plan.kept.append(at)
@@ -104,7 +109,8 @@ def _keep_ranks(plan: Assignment, free: FreeCapacity) -> None:
 
 def _place_new_ranks(plan: Assignment, free: FreeCapacity, idle: FreeCapacity, policy: Policy) -> bool:
     """Place the missing ranks, on idle capacity if it suffices. Return whether they fit."""
-    claim, count = plan.grant.claim, plan.missing
+    claim = plan.grant.claim
+    count = plan.missing
     there = [claim.staying[at] for at in plan.kept]
     for capacity in (idle, free):
         if policy == "fifo" or claim.apart:

@@ -147,7 +147,8 @@ class Offer:
 
 def claim_of(snapshot: Snapshot, config: SchedulerConfig, now: datetime) -> Claim:
     """Return a job's current allocation and demand."""
-    job, spec = snapshot.job, snapshot.job.spec
+    job = snapshot.job
+    spec = snapshot.job.spec
     staying = _order_for_retention(snapshot)
     numbers = tuple(host.number for host in staying)
     least, own, most = _count_demand(snapshot, len(staying), now)
@@ -159,31 +160,44 @@ def claim_of(snapshot: Snapshot, config: SchedulerConfig, now: datetime) -> Clai
     deadlines = (job.not_before, protected_until, _after_start(job, spec.scaling.patience), length.yields_until)
     ticket = job.queued_at or (None if job.phase is Phase.WAITING else job.created)
     claim = Claim(
-        job.id, needs_of(spec.resources), least, own, most,
-        staying=tuple(host.node for host in staying), hosts=numbers, leaving=tuple(sorted(host.node for host in gone)),
+        job.id,
+        needs_of(spec.resources),
+        least,
+        own,
+        most,
+        staying=tuple(host.node for host in staying),
+        hosts=numbers,
+        leaving=tuple(sorted(host.node for host in gone)),
         joining=len(set(numbers).difference(snapshot.generation.hosts)) if snapshot.generation else 0,
         is_waiting=job.phase is Phase.WAITING and least > 0,
         least_later=min(least, spec.least_ranks) if job.is_resizable and staying else None,
-        replica=spec.layout.ranks, uses_partial_replica=_may_change_layout(job), is_script=bool(spec.script),
+        replica=spec.layout.ranks,
+        uses_partial_replica=_may_change_layout(job),
+        is_script=bool(spec.script),
         apart=max(0, job.target - spec.layout.ranks) if spec.redundancy or spec.goal == "plan" else 0,
         constraint=constraint_of(spec, job.node_class)._replace(device=job.device),
-        team=job.team, owner=job.owner, priority=PRIORITIES.index(job.priority),
-        created=job.created.timestamp(), ticket=None if ticket is None else ticket.timestamp(),
+        team=job.team,
+        owner=job.owner,
+        priority=PRIORITIES.index(job.priority),
+        created=job.created.timestamp(),
+        ticket=None if ticket is None else ticket.timestamp(),
         was_suspended=job.suspensions > 0 or job.is_suspended,
         is_preemptible=not spec.script or spec.resume == "muster" or (spec.resume == "auto" and snapshot.is_resumable),
         is_protected=spec.goal == "plan" or _is_in_min_runtime(job, protected_until, now),
-        is_short=length.is_short, yields=length.yields_until is not None,
+        is_short=length.is_short,
+        yields=length.yields_until is not None,
         max_seconds=None if spec.max_runtime is None else max(0.0, spec.max_runtime - job.runtime),
         started=None if job.started_at is None else job.started_at.timestamp(),
         seconds_left=_estimate_seconds_left(snapshot, now),
         expires=min((when for when in deadlines if when is not None and when > now), default=None),
-    )  # fmt: skip
+    )
     return replace(claim, curve=_build_curve(snapshot, claim, now)) if is_elastic and _can_resize(job, claim) else claim
 
 
 def constraint_of(spec: JobSpec, node_class: str = "") -> Constraint:
     """Return the node constraint of a spec."""
-    placement, same = spec.placement, (spec.determinism == "strict", spec.python is None)
+    placement = spec.placement
+    same = (spec.determinism == "strict", spec.python is None)
     labels = tuple((name, tuple(values)) for name, values in placement.labels.items())
     return Constraint(
         spec.resources.device, tuple(placement.device_types), labels, *same, node_class, tuple(placement.exclude_nodes)
@@ -211,7 +225,8 @@ def _count_demand(snapshot: Snapshot, have: int, now: datetime) -> tuple[int, in
         return have, have, have
     # The additional hosts of a layout change start while the current ones are still training.
     whole = job.in_full_layout()
-    own, replica = max(job.own, whole.own), job.spec.layout.ranks
+    own = max(job.own, whole.own)
+    replica = job.spec.layout.ranks
     least = min(job.own, job.spec.least_ranks)
     if not job.is_resizable or whole is not job or any(host.is_ahead for host in snapshot.hosts):
         least = max(least, min(have, own))
@@ -225,7 +240,8 @@ def _count_demand(snapshot: Snapshot, have: int, now: datetime) -> tuple[int, in
 
 def _is_stopping(snapshot: Snapshot) -> bool:
     """Return whether all of the job's hosts are about to exit."""
-    job, generations = snapshot.job, (snapshot.generation, snapshot.next)
+    job = snapshot.job
+    generations = (snapshot.generation, snapshot.next)
     is_closing = any(item is not None and item.is_closing for item in generations)
     return is_closing or job.is_suspended or job.desired_paused or job.desired_run == "cancel"
 
@@ -236,8 +252,11 @@ def _order_for_retention(snapshot: Snapshot) -> list[Host]:
         return []
     generations = [item for item in (snapshot.generation, snapshot.next) if item is not None]
     excluded = {number for item in generations for number in item.leaving}
-    staying = [host for host in snapshot.hosts
-               if host.state is HostState.WANTED and not host.leaves and host.number not in excluded]  # fmt: skip
+    staying = [
+        host
+        for host in snapshot.hosts
+        if host.state is HostState.WANTED and not host.leaves and host.number not in excluded
+    ]
     rank = {number: index for index, number in enumerate(generations[0].hosts if generations else ())}
     if snapshot.job.spec.layout.ranks > 1 or snapshot.job.spec.redundancy:
         return sorted(staying, key=lambda host: rank.get(host.number, len(rank)))
@@ -273,13 +292,20 @@ def _build_curve(snapshot: Snapshot, claim: Claim, now: datetime) -> Curve:
     recent = [when for when in snapshot.rescaled_at if now - when < RESCALE_WINDOW]
     is_in_cooldown = bool(recent) and now - recent[-1] < len(recent) * COOLDOWN_PER_RESCALE
     return Curve(
-        sizes, bool(job.step_times), steps, startup, job.spec.scaling.least_gain, is_settled,
-        rescales=len(recent), cooldown_size=job.wanted if is_in_cooldown else None,
-    )  # fmt: skip
+        sizes,
+        bool(job.step_times),
+        steps,
+        startup,
+        job.spec.scaling.least_gain,
+        is_settled,
+        rescales=len(recent),
+        cooldown_size=job.wanted if is_in_cooldown else None,
+    )
 
 
 def _estimate_seconds_left(snapshot: Snapshot, now: datetime) -> float | None:
-    job, live = snapshot.job, snapshot.generation
+    job = snapshot.job
+    live = snapshot.generation
     step = job.step_times[-1].step if job.step_times else None
     if job.phase in TRAINS and live is not None and live.live_at is not None and job.step > (live.from_step or 0):
         step = (now - live.live_at).total_seconds() / (job.step - (live.from_step or 0))

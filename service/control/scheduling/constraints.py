@@ -45,12 +45,16 @@ def matches_placement(constraint: Constraint, node: Node) -> bool:
 
 def bind_constraints(claims: Iterable[Claim], capacity: Capacity) -> Binding:
     """Translate the claims' constraints into virtual resources."""
-    binder, nodes = _Binder(capacity), {node.id: node for node in capacity.nodes}
-    bound, alternatives, classes = list[Claim](), dict[str, list[Claim]](), dict[str, str]()
+    binder = _Binder(capacity)
+    nodes = {node.id: node for node in capacity.nodes}
+    bound = list[Claim]()
+    alternatives = dict[str, list[Claim]]()
+    classes = dict[str, str]()
     for claim in claims:
         node_class = claim.constraint.node_class
         if claim.staying:
-            node_class = classes[claim.job] = node_class or _find_class(claim, nodes)
+            node_class = node_class or _find_class(claim, nodes)
+            classes[claim.job] = node_class
         groups = binder.list_groups(claim.constraint, node_class)
         bound.append(binder.bind(claim, groups[0]))
         if len(groups) > 1 and claim.is_waiting:
@@ -101,8 +105,11 @@ class _Binder:
     def list_groups(self, constraint: Constraint, node_class: str) -> list[frozenset[str]]:
         """Return the acceptable nodes in each class that a job may use."""
         if (constraint, node_class) not in self._groups:
-            matching = {node.id: _select_compared(constraint, node.labels.get(f"{constraint.device}-class", ""))
-                        for node in self._nodes if matches_placement(constraint, node)}  # fmt: skip
+            matching = {
+                node.id: _select_compared(constraint, node.labels.get(f"{constraint.device}-class", ""))
+                for node in self._nodes
+                if matches_placement(constraint, node)
+            }
             classes = {_select_compared(constraint, node_class)} - {""} or set(matching.values()) - {""} or {""}
             self._groups[constraint, node_class] = [
                 frozenset(node for node, its in matching.items() if its in (name, "")) for name in sorted(classes)

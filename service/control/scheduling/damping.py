@@ -33,8 +33,11 @@ class History:
 
 def note_offers(history: History, claims: Sequence[Claim], offers: Mapping[str, Offer]) -> History:
     """Return the history with the losses that a pass has decided."""
-    offered = [Loss(claim.job, tuple(sorted(claim.staying)), offer.suspends)
-               for claim in claims if (offer := offers[claim.job]).suspends or offer.released]  # fmt: skip
+    offered = [
+        Loss(claim.job, tuple(sorted(claim.staying)), offer.suspends)
+        for claim in claims
+        if (offer := offers[claim.job]).suspends or offer.released
+    ]
     return History(history.losses, offered)
 
 

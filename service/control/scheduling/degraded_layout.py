@@ -28,7 +28,8 @@ def is_refusal_over(job: Job) -> bool:
     """Return whether a rejected layout may be retried, because a different one has been requested since."""
     if job.refused_layout is None or job.refused_layout == job.desired_layout:
         return False
-    refused, whole = job.refused_layout, job.in_full_layout().spec.layout
+    refused = job.refused_layout
+    whole = job.in_full_layout().spec.layout
     if refused.choice == "auto" and job.may_choose_layout:
         return False  # Muster would choose it again
     return refused.even != whole.even and not _is_degraded(refused, whole)
@@ -46,7 +47,8 @@ def degrade_job(job: Job, ranks: int) -> Job | None:
 
 def find_degraded_layout(job: Job, ranks: int) -> Layout | None:
     """Return a degraded layout for at most `ranks` ranks, or None if there is none."""
-    whole, refused = job.spec.layout, job.refused_layout
+    whole = job.spec.layout
+    refused = job.refused_layout
     if refused is not None and _is_degraded(refused, whole):  # the program may still support a smaller size
         ranks = min(ranks, refused.ranks - 1)
     if whole.min is None or not whole.min <= ranks < whole.ranks:

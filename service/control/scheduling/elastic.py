@@ -14,7 +14,8 @@ from service.control.scheduling.ledger import Grant
 from service.control.scheduling.requests import Request, request_minimums, request_opportunistic, request_up_to
 from service.control.scheduling.utility import Options, Scaling
 
-ORDER_OFFSET, ORDER_EXPONENT = 3.5, 1.5
+ORDER_OFFSET = 3.5
+ORDER_EXPONENT = 1.5
 
 
 def request_elastic(grants: Sequence[Grant], *, is_last: bool, is_shared: bool) -> Iterator[Request]:
@@ -60,7 +61,8 @@ def _request_by_utility(scalings: Sequence[tuple[Grant, Scaling]], is_last: bool
 
 def _find_best_step(options: Options, have: int, most: int) -> tuple[float, int] | None:
     """Return the size up to `most` with the most additional utility per rank, and that utility."""
-    base, best = None, None
+    base = None
+    best = None
     for ranks, value in options:
         if ranks <= have:
             base = value

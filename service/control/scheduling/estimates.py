@@ -18,7 +18,9 @@ def estimate_waits(
     waiting: Sequence[Claim], running: Sequence[Claim], totals: Units, limits: Mapping[str, Units], now: float
 ) -> dict[str, float]:
     """Return the seconds until each waiting job starts. Jobs that depend on an unknown duration are left out."""
-    pool, waits, clock = _Pool(totals, limits), dict[str, float](), 0.0
+    pool = _Pool(totals, limits)
+    waits = dict[str, float]()
+    clock = 0.0
     durations = [seconds for claim in running if (seconds := _estimate_duration(claim, now)) is not None]
     typical = median(durations) if durations else None
     for claim in running:
@@ -30,7 +32,8 @@ def estimate_waits(
             clock = max(clock, pool.release_next())
         if not pool.fits(claim):
             break
-        waits[claim.job], duration = clock, _estimate_duration(claim, now) or typical
+        waits[claim.job] = clock
+        duration = _estimate_duration(claim, now) or typical
         pool.occupy(claim, claim.least, None if duration is None else clock + duration)
     return waits
 
@@ -50,8 +53,10 @@ class _Pool:
     """Resource usage of the cluster and of each team, with the times at which it ends."""
 
     def __init__(self, totals: Units, limits: Mapping[str, Units]) -> None:
-        self._totals, self._limits = totals, limits
-        self._used, self._by_team = Counter[str](), defaultdict[str, Counter[str]](Counter)
+        self._totals = totals
+        self._limits = limits
+        self._used = Counter[str]()
+        self._by_team = defaultdict[str, Counter[str]](Counter)
         self.ends: list[tuple[float, str, int, Claim]] = []
 
     def fits(self, claim: Claim) -> bool:

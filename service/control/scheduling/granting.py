@@ -53,18 +53,23 @@ class Rounds:
     """Serves requests against a ledger whose grants are in queue order."""
 
     def __init__(self, ledger: Ledger, policy: Policy, now: float, approval: Approval) -> None:
-        self.ledger, self._policy, self._now, self._approval = ledger, policy, now, approval
+        self.ledger = ledger
+        self._policy = policy
+        self._now = now
+        self._approval = approval
         self.suspensions: list[Suspension] = []
         self.considered: dict[str, Grant] = {}
         """The waiting jobs, in the order in which they were first considered."""
         self.reserving: list[Grant] = []
         """The waiting jobs for which the FIFO policy keeps capacity idle."""
         self._queues = _group_by_team(grant for grant in ledger.grants.values() if _is_admissible(grant, ledger))
-        self._guaranteed, self._blocked = set[str](), list[Grant]()
+        self._guaranteed = set[str]()
+        self._blocked = list[Grant]()
         self._victims = Victims((), (), ())
         self._refused: dict[tuple[object, ...], int] = {}
         self._waits: dict[str, float] = {}
-        self._unpreemptible, self._fair_share = Counter[str](), 0.0
+        self._unpreemptible = Counter[str]()
+        self._fair_share = 0.0
 
     def run(self) -> None:
         """Grant ranks to all jobs."""
@@ -115,8 +120,11 @@ class Rounds:
     def _compute_fair_share(self) -> float:
         """Divide the capacity outside the used quotas by the weights of the teams that want to borrow."""
         covered = sum(grant.guaranteed * grant.cost for queue in self._queues.values() for grant in queue)
-        weights = sum(self.ledger.accounts[team].weight for team, queue in self._queues.items()
-                      if any(grant.guaranteed < grant.claim.own for grant in queue))  # fmt: skip
+        weights = sum(
+            self.ledger.accounts[team].weight
+            for team, queue in self._queues.items()
+            if any(grant.guaranteed < grant.claim.own for grant in queue)
+        )
         return max(0.0, 1 - covered) / weights if weights else 0.0
 
     def _serve_tier(self, queues: Queues, *, is_guaranteed: bool) -> None:
@@ -150,8 +158,11 @@ class Rounds:
 
     def _share_fairly(self, teams: Sequence[Iterator[Request]], is_guaranteed: bool) -> None:
         """Serve the teams' requests in ascending order of the weighted share that each one results in."""
-        heap = [(_rate(request), index, request) for index, requests in enumerate(teams)
-                if (request := next(requests, None))]  # fmt: skip
+        heap = [
+            (_rate(request), index, request)
+            for index, requests in enumerate(teams)
+            if (request := next(requests, None))
+        ]
         heapify(heap)
         while heap:
             _, index, request = heap[0]
@@ -163,8 +174,10 @@ class Rounds:
 
     def _serve(self, request: Request, *, is_guaranteed: bool) -> None:
         """Grant a request entirely, or record why it is refused."""
-        grant, claim = request.grant, request.grant.claim
-        count, is_minimum = request.ranks - len(grant.nodes), len(grant.nodes) < claim.least
+        grant = request.grant
+        claim = request.grant.claim
+        count = request.ranks - len(grant.nodes)
+        is_minimum = len(grant.nodes) < claim.least
         if count <= 0 or grant.suspension is not None:
             return
         if is_guaranteed and not fits_quota(grant.account.quota, grant.account.quota_used, claim.needs, count):
@@ -183,7 +196,8 @@ class Rounds:
             add_usage(self._unpreemptible, claim.needs, count)
 
     def _admit_in_any_class(self, request: Request, count: int, is_guaranteed: bool) -> Hold | None:
-        grant, hold = request.grant, None
+        grant = request.grant
+        hold = None
         for claim in self.ledger.list_alternatives(grant):
             grant.claim = claim
             if (hold := self._admit(request, count, is_guaranteed)) is None:
@@ -192,7 +206,9 @@ class Rounds:
 
     def _admit(self, request: Request, count: int, is_guaranteed: bool) -> Hold | None:
         """Grant the ranks, by preemption if necessary. Return what prevents that, or None."""
-        grant, claim, account = request.grant, request.grant.claim, request.grant.account
+        grant = request.grant
+        claim = request.grant.claim
+        account = request.grant.account
         if not claim.is_preemptible and not self._may_run_unpreemptible(grant, count, is_guaranteed):
             return "reservation"
         is_over_limit = find_exceeded(account.limits, account.used, claim.needs, count) is not None
@@ -202,7 +218,8 @@ class Rounds:
         if request.is_spare_only or request.ranks > claim.own:
             return hold
         is_queued = self._policy == "elastic" and claim.is_waiting and not grant.nodes
-        reclaims, passes = is_queued and claim.ticket is not None, is_queued and claim.is_short and not is_guaranteed
+        reclaims = is_queued and claim.ticket is not None
+        passes = is_queued and claim.is_short and not is_guaranteed
         # A request cannot succeed where a smaller one with the same rights has failed.
         rights = is_guaranteed, request.ranks <= self._approval.sizes.get(claim.job, 0), reclaims, passes
         kind = claim.team, claim.priority, claim.needs, claim.yields, claim.awaits_workers, rights, is_over_limit
@@ -232,7 +249,8 @@ class Rounds:
         grant.hold = "capacity"
 
     def _record_refusal(self, grant: Grant, hold: Hold, *, is_minimum: bool, is_guaranteed: bool) -> None:
-        claim, grant.hold = grant.claim, hold
+        claim = grant.claim
+        grant.hold = hold
         if not (claim.is_waiting and is_minimum) or hold == "reservation":
             return
         self._blocked.append(grant)
@@ -285,7 +303,8 @@ def _find_head(queue: Iterable[Grant]) -> Grant | None:
 def _is_admissible(grant: Grant, ledger: Ledger) -> bool:
     """Return whether a job has demand that could ever be met. Record the hold of one that has not."""
     claims = ledger.alternatives.get(grant.claim.job)
-    claim = grant.claim = max(claims, key=lambda claim: ledger.fitting[claim.needs]) if claims else grant.claim
+    claim = max(claims, key=lambda claim: ledger.fitting[claim.needs]) if claims else grant.claim
+    grant.claim = claim
     if claim.is_waiting and claim.least > ledger.fitting[claim.needs]:
         grant.hold = "cluster"
     elif claim.is_waiting and find_exceeded(grant.account.limits, {}, claim.needs, claim.least):
@@ -303,10 +322,13 @@ def _group_by_team(grants: Iterable[Grant]) -> dict[str, list[Grant]]:
 def _select(queues: Queues, lowest: int, highest: int) -> dict[str, list[Grant]]:
     """Return the jobs in a range of priorities. Above the lowest one, jobs that were refused are left out."""
     return {
-        team: [grant for grant in queue
-               if grant.claim.priority == lowest or (lowest < grant.claim.priority <= highest and grant.nodes)]
+        team: [
+            grant
+            for grant in queue
+            if grant.claim.priority == lowest or (lowest < grant.claim.priority <= highest and grant.nodes)
+        ]
         for team, queue in queues.items()
-    }  # fmt: skip
+    }
 
 
 def _rate(request: Request) -> float:

@@ -69,7 +69,9 @@ class Ledger:
         accounts: Mapping[str, Account],
         alternatives: Mapping[str, Sequence[Claim]],
     ) -> None:
-        self.empty, self.accounts, self.alternatives = empty, accounts, alternatives
+        self.empty = empty
+        self.accounts = accounts
+        self.alternatives = alternatives
         shapes = {claim.needs for claim in chain(claims, *alternatives.values())}
         self.totals = {name: empty.total(name) for name in {name for needs in shapes for name, _ in needs}}
         self.fitting = {needs: empty.count(needs) for needs in shapes}
@@ -100,7 +102,8 @@ class Ledger:
 
     def grow(self, grant: Grant, ranks: int, *, is_spare_only: bool = False) -> bool:
         """Grant a total of `ranks` ranks, or nothing more. The job's current ranks are used first."""
-        claim, before = grant.claim, len(grant.nodes)
+        claim = grant.claim
+        before = len(grant.nodes)
         at = max(grant.kept) + 1 if before else 0
         is_all_new = at >= len(claim.staying) and not is_spare_only
         if is_all_new and ranks - before >= self._too_many.get(claim.needs, ranks + 1):
@@ -131,7 +134,8 @@ class Ledger:
         """Return a waiting job's claims in the classes that can hold it, starting with the most available class."""
 
         def rate(claim: Claim) -> tuple[bool, int, int]:
-            free, spare = self.free.count(claim.needs), self.spare.count(claim.needs)
+            free = self.free.count(claim.needs)
+            spare = self.spare.count(claim.needs)
             return free >= claim.least, min(spare, claim.most), min(free, claim.most)
 
         claims = [claim for claim in self.alternatives[grant.claim.job] if self.fitting[claim.needs] >= claim.least]

@@ -36,7 +36,8 @@ def _review(problem: Problem) -> tuple[Rounds, list[Suspension]]:
     trials = CLAIMS_PER_REVIEW // max(1, len(sizes))
     while (rounds := problem.run_rounds(problem.claims, Approval(sizes, sizes))).suspensions:
         trial = problem.run_rounds(problem.order(_list_next_claims(rounds, problem.now)), Approval())
-        futile, trials = [item for item in rounds.suspensions if _is_futile(item, rounds, trial)], trials - 1
+        futile = [item for item in rounds.suspensions if _is_futile(item, rounds, trial)]
+        trials = trials - 1
         if not futile or trials <= 0:
             return rounds, futile
         # A borrower may be the reason why a request within a quota was futile, so borrowers are ruled out first.
@@ -58,7 +59,8 @@ def _approve(suspensions: Iterable[Suspension], futile: Iterable[Suspension]) ->
 
 def _list_next_claims(rounds: Rounds, now: float) -> list[Claim]:
     """Return the claims after the victims have stopped. Refused jobs without a ticket are left out, for speed."""
-    preemptors, claims = {item.preemptor.job for item in rounds.suspensions}, list[Claim]()
+    preemptors = {item.preemptor.job for item in rounds.suspensions}
+    claims = list[Claim]()
     for job, grant in rounds.ledger.grants.items():
         if grant.suspension is not None:
             claims.append(as_suspended(grant.claim, now))

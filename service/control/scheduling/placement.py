@@ -38,7 +38,8 @@ class _Columns(dict[str, "array[int]"]):
         self.totals = totals
 
     def __missing__(self, name: str) -> "array[int]":
-        column = self[name] = array("q", (min(MAX_UNITS, round(total.get(name, 0) * UNIT)) for total in self.totals))
+        column = array("q", (min(MAX_UNITS, round(total.get(name, 0) * UNIT)) for total in self.totals))
+        self[name] = column
         return column
 
 
@@ -56,7 +57,9 @@ class FreeCapacity:
     def copy(self) -> "FreeCapacity":
         """Return an independent copy."""
         other = FreeCapacity(Capacity())
-        other.nodes, other.index, other.columns = self.nodes, self.index, _Columns(self.columns.totals)
+        other.nodes = self.nodes
+        other.index = self.index
+        other.columns = _Columns(self.columns.totals)
         other.columns.update((name, column[:]) for name, column in self.columns.items())
         return other
 
@@ -76,7 +79,8 @@ class FreeCapacity:
 
     def take_if_free(self, needs: Needs, node: str) -> bool:
         """Reserve one rank's resources on the node if it has them."""
-        at, columns = self.index.get(node), self.columns
+        at = self.index.get(node)
+        columns = self.columns
         if at is not None:
             for name, units in needs:
                 if columns[name][at] < units:
@@ -87,13 +91,15 @@ class FreeCapacity:
 
     def take_first_fits(self, needs: Needs, count: int) -> list[str]:
         """Reserve up to `count` ranks on the first nodes that have the capacity, in amortized constant time each."""
-        at, taken = self._first_fit.get(needs, 0), list[str]()
+        at = self._first_fit.get(needs, 0)
+        taken = list[str]()
         while at < len(self.nodes):
             fitting = self.take_up_to(needs, at, count - len(taken))
             taken += [self.nodes[at]] * fitting
             if len(taken) == count:
                 break
-            at = self._first_fit[needs] = at + 1 if fitting else self._find_first_fit(needs)
+            at = at + 1 if fitting else self._find_first_fit(needs)
+            self._first_fit[needs] = at
         return taken
 
     def take_up_to(self, needs: Needs, at: int, count: int) -> int:
@@ -140,7 +146,8 @@ def pack_ranks(free: FreeCapacity, needs: Needs, count: int, there: Sequence[str
 
     The job's own nodes come first. Then the fullest node that takes all remaining ranks, or else the emptiest one.
     """
-    counts, placed = free.count_by_node(needs), list[str]()
+    counts = free.count_by_node(needs)
+    placed = list[str]()
     own = [free.index[node] for node in reversed(dict.fromkeys(there)) if node in free.index]
     while (missing := count - len(placed)) and len(counts):
         if own:
@@ -160,8 +167,11 @@ def spread_ranks(free: FreeCapacity, needs: Needs, count: int, there: Sequence[s
 
     A node with `apart` or more of the job's ranks is the last resort.
     """
-    counts, cpus, placed = free.count_by_node(needs), free.view("CPU").copy(), list[str]()
-    ranks, cpu = Counter(node for node in there if node in free.index), dict(needs).get("CPU", 0)
+    counts = free.count_by_node(needs)
+    cpus = free.view("CPU").copy()
+    placed = list[str]()
+    ranks = Counter(node for node in there if node in free.index)
+    cpu = dict(needs).get("CPU", 0)
     while len(placed) < count and counts.any():
         score = np.where(counts > 0, cpus, -MAX_UNITS)
         for node in (node for node, number in ranks.items() if 0 < apart <= number):

@@ -26,9 +26,13 @@ from service.control.scheduling.ordering import get_place, has_passed, yields_to
 from service.control.scheduling.placement import FreeCapacity
 
 Cause = Literal[
-    "suspended_for_quota", "suspended_for_priority", "suspended_for_fair_share", "suspended_for_backfill",
-    "suspended_for_short_job", "suspended_as_long_job",
-]  # fmt: skip
+    "suspended_for_quota",
+    "suspended_for_priority",
+    "suspended_for_fair_share",
+    "suspended_for_backfill",
+    "suspended_for_short_job",
+    "suspended_as_long_job",
+]
 """The message code of a suspension."""
 EPSILON = 1e-9
 
@@ -54,7 +58,8 @@ class Victims:
         members = defaultdict[tuple[str, int, bool], list[Grant]](list)
         for grant in grants:
             members[grant.claim.team, grant.claim.priority, grant.claim.job in guaranteed].append(grant)
-        self.by_team, self.borrowing = defaultdict[str, list[Group]](list), list[Group]()
+        self.by_team = defaultdict[str, list[Group]](list)
+        self.borrowing = list[Group]()
         self._group_of: dict[str, Group] = {}
         for (team, priority, is_guaranteed), jobs in members.items():
             running = _order_victims(grant for grant in jobs if grant.nodes and grant.claim.job in suspendable)
@@ -100,7 +105,8 @@ def _order_victims(grants: Iterable[Grant]) -> list[Grant]:
 
 def select_victims(request: Preemptor, victims: Victims, free: FreeCapacity) -> list[Preemption]:
     """Return the preemptions that make the request fit, or an empty list if there are none."""
-    trial, chosen = None, list[Preemption]()
+    trial = None
+    chosen = list[Preemption]()
     for candidate in _list_candidates(request, _select_groups(request, victims)):
         trial = trial or _Trial(request, free)
         trial.apply(candidate, 1)
@@ -112,7 +118,8 @@ def select_victims(request: Preemptor, victims: Victims, free: FreeCapacity) -> 
 
 def _drop_unneeded(trial: "_Trial", chosen: Sequence[Preemption]) -> list[Preemption]:
     """Put back each preemption that the request does not need, starting with the most disruptive."""
-    needed, suspended = [chosen[-1]], {chosen[-1].grant.claim.job} if chosen[-1].begin == 0 else set()
+    needed = [chosen[-1]]
+    suspended = {chosen[-1].grant.claim.job} if chosen[-1].begin == 0 else set()
     for candidate in reversed(chosen[:-1]):
         if candidate.grant.claim.job not in suspended:
             trial.apply(candidate, -1)
@@ -127,7 +134,8 @@ def _drop_unneeded(trial: "_Trial", chosen: Sequence[Preemption]) -> list[Preemp
 
 def _list_candidates(request: Preemptor, eligible: Sequence[Group]) -> Iterator[Preemption]:
     """Yield the grants of this pass that can be revoked, and then the running jobs that can be suspended."""
-    removed, shrunk = defaultdict[str, float](float), set[str]()
+    removed = defaultdict[str, float](float)
+    shrunk = set[str]()
 
     def preempt(grant: Grant, begin: int, end: int) -> Iterator[Preemption]:
         lost = (end - begin) * grant.cost
@@ -148,7 +156,8 @@ def _list_candidates(request: Preemptor, eligible: Sequence[Group]) -> Iterator[
 
 def _select_groups(request: Preemptor, victims: Victims) -> list[Group]:
     """Return the groups that may hold victims: lowest priority first, and then the team that borrows most."""
-    claim, account = request.grant.claim, request.grant.account
+    claim = request.grant.claim
+    account = request.grant.account
     highest = claim.priority - (not (request.reclaims_backfill or request.passes_long_jobs))
     own = [group for group in victims.by_team[claim.team] if group.priority <= highest]
     is_over_limit = find_exceeded(account.limits, account.used, claim.needs, request.count) is not None
@@ -156,20 +165,30 @@ def _select_groups(request: Preemptor, victims: Victims) -> list[Group]:
         return []
     keep = 0.0 if _is_below_fair_share(request) else _share_to_keep(request)
     others = [
-        group for group in victims.borrowing
-        if (group.running or group.grown) and group.account is not account and (
-            request.is_guaranteed or group.priority < claim.priority or (
+        group
+        for group in victims.borrowing
+        if (group.running or group.grown)
+        and group.account is not account
+        and (
+            request.is_guaranteed
+            or group.priority < claim.priority
+            or (
                 group.priority == claim.priority
-                and group.account.borrowed - group.smallest >= keep * group.account.weight - EPSILON))
-    ]  # fmt: skip
+                and group.account.borrowed - group.smallest >= keep * group.account.weight - EPSILON
+            )
+        )
+    ]
     # Only the team's own jobs count towards its limit.
-    return sorted(own + others, key=lambda group: (
-        is_over_limit and group.account is not account, group.priority, -group.account.share))  # fmt: skip
+    return sorted(
+        own + others,
+        key=lambda group: (is_over_limit and group.account is not account, group.priority, -group.account.share),
+    )
 
 
 def _find_cause(request: Preemptor, other: Grant, lost: float) -> Cause | None:
     """Return why the request may preempt a job of an eligible group, whose team would lose `lost` in total."""
-    claim, theirs = request.grant.claim, other.claim
+    claim = request.grant.claim
+    theirs = other.claim
     is_same_team = theirs.team == claim.team
     if other is request.grant or (other.guaranteed and not is_same_team):
         return None
@@ -187,7 +206,8 @@ def _find_cause(request: Preemptor, other: Grant, lost: float) -> Cause | None:
 
 def _find_cause_within_team(request: Preemptor, other: Grant) -> Cause | None:
     """Return why the request may preempt a job of its own team and priority."""
-    claim, theirs = request.grant.claim, other.claim
+    claim = request.grant.claim
+    theirs = other.claim
     is_yielding = theirs.yields and not other.guaranteed and (theirs.is_waiting or not claim.awaits_workers)
     if request.passes_long_jobs and is_yielding and claim.least <= theirs.least:
         return "suspended_for_short_job"
@@ -213,13 +233,16 @@ class _Trial:
     """The effect of tentative preemptions on the number of ranks that fit, and on the team's usage."""
 
     def __init__(self, request: Preemptor, free: FreeCapacity) -> None:
-        self._request, self._needs = request, request.grant.claim.needs
-        self._free, self._fitting = free.copy(), free.count(self._needs)
+        self._request = request
+        self._needs = request.grant.claim.needs
+        self._free = free.copy()
+        self._fitting = free.count(self._needs)
         self._used = request.grant.account.used.copy()
 
     def apply(self, preemption: Preemption, sign: int) -> None:
         """Release the preempted ranks, or with a negative sign, put them back."""
-        claim, nodes = preemption.grant.claim, preemption.grant.nodes[preemption.begin : preemption.end]
+        claim = preemption.grant.claim
+        nodes = preemption.grant.nodes[preemption.begin : preemption.end]
         columns = self._free.columns
         for node in nodes:
             if (at := self._free.index.get(node)) is not None:
@@ -232,7 +255,8 @@ class _Trial:
 
     def fits(self) -> bool:
         """Return whether the request fits the capacity and its team's limit."""
-        count, limits = self._request.count, self._request.grant.account.limits
+        count = self._request.count
+        limits = self._request.grant.account.limits
         return self._fitting >= count and find_exceeded(limits, self._used, self._needs, count) is None
 
     def _count_on(self, at: int) -> int:

@@ -19,7 +19,9 @@ class Problem:
     def __init__(
         self, claims: Iterable[Claim], capacity: Capacity, config: SchedulerConfig, past: PastUsage, now: float
     ) -> None:
-        self.binding, self.now, self._config = bind_constraints(claims, capacity), now, config
+        self.binding = bind_constraints(claims, capacity)
+        self.now = now
+        self._config = config
         self.empty = FreeCapacity(self.binding.capacity)
         resources = {name for amounts in past.values() for name in amounts}
         self._shares = compute_past_shares(past, {name: self.empty.total(name) / UNIT for name in resources})

@@ -60,7 +60,8 @@ def request_opportunistic(grants: Iterable[Grant]) -> Iterator[Request]:
     for grant in able:
         yield from request_up_to(grant, min(grant.claim.most, len(grant.claim.staying)))
     while able := [grant for grant in able if len(grant.nodes) < grant.claim.most]:
-        growing, able = able, []
+        growing = able
+        able = []
         for grant in growing:
             wanted = len(grant.nodes) + 1
             yield Request(grant, wanted)
@@ -71,7 +72,8 @@ def request_opportunistic(grants: Iterable[Grant]) -> Iterator[Request]:
 def request_survivors(grants: Iterable[Grant]) -> Iterator[Request]:
     """Let jobs keep the survivors of an incomplete replica, which replacements may complete."""
     for grant in grants:
-        have, replica = len(grant.claim.staying), grant.claim.replica
+        have = len(grant.claim.staying)
+        replica = grant.claim.replica
         if have % replica and have - have % replica == len(grant.nodes) and have <= grant.claim.most:
             yield Request(grant, have)
 

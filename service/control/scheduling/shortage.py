@@ -27,10 +27,15 @@ class Shortages:
     """Describes shortages. Thousands of waiting jobs share a few messages, so each one is built once."""
 
     def __init__(self, ledger: Ledger, idle: FreeCapacity, capacity: Capacity, reserving: Sequence[Grant]) -> None:
-        self._ledger, self._idle, self._reserving = ledger, idle, reserving
+        self._ledger = ledger
+        self._idle = idle
+        self._reserving = reserving
         self._names = {node.id: node.name for node in capacity.nodes}
-        self._closed = [Reason.of("closed_node", node=node.name, why=node.closed)
-                        for node in capacity.nodes if node.is_alive and node.closed][:MAX_NODES_LISTED]  # fmt: skip
+        self._closed = [
+            Reason.of("closed_node", node=node.name, why=node.closed)
+            for node in capacity.nodes
+            if node.is_alive and node.closed
+        ][:MAX_NODES_LISTED]
         self._free: dict[Needs, list[str]] = {}
         self._fitting: dict[Needs, int] = {}
         self._texts: dict[tuple[Needs, Hold | None, str, bool, bool], Reason] = {}
@@ -77,7 +82,8 @@ class Shortages:
 
     def _describe_free_capacity(self, needs: Needs, bundle: int) -> list[str]:
         real = {name: units // bundle for name, units in needs if not name.startswith(VIRTUAL_PREFIX)}
-        idle, names = self._idle, list(real)
+        idle = self._idle
+        names = list(real)
         scarcest = np.min([idle.view(name) for name in names or ["CPU"]], axis=0)
         order = np.argsort(-scarcest, kind="stable")
         for name in (name for name, _ in needs if name not in real):

@@ -69,7 +69,8 @@ def predict_sizes(batch: Batch, least: int, most: int, have: int, known: tuple[S
 
     Without measurements, the times are in micro-batches instead of seconds.
     """
-    sizes, work = [], 0
+    sizes = []
+    work = 0
     for ranks in range(least, most + 1, batch.replica):
         count = batch.count_micro_batches(ranks)
         if count != work or ranks == have:

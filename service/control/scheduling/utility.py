@@ -16,7 +16,8 @@ STAYING_BONUS = 0.07
 """Relative utility of keeping the current size. This hysteresis prevents rescales for small gains."""
 HOLDER_WORK_FACTOR = 0.8
 """Scales the remaining work of a job above its minimum size, so that a slightly shorter job does not pass it."""
-RESCALES_PER_DOUBLING, MAX_DOUBLINGS = 4, 16
+RESCALES_PER_DOUBLING = 4
+MAX_DOUBLINGS = 16
 """The bonus for not shrinking doubles with each such number of recent rescales."""
 GAIN_PER_RESCALE = 0.025
 """During a cooldown, growth must add this fraction of the job's best throughput for each recent rescale."""
@@ -57,7 +58,8 @@ def scaling_of(claim: Claim, per_node: int) -> Scaling | None:
 @lru_cache(maxsize=8192)
 def compute_scaling(curve: Curve, have: int, is_on_one_node: bool, per_node: int) -> Scaling:
     """Return the utilities of a job that has `have` ranks."""
-    seconds, one_node = dict[int, float](), set[int]()
+    seconds = dict[int, float]()
+    one_node = set[int]()
     may_move = curve.is_settled and curve.rescales < RESCALE_BUDGET
     for size in curve.sizes:
         is_faster = may_move and size.on_one_node <= size.across_nodes * (1 - ONE_NODE_GAIN)
@@ -65,18 +67,21 @@ def compute_scaling(curve: Curve, have: int, is_on_one_node: bool, per_node: int
             one_node.add(size.ranks)
         is_local = size.ranks in one_node or (is_on_one_node and size.ranks <= have)
         seconds[size.ranks] = size.on_one_node if is_local else size.across_nodes
-    slowest, useful = seconds[curve.sizes[0].ranks], _drop_useless(seconds, have, curve.least_gain)
+    slowest = seconds[curve.sizes[0].ranks]
+    useful = _drop_useless(seconds, have, curve.least_gain)
     values = {ranks: slowest / seconds[ranks] for ranks in useful}
     if have:
         values = _add_hysteresis(values, curve, have, _discount(curve, seconds.get(have, slowest)))
-    least, is_often_rescaled = curve.sizes[0].ranks, curve.rescales >= MANY_RESCALES
+    least = curve.sizes[0].ranks
+    is_often_rescaled = curve.rescales >= MANY_RESCALES
     work = curve.steps_left * slowest * least * (HOLDER_WORK_FACTOR if have > least else 1.0)
     return Scaling(tuple(values.items()), frozenset(one_node), useful[-1] in one_node, work, is_often_rescaled)
 
 
 def _add_hysteresis(speedups: Mapping[int, float], curve: Curve, have: int, discount: float) -> dict[int, float]:
     """Return the utilities of a running job. Larger sizes share the bonus, so that it does not block growth."""
-    base, best = max(value for ranks, value in speedups.items() if ranks <= have), max(speedups.values())
+    base = max(value for ranks, value in speedups.items() if ranks <= have)
+    best = max(speedups.values())
     bonus = base * STAYING_BONUS * (2 ** min(MAX_DOUBLINGS, curve.rescales / RESCALES_PER_DOUBLING) - 1)
     worthwhile = min(best, base + best * GAIN_PER_RESCALE * curve.rescales) if curve.rescales < RESCALE_BUDGET else inf
     values = {}

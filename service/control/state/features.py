@@ -36,7 +36,8 @@ def _list_required(job: Job, seen: Seen) -> Iterator[tuple[Feature, Reason]]:
 
 
 def _list_required_at_startup(job: Job) -> Iterator[tuple[Feature, Reason]]:
-    spec, device = job.spec, job.device
+    spec = job.spec
+    device = job.device
     if spec.secrets:
         yield Feature.SECRETS, Reason.of("secrets_node_too_old")
     if spec.determinism == "relaxed":

@@ -80,9 +80,11 @@ def find_trained_ranks(generation: Generation, seen: Seen) -> list[RankReport]:
     Ranks of older releases report only that they are training, not the last generation in which they trained.
     """
     reports = [report for number in generation.hosts if (report := get_last_report(seen, number)) is not None]
-    return [report for report in reports
-            if report.lived == generation.number
-            or (report.generation == generation.number and report.state in TRAINS)]  # fmt: skip
+    return [
+        report
+        for report in reports
+        if report.lived == generation.number or (report.generation == generation.number and report.state in TRAINS)
+    ]
 
 
 def get_last_report(seen: Seen, number: int) -> RankReport | None:
@@ -95,7 +97,10 @@ def get_last_report(seen: Seen, number: int) -> RankReport | None:
 
 def collect_peer_losses(generation: Generation, members: Iterable[int], seen: Seen) -> PeerLosses | None:
     """Collect the members' reports of lost peers in this generation; return None if there are none."""
-    pairs, cuts, texts, parked = [], [], [], set()
+    pairs = []
+    cuts = []
+    texts = []
+    parked = set()
     for number in members:
         report = get_rank_report(seen, number)
         if report is None or report.state != "parked" or report.generation != generation.number:

@@ -35,8 +35,11 @@ def assign_seats(
     """
     if ranks == 1:
         return tuple((node, 0) for node in nodes)
-    held, there = set(taken), Counter(seat for _, seat in taken)
-    choices, counts, assigned = Counter(node for node, _ in held), Counter(nodes), []
+    held = set(taken)
+    there = Counter(seat for _, seat in taken)
+    choices = Counter(node for node, _ in held)
+    counts = Counter(nodes)
+    assigned = []
     for node in sorted(nodes, key=lambda node: (-choices[node], -counts[node], node)):
         seat = min(range(ranks), key=lambda seat: (there[seat], evicted.count(seat), (node, seat) in held, seat))
         there[seat] += 1
@@ -57,7 +60,8 @@ def locate_partition(rank: int, count: int, layout: Layout, smaller: Layout | No
     """
     border = count if smaller is None else count - smaller.ranks
     if smaller is not None and rank >= border:
-        rank, layout = rank - border, smaller
+        rank = rank - border
+        layout = smaller
     return divmod(rank % layout.network, layout.tensor)
 
 
@@ -67,7 +71,8 @@ def needs_handover(job: Job, hosts: Collection[Host], before: Generation, after:
     This is the case if some of its ranks use another layout, or if the sole holder of a partition leaves. A rank that
     changes its seat within its process also needs one, because it receives only the tensors that it lacks.
     """
-    layout, staying = job.layout_in(before), set(before.hosts) & set(after.hosts)
+    layout = job.layout_in(before)
+    staying = set(before.hosts) & set(after.hosts)
     if set(after.hosts) <= set(before.rest):
         return False  # the degraded replica holds the full state
     if job.spec.execution != "graph" and any(

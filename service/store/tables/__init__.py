@@ -26,7 +26,28 @@ from service.store.tables.core import (
 from service.store.tables.scheduling import queue, scheduler, teams
 
 __all__ = [
-    "accounting", "bundles", "checkpoints", "cleanup", "cordons", "drills", "epochs", "events", "generations", "hosts",
-    "identity", "jobs", "lease", "links", "metadata", "nodes", "profiles", "queue", "ranks", "scheduler", "strikes",
-    "sweeps", "teams", "webhooks",
-]  # fmt: skip
+    "accounting",
+    "bundles",
+    "checkpoints",
+    "cleanup",
+    "cordons",
+    "drills",
+    "epochs",
+    "events",
+    "generations",
+    "hosts",
+    "identity",
+    "jobs",
+    "lease",
+    "links",
+    "metadata",
+    "nodes",
+    "profiles",
+    "queue",
+    "ranks",
+    "scheduler",
+    "strikes",
+    "sweeps",
+    "teams",
+    "webhooks",
+]

@@ -17,7 +17,8 @@ metadata = MetaData(
 )
 
 jobs = Table(
-    "jobs", metadata,
+    "jobs",
+    metadata,
     Column("id", sa.String(40), primary_key=True),
     Column("name", sa.String(63), nullable=False),
     Column("spec", sa.JSON, nullable=False),
@@ -74,7 +75,7 @@ jobs = Table(
     CheckConstraint("desired_run IN ('run', 'cancel')", name="desired_run_known"),
     CheckConstraint("(phase = 'DRAINING') = (ending IS NOT NULL)", name="ending_while_draining"),
     CheckConstraint("phase <> 'SUCCEEDED' OR result IS NOT NULL", name="success_has_a_result"),
-)  # fmt: skip
+)
 Index("ix_jobs_created", jobs.c.created)
 Index("ix_jobs_idempotency_key", jobs.c.idempotency_key, unique=True)
 Index("ix_jobs_is_tracked", jobs.c.is_tracked)
@@ -82,7 +83,8 @@ Index("ix_jobs_phase", jobs.c.phase)
 Index("ix_jobs_team", jobs.c.team)
 
 generations = Table(
-    "generations", metadata,
+    "generations",
+    metadata,
     Column("job", sa.String(40), primary_key=True),
     Column("number", sa.Integer, primary_key=True, autoincrement=False),
     Column("state", sa.String(8), nullable=False),
@@ -113,15 +115,19 @@ generations = Table(
     ForeignKeyConstraint(["job"], ["jobs.id"]),
     _one_of("state", GenerationState),
     CheckConstraint("(state = 'ENDED') = (ended_at IS NOT NULL)", name="ended_has_a_time"),
-)  # fmt: skip
+)
 for _state in ("PLANNED", "LIVE"):
     Index(
-        f"ix_generations_one_{_state.lower()}", generations.c.job, unique=True,
-        sqlite_where=generations.c.state == _state, postgresql_where=generations.c.state == _state,
-    )  # fmt: skip
+        f"ix_generations_one_{_state.lower()}",
+        generations.c.job,
+        unique=True,
+        sqlite_where=generations.c.state == _state,
+        postgresql_where=generations.c.state == _state,
+    )
 
 hosts = Table(
-    "hosts", metadata,
+    "hosts",
+    metadata,
     Column("job", sa.String(40), primary_key=True),
     Column("number", sa.Integer, primary_key=True, autoincrement=False),
     Column("generation", sa.Integer, nullable=False),
@@ -143,11 +149,12 @@ hosts = Table(
     Column("drained", sa.BigInteger, nullable=False, server_default="0"),
     ForeignKeyConstraint(["job"], ["jobs.id"]),
     _one_of("state", HostState),
-)  # fmt: skip
+)
 Index("ix_hosts_lost_at", hosts.c.lost_at)
 
 events = Table(
-    "events", metadata,
+    "events",
+    metadata,
     Column("id", sa.Integer, primary_key=True, autoincrement=True),
     Column("job", sa.String(40), nullable=False),
     Column("generation", sa.Integer, nullable=False),
@@ -156,12 +163,13 @@ events = Table(
     Column("text", sa.Text, nullable=False),
     Column("text_parts", sa.JSON(none_as_null=True)),
     ForeignKeyConstraint(["job"], ["jobs.id"]),
-)  # fmt: skip
+)
 Index("ix_events_job", events.c.job, events.c.id)
 Index("ix_events_kind", events.c.job, events.c.kind, events.c.id)
 
 checkpoints = Table(
-    "checkpoints", metadata,
+    "checkpoints",
+    metadata,
     Column("job", sa.String(40), primary_key=True),
     Column("number", sa.Integer, primary_key=True, autoincrement=False),
     Column("step", sa.Integer, nullable=False),
@@ -169,42 +177,47 @@ checkpoints = Table(
     Column("at", Utc, nullable=False),
     Column("is_deleted", sa.Boolean, nullable=False, server_default=sa.false()),
     ForeignKeyConstraint(["job"], ["jobs.id"]),
-)  # fmt: skip
+)
 
 epochs = Table(
-    "epochs", metadata,
+    "epochs",
+    metadata,
     Column("job", sa.String(40), primary_key=True),
     Column("epoch", sa.Integer, primary_key=True, autoincrement=False),
     Column("step", sa.Integer, nullable=False),
     Column("ledger", sa.String(64), nullable=False),
     ForeignKeyConstraint(["job"], ["jobs.id"]),
-)  # fmt: skip
+)
 
 bundles = Table(
-    "bundles", metadata,
+    "bundles",
+    metadata,
     Column("digest", sa.String(64), primary_key=True),
     Column("size", sa.Integer, nullable=False),
     Column("created", Utc, nullable=False),
-)  # fmt: skip
+)
 
 links = Table(
-    "links", metadata,
+    "links",
+    metadata,
     Column("nonce", sa.String(32), primary_key=True),
     Column("used", Utc, nullable=False),
-)  # fmt: skip
+)
 
 lease = Table(
-    "lease", metadata,
+    "lease",
+    metadata,
     Column("id", sa.Integer, primary_key=True, autoincrement=False),
     Column("term", sa.Integer, nullable=False),
     Column("holder", sa.String(120), nullable=False),
     Column("taken", Utc, nullable=False),
     Column("until", Utc),
     CheckConstraint("id = 1", name="one_row"),
-)  # fmt: skip
+)
 
 nodes = Table(
-    "nodes", metadata,
+    "nodes",
+    metadata,
     Column("id", sa.String(64), primary_key=True),
     Column("name", sa.String(120), nullable=False),
     Column("total", sa.JSON, nullable=False),
@@ -216,10 +229,11 @@ nodes = Table(
     Column("labels", sa.JSON, nullable=False, server_default="{}"),
     Column("devices", sa.JSON, nullable=False, server_default="[]"),  # utilization, memory and health of accelerators
     Column("seen", Utc, nullable=False),
-)  # fmt: skip
+)
 
 cordons = Table(
-    "cordons", metadata,
+    "cordons",
+    metadata,
     Column("id", sa.Integer, primary_key=True, autoincrement=True),
     Column("node", sa.String(64), nullable=False),
     Column("name", sa.String(120), nullable=False),
@@ -230,11 +244,12 @@ cordons = Table(
     Column("by", Utc),
     Column("lifted", Utc),
     CheckConstraint("kind IN ('cordon', 'drain', 'quarantine', 'release')", name="kind_known"),
-)  # fmt: skip
+)
 Index("ix_cordons_lifted", cordons.c.lifted)
 
 drills = Table(
-    "drills", metadata,
+    "drills",
+    metadata,
     Column("id", sa.Integer, primary_key=True, autoincrement=True),
     Column("job", sa.String(40), nullable=False),
     Column("faults", sa.JSON, nullable=False),
@@ -243,11 +258,12 @@ drills = Table(
     Column("created", Utc, nullable=False),
     Column("ended", Utc),
     ForeignKeyConstraint(["job"], ["jobs.id"]),
-)  # fmt: skip
+)
 Index("ix_drills_job", drills.c.job)
 
 strikes = Table(
-    "strikes", metadata,
+    "strikes",
+    metadata,
     Column("drill", sa.Integer, primary_key=True, autoincrement=False),
     Column("number", sa.Integer, primary_key=True, autoincrement=False),
     Column("job", sa.String(40), nullable=False),
@@ -259,11 +275,12 @@ strikes = Table(
     Column("said", sa.Text, nullable=False, server_default=""),
     Column("noticed", Utc),
     ForeignKeyConstraint(["drill"], ["drills.id"]),
-)  # fmt: skip
+)
 Index("ix_strikes_job", strikes.c.job)
 
 profiles = Table(
-    "profiles", metadata,
+    "profiles",
+    metadata,
     Column("id", sa.Integer, primary_key=True, autoincrement=True),
     Column("job", sa.String(40), nullable=False),
     Column("steps", sa.Integer, nullable=False),
@@ -272,11 +289,12 @@ profiles = Table(
     Column("said", sa.Text, nullable=False, server_default=""),
     Column("said_parts", sa.JSON(none_as_null=True)),
     ForeignKeyConstraint(["job"], ["jobs.id"]),
-)  # fmt: skip
+)
 Index("ix_profiles_job", profiles.c.job)
 
 ranks = Table(
-    "ranks", metadata,
+    "ranks",
+    metadata,
     Column("job", sa.String(40), primary_key=True),
     Column("host", sa.Integer, primary_key=True, autoincrement=False),
     Column("rank", sa.Integer),  # NULL for a joining rank, which has no micro-batches either
@@ -291,4 +309,4 @@ ranks = Table(
     Column("bubble_share", sa.Double, nullable=False, server_default="0"),
     Column("memory", sa.BigInteger, nullable=False, server_default="0"),  # bytes
     ForeignKeyConstraint(["job"], ["jobs.id"]),
-)  # fmt: skip
+)

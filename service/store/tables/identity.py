@@ -8,26 +8,29 @@ from service.store.utc import Utc
 
 # The row `user` stands for the shared user token, so that it can be disabled like any other user.
 users = Table(
-    "users", metadata,
+    "users",
+    metadata,
     Column("name", sa.String(63), primary_key=True),
     Column("is_operator", sa.Boolean, nullable=False, server_default=sa.false()),
     Column("is_disabled", sa.Boolean, nullable=False, server_default=sa.false()),
     Column("issuer", sa.String(255)),
     Column("subject", sa.String(255)),
-)  # fmt: skip
+)
 Index("ix_users_issuer", users.c.issuer, users.c.subject, unique=True)
 
 memberships = Table(
-    "memberships", metadata,
+    "memberships",
+    metadata,
     Column("user", sa.String(63), ForeignKey("users.name"), primary_key=True),
     Column("team", sa.String(63), ForeignKey("teams.name", ondelete="CASCADE"), primary_key=True),
     Column("role", sa.String(8), nullable=False),
     Column("is_from_oidc", sa.Boolean, nullable=False, server_default=sa.false()),
     CheckConstraint("role IN ('member', 'admin')", name="role_known"),
-)  # fmt: skip
+)
 
 tokens = Table(
-    "tokens", metadata,
+    "tokens",
+    metadata,
     Column("id", sa.String(12), primary_key=True),
     Column("user", sa.String(63), ForeignKey("users.name"), nullable=False, index=True),
     Column("name", sa.String(63), nullable=False),
@@ -35,10 +38,11 @@ tokens = Table(
     Column("created", Utc, nullable=False),
     Column("expires", Utc, nullable=False),
     Column("revoked", Utc),
-)  # fmt: skip
+)
 
 join_tokens = Table(
-    "join_tokens", metadata,
+    "join_tokens",
+    metadata,
     Column("id", sa.String(12), primary_key=True),
     Column("name", sa.String(63), nullable=False),
     Column("sha256", sa.String(64), nullable=False),
@@ -46,28 +50,31 @@ join_tokens = Table(
     Column("created", Utc, nullable=False),
     Column("expires", Utc, nullable=False),
     Column("revoked", Utc),
-)  # fmt: skip
+)
 
 # The cascade keeps a new team from inheriting the secrets of a deleted team of the same name.
 team_secrets = Table(
-    "secrets", metadata,
+    "secrets",
+    metadata,
     Column("team", sa.String(63), ForeignKey("teams.name", ondelete="CASCADE"), primary_key=True),
     Column("name", sa.String(128), primary_key=True),
     Column("ciphertext", sa.LargeBinary, nullable=False),
     Column("updated_by", sa.String(255), nullable=False),
     Column("updated", Utc, nullable=False),
-)  # fmt: skip
+)
 
 oidc = Table(
-    "oidc", metadata,
+    "oidc",
+    metadata,
     Column("id", sa.Integer, primary_key=True, autoincrement=False),
     Column("config", sa.JSON, nullable=False),  # without the client secret
     CheckConstraint("id = 1", name="one_row"),
-)  # fmt: skip
+)
 
 # No foreign keys: entries outlive the jobs and teams that they name.
 audit = Table(
-    "audit", metadata,
+    "audit",
+    metadata,
     Column("id", sa.Integer, primary_key=True),
     Column("at", Utc, nullable=False),
     Column("user", sa.String(63), nullable=False),
@@ -76,6 +83,6 @@ audit = Table(
     Column("team", sa.String(63), nullable=False),
     Column("status", sa.Integer, nullable=False),
     Column("count", sa.Integer, nullable=False, server_default="1"),
-)  # fmt: skip
+)
 Index("ix_audit_user", audit.c.user, audit.c.at)
 Index("ix_audit_team", audit.c.team, audit.c.id)

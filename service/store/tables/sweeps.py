@@ -7,7 +7,8 @@ from service.store.tables.core import metadata
 from service.store.utc import Utc
 
 sweeps = Table(
-    "sweeps", metadata,
+    "sweeps",
+    metadata,
     Column("id", sa.String(40), primary_key=True),
     Column("name", sa.String(63), nullable=False),
     Column("owner", sa.String(255), nullable=False),
@@ -17,11 +18,12 @@ sweeps = Table(
     Column("desired", sa.String(8), nullable=False),
     Column("outcome", sa.String(12), nullable=False),  # empty until all of its jobs have ended
     ForeignKeyConstraint(["team"], ["teams.name"], ondelete="CASCADE"),
-)  # fmt: skip
+)
 
 # A trial's scores outlive its job.
 trials = Table(
-    "trials", metadata,
+    "trials",
+    metadata,
     Column("job", sa.String(40), primary_key=True),
     Column("sweep", sa.String(40), nullable=False),
     Column("number", sa.Integer, nullable=False),
@@ -35,5 +37,5 @@ trials = Table(
     Column("has_fit", sa.Boolean),  # see service/control/trial_fit.py
     Column("fit_class", sa.String(64), nullable=False, server_default=""),
     ForeignKeyConstraint(["sweep"], ["sweeps.id"], ondelete="CASCADE"),
-)  # fmt: skip
+)
 Index("ix_trials_sweep", trials.c.sweep)

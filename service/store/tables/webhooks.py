@@ -7,13 +7,15 @@ from service.store.tables.core import metadata
 from service.store.utc import Utc
 
 allowlist = Table(
-    "webhook_allowlist", metadata,
+    "webhook_allowlist",
+    metadata,
     Column("prefix", sa.String(2000), primary_key=True),
     Column("created", Utc, nullable=False),
-)  # fmt: skip
+)
 
 webhooks = Table(
-    "webhooks", metadata,
+    "webhooks",
+    metadata,
     Column("id", sa.String(40), primary_key=True),
     Column("team", sa.String(63), nullable=False),
     Column("ciphertext", sa.LargeBinary, nullable=False),  # the signing secret, and the URL, which may contain a token
@@ -24,11 +26,12 @@ webhooks = Table(
     Column("language", sa.String(8), nullable=False, server_default="en"),
     Column("is_disabled", sa.Boolean, nullable=False, server_default=sa.false()),  # by an HTTP 410
     ForeignKeyConstraint(["team"], ["teams.name"], ondelete="CASCADE"),
-)  # fmt: skip
+)
 Index("ix_webhooks_team", webhooks.c.team)
 
 deliveries = Table(
-    "webhook_deliveries", metadata,
+    "webhook_deliveries",
+    metadata,
     Column("number", sa.Integer, primary_key=True, autoincrement=True),  # orders rows independently of clocks
     Column("id", sa.String(40), nullable=False),
     Column("webhook", sa.String(40), nullable=False),
@@ -45,7 +48,7 @@ deliveries = Table(
     Column("reason_parts", sa.JSON(none_as_null=True)),  # the code of the job's status message, for translation
     ForeignKeyConstraint(["webhook"], ["webhooks.id"], ondelete="CASCADE"),
     CheckConstraint("state IN ('pending', 'delivered', 'failed')", name="state_known"),
-)  # fmt: skip
+)
 Index("ix_webhook_deliveries_id", deliveries.c.id, unique=True)
 Index("ix_webhook_deliveries_state", deliveries.c.state)
 Index("ix_webhook_deliveries_webhook", deliveries.c.webhook, deliveries.c.state)

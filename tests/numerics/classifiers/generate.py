@@ -15,7 +15,8 @@ from safetensors.torch import save_file
 
 from benchmarks.peers.classifier_logits import import_timm
 
-FOLDER, EXAMPLES = Path(__file__).parent, Path(__file__).parents[3] / "examples"
+FOLDER = Path(__file__).parent
+EXAMPLES = Path(__file__).parents[3] / "examples"
 
 
 def train(name, model, forward, labels, decay, warmup, clip_norm):
@@ -49,7 +50,8 @@ def generate_bert():
 
 def generate_resnet():
     paths = sorted((EXAMPLES / "resnet" / "shapes").glob("*/*.png"))
-    classes, sizes = sorted({path.parent.name for path in paths}), {"layers": [2, 1, 1, 1], "channels": [3, 5, 3, 4]}
+    classes = sorted({path.parent.name for path in paths})
+    sizes = {"layers": [2, 1, 1, 1], "channels": [3, 5, 3, 4]}
     model = import_timm().create_model("resnet50", num_classes=3, zero_init_last=False, **sizes)
     settings = {"input_size": [3, 32, 32], "crop_pct": 0.875, "mean": [0.5, 0.4, 0.3], "std": [0.2, 0.3, 0.4]}
     config = {"architecture": "resnet50", "model_args": sizes, "label_names": classes, "pretrained_cfg": settings}

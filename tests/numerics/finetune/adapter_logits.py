@@ -7,7 +7,8 @@ from pathlib import Path
 from workers.inference.folder import ModelFiles
 from workers.inference.model import LanguageModel, start_runtime
 
-FOLDER, PROMPT_LENGTH = Path(__file__).parent, 9
+FOLDER = Path(__file__).parent
+PROMPT_LENGTH = 9
 
 if __name__ == "__main__":
     start_runtime(1)

@@ -37,7 +37,8 @@ SLIDING_MODELS = {
     "qwen3-sliding": QWEN_WINDOW
     | {"layer_types": ["sliding_attention", "full_attention"], "head_dim": 12, "rope_parameters": YARN | YARN_OPTIONS},
 }
-PARAMS, LOGITS_LENGTH = {"learning_rate": 0.01, "warmup": 1, "weight_decay": 0.1}, 24
+PARAMS = {"learning_rate": 0.01, "warmup": 1, "weight_decay": 0.1}
+LOGITS_LENGTH = 24
 
 
 def save_model(name, config):
@@ -47,7 +48,8 @@ def save_model(name, config):
 
 def train(name, rank, steps, dtype=torch.float32, **options):
     """Return the final weights, and the losses and initial logits."""
-    model, losses = load_model(FOLDER / name, rank, "all-linear", **options).to(dtype), np.zeros(steps)
+    model = load_model(FOLDER / name, rank, "all-linear", **options).to(dtype)
+    losses = np.zeros(steps)
     logits = model(documents[0][:, :LOGITS_LENGTH]).logits[0].detach().numpy()
     optimizer, schedule = create_optimizer(model, PARAMS, steps)
     for step in range(steps):

@@ -16,7 +16,8 @@ from safetensors.torch import save_file
 
 FOLDER = Path(__file__).parent
 PROMPT_LENGTH = 9
-TABLES, MLP = ["embed_tokens", "lm_head"], ["gate_proj", "up_proj", "down_proj"]
+TABLES = ["embed_tokens", "lm_head"]
+MLP = ["gate_proj", "up_proj", "down_proj"]
 EXPERTS = ["experts.gate_up_proj", "experts.down_proj"]
 PATTERNS = {"rank_pattern": {"layers.1.self_attn.q_proj": 2, "down_proj": 5}, "alpha_pattern": {r"0\.mlp\..*": 11}}
 KINDS = {

@@ -26,16 +26,30 @@ for name, rank in CASES:
         folder = write_model(name, Path(scratch))
         model = load_model(folder, rank, "all-linear")
         config = DPOConfig(
-            output_dir=scratch, beta=PARAMS["dpo_beta"], max_steps=STEPS, logging_steps=1, max_grad_norm=1.0,
-            per_device_train_batch_size=len(pairs), per_device_eval_batch_size=len(pairs), use_cpu=True, bf16=False,
-            gradient_checkpointing=False, save_strategy="no", report_to=[],
-        )  # fmt: skip
+            output_dir=scratch,
+            beta=PARAMS["dpo_beta"],
+            max_steps=STEPS,
+            logging_steps=1,
+            max_grad_norm=1.0,
+            per_device_train_batch_size=len(pairs),
+            per_device_eval_batch_size=len(pairs),
+            use_cpu=True,
+            bf16=False,
+            gradient_checkpointing=False,
+            save_strategy="no",
+            report_to=[],
+        )
         trainer = DPOTrainer(
-            model, None if rank else load_model(folder), args=config, train_dataset=pairs, eval_dataset=pairs,
+            model,
+            None if rank else load_model(folder),
+            args=config,
+            train_dataset=pairs,
+            eval_dataset=pairs,
             processing_class=PreTrainedTokenizerFast.from_pretrained(folder, pad_token="</s>"),
             optimizers=create_optimizer(model, PARAMS, STEPS),
-        )  # fmt: skip
+        )
         trainer.train()
-        losses, evaluation = [row["loss"] for row in trainer.state.log_history if "loss" in row], trainer.evaluate()
+        losses = [row["loss"] for row in trainer.state.log_history if "loss" in row]
+        evaluation = trainer.evaluate()
         results[name] = {"losses": losses, "evaluation": {ours: evaluation[key] for ours, key in METRICS.items()}}
 (FOLDER / "dpo.json").write_text(json.dumps(results, indent=2) + "\n")

@@ -11,7 +11,8 @@ import transformers
 from peft import LoraConfig, get_peft_model
 
 FOLDER = Path(__file__).parent
-PROMPT, NEW_TOKENS = [5, 17, 3, 29, 11, 8, 23, 2, 19, 7, 13], 20
+PROMPT = [5, 17, 3, 29, 11, 8, 23, 2, 19, 7, 13]
+NEW_TOKENS = 20
 EXPERTS = ["experts.gate_up_proj", "experts.down_proj"]
 ADAPTERS = {
     "qwen2": {"target_modules": ["k_proj", "down_proj"], "modules_to_save": ["model.norm"]},
@@ -21,7 +22,8 @@ ADAPTERS = {
 
 
 def generate(model):
-    ids, model.generation_config.eos_token_id = torch.tensor([PROMPT]), None
+    ids = torch.tensor([PROMPT])
+    model.generation_config.eos_token_id = None
     options = {"do_sample": False, "output_logits": True, "return_dict_in_generate": True}
     output = model.generate(ids, attention_mask=torch.ones_like(ids), max_new_tokens=NEW_TOKENS, **options)
     logits = [round(each.max().item(), 6) for each in output.logits]

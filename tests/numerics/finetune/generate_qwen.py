@@ -19,7 +19,9 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageText
 from benchmarks.peers.finetune_reference import create_optimizer
 from workers.recipes.finetune.settings import PROJECTIONS
 
-FOLDER, STEPS, LOGITS_LENGTH = Path(__file__).parent, 20, 24
+FOLDER = Path(__file__).parent
+STEPS = 20
+LOGITS_LENGTH = 24
 PARAMS = {"learning_rate": 0.002, "warmup": 1, "weight_decay": 0.1}
 SIZES = {"vocab_size": 37, "hidden_size": 12, "num_hidden_layers": 2, "head_dim": 8, "initializer_range": 0.3}
 SIZES |= {"num_attention_heads": 4, "num_key_value_heads": 2}
@@ -64,7 +66,8 @@ def add_adapters(model, rank):
     """Add adapters to all projections, and return the function that merges them."""
     modules = dict(model.named_modules())
     targets = [name for name in modules if name.rpartition(".")[2] in PROJECTIONS]
-    model_type, model.config.model_type = model.config.model_type, "unconverted"  # or peft would adapt the experts
+    model_type = model.config.model_type
+    model.config.model_type = "unconverted"  # or peft would adapt the experts
     adapted = get_peft_model(model, LoraConfig(r=rank, lora_alpha=2 * rank, target_modules=targets))
     model.config.model_type = model_type
     for name in targets:
@@ -108,7 +111,8 @@ def train(name, rank):
     options = {"experts_implementation": "eager"} if "moe" in name else {}
     model = select_class(name).from_pretrained(FOLDER / name, dtype=torch.float32, **options)
     merge = add_adapters(model, rank) if rank else None
-    logits, losses = model(documents[0][:, :LOGITS_LENGTH]).logits[0].detach().numpy(), np.zeros(STEPS)
+    logits = model(documents[0][:, :LOGITS_LENGTH]).logits[0].detach().numpy()
+    losses = np.zeros(STEPS)
     optimizer, schedule = create_optimizer(model, PARAMS, STEPS)
     for step in range(STEPS):
         for ids in documents:

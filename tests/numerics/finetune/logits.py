@@ -16,9 +16,11 @@ from workers.compute.loading.pretrained import find_file_sources, load_parameter
 from workers.rank.preparation.loading import load_program
 from workers.recipes.finetune import FOLDER
 
-FIXTURES, LENGTH = Path(__file__).parent, 24
+FIXTURES = Path(__file__).parent
+LENGTH = 24
 
-output, data = Path(sys.argv[1]), FIXTURES / "tokens.jsonl"
+output = Path(sys.argv[1])
+data = FIXTURES / "tokens.jsonl"
 ids = json.loads(data.read_text().splitlines()[0])["input_ids"][:LENGTH]
 for model in sys.argv[2:]:
     params = {"model": str(FIXTURES / model), "data": str(data), "length": LENGTH, "pack": True}

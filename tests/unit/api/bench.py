@@ -23,8 +23,14 @@ from workers.common.storage.lineage import publish
 from workers.numerics.sampling import Sampling
 
 Json = dict[str, Any]
-SPEC: Json = {"name": "job", "program": "program:build", "shards": 4, "shard_batch": 8, "steps": 12,
-              "ranks": {"initial": 2, "min": 1, "max": 4}}  # fmt: skip
+SPEC: Json = {
+    "name": "job",
+    "program": "program:build",
+    "shards": 4,
+    "shard_batch": 8,
+    "steps": 12,
+    "ranks": {"initial": 2, "min": 1, "max": 4},
+}
 
 
 class Bench(Databases):
@@ -38,17 +44,19 @@ class Bench(Databases):
         self.host = host
         numbers = iter(range(1, 1000))
         self.storage = FolderStorage(folder / "storage")
-        self.backend = backend = Backend.open(
+        backend = Backend.open(
             (self.engine, self.bulk_engine),
             folder,
             storage=self.storage,
             now=lambda: self.now,
             new_id=lambda: f"j{next(numbers)}",
         )
+        self.backend = backend
         tokens = {Role.READER: "r" * 64, Role.USER: "u" * 64, Role.OPERATOR: "o" * 64}
         self.now = NOW
         self.app = create_app(backend, AuthConfig(tokens, frozenset({host}), lambda: self.now))
-        Bench.routes = self.app.router.routes = Bench.routes or self.app.router.routes
+        Bench.routes = Bench.routes or self.app.router.routes
+        self.app.router.routes = Bench.routes
         self.user, self.operator, self.reader = (self.client(token) for token in ("u" * 64, "o" * 64, "r" * 64))
         code = write(folder / "code", program="def build(ctx):\n    return 1\n")
         self.digest, self.data = packing.pack(code)

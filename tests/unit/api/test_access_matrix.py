@@ -41,7 +41,8 @@ class World:
     """A team with a running, a waiting and a cancelled job, a secret and a webhook, and a client for each role."""
 
     def __init__(self, bench: Bench, team: str) -> None:
-        self.bench, self.team = bench, team
+        self.bench = bench
+        self.team = team
         self.clients = {"anonymous": bench.client(None), "reader": bench.reader, "shared": bench.user}
         self.clients |= {name: bench.member(name, team) for name in ("owner", "member")}
         self.clients |= {name: bench.member(name, "other") for name in ("outsider", "staff")}
@@ -49,7 +50,8 @@ class World:
         self.clients["outside_admin"] = bench.member("outside_admin", "other", "admin")
         self.clients["operator"] = bench.operator
         bench.backend.identity.update_user("staff", is_operator=True)
-        owner, stores = self.clients["owner"], bench.lead()
+        owner = self.clients["owner"]
+        stores = bench.lead()
         self.jobs = [bench.submit(by=owner, name=NAME).json()["id"] for _ in range(3)]
         self._start_jobs(stores)
         self._store_outputs(self.jobs[0])
@@ -73,7 +75,8 @@ class World:
         stores.jobs.show_ranks(self.jobs[0], [RankRow(1, 0, 1, 0, 4, "a", 7, "training", 0.1)])
 
     def _store_outputs(self, job):
-        storage, state = self.bench.storage, pack({"w": np.arange(3, dtype=np.float32)})
+        storage = self.bench.storage
+        state = pack({"w": np.arange(3, dtype=np.float32)})
         storage.put("piece", state)
         piece = {
             "key": "piece",
@@ -81,8 +84,9 @@ class World:
             "sha256": bundle.digest_of(state),
             "tensors": {"w": {"dtype": "float32", "shape": [3]}},
         }
-        publish(storage, job, {"kind": "checkpoint", "job": job, "step": 4, "generation": 1, "pieces": [piece],
-                               "head": {}})  # fmt: skip
+        publish(
+            storage, job, {"kind": "checkpoint", "job": job, "step": 4, "generation": 1, "pieces": [piece], "head": {}}
+        )
         storage.put(survey_key(job), msgspec.json.encode(SURVEY))
         put_part(storage, job, 1, 1, {"muster": b'{"name": "step"}'})
 
@@ -90,10 +94,19 @@ class World:
         name = "style.css" if "/static/" in route else "digits" if "/examples/" in route else "KEY"
         token = self.join_token if "/join-tokens/" in route else self.token
         values = {
-            "job": self.jobs[route in ENDED_JOB_ROUTES], "team": self.team, "user": "member", "node": "a", "rank": 0,
-            "number": 1, "digest": self.bench.digest, "webhook": self.webhook, "token": token, "name": name,
-            "sweep": self.sweep, "action": "pause",
-        }  # fmt: skip
+            "job": self.jobs[route in ENDED_JOB_ROUTES],
+            "team": self.team,
+            "user": "member",
+            "node": "a",
+            "rank": 0,
+            "number": 1,
+            "digest": self.bench.digest,
+            "webhook": self.webhook,
+            "token": token,
+            "name": name,
+            "sweep": self.sweep,
+            "action": "pause",
+        }
         return route.split()[1].format(**values | changes)
 
     def build_options(self, route):
@@ -102,13 +115,15 @@ class World:
         others = {
             "PUT /v1/bundles/{digest}": {"content": data, "headers": {"content-type": "application/zip"}},
             "PUT /v1/data/{digest}": {
-                "content": data, "params": {"size": len(data)}, "headers": {"content-type": "application/octet-stream"}
+                "content": data,
+                "params": {"size": len(data)},
+                "headers": {"content-type": "application/octet-stream"},
             },
             "POST /v1/examples/{name}": {"params": {"team": self.team}},
             "GET /v1/jobs/{job}/diff": {"params": {"other": self.jobs[1]}},
             "GET /v1/jobs/{job}/replay/inputs": {"params": {"step": 5}},
             "POST /login": {"data": {"token": "u" * 64}},
-        }  # fmt: skip
+        }
         bodies = {
             "POST /v1/jobs": SPEC | {"bundle": self.bench.digest, "team": self.team},
             "POST /v1/finetune": {"model": "/model", "data": ["/data.jsonl"], "overrides": [f"team={self.team}"]},
@@ -133,7 +148,8 @@ class World:
     def call(self, caller, route, **changes):
         client = self.clients[caller]
         client.cookies.clear()
-        path, options = self.build_path(route, **changes), self.build_options(route)
+        path = self.build_path(route, **changes)
+        options = self.build_options(route)
         return client.request(route.split()[0], path, follow_redirects=False, **options)
 
 
@@ -179,7 +195,8 @@ def test_every_route_has_a_policy(bench):
 @pytest.mark.parametrize(("team", "callers"), [("vision", CALLERS), ("default", ("shared",))])
 def test_every_route_enforces_its_policy(bench, tmp_path, monkeypatch, team, callers):
     monkeypatch.setattr("api.rest.routes.finetune.run_isolated", lambda *_: Report())  # there is no model to check
-    world, violations = World(bench, team), []
+    world = World(bench, team)
+    violations = []
     with closing(sqlite3.connect(tmp_path / "muster.db")) as database, closing(sqlite3.connect(":memory:")) as saved:
         database.execute("PRAGMA synchronous=OFF")
         database.backup(saved)

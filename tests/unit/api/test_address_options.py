@@ -61,7 +61,8 @@ def test_a_combined_file_from_windows_is_accepted(tmp_path, encoding):
 
 
 def test_the_storage_ca_is_read_like_other_certificates(tmp_path):
-    pem, keys = issue(tmp_path).read_text(), {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret"}
+    pem = issue(tmp_path).read_text()
+    keys = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret"}
     options = StorageOptions("s3://bucket/muster", "https://localhost", ca=tmp_path / "given")
     for data in (ssl.PEM_cert_to_DER_cert(pem), (tmp_path / "tls.key").read_bytes() + pem.encode()):
         options.ca.write_bytes(data)

@@ -49,7 +49,8 @@ def test_job_file_and_overrides_mean_the_same_locally_and_in_the_service(muster,
         (canonical, "global_batch_size=20 shards=4", (5, 4, 2, 1)),
         (canonical | {"layout": "auto"}, "tensor_parallel=2", (3, 8, 2, 1)),
     ]:
-        folder, changes = tmp_path / "code", overrides.split()
+        folder = tmp_path / "code"
+        changes = overrides.split()
         (folder / "job.yaml").write_text(json.dumps(BASE | fields))
         output = muster("submit", str(folder), "--dry-run", "--json", *(f"--set={item}" for item in changes))
         assert sizes(json.loads(output)["spec"]) == expected, overrides
@@ -77,7 +78,8 @@ def test_conflicts_and_invalid_values_name_the_alias(bench):
 
 def test_clone_and_live_layout_change(bench, muster):
     job = bench.submit(pipeline_parallel=2, ranks={"initial": 4}).json()["id"]
-    path, changes = f"/v1/jobs/{job}", {"tensor_parallel": 2, "micro_batch_size": 5, "global_batch_size": 30}
+    path = f"/v1/jobs/{job}"
+    changes = {"tensor_parallel": 2, "micro_batch_size": 5, "global_batch_size": 30}
     assert sizes(bench.user.post(f"{path}/clone", json=changes).json()["spec"]) == (5, 6, 2, 2)
     output = muster("clone", job, "--json", *(f"--set={name}={value}" for name, value in changes.items()))
     assert sizes(json.loads(output)["spec"]) == (5, 6, 2, 2)

@@ -185,13 +185,19 @@ def test_a_scale_outside_the_spec_is_refused(bench: Bench, ranks: Any) -> None:
 @pytest.mark.parametrize(
     ("spec", "ranks", "remedy"),
     [
-        ({"initial": 2}, 3, "above ranks.max, which is fixed at 2; resume in a new job: "
-         "`muster clone j1 --set ranks.max=3 --resume`"),
+        (
+            {"initial": 2},
+            3,
+            "above ranks.max, which is fixed at 2; resume in a new job: `muster clone j1 --set ranks.max=3 --resume`",
+        ),
         ({"initial": 3, "min": 2, "max": 3}, 1, "`muster clone j1 --set ranks.min=1 --resume`"),
-        ({"initial": 2}, 5, "shards is fixed at 4; start a new job: "
-         "`muster clone j1 --set ranks.max=5 --set shards=5`"),
+        (
+            {"initial": 2},
+            5,
+            "shards is fixed at 4; start a new job: `muster clone j1 --set ranks.max=5 --set shards=5`",
+        ),
     ],
-)  # fmt: skip
+)
 def test_scale_outside_the_spec_suggests_a_remedy(bench: Bench, spec: Json, ranks: int, remedy: str) -> None:
     bench.submit(ranks=spec)
     assert remedy in bench.operator.post("/v1/jobs/j1/scale", json={"ranks": ranks}).json()["detail"]

@@ -21,7 +21,8 @@ GROUPS = WorkerGroup("cpu", {"CPU": 2}, {"zone": "a"}, 1, 4), WorkerGroup("npu",
 
 def enable_autoscaling(bench):
     """Publish what a controller would: a head without capacity, and the worker groups."""
-    stores, counts = bench.lead(), {"cpu": WorkerCounts(3, 1, 0), "npu": WorkerCounts(0, 0, 2)}
+    stores = bench.lead()
+    counts = {"cpu": WorkerCounts(3, 1, 0), "npu": WorkerCounts(0, 0, 2)}
     stores.jobs.show_nodes([Node("h", "head", {})], NOW)
     problem = Reason.of("worker_launch_failed", group="cpu")
     stores.autoscaling.show_status(WorkerStatus(Provider(GROUPS, 6), counts), problem, stores.jobs.term)
@@ -37,8 +38,15 @@ def test_bounds_are_validated_stored_and_audited(tmp_path, database):
     assert change(max_workers=1).status_code == 409
     enable_autoscaling(bench)
     assert change(min_workers=2, max_workers=3).status_code == 200
-    for field, value in (("max_workers", 7), ("max_workers", 1), ("min_workers", 4), ("min_workers", -1),
-                         ("min_workers", "2"), ("max_workers", True), ("workers", 1)):  # fmt: skip
+    for field, value in (
+        ("max_workers", 7),
+        ("max_workers", 1),
+        ("min_workers", 4),
+        ("min_workers", -1),
+        ("min_workers", "2"),
+        ("max_workers", True),
+        ("workers", 1),
+    ):
         assert wrong_fields(change(**{field: value})) == [field]
     state = sdk(bench.user).autoscaling()
     assert list(misfits(state, Autoscaling)) == []

@@ -59,7 +59,8 @@ def test_the_autoscaler_config_is_validated_and_runs_beside_the_head(settings, t
     def list_components(*parts):
         return Supervisor(load_settings(settings.home), parts)._list_components()
 
-    file, config = tmp_path / "cluster.yaml", "available_node_types: {cpu: {resources: {CPU: 2}, max_workers: 1}}\n"
+    file = tmp_path / "cluster.yaml"
+    config = "available_node_types: {cpu: {resources: {CPU: 2}, max_workers: 1}}\n"
     file.write_text(config)
     assert configure("first", "--autoscaler", str(file)).exit_code == 3
     file.write_text(config + "provider: {type: external}")

@@ -61,7 +61,8 @@ def test_provider_database_urls_are_accepted(tmp_path: Path, monkeypatch: pytest
 
 
 def test_a_download_streams_and_replaces_the_target_only_when_complete(tmp_path):
-    target, sizes = tmp_path / "weights", []
+    target = tmp_path / "weights"
+    sizes = []
     target.write_bytes(b"old")
 
     def send():

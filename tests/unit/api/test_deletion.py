@@ -46,12 +46,22 @@ def both(tmp_path, database):
 
 def fill(bench, **changes):
     """Create an ended job with a row in every table that is deleted with it, and files of every kind."""
-    job, now = submit(bench, **changes), bench.now
+    job = submit(bench, **changes)
+    now = bench.now
     save(bench, job, 4)
     drill = bench.backend.drills.begin(job, ["kill"], 0, None, now)
     for table, values in {
-        t.generations: {"number": 1, "state": "ENDED", "hosts": [1], "why": "", "planned_at": now, "secret": "",
-                        "addresses": [], "ended_at": now, "seconds": {}},
+        t.generations: {
+            "number": 1,
+            "state": "ENDED",
+            "hosts": [1],
+            "why": "",
+            "planned_at": now,
+            "secret": "",
+            "addresses": [],
+            "ended_at": now,
+            "seconds": {},
+        },
         t.hosts: {"number": 1, "generation": 1, "node": "a", "state": "GONE"},
         t.strikes: {"drill": drill, "number": 1, "fault": "kill", "host": 1, "generation": 1, "term": 1, "at": now},
         t.profiles: {"steps": 1, "created": now},
@@ -59,7 +69,7 @@ def fill(bench, **changes):
         t.queue: {"position": 1, "held_by": ""},
         t.cleanup.pruned_jobs: {},
         t.cleanup.job_storage: {"version": "", "sizes": {}},
-    }.items():  # fmt: skip
+    }.items():
         execute(bench, sa.insert(table).values(job=job, **values))
     records = [Record("metric", 1, step, "loss", 1.0) for step in range(600)]
     records += [Record("line", 1, 1, "hello", 0.0), Record("epoch", 1, 4, "ledger", 0.0)]
@@ -98,7 +108,8 @@ def test_every_table_with_a_job_column_is_cleaned_or_exempt():
 def test_deletion_removes_all_rows_and_files_of_one_job(both, monkeypatch):
     monkeypatch.setattr(cleanup, "BATCH_ROWS", 250)
     monkeypatch.setattr(cleanup, "BATCH_PAUSE_SECONDS", 0)
-    job, other = fill(both, name="训练 [a]*"), fill(both)
+    job = fill(both, name="训练 [a]*")
+    other = fill(both)
     everything = {table.name for table in cleanup.JOB_TABLES} | {*BULK_TABLES, "jobs", "tensorboard"}
     assert find_traces(both, job) == everything
     assert both.user.delete(f"/v1/jobs/{job}").json() == {"id": job, "name": "训练 [a]*"}
@@ -194,7 +205,8 @@ def test_checkpoints_of_earlier_releases_are_self_contained(release, tmp_path):
 @slow
 @pytest.mark.parametrize("operation", ["list", "copy"])
 def test_a_submission_that_races_with_the_deletion_of_its_source_creates_nothing(bench, monkeypatch, operation):
-    source, original = fill(bench), getattr(bench.storage, operation)
+    source = fill(bench)
+    original = getattr(bench.storage, operation)
     bench.storage.put(f"jobs/{source}/revisions/model", b"commit")
 
     def delete_first(key, *rest):
@@ -218,7 +230,8 @@ def test_a_late_retry_does_not_run_a_deleted_job_again(both):
 
 @slow
 def test_a_baseline_run_is_needed_until_the_drilled_job_ends(bench):
-    job, baseline = submit(bench), end(bench, submit(bench, labels={"keep": ""}))
+    job = submit(bench)
+    baseline = end(bench, submit(bench, labels={"keep": ""}))
     bench.backend.drills.begin(job, ["kill"], 0, baseline, bench.now)
     with pytest.raises(JobKept):  # so that the deletion of its sweep continues
         bench.backend.cleanup.delete_job(baseline, bench.now, spares_kept=True)
@@ -231,7 +244,8 @@ def test_a_baseline_run_is_needed_until_the_drilled_job_ends(bench):
 
 @slow
 def test_the_controller_and_the_tracker_survive_a_deletion(both):
-    job, found = fill(both, checkpoint={"keep": 1}), Future()
+    job = fill(both, checkpoint={"keep": 1})
+    found = Future()
     save(both, job, 8)
     stores = both.lead()
     retention = Retention(stores, Mock(submit=lambda *_: found))

@@ -19,15 +19,18 @@ SKIPPED = Reason.of("anomaly_skipped", step=2, why=Reason.of("anomaly_gradient")
 
 def train(bench, wrong=99, initial=0, numerics=(), **spec):
     """Store a finished job that skipped step 2, and whose block `head` deviates from step `wrong` on."""
-    job, stores = bench.submit(**spec).json()["id"], bench.lead()
+    job = bench.submit(**spec).json()["id"]
+    stores = bench.lead()
     stores.jobs.show_nodes([Node(name, f"node-{name}", {"CPU": 4.0}) for name in "ab"], NOW)
-    known, numeric_class = stores.jobs.load(job), {"device": "CPU", "data": "0", **dict(numerics)}
+    known = stores.jobs.load(job)
+    numeric_class = {"device": "CPU", "data": "0", **dict(numerics)}
     done = replace(known.snapshot.job, phase=Phase.SUCCEEDED, step=12, steps_total=12, numeric_class=numeric_class)
     done = replace(done, generation=1, result={"weights_sha256": str(wrong)})
     stores.jobs.commit(known, Decision(done, live(from_step=0), (host(1), host(2))), NOW)
     records = [Record("anomaly", 1, 2, str(SKIPPED), 0.0, SKIPPED.parts)]
     for step in range(1, 13):
-        parts, roster = pack_digests([0, step >= wrong]), Roster(1, ("body", "head"), (), (), initial)
+        parts = pack_digests([0, step >= wrong])
+        roster = Roster(1, ("body", "head"), (), (), initial)
         text = Fingerprint((step >= wrong) << 62, parts, parts, b"", roster if step == 1 else None).to_text()
         records += [Record("fingerprint", 1, step, text, 0.0), Record("metric", 1, step, "loss", 1 / step)]
     assert stores.bulk.keep(job, records * 2, NOW) == []
@@ -64,7 +67,8 @@ def test_a_verification_runs_between_checkpoints_at_low_priority_on_other_nodes(
 
 
 def test_impossible_and_forged_replays_are_refused(bench):
-    job, relaxed = train(bench), train(bench, determinism="relaxed")
+    job = train(bench)
+    relaxed = train(bench, determinism="relaxed")
     assert "replay_step_outside" in bench.user.post(f"/v1/jobs/{job}/replay", json={"step": 13}).text
     assert "stages" in bench.user.post(f"/v1/jobs/{job}/replay", json={"step": 1, "layout": {"stage": 2}}).text
     assert "diagnosis_relaxed" in bench.user.post(f"/v1/jobs/{relaxed}/replay", json={"step": 1}).text
@@ -74,7 +78,8 @@ def test_impossible_and_forged_replays_are_refused(bench):
 
 def test_records_are_stored_once_and_a_rewind_discards_later_steps(tmp_path, database):
     with closing(Bench(tmp_path, database)) as bench:
-        job, other = train(bench), train(bench, 3)
+        job = train(bench)
+        other = train(bench, 3)
         bench.lead().bulk.rewind(job, 5)
         assert bench.backend.fingerprints.compare(job, other) == (5, 3)
         assert bench.user.get(f"/v1/jobs/{job}/metrics").json()["items"][-1]["step"] == 5

@@ -20,20 +20,38 @@ from workers.common.jobfolder import packing
 from workers.common.messages.reason import MESSAGES, walk
 
 SOURCES = (
-    "api/rest/**/*.py", "api/finetune/*.py", "service/admission/*.py", "service/store/*.py", "workers/common/spec/*.py",
-    "service/webhooks/formats.py", "service/webhooks/urls.py", "workers/common/storage/uploads.py",
-    "workers/common/jobfolder/aliases.py", "workers/common/jobfolder/bundle.py", "workers/common/jobfolder/command.py",
-)  # fmt: skip
+    "api/rest/**/*.py",
+    "api/finetune/*.py",
+    "service/admission/*.py",
+    "service/store/*.py",
+    "workers/common/spec/*.py",
+    "service/webhooks/formats.py",
+    "service/webhooks/urls.py",
+    "workers/common/storage/uploads.py",
+    "workers/common/jobfolder/aliases.py",
+    "workers/common/jobfolder/bundle.py",
+    "workers/common/jobfolder/command.py",
+)
 """The modules whose exceptions become responses."""
 MESSAGE_POSITIONS = {
     **dict.fromkeys(("NotFound", "Conflict", "NotSecretOwner", "UploadRejected", "BundleError", "SlowArchive"), 0),
-    "ValueError": 0, "Problem": 1, "BodyRefused": 1, "HTTPException": 1, "problem_response": 1,
-    "AliasError": 2, "field_error": 2, "reporting_conflict": 0,
-}  # fmt: skip
+    "ValueError": 0,
+    "Problem": 1,
+    "BodyRefused": 1,
+    "HTTPException": 1,
+    "problem_response": 1,
+    "AliasError": 2,
+    "field_error": 2,
+    "reporting_conflict": 0,
+}
 INTERNAL = {
-    "tls.py", "utc.py", "pages.py:_load_translations", "listing.py:_decode_cursor", "listing.py:_parse_value",
+    "tls.py",
+    "utc.py",
+    "pages.py:_load_translations",
+    "listing.py:_decode_cursor",
+    "listing.py:_parse_value",
     "bundle.py:unpack",
-}  # fmt: skip
+}
 """Files and functions whose errors are never a response's own message."""
 GENERIC = {"request_failed", "value_invalid"}
 
@@ -78,10 +96,13 @@ def test_no_error_is_raised_without_a_code():
 @pytest.mark.parametrize(
     "source",
     [
-        'raise Problem(404, f"no {job}")', "raise Conflict(str(error))", 'raise NotFound(Reason.of("unlisted"))',
-        'text = "too large"; field_error("size", 1, text)', "raise HTTPException(418)",
+        'raise Problem(404, f"no {job}")',
+        "raise Conflict(str(error))",
+        'raise NotFound(Reason.of("unlisted"))',
+        'text = "too large"; field_error("size", 1, text)',
+        "raise HTTPException(418)",
     ],
-)  # fmt: skip
+)
 def test_an_error_without_a_code_is_found(source):
     assert list(find_uncoded(ast.parse(source))) == [1]
 
@@ -124,29 +145,71 @@ def test_arguments_are_shortened(bench):
 
 
 WRONG: list[dict[str, Any]] = [
-    {"program": "other:build"}, {"program": "program:other"}, {"program": "broken:build"}, {"program": "program"},
-    {"name": " "}, {"name": "a/b"}, {"environment": {"1A": "1"}}, {"environment": {"MUSTER_X": "1"}},
-    {"track": ["mlflow"]}, {"start_from": {"job": "none"}}, {"epoch": 3},
-    {"environment": {"OMP_NUM_THREADS": "4"}}, {"limits": {"step": "soon"}}, {"micro_batch_size": 0},
-    {"micro_batch_size": 3}, {"global_batch_size": 9}, {"global_batch_size": 9, "shard_batch": None},
-    {"global_batch_size": 8}, {"global_batch_size": 8, "shards": None, "shard_batch": None},
-    {"colour": "red"}, {"ranks": {"colour": 2}},
-    {"resources": {"gpu": 1, "npu": 1}}, {"resources": {"npu": 2}}, {"resources": {"npu": 1}, "layout": {"tensor": 2}},
-    {"resources": {"npu": 1}, "layout": "auto"}, {"shards": 2}, {"steps": None}, {"shard_batch": 1 << 30},
-    {"ranks": {"initial": 2, "min": 3}}, {"ranks": {"initial": 4, "max": 3}},
+    {"program": "other:build"},
+    {"program": "program:other"},
+    {"program": "broken:build"},
+    {"program": "program"},
+    {"name": " "},
+    {"name": "a/b"},
+    {"environment": {"1A": "1"}},
+    {"environment": {"MUSTER_X": "1"}},
+    {"track": ["mlflow"]},
+    {"start_from": {"job": "none"}},
+    {"epoch": 3},
+    {"environment": {"OMP_NUM_THREADS": "4"}},
+    {"limits": {"step": "soon"}},
+    {"micro_batch_size": 0},
+    {"micro_batch_size": 3},
+    {"global_batch_size": 9},
+    {"global_batch_size": 9, "shard_batch": None},
+    {"global_batch_size": 8},
+    {"global_batch_size": 8, "shards": None, "shard_batch": None},
+    {"colour": "red"},
+    {"ranks": {"colour": 2}},
+    {"resources": {"gpu": 1, "npu": 1}},
+    {"resources": {"npu": 2}},
+    {"resources": {"npu": 1}, "layout": {"tensor": 2}},
+    {"resources": {"npu": 1}, "layout": "auto"},
+    {"shards": 2},
+    {"steps": None},
+    {"shard_batch": 1 << 30},
+    {"ranks": {"initial": 2, "min": 3}},
+    {"ranks": {"initial": 4, "max": 3}},
     {"script": "train.py --rate 1", "program": None, "shard_batch": None, "steps": None},
-    {"script": "broken.py", "program": None, "shard_batch": None}, {"script": "broken.py", "layout": {"tensor": 2}},
+    {"script": "broken.py", "program": None, "shard_batch": None},
+    {"script": "broken.py", "layout": {"tensor": 2}},
     {"script": "program.py", "program": None, "shard_batch": None, "steps": None, "resources": {"npu": 0.5}},
-    {"precision": {"compute": "bf16"}}, {"priority": "urgent"}, {"secrets": ["A"]}, {"team": "other"},
-    {"layout": {"tensor": 3}}, {"layout": {"tensor": 2, "min": 3}}, {"layout": {"tensor": 2, "speeds": "1"}},
-    {"layout": {"tensor": 2, "min": 1}, "ranks": {"initial": 2, "min": 2}}, {"redundancy": 1, "ranks": {"max": 2}},
-    {"start_from": {"job": "j1", "step": 3}}, {"start_from": {"job": "j1"}, "seed": 5},
-    {"start_from": {"job": "j1"}, "steps": 2}, {"start_from": {"job": "j1"}, "steps": None, "epochs": 1},
-    *({"script": command, "program": None, "shard_batch": None, "steps": None} for command in (
-        "torchrun a.py", "python", "-m", "-m a.py", "python -O a.py", "msrun --sim_level=1 a.py", "msrun a.py",
-        "msrun --worker_num=x a.py", "msrun --node_rank=1 a.py", "empty.sh", "simple.sh", "complex.sh",
-    )),
-]  # fmt: skip
+    {"precision": {"compute": "bf16"}},
+    {"priority": "urgent"},
+    {"secrets": ["A"]},
+    {"team": "other"},
+    {"layout": {"tensor": 3}},
+    {"layout": {"tensor": 2, "min": 3}},
+    {"layout": {"tensor": 2, "speeds": "1"}},
+    {"layout": {"tensor": 2, "min": 1}, "ranks": {"initial": 2, "min": 2}},
+    {"redundancy": 1, "ranks": {"max": 2}},
+    {"start_from": {"job": "j1", "step": 3}},
+    {"start_from": {"job": "j1"}, "seed": 5},
+    {"start_from": {"job": "j1"}, "steps": 2},
+    {"start_from": {"job": "j1"}, "steps": None, "epochs": 1},
+    *(
+        {"script": command, "program": None, "shard_batch": None, "steps": None}
+        for command in (
+            "torchrun a.py",
+            "python",
+            "-m",
+            "-m a.py",
+            "python -O a.py",
+            "msrun --sim_level=1 a.py",
+            "msrun a.py",
+            "msrun --worker_num=x a.py",
+            "msrun --node_rank=1 a.py",
+            "empty.sh",
+            "simple.sh",
+            "complex.sh",
+        )
+    ),
+]
 """Invalid inputs for the form or its YAML editor."""
 
 
@@ -159,18 +222,31 @@ def collect_spec_errors(bench: Bench) -> list[Json]:
 
 def collect_request_errors(bench: Bench) -> list[Json]:
     """Return the errors for job page actions that come at the wrong time or have invalid input."""
-    trains, waits, ends = running(bench), *(bench.submit().json()["id"] for _ in range(2))
+    trains = running(bench)
+    waits, ends = (bench.submit().json()["id"] for _ in range(2))
     bench.operator.post(f"/v1/jobs/{ends}/cancel")
     spread = bench.submit(layout={"stages": 2}, ranks={"initial": 4, "max": 4}).json()["id"]
     drill: dict[str, Any] = {"faults": ["kill"]}
     wishes: list[tuple[str, str, dict[str, Any]]] = [
-        (spread, "scale", {"ranks": None}), (spread, "scale", {"ranks": 3}), (spread, "layout", {"tensr": 2}),
-        (spread, "layout", {"x": 2}), (spread, "layout", {"tensor": "x"}), (spread, "layout", {"tensor": 0}),
-        (spread, "layout", {"tensor": 3}), (spread, "scale", {"ranks": 2}), (spread, "layout", {"tensor": 4}),
-        (waits, "drill", drill), (trains, "drill", drill), (trains, "drill", drill),
-        (waits, "profile", {}), (trains, "profile", {}), (trains, "profile", {}), (waits, "checkpoint", {}),
-        (ends, "pause", {}), ("none", "pause", {}),
-    ]  # fmt: skip
+        (spread, "scale", {"ranks": None}),
+        (spread, "scale", {"ranks": 3}),
+        (spread, "layout", {"tensr": 2}),
+        (spread, "layout", {"x": 2}),
+        (spread, "layout", {"tensor": "x"}),
+        (spread, "layout", {"tensor": 0}),
+        (spread, "layout", {"tensor": 3}),
+        (spread, "scale", {"ranks": 2}),
+        (spread, "layout", {"tensor": 4}),
+        (waits, "drill", drill),
+        (trains, "drill", drill),
+        (trains, "drill", drill),
+        (waits, "profile", {}),
+        (trains, "profile", {}),
+        (trains, "profile", {}),
+        (waits, "checkpoint", {}),
+        (ends, "pause", {}),
+        ("none", "pause", {}),
+    ]
     answers = [bench.operator.post(f"/v1/jobs/{job}/{what}", json=body) for job, what, body in wishes]
     return [answer.json() for answer in answers if answer.status_code >= 400]
 

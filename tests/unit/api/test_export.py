@@ -59,7 +59,8 @@ def test_slices_are_merged_and_the_loss_has_its_own_file(bench):
 
 def test_the_archive_has_the_whole_log_and_metrics_that_are_safe_in_a_spreadsheet(bench, monkeypatch):
     monkeypatch.setattr(routes, "LOG_PAGE", 2)
-    job, texts = bench.submit().json()["id"], ["a", "损失", "c", "d", "e"]
+    job = bench.submit().json()["id"]
+    texts = ["a", "损失", "c", "d", "e"]
     write_lines(bench, job, *texts)
     values = enumerate([-1.5, np.inf, -np.inf, None])
     rows = [{"job": job, "name": "=1+1", "step": step, "value": value, "generation": 1} for step, value in values]

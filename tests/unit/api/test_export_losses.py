@@ -22,7 +22,8 @@ RESULT = {"steps": 8, "samples": 8, "evaluation": {}, "weights_sha256": "a" * 64
 
 
 def save_steps(bench, *steps, size=100):
-    job, saver = submit(bench), Saver(bench.storage, lambda *_: None)
+    job = submit(bench)
+    saver = Saver(bench.storage, lambda *_: None)
     for number, step in enumerate(steps, 1):
         saver.begin(Save(job, step, 1, 0, 1, {}), {"w": np.full(size, step, np.float32)})
         saver.wait()
@@ -41,14 +42,17 @@ def damage(path):
 @pytest.fixture
 def client(bench, monkeypatch):
     client = Client("http://muster", "t")
-    client._http, client.close = bench.user, lambda: None
+    client._http = bench.user
+    client.close = lambda: None
     monkeypatch.setattr(read, "connect", lambda: client)
     return client
 
 
 def test_the_latest_checkpoint_is_never_replaced_by_an_older_one(bench, client, tmp_path):
-    job, target = save_steps(bench, 4, 8), tmp_path / "job.zip"
-    shard, manifest = find_shard(bench, job, 8), key(job, 2)
+    job = save_steps(bench, 4, 8)
+    target = tmp_path / "job.zip"
+    shard = find_shard(bench, job, 8)
+    manifest = key(job, 2)
     for lose, cause in (
         (lambda: damage(shard), "damaged"),
         (shard.unlink, shard.name),
@@ -81,7 +85,8 @@ def test_the_cli_warns_if_the_job_has_saved_nothing(bench, client, tmp_path):
 
 
 def test_lost_output_files_fail_the_export(bench, client, tmp_path):
-    job, target = submit(bench), tmp_path / "job.zip"
+    job = submit(bench)
+    target = tmp_path / "job.zip"
     end(
         bench,
         job,

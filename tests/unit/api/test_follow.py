@@ -77,9 +77,11 @@ def test_waiting_reason_names_the_capacity_holders() -> None:
 def test_failure_is_reported_once_with_the_user_frame() -> None:
     frame = '  File "{}", line {}, in f\n    {}\n'
     traceback = (
-        "Traceback (most recent call last):\n" + frame.format("/x/workers/program.py", 9, "function()")
-        + frame.format("/s/j1/code-0a1b/program.py", 50, "float(value)") + "ValueError: bad\n"
-    )  # fmt: skip
+        "Traceback (most recent call last):\n"
+        + frame.format("/x/workers/program.py", 9, "function()")
+        + frame.format("/s/j1/code-0a1b/program.py", 50, "float(value)")
+        + "ValueError: bad\n"
+    )
     why = "rank 0: ValueError: bad"
     failed = JOB | {"reason": f"USER: {why}", "failure": {"text": why, "traceback": traceback}}
     looks = (failed | {"phase": "DRAINING", "as_of": ago(0)}, failed | {"phase": "FAILED"})
@@ -129,8 +131,14 @@ def test_user_frame_of_a_script_is_found_in_its_job_folder() -> None:
 
 
 def test_no_number_is_cut_in_a_narrow_terminal() -> None:
-    job = JOB | {"phase": "RUNNING", "step": 2400, "steps_total": 120_000, "ranks": 2, "seconds_left": 7500.0,
-                 "metrics": {"accuracy": 0.5, "loss": 0.25}}  # fmt: skip
+    job = JOB | {
+        "phase": "RUNNING",
+        "step": 2400,
+        "steps_total": 120_000,
+        "ranks": 2,
+        "seconds_left": 7500.0,
+        "metrics": {"accuracy": 0.5, "loss": 0.25},
+    }
     assert join_to_width(progress_items(job), 200) == "2400/120000  ranks 2  2 h 5 min left  loss 0.25  accuracy 0.5"
     starts = JOB | {"phase": "LAUNCHING", "step": 0, "steps_total": 0, "ranks": 2}
     assert (
@@ -150,8 +158,15 @@ def test_durations_are_human_readable(seconds: float | None, text: str | None) -
 
 
 def test_status_shows_faults_and_remaining_time() -> None:
-    job = JOB | {"phase": "RUNNING", "generation": 4, "faults": 3, "rescales": 1, "as_of": ago(0),
-                 "steps_per_second": 12.0, "seconds_left": 300.0}  # fmt: skip
+    job = JOB | {
+        "phase": "RUNNING",
+        "generation": 4,
+        "faults": 3,
+        "rescales": 1,
+        "as_of": ago(0),
+        "steps_per_second": 12.0,
+        "seconds_left": 300.0,
+    }
     text = job_text(job)
     assert "12 steps/s  5 min left" in text
     assert "3 faults  1 rescale  0 steps redone" in text

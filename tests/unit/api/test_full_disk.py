@@ -54,7 +54,8 @@ def open_home(disk):
 
 
 def test_the_status_names_the_folder_without_a_write(bench, disk):
-    waiting, ended = submit(bench), end(bench, submit(bench))
+    waiting = submit(bench)
+    ended = end(bench, submit(bench))
     before = bench.user.get(f"/v1/jobs/{waiting}")
     with full(disk):
         watch_disks(bench.backend)
@@ -83,7 +84,9 @@ def test_every_read_request_works_on_a_full_disk(bench, disk):
 
 
 def test_jobs_are_cancelled_and_deleted_on_a_full_disk_and_audited_later(bench, disk):
-    waiting, first, second = submit(bench), end(bench, submit(bench)), end(bench, submit(bench))
+    waiting = submit(bench)
+    first = end(bench, submit(bench))
+    second = end(bench, submit(bench))
     bench.storage.put(f"jobs/{second}/saves/one/piece", bytes(8 * MIB))
     link = bench.user.post("/v1/links").json()["path"]
     for method, path in (
@@ -202,10 +205,8 @@ def test_the_cli_needs_no_temporary_directory():
 
 
 def test_free_space_is_listed_and_exported(bench, disk):
-    status, seen = (
-        StatusWriter(bench.lead().jobs),
-        replace(report(1).report, node="a", usage=Usage(1, 1, 9 * MIB, 4096)),
-    )
+    status = StatusWriter(bench.lead().jobs)
+    seen = replace(report(1).report, node="a", usage=Usage(1, 1, 9 * MIB, 4096))
     status.show_ranks(Snapshot(build_job(id=submit(bench)), None, ()), Seen({1: Reporting(seen)}))
     status.show_nodes(capacity(a=4), NOW)
     watch_disks(bench.backend)

@@ -46,7 +46,8 @@ def test_a_job_that_waits_for_lost_ranks_has_no_throughput(bench):
 
 
 def test_the_checkpoint_of_a_drill_is_attributed_to_the_drill(bench, monkeypatch):
-    job, client = running(bench), Client("http://muster", "unused")
+    job = running(bench)
+    client = Client("http://muster", "unused")
     client.close()
     client._http = bench.operator
     drill = client.drill(job, ["kill"])

@@ -12,15 +12,18 @@ from tests.unit.api import test_everyday_commands, test_retention
 from tests.unit.api.ended_jobs import end, execute, let_pass, list_ids, save, submit, sweep_after
 from workers.common.storage.verifying import find_intermediate
 
-both, muster = test_retention.both, test_everyday_commands.muster
+both = test_retention.both
+muster = test_everyday_commands.muster
 
 
 def list_pages(bench, **query):
     """List jobs one per page, so that every value passes through a cursor."""
-    jobs, cursor = [], ""
+    jobs = []
+    cursor = ""
     while cursor is not None:
         page = bench.user.get("/v1/jobs", params=query | {"limit": 1, "cursor": cursor}).raise_for_status().json()
-        jobs, cursor = jobs + page["jobs"], page["next"]
+        jobs = jobs + page["jobs"]
+        cursor = page["next"]
         assert len({job["id"] for job in jobs}) == len(jobs)
     return jobs
 
@@ -39,7 +42,8 @@ def test_metrics_sort_across_pages_with_nan_and_missing_values_last(both):
     for value in (10, "nan", 2, None, "inf", 1e-9, 2, "-inf", None):
         end(both, submit(both), metrics={} if value is None else {name: value})
     end(both, submit(both), "SUCCEEDED", metrics={name: 99}, result={"evaluation": {name: -3}})
-    numbers, last = ["-inf", -3, 1e-9, 2, 2, 10, "inf"], ["nan", None, None]
+    numbers = ["-inf", -3, 1e-9, 2, 2, 10, "inf"]
+    last = ["nan", None, None]
     assert list_sorted(both, f"metrics.{name}") == numbers + last
     assert list_sorted(both, f"-metrics.{name}") == numbers[::-1] + last
 
@@ -74,7 +78,8 @@ def test_invalid_columns_and_cursors_are_refused(both):
 
 
 def test_edits_are_merged_filtered_and_audited(both):
-    job, _ = submit(both, labels={"a": "1", "b": "2"}), submit(both)
+    job = submit(both, labels={"a": "1", "b": "2"})
+    _ = submit(both)
     before = both.user.get(f"/v1/jobs/{job}").json()["etag"]
     assert edit(both, job, note="a baseline").json()["etag"] != before
     edited = edit(both, job, labels={"a": None, "实验": "一", "keep": ""}).json()
@@ -111,7 +116,8 @@ def test_submissions_and_clones_stay_idempotent_after_edits(bench, labels):
 
 @pytest.mark.parametrize("period", ["cancelled_days", "checkpoint_days"])
 def test_keep_protects_a_job_that_retention_has_already_selected(bench, period):
-    back, job = bench.backend, end(bench, submit(bench))
+    back = bench.backend
+    job = end(bench, submit(bench))
     for step in (1, 2):
         save(bench, job, step)
     bench.operator.put(test_retention.RULE, json={period: 1}).raise_for_status()
@@ -129,7 +135,8 @@ def test_keep_protects_a_job_that_retention_has_already_selected(bench, period):
 
 
 def test_the_cli_edits_sorts_and_shows_columns(bench, muster):
-    ann, foreign = bench.member("ann", "default"), submit(bench)
+    ann = bench.member("ann", "default")
+    foreign = submit(bench)
     for name, rate in (("slow", 0.1), ("fast", 0.5)):
         end(bench, submit(bench, by=ann, name=name, params={"lr": rate}, labels={"a": "1"}), metrics={"top 1": rate})
     assert muster("edit", foreign, "slow", "fast", "--label=keep=x", "--remove-label=a", "--note=hi").exit_code == 3

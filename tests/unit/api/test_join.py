@@ -69,7 +69,8 @@ def muster(bench, tmp_path, monkeypatch, started):
 def test_a_token_admits_nodes_until_it_expires_or_is_revoked(tmp_path, database):
     bench = Bench(tmp_path, database)
     install(tmp_path)
-    brief, revoked = create_token(bench, expires_in="1h"), create_token(bench)
+    brief = create_token(bench, expires_in="1h")
+    revoked = create_token(bench)
 
     def join(token):
         return bench.client(token).post("/v1/join", json=NODE).status_code
@@ -153,14 +154,19 @@ def test_a_refused_node_keeps_nothing(bench, muster, started, tmp_path, monkeypa
 
 def test_a_standing_token_is_valid_while_its_file_holds_it(bench, tmp_path):
     install(tmp_path)
-    for stored, sent, status in (("", None, 401), ("short", "short", 401), ("j" * 32 + "\n", "j" * 32, 200),
-                                 ("k" * 32, "j" * 32, 401)):  # fmt: skip
+    for stored, sent, status in (
+        ("", None, 401),
+        ("short", "short", 401),
+        ("j" * 32 + "\n", "j" * 32, 200),
+        ("k" * 32, "j" * 32, 401),
+    ):
         (tmp_path / "join.token").write_text(stored)
         assert bench.client(sent).post("/v1/join", json=NODE).status_code == status
 
 
 def test_a_replica_uses_mounted_secrets_and_generates_none(muster, started, tmp_path):
-    mounted, home = tmp_path / "mounted", tmp_path / "node"
+    mounted = tmp_path / "mounted"
+    home = tmp_path / "node"
     mounted.mkdir()
     line = f"configure --ray head:6379 --port 8080 --secrets {mounted}"
     for _ in range(2):

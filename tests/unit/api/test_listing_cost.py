@@ -8,7 +8,8 @@ from service.store.listing import Listing
 
 
 def test_a_listing_does_not_scan_events(bench):
-    job, instructions = bench.submit().json()["id"], []
+    job = bench.submit().json()["id"]
+    instructions = []
     event = {"job": job, "generation": 1, "at": bench.now, "text": "passed"}
     with writing(bench.engine) as connection:
         kinds = ["CONFORMANCE", *["CHECKPOINT"] * 2000]

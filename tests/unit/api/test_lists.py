@@ -60,14 +60,20 @@ def test_jobs_are_found_by_phase_label_name_and_text(bench: Bench) -> None:
 def test_invalid_list_query_names_its_field(bench: Bench) -> None:
     some(bench, 3)
     other = bench.user.get("/v1/jobs?limit=1&sort=name").json()["next"]
-    for query, field in (("cursor=zzz", "cursor"), (f"cursor={other}", "cursor"), ("label==red", "label"),
-                         ("phase=HAPPY", "phase.0"), ("sort=luck", "sort")):  # fmt: skip
+    for query, field in (
+        ("cursor=zzz", "cursor"),
+        (f"cursor={other}", "cursor"),
+        ("label==red", "label"),
+        ("phase=HAPPY", "phase.0"),
+        ("sort=luck", "sort"),
+    ):
         answer = bench.user.get(f"/v1/jobs?{query}")
         assert (answer.status_code, answer.json()["errors"][0]["field"]) == (422, field)
 
 
 def test_retried_submission_creates_one_job(bench: Bench) -> None:
-    first, again = bench.submit(key="k1"), bench.submit(key="k1")
+    first = bench.submit(key="k1")
+    again = bench.submit(key="k1")
     assert (first.status_code, again.status_code) == (201, 200)
     assert first.json()["id"] == again.json()["id"]
     other = bench.submit(key="k1", steps=99)

@@ -38,8 +38,10 @@ def test_result_is_summarized_or_printed_as_json(tmp_path: Path, monkeypatch: py
     done = local(tmp_path, monkeypatch, end, "--ranks", "2")
     assert done.exit_code == 0
     assert done.stdout.splitlines() == [
-        "step 3  samples 12  ranks 2  0 s", "loss 0.25", f"weights_sha256 {LEFT.weights_sha256}",
-    ]  # fmt: skip
+        "step 3  samples 12  ranks 2  0 s",
+        "loss 0.25",
+        f"weights_sha256 {LEFT.weights_sha256}",
+    ]
     body = json.loads(local(tmp_path, monkeypatch, end, "--json").stdout)
     assert (body["evaluation"], len(body["rank_seconds"])) == ({"eval_accuracy": 0.97}, 2)
 
@@ -51,8 +53,9 @@ def test_failure_is_printed_once_and_differs_from_a_refusal(tmp_path: Path, monk
     assert failed.output.splitlines()[-1] == "failed: rank 0 failed at step 1: ValueError: a bug"
     refused = local(tmp_path, monkeypatch, bug, "--set", "steps")
     assert (refused.exit_code, refused.output.splitlines()) == (
-        3, ["error: --set steps: it must be KEY=VALUE, for example steps=100"],
-    )  # fmt: skip
+        3,
+        ["error: --set steps: it must be KEY=VALUE, for example steps=100"],
+    )
 
 
 def test_unchanged_progress_is_printed_once(monkeypatch, capsys):

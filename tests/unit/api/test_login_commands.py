@@ -18,7 +18,8 @@ from tests.certificates import issue
 
 
 def test_credentials_precedence(tmp_path):
-    base, login = {"HOME": str(tmp_path)}, ("https://a.example", "stored")
+    base = {"HOME": str(tmp_path)}
+    login = ("https://a.example", "stored")
     assert find_credentials(base) is None
     assert save_login(base, *login).stat().st_mode & 0o777 == 0o600
     assert find_credentials(base) == find_credentials(base | {"MUSTER_URL": "https://a.example/"}) == login

@@ -102,7 +102,8 @@ def test_a_model_folder_is_merged_complete_and_free_of_secrets(bench, client, ba
 @pytest.mark.slow
 def test_the_cli_writes_an_adapter_and_never_mixes_exports(bench, client, base, tmp_path, monkeypatch):
     monkeypatch.setattr("api.cli.read.connect", lambda: client)
-    job, folder = create_job(bench, HuggingFace(base, lora_alpha=3), ["0.q.lora_A.weight"]), tmp_path / "out"
+    job = create_job(bench, HuggingFace(base, lora_alpha=3), ["0.q.lora_A.weight"])
+    folder = tmp_path / "out"
     assert bench.user.get(f"/v1/jobs/{job}/export/formats").json()["items"] == [{"format": "hf"}, {"format": "peft"}]
     (folder / ".git").mkdir(parents=True)
     assert CliRunner().invoke(app, ["export", job, str(folder), "--format", "peft"]).exit_code == 0
@@ -236,7 +237,8 @@ def test_compact_weights_are_exported_as_float32(bench, client, base, tmp_path, 
 @pytest.mark.parametrize("targets", [("gate", "up", "down"), ("up",)])
 def test_adapters_of_stacked_experts_are_merged_and_stacked(targets):
     weights = {"gate_up_proj": RNG.random((4, 6, 5), np.float32), "down_proj": RNG.random((4, 5, 3), np.float32)}
-    expected, factors = {name: value.copy() for name, value in weights.items()}, {}
+    expected = {name: value.copy() for name, value in weights.items()}
+    factors = {}
     views = {
         "gate": expected["gate_up_proj"][:, :3],
         "up": expected["gate_up_proj"][:, 3:],
@@ -244,7 +246,8 @@ def test_adapters_of_stacked_experts_are_merged_and_stacked(targets):
     }
     for target in targets:
         for expert, matrix in enumerate(views[target]):
-            down, up = RNG.random((2, matrix.shape[1]), np.float32), RNG.random((len(matrix), 2), np.float32)
+            down = RNG.random((2, matrix.shape[1]), np.float32)
+            up = RNG.random((len(matrix), 2), np.float32)
             factors |= {f"{expert}.{target}_proj.lora_A.weight": down, f"{expert}.{target}_proj.lora_B.weight": up}
             matrix[...] += 1.5 * up @ down
     tensors = {f"mlp.experts.{name}": open_lazily(value, 7) for name, value in (weights | factors).items()}
@@ -253,9 +256,11 @@ def test_adapters_of_stacked_experts_are_merged_and_stacked(targets):
     assert merged == {f"mlp.experts.{name}": pytest.approx(value) for name, value in expected.items()}
 
     adapter, config = extract_adapter(tensors, 3.0)
-    module, name = "base_model.model.mlp.experts" + ".base_layer" * ("down" in targets), "mlp.experts.gate_up_proj"
+    module = "base_model.model.mlp.experts" + ".base_layer" * ("down" in targets)
+    name = "mlp.experts.gate_up_proj"
     down, up = (read_array(adapter[f"{module}.lora_{factor}.weight"], "float32") for factor in "AB")
-    rank, alpha = config["rank_pattern"][name], config["alpha_pattern"][name]
+    rank = config["rank_pattern"][name]
+    alpha = config["alpha_pattern"][name]
     update = np.einsum("ore,eri->eoi", up.reshape(6, rank, 4), down.reshape(4, rank, 5))  # peft's layout
     assert weights["gate_up_proj"] + alpha / rank * update == pytest.approx(expected["gate_up_proj"])
     with pytest.raises(ExportError, match=pattern("export_uneven_experts")):
@@ -265,7 +270,8 @@ def test_adapters_of_stacked_experts_are_merged_and_stacked(targets):
 def test_a_multimodal_export_has_the_vision_encoder_of_its_base(bench, client, base, tmp_path):
     text = {"dtype": "bfloat16", "eos_token_id": 2, "tie_word_embeddings": True, "layer_types": ["a", "b"]}
     (base.folder / "config.json").write_text(json.dumps({"text_config": text}))
-    embedding, others = "model.language_model.embed_tokens.weight", {"model.visual.w": UP, "mtp.w": DOWN}
+    embedding = "model.language_model.embed_tokens.weight"
+    others = {"model.visual.w": UP, "mtp.w": DOWN}
     declared = HuggingFace(base, {"text_config": text | {"num_hidden_layers": 1}}, stop_tokens=[9])
     save_file(others | {embedding: WEIGHT, "lm_head.weight": -WEIGHT}, path := base.folder / "model.safetensors")
     with pytest.raises(ProgramError, match=pattern("weights_tied_head")):

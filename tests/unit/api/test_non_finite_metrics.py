@@ -18,7 +18,8 @@ SERIES = {"down": "1.0 2.0 -inf", "gap": "1.0 2.0 nan", "loss": "1.0 inf 3.0", "
 
 def store_metrics(bench, series=SERIES):
     """Submit a job with these values per metric, from step 1, and return its id."""
-    job, stores = bench.submit().json()["id"], bench.lead()
+    job = bench.submit().json()["id"]
+    stores = bench.lead()
     records = [
         Record("metric", 1, step, name, float(value))
         for name, values in series.items()
@@ -43,8 +44,11 @@ def test_api_returns_null_and_names_the_value(bench):
         assert status["non_finite_metrics"] == {"down": "-inf", "gap": "nan", "up": "inf"}
     points = get_strict_json(bench, f"/v1/jobs/{job}/metrics?after=2")["items"]
     assert [(point["value"], point["non_finite"]) for point in points] == [
-        (None, {"value": "-inf"}), (None, {"value": "nan"}), (3.0, {}), (None, {"value": "inf"}),
-    ]  # fmt: skip
+        (None, {"value": "-inf"}),
+        (None, {"value": "nan"}),
+        (3.0, {}),
+        (None, {"value": "inf"}),
+    ]
     down, gap, *_ = get_strict_json(bench, f"/v1/jobs/{job}/metrics?buckets=1")["items"]
     assert (down["min"], down["max"], down["mean"]) == (None, 2.0, None)
     assert down["non_finite"] == {"min": "-inf", "mean": "-inf"}
@@ -52,7 +56,8 @@ def test_api_returns_null_and_names_the_value(bench):
 
 
 def test_cli_prints_the_value(bench, monkeypatch):
-    job, client = store_metrics(bench), Client("http://muster", "unused")
+    job = store_metrics(bench)
+    client = Client("http://muster", "unused")
     client._http = bench.user
     monkeypatch.setattr(read, "connect", lambda: client)
     monkeypatch.setattr(shell, "connect", lambda: client)
@@ -64,8 +69,11 @@ def test_cli_prints_the_value(bench, monkeypatch):
 
     assert "down -inf  gap nan  loss 3  up inf" in run("status", job)
     assert [" ".join(line.split()) for line in run("metrics", job)[1:]] == [
-        "down 3 -inf -inf 2 ▁█↓", "gap 3 nan 1 2 ▁█×", "loss 3 3 1 inf ▁↑█", "up 3 inf inf inf ↑↑↑",
-    ]  # fmt: skip
+        "down 3 -inf -inf 2 ▁█↓",
+        "gap 3 nan 1 2 ▁█×",
+        "loss 3 3 1 inf ▁↑█",
+        "up 3 inf inf inf ↑↑↑",
+    ]
     assert [line.split(",")[2] for line in run("metrics", job, "--csv")[-4:]] == ["-inf", "nan", "3.0", "inf"]
     assert job_row(client.job(job) | {"non_finite_metrics": {"loss": "inf"}})["loss"] == float("inf")
 

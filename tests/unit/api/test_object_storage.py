@@ -56,7 +56,8 @@ def proxy(server):
 def use_bucket(bench, config):
     save_config(bench.backend.home / CONFIG_FILE, config)
     bench.storage = open_home_storage(bench.backend.home, Timeouts(retry=0.1))
-    bench.backend = bench.app.state.backend = replace(bench.backend, storage=bench.storage)
+    bench.backend = replace(bench.backend, storage=bench.storage)
+    bench.app.state.backend = bench.backend
     return bench
 
 
@@ -75,7 +76,8 @@ def test_an_upload_resumes_after_an_outage_and_reaches_the_job(remote, proxy, tm
     assert send(2300, 5000).status_code == 503
     proxy.fault = "lose_put_response"
     assert send(2300, 5000).json() == {"received": 5000, "is_complete": True}
-    proxy.fault, empty = None, hashlib.sha256().hexdigest()
+    proxy.fault = None
+    empty = hashlib.sha256().hexdigest()
     assert put(remote, b"").json()["is_complete"]
     spec = remote.submit(data={"rows": DIGEST, "empty": empty}).json()["spec"]
     installed = install(remote, spec, tmp_path / "job")
@@ -128,7 +130,8 @@ def request_input(bench, kind):
 @pytest.mark.parametrize("times_out", [True, False])
 def test_an_input_cannot_be_referenced_while_its_deletion_is_in_flight(remote, monkeypatch, kind, times_out):
     remote.upload() if kind == "bundle" else put(remote, CONTENT)
-    key, responses = bundle.key(remote.digest) if kind == "bundle" else data_key(DIGEST), []
+    key = bundle.key(remote.digest) if kind == "bundle" else data_key(DIGEST)
+    responses = []
     remote.backend.cleanup.inputs.mark_unused(
         [remote.digest if kind == "bundle" else DIGEST], remote.now - timedelta(days=6)
     )
@@ -177,11 +180,15 @@ def test_a_service_refuses_a_store_without_put_if_absent_but_starts_in_an_outage
 
 def test_only_a_verified_store_is_configured_and_its_location_is_kept(proxy, tmp_path, monkeypatch):
     monkeypatch.setattr(storage_setup, "SERVICE_TIMEOUTS", Timeouts(retry=0.05))
-    config, keys = proxy.config(tmp_path.name), proxy.environment()
+    config = proxy.config(tmp_path.name)
+    keys = proxy.environment()
     options = StorageOptions(f"{config.url}/", config.endpoint)
-    refusals = [("ignore_condition", options, keys, pattern("s3_no_conditional_put")),
-                ("down", options, keys, pattern("s3_failed")), (None, options, {}, pattern("s3_no_credentials")),
-                (None, StorageOptions(region="r"), keys, "--storage")]  # fmt: skip
+    refusals = [
+        ("ignore_condition", options, keys, pattern("s3_no_conditional_put")),
+        ("down", options, keys, pattern("s3_failed")),
+        (None, options, {}, pattern("s3_no_credentials")),
+        (None, StorageOptions(region="r"), keys, "--storage"),
+    ]
     for proxy.fault, given, environment, message in refusals:
         with pytest.raises(Unsupported, match=message):
             configure_storage(tmp_path, given, environment)
@@ -205,11 +212,13 @@ def set_phase(bench, job, phase):
 
 
 def test_a_migration_resumes_and_switches_only_after_verification(bench, server, tmp_path, monkeypatch):
-    settings, config = Settings(home=tmp_path), server.config(tmp_path.name)
+    settings = Settings(home=tmp_path)
+    config = server.config(tmp_path.name)
     target = open_storage(config.url, config)
     put(bench, CONTENT)
     put(bench, b"unused")
-    job, other = submit(bench, data={"rows": DIGEST}), end(bench, submit(bench))
+    job = submit(bench, data={"rows": DIGEST})
+    other = end(bench, submit(bench))
     script = end(
         bench,
         submit(
@@ -239,7 +248,8 @@ def test_a_migration_resumes_and_switches_only_after_verification(bench, server,
     with pytest.raises(Unsupported, match="not empty"):
         migrate()
     target.delete("foreign")
-    put_stream, copied = S3Storage.put_stream, []
+    put_stream = S3Storage.put_stream
+    copied = []
 
     def corrupt_shards(self, key, chunks):
         return put_stream(self, key, [b"rot"] if key.endswith("piece") else chunks)
@@ -254,7 +264,8 @@ def test_a_migration_resumes_and_switches_only_after_verification(bench, server,
     monkeypatch.setattr(
         S3Storage, "put_stream", lambda self, key, chunks: copied.append(key) or put_stream(self, key, chunks)
     )
-    remove, deleted = S3Storage.delete, []
+    remove = S3Storage.delete
+    deleted = []
     monkeypatch.setattr(S3Storage, "delete", lambda self, key: deleted.append(key) or remove(self, key))
     migrate()
     assert (find_root(tmp_path), read_folder(settings.storage)) == (config.url, before)

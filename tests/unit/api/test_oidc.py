@@ -104,7 +104,8 @@ def test_unknown_and_disabled_users_are_refused(bench, provider):
 
 def test_callback_checks_state_nonce_and_expiry(bench, provider):
     configure(bench, provider, create_users=True, allow_everyone=True)
-    browser, other = bench.client(None), bench.client(None)
+    browser = bench.client(None)
+    other = bench.client(None)
     url = begin(browser).headers["location"]
     callback = authorize(provider, url, "s4")
     assert other.get(callback).status_code == 403, "no flow cookie"
@@ -133,7 +134,9 @@ def test_an_id_token_for_another_issuer_client_or_time_is_refused(bench, provide
 def test_flow_uses_pkce_and_survives_samesite_rules(bench, provider, monkeypatch):
     from authlib.integrations.starlette_client import StarletteOAuth2App
 
-    sent, fetch = {}, StarletteOAuth2App.fetch_access_token  # the mock does not check the verifier
+    # The mock does not check the verifier.
+    sent = {}
+    fetch = StarletteOAuth2App.fetch_access_token
     monkeypatch.setattr(StarletteOAuth2App, "fetch_access_token", lambda *a, **k: sent.update(k) or fetch(*a, **k))
     configure(bench, provider, create_users=True, allow_everyone=True)
     for to, page in (("/cluster", "/cluster"), ("//other.example", "/")):
@@ -151,10 +154,15 @@ def test_only_configured_groups_and_verified_domains_become_users(bench, provide
     assert configure(bench, provider, create_users=True).json()["errors"][0]["field"] == "create_users"
     configure(bench, provider, create_users=True, allowed_groups=["ml"], allowed_domains=["A.org"]).raise_for_status()
     assert describe_open_oidc(bench.backend.identity.load_oidc()) is None
-    for number, (claims, status) in enumerate((
-        ({"groups": ["/ml"]}, 200), ({"groups": ["/other/ml"]}, 401), ({"hd": "a.org"}, 200),
-        ({"email": "x@a.org", "email_verified": True}, 200), ({"email": "x@a.org", "email_verified": False}, 401),
-    )):  # fmt: skip
+    for number, (claims, status) in enumerate(
+        (
+            ({"groups": ["/ml"]}, 200),
+            ({"groups": ["/other/ml"]}, 401),
+            ({"hd": "a.org"}, 200),
+            ({"email": "x@a.org", "email_verified": True}, 200),
+            ({"email": "x@a.org", "email_verified": False}, 401),
+        )
+    ):
         assert sign_in(bench, provider, f"d{number}", **claims).get("/v1/whoami").status_code == status, claims
     assert read_domain(GOOGLE, {"email": "x@a.org", "email_verified": True}) is None
 

@@ -43,8 +43,9 @@ def test_oversized_layout_shows_the_excess_and_a_memory_breakdown(tmp_path: Path
 @pytest.mark.usefixtures("measured")
 def test_more_replicas_than_micro_batches_are_refused(tmp_path: Path) -> None:
     assert planned(str(tmp_path), "--ranks", "997") == (
-        3, "error: no layout on 997 ranks gives each replica a micro-batch; raise shards or lower --ranks"
-    )  # fmt: skip
+        3,
+        "error: no layout on 997 ranks gives each replica a micro-batch; raise shards or lower --ranks",
+    )
 
 
 @pytest.mark.parametrize(

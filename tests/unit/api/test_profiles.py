@@ -74,8 +74,9 @@ def test_rank_traces_merge_into_one_timeline(bench: Bench) -> None:
     bench.user.post(f"/v1/jobs/{job}/profile", json={})
     for place in (1, 2):
         named = {"name": "process_sort_index", "pid": place, "args": {"sort_index": 2 - place}}
-        steps = [{"cat": "step", "name": f"step {step}", "pid": place, "args": {"whole": 10.0 * step}}
-                 for step in (1, 2, 3)]  # fmt: skip
+        steps = [
+            {"cat": "step", "name": f"step {step}", "pid": place, "args": {"whole": 10.0 * step}} for step in (1, 2, 3)
+        ]
         parts = {"muster": json.dumps([named, *steps])[1:-1].encode(), "mindspore": b'{"name":"MatMul"}'}
         put_part(bench.storage, job, 1, place, parts)
     end(bench, job)

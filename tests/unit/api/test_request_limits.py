@@ -81,7 +81,8 @@ def test_a_body_beyond_a_limit_is_refused_with_the_cause(bench):
 
 
 def test_many_unknown_fields_get_few_suggestions_off_the_event_loop(bench, monkeypatch):
-    threads, suggest = [], validation.suggest_field
+    threads = []
+    suggest = validation.suggest_field
     monkeypatch.setattr(
         validation, "suggest_field", lambda *given: threads.append(threading.current_thread().name) or suggest(*given)
     )
@@ -156,7 +157,8 @@ def test_checks_stop_decompressing_at_their_time_limit(bench, monkeypatch):
 
 
 def test_extra_fields_of_an_archive_are_limited_only_at_upload():
-    files, field = {"a": b"1", "b": b"2"}, b"\x09\x00\x01\x00x"
+    files = {"a": b"1", "b": b"2"}
+    field = b"\x09\x00\x01\x00x"
     bundle.check_archive(large_requests.pack(files, extra=field * 32))
     with pytest.raises(bundle.BundleError, match="32 zip extra fields"):
         bundle.check_archive(stored := large_requests.pack(files, extra=field * 33))

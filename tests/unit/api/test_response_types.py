@@ -40,10 +40,14 @@ def test_the_checkout_keeps_the_sdk_contract(client, check):
 
 DOCUMENTS = {responses.Job: JobView, responses.Drill: DrillView}
 ROWS = {
-    responses.Generation: tables.generations, responses.Event: tables.events, responses.Point: bulk_tables.points,
-    responses.Line: bulk_tables.lines, responses.Checkpoint: tables.checkpoints, responses.Epoch: tables.epochs,
+    responses.Generation: tables.generations,
+    responses.Event: tables.events,
+    responses.Point: bulk_tables.points,
+    responses.Line: bulk_tables.lines,
+    responses.Checkpoint: tables.checkpoints,
+    responses.Epoch: tables.epochs,
     responses.Node: tables.nodes,
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("kind", [*DOCUMENTS, *ROWS], ids=lambda kind: kind.__name__)

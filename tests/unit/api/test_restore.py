@@ -38,7 +38,8 @@ from workers.common.storage.lineage import abandon, retire, save_folder
 from workers.common.storage.uploads import data_key
 
 pytestmark = pytest.mark.slow
-DAY, DIGEST = timedelta(days=1), "d" * 64
+DAY = timedelta(days=1)
+DIGEST = "d" * 64
 
 
 class Site(Bench):
@@ -48,7 +49,8 @@ class Site(Bench):
         super().__init__(home, database)
         self.settings = Settings(home=home, database=database or "")
         self.settings.save()
-        self.secrets, self.webhooks = SecretStore(self.engine, home), WebhookStore(self.engine)
+        self.secrets = SecretStore(self.engine, home)
+        self.webhooks = WebhookStore(self.engine)
         self._archives = count()
 
     def back_up(self):
@@ -113,10 +115,13 @@ def test_a_stopped_sweep_stays_stopped(both):
 
 
 def test_every_kind_of_withdrawal_stays_in_effect(both):
-    identity, retention, now = both.backend.identity, both.backend.cleanup.retention, both.now
+    identity = both.backend.identity
+    retention = both.backend.cleanup.retention
+    now = both.now
     clients = {name: both.member(name, "vision", "admin") for name in ("ann", "bob", "cy", "di", "eve")}
     identity.update_user("eve", is_operator=True, issuer="https://id.example", subject="old")
-    session, join = identity.tokens.create_session("eve", now, DAY), identity.join_tokens.create("n", "eve", now, DAY)
+    session = identity.tokens.create_session("eve", now, DAY)
+    join = identity.join_tokens.create("n", "eve", now, DAY)
     identity.save_oidc({"issuer": "https://id.example"})
     both.add_team("gone")
     both.add_secrets("DELETED", "REPLACED", "KEPT")
@@ -149,7 +154,8 @@ def test_every_kind_of_withdrawal_stays_in_effect(both):
     for job in (deleted, expired):
         assert both.user.delete(f"/v1/jobs/{end(both, job)}").is_success
     both.backend.cleanup.drop_tombstone(expired)
-    secrets, entries = ReferenceStore(both.engine).list_secrets(), both.backend.audit.search(AuditFilter(), 100)
+    secrets = ReferenceStore(both.engine).list_secrets()
+    entries = both.backend.audit.search(AuditFilter(), 100)
 
     for restores in (1, 2):
         report = both.restore(archive)
@@ -203,7 +209,8 @@ def test_without_the_newer_database_the_report_lists_what_may_be_revived(site, t
     site.member("ann", "vision")
     site.add_secrets("KEY")
     site.add_webhook("wh_1")
-    job, token = submit(site), site.backend.identity.tokens.list_tokens("ann")[0]["id"]
+    job = submit(site)
+    token = site.backend.identity.tokens.list_tokens("ann")[0]["id"]
     archive = site.back_up()
     for _ in range(2):
         report = site.restore(archive, tmp_path / "new")
@@ -221,7 +228,8 @@ def test_without_the_newer_database_the_report_lists_what_may_be_revived(site, t
 def test_rows_that_an_older_or_unrelated_database_lacks_are_not_deleted(site, tmp_path):
     first = submit(site)
     older = site.back_up()
-    second, ann = submit(site), site.member("ann", "vision")
+    second = submit(site)
+    ann = site.member("ann", "vision")
     newer = site.back_up()
     (tmp_path / "other").mkdir()
     other = Site(tmp_path / "other")
@@ -240,7 +248,8 @@ def test_rows_that_an_older_or_unrelated_database_lacks_are_not_deleted(site, tm
 
 @pytest.mark.parametrize("damage", ["table", "file", "newer schema"])
 def test_a_damaged_database_gives_what_it_still_has(site, tmp_path, damage):
-    bob, job = site.member("bob", "vision"), submit(site)
+    bob = site.member("bob", "vision")
+    job = submit(site)
     archive = site.back_up()
     site.backend.identity.update_user("bob", is_disabled=True)
     statements = {"table": ["DROP TABLE memberships"], "file": []}
@@ -260,7 +269,8 @@ def test_a_damaged_database_gives_what_it_still_has(site, tmp_path, damage):
 def test_files_that_were_copied_back_survive_and_their_job_can_be_undeleted(site, tmp_path):
     save(site, job := submit(site), 4)
     end(site, job)
-    archive, copy = site.back_up(), shutil.copytree(tmp_path / "storage", tmp_path / "copy")
+    archive = site.back_up()
+    copy = shutil.copytree(tmp_path / "storage", tmp_path / "copy")
     assert site.user.delete(f"/v1/jobs/{job}").is_success
     purge_deleted_jobs(site.backend)
     shutil.copytree(copy, tmp_path / "storage", dirs_exist_ok=True)
@@ -274,7 +284,8 @@ def test_files_that_were_copied_back_survive_and_their_job_can_be_undeleted(site
 
 
 def test_both_kinds_of_orphans_are_reported_and_kept_until_the_operator_decides(both):
-    lost, pruned = submit(both), submit(both)
+    lost = submit(both)
+    pruned = submit(both)
     for job, step in ((lost, 4), (lost, 8), (pruned, 4)):
         save(both, job, step)
     archive = both.back_up()

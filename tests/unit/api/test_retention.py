@@ -24,7 +24,8 @@ from tests.unit.api.ended_jobs import SHARD, end, execute, let_pass, list_ids, s
 from workers.common.storage.lineage import read_lineage, save_folder
 from workers.common.storage.verifying import find
 
-DAY, YEAR = timedelta(days=1), timedelta(days=365)
+DAY = timedelta(days=1)
+YEAR = timedelta(days=365)
 JOB = EndedJob("j", "job", "default", Phase.FAILED, NOW, is_prunable=True)
 RULE = "/v1/teams/default/retention"
 slow = pytest.mark.slow
@@ -88,8 +89,10 @@ def test_clock_jumps_never_age_a_job():
 def test_rules_delete_old_jobs_with_one_audit_entry_each(both):
     for team in ("follows", "overrides"):
         both.add_team(team)
-    old, cancelled = end(both, submit(both), "FAILED"), end(both, submit(both))
-    labelled, waiting = end(both, submit(both, labels={"keep": "yes"}), "FAILED"), submit(both)
+    old = end(both, submit(both), "FAILED")
+    cancelled = end(both, submit(both))
+    labelled = end(both, submit(both, labels={"keep": "yes"}), "FAILED")
+    waiting = submit(both)
     follows, overrides = (end(both, submit(both), team=team) for team in ("follows", "overrides"))
     sweep_after(both, days=400)
     assert len(list_ids(both)) == 6, "there is no rule by default"
@@ -136,8 +139,9 @@ def test_pruning_keeps_the_final_and_best_checkpoints_and_survives_a_crash(both,
     assert len(both.storage.list(f"jobs/{job}/saves")) == 2
     assert (find(both.storage, job, "best").step, find(both.storage, child, None).step) == (4, 2)
     assert (list_audited(both), both.user.get(RULE).json()["due"]) == (
-        [("prune checkpoints", f"job={job}", "default")], [],
-    )  # fmt: skip
+        [("prune checkpoints", f"job={job}", "default")],
+        [],
+    )
 
 
 @slow
@@ -205,7 +209,9 @@ def test_storage_usage_counts_shared_files_once_and_caches_ended_jobs(both, monk
         }
 
     both.add_team("other")
-    source, shard, code = submit(both), len(SHARD), len(both.data)
+    source = submit(both)
+    shard = len(SHARD)
+    code = len(both.data)
     save(both, source, 2)
     save(both, end(both, source), 4)
     let_pass(both, hours=1)

@@ -15,7 +15,8 @@ from tests.builders import job, spec
 from tests.messages import has_code
 
 pytestmark = pytest.mark.slow
-PATH, VALUE = "/v1/teams/default/secrets", "QZXJ-KWVY"
+PATH = "/v1/teams/default/secrets"
+VALUE = "QZXJ-KWVY"
 
 
 def read_value(bench, name):

@@ -86,8 +86,14 @@ def printed(rows: list[dict[str, Any]], columns: str, width: int) -> list[str]:
 
 
 def test_a_list_of_nodes_fits_a_narrow_terminal() -> None:
-    node = {"name": "127.0.0.1", "id": "aff06a912afa" + "d" * 44, "is_alive": True, "seen": "2026-12-09T15:39:36.6Z",
-            "total": {"CPU": 2.0, "memory": 1e10}, "ranks": 2}  # fmt: skip
+    node = {
+        "name": "127.0.0.1",
+        "id": "aff06a912afa" + "d" * 44,
+        "is_alive": True,
+        "seen": "2026-12-09T15:39:36.6Z",
+        "total": {"CPU": 2.0, "memory": 1e10},
+        "ranks": 2,
+    }
     shown = " ".join(printed([node], "name id is_alive total ranks seen", 80))
     assert all(part in shown for part in ("127.0.0.1", "aff06a912afa…", "CPU=2", "memory=1e+10", "2026-12-09 15:39:36"))
 
@@ -96,8 +102,14 @@ def test_a_long_event_keeps_its_lines_whole() -> None:
     line = '  File "/home/somebody/.muster/jobs/j1/code-0a1b/program.py", line 50, in build'
     event = {"id": 7, "at": "2026-12-09T15:39:36Z", "generation": 1, "kind": "EVIDENCE", "text": f"rank 0:\n{line}"}
     assert [text.split() for text in event_lines([event])][1] == [
-        "7", "2026-12-09", "15:39:36", "1", "EVIDENCE", "rank", "0:",
-    ]  # fmt: skip
+        "7",
+        "2026-12-09",
+        "15:39:36",
+        "1",
+        "EVIDENCE",
+        "rank",
+        "0:",
+    ]
     assert list(event_lines([event]))[-1].endswith(line)
 
 
@@ -166,11 +178,15 @@ def test_watch_tolerates_an_api_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     """The job continues during the outage."""
     monkeypatch.setattr("api.client.RETRY_SECONDS", 0.0)
     view = {"id": "j1", "etag": "1.1"}
-    answers: Iterator[httpx.Response | Exception] = iter([
-        httpx.Response(200, json=view | {"phase": "RUNNING"}), httpx.Response(503, json={"detail": "try again"}),
-        httpx.ConnectError("it starts anew"), httpx.Response(200, json=view | {"phase": "SUCCEEDED"}),
-        httpx.ConnectError("nothing is there"),
-    ])  # fmt: skip
+    answers: Iterator[httpx.Response | Exception] = iter(
+        [
+            httpx.Response(200, json=view | {"phase": "RUNNING"}),
+            httpx.Response(503, json={"detail": "try again"}),
+            httpx.ConnectError("it starts anew"),
+            httpx.Response(200, json=view | {"phase": "SUCCEEDED"}),
+            httpx.ConnectError("nothing is there"),
+        ]
+    )
 
     def answer(request: httpx.Request) -> httpx.Response:
         found = next(answers)
@@ -188,10 +204,26 @@ def test_watch_tolerates_an_api_outage(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize(("holds", "verdict"), [(False, "FAILED"), (None, "inconclusive"), (True, "passed")])
 def test_inconclusive_drill_ends_with_a_report(holds: bool | None, verdict: str) -> None:
-    strike = {"fault": "kill", "host": 3, "at": "2026-12-09T15:39:36Z", "found": 0.05, "back": 0.1, "redone": 0,
-              "said": ""}  # fmt: skip
-    report = {"id": 1, "ended": "2026-12-09T15:39:36Z", "twin": None, "equals_twin": None, "holds": holds, "seed": 7,
-              "strikes": [] if holds is None else [strike], "steps_redone": 0, "each_sample_once": holds}  # fmt: skip
+    strike = {
+        "fault": "kill",
+        "host": 3,
+        "at": "2026-12-09T15:39:36Z",
+        "found": 0.05,
+        "back": 0.1,
+        "redone": 0,
+        "said": "",
+    }
+    report = {
+        "id": 1,
+        "ended": "2026-12-09T15:39:36Z",
+        "twin": None,
+        "equals_twin": None,
+        "holds": holds,
+        "seed": 7,
+        "strikes": [] if holds is None else [strike],
+        "steps_redone": 0,
+        "each_sample_once": holds,
+    }
 
     class Drilled:
         def drills(self, name: str) -> list[dict[str, Any]]:

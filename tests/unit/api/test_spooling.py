@@ -28,7 +28,8 @@ def test_heartbeats_never_complete_an_archive_whose_writer_fails(monkeypatch):
 
 
 def test_a_full_disk_is_reported_and_releases_the_lock(bench, monkeypatch):
-    job, full = bench.submit().json()["id"], Mock(side_effect=OSError(errno.ENOSPC, "full"))
+    job = bench.submit().json()["id"]
+    full = Mock(side_effect=OSError(errno.ENOSPC, "full"))
     monkeypatch.setattr(spooling.tempfile, "TemporaryFile", lambda: Mock(write=full, close=full))
     answer = bench.user.get(f"/v1/jobs/{job}/export")
     assert (answer.status_code, "TMPDIR" in answer.json()["detail"]) == (503, True)

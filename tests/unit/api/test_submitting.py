@@ -55,8 +55,9 @@ def test_device_job_warns_and_refuses_unsupported_options(bench: Bench, kind: st
 def test_invalid_json_is_refused_with_its_position(bench: Bench) -> None:
     answer = bench.user.post("/v1/jobs", content=b'{"name": }', headers={"content-type": "application/json"})
     assert (answer.status_code, answer.json()["detail"]) == (
-        400, "the body is not JSON: Expecting value, at character 9"
-    )  # fmt: skip
+        400,
+        "the body is not JSON: Expecting value, at character 9",
+    )
 
 
 def test_forbidden_response_explains_the_roles(bench: Bench) -> None:
@@ -74,8 +75,11 @@ def test_latest_weights_can_be_downloaded_alone(bench: Bench) -> None:
     bench.storage.put("piece", state)
     piece = {"key": "piece", "size": len(state), "sha256": bundle.digest_of(state)}
     piece["tensors"] = {"w": {"shape": [3]}, "moment/w": {"shape": [3]}}
-    publish(bench.storage, job, {"kind": "checkpoint", "job": job, "step": 4, "generation": 1, "pieces": [piece],
-                                 "head": {}})  # fmt: skip
+    publish(
+        bench.storage,
+        job,
+        {"kind": "checkpoint", "job": job, "step": 4, "generation": 1, "pieces": [piece], "head": {}},
+    )
     answer = bench.user.get(f"/v1/jobs/{job}/weights")
     assert {name: list(value) for name, value in unpack(answer.content).items()} == {"w": [0.0, 1.0, 2.0]}
     assert answer.headers["content-disposition"].endswith(f"%E8%9E%BA%E6%97%8B-{job}.safetensors")

@@ -63,15 +63,23 @@ def test_a_dry_run_counts_the_steps_of_halving(bench):
 
 @pytest.mark.parametrize(
     ("fields", "text"),
-    [({"space": {"params.a": "log(0, 1)"}}, "sweep_dimension"), ({"space": {"params.a": []}}, "sweep_dimension"),
-     ({"space": {"params.a": "linear(0, 1)"}}, "sweep_grid_range"), ({"space": {"team": ["a"]}}, "sweep_field"),
-     ({"space": {"shard_batch": [4, -1]}}, "shard_batch"), ({"space": {"sed": [1]}}, "seed"),
-     ({"space": {"program": ["program:build", "lost:build"]}}, "bundle_no_module"), ({"repeats": 400}, "too_large"),
-     ({"method": "random"}, "sweep_trials"), ({"metric": "accuracy"}, "sweep_mode"),
-     ({"space": {"params.a": "log(1e-4,0.1"}}, "sweep_dimension"),
-     ({"space": {"params.a": "log（1，2）"}}, "sweep_dimension"),
-     ({"rungs": 2}, "sweep_halving_only"), ({"job": {"max_runtime": 60}}, "sweep_unsupported")],
-)  # fmt: skip
+    [
+        ({"space": {"params.a": "log(0, 1)"}}, "sweep_dimension"),
+        ({"space": {"params.a": []}}, "sweep_dimension"),
+        ({"space": {"params.a": "linear(0, 1)"}}, "sweep_grid_range"),
+        ({"space": {"team": ["a"]}}, "sweep_field"),
+        ({"space": {"shard_batch": [4, -1]}}, "shard_batch"),
+        ({"space": {"sed": [1]}}, "seed"),
+        ({"space": {"program": ["program:build", "lost:build"]}}, "bundle_no_module"),
+        ({"repeats": 400}, "too_large"),
+        ({"method": "random"}, "sweep_trials"),
+        ({"metric": "accuracy"}, "sweep_mode"),
+        ({"space": {"params.a": "log(1e-4,0.1"}}, "sweep_dimension"),
+        ({"space": {"params.a": "log（1，2）"}}, "sweep_dimension"),
+        ({"rungs": 2}, "sweep_halving_only"),
+        ({"job": {"max_runtime": 60}}, "sweep_unsupported"),
+    ],
+)
 def test_an_invalid_sweep_creates_no_trial(bench, fields, text):
     assert (response := post(bench, **fields)).status_code == 422
     assert text in response.text
@@ -85,7 +93,8 @@ def test_another_teams_job_cannot_be_the_base(bench):
 
 
 def test_cancelling_reaches_every_job_and_is_final(bench):
-    path, stores = f"/v1/sweeps/{post(bench).json()['id']}", bench.lead()
+    path = f"/v1/sweeps/{post(bench).json()['id']}"
+    stores = bench.lead()
     assert [bench.user.post(f"{path}/{verb}").status_code for verb in ("cancel", "cancel", "resume")] == [202, 202, 409]
     stores.sweeps.advance(*stores.sweeps.list_active(), stores.jobs.term, NOW)
     assert [job["desired_run"] for job in bench.user.get("/v1/jobs").json()["jobs"]] == ["cancel"] * 3
@@ -94,16 +103,21 @@ def test_cancelling_reaches_every_job_and_is_final(bench):
 
 @pytest.mark.parametrize(
     ("values", "codes"),
-    [("0.1, 0.2, fp16, e", []), ("0.1 0.2", ["sweep_text_value"]), ("1e-4..1e-2", ["sweep_text_value"]),
-     ([1, 2, 1], ["sweep_repeats_trials"])],
-)  # fmt: skip
+    [
+        ("0.1, 0.2, fp16, e", []),
+        ("0.1 0.2", ["sweep_text_value"]),
+        ("1e-4..1e-2", ["sweep_text_value"]),
+        ([1, 2, 1], ["sweep_repeats_trials"]),
+    ],
+)
 def test_a_likely_mistake_in_the_space_gets_a_warning(bench, values, codes):
     found = post(bench, "?dry_run=true", space={"params.rate": values}).json()["warnings_parts"]
     assert [each["kind"] for each in found if each["kind"].startswith("sweep")] == codes
 
 
 def test_the_first_result_reveals_a_misspelled_metric(bench):
-    sweep, stores = post(bench, method="halving", metric="val_loss").json()["id"], bench.lead()
+    sweep = post(bench, method="halving", metric="val_loss").json()["id"]
+    stores = bench.lead()
     job = stores.sweeps.list_runs(sweep)[0]["job"]
     stores.bulk.keep(job, [Record("metric", 1, 5, "eval_loss", 1), Record("rung", 1, 5, "", 9)], NOW)
     assert bench.user.get(f"/v1/sweeps/{sweep}").json()["warnings"] == []
@@ -211,7 +225,8 @@ def test_the_cli_sets_the_schedule_and_finds_a_sweep_by_a_unique_name(muster):
 
 
 def test_export_prefers_a_job_to_a_sweep_of_the_same_name_and_warns(bench, muster, tmp_path):
-    sweep, export = post(bench).json()["id"], ["export", SPEC["name"], str(tmp_path / "job.zip")]
+    sweep = post(bench).json()["id"]
+    export = ["export", SPEC["name"], str(tmp_path / "job.zip")]
     assert "has no winner" in muster(*export, code=3)
     job = bench.submit().json()["id"]
     assert f"use {sweep}" in (output := muster(*export))

@@ -41,7 +41,9 @@ def test_submission_resolves_the_team(bench):
 
 @pytest.mark.slow
 def test_listing_and_start_from_exclude_other_teams(bench):
-    alice, bob, carol = bench.member("alice", "a"), bench.member("bob", "a"), bench.member("carol", "b")
+    alice = bench.member("alice", "a")
+    bob = bench.member("bob", "a")
+    carol = bench.member("carol", "b")
     for client in (alice, bob, carol):
         bench.submit(by=client)
     bench.save("j1")
@@ -66,7 +68,8 @@ def test_idempotency_keys_are_scoped_by_owner(bench):
 
 
 def test_a_poll_does_not_reveal_another_teams_job(bench):
-    alice, carol = bench.member("alice", "a"), bench.member("carol", "b")
+    alice = bench.member("alice", "a")
+    carol = bench.member("carol", "b")
     bench.submit(by=alice)
     known = {"if-none-match": alice.get("/v1/jobs/j1").headers["etag"]}
     assert [client.get("/v1/jobs/j1", headers=known).status_code for client in (alice, carol)] == [304, 404]
@@ -76,7 +79,9 @@ def test_a_poll_does_not_reveal_another_teams_job(bench):
 @pytest.mark.parametrize("path", ["/stream", "?wait=20&until=end"])
 @pytest.mark.parametrize("loss", ["revocation", "removal"])
 def test_an_open_request_ends_when_access_is_lost(bench, monkeypatch, path, loss):
-    alice, is_open, read_job = bench.member("alice", "a"), Event(), Queries.job
+    alice = bench.member("alice", "a")
+    is_open = Event()
+    read_job = Queries.job
     bench.submit(by=alice)
     token = alice.get("/v1/whoami").json()["token_id"]
     monkeypatch.setattr("api.rest.routes.stream.REAUTHORIZE_SECONDS", 0)

@@ -34,7 +34,8 @@ from tests.unit.api.bench import Bench
 from tests.unit.service.test_usage import Ledger, add_job
 from workers.common.wire.devices import DeviceStatus
 
-HOUR, GIB = 3600, 1 << 30
+HOUR = 3600
+GIB = 1 << 30
 slow = pytest.mark.slow
 
 
@@ -94,9 +95,12 @@ def test_unsafe_team_names_are_refused(name):
     [
         *({"npu": value} for value in (-1, "nan", float("nan"), float("inf"), 10**400, True, "8GiB", [], "1,5", 1e-6)),
         *({"memory": value} for value in (512, "-1GiB", "lots", "9" * 400 + "TiB", float("inf"))),
-        {"": 1}, {"a\n": 1}, {"cpu": 1, "CPU": 2}, {"cpu": 9},
+        {"": 1},
+        {"a\n": 1},
+        {"cpu": 1, "CPU": 2},
+        {"cpu": 9},
     ],
-)  # fmt: skip
+)
 def test_invalid_amounts_are_refused_with_their_field(quota):
     with pytest.raises(InvalidFields) as caught:
         apply_settings(Team("a", limits={"CPU": 8}), TeamSettings(quota=quota))
@@ -105,7 +109,9 @@ def test_invalid_amounts_are_refused_with_their_field(quota):
 
 @slow
 def test_an_operator_creates_changes_and_deletes_a_team(any_bench, run):
-    bench, operator, store = any_bench, any_bench.operator, any_bench.backend.teams
+    bench = any_bench
+    operator = any_bench.operator
+    store = any_bench.backend.teams
     run(operator, "team create 视觉 --quota npu=8,memory=1.5GiB --quota ssd=0.5 --limit NPU=16,cpu=0 --weight 2")
     assert store.get("视觉") == Team("视觉", {"NPU": 8, "memory": 1.5 * GIB, "ssd": 0.5}, {"NPU": 16, "CPU": 0}, 2)
     assert "409" in run(operator, "team create 视觉", 3).output
@@ -185,7 +191,8 @@ def test_only_an_operator_exceeds_the_maximum_priority(any_bench, run):
 
 @slow
 def test_the_queue_skips_stale_rows_and_hides_other_teams(any_bench, run):
-    bench, member = any_bench, any_bench.member("ann", "a")
+    bench = any_bench
+    member = any_bench.member("ann", "a")
     for job, team in (("new", "a"), ("mine", "a"), ("other", "default"), ("paused", "a")):
         add_job(bench.engine, job, team, priority="high")
     add_job(bench.engine, "started", "a", phase="RUNNING")
@@ -213,7 +220,8 @@ def test_the_queue_skips_stale_rows_and_hides_other_teams(any_bench, run):
 @pytest.fixture
 def history(bench):
     """Ann: 2 ranks of 1 NPU, 4 CPUs and 2 GiB, for hours 0-10 and from hour 20. Bo: 1 CPU for hours 5-35. Now: 48."""
-    ledger, bench.now = Ledger(bench.engine), at(48 * HOUR)
+    ledger = Ledger(bench.engine)
+    bench.now = at(48 * HOUR)
     add_job(bench.engine, "j1", "视觉", "ann", name="=1+1", resources={"npu": 1, "cpu": 4, "memory": "2GiB"})
     add_job(bench.engine, "j2", "default", "bo", name='a,"b"', resources={"custom": {"ssd": 2}})
     ledger.run("j1", 1, 0, 10 * HOUR)
@@ -263,7 +271,8 @@ def test_csv_has_a_byte_order_mark_and_no_formulas(bench, run, tmp_path):
 @pytest.mark.usefixtures("history")
 def test_metrics_show_the_shared_user_only_its_team(bench):
     put_team(bench.backend.teams, Team("视觉", {"NPU": 4}, {"NPU": 6}))
-    everything, own = scrape(bench.reader), scrape(bench.user)
+    everything = scrape(bench.reader)
+    own = scrape(bench.user)
     assert everything["muster_resource_seconds_total", "bo", "cpu", "default"] == 30 * HOUR
     assert own == {key: value for key, value in everything.items() if "视觉" not in key}
     assert everything["muster_resource_seconds_total", "ann", "npu", "视觉"] == 38 * HOUR

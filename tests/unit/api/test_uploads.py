@@ -51,7 +51,8 @@ def install(bench, spec, folder):
 
 def test_upload_resumes_and_survives_a_lost_response(bench, client, tmp_path, monkeypatch):
     assert put(bench, CONTENT[:2300], DIGEST, size=5000).json() == {"received": 2300, "is_complete": False}
-    call, offsets = client._call, []
+    call = client._call
+    offsets = []
 
     def lose_first_response(method, path, **options):
         answer = call(method, path, **options)
@@ -145,7 +146,8 @@ def test_invalid_uploads_and_specs_are_rejected(bench, client, tmp_path):
 
 @pytest.mark.parametrize(("name", "kind"), [("../../outside", tarfile.REGTYPE), ("link", tarfile.SYMTYPE)])
 def test_unsafe_or_corrupt_archive_is_not_installed(name, kind, bench, tmp_path):
-    content, member = io.BytesIO(), tarfile.TarInfo(name)
+    content = io.BytesIO()
+    member = tarfile.TarInfo(name)
     member.type = kind
     with tarfile.open(fileobj=content, mode="w") as archive:
         archive.addfile(member)

@@ -34,9 +34,12 @@ def test_reservations_are_averaged_and_other_teams_are_not_named(bench, history)
 
 
 def test_capacity_counts_live_nodes_from_the_first_record_until_now(bench):
-    store, bench.now = bench.lead().capacity_history, at(8 * HOUR)
-    head, total = Node("a", "a", {"CPU": 4}), {"CPU": 8, "NPU": 2}
-    worker, dead = Node("b", "b", total), Node("b", "b", total, is_alive=False)
+    store = bench.lead().capacity_history
+    bench.now = at(8 * HOUR)
+    head = Node("a", "a", {"CPU": 4})
+    total = {"CPU": 8, "NPU": 2}
+    worker = Node("b", "b", total)
+    dead = Node("b", "b", total, is_alive=False)
     # Ray does not respond at hour 4, and the clock is set back at hour 7.
     for hour, nodes in {3: [head], 4: [], 5: [head, worker], 7: [worker], 6: [head, dead]}.items():
         store.record_nodes(nodes, at(hour * HOUR))

@@ -38,7 +38,9 @@ def entries(client, *columns, **query):
 def test_a_token_ends_with_its_sessions(bench, monkeypatch):
     alice = bench.member("张三", "a")
     first, second = (alice.post("/v1/tokens", json={"name": "x", "expires_in": "1h"}).json() for _ in range(2))
-    direct, browser, linked = bench.client(first["token"]), sign_in(bench, first["token"]), bench.client(None)
+    direct = bench.client(first["token"])
+    browser = sign_in(bench, first["token"])
+    linked = bench.client(None)
     linked.get(direct.post("/v1/links").json()["path"])
     unused_link = direct.post("/v1/links").json()["path"]
     assert [client.get("/v1/whoami").json()["name"] for client in (direct, browser, linked)] == ["张三"] * 3
@@ -63,7 +65,8 @@ def test_a_token_ends_with_its_sessions(bench, monkeypatch):
 
 
 def test_users_and_the_shared_token_can_be_disabled(bench):
-    alice, browser = bench.member("alice", "a"), sign_in(bench, "u" * 64)
+    alice = bench.member("alice", "a")
+    browser = sign_in(bench, "u" * 64)
     for is_disabled, status in ((True, 401), (False, 200)):
         for user in ("alice", "user"):
             bench.operator.patch(f"/v1/users/{user}", json={"is_disabled": is_disabled}).raise_for_status()
@@ -78,7 +81,8 @@ def test_users_and_the_shared_token_can_be_disabled(bench):
 
 
 def test_memberships_apply_at_once_and_end_with_their_team(bench):
-    admin, bob = bench.member("alice", "a", "admin"), bench.member("bob", "b")
+    admin = bench.member("alice", "a", "admin")
+    bob = bench.member("bob", "b")
     for role in ("admin", "member"):
         admin.put("/v1/teams/a/members/bob", json={"role": role}).raise_for_status()
         assert bob.get("/v1/whoami").json()["teams"] == {"a": role, "b": "member"}
@@ -91,7 +95,9 @@ def test_memberships_apply_at_once_and_end_with_their_team(bench):
 
 
 def test_audit_log_records_changes_refusals_and_sign_ins(bench):
-    admin, bob, carol = bench.member("alice", "a", "admin"), bench.member("bob", "a"), bench.member("carol", "b")
+    admin = bench.member("alice", "a", "admin")
+    bob = bench.member("bob", "a")
+    carol = bench.member("carol", "b")
     bench.submit(by=admin)
     for client in (bob, carol, carol, admin, bench.client(None)):
         client.post("/v1/jobs/j1/cancel")
@@ -120,7 +126,8 @@ def test_audit_log_records_changes_refusals_and_sign_ins(bench):
 
 
 def test_an_upload_has_one_audit_entry(bench):
-    data, headers = b"0123456789", {"content-type": "application/octet-stream"}
+    data = b"0123456789"
+    headers = {"content-type": "application/octet-stream"}
     for offset in range(len(data)):
         query = {"size": len(data), "offset": offset}
         bench.user.put(f"/v1/data/{digest_of(data)}", content=data[offset : offset + 1], params=query, headers=headers)

@@ -20,8 +20,15 @@ def problems(bench: Bench, **changes: Any) -> list[tuple[str, str]]:
 
 
 def test_all_error_kinds_are_reported_together(bench: Bench) -> None:
-    wrong = {"epochs": "many", "colour": "red", "shards": 2, "program": "program:train", "track": ["mlflow"],
-             "resources": {"gpu": 2, "cpu": -1}, "start_from": {"job": "gone"}}  # fmt: skip
+    wrong = {
+        "epochs": "many",
+        "colour": "red",
+        "shards": 2,
+        "program": "program:train",
+        "track": ["mlflow"],
+        "resources": {"gpu": 2, "cpu": -1},
+        "start_from": {"job": "gone"},
+    }
     assert problems(bench, **wrong) == [
         ("epochs", "Input should be a valid "),
         ("resources.cpu", "Input should be greater "),
@@ -108,8 +115,10 @@ def test_cli_prints_one_error_per_line() -> None:
     whole = {"field": "(whole)", "value": None, "problem": "shards is 2; raise it"}
     assert format_api_error(422, "steps is 0: must be above 0", [steps]) == "error (422): steps is 0: must be above 0"
     assert format_api_error(422, "", [steps, whole]).splitlines() == [
-        "error (422): 2 problems", "- steps is 0: must be above 0", "- shards is 2; raise it",
-    ]  # fmt: skip
+        "error (422): 2 problems",
+        "- steps is 0: must be above 0",
+        "- shards is 2; raise it",
+    ]
 
 
 @pytest.mark.parametrize("script", [" ", "\n", "\u3000"])

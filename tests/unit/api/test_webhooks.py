@@ -69,9 +69,12 @@ def test_only_team_admins_see_or_change_webhooks(bench, client, team, role, stat
     webhook = client.add_webhook(URL)["id"]
     caller = bench.member("ada", team, role)
     responses = [
-        caller.get(PATH), caller.get(f"{PATH}/deliveries"), caller.post(PATH, json={"url": URL}),
-        caller.post(f"{PATH}/{webhook}/test"), caller.delete(f"{PATH}/{webhook}"),
-    ]  # fmt: skip
+        caller.get(PATH),
+        caller.get(f"{PATH}/deliveries"),
+        caller.post(PATH, json={"url": URL}),
+        caller.post(f"{PATH}/{webhook}/test"),
+        caller.delete(f"{PATH}/{webhook}"),
+    ]
     admin = bench.member("lin", "other", "admin")
     assert admin.get("/v1/teams/other/webhooks").json() == {"items": []}
     assert [response.status_code for response in responses] == [status] * 5
@@ -83,12 +86,16 @@ def test_only_team_admins_see_or_change_webhooks(bench, client, team, role, stat
 def test_invalid_requests_are_refused(bench, client):
     client.allow_webhook_prefix(PREFIX)
     for body, field in [
-        ({"url": URL, "events": []}, "events"), ({"url": URL, "events": ["done"]}, "events"),
-        ({"url": "https://ada:hidden@ci.example/hooks"}, "url"), ({"url": URL + "a" * 100_000}, "url"),
-        ({"url": URL, "format": "teams"}, "format"), ({"url": URL, "language": "fr"}, "language"),
-        ({"url": URL, "secret": "hidden"}, "secret"), ({"url": URL, "format": "wecom", "secret": "hidden"}, "secret"),
+        ({"url": URL, "events": []}, "events"),
+        ({"url": URL, "events": ["done"]}, "events"),
+        ({"url": "https://ada:hidden@ci.example/hooks"}, "url"),
+        ({"url": URL + "a" * 100_000}, "url"),
+        ({"url": URL, "format": "teams"}, "format"),
+        ({"url": URL, "language": "fr"}, "language"),
+        ({"url": URL, "secret": "hidden"}, "secret"),
+        ({"url": URL, "format": "wecom", "secret": "hidden"}, "secret"),
         *(({"url": URL, "format": "feishu", "secret": text}, "secret") for text in ("", "a hidden", "hidden" * 99)),
-    ]:  # fmt: skip
+    ]:
         response = bench.operator.post(PATH, json=body)
         assert (response.status_code, response.json()["errors"][0]["field"][: len(field)]) == (422, field)
         assert "hidden" not in response.text
@@ -110,7 +117,8 @@ def delivering(bench, client, monkeypatch):
 def test_a_bots_url_selects_its_format(client):
     client.allow_webhook_prefix("https://open.larksuite.com")
     url = "https://open.larksuite.com/open-apis/bot/v2/hook/x"
-    detected, chosen = client.add_webhook(url, secret="hidden"), client.add_webhook(url, format="standard")
+    detected = client.add_webhook(url, secret="hidden")
+    chosen = client.add_webhook(url, format="standard")
     assert (detected["format"], detected["secret"], chosen["format"]) == ("feishu", "", "standard")
     assert "hidden" not in str(client.webhooks())
 

@@ -20,9 +20,11 @@ from workers.common.storage.lineage import survey_key
 from workers.common.wire.reports import Best, Record, Result, StepCounts, Verdict
 
 RECORDS = [
-    Record("metric", 1, 1, "loss", 0.5), Record("epoch", 1, 1, "a digest", 0.0), Record("checkpoint", 1, 1, "", 1.0),
+    Record("metric", 1, 1, "loss", 0.5),
+    Record("epoch", 1, 1, "a digest", 0.0),
+    Record("checkpoint", 1, 1, "", 1.0),
     Record("line", 1, 1, "hello", NOW.timestamp()),
-]  # fmt: skip
+]
 
 
 def add_two_jobs(made):
@@ -45,8 +47,11 @@ def add_two_jobs(made):
     drills = DrillStore(made.engine)
     drills.begin("j1", ["kill"], 1, None, NOW)
     drills.strike(drills.list_active()["j1"], Strike(0, "kill", 1, 1, stores.jobs.term, NOW), NOW)
-    shown = [RankRow(1, 0, 1, 0, 2, "a", 7, "training", 0.1), RankRow(2, 1, 1, 2, 4, "a", 9, "training", 0.4),
-             RankRow(3, None, 1, None, None, "a", 8, "compiling")]  # fmt: skip
+    shown = [
+        RankRow(1, 0, 1, 0, 2, "a", 7, "training", 0.1),
+        RankRow(2, 1, 1, 2, 4, "a", 9, "training", 0.4),
+        RankRow(3, None, 1, None, None, "a", 8, "compiling"),
+    ]
     stores.jobs.show_ranks("j1", shown)
     stores.bulk.take("j1", 1, len(RECORDS), RECORDS, NOW)
     made.storage.put(survey_key("j1"), msgspec.json.encode(SURVEY))

@@ -200,8 +200,11 @@ def _usage(item: Any) -> str:
 def rest_page() -> str:
     """Render the REST reference."""
     paths = json.loads((ROOT / "tests" / "unit" / "api" / "openapi.json").read_text(encoding="utf-8"))["paths"]
-    rows = ((method.upper(), path, what["description"]) for path, methods in paths.items()
-            for method, what in methods.items())  # fmt: skip
+    rows = (
+        (method.upper(), path, what["description"])
+        for path, methods in paths.items()
+        for method, what in methods.items()
+    )
     return REST_HEAD + "".join(f"| {verb} | `{path}` | {text.partition(chr(10))[0]} |\n" for verb, path, text in rows)
 
 

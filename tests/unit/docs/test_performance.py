@@ -65,7 +65,8 @@ def test_the_page_shows_missed_goals_the_strongest_peer_and_missing_results(outp
 
 
 def test_a_result_is_shown_with_the_method_that_produced_it(output):
-    result, method = report.load_result("step"), report.read_method("step")
+    result = report.load_result("step")
+    method = report.read_method("step")
     assert "predates" not in publish.render_section("step", method, result)
     section = publish.render_section("step", "A new method.", result)
     assert f"{method}\n\n**This run predates" in section

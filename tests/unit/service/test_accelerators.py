@@ -21,13 +21,21 @@ from service.planning.transformer import Transformer
 CONFIG = {"model_type": "gpt2", "n_layer": 96, "n_embd": 12288, "n_head": 96, "vocab_size": 51200, "n_positions": 2048}
 GPT2 = {"model_type": "gpt2", "n_layer": 12, "n_embd": 768, "n_head": 12, "vocab_size": 50257, "n_positions": 1024}
 LLAMA = {
-    "hidden_act": "silu", "hidden_size": 4096, "num_hidden_layers": 32, "num_attention_heads": 32, "rms_norm_eps": 1e-5,
-    "tie_word_embeddings": False, "model_type": "llama",
-}  # fmt: skip
+    "hidden_act": "silu",
+    "hidden_size": 4096,
+    "num_hidden_layers": 32,
+    "num_attention_heads": 32,
+    "rms_norm_eps": 1e-5,
+    "tie_word_embeddings": False,
+    "model_type": "llama",
+}
 LLAMA2 = LLAMA | {"intermediate_size": 11008, "max_position_embeddings": 4096, "vocab_size": 32000}
 LLAMA3 = LLAMA | {
-    "intermediate_size": 14336, "max_position_embeddings": 8192, "vocab_size": 128256, "num_key_value_heads": 8,
-}  # fmt: skip
+    "intermediate_size": 14336,
+    "max_position_embeddings": 8192,
+    "vocab_size": 128256,
+    "num_key_value_heads": 8,
+}
 MINE = "flops: 500e12\nmemory: 96e9\nbandwidth: 2e12\nnear: 200e9\neach: 16\n"
 GIB = 1 << 30
 

@@ -10,8 +10,16 @@ from tests.messages import pattern
 
 
 def rank(number: int, seconds: float = 0.1, stage: int = 0, shards: int = 8, **shares: float) -> dict[str, Any]:
-    return {"rank": number, "first_shard": 0, "end_shard": shards, "stage": stage, "part": 0, "shard_seconds": seconds,
-            "reduce_share": 0.0, "bubble_share": 0.0} | shares  # fmt: skip
+    return {
+        "rank": number,
+        "first_shard": 0,
+        "end_shard": shards,
+        "stage": stage,
+        "part": 0,
+        "shard_seconds": seconds,
+        "reduce_share": 0.0,
+        "bubble_share": 0.0,
+    } | shares
 
 
 @pytest.mark.parametrize(
@@ -33,10 +41,15 @@ def test_advice_includes_its_measurements(ranks: list[dict[str, Any]], text: str
 
 @pytest.mark.parametrize(
     "ranks",
-    [[], [rank(0)], [rank(0), rank(1, 0.12)], [rank(0), rank(1, 0.0)],
-     [rank(0, bubble_share=0.3), rank(1, stage=1, bubble_share=0.3)]],
+    [
+        [],
+        [rank(0)],
+        [rank(0), rank(1, 0.12)],
+        [rank(0), rank(1, 0.0)],
+        [rank(0, bubble_share=0.3), rank(1, stage=1, bubble_share=0.3)],
+    ],
     ids=["none train", "one rank", "alike", "not measured", "shards enough"],
-)  # fmt: skip
+)
 def test_healthy_job_gets_no_advice(ranks: list[dict[str, Any]]) -> None:
     assert advice(ranks, "even") == []
 

@@ -135,8 +135,11 @@ def test_two_hosts_measure_the_inter_node_link_once() -> None:
     hosts = (host(1), host(2), host(3, node="b"))
 
     def link_plans(survey: Survey | str, listens: str = "10.0.0.1:99") -> dict[int, Plan | None]:
-        observations = {number: Reporting(msgspec.structs.replace(observed.report, listens=listens))
-                        for number, observed in seen(3, survey).items() if isinstance(observed, Reporting)}  # fmt: skip
+        observations = {
+            number: Reporting(msgspec.structs.replace(observed.report, listens=listens))
+            for number, observed in seen(3, survey).items()
+            if isinstance(observed, Reporting)
+        }
         snapshot = Snapshot(job(), live(hosts=(1, 2, 3)), hosts, (), None, 1)
         effects = [each for each in required_effects(snapshot, Seen(observations), 5) if isinstance(each, SendCommand)]
         return {each.number: each.command.pair for each in effects if isinstance(each.command, Measure)}
@@ -146,17 +149,16 @@ def test_two_hosts_measure_the_inter_node_link_once() -> None:
     assert found[1] == found[3]
     assert found[1] is not None
     assert [(each.rank, each.host, each.address) for each in found[1].members] == [
-        (0, 1, "10.0.0.1:99"), (1, 3, "10.0.0.1:99"),
-    ]  # fmt: skip
+        (0, 1, "10.0.0.1:99"),
+        (1, 3, "10.0.0.1:99"),
+    ]
     assert link_plans(msgspec.structs.replace(SIX, link=LINK)) == {}
     assert link_plans("its program needs a network") == {}
     assert link_plans(SIX, "") == {}, "hosts of an earlier release cannot"
 
 
 def test_profiling_start_or_failure_is_reported_once() -> None:
-    assert choice(job(), seen(survey=None)) == (None, [
-        Reason.of("measures_cells", ranks="4 ranks")
-    ])  # fmt: skip
+    assert choice(job(), seen(survey=None)) == (None, [Reason.of("measures_cells", ranks="4 ranks")])
     before = GenerationSpeed(4, 100, 3000.0, 0.1, 0.0, parts=frozenset({"measure_begun", "measure_failed"}))
     assert choice(job(), seen(survey=None), lived=(before,)) == (None, [])
     _, messages = choice(job(), seen(survey="the program reads a file that is gone"))
@@ -167,7 +169,8 @@ def test_profiling_start_or_failure_is_reported_once() -> None:
 
 
 def test_kept_layout_is_explained_once_per_generation() -> None:
-    of, hosts = job(scaling={"least_gain": 0.3}), tuple(host(number) for number in range(1, 5))
+    of = job(scaling={"least_gain": 0.3})
+    hosts = tuple(host(number) for number in range(1, 5))
     first = turn(of, live(hosts=(1, 2, 3, 4)), hosts, seen(), now=LATER)
     assert [str(event.text) for event in first.events] == [
         Reason.of("keeps_layout", ranks="4 ranks", now="tensor=1, stages=1", then="tensor=2", faster="25%")
@@ -201,7 +204,8 @@ def beside(observed: HostSeen, standby: Standby) -> HostSeen:
 )
 def test_a_chosen_layout_that_cannot_start_is_not_tried_again(rank: RankReport, end: Exit | None, why: str) -> None:
     begun = turn(job(), live(hosts=(1, 2, 3, 4)), tuple(host(n) for n in range(1, 5)), seen(), now=LATER)
-    observations, seat = seen(), begun.hosts[1].next_seat or 0
+    observations = seen()
+    seat = begun.hosts[1].next_seat or 0
     observations[2] = beside(observations[2], Standby(protocol.Layout(tensor=2), seat, rank, end))
     refused = again(begun, observations, now=at(2401))
     assert [str(event.text) for event in refused.events] == [Reason.of("layout_refused", why=why)]

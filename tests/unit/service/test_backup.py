@@ -31,7 +31,8 @@ from tests.builders import NOW, spec
 from tests.databases import Databases
 from tests.migrations.kept import RELEASES
 
-slow, postgres_only = pytest.mark.slow, pytest.mark.postgres
+slow = pytest.mark.slow
+postgres_only = pytest.mark.postgres
 
 
 class Installation(Databases):
@@ -39,7 +40,8 @@ class Installation(Databases):
 
     def __init__(self, home, database=None):
         super().__init__(home, database)
-        self.settings, self.archive = Settings(home=home, database=database or ""), home / "archive"
+        self.settings = Settings(home=home, database=database or "")
+        self.archive = home / "archive"
         self.settings.save()
         RequestStore(self.engine).submit("before", spec(), NOW)
         back_up(self.settings, self.archive)
@@ -97,7 +99,8 @@ def test_a_failure_midway_changes_nothing(site, monkeypatch, tmp_path):
 
 @slow
 def test_a_failure_of_the_last_rename_is_rolled_back(tmp_path, monkeypatch):
-    site, replace = Installation(tmp_path), Path.replace
+    site = Installation(tmp_path)
+    replace = Path.replace
     metrics = (tmp_path / "metrics.db").stat().st_ino
 
     def fail(source, target):
@@ -230,7 +233,8 @@ def test_paths_of_the_old_home_are_moved(tmp_path):
 
 @postgres_only
 def test_an_empty_home_needs_an_explicit_database(tmp_path, postgres):
-    site, home = Installation(tmp_path, postgres.fresh()), tmp_path / "new"
+    site = Installation(tmp_path, postgres.fresh())
+    home = tmp_path / "new"
     with pytest.raises(Unsupported, match="--database URL"):
         site.restore(home=home)
     postgres.execute("CREATE ROLE newcomer LOGIN")

@@ -31,7 +31,8 @@ def test_past_timestamps_are_unchanged() -> None:
 
 def test_startup_times_out_despite_a_backward_clock_jump() -> None:
     waiting = Snapshot(job(Phase.LAUNCHING, generation=1), generation(planned_at=NOW + HOUR), (host(1), host(2)))
-    seen, offer = Seen({1: report(1, "starting"), 2: report(2, "starting")}), Offer((), "")
+    seen = Seen({1: report(1, "starting"), 2: report(2, "starting")})
+    offer = Offer((), "")
     first = decide(waiting, offer, seen, NOW, lambda: "")
     assert first.generation is not None
     assert first.generation.planned_at == NOW, "it is written, so that the wait has an end"

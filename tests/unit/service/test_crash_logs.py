@@ -19,9 +19,11 @@ PYTHON = """Traceback (most recent call last):
     ^^^^^^^^^^^^^^^^
 ValueError: the database is on a network file system
 """
-OURS = json.dumps({"event": "ready to lead"}) + "\n" + json.dumps(
-    {"event": "left", "exception": [{"exc_type": "StoreUnavailable", "exc_value": "no room"}]}
-)  # fmt: skip
+OURS = (
+    json.dumps({"event": "ready to lead"})
+    + "\n"
+    + json.dumps({"event": "left", "exception": [{"exc_type": "StoreUnavailable", "exc_value": "no room"}]})
+)
 
 
 @pytest.mark.parametrize(

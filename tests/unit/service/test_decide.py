@@ -105,12 +105,14 @@ def test_a_job_without_room_says_what_is_missing_once() -> None:
 
 def test_room_that_comes_and_goes_changes_the_reason_and_is_no_event() -> None:
     """Each end of another job changes it: overnight that would be thousands."""
-    state, told = job(spec=spec(ranks={"initial": 4, "min": 4})), list[str]()
+    state = job(spec=spec(ranks={"initial": 4, "min": 4}))
+    told = list[str]()
     for held in (4, 2, 3, 1):
         others = claim("others", held, on="a" * held)
         offer = offers_for([others, fifo_claim(Snapshot(state, None, ()), SOON)], capacity(a=4))["j1"]
         decision = turn(state, offer=offer)
-        state, told = decision.job, told + [event.kind for event in decision.events]
+        state = decision.job
+        told = told + [event.kind for event in decision.events]
         assert state.reason == f"needs 4 × {{cpu 1}}; free: node-a cpu {4 - held}"
     assert told == ["WAITING"]
 
@@ -173,10 +175,8 @@ def test_an_older_node_does_not_ignore_new_fields(fields):
 
 def test_an_older_node_is_refused_for_s3_although_its_rank_reports_another_failure():
     """Such a host takes the URL for a folder, and finds neither the nonce nor the code there."""
-    state, hosts = (
-        job(Phase.LAUNCHING, generation=1),
-        {1: report(1, "building", features=()), 2: failed(2, "user", "no bundle")},
-    )
+    state = job(Phase.LAUNCHING, generation=1)
+    hosts = {1: report(1, "building", features=()), 2: failed(2, "user", "no bundle")}
     decision = turn(state, generation(1, seal=1), two_hosts(), Seen(hosts, is_storage_remote=True))
     assert has_code(texts(decision), "s3_node_too_old")
     assert decision.job.ending is Phase.WAITING, "another node can run the job"
@@ -184,7 +184,8 @@ def test_an_older_node_is_refused_for_s3_although_its_rank_reports_another_failu
 
 
 def test_a_starting_job_shows_that_it_waits_for_the_storage():
-    state, trouble = job(Phase.LAUNCHING, generation=1), Reason.of("storage_awaited", why="503")
+    state = job(Phase.LAUNCHING, generation=1)
+    trouble = Reason.of("storage_awaited", why="503")
     waiting = turn(state, generation(1, seal=1), two_hosts(), both("starting", trouble=trouble)).job
     assert has_code(waiting.reason, "storage_awaited")
     assert not has_code(
@@ -322,7 +323,8 @@ def test_when_no_rank_is_left_the_job_starts_again_from_a_checkpoint() -> None:
 
 def test_peers_lost_while_starting_is_a_symptom_that_waits_for_its_cause() -> None:
     parked = report(1, "parked", lost=Lost((1,), "closed its connection"))
-    starting, planned = job(Phase.LAUNCHING, generation=1), generation(addresses=("x:1", "x:2"), seal=1)
+    starting = job(Phase.LAUNCHING, generation=1)
+    planned = generation(addresses=("x:1", "x:2"), seal=1)
     early = turn(starting, planned, two_hosts(), {1: parked, 2: report(2, "forming")})
     assert early.job.phase is Phase.LAUNCHING
     assert early.requeue_time == at(2)

@@ -78,8 +78,12 @@ def test_survivor_prepares_a_degraded_replica() -> None:
     after = ready.next
     assert after is not None
     assert (after.hosts, after.smaller, after.whole, after.rest, after.addresses[2]) == (
-        (1, 2, 3), ALONE, (1, 2), (3,), "x:3"
-    )  # fmt: skip
+        (1, 2, 3),
+        ALONE,
+        (1, 2),
+        (3,),
+        "x:3",
+    )
     assert after.shares == (3, 1), "a replica with half the ranks computes fewer shards"
     plan = plan_of(Snapshot(ready.job, ready.generation, ready.hosts, next=after), after, 1)
     assert (plan.smaller, [giver.host for giver in plan.givers]) == (protocol.Layout(), [1, 2])

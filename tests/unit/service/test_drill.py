@@ -49,9 +49,16 @@ def test_last_replica_is_spared_with_a_reason() -> None:
 
 @pytest.mark.parametrize(
     ("fault", "nodes", "is_spared"),
-    [("kill", "aabb", False), ("node", "aabb", False), ("node", "abba", False), ("node", "abab", True),
-     ("kill", "aa", True), ("stop", "aa", True), ("drain", "aa", False)],
-)  # fmt: skip
+    [
+        ("kill", "aabb", False),
+        ("node", "aabb", False),
+        ("node", "abba", False),
+        ("node", "abab", True),
+        ("kill", "aa", True),
+        ("stop", "aa", True),
+        ("drain", "aa", False),
+    ],
+)
 def test_last_holder_of_a_partition_is_spared(fault: Fault, nodes: str, is_spared: bool) -> None:
     """Mesh positions alternate between 0 and 1, so with `abab` each node holds one partition twice."""
     hosts = tuple(replace(host(number, node=node), seat=(number - 1) % 2) for number, node in enumerate(nodes, 1))
@@ -94,7 +101,8 @@ def bench(tmp_path: Path, database: str | None) -> Iterator[Bench]:
 
 def test_drills_are_exclusive_and_do_not_quarantine_nodes(bench: Bench) -> None:
     made = bench.submit().json()["id"]
-    stores, store = bench.lead(), DrillStore(bench.engine)
+    stores = bench.lead()
+    store = DrillStore(bench.engine)
     store.begin(made, ["kill"], 1, None, NOW)
     with pytest.raises(Conflict, match="drill in progress"):
         store.begin(made, ["kill"], 1, None, NOW)

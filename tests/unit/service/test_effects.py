@@ -41,8 +41,9 @@ def test_plan_is_resent_until_acknowledged() -> None:
     assert isinstance(plan, Plan)
     assert (plan.term, plan.restore) == (3, Restore(1))
     assert [(m.rank, m.host, m.begin, m.end, m.address) for m in plan.members] == [
-        (0, 1, 0, 2, "x:1"), (1, 2, 2, 4, "y:2"),
-    ]  # fmt: skip
+        (0, 1, 0, 2, "x:1"),
+        (1, 2, 2, 4, "y:2"),
+    ]
 
 
 def test_doomed_hosts_are_terminated_until_cleanup_is_confirmed() -> None:
@@ -73,7 +74,8 @@ def test_gpu_job_uses_its_device_unless_it_began_on_the_cpu() -> None:
 
 
 def test_checkpoint_is_requested_until_published() -> None:
-    state, hosts = job(Phase.RUNNING, generation=1, desired_save=7), (host(1), host(2))
+    state = job(Phase.RUNNING, generation=1, desired_save=7)
+    hosts = (host(1), host(2))
     asked = effects(state, live(), hosts, {1: report(1, saved_step=4), 2: report(2)})
     assert asked == [SendCommand("j1", 1, SaveCommand(1, 3, 7))]
     assert effects(state, live(), hosts, {1: report(1, saved_step=4), 2: report(2, saved_step=8)}) == []

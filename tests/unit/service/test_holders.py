@@ -76,7 +76,8 @@ def using(number: int, usage: Usage) -> Reporting:
 
 def test_api_names_the_holders_to_a_waiting_job(tmp_path: Path, database: str | None) -> None:
     databases = Databases(tmp_path, database)
-    wishes, queries = RequestStore(databases.engine), Queries(databases.engine, databases.bulk_engine)
+    wishes = RequestStore(databases.engine)
+    queries = Queries(databases.engine, databases.bulk_engine)
     store = JobStore(databases.engine, new_term(databases.engine, "test", NOW))
     for job in ("busy", "waits"):
         wishes.submit(job, spec(name=job), NOW)
@@ -91,7 +92,8 @@ def test_api_names_the_holders_to_a_waiting_job(tmp_path: Path, database: str | 
     assert queries.job("waits")["reason"] == reason
     (row, _), _ = queries.jobs(Listing(sort="-name"))
     assert (row["reason"], row["reason_parts"]["kind"]) == (reason, "held")
-    board, seen = StatusWriter(store), Seen({number: using(number, Usage(0.75, 1 << 20)) for number in (1, 2)})
+    board = StatusWriter(store)
+    seen = Seen({number: using(number, Usage(0.75, 1 << 20)) for number in (1, 2)})
     board.show_ranks(store.load("busy").snapshot, seen)
     board.show_nodes(Capacity((Node("a", "node-a", {"CPU": 4}),)), NOW)
     (node,) = queries.nodes()

@@ -61,7 +61,8 @@ def test_node_that_cannot_terminate_a_host_is_unreachable(
         monkeypatch.setattr(ray_cluster, name, lambda *_, value=value: value)
     monkeypatch.setattr(ray_cluster, "clear_host", MagicMock())
     monkeypatch.setattr(ray_cluster.ray, "get", get)
-    cluster, host = ray_cluster.RayCluster(tmp_path), HostName("j1", 1)
+    cluster = ray_cluster.RayCluster(tmp_path)
+    host = HostName("j1", 1)
     cluster.end(host, NODE)
     eventually(lambda: cluster.observe("j1") == {1: Dead(why, False, False, is_away=True)})
 
@@ -75,7 +76,9 @@ def test_node_that_cannot_terminate_a_host_is_unreachable(
 
 def test_pending_terminations_do_not_block_commands(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """An unresponsive node may have had a hundred ranks."""
-    answers, told, well = Event(), Event(), HostName("well", 1)
+    answers = Event()
+    told = Event()
+    well = HostName("well", 1)
 
     def end(*_: object) -> Dead:
         answers.wait(30)
@@ -98,7 +101,8 @@ def test_pending_terminations_do_not_block_commands(monkeypatch: pytest.MonkeyPa
 
 def test_monitoring_survives_any_ray_exception(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """If its threads died, the controller would wait for Ray forever, or treat a dead host as healthy."""
-    node, well = Node(NODE, "node-a", {"CPU": 1}), HostName("well", 1)
+    node = Node(NODE, "node-a", {"CPU": 1})
+    well = HostName("well", 1)
     looks = iter([((), {}), RuntimeError("can't start new thread"), ((node,), {})])
     reports = iter([OSError("no descriptor is free"), encode(report(1).report)])
 

@@ -47,7 +47,8 @@ def test_activations_cross_pcie_twice():
 @pytest.mark.parametrize("samples", [1, 16], ids=["partly hidden", "hidden"])
 def test_gradients_cross_once_per_step_and_overlap_with_the_last_backward_pass(samples):
     of = Spread(1, 4, 2, samples, 4)
-    weights, backward = count_parameters(LLAMA, of, 0, 8), 8 * 2 / 3 * layer_seconds(LLAMA, of, "none", CLUSTER)
+    weights = count_parameters(LLAMA, of, 0, 8)
+    backward = 8 * 2 / 3 * layer_seconds(LLAMA, of, "none", CLUSTER)
     layers, embedding = (4 * count / GB * (1 / 20 + 1 / 8) for count in (8 * LLAMA.of_layer, LLAMA.table))
     assert (layers > backward) == (samples == 1)
     expected = max(0, layers - backward) + embedding + 4 * weights / GB * (1 / 4 + 1 / 20) + 16 * weights / 1.6e12

@@ -131,9 +131,7 @@ def test_hosts_with_an_npu_prepare_no_second_rank_on_it() -> None:
     on_npus = spec(ranks={"initial": 2, "max": 4}, resources={"npu": 1})
     decision = first(trains(1, 2), spec=on_npus)
     assert decision.next is not None
-    assert (decision.next.is_closing, decision.next.why) == (
-        True, Reason.of("device_graph_restart", kind="NPU")
-    )  # fmt: skip
+    assert (decision.next.is_closing, decision.next.why) == (True, Reason.of("device_graph_restart", kind="NPU"))
 
 
 def test_failed_handover_keeps_the_state_on_the_old_ranks() -> None:

@@ -29,7 +29,8 @@ def engine(postgres: Postgres, monkeypatch: pytest.MonkeyPatch) -> Iterator[Engi
 
 
 def test_leader_keeps_the_lease_while_it_renews(engine: Engine) -> None:
-    first, second = ClockLease(engine, "a"), ClockLease(engine, "b")
+    first = ClockLease(engine, "a")
+    second = ClockLease(engine, "b")
     assert first.is_held()
     until = time.monotonic() + 1
     while time.monotonic() < until:
@@ -39,7 +40,8 @@ def test_leader_keeps_the_lease_while_it_renews(engine: Engine) -> None:
 
 
 def test_stopped_controller_loses_the_lease(engine: Engine) -> None:
-    first, second = ClockLease(engine, "a"), ClockLease(engine, "b")
+    first = ClockLease(engine, "a")
+    second = ClockLease(engine, "b")
     assert first.is_held()
     term = new_term(engine, "a", NOW)
     assert eventually(second.is_held, 5), "the first one has said nothing for a while"
@@ -61,7 +63,8 @@ def test_wrong_local_clock_does_not_extend_the_lease(engine: Engine) -> None:
 
 def test_one_of_two_controllers_wins_on_an_empty_database(engine: Engine) -> None:
     """The second one waits for the first one's row, which no other transaction sees yet."""
-    second, found = ClockLease(engine, "b"), list[bool]()
+    second = ClockLease(engine, "b")
+    found = list[bool]()
     with writing(engine) as connection:
         lease._make_row(connection)
         connection.execute(

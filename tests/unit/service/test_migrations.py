@@ -111,9 +111,12 @@ def test_release_fixtures_exist() -> None:
 def test_jobs_keep_their_outcomes(kept: Databases) -> None:
     queries = Queries(kept.engine, kept.bulk_engine)
     assert {row["name"]: row["phase"] for row in queries.jobs(Listing())[0]} == {
-        "trained": "SUCCEEDED", "failed": "FAILED", "cancelled": "CANCELLED", "running": "RUNNING",
+        "trained": "SUCCEEDED",
+        "failed": "FAILED",
+        "cancelled": "CANCELLED",
+        "running": "RUNNING",
         "goes-on": "RUNNING",
-    }  # fmt: skip
+    }
     failure = queries.job(named(queries, "failed"))["failure"]
     assert " 3 is nan" in failure["traceback"] or "is nan (micro-batch 3," in failure["text"]
 
@@ -142,14 +145,16 @@ def test_running_job_is_loaded_by_the_current_controller(kept: Databases, files:
 
 
 def test_checkpoints_are_readable(kept: Databases, files: Path) -> None:
-    job, storage = named(Queries(kept.engine, kept.bulk_engine), "goes-on"), FolderStorage(files / "storage")
+    job = named(Queries(kept.engine, kept.bulk_engine), "goes-on")
+    storage = FolderStorage(files / "storage")
     loaded = load_newest(storage, job, below=read_lineage(storage, job)[-1].number + 1)
     assert (loaded.step, loaded.skipped) == (80, ())
     assert loaded.tensors
 
 
 def test_a_migrated_database_takes_new_events(kept: Databases) -> None:
-    queries, wishes = Queries(kept.engine, kept.bulk_engine), RequestStore(kept.engine)
+    queries = Queries(kept.engine, kept.bulk_engine)
+    wishes = RequestStore(kept.engine)
     job = named(queries, "running")
     wishes.cancel(job, NOW)
     assert queries.events(job, 0, 1000)[-1]["kind"] == "CANCEL"

@@ -114,9 +114,11 @@ def test_failing_job_does_not_quarantine_nodes() -> None:
 
 def test_last_node_is_never_quarantined(database: str | None, tmp_path: object) -> None:
     databases = Databases(tmp_path, database)  # type: ignore[arg-type]
-    term, store = new_term(databases.engine, "test", NOW), CordonStore(databases.engine)
+    term = new_term(databases.engine, "test", NOW)
+    store = CordonStore(databases.engine)
     JobStore(databases.engine, term).show_nodes(TWO, NOW)
-    warden, nodes = NodeMonitor(store, term), Capacity(TWO)
+    warden = NodeMonitor(store, term)
+    nodes = Capacity(TWO)
 
     def measured(number: int, node: str, health: Health) -> Reporting:
         from msgspec.structs import replace as changed

@@ -160,7 +160,8 @@ def test_an_edited_storage_file_is_refused_with_its_path_and_the_field(tmp_path,
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_credentials_saved_on_windows_are_read_or_refused_with_the_cause(tmp_path, encoding):
-    home, values = tmp_path / "home", {name: str(index) * 64 for index, name in enumerate(FILES)}
+    home = tmp_path / "home"
+    values = {name: str(index) * 64 for index, name in enumerate(FILES)}
     for name, value in values.items():
         (tmp_path / name).write_text(f"{value}\r\n", encoding)
     link_secrets(home, tmp_path)

@@ -38,7 +38,8 @@ def test_equal_stages_idle_only_during_fill_and_drain(stages: int, shards: int, 
 
 
 def test_virtual_stages_shrink_the_bubble() -> None:
-    whole, half = StageCost(1, 2), StageCost(0.5, 1)
+    whole = StageCost(1, 2)
+    half = StageCost(0.5, 1)
     assert pipeline_seconds("interleaved", [half] * 4 * VIRTUAL_STAGES, {16: 1}) < pipeline_seconds(
         "1f1b", [whole] * 4, {16: 1}
     )

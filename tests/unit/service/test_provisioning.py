@@ -64,7 +64,8 @@ def test_a_team_that_borrows_beyond_its_quota_gets_workers_up_to_its_limit():
 
 @pytest.mark.parametrize("policy", ["elastic", "fifo"])
 def test_the_plan_and_the_scheduler_agree_on_the_next_job_and_the_head_of_the_queue(policy):
-    past, full = {("default", "heavy"): {"CPU": 4.0}}, Capacity((worker("a"),))
+    past = {("default", "heavy"): {"CPU": 4.0}}
+    full = Capacity((worker("a"),))
     new = [claim(name, 2, owner=name, created=float(at)) for at, name in enumerate(("heavy", "light", "other"))]
     ticketed = [claim("head", 2, created=2.0, ticket=3.0), claim("stopped", 2, ticket=4.0, was_suspended=True)]
     for claims in (new, ticketed):
@@ -140,7 +141,8 @@ def test_only_movable_jobs_are_consolidated(changes, unneeded):
 
 
 def test_the_bounds_keep_busy_workers_and_stay_within_the_provider_config():
-    nodes, busy = list(map(worker, "abc")), [claim("j", on="cc")]
+    nodes = list(map(worker, "abc"))
+    busy = [claim("j", on="cc")]
     assert plan([], least=3).new == {"small": 3}
     assert plan([], least=99).new == {"small": 4}
     assert plan([], groups=(LARGE, WorkerGroup("small", {"CPU": 2}, {}, 1, 4)), most=0).new == {"small": 1}
@@ -150,7 +152,9 @@ def test_the_bounds_keep_busy_workers_and_stay_within_the_provider_config():
 
 
 def test_a_worker_is_released_after_an_uninterrupted_idle_timeout():
-    provider, idle, needed = Provider((SMALL,), 4, 60), plan([], worker("a")), plan([claim("j")], worker("a"))
+    provider = Provider((SMALL,), 4, 60)
+    idle = plan([], worker("a"))
+    needed = plan([claim("j")], worker("a"))
     since = track_unneeded(idle, {}, at(0))
     assert select_releases(idle, track_unneeded(idle, since, at(59)), provider, at(59)) == {}
     assert kind_of(select_releases(idle, since, provider, at(60))["a"]) == "worker_unneeded"
@@ -159,11 +163,17 @@ def test_a_worker_is_released_after_an_uninterrupted_idle_timeout():
 
 
 def draw_claim(random, number):
-    least, resources = random.randint(1, 6), random.choice(({}, {"cpu": 2}, {"cpu": 3}, {"gpu": 1}))
+    least = random.randint(1, 6)
+    resources = random.choice(({}, {"cpu": 2}, {"cpu": 3}, {"gpu": 1}))
     return claim(
-        f"j{number}", least, least + random.choice((0, 0, 3)), resources=resources, team=random.choice("tu"),
-        priority=random.choice(("normal", "normal", "high")), created=float(number),
-    )  # fmt: skip
+        f"j{number}",
+        least,
+        least + random.choice((0, 0, 3)),
+        resources=resources,
+        team=random.choice("tu"),
+        priority=random.choice(("normal", "normal", "high")),
+        created=float(number),
+    )
 
 
 @pytest.mark.slow
@@ -171,12 +181,16 @@ def test_random_demand_settles_within_the_maximum_with_every_bought_worker_in_us
     """Runs the plan against the real scheduler. Workers start and stop at once."""
     groups = SMALL, LARGE, GPU
     for seed in range(100):
-        random, names, nodes = Random(seed), count(), []
-        claims, most = [draw_claim(random, number) for number in range(random.randint(1, 6))], random.randint(1, 8)
+        random = Random(seed)
+        names = count()
+        nodes = []
+        claims = [draw_claim(random, number) for number in range(random.randint(1, 6))]
+        most = random.randint(1, 8)
         teams = [team("t", quota=random.choice((None, 4)), limit=random.choice((None, 6, 12)))]
         for now in range(10, 40):
             made = plan(claims, *nodes, groups=groups, teams=teams, most=most)
-            before, occupied = (claims, nodes), {node for job in claims for node in job.staying}
+            before = (claims, nodes)
+            occupied = {node for job in claims for node in job.staying}
             nodes = [node for node in nodes if node.id in occupied or node.id not in made.unneeded]
             nodes += [worker(f"n{next(names)}", group) for group in groups for _ in range(made.new.get(group.name, 0))]
             assert len(nodes) <= most, seed

@@ -99,10 +99,15 @@ def test_existing_no_proxy_entries_are_kept() -> None:
 @pytest.mark.parametrize(
     ("url", "expected"),
     [
-        ("http://127.0.0.1:8080", True), ("http://127.1.2.3", True), ("http://[::1]:8080", True),
-        ("https://localhost", True), ("http://muster.localhost:1", True), ("http://localhost.example", False),
-        ("http://192.0.2.7:8080", False), ("https://muster.example", False),
+        ("http://127.0.0.1:8080", True),
+        ("http://127.1.2.3", True),
+        ("http://[::1]:8080", True),
+        ("https://localhost", True),
+        ("http://muster.localhost:1", True),
+        ("http://localhost.example", False),
+        ("http://192.0.2.7:8080", False),
+        ("https://muster.example", False),
     ],
-)  # fmt: skip
+)
 def test_local_host_names_are_recognized(url: str, expected: bool) -> None:
     assert is_local_url(url) is expected

@@ -108,9 +108,10 @@ def test_the_kinds_of_events_and_failures_have_names() -> None:
     emitted = {
         node.args[0].value
         for node in find_calls()
-        if node.args and isinstance(node.args[0], ast.Constant)
+        if node.args
+        and isinstance(node.args[0], ast.Constant)
         and getattr(node.func, "attr", getattr(node.func, "id", "")) in ("emit", "Event", "Cause", "drain")
-    }  # fmt: skip
+    }
     named = {english for english, _ in MESSAGES.values()}
     assert len(emitted) > 15
     assert {*emitted, *FAILURES, *FAULTS, *Phase} <= named

@@ -15,7 +15,8 @@ RANKS = range(1, 17)
 def test_unreachable_node_blocks_the_loop_once() -> None:
     """Each call blocks the loop, and therefore all other jobs, for three seconds."""
     reports = {number: msgspec.structs.replace(report(number).report, pending=1) for number in RANKS}
-    cluster, stores = MagicMock(), MagicMock()
+    cluster = MagicMock()
+    stores = MagicMock()
     cluster.drain.return_value = None
     cluster.observe.return_value = {number: Reporting(each, is_reachable=False) for number, each in reports.items()}
     snapshot = Snapshot(job(), live(hosts=tuple(RANKS)), tuple(host(number) for number in RANKS))

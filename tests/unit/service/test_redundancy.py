@@ -26,8 +26,15 @@ def doubled(**changes: Any) -> JobSpec:
 
 
 def running(made: JobSpec) -> Job:
-    return job(Phase.RUNNING, generation=1, next_host=5, step=7, spec=made, probe={"result of seat 0": "p"},
-               numeric_class={"device": "CPU"})  # fmt: skip
+    return job(
+        Phase.RUNNING,
+        generation=1,
+        next_host=5,
+        step=7,
+        spec=made,
+        probe={"result of seat 0": "p"},
+        numeric_class={"device": "CPU"},
+    )
 
 
 @pytest.mark.parametrize(
@@ -71,7 +78,8 @@ def test_redundant_ranks_use_two_nodes_if_capacity_allows() -> None:
 
 
 def test_joining_rank_avoids_the_node_with_the_full_state() -> None:
-    state, hosts = running(doubled()), (Host(1, 1, "a"),)
+    state = running(doubled())
+    hosts = (Host(1, 1, "a"),)
     found = fifo_claim(Snapshot(state, live(hosts=(1,)), hosts), at(9))
     assert offers_for([found], capacity(a=4, b=1))["j1"].nodes[0] == "b"
 

@@ -108,8 +108,10 @@ def test_the_next_generation_is_live_when_one_member_trains_in_it() -> None:
     entered = again(lost_one(), {1: report(1, generation=2, entered=8, applied=8), 3: parked(3, 1)}, now=at(2))
     assert entered.generation is not None
     assert (entered.generation.number, entered.generation.state, entered.generation.from_step) == (
-        2, GenerationState.LIVE, 8,
-    )  # fmt: skip
+        2,
+        GenerationState.LIVE,
+        8,
+    )
     (ended,) = entered.closed
     assert (ended.number, ended.state, ended.ended_step, ended.outcome) == (1, GenerationState.ENDED, 8, "RANK_CRASH")
     assert (entered.job.phase, entered.job.generation, entered.next) == (Phase.RUNNING, 2, None)
@@ -531,7 +533,8 @@ def test_draining_ranks_leave_immediately_if_others_hold_the_state() -> None:
 def test_sole_replica_checkpoints_on_notice_and_leaves_before_the_deadline() -> None:
     """The grace period is too short for a replacement, so the save must finish before the deadline."""
     start = Decision(running(spec=spec(ranks={"initial": 1, "max": 4})), live(hosts=(1,)), (host(1),))
-    seen, room = with_notice(60, 1), Offer(("b",), "")
+    seen = with_notice(60, 1)
+    room = Offer(("b",), "")
     marked = noticed(start, seen, 1, room)
     rows = Snapshot(marked.job, marked.generation, marked.hosts)
     assert SaveCommand(1, 5, 7) in [
@@ -563,8 +566,10 @@ def test_hang_is_detected_while_a_generation_is_planned() -> None:
         running(desired_ranks=4), of_three(), (*three(), host(4)), trains(1, 2, 3) | {4: report(4, "ready", received=0)}
     )
     assert grown.next is not None
-    hung = [replace(there, report=msgspec.structs.replace(there.report, stuck=Stuck(how, "compute", 7, 12.0)))
-            for there, how in ((report(1), "waiting"), (report(2), "idle"))]  # fmt: skip
+    hung = [
+        replace(there, report=msgspec.structs.replace(there.report, stuck=Stuck(how, "compute", 7, 12.0)))
+        for there, how in ((report(1), "waiting"), (report(2), "idle"))
+    ]
     decision = again(grown, trains(3) | {1: hung[0], 2: hung[1], 4: report(4, "ready", received=0)})
     assert states(decision)[2] == "DOOMED"
     assert decision.next is not None

@@ -75,7 +75,8 @@ def ready(decision: Decision, **changes: Any) -> dict[int, HostSeen]:
     found = dict[int, HostSeen]()
     for number, observed in stages(0.1, 0.3).items():
         assert isinstance(observed, Reporting)
-        cut, seat = decision.hosts[number - 1].next_layout, decision.hosts[number - 1].next_seat
+        cut = decision.hosts[number - 1].next_layout
+        seat = decision.hosts[number - 1].next_seat
         assert cut.speeds == "10-3"
         assert seat == decision.hosts[number - 1].seat, "the speeds are those of the ranks in these places"
         values = {"state": "ready", "address": f"x:{number}", "numeric_class": {"device": "CPU"}}

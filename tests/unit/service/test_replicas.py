@@ -25,14 +25,27 @@ FOUR = tuple(Host(number, 1, "a", seat=(number - 1) % 2) for number in (1, 2, 3,
 
 
 def running() -> Job:
-    return job(Phase.RUNNING, generation=1, next_host=5, step=7, spec=spec(**PAIRS), probe={"result of seat 0": "p"},
-               numeric_class={"device": "CPU"})  # fmt: skip
+    return job(
+        Phase.RUNNING,
+        generation=1,
+        next_host=5,
+        step=7,
+        spec=spec(**PAIRS),
+        probe={"result of seat 0": "p"},
+        numeric_class={"device": "CPU"},
+    )
 
 
 def turn(
-    state: Job, current: Generation, hosts: tuple[Host, ...], seen: Mapping[int, HostSeen], *, room: int = 0,
-    after: Generation | None = None, seconds: float = 1,
-) -> Decision:  # fmt: skip
+    state: Job,
+    current: Generation,
+    hosts: tuple[Host, ...],
+    seen: Mapping[int, HostSeen],
+    *,
+    room: int = 0,
+    after: Generation | None = None,
+    seconds: float = 1,
+) -> Decision:
     last = after.number if after is not None else current.number
     offer = Offer(("a",) * room, "")
     snapshot = Snapshot(state, current, hosts, (), after, last)
@@ -88,8 +101,11 @@ def test_full_replicas_continue_after_a_rank_is_lost() -> None:
     # The third rank's replica is incomplete, so it stays and waits for a replacement.
     assert decision.next.leaving == ()
     assert {item.number: item.state.value for item in decision.hosts} == {
-        1: "WANTED", 2: "DOOMED", 3: "WANTED", 4: "WANTED",
-    }  # fmt: skip
+        1: "WANTED",
+        2: "DOOMED",
+        3: "WANTED",
+        4: "WANTED",
+    }
 
 
 def test_only_the_lost_rank_is_replaced_and_then_all_train_again() -> None:
@@ -146,8 +162,15 @@ def test_lost_partition_is_restored_from_the_checkpoint() -> None:
 
 
 def only_replica() -> tuple[Job, Generation, tuple[Host, ...]]:
-    state = job(Phase.RUNNING, generation=1, next_host=3, step=7, spec=spec(layout={"tensor": 2}, ranks={}),
-                probe={"result of seat 0": "p"}, numeric_class={"device": "CPU"})  # fmt: skip
+    state = job(
+        Phase.RUNNING,
+        generation=1,
+        next_host=3,
+        step=7,
+        spec=spec(layout={"tensor": 2}, ranks={}),
+        probe={"result of seat 0": "p"},
+        numeric_class={"device": "CPU"},
+    )
     return state, live(hosts=(1, 2)), FOUR[:2]
 
 

@@ -25,15 +25,24 @@ RANKS = {"initial": 2, "min": 1, "max": 8}
 def running(**changes: Any) -> Job:
     """A job of two ranks and eight shards that may grow to eight, with a thousand steps to go."""
     values: dict[str, Any] = {
-        "generation": 1, "next_host": 3, "steps_total": 1000, "spec": spec(ranks=RANKS, shards=8, steps=1000),
-    }  # fmt: skip
+        "generation": 1,
+        "next_host": 3,
+        "steps_total": 1000,
+        "spec": spec(ranks=RANKS, shards=8, steps=1000),
+    }
     return job(Phase.RUNNING, **(values | PROBE | changes))
 
 
 def turn(
-    state: Job, offer: Offer, seconds: float, *, hosts: int = 2, pace: dict[str, float] = PACE,
-    lived: tuple[GenerationSpeed, ...] = (), current: Generation | None = None,
-) -> Decision:  # fmt: skip
+    state: Job,
+    offer: Offer,
+    seconds: float,
+    *,
+    hosts: int = 2,
+    pace: dict[str, float] = PACE,
+    lived: tuple[GenerationSpeed, ...] = (),
+    current: Generation | None = None,
+) -> Decision:
     numbers = tuple(range(1, hosts + 1))
     values: dict[str, Any] = {"step": 0, "steps_total": 1000, **pace}
     seen: dict[int, HostSeen] = {number: report(number, **values) for number in numbers}
@@ -167,7 +176,7 @@ def test_micro_batches_are_rebalanced_around_a_straggler() -> None:
     ("shard", "seconds", "step"),
     [((0.1, 0.11), 70, 0), ((0.1, 0.0), 70, 0), ((0.1, 0.3), 59, 0), ((0.1, 0.3), 70, 995)],
     ids=["alike", "not measured", "too soon", "nearly done"],
-)  # fmt: skip
+)
 def test_unprofitable_rebalancing_is_skipped(shard: tuple[float, float], seconds: float, step: int) -> None:
     assert uneven(shard, seconds, step=step)[1] is None
 
@@ -175,8 +184,9 @@ def test_unprofitable_rebalancing_is_skipped(shard: tuple[float, float], seconds
 def test_next_generation_stores_its_assignment() -> None:
     measured = spec(ranks=RANKS, shards=8, steps=1000, balance="measured")
     seen: dict[int, HostSeen] = {
-        1: report(1, step_seconds=1.0, shard_seconds=0.1), 2: report(2, step_seconds=1.0, shard_seconds=0.3),
-    }  # fmt: skip
+        1: report(1, step_seconds=1.0, shard_seconds=0.1),
+        2: report(2, step_seconds=1.0, shard_seconds=0.3),
+    }
     snapshot = Snapshot(running(spec=measured, step=5), live(), (host(1), host(2)), (), None, 1)
     decision = decide(snapshot, NONE, Seen(seen), at(70), lambda: "ab" * 32)
     assert decision.next is not None

@@ -39,9 +39,13 @@ def running(**changes: Any) -> Job:
 
 
 def turn(
-    state: Job, seen: Mapping[int, HostSeen], after: Generation | None = None, offer: Offer = NO_ROOM, now: float = 1,
+    state: Job,
+    seen: Mapping[int, HostSeen],
+    after: Generation | None = None,
+    offer: Offer = NO_ROOM,
+    now: float = 1,
     current: Generation | None = None,
-) -> Decision:  # fmt: skip
+) -> Decision:
     snapshot = Snapshot(state, current or live(), HOSTS, next=after, last=after.number if after else 1)
     return decide(snapshot, offer, Seen(seen), at(now), lambda: "ab" * 32)
 

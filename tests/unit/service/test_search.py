@@ -17,7 +17,8 @@ UNEVEN = Stages(
 
 @st.composite
 def problems(draw: st.DrawFn) -> Stages:
-    count, ways = draw(st.integers(1, 4)), draw(st.integers(1, 2))
+    count = draw(st.integers(1, 4))
+    ways = draw(st.integers(1, 2))
     layers = draw(st.integers(count, 7))
     seconds = np.full((count, layers + 1, ways), np.inf)
     for stage in range(count):
@@ -33,7 +34,8 @@ def problems(draw: st.DrawFn) -> Stages:
 @settings(max_examples=500, deadline=None)
 @pytest.mark.slow
 def test_dynamic_programming_matches_exhaustive_search(of: Stages) -> None:
-    best, found = exhaustive(of), dynamic(of)
+    best = exhaustive(of)
+    found = dynamic(of)
     assert (best is None) == (found is None)
     if best and found:
         assert of.step(found) == pytest.approx(of.step(best))

@@ -143,7 +143,7 @@ def test_resource_amounts_that_ray_supports_are_accepted(cpu: float) -> None:
         ({"name": "e\u0301"}, "name", "é"),
         ({"name": "👨\u200d🎨"}, "name", "👨\u200d🎨"),
     ],
-)  # fmt: skip
+)
 def test_loosely_typed_values_are_normalized(changes: dict[str, Any], field: str, plain: Any) -> None:
     found = getattr(spec(**changes), field)
     assert (found, type(found)) == (plain, type(plain))
@@ -153,10 +153,17 @@ def test_loosely_typed_values_are_normalized(changes: dict[str, Any], field: str
 @pytest.mark.parametrize(
     ("written", "size"),
     [
-        (2048, 2048), ("2048", 2048), ("2GB", 2 * 10**9), ("512MiB", 512 << 20), ("2g", 2 * 10**9), ("1.5 Gi", 3 << 29),
-        ("100 kB", 100_000), ("7b", 7), (1e9, 10**9),
+        (2048, 2048),
+        ("2048", 2048),
+        ("2GB", 2 * 10**9),
+        ("512MiB", 512 << 20),
+        ("2g", 2 * 10**9),
+        ("1.5 Gi", 3 << 29),
+        ("100 kB", 100_000),
+        ("7b", 7),
+        (1e9, 10**9),
     ],
-)  # fmt: skip
+)
 def test_memory_may_have_a_unit(written: Any, size: int) -> None:
     assert spec(resources={"memory": written}).resources.memory == size
 

@@ -63,7 +63,8 @@ def test_cpu_use_is_progress_only_inside_the_compiler_and_for_a_limited_time():
 
 
 def test_a_nested_phase_returns_to_the_enclosing_one_with_its_count():
-    reporter, sent = ProgressReporter(), []
+    reporter = ProgressReporter()
+    sent = []
     reporter.handler = sent.append
     with reporter.track("loading", 10):
         reporter.advance("loading", 4)

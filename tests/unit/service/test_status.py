@@ -27,12 +27,14 @@ def test_joining_rank_has_a_status_but_no_rank_number(tmp_path: Path, database: 
     others = (host(4), replace(host(5), state=HostState.DOOMED))
     rows = (host(1), host(2), host(3), *others)
     store.commit(before, Decision(trains, live(hosts=(1, 2), leaving=(3,)), rows), NOW)
-    board, queries = StatusWriter(store), Queries(databases.engine, databases.bulk_engine)
+    board = StatusWriter(store)
+    queries = Queries(databases.engine, databases.bulk_engine)
     seen = {number: report(number) for number in (1, 2, 3, 5)} | {4: report(4, "compiling")}
     board.show_ranks(store.load("j1").snapshot, Seen(seen))
     assert [(row["host"], row["rank"], row["state"]) for row in queries.ranks("j1")] == [
-        (1, 0, "training"), (2, 1, "training"),
-    ]  # fmt: skip
+        (1, 0, "training"),
+        (2, 1, "training"),
+    ]
     (newcomer,) = queries.newcomers("j1")
     assert (newcomer["host"], newcomer["state"], newcomer["pid"]) == (4, "compiling", 104)
     assert queries.summary(NOW).ranks == 2

@@ -31,8 +31,17 @@ from workers.common.storage.probes import verify_storage
 pytestmark = pytest.mark.slow
 BRIEF = Timeouts(retry=0.01)
 KEYS = {"AWS_ACCESS_KEY_ID": ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": SECRET_KEY}
-RELEASED_FIELDS = {"url", "endpoint", "region", "access_key_id", "secret_access_key", "session_token",
-                   "instance_credentials", "virtual_hosted", "ca_certificate"}  # fmt: skip
+RELEASED_FIELDS = {
+    "url",
+    "endpoint",
+    "region",
+    "access_key_id",
+    "secret_access_key",
+    "session_token",
+    "instance_credentials",
+    "virtual_hosted",
+    "ca_certificate",
+}
 """Release bac0e278 refuses a storage.json with any other field."""
 
 
@@ -156,9 +165,17 @@ def test_expired_keys_are_an_outage_for_every_request(server, tmp_path, status, 
     with PatchedStore(server, expire_tokens({"old"}, status, code)) as store:
         config = replace(store.config(tmp_path.name), session_token="old")
         storage = open_storage(config.url, config, BRIEF)
-        calls = [(storage.read,), (storage.size,), (storage.list,), (storage.delete,), (storage.sweep_staging,),
-                 (storage.put, b""), (storage.replace, [b"x"]), (storage.copy, "target"),
-                 (storage.read_into, 0, memoryview(bytearray(1)))]  # fmt: skip
+        calls = [
+            (storage.read,),
+            (storage.size,),
+            (storage.list,),
+            (storage.delete,),
+            (storage.sweep_staging,),
+            (storage.put, b""),
+            (storage.replace, [b"x"]),
+            (storage.copy, "target"),
+            (storage.read_into, 0, memoryview(bytearray(1))),
+        ]
         for call, *arguments in calls:
             with pytest.raises(StorageUnavailable, match=pattern("s3_expired")):
                 call("key", *arguments)
@@ -185,14 +202,16 @@ def set_keys(home, token, keys=KEYS):
 
 
 def test_a_rank_waits_for_new_keys_and_the_service_uses_them_too(server, tmp_path, monkeypatch, capsys):
-    expired, delays = set(), []
+    expired = set()
+    delays = []
     monkeypatch.setenv(CONFIG_VARIABLE, str(tmp_path / CONFIG_FILE))
     monkeypatch.setattr(retrying, "RETRY_SECONDS", 0.02)
     monkeypatch.setattr(retrying.DELAYS, "handler", lambda why, _: delays.append(why))
     with PatchedStore(server, expire_tokens(expired)) as store, ThreadPoolExecutor(1) as pool:
         configure(store, tmp_path, KEYS | {"AWS_SESSION_TOKEN": "old"})
         assert has_code(capsys.readouterr().err, "s3_temporary_keys")
-        service, rank = open_home_storage(tmp_path), retrying.open_job_storage(store.config(tmp_path.name).url, 30)
+        service = open_home_storage(tmp_path)
+        rank = retrying.open_job_storage(store.config(tmp_path.name).url, 30)
         assert (service.put("key", b"12"), rank.size("key")) == (True, 2)
         expired.update(("old", "also-old"))
         verify_at_startup(tmp_path)
@@ -211,8 +230,10 @@ def test_an_installation_with_a_folder_has_no_keys_to_set(tmp_path):
 
 
 def test_only_readable_keys_of_the_same_store_are_adopted(server, tmp_path, caplog):
-    config, path = server.config(), tmp_path / CONFIG_FILE
-    watched, renewed = WatchedConfig(config, path), replace(config, secret_access_key="new")
+    config = server.config()
+    path = tmp_path / CONFIG_FILE
+    watched = WatchedConfig(config, path)
+    renewed = replace(config, secret_access_key="new")
     for other in (replace(renewed, url="s3://other"), replace(renewed, endpoint="http://127.0.0.1:9")):
         save_config(path, other)
         assert watched.read() == config

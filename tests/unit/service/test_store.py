@@ -86,9 +86,10 @@ def test_migrations_match_the_schema(bench: Bench) -> None:
     ):
         names = set(metadata.tables)  # PostgreSQL has both schemas in one database
         opts = {
-            "compare_type": False, "version_table": table,
+            "compare_type": False,
+            "version_table": table,
             "include_name": lambda name, kind, _parents, names=names: kind != "table" or name in names,
-        }  # fmt: skip
+        }
         with engine.connect() as connection:
             context = MigrationContext.configure(connection, opts=opts)
             assert compare_metadata(context, metadata) == []
@@ -126,7 +127,8 @@ def test_concurrently_changed_row_is_not_overwritten(bench: Bench) -> None:
 
 def test_deposed_controller_cannot_write(bench: Bench) -> None:
     """The store refuses every write of an expired term."""
-    before, old = bench.submit(), bench.jobs
+    before = bench.submit()
+    old = bench.jobs
     old_bulk = bench.bulk
     bench.lead()
     with pytest.raises(LeaseLost):
@@ -172,7 +174,8 @@ def test_past_failures_are_read_from_generations(bench: Bench) -> None:
 
 def test_commit_reloads_only_generations_that_may_have_changed(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """A job may have thousands, and is committed twice a second."""
-    after, read = launched(bench), list[int]()
+    after = launched(bench)
+    read = list[int]()
 
     def counted(row: Any) -> Generation:
         read.append(row["number"])
@@ -306,9 +309,13 @@ def check_downsampling(bench, values, after, until, buckets):
 def test_non_finite_points_and_their_aggregates(bench: Bench, last: int) -> None:
     launched(bench)
     series = {
-        "both": "1.0 inf -inf 3.0", "down": "1.0 -inf nan 3.0", "gap": "1.0 nan nan 3.0", "none": "nan nan nan nan",
-        "tiny": "0.0 0.0 0.0 5e-324", "up": "1.0 inf 2.0 3.0",
-    }  # fmt: skip
+        "both": "1.0 inf -inf 3.0",
+        "down": "1.0 -inf nan 3.0",
+        "gap": "1.0 nan nan 3.0",
+        "none": "nan nan nan nan",
+        "tiny": "0.0 0.0 0.0 5e-324",
+        "up": "1.0 inf 2.0 3.0",
+    }
     steps = (1, last // 2, last // 2 + 1, last)
     records = [
         Record("metric", 1, step, name, float(value))
@@ -320,9 +327,13 @@ def test_non_finite_points_and_their_aggregates(bench: Bench, last: int) -> None
         assert [str(row["value"]) for row in bench.queries.metrics("j1", Series(name))] == values.split()
     rows = bench.queries.metrics("j1", Series(buckets=1))
     assert {row["name"]: "{min} {max} {mean} {nan_count}/{count}".format(**row) for row in rows} == {
-        "both": "-inf inf nan 0/4", "down": "-inf 3.0 -inf 1/4", "gap": "1.0 3.0 2.0 2/4", "none": "nan nan nan 4/4",
-        "tiny": "0.0 5e-324 0.0 0/4", "up": "1.0 inf inf 0/4",
-    }  # fmt: skip
+        "both": "-inf inf nan 0/4",
+        "down": "-inf 3.0 -inf 1/4",
+        "gap": "1.0 3.0 2.0 2/4",
+        "none": "nan nan nan 4/4",
+        "tiny": "0.0 5e-324 0.0 0/4",
+        "up": "1.0 inf inf 0/4",
+    }
 
 
 def test_latest_non_finite_values_are_stored(bench: Bench) -> None:
@@ -458,7 +469,8 @@ def test_a_generations_secret_is_never_shown(bench: Bench) -> None:
 
 
 def test_one_process_holds_the_lease(tmp_path: Path) -> None:
-    first, second = FileLease(tmp_path / "lock"), FileLease(tmp_path / "lock")
+    first = FileLease(tmp_path / "lock")
+    second = FileLease(tmp_path / "lock")
     assert first.is_held()
     assert not second.is_held()
     assert first.is_held(), "it keeps the lease"

@@ -31,7 +31,8 @@ def test_tensor_parallelism_uses_the_link_only_across_nodes() -> None:
 
 
 def test_stage_uses_the_link_only_to_the_next_stage() -> None:
-    near, far = MB / 1e10, 0.001 + MB / 1e8
+    near = MB / 1e10
+    far = 0.001 + MB / 1e8
     assert between([0, 0, 1, 1]).hops(1, 4, MB) == pytest.approx([near, far, near, far])
     assert between([0, 0, 1, 1]).hops(1, 2, MB) == pytest.approx([near, near]), "each copy has a node"
     assert between([0, 0, 1, 1]).hops(2, 2, MB) == pytest.approx([far + MB / 1e8] * 2), "two ranks at once"

@@ -49,9 +49,11 @@ class Bench(Databases):
         RequestStore(self.engine).submit("j1", spec(track=["tensorboard"]), NOW)
         RequestStore(self.engine).submit("j2", spec(), NOW)
         term = new_term(self.engine, "test", NOW)
-        self.jobs, self.bulk = JobStore(self.engine, term), BulkStore(self.engine, self.bulk_engine, term)
+        self.jobs = JobStore(self.engine, term)
+        self.bulk = BulkStore(self.engine, self.bulk_engine, term)
         self.begun: list[Kept] = []
-        self.now, self.broken = NOW, ""
+        self.now = NOW
+        self.broken = ""
         self.tracker = Tracker(TrackStore(self.engine, self.bulk_engine), self.begin, lambda: self.now)
 
     def begin(self, place: str, job: Tracked) -> Kept:

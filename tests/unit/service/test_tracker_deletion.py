@@ -9,7 +9,8 @@ from tests.builders import NOW
 
 
 def test_the_writer_of_a_deleted_job_is_closed():
-    store, writer = Mock(TrackStore), Mock(MetricWriter)
+    store = Mock(TrackStore)
+    writer = Mock(MetricWriter)
     store.open.return_value = [Tracked("j1", "job", NOW, Phase.RUNNING, ["tensorboard"], {}, {}, None)]
     store.newest.return_value = -1
     tracker = Tracker(store, lambda *_: writer, lambda: NOW)

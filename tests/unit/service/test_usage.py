@@ -30,12 +30,14 @@ class Ledger:
     """Launches and releases hosts through the controller's store."""
 
     def __init__(self, engine):
-        self.engine, self.usage = engine, UsageStore(engine)
+        self.engine = engine
+        self.usage = UsageStore(engine)
         self.jobs = JobStore(engine, new_term(engine, "test", NOW))
 
     def launch(self, job, number, seconds):
         before = self.jobs.load(job)
-        old, host = before.snapshot, Host(number, 1, "a", wanted_at=None if seconds is None else at(seconds))
+        old = before.snapshot
+        host = Host(number, 1, "a", wanted_at=None if seconds is None else at(seconds))
         launching = replace(old.job, phase=Phase.LAUNCHING, generation=1)
         self.jobs.commit(before, Decision(launching, old.generation or generation(), (*old.hosts, host)), NOW)
 
@@ -118,8 +120,13 @@ def test_the_migration_backfills_gone_hosts_only(tmp_path, request, database):
     migrate(engine, "truth", "0022")
     add_job(engine, "j1", phase="RUNNING", resources={"cpu": 2, "memory": 1000})
     generations = [(1, [1, 2], 0, 100), (2, [1, 3], 100, 500), (3, [1, 3, 5], 200, 210), (4, [3], 500, None)]
-    hosts = [(1, "GONE", None, None), (2, "GONE", at(10), at(90)), (3, "WANTED", at(95), None),
-             (4, "GONE", at(150), None), (5, "GONE", at(180), None)]  # fmt: skip
+    hosts = [
+        (1, "GONE", None, None),
+        (2, "GONE", at(10), at(90)),
+        (3, "WANTED", at(95), None),
+        (4, "GONE", at(150), None),
+        (5, "GONE", at(180), None),
+    ]
     with writing(engine) as connection:
         for number, members, start, end in generations:
             times = {"planned_at": at(start), "ended_at": end and at(end), "state": "ENDED" if end else "LIVE"}
@@ -129,7 +136,8 @@ def test_the_migration_backfills_gone_hosts_only(tmp_path, request, database):
             row = {"number": number, "state": state, "wanted_at": wanted_at, "lost_at": lost_at}
             connection.execute(sa.insert(t.hosts).values(job="j1", generation=1, node="a", **row))
     migrate(engine, "truth")
-    usage, seconds = UsageStore(engine), 500 + 80 + (600 - 95) + 0 + 30
+    usage = UsageStore(engine)
+    seconds = 500 + 80 + (600 - 95) + 0 + 30
     assert usage.sum_usage("team", NOW, at(600), at(600)) == {
         ("default",): {"CPU": 2 * seconds, "memory": 1e3 * seconds}
     }

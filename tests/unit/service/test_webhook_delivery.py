@@ -40,8 +40,10 @@ sqlite_only = pytest.mark.parametrize("database", [None], ids=["sqlite"])
 class Bench(Databases):
     def __init__(self, folder, url):
         super().__init__(folder, url)
-        self.home, self.now = folder, NOW
-        self.store, self.outbox = WebhookStore(self.engine), Outbox(self.engine)
+        self.home = folder
+        self.now = NOW
+        self.store = WebhookStore(self.engine)
+        self.outbox = Outbox(self.engine)
         self.jobs = JobStore(self.engine, new_term(self.engine, "test", NOW))
         self.deliverer = self.new_deliverer()
 
@@ -112,13 +114,25 @@ def test_job_ends_are_signed_and_omit_private_fields(bench, receiver):
     assert [request.headers["webhook-id"] for request in receiver.requests] == [row["id"] for row in rows]
     succeeded, failed = (request.verify(SECRET) for request in receiver.requests)
     assert succeeded == {
-        "type": "job.succeeded", "timestamp": at(1).isoformat(),
+        "type": "job.succeeded",
+        "timestamp": at(1).isoformat(),
         "data": {
-            "id": "j1", "name": "训练", "team": "default", "owner": "user", "phase": "SUCCEEDED", "reason": "ended",
-            "step": 12, "steps_total": 0, "result": public | {"evaluation": {"loss": None}}, "failure": None,
-            "created": NOW.isoformat(), "started": at(0.5).isoformat(), "ended": at(1).isoformat(), "sweep": None,
+            "id": "j1",
+            "name": "训练",
+            "team": "default",
+            "owner": "user",
+            "phase": "SUCCEEDED",
+            "reason": "ended",
+            "step": 12,
+            "steps_total": 0,
+            "result": public | {"evaluation": {"loss": None}},
+            "failure": None,
+            "created": NOW.isoformat(),
+            "started": at(0.5).isoformat(),
+            "ended": at(1).isoformat(),
+            "sweep": None,
         },
-    }  # fmt: skip
+    }
     assert (failed["type"], failed["data"]["failure"]) == ("job.failed", {"kind": "USER", "step": 3})
     assert b"private" not in receiver.requests[1].body
     with pytest.raises(WebhookVerificationError):
@@ -189,7 +203,8 @@ def test_a_bot_gets_a_signed_message_within_its_limit_after_its_rate_limit(bench
         bot.is_limited = True
         [row] = bench.deliver()
         assert (row["state"], row["next_attempt"] >= at(60)) == ("pending", True)
-        bot.is_limited, bench.now = False, row["next_attempt"]
+        bot.is_limited = False
+        bench.now = row["next_attempt"]
         assert bench.deliver()[0]["state"] == "delivered"
     [text] = bot.messages
     assert ("作业 训练 已失败" in text, MESSAGES["name_USER"][1] in text, "@" in text) == (True, True, False)
@@ -216,7 +231,8 @@ def test_retry_after_delays_all_of_a_webhooks_pending_deliveries(bench):
         assert [row["attempts"] for row in rows] == [1, 0, 0]
         [retry_at] = {row["next_attempt"] for row in rows}
         assert at(60) < retry_at <= at(72)
-        bot.is_limited, bench.now = False, retry_at
+        bot.is_limited = False
+        bench.now = retry_at
         assert [row["state"] for row in bench.deliver()] == ["delivered"] * 3
 
 

@@ -17,9 +17,16 @@ from workers.common.messages.reason import MESSAGES, Reason, error_code, parts_o
 
 URL = "https://relay.example/hook/path-token?key=query%2Btoken"
 JOB = {
-    "id": "j1", "name": "save", "team": "save", "owner": "ada", "step": 40, "steps_total": 40, "result": None,
-    "started": NOW.isoformat(), "ended": at(3725).isoformat(),
-}  # fmt: skip
+    "id": "j1",
+    "name": "save",
+    "team": "save",
+    "owner": "ada",
+    "step": 40,
+    "steps_total": 40,
+    "result": None,
+    "started": NOW.isoformat(),
+    "ended": at(3725).isoformat(),
+}
 
 
 def render(reason, language="en", event="job.failed", **changes):
@@ -34,9 +41,13 @@ def classify(status, body=b"", format="standard", url=URL, retry_after=""):
 def test_a_message_summarizes_the_job_in_either_language():
     result = {"evaluation": {"loss": 0.123456789, "diverged": None}}
     assert render(Reason.of("done"), "en", "job.succeeded", result=result).splitlines() == [
-        "Muster: job save succeeded", "Job j1, team save, owner ada", "Steps: 40 of 40", "Duration: 1 h 2 min 5 s",
-        f"Status: {MESSAGES['done'][0]}", "Evaluation: loss 0.123457",
-    ]  # fmt: skip
+        "Muster: job save succeeded",
+        "Job j1, team save, owner ada",
+        "Steps: 40 of 40",
+        "Duration: 1 h 2 min 5 s",
+        f"Status: {MESSAGES['done'][0]}",
+        "Evaluation: loss 0.123457",
+    ]
     title, names, *_, status = render(Reason.of("failed", outcome="USER", why="{why}"), "zh").splitlines()
     assert "作业 save 已失败" in title
     assert "团队 save" in names
@@ -71,9 +82,22 @@ def test_a_job_that_never_started_and_an_unknown_code_still_give_a_message():
 
 @pytest.mark.parametrize(
     "active",
-    ["<!channel>", "<@U1>", '<at user_id="all">', "@all", "&lt;", "https://", "example.com", "例子.中国", "10.0.0.1",
-     "\n\n", "\x1b", "\N{RIGHT-TO-LEFT OVERRIDE}", "\ud800"],
-)  # fmt: skip
+    [
+        "<!channel>",
+        "<@U1>",
+        '<at user_id="all">',
+        "@all",
+        "&lt;",
+        "https://",
+        "example.com",
+        "例子.中国",
+        "10.0.0.1",
+        "\n\n",
+        "\x1b",
+        "\N{RIGHT-TO-LEFT OVERRIDE}",
+        "\ud800",
+    ],
+)
 def test_user_text_forms_no_mention_link_or_line(active):
     text = render(f"a {active} b", name=f"a {active}", owner=active)
     assert active not in text
@@ -145,9 +169,18 @@ def test_a_quoted_error_is_short_and_has_no_credentials():
 
 @pytest.mark.parametrize(
     ("header", "seconds"),
-    [("120", 120), (format_datetime(at(120)), 120), ("1", 5), (format_datetime(at(-9)), 5), ("", 5), ("-3", 5),
-     ("soon", 5), ("9" * 12, MAX_DELAY.total_seconds()), ("9" * 99, 5)],
-)  # fmt: skip
+    [
+        ("120", 120),
+        (format_datetime(at(120)), 120),
+        ("1", 5),
+        (format_datetime(at(-9)), 5),
+        ("", 5),
+        ("-3", 5),
+        ("soon", 5),
+        ("9" * 12, MAX_DELAY.total_seconds()),
+        ("9" * 99, 5),
+    ],
+)
 def test_retry_after_extends_the_backoff_and_jitter_never_shortens_it(header, seconds):
     attempt = Attempt("m1", "w1", "j1", 1, "{}", None, b"", "standard", "en", False)
     verdict = classify(503, retry_after=header)

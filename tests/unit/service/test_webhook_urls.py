@@ -10,10 +10,14 @@ PREFIXES = ["https://ci.example/hooks/ml"]
 @pytest.mark.parametrize(
     "url",
     [
-        "https://ci.example/hooks/ml", "https://ci.example/hooks/ml/", "HTTPS://CI.Example:443/hooks/ml/a?token=/../@b",
-        "https://ci.example/hooks/%6Dl/训练", "https://ci.example/hooks/x/../ml/a", "https://ci.example/hooks/ml/a%2Fb",
+        "https://ci.example/hooks/ml",
+        "https://ci.example/hooks/ml/",
+        "HTTPS://CI.Example:443/hooks/ml/a?token=/../@b",
+        "https://ci.example/hooks/%6Dl/训练",
+        "https://ci.example/hooks/x/../ml/a",
+        "https://ci.example/hooks/ml/a%2Fb",
     ],
-)  # fmt: skip
+)
 def test_equivalent_urls_below_a_prefix_are_allowed(url):
     assert is_allowed(url, PREFIXES)
     assert not is_allowed(url, [])
@@ -22,12 +26,20 @@ def test_equivalent_urls_below_a_prefix_are_allowed(url):
 @pytest.mark.parametrize(
     "url",
     [
-        "http://ci.example/hooks/ml", "http://ci.example:443/hooks/ml", "https://ci.example:8443/hooks/ml",
-        "https://ci.example.other.example/hooks/ml", "https://a.ci.example/hooks/ml", "https://ci.example/hooks/ml2",
-        "https://ci.example/hooks", "https://ci.example/hooks/ml/../admin", "https://ci.example/hooks%2Fml",
-        "https://ci.example/Hooks/ml", "https://ci.example//hooks/ml", "https://ci.example?/hooks/ml",
+        "http://ci.example/hooks/ml",
+        "http://ci.example:443/hooks/ml",
+        "https://ci.example:8443/hooks/ml",
+        "https://ci.example.other.example/hooks/ml",
+        "https://a.ci.example/hooks/ml",
+        "https://ci.example/hooks/ml2",
+        "https://ci.example/hooks",
+        "https://ci.example/hooks/ml/../admin",
+        "https://ci.example/hooks%2Fml",
+        "https://ci.example/Hooks/ml",
+        "https://ci.example//hooks/ml",
+        "https://ci.example?/hooks/ml",
     ],
-)  # fmt: skip
+)
 def test_other_origins_and_paths_are_not_allowed(url):
     assert not is_allowed(url, PREFIXES)
 
@@ -35,15 +47,31 @@ def test_other_origins_and_paths_are_not_allowed(url):
 @pytest.mark.parametrize(
     "url",
     [
-        "", "ci.example/hooks", "ftp://ci.example/", "https:///hooks", "https://*.example/", "https://ci.example:0/",
-        "https://ci.example:99999/", "https://ci.example:x/", "https://[::1/", "https://ci.example@other.example/",
-        "https://@ci.example/", "https://ci.example\\.other.example/", "https://ci.example/a\r\nb", "https://xn--/",
-        "https://ci.example/a#b", "https://ci.example/a/%2e%2e/b", "https://ci.example/a/..%2Fb", " https://ci.example",
-        "https://ci.example/a/%252e%252e/b", "https://ci.example/a/..;/b", "https://ci.example/\ud800",
+        "",
+        "ci.example/hooks",
+        "ftp://ci.example/",
+        "https:///hooks",
+        "https://*.example/",
+        "https://ci.example:0/",
+        "https://ci.example:99999/",
+        "https://ci.example:x/",
+        "https://[::1/",
+        "https://ci.example@other.example/",
+        "https://@ci.example/",
+        "https://ci.example\\.other.example/",
+        "https://ci.example/a\r\nb",
+        "https://xn--/",
+        "https://ci.example/a#b",
+        "https://ci.example/a/%2e%2e/b",
+        "https://ci.example/a/..%2Fb",
+        " https://ci.example",
+        "https://ci.example/a/%252e%252e/b",
+        "https://ci.example/a/..;/b",
+        "https://ci.example/\ud800",
         pytest.param("https://ci.example/" + "a" * 2000, id="long"),
     ],
     ids=ascii,
-)  # fmt: skip
+)
 def test_invalid_and_ambiguous_urls_are_refused_without_being_quoted(url):
     with pytest.raises(ValueError, match=r"^(has|contains|must) ") as refusal:
         parse_url(url)

@@ -5,7 +5,8 @@ from datetime import timedelta
 from service.controller.work_queue import WorkQueue
 from tests.builders import NOW, at
 
-ROUND, LONG = timedelta(seconds=0.01), timedelta(seconds=99)
+ROUND = timedelta(seconds=0.01)
+LONG = timedelta(seconds=99)
 
 
 def test_job_is_due_immediately_and_at_its_timer() -> None:

@@ -23,7 +23,8 @@ def model(tmp_path):
     """A tokenizer that adds BOS, trims offsets, and has padding and truncation stored, as published ones do."""
     tokens = [*sorted(pre_tokenizers.ByteLevel.alphabet()), "Ġy"]
     tokenizer = Tokenizer(models.BPE({token: index for index, token in enumerate(tokens)}, [("Ġ", "y")]))
-    tokenizer.pre_tokenizer, tokenizer.decoder = pre_tokenizers.ByteLevel(add_prefix_space=False), decoders.ByteLevel()
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.decoder = decoders.ByteLevel()
     tokenizer.add_special_tokens(["<s>", "</s>", "<end>", "<wait>"])
     adds_bos = processors.TemplateProcessing("<s> $A", special_tokens=[("<s>", tokenizer.token_to_id("<s>"))])
     tokenizer.post_processor = processors.Sequence([processors.ByteLevel(trim_offsets=True), adds_bos])

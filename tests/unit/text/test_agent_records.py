@@ -36,7 +36,8 @@ def answer(content, **fields):
 def render_pair(model, record):
     """Return both sides of a pair, the codes of the notes, and whether 0.3.0 read it differently."""
     set_template(model, LITERAL)
-    paths, options = [write_records(model.parent, record)], TextOptions(256, pack=False, pairs=True)
+    paths = [write_records(model.parent, record)]
+    options = TextOptions(256, pack=False, pairs=True)
     text = "".join(f"«{text}»" if is_trained else text for text, is_trained in preview(paths, model, options).spans)
     data = load_dataset(paths, model, options)
     return text, list_codes(data.notes), data.is_corrected
@@ -160,7 +161,8 @@ def test_only_corrected_records_change_the_digest_of_a_stored_job(ctx, model):
 
 
 def test_whole_texts_keep_the_template_of_the_export_and_other_records_say_that_they_replace_it(ctx, model):
-    whole, split = {"chosen": "Sky is blue", "rejected": "Sky is red"}, {"prompt": "a", "chosen": "b", "rejected": "c"}
+    whole = {"chosen": "Sky is blue", "rejected": "Sky is red"}
+    split = {"prompt": "a", "chosen": "b", "rejected": "c"}
     options = {"length": 64, "pack": False, "pairs": True, "template": "plain"}
     data = ctx.text_dataset(write_records(model.parent, whole), model, **options)
     assert (data.chat_template, list_codes(data.notes)) == (None, [])

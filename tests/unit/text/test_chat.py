@@ -99,7 +99,8 @@ def test_a_preference_pair_is_refused_with_its_objective():
 
 
 def test_serialized_messages_are_parsed_but_a_json_answer_stays_text():
-    prompt, completion = json.dumps(MESSAGES[:3], indent=2), json.dumps(MESSAGES[3:])
+    prompt = json.dumps(MESSAGES[:3], indent=2)
+    completion = json.dumps(MESSAGES[3:])
     assert parse({"prompt": prompt, "completion": completion}) == Conversation(MESSAGES, [False, True])
     text = '[{"role": "admin"}]'
     assert parse({"prompt": text, "completion": completion}).messages == chat(text, completion)["messages"]
@@ -218,7 +219,8 @@ def test_ignored_fields_are_named_unless_they_are_empty_or_metadata(model):
 
 def test_tool_call_messages_and_parts_join_their_answer():
     answer = {"role": "assistant", "content": "b", "reasoning_content": "r"}
-    call, result = json.dumps(CALL), {"role": "tool", "content": "7"}
+    call = json.dumps(CALL)
+    result = {"role": "tool", "content": "7"}
     expected = parse({"messages": [MESSAGES[0], answer | {"tool_calls": [call, call]}, result]})
     assert [item["function"]["arguments"] for item in expected.messages[1]["tool_calls"]] == [{"q": "<é>"}] * 2
     calls = [{"role": "tool_call", "content": call}] * 2
@@ -291,7 +293,8 @@ def test_only_empty_think_blocks_are_masked_on_request(model, prefill):
     template = TEMPLATE.replace("{{ m.content }}", block) + GENERATION_PROMPT.replace(">'", f">{prefill}'")
     record = chat("a", "b", "a", "c")
     record["messages"][3]["reasoning_content"] = "r"
-    path, opening = write_records(model.parent, record), "<think>".removeprefix(prefill)
+    path = write_records(model.parent, record)
+    opening = "<think>".removeprefix(prefill)
     for is_masked, first in ((False, f"{opening} </think> b<end>"), (True, "b<end>")):
         spans = preview([path], model, TextOptions(256, template=template, mask_empty_think=is_masked)).spans
         assert [text for text, is_trained in spans if is_trained] == [first, f"{opening}r</think> c<end>"]
@@ -312,7 +315,9 @@ def test_a_generation_prompt_that_training_lacks_becomes_a_note(model):
 
 
 def test_an_end_of_turn_token_that_is_not_eos_becomes_a_note(model):
-    path, eos, end = write_records(model.parent, chat("a", "b")), 258, 259
+    path = write_records(model.parent, chat("a", "b"))
+    eos = 258
+    end = 259
     (model / "config.json").write_text(json.dumps({"eos_token_id": eos}))
     assert has_code(preview([path], model, TextOptions(256)).notes[1], "text_new_stop_token", token="<end>")
     assert list_codes(preview([path], model, TextOptions(256, template="alpaca")).notes) == ["text_template_replaced"]

@@ -133,7 +133,8 @@ def test_a_flat_array_is_cut_into_complete_windows(ctx, tmp_path):
 
 
 def test_tokenization_is_repeated_only_if_its_inputs_change(ctx, model, tmp_path, monkeypatch):
-    reports, path = [], write_records(tmp_path, chat("a", "b"))
+    reports = []
+    path = write_records(tmp_path, chat("a", "b"))
     monkeypatch.setattr(progress.STARTUP, "handler", reports.append)
     monkeypatch.setattr(progress, "MIN_INTERVAL_SECONDS", 0)
 

@@ -24,7 +24,9 @@ def small_batches(monkeypatch):
 @pytest.mark.slow
 def test_the_cache_files_do_not_depend_on_the_core_count(model, tmp_path, monkeypatch):
     (text := tmp_path / "a.txt").write_text("".join(f"you say {number} 你好\n" for number in range(50)))
-    truncated, unanswered = chat("a", "b" * 99), chat("a", "b", "c")  # warned about after and before tokenization
+    # Warned about after and before tokenization.
+    truncated = chat("a", "b" * 99)
+    unanswered = chat("a", "b", "c")
     plain = [{"text": "yes " * number} for number in range(1, 20)]
     records = write_records(tmp_path, truncated, unanswered, {"input_ids": [1, 2]}, *plain)
     caches = []
@@ -45,7 +47,8 @@ def test_the_first_invalid_record_is_reported(model, tmp_path, monkeypatch):
 
 
 def test_tasks_run_concurrently_with_bounded_look_ahead():
-    barrier, tasks = threading.Barrier(3, timeout=30), iter(range(30))
+    barrier = threading.Barrier(3, timeout=30)
+    tasks = iter(range(30))
     with threads.open_pool(3) as pool:
         results = pool.chain((100, map(lambda x: (x, barrier.wait())[0], [task])) for task in tasks)  # noqa: C417
         assert [next(results) for _ in range(3)] == [0, 1, 2]

@@ -14,8 +14,12 @@ class FlakyStore(FolderStorage):
 
     def __init__(self, root):
         super().__init__(root)
-        self.is_down, self.requests, self.bytes_read, self.delays = False, [], 0, []
-        self.fault = self.lose_response = lambda key: False
+        self.is_down = False
+        self.requests = []
+        self.bytes_read = 0
+        self.delays = []
+        self.fault = lambda key: False
+        self.lose_response = self.fault
         self.client = RetryingStorage(self)
 
     def _request(self, key):

@@ -6,7 +6,8 @@ from pathlib import Path
 import torch
 from transformers import TrainingArguments, get_scheduler
 
-STEPS, PEAK = 11, 0.3
+STEPS = 11
+PEAK = 0.3
 CASES = [
     *((warmup, "cosine", 0, "cosine", {}) for warmup in (0, 1, 3, 0.1, 11, 20)),
     (3, "cosine", 0.05, "cosine_with_min_lr", {"min_lr": 0.05}),

@@ -29,13 +29,15 @@ from workers.weights.pretrained.hub import ModelSource
 FIXTURES = ROOT / "tests" / "numerics" / "finetune"
 KINDS = json.loads((FIXTURES / "adapters.json").read_bytes())
 UNTRAINABLE = ("table-factors", "head-factors", "router", "vision")
-EMBEDDING, QUERY = "model.embed_tokens.weight", f"{PREFIX}model.layers.0.self_attn.q_proj"
+EMBEDDING = "model.embed_tokens.weight"
+QUERY = f"{PREFIX}model.layers.0.self_attn.q_proj"
 
 
 def edit_adapter(tmp_path, kind, settings=None, tensors=None):
     """Return a copy of an adapter with other settings and tensors, and its base. None removes a tensor."""
     folder = shutil.copytree(FIXTURES / "adapters" / kind, tmp_path / kind)
-    config, weights = folder / "adapter_config.json", folder / "adapter_model.safetensors"
+    config = folder / "adapter_config.json"
+    weights = folder / "adapter_model.safetensors"
     config.write_text(json.dumps(json.loads(config.read_bytes()) | (settings or {})))
     save_file({name: x for name, x in (load_file(weights) | (tensors or {})).items() if x is not None}, weights)
     return folder, FIXTURES / KINDS[kind]["base"]
@@ -104,7 +106,8 @@ def test_a_tensor_that_the_settings_do_not_explain_is_refused_by_name(tmp_path, 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_kind_is_read_and_most_can_be_continued(tmp_path, kind):
-    folder, base = FIXTURES / "adapters" / kind, FIXTURES / KINDS[kind]["base"]
+    folder = FIXTURES / "adapters" / kind
+    base = FIXTURES / KINDS[kind]["base"]
     adapter = read_adapter(folder, base)
     assert adapter.vocab_size == len(KINDS[kind]["logits"])
     if kind in UNTRAINABLE:
@@ -137,7 +140,8 @@ def test_an_exported_adapter_is_read_with_the_same_ranks_and_scales(tmp_path, ki
 
 @pytest.mark.parametrize(("spare", "rows"), [(0, VOCABULARY + 2), (1, VOCABULARY + 2), (5, VOCABULARY + 5)])
 def test_new_tokens_get_the_mean_row_and_use_spare_rows_first(tmp_path, spare, rows):
-    base, weights = write_model(tmp_path / "base", vocab_size=VOCABULARY + spare), create_weights()
+    base = write_model(tmp_path / "base", vocab_size=VOCABULARY + spare)
+    weights = create_weights()
     table = np.concatenate([weights[EMBEDDING], np.full((spare, WIDTH), 9, np.float32)])
     save_file(weights | {EMBEDDING: table, "lm_head.weight": table.copy()}, base / "model.safetensors")
     model = extend(tmp_path, base, tokens=["<call>", "你好"])
@@ -146,7 +150,8 @@ def test_new_tokens_get_the_mean_row_and_use_spare_rows_first(tmp_path, spare, r
     assert json.loads((model.folder / "config.json").read_bytes())["vocab_size"] == rows
     assert "lm_head.weight" not in index_weights([model.folder]), "a stale copy of the tied embedding"
     assert model.extension.trained_modules == ("lm_head", "model.embed_tokens")
-    codec, prompt = Codec(model.folder, is_raw=True), Prompt([{"role": "user", "content": "你好<call>"}])
+    codec = Codec(model.folder, is_raw=True)
+    prompt = Prompt([{"role": "user", "content": "你好<call>"}])
     assert codec.encode(prompt) == [VOCABULARY + 1, VOCABULARY]
     assert codec.with_vocabulary(base).encode(prompt) == Codec(base, is_raw=True).encode(prompt)
 

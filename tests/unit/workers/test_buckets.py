@@ -51,13 +51,15 @@ def partial_sum(slot, step, begin, end):
     if end - begin == 1:
         values = slot.cut(LEAVES[step, begin])
     else:
-        middle, add = split(begin, end), np.maximum if slot.kind == "max" else np.add
+        middle = split(begin, end)
+        add = np.maximum if slot.kind == "max" else np.add
         values = add(partial_sum(slot, step, begin, middle), partial_sum(slot, step, middle, end))
     return rounded(values) if slot.kind == "rounded" else values
 
 
 def expected(step, shards):
-    flat, divisors = LAYOUT.empty(), {"rounded": 3 * shards, "gradient": 3 * shards, "mean": 5 * shards}
+    flat = LAYOUT.empty()
+    divisors = {"rounded": 3 * shards, "gradient": 3 * shards, "mean": 5 * shards}
     for slot in LAYOUT.slots:
         values = partial_sum(slot, step, 0, shards) / np.float32(divisors.get(slot.kind, 1))
         slot.cut(flat)[:] = rounded(values) if slot.kind == "rounded" else values
@@ -68,7 +70,8 @@ class Worker:
     """A rank whose first accumulation buffer is also its result."""
 
     def __init__(self, rank, group, shards, *, overlaps=True):
-        self.groups, self.shards = find_groups(rank.plan, rank.rank), shards
+        self.groups = find_groups(rank.plan, rank.rank)
+        self.shards = shards
         zeros = group.memory.floats if group.memory else aligned_zeros
         self.reduce = create_all_reduce(rank.plan, group, self.groups, LAYOUT, zeros, overlaps=overlaps)
         self.mine = {node: LAYOUT.empty(zeros) for node in cover(shards, *self.groups.shards)}
@@ -116,7 +119,8 @@ class Worker:
 )
 def test_the_sum_is_exact_in_place_whatever_order_each_rank_produces(count, occupied, transport, overlaps):
     def act(rank, group):
-        worker, rng = Worker(rank, group, occupied, overlaps=overlaps), np.random.default_rng(rank.rank)
+        worker = Worker(rank, group, occupied, overlaps=overlaps)
+        rng = np.random.default_rng(rank.rank)
         found = [worker.run(step, rng.permutation(BACKWARD)) for step in range(3)]
         worker.barrier()
         return found
@@ -149,7 +153,8 @@ def test_model_parallel_traffic_continues_while_a_bucket_waits():
     first_replica_done = threading.Event()
 
     def act(rank, group):
-        worker, neighbour = Worker(rank, group, 2), rank.rank ^ 1
+        worker = Worker(rank, group, 2)
+        neighbour = rank.rank ^ 1
         assert rank.rank < 2 or first_replica_done.wait(10)
         worker.begin(0)
         for name in BACKWARD:

@@ -32,14 +32,16 @@ def archive(*members: tuple[str, str], mode: int = stat.S_IFREG | 0o644, method:
     with zipfile.ZipFile(memory, "w", method) as made:
         for name, text in members:
             info = zipfile.ZipInfo(name)
-            info.external_attr, info.compress_type = mode << 16, method
+            info.external_attr = mode << 16
+            info.compress_type = method
             made.writestr(info, text)
     return memory.getvalue()
 
 
 def changed(data: bytes, at: bytes, offset: int, value: bytes) -> bytes:
     """Overwrite bytes at an offset from every occurrence of a signature."""
-    made, place = bytearray(data), data.find(at)
+    made = bytearray(data)
+    place = data.find(at)
     while place >= 0:
         made[place + offset : place + offset + len(value)] = value
         place = data.find(at, place + 1)
@@ -184,7 +186,8 @@ def test_archive_with_special_files_is_refused(data: bytes, words: str) -> None:
 
 
 def test_corrupt_archive_is_refused_without_a_crash(tmp_path: Path) -> None:
-    whole, random_ = packing.pack(code(tmp_path))[1], random.Random(7)
+    whole = packing.pack(code(tmp_path))[1]
+    random_ = random.Random(7)
     refused = 0
     for _ in range(3000):
         data = bytearray(whole)

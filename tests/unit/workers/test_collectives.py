@@ -132,7 +132,8 @@ def reduce_with(count: int, occupied: int, *, near: int = 0, nodes: int = 1, is_
         records = tuple(ShardRecord(shard, 3 + shard, 0.5, 2.0, b"", {}) for shard in range(begin, min(end, occupied)))
         header = Header(0, 0, 1, False, b"", records)
         zeros = aligned_zeros if group.memory is None else group.memory.floats
-        place, result = find_groups(rank.plan, rank.rank), LAYOUT.empty()
+        place = find_groups(rank.plan, rank.rank)
+        result = LAYOUT.empty()
         tree = create_all_reduce(rank.plan, group, place, LAYOUT, zeros)
         for _ in range(2):  # a peer's first message shows whether it uses shared memory
             mine = {}

@@ -72,11 +72,13 @@ def test_link_measurement_is_stored_with_the_cost_profile(ends: tuple[End, End],
 
 def test_profile_is_kept_despite_a_storage_error(tmp_path: Path) -> None:
     """Profiling takes minutes, and the host would not repeat it."""
-    python, storage = tmp_path / "python", tmp_path / "storage"
+    python = tmp_path / "python"
+    storage = tmp_path / "storage"
     (tmp_path / "found").write_bytes(msgspec.json.encode(SURVEY))
     python.write_text(f"#!/bin/sh\ntouch {storage}\ncat {tmp_path}/found\n")
     python.chmod(0o755)
-    work, profiles = work_of(job(), 1, str(storage)), list[Survey | str]()
+    work = work_of(job(), 1, str(storage))
+    profiles = list[Survey | str]()
     CostProfiler(work, lambda: (work, os.environ, str(python)), profiles.append).begin(Measure(1, 1))
     assert eventually(lambda: profiles) == [SURVEY]
 

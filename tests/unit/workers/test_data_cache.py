@@ -30,7 +30,8 @@ def fill(folder):
 
 
 def test_key_is_the_content_and_the_options(tmp_path):
-    one, two = tmp_path / "one", tmp_path / "two"
+    one = tmp_path / "one"
+    two = tmp_path / "two"
     one.write_text("abc")
     two.write_text("abc")
     first = cached_folder("rows", [one], {"n": 1}, fill)
@@ -68,7 +69,8 @@ def test_digest_is_remembered_until_the_file_changes(tmp_path, monkeypatch):
 
 def test_one_user_writes_while_all_report_progress(monkeypatch):
     monkeypatch.setattr(cache, "POLL_SECONDS", 0.002)
-    reports, writes = [threading.Event() for _ in range(3)], []
+    reports = [threading.Event() for _ in range(3)]
+    writes = []
 
     def write(folder):
         writes.append(fill(folder))
@@ -144,6 +146,7 @@ def test_mapped_order_equals_the_permutation_in_memory(monkeypatch):
 @pytest.mark.slow
 def test_mapped_pages_are_measured(tmp_path):
     (tmp_path / "rows").write_bytes(bytes(4 << 20))
-    before, rows = measure_mapped_data(), map_array(tmp_path / "rows", np.int64)
+    before = measure_mapped_data()
+    rows = map_array(tmp_path / "rows", np.int64)
     rows.sum()
     assert measure_mapped_data() - before == pytest.approx(4 << 20, rel=0.1)

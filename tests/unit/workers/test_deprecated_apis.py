@@ -87,7 +87,8 @@ def is_name_marked(name):
 
 def find_uses(source, names):
     """Return the marked APIs in Python source. `names` are those that it may use without an import."""
-    nodes, names = list(ast.walk(ast.parse(source))), dict(names)
+    nodes = list(ast.walk(ast.parse(source)))
+    names = dict(names)
     for node in nodes:
         if isinstance(node, ast.Import):
             names |= {item.asname or item.name: item.name for item in node.names}

@@ -27,7 +27,8 @@ def digest_gradients(gradients):
 
 
 def test_a_digest_changes_with_the_order_of_elements_and_tensors():
-    one, two = np.float32([1, 2]).repeat(CHUNK), np.float32([2, 1]).repeat(CHUNK)
+    one = np.float32([1, 2]).repeat(CHUNK)
+    two = np.float32([2, 1]).repeat(CHUNK)
     cases = {"a": one, "b": two}, {"a": two, "b": one}, {"a": one, "b": one}, {"b": two, "a": one}
     assert len({add_digests(digest_gradients(case).values()) for case in cases}) == 3
 
@@ -48,7 +49,8 @@ def test_spikes_are_relative_to_the_recent_steps(usual, loss, norm, subject):
 
 
 def test_the_budget_ends_the_job_and_a_resumed_job_has_its_own():
-    history, reading = History(dropped=((3, 2),)), Reading(5, math.nan, None, False)
+    history = History(dropped=((3, 2),))
+    reading = Reading(5, math.nan, None, False)
     assert [find_anomaly(each, POLICY, reading, 100).action for each in (history, history.start_job(4))] == [
         "fail",
         "skip",

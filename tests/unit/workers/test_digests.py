@@ -12,8 +12,10 @@ def make_feed(*columns):
 
 
 def test_one_changed_label_is_detected_although_sampling_misses_it():
-    inputs, labels = np.zeros((100_003, 3), np.float32), np.zeros(100_003, np.int32)
-    before, after = make_feed(inputs, labels.copy()), make_feed(inputs, labels)
+    inputs = np.zeros((100_003, 3), np.float32)
+    labels = np.zeros(100_003, np.int32)
+    before = make_feed(inputs, labels.copy())
+    after = make_feed(inputs, labels)
     labels[-1] = 1
     assert data_digest(before, 0) == data_digest(after, 0)
     assert columns_digest(before) != columns_digest(after)

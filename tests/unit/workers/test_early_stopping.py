@@ -23,7 +23,8 @@ from workers.rank.state_sync import StateExtras
     ],
 )
 def test_best_and_stop_steps(mode, sign, values, min_delta, best, stop):
-    state, monitor = MonitorState(), Monitor("x", mode, 2, min_delta)
+    state = MonitorState()
+    monitor = Monitor("x", mode, 2, min_delta)
     while not should_stop(state, monitor):
         evaluation = {"eval_x": sign * values[state.step]}
         state = observe(state, monitor, state.step + 1, evaluation)

@@ -48,7 +48,8 @@ def test_a_program_keeps_its_path(path):
 
 @pytest.mark.parametrize(("old", "new"), FORWARDED.items())
 def test_a_moved_program_runs_under_its_old_path(old, new, monkeypatch):
-    run_path, started = runpy.run_path, []
+    run_path = runpy.run_path
+    started = []
 
     def record(path, run_name, **_):
         started.append((path, run_name))

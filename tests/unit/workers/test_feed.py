@@ -19,7 +19,8 @@ from workers.data.seeding import GENERATOR_MONITOR
 from workers.program import Context, Program
 from workers.rank_hooks import RankHooks
 
-X, Y = np.arange(40, dtype=np.float32).reshape(10, 4), np.arange(10, dtype=np.int32)
+X = np.arange(40, dtype=np.float32).reshape(10, 4)
+Y = np.arange(10, dtype=np.int32)
 LOSS = max
 """A placeholder, because only the presence of a loss matters."""
 
@@ -37,7 +38,9 @@ class Array:
     """Another library's array."""
 
     def __init__(self, values: Any) -> None:
-        self.values, self.shape, self.dtype = values, values.shape, values.dtype
+        self.values = values
+        self.shape = values.shape
+        self.dtype = values.dtype
 
     def __len__(self) -> int:
         return len(self.values)
@@ -53,9 +56,13 @@ def test_columns_are_accepted_in_any_container() -> None:
     table = pd.DataFrame(X.astype(np.float64), columns=list("abcd"))
     wanted = batch((X, Y))
     for dataset in (
-        (X.tolist(), Y.tolist()), [X, Y], (Array(X), Array(Y)), (table, pd.Series(Y.astype(np.int64))),
-        {"x": X, "y": Y}, {"x": X.tolist(), "y": table["a"] // 4},
-    ):  # fmt: skip
+        (X.tolist(), Y.tolist()),
+        [X, Y],
+        (Array(X), Array(Y)),
+        (table, pd.Series(Y.astype(np.int64))),
+        {"x": X, "y": Y},
+        {"x": X.tolist(), "y": table["a"] // 4},
+    ):
         assert batch(dataset) == wanted, dataset
     types = [array.dtype for array in feed((table, Y.tolist())).fetch(Y[:2], 0).arrays]
     assert types == [np.float32, np.int32], "as MindSpore's layers and losses take them"
@@ -117,8 +124,14 @@ def test_named_columns_map_to_network_arguments() -> None:
     wanted = batch((X, X > 9, Y))
     assert batch(rows, network=network) == wanted
     assert batch({"label": Y, "mask": X > 9, "ids": X}, network=network) == wanted
-    assert batch(X, network=network, collate=lambda items: {"mask": np.stack(items) > 9, "label": [7, 2],
-                                                            "ids": np.stack(items)}) == wanted  # fmt: skip
+    assert (
+        batch(
+            X,
+            network=network,
+            collate=lambda items: {"mask": np.stack(items) > 9, "label": [7, 2], "ids": np.stack(items)},
+        )
+        == wanted
+    )
     assert batch(rows, network=network, loss=None) == wanted[:2], "without a loss nothing takes the label"
     with pytest.raises(ProgramError, match=pattern("refused_parts")):
         batch([row | {"weight": 1.0} for row in rows], network=network)
@@ -191,7 +204,8 @@ def test_numpy_and_random_are_seeded_per_sample() -> None:
     def drawn(item: Any, rng: Any) -> Any:
         return np.array([np.random.rand(), random.random()])
 
-    one, two = feed(X, transform=drawn), feed(X, transform=drawn)
+    one = feed(X, transform=drawn)
+    two = feed(X, transform=drawn)
     whole = one.fetch(Y, 1).arrays[0]
     assert np.array_equal(two.fetch(Y[4:6], 1).arrays[0], whole[4:6])
     assert not np.array_equal(two.fetch(Y[4:6], 2).arrays[0], whole[4:6])

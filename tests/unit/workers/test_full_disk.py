@@ -75,7 +75,8 @@ def test_an_exhausted_quota_is_named(tmp_path, monkeypatch):
 def test_the_end_record_waits_for_the_disk(disk, tmp_path, fault, is_isolated):
     block, code = fault
     gateway = Gateway(FolderStorage(disk), work_of(job(), 1, str(disk)), tmp_path / "socket")
-    storage, delays = retrying.open_job_storage(gateway.root if is_isolated else str(disk)), []
+    storage = retrying.open_job_storage(gateway.root if is_isolated else str(disk))
+    delays = []
     retrying.DELAYS.handler = lambda why, request: delays.append(why)
     result = {"steps": 3, "samples": 9, "evaluation": {}, "weights_sha256": "", "ledger": "", "checkpoint": 1}
     with ThreadPoolExecutor() as pool, block(disk):
@@ -181,7 +182,8 @@ def test_a_wait_for_the_disk_is_no_hang(tmp_path, monkeypatch, trouble, is_hung)
     monkeypatch.setattr(hang_evidence, "_stack", lambda pid: "")
     ActivityPage(tmp_path / "phase").enter(Activity.EVALUATE, 7)
     process = SimpleNamespace(folder=tmp_path, pid=os.getpid(), output=Output(tmp_path / "none"))
-    watcher, tree = hang_evidence.HangWatcher(process, 1.0), hang_evidence.ProcessTree("S", 0, frozenset())
+    watcher = hang_evidence.HangWatcher(process, 1.0)
+    tree = hang_evidence.ProcessTree("S", 0, frozenset())
     report = replace(RankReport("evaluating"), trouble=trouble)
     assert any(watcher.sample(report, tree, is_compiling=False) for _ in range(100)) == is_hung
 

@@ -42,7 +42,8 @@ def test_gradient_memory_matches_the_estimate_and_can_be_freed(count, shards, ov
         monkeypatch.setattr(f"workers.collectives.{module}.BUCKET", LAYOUT.size // 4)
 
     def act(rank, group):
-        groups, zeros = find_groups(rank.plan, rank.rank), group.memory.floats
+        groups = find_groups(rank.plan, rank.rank)
+        zeros = group.memory.floats
         pool = Pool(LAYOUT, lambda: LAYOUT.empty(zeros), reduced := LAYOUT.empty(zeros))
         reduce = create_all_reduce(rank.plan, group, groups, LAYOUT, zeros, overlaps=overlaps)
         for _ in range(2):

@@ -54,7 +54,8 @@ def test_state_is_relayed_to_all_lagging_ranks(data: st.DataObject) -> None:
     count = data.draw(st.integers(2, 120))
     sources = tuple(sorted(data.draw(st.sets(st.integers(0, count - 1), min_size=1))))
     behind = tuple(rank for rank in range(count) if rank not in sources)
-    grid, holding = Grid(tuple(range(count))), set(sources)
+    grid = Grid(tuple(range(count)))
+    holding = set(sources)
     turns = list(plan_copy_rounds(Start(7, sources, behind), grid.beside))
     assert len(turns) <= 3
     for turn in turns:

@@ -32,7 +32,8 @@ def test_no_record_is_lost_between_two_threads() -> None:
     with theirs:
         with ours:
             channel = HostChannel(ours, lambda: None)
-            channel._records = records = Interrupted(channel, metric(2))
+            records = Interrupted(channel, metric(2))
+            channel._records = records
             channel.record(metric(1))
             channel.flush()
             records.turn.join()

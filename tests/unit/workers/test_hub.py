@@ -28,7 +28,8 @@ from workers.weights.pretrained.hub import ModelSource
 from workers.weights.pretrained.snapshots import Snapshot
 
 pytestmark = pytest.mark.slow
-MODEL, WEIGHTS = "acme/tiny", "model.safetensors"
+MODEL = "acme/tiny"
+WEIGHTS = "model.safetensors"
 FILES = {"chat_template.jinja": b"t", "config.json": b"{}", WEIGHTS: b"first"}
 UNUSED = {name: name.encode() for name in ("modeling.py", "pytorch_model.bin", "onnx/config.json", "x.safetensors")}
 
@@ -77,7 +78,8 @@ def test_a_mirror_serves_the_weights_unless_the_node_enables_xet(hub, source):
 
 def test_a_jobs_own_downloads_use_the_nodes_mirror_or_its_own(hub, tmp_path):
     hub.push(MODEL, FILES)
-    mirror, cache = {"HF_ENDPOINT": hub.url}, {"HF_HOME": str(tmp_path)}
+    mirror = {"HF_ENDPOINT": hub.url}
+    cache = {"HF_HOME": str(tmp_path)}
     variables = environment(mirror, cache, "mark")
     assert variables["HF_ENDPOINT"] == hub.url
     assert environment({"HF_ENDPOINT": f"{hub.url}/other"}, mirror | cache, "mark") == variables
@@ -144,7 +146,8 @@ def test_a_gated_model_needs_a_token_and_its_download_is_startup_progress(hub, s
     hub.tokens[MODEL] = "granted"
     with pytest.raises(ProgramError, match=pattern("hub_gated", model=MODEL)):
         source().fetch(MODEL)
-    reports, halfway = [], Progress("downloading", 3, 8)
+    reports = []
+    halfway = Progress("downloading", 3, 8)
     monkeypatch.setattr(STARTUP, "handler", reports.append)
     hub.before_download = lambda file: file != WEIGHTS or eventually(lambda: halfway in reports, 5)
     assert read_files(source(HF_TOKEN="granted").fetch(MODEL)) == FILES

@@ -31,7 +31,9 @@ class Scripted:
     context = 200
 
     def __init__(self, folder, answer):
-        self.tokenizer, self.prompts, self.pending = Tokenizer.from_file(str(folder / "tokenizer.json")), [], []
+        self.tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
+        self.prompts = []
+        self.pending = []
         self.answer = self.tokenizer.encode(answer).ids
 
     def compute_logits(self, ids):
@@ -86,7 +88,8 @@ def test_each_model_of_a_chat_has_its_own_history(folder, monkeypatch, capsys):
     ],
 )
 def test_sampling_follows_the_filtered_distribution(options, weights):
-    rng, logits = np.random.default_rng(0), np.log([2, 4, 1, 3])
+    rng = np.random.default_rng(0)
+    logits = np.log([2, 4, 1, 3])
     counts = np.bincount([Sampling(1, **options).select_token(logits, [0], rng) for _ in range(3000)])
     np.testing.assert_allclose(counts / 3000, np.divide(weights, sum(weights)), atol=0.025)
 

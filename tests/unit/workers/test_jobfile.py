@@ -48,13 +48,37 @@ def test_job_file_may_have_another_extension(tmp_path: Path, name: str) -> None:
 @pytest.mark.parametrize(
     ("written", "meant"),
     [
-        ("1e-4", 0.0001), ("1E3", 1000.0), ("-1e-5", -1e-05), (".5", 0.5), ("5.", 5.0), ("+3", 3), ("010", 10),
-        ("1_000", 1000), ("0x1F", 31), ("0o17", 15), ("0b11", 3), ("12:30", "12:30"), ("2026-01-31", "2026-01-31"),
-        ("true", True), ("Yes", True), ("OFF", False), ("null", None), ("~", None), ("1.2.3", "1.2.3"), ("=", "="),
-        ("12e4567", "12e4567"), ("None", "None"), ("1,2", "1,2"), ("adam", "adam"), ('"010"', "010"), ("'yes'", "yes"),
-        ("[1e-4, b]", [0.0001, "b"]), ("{a: 1e4}", {"a": 10000.0}), ('{"a": [1e4, null]}', {"a": [10000.0, None]}),
+        ("1e-4", 0.0001),
+        ("1E3", 1000.0),
+        ("-1e-5", -1e-05),
+        (".5", 0.5),
+        ("5.", 5.0),
+        ("+3", 3),
+        ("010", 10),
+        ("1_000", 1000),
+        ("0x1F", 31),
+        ("0o17", 15),
+        ("0b11", 3),
+        ("12:30", "12:30"),
+        ("2026-01-31", "2026-01-31"),
+        ("true", True),
+        ("Yes", True),
+        ("OFF", False),
+        ("null", None),
+        ("~", None),
+        ("1.2.3", "1.2.3"),
+        ("=", "="),
+        ("12e4567", "12e4567"),
+        ("None", "None"),
+        ("1,2", "1,2"),
+        ("adam", "adam"),
+        ('"010"', "010"),
+        ("'yes'", "yes"),
+        ("[1e-4, b]", [0.0001, "b"]),
+        ("{a: 1e4}", {"a": 10000.0}),
+        ('{"a": [1e4, null]}', {"a": [10000.0, None]}),
     ],
-)  # fmt: skip
+)
 def test_a_value_means_the_same_in_a_file_and_on_the_command_line(written: str, meant: Any) -> None:
     for found in (parse_job_file(f"params:\n  x: {written}"), with_field({}, f"params.x={written}")):
         assert found == {"params": {"x": meant}}
@@ -66,9 +90,11 @@ def test_number_in_a_string_field_keeps_its_spelling() -> None:
     found = {"name": "007", "labels": {"version": "1.10", "on": "yes", "3": "4"}, "environment": {"DEBUG": "true"}}
     assert parse_job_file(text) == found
     assert parse_job_file('{"name": 7, "labels": {"final": true}}') == {"name": "7", "labels": {"final": "true"}}
-    assert with_field({}, "labels.version=1.10") == with_field({}, "labels={version: 1.10}") == {
-        "labels": {"version": "1.10"}
-    }  # fmt: skip
+    assert (
+        with_field({}, "labels.version=1.10")
+        == with_field({}, "labels={version: 1.10}")
+        == {"labels": {"version": "1.10"}}
+    )
 
 
 @pytest.mark.parametrize(
@@ -115,10 +141,14 @@ def test_override_sets_a_nested_field() -> None:
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        ("steps", "must be KEY=VALUE"), ("=5", "must be KEY=VALUE"), (".a=5", "must be KEY=VALUE"),
-        ("p=[1", "not JSON"), ("p='tis", r"quote it: 'p=\"text\"'"), ("p={lr:0.5}", "has no value"),
+        ("steps", "must be KEY=VALUE"),
+        ("=5", "must be KEY=VALUE"),
+        (".a=5", "must be KEY=VALUE"),
+        ("p=[1", "not JSON"),
+        ("p='tis", r"quote it: 'p=\"text\"'"),
+        ("p={lr:0.5}", "has no value"),
     ],
-)  # fmt: skip
+)
 def test_malformed_override_is_refused(change: str, words: str) -> None:
     with pytest.raises(ValueError, match=words):
         with_field({}, change)

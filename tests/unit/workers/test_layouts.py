@@ -50,7 +50,8 @@ def test_each_micro_batch_runs_forward_once_then_backward_in_order(
 @given(st.integers(2, 12), st.integers(0, 40))
 def test_interleaved_schedule_never_deadlocks(stages: int, shards: int) -> None:
     orders = [list(schedule_passes("interleaved", stages, stage, range(shards))) for stage in range(stages)]
-    last, done = stages * VIRTUAL_STAGES - 1, set[tuple[type[Pass], int, int]]()
+    last = stages * VIRTUAL_STAGES - 1
+    done = set[tuple[type[Pass], int, int]]()
     while any(orders):
         ready = [stage for stage, order in enumerate(orders) if order and _needs(order[0], stage, stages, last) <= done]
         assert ready, "all wait"
@@ -69,7 +70,8 @@ def _needs(each: Pass, stage: int, stages: int, last: int) -> set[tuple[type[Pas
 
 
 def test_1f1b_keeps_two_micro_batches_per_later_stage() -> None:
-    kept = most = 0
+    kept = 0
+    most = 0
     for each in schedule_passes("1f1b", 4, 1, range(16)):
         kept += 1 if isinstance(each, Forward) else -1
         most = max(most, kept)
@@ -82,7 +84,8 @@ def seconds(stages: int, shards: int, travel: float) -> float:
 
     @cache
     def end(stage: int, each: Pass) -> float:
-        place, is_back = orders[stage].index(each), isinstance(each, Backward)
+        place = orders[stage].index(each)
+        is_back = isinstance(each, Backward)
         begin = end(stage, orders[stage][place - 1]) if place else 0.0
         near = stage + 1 if is_back else stage - 1
         if 0 <= near < stages:

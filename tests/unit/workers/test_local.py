@@ -45,9 +45,12 @@ def test_shards_follow_ranks_as_in_the_service() -> None:
 
 @pytest.mark.parametrize(
     ("changes", "shards"),
-    [({"redundancy": 1, "ranks": {"initial": 6}}, 3), ({"layout": {"tensor": 2}}, 2),
-     ({"redundancy": 1, "layout": {"stages": 2}, "ranks": {"initial": 4}}, 2)],
-)  # fmt: skip
+    [
+        ({"redundancy": 1, "ranks": {"initial": 6}}, 3),
+        ({"layout": {"tensor": 2}}, 2),
+        ({"redundancy": 1, "layout": {"stages": 2}, "ranks": {"initial": 4}}, 2),
+    ],
+)
 def test_micro_batches_follow_the_active_ranks(changes: dict[str, Any], shards: int) -> None:
     plain = {**FIELDS, "shards": None, **changes}
     service = JobSpec.model_validate({**plain, "name": "a", "bundle": "0" * 64})

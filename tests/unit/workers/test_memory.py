@@ -107,8 +107,10 @@ def test_invisible_segment_is_not_mapped(memory: SharedMemory) -> None:
 def test_large_buffer_is_read_in_place_and_small_one_is_sent() -> None:
     def act(rank: Rank, group: Group) -> tuple[bool, bool]:
         assert group.memory is not None
-        peer, size = 1 - rank.rank, MIN_SHARED_BYTES // 4
-        mine, box = group.memory.floats(size), np.zeros(size, np.float32)
+        peer = 1 - rank.rank
+        size = MIN_SHARED_BYTES // 4
+        mine = group.memory.floats(size)
+        box = np.zeros(size, np.float32)
         group.exchange({peer: Outgoing(b"here")}, {peer: ()})
         mine[:] = rank.rank + 1
         came = group.exchange({peer: Outgoing(b"large", [as_bytes(mine)])}, {peer: [as_bytes(box)]})
@@ -124,12 +126,15 @@ def test_large_buffer_is_read_in_place_and_small_one_is_sent() -> None:
 
 def test_stale_read_is_discarded() -> None:
     """A rank that was stopped during an all-reduce resumes after the buffer has been reused for another step."""
-    has_mapped, has_left = threading.Barrier(2), threading.Event()
+    has_mapped = threading.Barrier(2)
+    has_left = threading.Event()
 
     def act(rank: Rank, group: Group) -> str:
         assert group.memory is not None
-        peer, size = 1 - rank.rank, MIN_SHARED_BYTES // 4
-        mine, box = group.memory.floats(size), np.zeros(size, np.float32)
+        peer = 1 - rank.rank
+        size = MIN_SHARED_BYTES // 4
+        mine = group.memory.floats(size)
+        box = np.zeros(size, np.float32)
         group.exchange({peer: Outgoing(b"here")}, {peer: ()})
         came = group.exchange({peer: Outgoing(b"part", [as_bytes(mine)])}, {peer: [as_bytes(box)]})
         has_mapped.wait(10)  # the owner's memory is freed when it returns
@@ -157,7 +162,8 @@ def segment_inodes():
 
 
 def test_a_segment_is_freed_with_its_last_view(memory):
-    peer, before = PeerMemory(memory.place), segment_inodes()
+    peer = PeerMemory(memory.place)
+    before = segment_inodes()
     view = memory.floats(1000)[10:20]
     loan = lent(memory, view)
     peer.view(loan)
@@ -173,8 +179,10 @@ def test_a_segment_is_freed_with_its_last_view(memory):
 
 
 def test_discarding_pages_frees_the_segment_and_keeps_views_usable(memory):
-    before, values = segment_inodes(), memory.floats(10_000)
-    view, old = values[5000:], segment_inodes() - before
+    before = segment_inodes()
+    values = memory.floats(10_000)
+    view = values[5000:]
+    old = segment_inodes() - before
     values[:] = 1
     discard_pages(values)
     assert not old & segment_inodes()

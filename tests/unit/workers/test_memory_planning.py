@@ -16,7 +16,8 @@ from workers.memory.system import count_cores, read_available_memory, read_node_
 from workers.numerics.mesh import Mesh
 from workers.numerics.placement import Call, CallCost, ParameterInfo, Trace
 
-MB, UNLIMITED = 10**6, 10**12
+MB = 10**6
+UNLIMITED = 10**12
 
 
 def make_profile(seconds=(3,) * 8, limit=UNLIMITED, **changes):
@@ -66,7 +67,8 @@ def test_only_the_ranks_on_a_node_count_against_it():
 
 
 def test_a_live_change_holds_the_union_of_both_partitions():
-    arguments, old = (MemoryBudget(750 * MB), UNLIMITED), Mesh(Layout(stages=2), 0)
+    arguments = (MemoryBudget(750 * MB), UNLIMITED)
+    old = Mesh(Layout(stages=2), 0)
     assert check_resharding(make_profile(), old, Mesh(Layout(stages=4), 1), *arguments) is None
     assert has_code(check_resharding(make_profile(), old, Mesh(Layout(stages=4), 2), *arguments), "memory_resharding")
 

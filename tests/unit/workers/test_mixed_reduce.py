@@ -43,7 +43,8 @@ def test_sum_is_independent_of_the_replica_partitions(occupied: int, near: int) 
         begin, end = (place := find_groups(plan, rank.rank)).shards
         tree = create_all_reduce(plan, group, place, mine, zeros)
         records = tuple(ShardRecord(shard, 3 + shard, 0.5, 2.0, b"", {}) for shard in range(begin, min(end, occupied)))
-        header, result = Header(0, 0, 1, False, b"", records if place.reports_loss else ()), mine.empty()
+        header = Header(0, 0, 1, False, b"", records if place.reports_loss else ())
+        result = mine.empty()
         for _ in range(2):  # a peer's first message shows whether it uses shared memory
             sums = {node: mine.empty(zeros) for node in sums_of(occupied, begin, end)}
             for node, flat in sums_of(occupied, begin, end).items():
@@ -75,7 +76,8 @@ def test_degraded_replica_has_its_own_mesh_positions() -> None:
     with members(5, layout=Layout(tensor=2)) as ranks:
         plan = mixed(ranks[0].plan)
     assert list_dp_replicas(plan) == (range(2), range(2, 4), range(4, 5))
-    first, last = find_groups(plan, 2), find_groups(plan, 4)
+    first = find_groups(plan, 2)
+    last = find_groups(plan, 4)
     assert (first.dp_group, first.state_peers, first.tp_group) == ((0, 2), (0, 2), (2, 3))
     assert (last.dp_group, last.state_peers, last.tp_group, last.after, last.reports_loss) == (
         (4,),

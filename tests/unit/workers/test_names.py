@@ -76,10 +76,13 @@ def test_context_type_is_importable_despite_user_modules(tmp_path: Path) -> None
 def test_user_modules_take_precedence_without_breaking_muster(tmp_path: Path) -> None:
     """Includes namespace packages, and the program's subprocesses."""
     files = {
-        "program.py": PROGRAM, "api/rates.py": "RATE = 0.5", "tests/__init__.py": "WHOSE = 'the program\\'s'",
-        "utils.py": "def two(): pass", "workers/augment.py": "def shift(x): return x + 1",
+        "program.py": PROGRAM,
+        "api/rates.py": "RATE = 0.5",
+        "tests/__init__.py": "WHOSE = 'the program\\'s'",
+        "utils.py": "def two(): pass",
+        "workers/augment.py": "def shift(x): return x + 1",
         "workers/feed.py": "class Feed: pass",
-    }  # fmt: skip
+    }
     for name, text in files.items():
         (tmp_path / "code" / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / "code" / name).write_text(text)

@@ -21,7 +21,10 @@ from workers.numerics.reduction import combine_below, cover
 from workers.numerics.rounding import rounded
 
 HADAMARD = np.array([[(-1) ** (row & column).bit_count() for column in range(256)] for row in range(256)])
-KEY, SEED, SHARDS, WEIGHT = (7, 3, 1), 7, 5, 3.0
+KEY = (7, 3, 1)
+SEED = 7
+SHARDS = 5
+WEIGHT = 3.0
 SLOTS = {
     "bias": ("rounded", (4095,)),
     "odd": ("rounded", (59, 73)),
@@ -43,7 +46,8 @@ def quantize(values, key=KEY, name="w"):
 
 def quantize_plainly(values):
     """Quantize one block at a time with an explicit matrix, in int64 and float64."""
-    own, (common,) = draw_signs(identify_blocks("w", values.size), KEY), draw_signs(SHARED, KEY)
+    own = draw_signs(identify_blocks("w", values.size), KEY)
+    (common,) = draw_signs(SHARED, KEY)
     found = []
     for block, signs in zip(np.pad(values, (0, -values.size % 256)).reshape(-1, 256), own, strict=True):
         rotation = ((HADAMARD * common.astype(float)) @ HADAMARD * signs).astype(np.int64)
@@ -61,7 +65,8 @@ def test_quantizer_equals_the_reference(size):
 
 
 def test_rotation_is_exact_at_its_largest_sum():
-    own, (common,) = draw_signs(identify_blocks("w", 256), KEY), draw_signs(SHARED, KEY)
+    own = draw_signs(identify_blocks("w", 256), KEY)
+    (common,) = draw_signs(SHARED, KEY)
     values = (np.where((HADAMARD[0] * common) @ HADAMARD < 0, -1, 1) * own[0]).astype(np.float32)
     values[::7] *= np.float32(0.9997)
     np.testing.assert_array_equal(quantize(values), quantize_plainly(values))
@@ -92,7 +97,8 @@ def test_quantizer_is_independent_of_the_loss_scale(exponent):
 @pytest.mark.parametrize("bits", [0x7F800000, 0xFF800000, 0x7FC00000, 0x7FFFFFFF], ids=hex)
 def test_non_finite_and_zero_blocks_are_preserved(bits):
     values = draw(768)
-    values.view(np.uint32)[3], values[256:512] = bits, 0
+    values.view(np.uint32)[3] = bits
+    values[256:512] = 0
     broken, zero, ordinary = quantize(quantize(values)).reshape(3, 256)
     assert np.isnan(broken).all()
     assert zero.tobytes() == bytes(1024)
@@ -118,14 +124,16 @@ def compute_mean(name, step, occupied):
         return (total if slot.kind == "max" else rounded(total / np.float32(WEIGHT * occupied))).tobytes()
     total = 0
     for shard in range(occupied):
-        blocks, identities = to_blocks(compute_gradient(slot, shard)), identify_blocks(name, slot.end)
+        blocks = to_blocks(compute_gradient(slot, shard))
+        identities = identify_blocks(name, slot.end)
         total += decode_blocks(encode_blocks(blocks, identities, (SEED, step, shard)), identities, (SEED, step, shard))
     return quantize(total / np.float32(WEIGHT * occupied), (SEED, step, MEAN), name)[: slot.end].tobytes()
 
 
 def run_step(reduce, layout, groups, step, occupied):
     """All-reduce one step in place, as training does."""
-    shards, mine = range(groups.shards[0], min(groups.shards[1], occupied)), {}
+    shards = range(groups.shards[0], min(groups.shards[1], occupied))
+    mine = {}
     diverted = {}
     sums = SimpleNamespace(divert=lambda names, consume: diverted.update(dict.fromkeys(names, consume)))
     reduce.begin((SEED, step), occupied, None, sums)
@@ -152,7 +160,8 @@ def assign(*ranges):
     return change
 
 
-FIRST, SECOND = ("odd", "bias"), ("peak", "even", "bias")
+FIRST = ("odd", "bias")
+SECOND = ("peak", "even", "bias")
 
 
 @pytest.mark.parametrize(
@@ -170,11 +179,13 @@ FIRST, SECOND = ("odd", "bias"), ("peak", "even", "bias")
 )
 def test_mean_is_independent_of_the_topology(monkeypatch, count, options, change, held):
     monkeypatch.setattr(one_bit_reduce, "CHUNK_BLOCKS", 6 + count)
-    held, steps = held or [SLOTS] * count, list(enumerate((2, SHARDS)))
+    held = held or [SLOTS] * count
+    steps = list(enumerate((2, SHARDS)))
 
     def act(rank, group):
         plan = change(rank.plan) if change else rank.plan
-        layout, groups = lay_out([(name, *SLOTS[name]) for name in held[rank.rank]]), find_groups(plan, rank.rank)
+        layout = lay_out([(name, *SLOTS[name]) for name in held[rank.rank]])
+        groups = find_groups(plan, rank.rank)
         zeros = aligned_zeros if group.memory is None else group.memory.floats
         reduce = create_all_reduce(plan, group, groups, layout, zeros, is_one_bit=True)
         results = [run_step(reduce, layout, groups, *each) for each in steps]

@@ -30,9 +30,13 @@ from workers.host.output import Output
 from workers.host.rank_host import _update_standby
 
 SETTINGS = {
-    "LD_PRELOAD": "/lib/libgomp.so.1", "ASCEND_CACHE_PATH": "/cache", "ASCEND_WORK_PATH": "/work",
-    "ASCEND_PROCESS_LOG_PATH": "/logs", "ASCEND_GLOBAL_LOG_LEVEL": "1", "ASCEND_MAX_OP_CACHE_SIZE": "-1",
-}  # fmt: skip
+    "LD_PRELOAD": "/lib/libgomp.so.1",
+    "ASCEND_CACHE_PATH": "/cache",
+    "ASCEND_WORK_PATH": "/work",
+    "ASCEND_PROCESS_LOG_PATH": "/logs",
+    "ASCEND_GLOBAL_LOG_LEVEL": "1",
+    "ASCEND_MAX_OP_CACHE_SIZE": "-1",
+}
 SPIN = "while :; do :; done"
 
 
@@ -75,7 +79,8 @@ def test_an_unwritable_home_leaves_the_cache_to_cann(caplog):
 
 
 def test_a_new_kernel_in_the_cache_shows_compilation_once(tmp_path):
-    watcher, chip = CompilerWatcher(str(tmp_path)), tmp_path / "kernel_cache" / "Ascend910B3"
+    watcher = CompilerWatcher(str(tmp_path))
+    chip = tmp_path / "kernel_cache" / "Ascend910B3"
     assert not watcher.is_compiling({"python"})
     chip.mkdir(parents=True)
     os.utime(chip, (0, 0))
@@ -115,7 +120,8 @@ def supervise(folder, child, report):
     started = process.RankProcess("", forked, mine, folder, Output(folder / "output.log"))
     work = msgspec.structs.replace(work_of(job(), 1, str(folder)), patience=0.15)
     rank = supervised_rank.SupervisedRank(started, work, Outbox(), lambda *_: None)
-    rank.report, rank.standby_clock = report, StartupClock(time.monotonic(), work.patience)
+    rank.report = report
+    rank.standby_clock = StartupClock(time.monotonic(), work.patience)
     ActivityPage(folder / "phase").enter(Activity.APPLY, 7)
     host = threading.Thread(target=rank.run)
     host.start()

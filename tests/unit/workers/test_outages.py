@@ -38,7 +38,9 @@ def assert_equal(found, expected):
 
 
 def test_training_continues_through_an_outage_without_a_copy_in_memory(store):
-    state, warnings, store.is_down = make_state("abcdefghijkl"), [], True
+    state = make_state("abcdefghijkl")
+    warnings = []
+    store.is_down = True
     saver = Saver(store.client, lambda *_: None, warnings.append)
     with allocating_at_most(sum(value.nbytes for value in state.values()) // 3):
         begin(store.client, state, saver=saver).fence(iter(range(len(state))).__next__)
@@ -81,7 +83,8 @@ def test_nothing_is_published_until_every_shard_is_stored(store):
 
 
 def test_lost_responses_publish_one_intact_checkpoint(store):
-    lost, numbers = set(), []
+    lost = set()
+    numbers = []
     store.lose_response = lambda key: key not in lost and not lost.add(key)
     saver = Saver(store.client, lambda save, number: numbers.append(number))
     begin(store.client, make_state(), saver=saver, frozen=frozenset("a")).wait()
@@ -114,7 +117,8 @@ def test_a_save_repairs_a_corrupt_frozen_object_for_all_checkpoints(store, monke
 @pytest.mark.parametrize("leftover", ["shard", "truncated frozen weight", "frozen weight"])
 def test_a_late_deletion_cannot_hit_a_published_checkpoint(store, monkeypatch, leftover):
     begin(store.client, make_state(), frozen=frozenset("a")).wait()
-    [frozen], deletions = store.list("jobs/j/frozen"), []
+    [frozen] = store.list("jobs/j/frozen")
+    deletions = []
     for prefix in ("jobs/j/lineage", "jobs/j/saves"):
         store.delete_tree(prefix)
     monkeypatch.setattr(store, "delete", lambda key: FolderStorage.delete(store, key) or deletions.append(key))
@@ -227,7 +231,8 @@ def test_damage_skips_a_checkpoint_but_an_outage_does_not(store):
 
 def test_a_script_trains_to_its_end_during_an_outage_and_finishes_afterwards(store, tmp_path, monkeypatch):
     monkeypatch.setattr(scripts, "FolderStorage", lambda _: store.client)
-    channels, trained = [scripts.Channel(), scripts.Channel()], threading.Barrier(2)
+    channels = [scripts.Channel(), scripts.Channel()]
+    trained = threading.Barrier(2)
 
     def act(rank, gather):
         cells = scripts.Cells(weight=0)

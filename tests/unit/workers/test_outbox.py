@@ -7,7 +7,8 @@ from workers.host.outbox import MAX_BATCH_RECORDS, Outbox
 
 def drained(box: Outbox) -> list[int]:
     """The steps of all records, taken as the control plane does; each batch must fit a frame."""
-    last, steps = 0, list[int]()
+    last = 0
+    steps = list[int]()
     while (batch := box.after(last)).records:
         assert len(encode(batch)) < MAX_FRAME
         steps += [record.step for record in batch.records]

@@ -74,7 +74,8 @@ def test_a_burst_of_10_mb_is_logged_whole(path: Path, is_over: bool) -> None:
 
 
 def test_a_long_line_is_split_between_characters(path: Path) -> None:
-    output, text = Output(path), "损失" * 100_000
+    output = Output(path)
+    text = "损失" * 100_000
     write(path, text + "\r")
     lines = list(output.take())
     write(path, "\n")
@@ -84,8 +85,10 @@ def test_a_long_line_is_split_between_characters(path: Path) -> None:
 
 def test_a_flood_is_limited_and_its_disk_space_freed(path: Path) -> None:
     """A rank that prints 100 MB/s fills neither the database nor the disk, and its traceback is logged."""
-    seconds, lines = [0], []
-    output, limit = Output(path), RateLimit(1, lambda: seconds[0])
+    seconds = [0]
+    lines = []
+    output = Output(path)
+    limit = RateLimit(1, lambda: seconds[0])
     for seconds[0] in (0, 1, 2, 1800):
         write(path, f"line {seconds[0]:04d} {'x' * 89}\n" * 50_000)
         lines += output.take(limit)

@@ -50,7 +50,8 @@ def test_first_loss_is_reported_immediately(tmp_path: Path, printed: OutputParse
         def update_report(self, **changes: Any) -> None:
             reports.append(changes)
 
-    reports, channel = list[dict[str, Any]](), Counting()
+    reports = list[dict[str, Any]]()
+    channel = Counting()
     printed.listen(training(tmp_path, 0, 1, None, Cells(), channel)._attempt)
     printed.add_line("epoch 3, step 7, loss 0.5")
     (once,) = reports

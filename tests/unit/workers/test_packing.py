@@ -32,8 +32,13 @@ def test_ignored_files_are_excluded(tmp_path: Path) -> None:
     (place / ".musterignore").write_text("# results\noutputs/\n/data/*\n!/data/words\n!/data/deep\n", encoding="utf-16")
     (place / "data/deep/.musterignore").write_text("x\n")
     assert packed(place) == {
-        "program.py", "notes", "data/words", "data/deep/y", ".musterignore", "data/deep/.musterignore"
-    }  # fmt: skip
+        "program.py",
+        "notes",
+        "data/words",
+        "data/deep/y",
+        ".musterignore",
+        "data/deep/.musterignore",
+    }
 
 
 def test_caches_and_python_environments_are_excluded_under_any_name(tmp_path: Path) -> None:

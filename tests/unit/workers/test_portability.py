@@ -120,7 +120,9 @@ def test_remote_write_is_visible_despite_nfs_negative_caching(tmp_path: Path, mo
     """NFS revalidates a missing name when its folder is opened."""
     storage = FolderStorage(tmp_path)
     storage.put("jobs/j/result", b"done")
-    believed, opened, read = {"jobs", "jobs/j", "jobs/j/result"}, os.open, Path.read_bytes
+    believed = {"jobs", "jobs/j", "jobs/j/result"}
+    opened = os.open
+    read = Path.read_bytes
 
     def looks_up(path: Path) -> None:
         if any(str(part.relative_to(tmp_path)) in believed for part in (path, *path.parents[:-1]) if part > tmp_path):
@@ -148,7 +150,8 @@ def test_joining_rank_lowers_its_priority_only_if_reversible(
 ) -> None:
     if is_ordinary:
         monkeypatch.setattr(os, "setpriority", refuse(errno.EACCES))
-    usual, gives_way = os.getpriority(os.PRIO_PROCESS, 0), can_restore_priority()
+    usual = os.getpriority(os.PRIO_PROCESS, 0)
+    gives_way = can_restore_priority()
     assert not (is_ordinary and gives_way)
     asked: list[Fork] = []
     monkeypatch.setattr(process, "fork", lambda fork, *_: asked.append(fork) or Forked(os.getpid(), socket.socket()))
@@ -192,7 +195,8 @@ print(state.digest() == before, back["half"].dtype == half.dtype, is_float(half)
 
 
 def test_barriers_separate_the_generation_mark_from_the_data(monkeypatch):
-    own, seen = memory.SharedMemory(), []
+    own = memory.SharedMemory()
+    seen = []
     peer = PeerMemory(own.place)
     monkeypatch.setattr(memory, "order_memory", lambda: seen.append(memory.TERM.unpack_from(own._head, memory.TERM_AT)))
     own.set_generation(7)

@@ -36,8 +36,12 @@ class Module:
     """The private names that a source file defines, and those that it uses."""
 
     def __init__(self, source):
-        self.defined, self.classes, self.bases = set(), set(), set()
-        self.inherited, self.attributes, self.named = set(), set(), set()
+        self.defined = set()
+        self.classes = set()
+        self.bases = set()
+        self.inherited = set()
+        self.attributes = set()
+        self.named = set()
         fragments = set()
         for node in list_nodes(source):
             kind = type(node)
@@ -74,7 +78,8 @@ class Module:
 
     def list_foreign(self, modules=()):
         """Return the private names that neither this file nor those of its base classes define."""
-        parents, bases = [], self.bases
+        parents = []
+        bases = self.bases
         while found := [other for other in modules if other.classes & bases and other not in parents]:
             parents += found
             bases = {name for other in found for name in other.bases}

@@ -39,7 +39,8 @@ def can_lock(path: Path) -> bool:
 
 def test_orphan_cleanup_releases_the_device(tmp_path: Path) -> None:
     """A child that daemonised itself and holds a lock goes with its tree; the lock is free for the next start."""
-    lock, mark = tmp_path / "device", f"test-{os.getpid()}-h1"
+    lock = tmp_path / "device"
+    mark = f"test-{os.getpid()}-h1"
     lock.touch()
     parent = subprocess.Popen([sys.executable, "-c", HOLD, str(lock)], env=os.environ | {MARK: mark})
     eventually(lambda: not can_lock(lock))
@@ -53,7 +54,8 @@ def test_orphan_cleanup_releases_the_device(tmp_path: Path) -> None:
 
 
 def test_another_hosts_tree_is_left_alone() -> None:
-    mine, other = f"test-{os.getpid()}-h1", f"test-{os.getpid()}-h11"
+    mine = f"test-{os.getpid()}-h1"
+    other = f"test-{os.getpid()}-h11"
     processes = [subprocess.Popen(["sleep", "60"], env=os.environ | {MARK: mark}) for mark in (mine, other)]
     try:
         eventually(lambda: marked(mine) and marked(other))
@@ -75,11 +77,18 @@ time.sleep(600)
 
 
 def test_unmarked_child_is_killed_and_an_unrelated_shell_is_spared(tmp_path: Path) -> None:
-    folder, mark = tmp_path / "j" / "h1", f"test-{os.getpid()}-h1"
+    folder = tmp_path / "j" / "h1"
+    mark = f"test-{os.getpid()}-h1"
     folder.mkdir(parents=True)
     shell = subprocess.Popen(["sleep", "600"], cwd=folder, process_group=0)
-    rank = subprocess.Popen([sys.executable, "-c", STRIP], env=os.environ | {MARK: mark}, cwd=folder, process_group=0,
-                            stdout=subprocess.PIPE, text=True)  # fmt: skip
+    rank = subprocess.Popen(
+        [sys.executable, "-c", STRIP],
+        env=os.environ | {MARK: mark},
+        cwd=folder,
+        process_group=0,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
     try:
         (folder / GROUP_FILE).write_text(str(rank.pid))
         assert rank.stdout is not None

@@ -12,7 +12,8 @@ from workers.script.output_capture import OutputParser, capture_stream
 
 def capture(folder, generation=1):
     """Return a rank's output stream, and the (step, zero-based epoch, loss) tuples that it reports."""
-    reports, printed = [], OutputParser()
+    reports = []
+    printed = OutputParser()
     attempt = SimpleNamespace(
         work=SimpleNamespace(job="j"),
         plan=SimpleNamespace(members=[0], generation=generation),

@@ -117,7 +117,8 @@ def test_ledger_depends_on_the_samples_and_their_order() -> None:
             mine.feed(step, ends_epoch=False)
         return mine.ledger
 
-    one, two = ((0, b"x"),), ((0, b"y"),)
+    one = ((0, b"x"),)
+    two = ((0, b"y"),)
     assert len({fed(one, two), fed(two, one), fed(one), fed(((1, b"x"),), two), EMPTY}) == 5
 
 
@@ -133,9 +134,14 @@ def test_epoch_ledger_is_reported_and_reset() -> None:
 def test_the_weights_hash_depends_on_name_type_shape_and_bytes() -> None:
     base = np.arange(4, dtype=np.float32)
     tensors: list[dict[str, np.ndarray[Any, Any]]] = [
-        {"a": base}, {"b": base}, {"a": base.astype(np.float64)}, {"a": base.reshape(2, 2)}, {"a": base + 1},
-        {"a": base.view(np.int32)}, {"a": base, "b": base},
-    ]  # fmt: skip
+        {"a": base},
+        {"b": base},
+        {"a": base.astype(np.float64)},
+        {"a": base.reshape(2, 2)},
+        {"a": base + 1},
+        {"a": base.view(np.int32)},
+        {"a": base, "b": base},
+    ]
     assert len({sha256_of(item) for item in tensors}) == len(tensors)
     assert sha256_of({"a": base, "b": base + 1}) == sha256_of({"b": base + 1, "a": base})
 
@@ -262,7 +268,8 @@ def test_a_lambda_that_would_be_compiled_is_refused(part: str) -> None:
 
 
 def test_batches_are_aligned_and_hold_what_was_asked_for() -> None:
-    x, y = np.arange(40, dtype=np.float32).reshape(10, 4), np.arange(10)
+    x = np.arange(40, dtype=np.float32).reshape(10, 4)
+    y = np.arange(10)
     fed = feed((x, y)).fetch(np.array([7, 2]), 0)
     assert fed.ids.tolist() == [7, 2]
     assert np.array_equal(fed.arrays[0], x[[7, 2]])

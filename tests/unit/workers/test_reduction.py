@@ -70,7 +70,8 @@ def test_tree_sum_follows_the_tree_in_float64(leaves: list[float]) -> None:
 
 def test_wider_value_sums_identically_locally_and_after_transfer() -> None:
     draw = np.random.default_rng(0)
-    left, right = draw.standard_normal(10_000).astype(np.float32), draw.standard_normal(10_000)
+    left = draw.standard_normal(10_000).astype(np.float32)
+    right = draw.standard_normal(10_000)
     sent = left + right.astype(np.float32)
     merge("gradient", left, right)
     assert (left == sent).all()

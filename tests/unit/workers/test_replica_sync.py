@@ -43,7 +43,8 @@ def test_only_tensors_that_differ_are_copied_in_chunks(monkeypatch):
 
 
 def test_copies_reach_every_rank_of_a_grid_over_its_connections():
-    plan, updated = build_plan(100, is_grid=True), {99}
+    plan = build_plan(100, is_grid=True)
+    updated = {99}
     digests = [bytes([rank]) * 8 for rank in range(100)]
     (chunk,) = plan_chunks(find_holders([{"a": 4}] * 100), digests, lambda rank: peers_of(plan, rank))
     for turn in chunk.rounds:
@@ -66,7 +67,8 @@ def test_message_that_breaks_off_leaves_the_tensor_unchanged():
         incoming[1][0][:6] = b"\xff" * 6
         raise PeerLost(1, "closed")
 
-    arrays, group = {"a": np.ones(2, np.float32)}, SimpleNamespace(rank=0, size=2, exchange=exchange)
+    arrays = {"a": np.ones(2, np.float32)}
+    group = SimpleNamespace(rank=0, size=2, exchange=exchange)
     sync = ReplicaSync(build_plan(2), group, build_tree([None, encode({"a": 8})], [None, b"X" * 8]), HEADER, {"a": 8})
     with pytest.raises(PeerLost):
         sync.synchronize(State(arrays, ()), lambda: None)

@@ -49,7 +49,8 @@ def install(tmp_path, monkeypatch, index):
     def install(text, node="a", job="j1", secrets=None, **variables):
         (tmp_path / "r.txt").write_text(text)
         work = SimpleNamespace(python="r.txt", storage=str(tmp_path / "storage"), job=job, code="")
-        work.environment, work.secrets = variables, secrets or {}
+        work.environment = variables
+        work.secrets = secrets or {}
         with monkeypatch.context() as patch:
             patch.setattr(sys, "path", [str(tmp_path / "own"), *sys.path])
             return interpreters.job_interpreter(work, tmp_path, tmp_path / node)

@@ -81,7 +81,8 @@ def test_ranks_swap_tensors_and_do_not_write_those_that_stay():
     values = {name: np.full(1000, index + 1, np.float32) for index, name in enumerate("abcds")}
     for array in values.values():
         array.flags.writeable = False
-    before, after = ("abs", "cds", ""), ("acs", "bds", "ads")
+    before = ("abs", "cds", "")
+    after = ("acs", "bds", "ads")
 
     def act(rank, group):
         local = {name: values[name] for name in before[group.rank]}

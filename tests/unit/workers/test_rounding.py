@@ -65,7 +65,8 @@ def reduced(count: int, nodes: int, *, is_grid: bool = False) -> bytes:
     """Run an all-reduce across the given number of nodes, and check that all ranks hold the same bytes."""
 
     def act(rank: Rank, group: Group) -> bytes:
-        place, result = find_groups(rank.plan, rank.rank), LAYOUT.empty()
+        place = find_groups(rank.plan, rank.rank)
+        result = LAYOUT.empty()
         tree = create_all_reduce(rank.plan, group, place, LAYOUT, aligned_zeros)
         records = tuple(ShardRecord(shard, 3, 0.5, 3.0, b"", {}) for shard in range(*place.shards))
         totals = tree.collect(Header(0, 0, 1, False, b"", records), SHARDS, sums_of(*place.shards))
@@ -86,5 +87,6 @@ def test_rounded_sums_are_independent_of_the_rank_count(is_grid: bool) -> None:
 
 
 def test_compression_halves_inter_node_bytes() -> None:
-    packing, flat = GradientCodec(LAYOUT, far={1}), leaf(0)
+    packing = GradientCodec(LAYOUT, far={1})
+    flat = leaf(0)
     assert len(packing.sent(1, flat, 0)) < 0.55 * len(packing.sent(2, flat, 0))

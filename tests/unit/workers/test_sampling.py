@@ -80,7 +80,8 @@ def test_assignment_is_contiguous_and_even(shards: int, ranks: int) -> None:
 
 @given(st.lists(st.floats(0.01, 10), min_size=1, max_size=4), st.integers(0, 5))
 def test_assignment_minimizes_the_makespan(seconds: list[float], more: int) -> None:
-    shards, ranks = len(seconds) + more, len(seconds)
+    shards = len(seconds) + more
+    ranks = len(seconds)
     counts = split_by_cost(shards, seconds)
     assert sum(counts) == shards
     assert min(counts) >= 1

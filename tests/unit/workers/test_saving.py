@@ -50,7 +50,8 @@ def saved(folder: Path) -> list[int]:
 @pytest.mark.parametrize("after", [plan(2, 1, 2, 3), plan(2, 2, leaving=(1,))], ids=["growth", "shrink"])
 def test_save_straddles_regroup(tmp_path: Path, after: Plan) -> None:
     """If each regroup aborted the save, frequent failures would prevent any checkpoint from completing."""
-    first, before = writers(tmp_path, 2), plan(1, 1, 2)
+    first = writers(tmp_path, 2)
+    before = plan(1, 1, 2)
     begin(first[0], 4, before, 0)
     first[0].enter(after, 6)
     assert not first[0].is_due(), "its other writer lives, so it is waited for"
@@ -63,7 +64,9 @@ def test_save_straddles_regroup(tmp_path: Path, after: Plan) -> None:
 
 def test_writer_that_left_and_died_is_not_awaited(tmp_path: Path) -> None:
     """No group member observes its death, so the next save would wait for this one forever."""
-    (stays, _), before, after = writers(tmp_path, 2), plan(1, 1, 2), plan(2, 1, leaving=(2,))
+    (stays, _) = writers(tmp_path, 2)
+    before = plan(1, 1, 2)
+    after = plan(2, 1, leaving=(2,))
     stays.keep(Record("metric", 1, 4, "loss", 0.5))
     begin(stays, 4, before, 0)
     stays.enter(after, 6)
@@ -76,7 +79,9 @@ def test_writer_that_left_and_died_is_not_awaited(tmp_path: Path) -> None:
 
 def test_members_agree_on_saves_despite_different_checkpoint_knowledge(tmp_path: Path) -> None:
     """A rank that saved a step again on its own would wait forever for the other shards."""
-    savings, before, after = writers(tmp_path, 3), plan(1, 1, 2, 3), plan(2, 2, 3)
+    savings = writers(tmp_path, 3)
+    before = plan(1, 1, 2, 3)
+    after = plan(2, 2, 3)
     for writer, saving in enumerate(savings):
         saving.begin(
             Save(JOB, 4, 1, writer, 4, {}), STATE, before
@@ -97,7 +102,8 @@ def test_members_agree_on_saves_despite_different_checkpoint_knowledge(tmp_path:
 def test_two_successive_writer_losses_do_not_block(
     tmp_path: Path, order: tuple[int, ...], written: tuple[int, ...]
 ) -> None:
-    savings, left = writers(tmp_path, 3), [1, 2, 3]
+    savings = writers(tmp_path, 3)
+    left = [1, 2, 3]
     publisher = savings[0]
     for writer in (0, *written):
         begin(savings[writer], 4, plan(1, 1, 2, 3), writer)
@@ -146,7 +152,9 @@ def test_finished_writer_reports_that_it_waits_for_peers(tmp_path: Path) -> None
 
 
 def test_save_that_lost_a_writer_is_due_again_immediately(tmp_path: Path) -> None:
-    (left, _), before, after = writers(tmp_path, 2), plan(1, 1, 2), plan(2, 1)
+    (left, _) = writers(tmp_path, 2)
+    before = plan(1, 1, 2)
+    after = plan(2, 1)
     begin(left, 4, before, 0)
     left.enter(after, 6)
     assert left.is_due()

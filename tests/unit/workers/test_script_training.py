@@ -59,7 +59,9 @@ class Cells:
 class NoState:
     """A script without Python state."""
 
-    inputs, is_seekable, strings = "", True, frozenset[str]()
+    inputs = ""
+    is_seekable = True
+    strings = frozenset[str]()
 
     def streams(self):
         return []
@@ -87,7 +89,10 @@ class Channel:
     """A rank's channel to its host. `plan` is the latest plan received."""
 
     def __init__(self, plan: int = 1) -> None:
-        self.report, self.wanted_save, self.plan, self.reported = RankReport(), -1, plan, dict[str, Any]()
+        self.report = RankReport()
+        self.wanted_save = -1
+        self.plan = plan
+        self.reported = dict[str, Any]()
 
     def update_report(self, **changes: Any) -> None:
         self.reported |= changes
@@ -115,13 +120,36 @@ def training(
     folder: Path, rank: int, ranks: int, gather: Any, cells: Cells, channel: Channel | None = None, every: int = 2
 ) -> Training:
     members = tuple(Member(each, each + 1, f"a:{each}", each, each + 1) for each in range(ranks))
-    work = Work(job="j", host=rank + 1, code="", entry="", params={}, seed=0, shards=ranks, shard_batch=1, steps=None,
-                epochs=None, threads=1, checkpoint=Cadence(every, 0), evaluate_every=0, pace_seconds=0, storage="",
-                listen="", environment={})  # fmt: skip
+    work = Work(
+        job="j",
+        host=rank + 1,
+        code="",
+        entry="",
+        params={},
+        seed=0,
+        shards=ranks,
+        shard_batch=1,
+        steps=None,
+        epochs=None,
+        threads=1,
+        checkpoint=Cadence(every, 0),
+        evaluate_every=0,
+        pace_seconds=0,
+        storage="",
+        listen="",
+        environment={},
+    )
     storage = FolderStorage(folder)
     place = folder / f"page-{rank}"
-    attempt = Attempt(work, Plan("j", 1, 1, members, "", None), rank, cast(HostChannel, channel or Channel()), storage,
-                      ActivityPage(place), load_newest(storage, "j", 100))  # fmt: skip
+    attempt = Attempt(
+        work,
+        Plan("j", 1, 1, members, "", None),
+        rank,
+        cast(HostChannel, channel or Channel()),
+        storage,
+        ActivityPage(place),
+        load_newest(storage, "j", 100),
+    )
     return Training(attempt, cells, FileTracker(folder / "files", folder / "kept", rank), gather, lambda: ranks)
 
 

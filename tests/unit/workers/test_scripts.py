@@ -60,8 +60,13 @@ def test_inferred_steps_never_decrease() -> None:
 def test_epochs_may_count_from_zero_if_lines_have_steps() -> None:
     counter = Counter()
     assert [counter.count(Progress(1.0, epoch, step, 10)) for epoch in (0, 1, 2) for step in (5, 10)] == [
-        5, 10, 15, 20, 25, 30,
-    ]  # fmt: skip
+        5,
+        10,
+        15,
+        20,
+        25,
+        30,
+    ]
 
 
 def test_steps_stay_unique_when_rescaling_lengthens_epochs() -> None:
@@ -102,7 +107,9 @@ def among(ranks: int, act: Callable[[int, Callable[[Any], Any]], Any]) -> list[A
 
 def test_all_ranks_see_a_request_at_the_same_step() -> None:
     def train(rank: int, gather: Callable[[Any], Any]) -> list[int]:
-        agreement, now, steps = Agreement(gather, 0.0), 0.0, []
+        agreement = Agreement(gather, 0.0)
+        now = 0.0
+        steps = []
         for step in range(1, 400):
             now += 0.01 * (1 + rank)  # one rank is slower and has a different clock
             request = Request(save=True) if rank == 1 and step > 200 and not steps else NOTHING

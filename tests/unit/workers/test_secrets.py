@@ -48,7 +48,8 @@ def test_overlapping_values_and_url_passwords_are_masked():
 @pytest.mark.parametrize("value", [VALUE, PEM])
 @pytest.mark.parametrize("before", [0, MAX_LINE_CHARACTERS - 5, 2 * MAX_LINE_CHARACTERS])
 def test_a_value_split_across_reads_is_masked(tmp_path, value, before):
-    path, lines = tmp_path / "log", []
+    path = tmp_path / "log"
+    lines = []
     reader = Output(path, Redactor([value]))
     with path.open("wb", buffering=0) as file:
         file.write(b"." * before)
@@ -63,7 +64,8 @@ def test_a_value_split_across_reads_is_masked(tmp_path, value, before):
 def test_truncation_leaves_no_fragment(tmp_path, monkeypatch, shift):
     monkeypatch.setattr(output, "BACKLOG_BYTES", 500)
     monkeypatch.setattr(output, "READ_BYTES", 2500)
-    redactor, flood = Redactor([VALUE]), "." * shift + VALUE * TAIL_BYTES + "." * shift
+    redactor = Redactor([VALUE])
+    flood = "." * shift + VALUE * TAIL_BYTES + "." * shift
     (tmp_path / "log").write_text(flood)
     reader = Output(tmp_path / "log", redactor)
     failure = redactor.mask_report(RankReport(failure=failure_of("user", flood, flood, 0))).failure
@@ -76,7 +78,8 @@ def test_truncation_leaves_no_fragment(tmp_path, monkeypatch, shift):
 
 
 def test_messages_keep_their_codes_and_control_fields_stay_intact():
-    redactor, why = Redactor([VALUE, "user", "failed", "loss"]), Reason.of("heard_start_failed", why=VALUE)
+    redactor = Redactor([VALUE, "user", "failed", "loss"])
+    why = Reason.of("heard_start_failed", why=VALUE)
     report = RankReport(state="failed", failure=Failure("user", why, VALUE, 1), notes=(why,), trouble=VALUE)
     masked = decode(RankReport, encode(redactor.mask_report(report)))
     assert not leaks(encode(masked).decode(errors="replace"))

@@ -81,7 +81,8 @@ def append(tracker, path, text):
 
 
 def test_files_outside_the_working_directory_are_not_rolled_back(tmp_path):
-    tracker, paths = track(tmp_path), [tmp_path / "job/files/日志.txt", tmp_path / "shared.txt"]
+    tracker = track(tmp_path)
+    paths = [tmp_path / "job/files/日志.txt", tmp_path / "shared.txt"]
     for path in paths:
         append(tracker, path, "1")
     versions = tracker.capture([], is_permanent=False)
@@ -97,7 +98,8 @@ def test_files_outside_the_working_directory_are_not_rolled_back(tmp_path):
 
 def test_changed_file_without_a_retained_version_is_reported(tmp_path, monkeypatch):
     monkeypatch.setattr(files, "MAX_COPY_BYTES", 1)
-    tracker, path = track(tmp_path), tmp_path / "job/files/large"
+    tracker = track(tmp_path)
+    path = tmp_path / "job/files/large"
     append(tracker, path, "12")
     versions = tracker.capture([], is_permanent=False)
     assert track(tmp_path).find_lost(versions) == ""
@@ -106,7 +108,8 @@ def test_changed_file_without_a_retained_version_is_reported(tmp_path, monkeypat
 
 
 def test_old_versions_are_pruned_except_those_of_completed_calls(tmp_path):
-    tracker, snapshots = track(tmp_path), []
+    tracker = track(tmp_path)
+    snapshots = []
     for step in range(6):
         append(tracker, tmp_path / "job/files/log", "x")
         snapshots.append(tracker.capture([], is_permanent=step == 0))

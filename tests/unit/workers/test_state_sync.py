@@ -27,7 +27,8 @@ def test_lagging_ranks_get_the_state_and_unreported_records() -> None:
     """The only rank that applied the latest step may die before it reports that step."""
 
     def act(rank: Rank, group: Group) -> Any:
-        is_ahead, holds = rank.rank == 1, rank.rank != 2
+        is_ahead = rank.rank == 1
+        holds = rank.rank != 2
         step = 7 if is_ahead else 6
         arrays: dict[str, Array] = {"w": np.full(1000, step, np.float32), "v": np.full((3, 5), step, np.float64)}
         state = State(arrays, ("w",), step, bytes([step]) * 32)
@@ -52,7 +53,8 @@ def test_an_interrupted_transfer_is_rolled_back(has_disk, monkeypatch, tmp_path)
     monkeypatch.setattr("workers.rank.state_sync.STAGING_BYTES", 1000)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path if has_disk else tmp_path / "missing"))
     state = State({"v": np.array(3.0), "w": np.arange(200_000)}, ("w",))
-    before, allocated = state.digest(), []
+    before = state.digest()
+    allocated = []
 
     def exchange(_outgoing, incoming):
         for buffer in incoming[1]:

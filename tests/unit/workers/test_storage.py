@@ -283,7 +283,8 @@ def test_corrupt_latest_checkpoint_is_skipped(storage: FolderStorage, tmp_path: 
     save(storage, 4)
     newest = save(storage, 8)
     border = seal(storage, JOB, 2, 8).number
-    piece, entry = pieces(storage, tmp_path, 8)[0], tmp_path / "s" / key(JOB, newest)
+    piece = pieces(storage, tmp_path, 8)[0]
+    entry = tmp_path / "s" / key(JOB, newest)
     match corruption:
         case "truncated":
             os.truncate(piece, 10)
@@ -333,7 +334,9 @@ def test_retiring_a_checkpoint_deletes_its_shards(storage: FolderStorage, tmp_pa
 
 def test_failed_write_is_retried_until_it_succeeds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.common.storage.checkpoint.RETRY_SECONDS", 0.01)
-    blocked, errors, numbers = tmp_path / "s", list[str](), list[int]()
+    blocked = tmp_path / "s"
+    errors = list[str]()
+    numbers = list[int]()
     blocked.write_text("a file, not a folder")
     saver = Saver(FolderStorage(blocked), lambda save, number: numbers.append(number), errors.append)
     saver.begin(Save(JOB, 1, 1, 0, 1, {}), tensors(1))
@@ -358,7 +361,8 @@ def test_manifest_is_not_published_twice_after_a_spurious_error(
 ) -> None:
     """Two manifests would share the same shards, and deleting one would break the other."""
     monkeypatch.setattr("workers.common.storage.checkpoint.RETRY_SECONDS", 0.01)
-    sync, failed = sync_path, list[Path]()
+    sync = sync_path
+    failed = list[Path]()
 
     def fail_once(folder: Path) -> None:
         if folder.name == "lineage" and not failed:
@@ -377,7 +381,8 @@ def test_unreadable_checkpoint_is_skipped_unless_storage_is_down(
 ) -> None:
     save(storage, 4)
     border = save(storage, 8) + 1
-    opened, bad = Path.open, ["0000000008"]
+    opened = Path.open
+    bad = ["0000000008"]
 
     def refuse(path: Path, mode: str) -> Any:
         if any(part in str(path) for part in bad):

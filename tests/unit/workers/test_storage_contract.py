@@ -34,7 +34,8 @@ from workers.common.storage.multipart import abort_uploads
 from workers.common.storage.probes import verify_storage
 from workers.host.gateway import Gateway
 
-slow, endurance = pytest.mark.slow, pytest.mark.endurance
+slow = pytest.mark.slow
+endurance = pytest.mark.endurance
 SERVERS = [pytest.param("moto", marks=slow), pytest.param("seaweedfs", marks=[slow, endurance])]
 PART = 5 << 20
 """The smallest part that S3 accepts."""
@@ -123,7 +124,8 @@ def test_one_of_several_concurrent_puts_wins(storage):
 
 
 def test_a_large_put_has_one_winner_and_concurrent_streams_never_mix(storage):
-    contents, barrier = [LARGE, LARGE[::-1]], threading.Barrier(2)
+    contents = [LARGE, LARGE[::-1]]
+    barrier = threading.Barrier(2)
 
     def write(content):
         def stream():
@@ -222,12 +224,15 @@ def test_a_copy_outlives_its_source_and_replaces_nothing(storage, monkeypatch, l
 @slow
 @pytest.mark.parametrize("fault", ["lose_put_response", "409"])
 def test_a_put_with_a_vendors_header_recognizes_its_own_object(oss, fault):
-    storage, oss.fault, oss.remaining = connect(oss), fault, 1
+    storage = connect(oss)
+    oss.fault = fault
+    oss.remaining = 1
     assert (storage.put("key", b"mine"), oss.fault, storage.put("key", b"mine")) == (True, None, False)
 
 
 def test_a_write_whose_response_is_lost_recognizes_its_own_object(proxy):
-    storage, proxy.fault = connect(proxy), "lose_put_response"
+    storage = connect(proxy)
+    proxy.fault = "lose_put_response"
     assert (storage.put("small", b"mine"), storage.put("small", b"mine")) == (True, False)
     assert storage.put_stream("large", [LARGE])
     assert storage.read("large") == LARGE
@@ -237,16 +242,25 @@ def test_a_write_whose_response_is_lost_recognizes_its_own_object(proxy):
 
 @pytest.mark.parametrize("fault", ["409", "503", "down"])
 def test_a_transient_failure_is_retried(proxy, fault):
-    storage, proxy.fault, proxy.remaining = connect(proxy), fault, 2
+    storage = connect(proxy)
+    proxy.fault = fault
+    proxy.remaining = 2
     assert storage.put("key", b"value")
     assert (proxy.fault, storage.read("key")) == (None, b"value")
 
 
 @pytest.mark.parametrize("fault", ["503", "down", "stalled"])
 def test_an_outage_is_never_mistaken_for_a_missing_object(proxy, fault):
-    storage, proxy.fault = connect(proxy, SHORT), fault
-    calls = [(storage.read, "key"), (storage.size, "key"), (storage.list, "key"), (storage.delete, "key"),
-             (storage.put, "key", b""), (storage.read_into, "key", 0, memoryview(bytearray(1)))]  # fmt: skip
+    storage = connect(proxy, SHORT)
+    proxy.fault = fault
+    calls = [
+        (storage.read, "key"),
+        (storage.size, "key"),
+        (storage.list, "key"),
+        (storage.delete, "key"),
+        (storage.put, "key", b""),
+        (storage.read_into, "key", 0, memoryview(bytearray(1))),
+    ]
     with ThreadPoolExecutor(len(calls)) as pool:
         errors = [future.exception() for future in [pool.submit(*call) for call in calls]]
     assert [type(error) for error in errors] == [StorageUnavailable] * len(calls)
@@ -265,7 +279,8 @@ def test_an_interrupted_upload_is_invisible_until_a_sweep_removes_it(proxy):
     for key in ("jobs/a/shard", "jobs/ab/shard"):
         with pytest.raises(StorageUnavailable):
             storage.put_stream(key, break_store())
-        proxy.fault, proxy.responded = None, []
+        proxy.fault = None
+        proxy.responded = []
     assert (storage.list(""), len(proxy.list_uploads(prefix))) == ([], 2)
     storage.sweep_staging("jobs/a")
     abort_uploads(storage.config, Timeouts(), "", datetime(2001, 1, 1, tzinfo=UTC))
@@ -276,7 +291,8 @@ def test_an_interrupted_upload_is_invisible_until_a_sweep_removes_it(proxy):
 
 @pytest.mark.parametrize("fault", ["ignore_condition", "reject_condition"])
 def test_a_store_without_put_if_absent_is_refused(proxy, fault):
-    storage, proxy.fault = connect(proxy), fault
+    storage = connect(proxy)
+    proxy.fault = fault
     with pytest.raises(StorageRefused, match=pattern("s3_no_conditional_put")):
         verify_storage(storage, storage.config.url)
     assert storage.list("") == []
@@ -286,8 +302,15 @@ def test_a_store_without_put_if_absent_is_refused(proxy, fault):
 def test_aws_variables_do_not_redirect_the_client(moto, monkeypatch):
     verify_storage(connect(moto), "root")  # moto runs in this process, and must not initialize with these variables
     with FaultProxy(moto) as decoy:
-        for name in ("ENDPOINT_URL_S3", "ENDPOINT_URL", "PROXY_URL", "METADATA_ENDPOINT", "STS_ENDPOINT",
-                     "EC2_METADATA_SERVICE_ENDPOINT", "CONTAINER_CREDENTIALS_FULL_URI"):  # fmt: skip
+        for name in (
+            "ENDPOINT_URL_S3",
+            "ENDPOINT_URL",
+            "PROXY_URL",
+            "METADATA_ENDPOINT",
+            "STS_ENDPOINT",
+            "EC2_METADATA_SERVICE_ENDPOINT",
+            "CONTAINER_CREDENTIALS_FULL_URI",
+        ):
             monkeypatch.setenv(f"AWS_{name}", decoy.config().endpoint)
         for name, value in {"CONDITIONAL_PUT": "disabled", "PROFILE": "absent", "DEFAULTS_MODE": "auto"}.items():
             monkeypatch.setenv(f"AWS_{name}", value)
@@ -299,8 +322,10 @@ def test_aws_variables_do_not_redirect_the_client(moto, monkeypatch):
 
 def create_certificate(path):
     """Write a self-signed certificate for loopback and its key to a file, and return the certificate."""
-    key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=store")
-    start, pem = datetime.now(UTC) - timedelta(days=1), serialization.Encoding.PEM
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name.from_rfc4514_string("CN=store")
+    start = datetime.now(UTC) - timedelta(days=1)
+    pem = serialization.Encoding.PEM
     builder = x509.CertificateBuilder(name, name, key.public_key(), 1, start, start + timedelta(days=2))
     builder = builder.add_extension(x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))]), False)
     certificate = builder.sign(key, hashes.SHA256()).public_bytes(pem)
@@ -312,7 +337,8 @@ def create_certificate(path):
 
 @slow
 def test_a_private_certificate_is_trusted_only_if_configured(moto, tmp_path):
-    certificate, context = create_certificate(tmp_path / "pem"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    certificate = create_certificate(tmp_path / "pem")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(tmp_path / "pem")
     (proxy := FaultProxy(moto)).use_tls(context)
     config = replace(proxy.config(), endpoint=f"https://{proxy.host}:{proxy.port}")
@@ -338,7 +364,9 @@ def test_wrong_keys_and_a_missing_bucket_are_reported_without_the_keys(seaweedfs
 @endurance
 def test_an_object_above_5_gb_takes_bounded_memory(seaweedfs, monkeypatch):
     monkeypatch.undo()
-    storage, block, count = connect(seaweedfs), memoryview(LARGE)[: 4 << 20], 1290
+    storage = connect(seaweedfs)
+    block = memoryview(LARGE)[: 4 << 20]
+    count = 1290
     process = psutil.Process()
     samples = [process.memory_info().rss]
     chunks = (samples.append(process.memory_info().rss) or chunk for chunk in repeat(block, count))
@@ -369,7 +397,8 @@ def test_an_invalid_configuration_is_refused(code, change):
 
 
 def test_the_configuration_is_private_and_opens_only_its_own_url(tmp_path, monkeypatch):
-    config, path = S3Config("s3://bucket/a", "http://127.0.0.1:9", "r", ACCESS_KEY, SECRET_KEY), tmp_path / "file"
+    config = S3Config("s3://bucket/a", "http://127.0.0.1:9", "r", ACCESS_KEY, SECRET_KEY)
+    path = tmp_path / "file"
     save_config(path, config)
     assert (load_config(path), path.stat().st_mode & 0o777, SECRET_KEY in repr(config)) == (config, 0o600, False)
     monkeypatch.setenv(CONFIG_VARIABLE, str(path))

@@ -30,8 +30,10 @@ class FaultyStorage(FolderStorage):
 
     def __init__(self, root):
         super().__init__(root)
-        self.before = self.after = lambda: None
-        self.written, self.bytes_read = [], 0
+        self.before = lambda: None
+        self.after = self.before
+        self.written = []
+        self.bytes_read = 0
 
     def put_stream(self, key, chunks):
         def hooked():
@@ -99,21 +101,26 @@ def allocating_at_most(size):
 
 
 def test_the_fence_waits_for_the_data_but_not_for_durability(storage):
-    state, may_write, may_sync = make_state(), threading.Event(), threading.Event()
-    storage.before, storage.after = may_write.wait, may_sync.wait
+    state = make_state()
+    may_write = threading.Event()
+    may_sync = threading.Event()
+    storage.before = may_write.wait
+    storage.after = may_sync.wait
     saver = begin(storage, state, stable=frozenset("ab"))
     state["c"][:] = 0  # a buffer
     assert_fence_blocks(saver)
     may_write.set()
     saver.fence()
-    state["a"][:] = state["b"][:] = 0
+    state["a"][:] = 0
+    state["b"][:] = 0
     may_sync.set()
     saver.wait()
     np.testing.assert_equal(load(storage).tensors, make_state())
 
 
 def test_a_state_that_fits_the_staging_buffer_never_waits_for_storage(storage):
-    state, storage.after = make_state("a"), fail
+    state = make_state("a")
+    storage.after = fail
     saver = begin(storage, state)
     saver.fence(lambda: pytest.fail("the fence waited"))
     state["a"][:] = 0
@@ -123,7 +130,8 @@ def test_a_state_that_fits_the_staging_buffer_never_waits_for_storage(storage):
 
 
 def test_a_write_that_fails_after_the_fence_is_abandoned_and_the_next_waits_for_durability(storage, tmp_path):
-    state, may_fail = make_state("abcd"), threading.Event()
+    state = make_state("abcd")
+    may_fail = threading.Event()
     storage.after = lambda: may_fail.wait() and fail()
     savers = [begin(FolderStorage(tmp_path), state, writer=(0, 2)), begin(storage, state, writer=(1, 2))]
     savers[1].fence()
@@ -192,7 +200,8 @@ def test_frozen_weights_are_written_once_and_outlive_retention_and_the_source_jo
 
 
 def test_a_frozen_weight_that_changes_is_stored_in_each_checkpoint(storage):
-    state, saver = make_state(), None
+    state = make_state()
+    saver = None
     for step in (1, 2, 3):
         state["a"][-1, -1] = step
         (saver := begin(storage, state, step, saver=saver, frozen=FROZEN)).wait()

@@ -157,7 +157,8 @@ def test_a_corrupt_file_is_refused(store, start):
 
 
 def test_a_migrated_script_keeps_its_files_and_their_rollback(store, start, tmp_path):
-    source, (digest, code) = FolderStorage(tmp_path / "folder"), pack(tmp_path / "code")
+    source = FolderStorage(tmp_path / "folder")
+    (digest, code) = pack(tmp_path / "code")
     source.put(bundle.key(digest), code)
     source.put("jobs/j/resume/calls/0/1-0", b"an ordinary object")
     workdir = bundle.unpack(source, digest, source.place("jobs/j/files"))

@@ -16,7 +16,8 @@ LAYOUT_FIELDS = ("choice", "tensor", "stages", "schedule", "optimizer", "min", "
 """The fields of the spec's `layout`, for the light client, which does not have the spec model."""
 LAYOUT_ALIASES = {"tensor_parallel": "tensor", "pipeline_parallel": "stages"}
 """Accepted both at the top level and inside `layout`."""
-MICRO_BATCH, GLOBAL_BATCH = "micro_batch_size", "global_batch_size"
+MICRO_BATCH = "micro_batch_size"
+GLOBAL_BATCH = "global_batch_size"
 ALIASES = (*LAYOUT_ALIASES, MICRO_BATCH, GLOBAL_BATCH)
 UNIT_SECONDS = {"ms": 0.001, "s": 1, "min": 60, "m": 60, "h": 3600, "d": 86400}
 DURATION_TERM = rf"([0-9]{{1,12}}(?:\.[0-9]+)?) ?({'|'.join(UNIT_SECONDS)}) ?"
@@ -30,7 +31,9 @@ class AliasError(ValueError):
 
     def __init__(self, field: str, value: Any, problem: Reason) -> None:
         super().__init__(f"{field} is {value!r}: {problem}")
-        self.field, self.value, self.problem = field, value, problem
+        self.field = field
+        self.value = value
+        self.problem = problem
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self.field, self.value, self.problem)
@@ -82,7 +85,8 @@ def rename_layout_aliases(layout: Json) -> Json:
 
 def override_fields(spec: Json, overrides: Json) -> Json:
     """Replace top-level fields of a renamed spec. A parallelism alias keeps the rest of the layout."""
-    renamed, layout = rename_aliases(overrides), _expand_layout(spec.get("layout"))
+    renamed = rename_aliases(overrides)
+    layout = _expand_layout(spec.get("layout"))
     if "layout" in renamed and "layout" not in overrides and isinstance(layout, dict):
         renamed["layout"] = layout | renamed["layout"]
     return spec | renamed

@@ -177,7 +177,8 @@ def check_program(data: bytes, program: str) -> None:
 
 def check_script(data: bytes, words: Sequence[str]) -> None:
     """Raise BundleError unless the entry point of a parsed launch command is valid Python."""
-    is_module, is_shell = words[0] == "-m", words[0] == "bash"
+    is_module = words[0] == "-m"
+    is_shell = words[0] == "bash"
     wanted = f"{words[1].replace('.', '/')}.py" if is_module else words[1] if is_shell else words[0]
     name, source, listed = _read_first(data, wanted)
     if name is None and is_module:  # it may be installed, or on PYTHONPATH
@@ -250,7 +251,8 @@ def _check_directory(data: bytes) -> list[bytes]:
     size = int.from_bytes(data[end + 12 : end + 16], "little") if end >= 0 else 0
     if size > MAX_FILES * MAX_ENTRY:
         raise BundleError(Reason.of("bundle_directory_too_large", most=MAX_FILES))
-    extras, offset = [], end - size
+    extras = []
+    offset = end - size
     while 0 <= offset <= end - ENTRY_BYTES and data.startswith(ENTRY, offset):
         name, extra, comment = struct.unpack_from("<HHH", data, offset + 28)
         offset += ENTRY_BYTES + name + extra

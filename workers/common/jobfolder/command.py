@@ -20,7 +20,8 @@ MSRUN_IGNORED = re.compile(
     "|tail_worker_log)"
 )
 """Placement, rendezvous and logging options, which Muster manages itself."""
-MAX_LAUNCHER_WORDS, MAX_PYTHON_OPTIONS = 256, 32
+MAX_LAUNCHER_WORDS = 256
+MAX_PYTHON_OPTIONS = 32
 """Limits of the words before the script, and of the interpreter's options. Parsing them takes quadratic time."""
 
 
@@ -43,7 +44,8 @@ class Command:
 
 def parse_command(words: Sequence[str]) -> Command:
     """Parse a launch command. Raises ValueError if Muster cannot run it faithfully."""
-    rest, command = list(words), Command()
+    rest = list(words)
+    command = Command()
     while rest:
         _check_launcher_length(len(words) - len(rest))
         word = rest.pop(0)
@@ -122,7 +124,8 @@ def _take_python_options(command: Command, rest: list[str]) -> Command:
         if (count := count + 1) > MAX_PYTHON_OPTIONS:
             raise ValueError(Reason.of("command_python_options", most=MAX_PYTHON_OPTIONS))
         word = rest.pop(0)
-        option, attached = word[:2], word[2:]
+        option = word[:2]
+        attached = word[2:]
         if attached:
             rest.insert(0, attached if option in ("-m", "-W") else f"-{attached}")
         if option == "-m":

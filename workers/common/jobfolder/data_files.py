@@ -22,7 +22,8 @@ from workers.common.storage.limits import MAX_UPLOAD_BYTES
 READ_BYTES = 4 << 20
 CODE_SUFFIXES = (".py", ".sh")
 """Files that stay in the bundle, where the service validates them."""
-MIN_SINGLE_BYTES, MAX_SINGLE_FILES = 8 << 20, 200
+MIN_SINGLE_BYTES = 8 << 20
+MAX_SINGLE_FILES = 200
 """The largest files are uploaded one by one, so that a change to another file does not send them again."""
 
 
@@ -49,9 +50,11 @@ class DataSource:
             yield from _read_file(self.path, self.size)
             return
         for path in self.members:
-            info, status = tarfile.TarInfo(path.relative_to(self.path).as_posix()), path.stat()
+            info = tarfile.TarInfo(path.relative_to(self.path).as_posix())
+            status = path.stat()
             check_name(info.name)
-            info.size, info.mode = status.st_size, 0o755 if status.st_mode & stat.S_IXUSR else 0o644
+            info.size = status.st_size
+            info.mode = 0o755 if status.st_mode & stat.S_IXUSR else 0o644
             yield info.tobuf(tarfile.PAX_FORMAT, "utf-8")
             yield from _read_file(path, info.size)
             yield bytes(-info.size % tarfile.BLOCKSIZE)
@@ -72,7 +75,8 @@ def parse_data_field(value: Any, folder: Path) -> tuple[dict[str, Path], dict[st
     The field is a path, a list of paths, or a mapping from names. Relative paths start at `folder`.
     """
     given = value if isinstance(value, Mapping | list | tuple) else [] if value is None else [value]
-    paths, digests = dict[str, Path](), dict[str, str]()
+    paths = dict[str, Path]()
+    digests = dict[str, str]()
     for key, item in given.items() if isinstance(given, Mapping) else ((None, item) for item in given):
         if not isinstance(item, str | os.PathLike) or not str(item):
             raise BundleError(f"data contains {item!r}; give the path of a file or folder")
@@ -94,7 +98,8 @@ def name_files(value: Any, folder: Path) -> dict[str, Path]:
     paths, _ = parse_data_field(value, folder)
     if not isinstance(value, list | tuple):
         return paths
-    named, counts = dict[str, Path](), Counter[str]()
+    named = dict[str, Path]()
+    counts = Counter[str]()
     for item in value:
         counts[name := _derive_name(folder.resolve() / os.path.expanduser(item), folder)] += 1
         named[name if counts[name] == 1 else f"copy-{counts[name]}/{name}"] = paths[name]
@@ -135,13 +140,17 @@ def split_folder(
     """Return a code folder's bundle, and uploads for the files that do not fit in it. `required` files are bundled."""
     selection = packing.walk_folder(folder, excluded)
     movable = [path for path in selection.files if path.suffix not in CODE_SUFFIXES and path not in required]
-    candidates, sources = _group_files(folder, movable), {}
-    size, count = DataSource(folder, selection.files).size, len(selection.files)
+    candidates = _group_files(folder, movable)
+    sources = {}
+    size = DataSource(folder, selection.files).size
+    count = len(selection.files)
     while candidates and not packing.fits_bundle(size, count):
         is_too_large = not packing.fits_bundle(size)
         _, name = max((item.size if is_too_large else len(item.files), name) for name, item in candidates.items())
-        sources[name] = source = candidates.pop(name)
-        size, count = size - source.size, count - len(source.files)
+        source = candidates.pop(name)
+        sources[name] = source
+        size = size - source.size
+        count = count - len(source.files)
     moved = {path for source in sources.values() for path in source.files}
     bundled = replace(selection, files=tuple(path for path in selection.files if path not in moved))
     return packing.require_fit(bundled), _check_sizes(sources)

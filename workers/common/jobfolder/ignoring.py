@@ -35,7 +35,8 @@ def parse_patterns(lines: Iterable[str]) -> tuple[Pattern, ...]:
         text = re.sub(r"(?<!\\) +$", "", line)
         if not text or text.startswith("#"):
             continue
-        ignores, text = not text.startswith("!"), text.removeprefix("!")
+        ignores = not text.startswith("!")
+        text = text.removeprefix("!")
         name = text.removesuffix("/")
         # With a slash before its end a pattern starts at the ignore file's folder, otherwise it matches at any depth.
         begin = "" if "/" in name else "(.*/)?"

@@ -62,7 +62,8 @@ def read_spec(path: Path) -> tuple[dict[str, Any], Path]:
 
 def of_script(script: Path, arguments: Sequence[str], ranks: int, code: Path | None) -> tuple[dict[str, Any], Path]:
     """Return the spec of a script job and the folder to upload: `code`, or the script's folder."""
-    file, folder = script.resolve(), (code or script.parent).resolve()
+    file = script.resolve()
+    folder = (code or script.parent).resolve()
     if not file.is_relative_to(folder):
         raise ValueError(f"{script} is not in {folder}, the uploaded folder; select a parent folder with --code")
     words = [file.relative_to(folder).as_posix(), *arguments]
@@ -227,7 +228,8 @@ def _parse_document(text: str, texts: frozenset[str] | None, max_nodes: float = 
 
 def describe_yaml_error(text: str, error: yaml.YAMLError, trouble: str = "") -> str:
     """Describe a YAML error with its position and likely remedy."""
-    mark, problem = getattr(error, "problem_mark", None), getattr(error, "problem", None) or str(error)
+    mark = getattr(error, "problem_mark", None)
+    problem = getattr(error, "problem", None) or str(error)
     place = "" if mark is None else f"line {mark.line + 1}, column {mark.column + 1}: "
     if isinstance(error, yaml.constructor.ConstructorError):
         return f"is ambiguous at {place}{problem}"

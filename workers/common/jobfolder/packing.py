@@ -14,11 +14,23 @@ from workers.common.jobfolder.bundle import MAX_BYTES, MAX_FILES, BundleError, a
 from workers.common.jobfolder.ignoring import Pattern, is_ignored, parse_patterns
 from workers.common.jobfolder.jobfile import decode_text
 
-MUSTERIGNORE, GITIGNORE = ".musterignore", ".gitignore"
-ALWAYS_EXCLUDED = frozenset({
-    "__pycache__", ".git", ".venv", ".mypy_cache", ".ruff_cache", ".pytest_cache", ".ipynb_checkpoints", ".tox",
-    "node_modules", ".DS_Store", "Thumbs.db",
-})  # fmt: skip
+MUSTERIGNORE = ".musterignore"
+GITIGNORE = ".gitignore"
+ALWAYS_EXCLUDED = frozenset(
+    {
+        "__pycache__",
+        ".git",
+        ".venv",
+        ".mypy_cache",
+        ".ruff_cache",
+        ".pytest_cache",
+        ".ipynb_checkpoints",
+        ".tox",
+        "node_modules",
+        ".DS_Store",
+        "Thumbs.db",
+    }
+)
 ENVIRONMENTS = ("pyvenv.cfg", "conda-meta")
 """A folder with one of these in it is a Python environment, whatever its name."""
 MAX_PATHS_NAMED = 5
@@ -81,7 +93,8 @@ class Walk:
     """One walk through a folder, which collects `files`. `left_out` has the paths that only git's rules exclude."""
 
     def __init__(self, folder: Path, excluded: Collection[Path], *, uses_gitignore: bool) -> None:
-        self.folder, self.uses_gitignore = folder, uses_gitignore
+        self.folder = folder
+        self.uses_gitignore = uses_gitignore
         root = folder.resolve()  # on Windows, no relative path leads to another drive
         self._excluded = {folder / os.path.relpath(path, root) for path in excluded if path.drive == root.drive}
         self.left_out: list[str] = []
@@ -91,7 +104,8 @@ class Walk:
         paths = sorted(path for path in here.iterdir() if path.name not in ALWAYS_EXCLUDED)
         if here != self.folder and any(path.name in ENVIRONMENTS for path in paths):
             return
-        ours, gits = ours.below(here), gits.below(here)
+        ours = ours.below(here)
+        gits = gits.below(here)
         for path in paths:
             is_folder = path.is_dir() and not path.is_symlink()
             if path in self._excluded or self._is_ignored(path, ours, gits, is_folder=is_folder):

@@ -25,7 +25,8 @@ class _Loader(yaml.SafeLoader):
     YAML aliases are rejected too, because a few lines of them can expand to gigabytes.
     """
 
-    depth = count = 0
+    depth = 0
+    count = 0
     max_nodes = math.inf
 
     def fetch_flow_collection_start(self, TokenClass: Any) -> None:

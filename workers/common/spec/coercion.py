@@ -30,7 +30,8 @@ MAX_NUMBER = 1 << 31
 MAX_NAME_BYTES = 200
 """The byte limit exists because job names are used in directory names."""
 VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-MAX_VARIABLES, MAX_VARIABLE_CHARACTERS = 64, 4096
+MAX_VARIABLES = 64
+MAX_VARIABLE_CHARACTERS = 4096
 MAX_NESTING = 64
 CONTAINERS = (dict, list)
 MAX_JSON_BYTES = 1 << 20

@@ -10,9 +10,11 @@ from workers.common.messages.reason import Reason
 Json = dict[str, Any]
 CROSS_FIELD = "(whole)"
 """The field name of an error that involves several fields."""
-MAX_ERRORS, MAX_LISTED_CHARACTERS = 25, 16_000
+MAX_ERRORS = 25
+MAX_LISTED_CHARACTERS = 16_000
 """Limits of the errors that are reported at once."""
-MAX_QUOTED_CHARACTERS, MAX_PROBLEM_CHARACTERS = 200, 2000
+MAX_QUOTED_CHARACTERS = 200
+MAX_PROBLEM_CHARACTERS = 2000
 
 
 def field_error(field: str, value: Any, problem: Reason) -> Json:

@@ -382,10 +382,25 @@ PROGRAM_FIELDS = {"program": "", "shard_batch": 1}
 SCRIPT_ARGUMENT_FIELDS = ("params", "epochs", "steps", "seed", "evaluate_every")
 """Settings that a script takes from its own command line."""
 PROGRAM_ONLY_FIELDS = (
-    "program", "layout", "redundancy", "precision", "compress", "recompute", "shards", "shard_batch", "balance",
-    "pace_ms", "execution", "keep_best", "early_stopping", "eval_on_start", "on_anomaly", "anomaly", "audit",
+    "program",
+    "layout",
+    "redundancy",
+    "precision",
+    "compress",
+    "recompute",
+    "shards",
+    "shard_batch",
+    "balance",
+    "pace_ms",
+    "execution",
+    "keep_best",
+    "early_stopping",
+    "eval_on_start",
+    "on_anomaly",
+    "anomaly",
+    "audit",
     "shuffle",
-)  # fmt: skip
+)
 """Features that require Muster to run the training loop."""
 
 
@@ -709,14 +724,17 @@ def find_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reason]]:
     yield from _resume_conflicts(spec)
     yield from _hardware_conflicts(spec)
     yield from _diagnosis_conflicts(spec)
-    low, first, most = spec.ranks.min, spec.ranks.initial, spec.ranks.most
+    low = spec.ranks.min
+    first = spec.ranks.initial
+    most = spec.ranks.most
     if low > most:
         yield ("ranks",), Reason.of("ranks_min_above_max", least=low, most=most)
     elif not low <= first <= most:
         yield ("ranks",), Reason.of("ranks_initial_outside", value=first, least=low, most=most)
     each = spec.layout.ranks
     # layout.min permits fewer ranks than one replica. Out-of-range counts were reported above.
-    least, begin = 1 if low <= (spec.layout.min or 0) else low, first if low <= first <= most else 1
+    least = 1 if low <= (spec.layout.min or 0) else low
+    begin = first if low <= first <= most else 1
     for name, ranks in (("min", least), ("initial", begin), ("max", most)):
         if ranks > 1 and (why := check_replica_multiple(ranks, each)) is not None:
             yield ("ranks", "layout"), Reason.of("ranks_layout_conflict", field=name, value=ranks, why=why)

@@ -10,7 +10,8 @@ from workers.common.jobfolder.aliases import AliasError
 from workers.common.messages.reason import Reason
 from workers.common.spec.errors import Json, field_error
 
-MAX_JOB_SECRETS, MAX_NAME_CHARACTERS = 32, 128
+MAX_JOB_SECRETS = 32
+MAX_NAME_CHARACTERS = 128
 NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 RESERVED = re.compile(
     r"(MUSTER|LD|LC|OMP|OPENBLAS|GLOG|ASCEND)_.*|PYTHON(PATH|HOME|UNBUFFERED|HASHSEED)|PATH|HOME|LANG|TZ|TMPDIR"

@@ -41,9 +41,11 @@ def convert_error(item: ErrorDetails, known: Collection[str] | None = None) -> J
     """Convert a pydantic error to {field, value, problem}. `known` defaults to the fields of a job spec."""
     if isinstance(cause := item.get("ctx", {}).get("error"), AliasError):
         return field_error(cause.field, to_json_scalar(cause.value), cause.problem)
-    place, text = _error_path(item), describe_value_error(item)
+    place = _error_path(item)
+    text = describe_value_error(item)
     if item["type"] == "json_invalid":
-        place, text = place[:-1], Reason.of("body_not_json", why=item["ctx"]["error"], offset=place[-1])
+        text = Reason.of("body_not_json", why=item["ctx"]["error"], offset=place[-1])
+        place = place[:-1]
     if item["type"] == "extra_forbidden":
         text = _describe_unknown_field(place, known)
     return field_error(".".join(place) or CROSS_FIELD, to_json_scalar(item.get("input")), text)
@@ -51,7 +53,8 @@ def convert_error(item: ErrorDetails, known: Collection[str] | None = None) -> J
 
 def describe_value_error(item: ErrorDetails) -> Reason:
     """Return pydantic's message with the code of the validator that raised it, or else with that of its error type."""
-    text, context = item["msg"].removeprefix("Value error, "), item.get("ctx", {})
+    text = item["msg"].removeprefix("Value error, ")
+    context = item.get("ctx", {})
     if isinstance(cause := context.get("error"), ValueError):
         return Reason.from_error(cause).with_text(text)
     code = f"value_{item['type']}"
@@ -108,7 +111,8 @@ class Draft:
         # The errors are listed only once, because pydantic holds the GIL while it builds them.
         items = [item for item in error.errors(include_url=False) if item["loc"]]
         # Suggestions are slow, so they are made only for errors that may be reported.
-        first, rest = items[: 2 * MAX_ERRORS], items[2 * MAX_ERRORS :]
+        first = items[: 2 * MAX_ERRORS]
+        rest = items[2 * MAX_ERRORS :]
         wrong = {_error_path(item): item["type"] for item in first}
         unknown = [place for place, kind in wrong.items() if kind == "extra_forbidden"]
         meant = {path for place in unknown if (path := suggest_field(place, FIELDS))}

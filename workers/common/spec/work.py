@@ -11,29 +11,59 @@ from workers.common.wire.protocol import AnomalyPolicy, Cadence, MemoryBudget, M
 
 def build_work(spec: JobFields, job: str, host: int, storage: str, **overrides: Any) -> Work:
     """Build a rank's configuration. `overrides` are the fields of Work that the launcher determines."""
-    compute, compress = spec.precision.compute, spec.compress
+    compute = spec.precision.compute
+    compress = spec.compress
     gradients: Literal["fp32", "bf16"] = "fp32" if compress.gradients == "fp32" else "bf16"
     is_one_bit = compress.gradients == "1bit"
     work = Work(
-        job=job, host=host, storage=storage, listen="", code=spec.bundle, entry=spec.program, params=spec.params,
-        script=tuple(spec.script), resume=spec.resume, goal=spec.goal, python=spec.python or "",
-        seed=spec.seed, shards=spec.shard_count, shard_batch=spec.shard_batch, steps=spec.steps,
-        epochs=math.ceil(spec.epochs) if spec.epochs else None, exact_epochs=spec.epochs, shuffle=spec.shuffle,
+        job=job,
+        host=host,
+        storage=storage,
+        listen="",
+        code=spec.bundle,
+        entry=spec.program,
+        params=spec.params,
+        script=tuple(spec.script),
+        resume=spec.resume,
+        goal=spec.goal,
+        python=spec.python or "",
+        seed=spec.seed,
+        shards=spec.shard_count,
+        shard_batch=spec.shard_batch,
+        steps=spec.steps,
+        epochs=math.ceil(spec.epochs) if spec.epochs else None,
+        exact_epochs=spec.epochs,
+        shuffle=spec.shuffle,
         checkpoint=Cadence(spec.checkpoint.every_steps, spec.checkpoint.every_seconds, spec.checkpoint.keep_every),
-        anomaly=AnomalyPolicy(spec.on_anomaly, **spec.anomaly.model_dump()), audit=spec.audit,
-        replay="check" if spec.replay_of else "", replay_of=spec.replay_of or "",
-        evaluate_every=spec.evaluate_every, pace_seconds=spec.pace_ms / 1000, patience=spec.limits.step,
-        threads=spec.threads, npu=spec.resources.npu, environment=spec.environment, legacy_numerics=False,
-        eval_on_start=spec.eval_on_start, gpu=spec.resources.gpu, is_relaxed=spec.determinism == "relaxed",
-        layout=spec.layout.wire, execution=spec.execution, recompute=spec.recompute, conformance=spec.conformance,
-        memory=MemoryBudget(spec.resources.memory), data=spec.data, monitor=_build_monitor(spec),
+        anomaly=AnomalyPolicy(spec.on_anomaly, **spec.anomaly.model_dump()),
+        audit=spec.audit,
+        replay="check" if spec.replay_of else "",
+        replay_of=spec.replay_of or "",
+        evaluate_every=spec.evaluate_every,
+        pace_seconds=spec.pace_ms / 1000,
+        patience=spec.limits.step,
+        threads=spec.threads,
+        npu=spec.resources.npu,
+        environment=spec.environment,
+        legacy_numerics=False,
+        eval_on_start=spec.eval_on_start,
+        gpu=spec.resources.gpu,
+        is_relaxed=spec.determinism == "relaxed",
+        layout=spec.layout.wire,
+        execution=spec.execution,
+        recompute=spec.recompute,
+        conformance=spec.conformance,
+        memory=MemoryBudget(spec.resources.memory),
+        data=spec.data,
+        monitor=_build_monitor(spec),
         precision=Precision(compute, spec.precision.loss_scale, compress.activations, gradients, is_one_bit),
-    )  # fmt: skip
+    )
     return msgspec.structs.replace(work, **overrides)
 
 
 def _build_monitor(spec: JobFields) -> Monitor | None:
-    best, stopping = spec.keep_best or KeepBest(metric="eval_loss"), spec.early_stopping
+    best = spec.keep_best or KeepBest(metric="eval_loss")
+    stopping = spec.early_stopping
     if stopping is not None:
         return Monitor(best.metric, best.mode or "min", stopping.patience, stopping.min_delta)
     return None if spec.keep_best is None else Monitor(best.metric, best.mode or "min")

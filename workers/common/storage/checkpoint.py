@@ -163,7 +163,8 @@ class Saver:
         self._lock = threading.Lock()
         self._tasks: deque[_Task] = deque()
         """The running save, and those that are queued behind it."""
-        self._began_at = self._last_seconds = 0.0
+        self._began_at = 0.0
+        self._last_seconds = 0.0
         self._has_postponed = False
         self._thread: threading.Thread | None = None
         self._error: Exception | None = None
@@ -202,7 +203,8 @@ class Saver:
         with self._lock:
             self.raise_error()
             self._tasks.append(task)
-            self.needs_new_save = self._has_postponed = False
+            self.needs_new_save = False
+            self._has_postponed = False
             if len(self._tasks) == 1:
                 self._began_at = time.monotonic()
                 self._thread = threading.Thread(target=self._run, name="saver", daemon=True)

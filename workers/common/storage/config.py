@@ -32,13 +32,24 @@ KEY_VARIABLES = {
 }
 """The variables from which the CLI takes the keys, which must not appear on a command line."""
 INSTANCE_VARIABLES = (
-    "AWS_ROLE_ARN", "AWS_ROLE_SESSION_NAME", "AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
-    "AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
-)  # fmt: skip
+    "AWS_ROLE_ARN",
+    "AWS_ROLE_SESSION_NAME",
+    "AWS_WEB_IDENTITY_TOKEN_FILE",
+    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+    "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
+)
 """The variables with which ECS and EKS give a container its identity. Used only with instance credentials."""
 PROXY_VARIABLES = (
-    "http_proxy", "HTTP_PROXY", "https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY", "no_proxy", "NO_PROXY",
-)  # fmt: skip
+    "http_proxy",
+    "HTTP_PROXY",
+    "https_proxy",
+    "HTTPS_PROXY",
+    "all_proxy",
+    "ALL_PROXY",
+    "no_proxy",
+    "NO_PROXY",
+)
 NODE_PROXIES_VARIABLE = "MUSTER_STORAGE_PROXIES"
 """The node's proxy variables as JSON. A rank inherits none of them, and its job may set others."""
 IF_NONE_MATCH = "if-none-match"
@@ -82,7 +93,8 @@ class S3Config:
         if self.ca_certificate and not _is_certificate(self.ca_certificate):
             raise StorageRefused(Reason.of("s3_certificate"))
         if self.put_condition not in PUT_CONDITIONS:
-            given, known = repr(self.put_condition), ", ".join(PUT_CONDITIONS)
+            given = repr(self.put_condition)
+            known = ", ".join(PUT_CONDITIONS)
             raise StorageRefused(Reason.of("s3_put_condition", condition=given, known=known))
         self._check_credentials()
 
@@ -226,7 +238,8 @@ class WatchedConfig:
     """A thread-safe configuration whose credentials follow the file at `path`, so keys rotate without a restart."""
 
     def __init__(self, config: S3Config, path: Path | None) -> None:
-        self._config, self._path = config, path
+        self._config = config
+        self._path = path
         self._version: tuple[int, ...] = ()
         self._lock = threading.Lock()
 

@@ -21,7 +21,8 @@ from workers.common.storage.interface import CHUNK_BYTES, Chunk, StoredObject
 
 NO_LINKS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS, errno.EMLINK})
 """Errors of link(2) on file systems without hard links, or at their limit."""
-AT_FDCWD, RENAME_NOREPLACE = -100, 1
+AT_FDCWD = -100
+RENAME_NOREPLACE = 1
 Found = TypeVar("Found")
 
 
@@ -186,7 +187,8 @@ class FolderStorage:
                 raise StorageError(Reason.of("refused_list", key=prefix, why=error)) from error
 
         # Use strings: creating a Path for each of thousands of files is ten times slower.
-        found, root = list[str](), f"{self._root}/"
+        found = list[str]()
+        root = f"{self._root}/"
         for folder, _, names in os.walk(self._path(prefix), onerror=refuse):
             found += [f"{folder}/{name}".removeprefix(root) for name in names if not name.startswith(".")]
         return sorted(found)

@@ -19,7 +19,8 @@ from workers.common.messages.reason import Json, Reason
 from workers.common.storage.interface import CHUNK_BYTES, Chunk, StoredObject
 from workers.common.wire.frames import LENGTH
 
-LOCAL, REMOTE = "gateway:", "gateway-remote:"
+LOCAL = "gateway:"
+REMOTE = "gateway-remote:"
 """The prefixes of a gateway's socket path, which tell whether its ranks behave as with an object store."""
 Size = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 
@@ -82,7 +83,8 @@ class GatewayStorage:
     """A Storage behind a gateway. It keeps no connection, so threads and forked processes can share it."""
 
     def __init__(self, root: str) -> None:
-        self.is_remote, self._path = root.startswith(REMOTE), Path(root.partition(":")[2])
+        self.is_remote = root.startswith(REMOTE)
+        self._path = Path(root.partition(":")[2])
 
     def _stream(self, request: Request, chunks: Iterable[Chunk] = ()) -> Generator[bytes, None, Any]:
         try:
@@ -102,7 +104,8 @@ class GatewayStorage:
 
     def _call(self, method: str, key: str, chunks: Iterable[Chunk] = (), source: str = "") -> Any:
         """Return a call's result. That of `read` arrives in chunks."""
-        stream, received = self._stream(Request(method, key, source), chunks), list[bytes]()
+        stream = self._stream(Request(method, key, source), chunks)
+        received = list[bytes]()
         try:
             while True:
                 received.append(next(stream))
@@ -132,7 +135,8 @@ class GatewayStorage:
     def read_into(self, key: str, offset: int, buffer: memoryview) -> None:
         """See Storage.read_into."""
         for chunk in self.read_stream(key, offset, len(buffer)):
-            buffer[: len(chunk)], buffer = chunk, buffer[len(chunk) :]
+            buffer[: len(chunk)] = chunk
+            buffer = buffer[len(chunk) :]
 
     def read_stream(self, key: str, offset: int, size: int) -> Iterator[Chunk]:
         """See Storage.read_stream."""

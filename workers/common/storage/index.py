@@ -61,8 +61,10 @@ class TensorReader:
     """Reads one tensor sequentially. The read that reaches its end raises CorruptFile if the checksum differs."""
 
     def __init__(self, storage: Storage, tensor: StoredTensor) -> None:
-        self._storage, self._tensor = storage, tensor
-        self._position, self._hash = 0, xxhash.xxh3_128()
+        self._storage = storage
+        self._tensor = tensor
+        self._position = 0
+        self._hash = xxhash.xxh3_128()
 
     def read_into(self, buffer: memoryview) -> None:
         """Fill a buffer with the next bytes."""
@@ -100,10 +102,13 @@ def read_run(storage: Storage, run: Sequence[StoredTensor]) -> Iterator[tuple[St
     stream = storage.read_stream(run[0].key, run[0].offset, sum(tensor.spec.nbytes for tensor in run))
     rest = memoryview(b"")
     for tensor in run:
-        reader, position, size = TensorReader(storage, tensor), 0, tensor.spec.nbytes
+        reader = TensorReader(storage, tensor)
+        position = 0
+        size = tensor.spec.nbytes
         while position < size:
             rest = rest or memoryview(next(stream))
-            chunk, rest = rest[: size - position], rest[size - position :]
+            chunk = rest[: size - position]
+            rest = rest[size - position :]
             reader.consume(chunk)
             yield tensor, position, chunk
             position += len(chunk)
@@ -117,10 +122,12 @@ def build_header(
         if spec.dtype not in DTYPES:
             raise ProgramError(Reason.of("checkpoint_dtype", name=name, dtype=spec.dtype, known=", ".join(DTYPES)))
     entries: Json = {"__metadata__": dict(metadata)} if metadata else {}
-    offsets, end = dict[str, int](), 0
+    offsets = dict[str, int]()
+    end = 0
     # Wide dtypes come first, so that every tensor is aligned.
     for name, spec in sorted(specs.items(), key=lambda item: (-DTYPES[item[1].dtype][1], item[0])):
-        offsets[name], end = end, end + spec.nbytes
+        offsets[name] = end
+        end = end + spec.nbytes
         entries[name] = {"dtype": DTYPES[spec.dtype][0], "shape": spec.shape, "data_offsets": [offsets[name], end]}
     text = json.dumps(entries, separators=(",", ":")).encode()
     text += b" " * (-len(text) % PREFIX_BYTES)

@@ -315,7 +315,8 @@ def relocate_revisions(storage: Storage, source: str, job: str) -> dict[str, str
 
 def relocate(start: Checkpoint, job: str) -> tuple[Json, dict[str, str]]:
     """Return a checkpoint's manifest for another job, without records, and the keys of its files by their new keys."""
-    pieces, files = [], {}
+    pieces = []
+    files = {}
     for piece in start.manifest["pieces"]:
         source, _, file = piece["key"].rpartition("/")
         is_frozen = source == frozen_folder(start.manifest["job"])

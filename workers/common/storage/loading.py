@@ -91,7 +91,8 @@ def _load(storage: Storage, checkpoint: Checkpoint, targets: Mapping[str, Array]
 
 def _load_in_parallel(storage: Storage, checkpoint: Checkpoint, targets: Mapping[str, Array]) -> None:
     """Read the targets and nothing else, with one range read per run of adjacent tensors."""
-    small, large = list[Callable[[], None]](), list[Callable[[], None]]()
+    small = list[Callable[[], None]]()
+    large = list[Callable[[], None]]()
     for piece in checkpoint.manifest["pieces"]:
         stored = locate_tensors(storage, piece) if piece["tensors"] else {}
         arrays = {tensor: targets[name] for name, tensor in stored.items() if name in targets}

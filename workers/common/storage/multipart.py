@@ -82,7 +82,12 @@ def _build_client(config: S3Config, timeouts: Timeouts, verify: str | bool) -> A
         ignore_configured_endpoint_urls=True,
     )
     return _SESSIONS[config.url].create_client(
-        "s3", config.region, endpoint_url=config.endpoint or None, verify=verify, config=options,
-        aws_access_key_id=config.access_key_id or None, aws_secret_access_key=config.secret_access_key or None,
+        "s3",
+        config.region,
+        endpoint_url=config.endpoint or None,
+        verify=verify,
+        config=options,
+        aws_access_key_id=config.access_key_id or None,
+        aws_secret_access_key=config.secret_access_key or None,
         aws_session_token=config.session_token or None,
-    )  # fmt: skip
+    )

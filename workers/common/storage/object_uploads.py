@@ -67,7 +67,8 @@ class ObjectUploads:
             self._storage.delete_tree(_chunk_folder(digest))
 
     def _read_verified(self, digest: str) -> Iterator[bytes]:
-        total, keys = hashlib.sha256(), self._storage.list(_chunk_folder(digest))
+        total = hashlib.sha256()
+        keys = self._storage.list(_chunk_folder(digest))
         for chunk in filter(None, map_ahead(self._storage.read, keys, CONCURRENT_CHUNKS)):
             total.update(chunk)
             yield chunk

@@ -9,7 +9,8 @@ from collections.abc import Iterator
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import folder
 
-MUSTER, MINDSPORE = "muster", "mindspore"
+MUSTER = "muster"
+MINDSPORE = "mindspore"
 """The two kinds of trace per rank."""
 
 

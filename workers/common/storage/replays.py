@@ -69,18 +69,27 @@ def judge_verification(reports: Sequence[Json], step: int) -> Json:
         else:
             ranges.append([start + 1, end])
     # If another run has confirmed the step, the run that differed had the fault.
-    wrong = [each for each in reports if each["outcome"] == "differs" and each["differs_at"] <= step
-             and not any(first <= each["differs_at"] <= last for first, last in ranges)]  # fmt: skip
+    wrong = [
+        each
+        for each in reports
+        if each["outcome"] == "differs"
+        and each["differs_at"] <= step
+        and not any(first <= each["differs_at"] <= last for first, last in ranges)
+    ]
     steps = ", ".join(f"{first}-{last}" for first, last in ranges)
     if wrong:
         report = min(wrong, key=lambda each: each["differs_at"])
-        outcome, text = "differs", Reason(report["text"], report["text_parts"])
+        outcome = "differs"
+        text = Reason(report["text"], report["text_parts"])
     elif ranges and ranges[0][0] == reports[0]["origin"] + 1 and ranges[0][1] >= step:
-        outcome, text = "verified", Reason.of("verify_complete", steps=steps)
+        outcome = "verified"
+        text = Reason.of("verify_complete", steps=steps)
     elif ranges:
-        outcome, text = "partial", Reason.of("verify_partial", steps=steps)
+        outcome = "partial"
+        text = Reason.of("verify_partial", steps=steps)
     else:
-        outcome, text = "unverified", Reason.of("verify_none")
+        outcome = "unverified"
+        text = Reason.of("verify_none")
     return {"outcome": outcome, "ranges": ranges, **describe(text)}
 
 

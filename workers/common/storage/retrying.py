@@ -157,7 +157,8 @@ class RetryingStorage:
     """A Storage that repeats each call while the store is unavailable, for at most `timeout` seconds."""
 
     def __init__(self, storage: Storage, timeout: float = math.inf, *, is_remote: bool = True) -> None:
-        self._storage, self._timeout = storage, timeout
+        self._storage = storage
+        self._timeout = timeout
         self.is_remote = is_remote
 
     def _retry(self, call: Callable[[], Result]) -> Result:
@@ -193,7 +194,8 @@ class RetryingStorage:
 
     def read_stream(self, key: str, offset: int, size: int) -> Iterator[Chunk]:
         """See Storage.read_stream. A retry resumes after the last chunk."""
-        end, stream = offset + size, self._storage.read_stream(key, offset, size)
+        end = offset + size
+        stream = self._storage.read_stream(key, offset, size)
 
         def read_next() -> Chunk | None:
             nonlocal stream
@@ -265,7 +267,8 @@ def _import_client() -> None:
         return
     spec = importlib.util.spec_from_file_location(CLIENT, origin)
     if spec is not None and spec.loader is not None:  # otherwise `open_storage` reports the missing client
-        sys.modules[CLIENT] = module = importlib.util.module_from_spec(spec)
+        module = importlib.util.module_from_spec(spec)
+        sys.modules[CLIENT] = module
         spec.loader.exec_module(module)
 
 

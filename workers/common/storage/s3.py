@@ -26,8 +26,11 @@ from workers.common.storage.threads import feed_consumer, map_ahead
 if TYPE_CHECKING:
     from obstore import GetResult
 
-PART_BYTES, CONCURRENT_PARTS, MAX_PARTS = 16 << 20, 4, 10_000
-RANGE_BYTES, CONCURRENT_RANGES = 8 << 20, 8
+PART_BYTES = 16 << 20
+CONCURRENT_PARTS = 4
+MAX_PARTS = 10_000
+RANGE_BYTES = 8 << 20
+CONCURRENT_RANGES = 8
 SMALL_PUT_BYTES = 256 << 10
 """Larger puts get the timeout of a transfer."""
 MAX_SERVER_COPY_BYTES = 4 << 30
@@ -50,7 +53,8 @@ class S3Storage:
     is_remote = True
 
     def __init__(self, config: S3Config, timeouts: Timeouts, path: Path | None = None) -> None:
-        self._config, self._timeouts = WatchedConfig(config, path), timeouts
+        self._config = WatchedConfig(config, path)
+        self._timeouts = timeouts
         self._build_client = lru_cache(MAX_CLIENTS)(build_client)
 
     @property
@@ -70,7 +74,8 @@ class S3Storage:
 
     def put(self, key: str, data: bytes) -> bool:
         """See Storage.put. This is one conditional request, so of concurrent writers exactly one succeeds."""
-        write_id, deadline = secrets.token_hex(16), time.monotonic() + self._timeouts.retry
+        write_id = secrets.token_hex(16)
+        deadline = time.monotonic() + self._timeouts.retry
         while True:
             try:
                 return self._put_if_absent(_check_key(key), data, write_id)
@@ -85,9 +90,13 @@ class S3Storage:
         client = self._select_client(is_upload=len(data) > SMALL_PUT_BYTES, header=header)
         with translate_errors(self.config, key), suppress(AlreadyExistsError):
             obstore.put(
-                client, key, data, mode="overwrite" if header else "create", attributes={WRITE_ID: write_id},
+                client,
+                key,
+                data,
+                mode="overwrite" if header else "create",
+                attributes={WRITE_ID: write_id},
                 use_multipart=False,
-            )  # fmt: skip
+            )
             return True
         if (found := self._read_write_id(key)) is None:
             # obstore reports 409 like 412, but it means that a concurrent write, which may fail, was in progress.
@@ -116,7 +125,9 @@ class S3Storage:
         just before the completion instead, so concurrent writers of one large key must write the same content.
         """
         _check_key(key)
-        copies, head, size = _copy_chunks(chunks), list[bytes](), 0
+        copies = _copy_chunks(chunks)
+        head = list[bytes]()
+        size = 0
         for chunk in copies:
             head.append(chunk)
             if (size := size + len(chunk)) > PART_BYTES:
@@ -144,7 +155,8 @@ class S3Storage:
         return True
 
     def _write_multipart(self, key: str, chunks: Iterator[bytes]) -> None:
-        write_id, is_sent = secrets.token_hex(16), False
+        write_id = secrets.token_hex(16)
+        is_sent = False
 
         def produce() -> Iterator[bytes]:
             nonlocal is_sent
@@ -158,7 +170,8 @@ class S3Storage:
                 raise
 
     def _limit_size(self, key: str, chunks: Iterator[bytes]) -> Iterator[bytes]:
-        size, limit = 0, PART_BYTES * MAX_PARTS
+        size = 0
+        limit = PART_BYTES * MAX_PARTS
         for chunk in chunks:
             if (size := size + len(chunk)) > limit:
                 raise StorageRefused(Reason.of("s3_too_large", url=f"{self.config.url}/{key}", limit=limit >> 30))
@@ -168,9 +181,13 @@ class S3Storage:
         try:
             with translate_errors(self.config, key):
                 obstore.put(
-                    self._select_client(is_upload=True), key, chunks, attributes={WRITE_ID: write_id},
-                    chunk_size=PART_BYTES, max_concurrency=CONCURRENT_PARTS,
-                )  # fmt: skip
+                    self._select_client(is_upload=True),
+                    key,
+                    chunks,
+                    attributes={WRITE_ID: write_id},
+                    chunk_size=PART_BYTES,
+                    max_concurrency=CONCURRENT_PARTS,
+                )
         except FileNotFoundError:  # a sweep has aborted the upload
             why = "404 Not Found (NoSuchUpload)"
             raise StorageUnavailable(Reason.of("s3_failed", url=f"{self.config.url}/{key}", why=why)) from None

@@ -14,7 +14,9 @@ from obstore.store import S3Store
 from workers.common.storage.config import IF_NONE_MATCH, INSTANCE_VARIABLES, PROXY_VARIABLES, S3Config, read_proxies
 from workers.common.storage.s3_errors import Failure, classify_failure
 
-CONNECT_SECONDS, MAX_BACKOFF_SECONDS, MAX_RETRIES = 5.0, 4.0, 10
+CONNECT_SECONDS = 5.0
+MAX_BACKOFF_SECONDS = 4.0
+MAX_RETRIES = 10
 MAX_ERROR_CHARACTERS = 300
 STATUS = re.compile(r"status code: (\d{3})((?: [A-Za-z]+)*)")
 ERROR_CODE = re.compile(r"<Code>(\w+)</Code>")
@@ -47,9 +49,12 @@ def build_client(
     }
     with _override_environment(config):
         return S3Store(
-            config.bucket, prefix=config.prefix or None, config=_list_settings(config), client_options=options,
+            config.bucket,
+            prefix=config.prefix or None,
+            config=_list_settings(config),
+            client_options=options,
             retry_config=retry,
-        )  # fmt: skip
+        )
 
 
 def _list_settings(config: S3Config) -> Any:

@@ -100,7 +100,8 @@ class FrozenStore:
 
         Raises StorageError if the file is damaged; `store` then replaces it.
         """
-        key, interval = piece["key"], REMOTE_REVERIFY_SECONDS if self._storage.is_remote else REVERIFY_SECONDS
+        key = piece["key"]
+        interval = REMOTE_REVERIFY_SECONDS if self._storage.is_remote else REVERIFY_SECONDS
         try:
             if key not in self._verified_at or time.monotonic() - self._verified_at[key] >= interval:
                 verify_piece(self._storage, piece)
@@ -120,7 +121,8 @@ class FrozenStore:
 
 def _describe_frozen(job: str, snapshot: Snapshot, name: str) -> Json:
     """Return the manifest entry for a weight's current values, which user code may have changed."""
-    spec, checksum = snapshot.specs[name], xxhash.xxh3_128()
+    spec = snapshot.specs[name]
+    checksum = xxhash.xxh3_128()
     header, offsets = build_header({name: spec})
     for values in snapshot.read_chunks(name):
         checksum.update(values.view(np.uint8).data)

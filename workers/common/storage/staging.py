@@ -125,14 +125,17 @@ class LazySnapshot:
                 self._can_spill = False
                 return False
             with self._lock:
-                self._spilled[name], self._flat[name] = offset, np.empty(0, self._flat[name].dtype)
+                self._spilled[name] = offset
+                self._flat[name] = np.empty(0, self._flat[name].dtype)
                 self._live.remove(name)
         return True
 
     def close(self) -> None:
         """Release all memory, and the spill file."""
         with self._file_lock, self._lock:
-            self._flat, self._live, self._chunk = {}, set(), np.empty(0, np.uint8)
+            self._flat = {}
+            self._live = set()
+            self._chunk = np.empty(0, np.uint8)
             if self._file is not None:
                 with contextlib.suppress(OSError):  # closing repeats a failed flush
                     self._file.close()

@@ -81,7 +81,8 @@ class FolderUploads:
     """An UploadStore in a folder."""
 
     def __init__(self, storage: FolderStorage) -> None:
-        self._storage, self._pending = storage, storage.place("uploads")
+        self._storage = storage
+        self._pending = storage.place("uploads")
 
     def is_complete(self, digest: str) -> bool:
         """See UploadStore.is_complete."""

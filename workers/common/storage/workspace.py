@@ -17,7 +17,9 @@ from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Chunk, Storage
 from workers.common.storage.lineage import workspace_folder
 
-FILES, RESUME, CONFLICTS = "files", "resume", "conflicts"
+FILES = "files"
+RESUME = "resume"
+CONFLICTS = "conflicts"
 """The top-level folders: the working directory, retained file versions, and the versions that lost a merge."""
 MAX_INDEX_READS = 100
 
@@ -74,7 +76,8 @@ class StoredWorkspace:
 
     def __init__(self, storage: Storage, job: str) -> None:
         self.storage = storage
-        self._indexes, self._blobs = f"{workspace_folder(job)}/indexes", f"{workspace_folder(job)}/blobs"
+        self._indexes = f"{workspace_folder(job)}/indexes"
+        self._blobs = f"{workspace_folder(job)}/blobs"
 
     def read_index(self, below: float = math.inf) -> Index:
         """Return the merged state of the latest generation before `below`."""

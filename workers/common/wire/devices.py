@@ -61,6 +61,9 @@ class DeviceStatus(msgspec.Struct, frozen=True):
 
 def describe_faults(devices: Iterable[DeviceStatus]) -> Reason | None:
     """Return the faults of the failed devices, or None. A warning or an unknown status is not a fault."""
-    failed = [(f"{each.kind.upper()} {'?' if each.index is None else each.index}", each.detail)
-              for each in devices if each.health == "failed"]  # fmt: skip
+    failed = [
+        (f"{each.kind.upper()} {'?' if each.index is None else each.index}", each.detail)
+        for each in devices
+        if each.health == "failed"
+    ]
     return Reason.all([Reason.of("device_failed", device=name, why=why) for name, why in failed]) if failed else None

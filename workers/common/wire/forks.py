@@ -15,9 +15,12 @@ MARK = "MUSTER_HOST"
 MARK_PADDING = "MUSTER_ROOM"
 """A padding variable in the server's environment. Each rank overwrites it to make its marker visible in /proc."""
 FIXED = {
-    "PYTHONPATH": str(Path(__file__).resolve().parents[3]), "PYTHONUNBUFFERED": "1", "PYTHONHASHSEED": "0",
-    "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1",
-}  # fmt: skip
+    "PYTHONPATH": str(Path(__file__).resolve().parents[3]),
+    "PYTHONUNBUFFERED": "1",
+    "PYTHONHASHSEED": "0",
+    "OMP_NUM_THREADS": "1",
+    "OPENBLAS_NUM_THREADS": "1",
+}
 """Variables that reproducibility and Muster's imports depend on. A spec can only extend PYTHONPATH."""
 JOB_PYTHONPATH = "MUSTER_JOB_PYTHONPATH"
 """Carries the spec's PYTHONPATH to the rank, which resolves its relative entries."""

@@ -99,7 +99,8 @@ class ProgressReporter:
                 self._send(self._current)
 
     def _send(self, progress: Progress | None) -> None:
-        self._current, self._sent_at = progress, time.monotonic()
+        self._current = progress
+        self._sent_at = time.monotonic()
         self.handler(progress)
 
 

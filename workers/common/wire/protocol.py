@@ -43,7 +43,8 @@ class Layout(msgspec.Struct, frozen=True):
         return self.network * self.optimizer
 
 
-LOG_MIB_PER_HOUR, PROFILE_EVENTS = 32, 200_000
+LOG_MIB_PER_HOUR = 32
+PROFILE_EVENTS = 200_000
 """The defaults of the limits that a retention rule can change."""
 SPEEDS = r"[1-9][0-9]{0,3}(-[1-9][0-9]{0,3})*"
 """The job spec's syntax for `Layout.speeds`, such as 2-1."""

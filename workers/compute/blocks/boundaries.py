@@ -45,7 +45,9 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
 
 def pack(variables: Mapping[OutputId, Variable], values: Mapping[OutputId, Value]) -> Array:
     """Return one byte array with `values`, the descriptions of all `variables`, and the length of the descriptions."""
-    entries, arrays, size = [], {}, 0
+    entries = []
+    arrays = {}
+    size = 0
     for origin, item in variables.items():
         offset = size if origin in values else None
         entries.append(
@@ -64,14 +66,17 @@ def pack(variables: Mapping[OutputId, Variable], values: Mapping[OutputId, Value
 
 def unpack(packed: Array) -> dict[OutputId, Variable]:
     """Return the tensors of a packed boundary, with placeholders for omitted values."""
-    variables, size = {}, int.from_bytes(packed[-8:].tobytes())
+    variables = {}
+    size = int.from_bytes(packed[-8:].tobytes())
     for entry in msgspec.msgpack.decode(packed[-8 - size : -8].tobytes(), type=list[Entry]):
         if entry.offset is None:
             array = borrow(get_placeholders().view(entry.shape, entry.dtype))
         else:
             array = np.ndarray(entry.shape, "float16" if entry.is_compressed else entry.dtype, packed, entry.offset)
-        variable = variables[entry.origin] = Variable(array.astype(entry.dtype, copy=False), entry.requires_grad)
-        variable.is_compressed, variable.origin = entry.is_compressed, entry.origin
+        variable = Variable(array.astype(entry.dtype, copy=False), entry.requires_grad)
+        variables[entry.origin] = variable
+        variable.is_compressed = entry.is_compressed
+        variable.origin = entry.origin
     return variables
 
 
@@ -80,7 +85,9 @@ class RehearsalPass(ForwardPass):
 
     def __init__(self, blocks: BlockNetwork, traced: Traced, last: int, omitted: Collection[OutputId]) -> None:
         super().__init__(blocks, traced.batch, TensorParallelGroup(), Tape(blocks.store.parameters))
-        self._examples, self._last, self._omitted = traced.examples, last, omitted
+        self._examples = traced.examples
+        self._last = last
+        self._omitted = omitted
         self.arguments = dict[int, bytes]()
         """A digest of each call's arguments."""
 
@@ -109,12 +116,15 @@ def find_boundaries(
     """
     if len(stages) == 1:
         return [frozenset()]
-    trace, live, found = traced.trace, list_discrete_outputs(traced.examples), list[frozenset[OutputId]]()
+    trace = traced.trace
+    live = list_discrete_outputs(traced.examples)
+    found = list[frozenset[OutputId]]()
     expected = _rehearse(RehearsalPass(blocks, traced, len(trace.calls) - 1, ()), traced.weights)
     for stage, (begin, end) in reversed([*enumerate(stages)]):
         held = {name for name, uses in table.items() if any(use.stage == stage for use in uses)}
         weights = {name: array for name, array in traced.weights.items() if name in held or name not in table}
-        earlier, later = list_outputs(trace.calls[:begin]), list_outputs(trace.calls[end:])
+        earlier = list_outputs(trace.calls[:begin])
+        later = list_outputs(trace.calls[end:])
         own = [call.index for call in trace.calls[begin:end]]
         for live in (earlier & (live | find_live_outputs(trace, begin)), earlier):  # noqa: B020
             arguments = _rehearse(RehearsalPass(blocks, traced, max(own), later | earlier - live), weights)

@@ -53,7 +53,8 @@ class CarriedState:
             yield self._before_trace
             return
         self._undo_last_pass()
-        state = self._before_trace = self.capture()
+        state = self.capture()
+        self._before_trace = state
         try:
             yield state
         finally:

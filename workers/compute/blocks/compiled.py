@@ -49,7 +49,8 @@ class CompiledBlock:
         self._marker = Parameter(Tensor([0.0]), "muster_marker", requires_grad=False)
         self._compile(template, tree, inputs, known)
         graph, has_branches = self._inspect(template, known)
-        self.has_branches, self._buffers = has_branches, buffers or WideningBuffers()
+        self.has_branches = has_branches
+        self._buffers = buffers or WideningBuffers()
         self.assigned: Collection[int] = ()
         """The positions of the inputs whose items the block assigns. The graph changes only its own copy."""
         self._parameters = [known[item.name] for item in graph.parameters if item.name in known]
@@ -81,7 +82,8 @@ class CompiledBlock:
 
     def run(self, block: Block, inputs: Sequence[Variable], tape: Tape) -> tuple[list[Variable], Tree]:
         """Run the forward pass with the weights of `block`, and record the backward pass."""
-        sources, leaves = self.select_parameters(block), [item.make_leaf() for item in inputs]
+        sources = self.select_parameters(block)
+        leaves = [item.make_leaf() for item in inputs]
         with self._bound(sources):
             tensors = self._graph(*leaves, self._marker)
             outputs = [Variable(self._buffers.read_output(item), autograd.is_recording()) for item in tensors]
@@ -150,7 +152,8 @@ class CompiledBlock:
 
     def _inspect(self, template: Block, known: Mapping[str, Parameter]) -> tuple[Any, bool]:
         """Return the graph and whether it has control flow. Raise ProgramError if it has hidden state."""
-        what, proto = Reason.of("who_both"), self._graph.serialize("anf_ir")
+        what = Reason.of("who_both")
+        proto = self._graph.serialize("anf_ir")
         graph = ModelProto.FromString(proto).graph
         has_branches = not all(node.op_type for node in graph.node)  # a call has no operator name
         branches = try_export(lambda: self._graph.serialize("mind_ir")) if has_branches else None
@@ -199,7 +202,9 @@ def _make_function(call: Any, tree: Tree, gradients: Sequence[bool], described: 
 def _make_builder(tree: Tree, gradients: Sequence[bool]) -> Builder:
     """Return a compilable function that builds a plain value from flat tensors."""
     position = tree.keys[0] if tree.kind is Tensor else -1
-    is_constant, keys, value = position >= 0 and not gradients[position], tree.keys, tree.value
+    is_constant = position >= 0 and not gradients[position]
+    keys = tree.keys
+    value = tree.value
     children = tuple(_make_builder(child, gradients) for child in tree.children or ())
     if tree.kind is tuple and len(children) in (1, 2):
         return _make_short_builder(children)
@@ -225,7 +230,8 @@ def _make_builder(tree: Tree, gradients: Sequence[bool]) -> Builder:
 
 def _make_short_builder(children: Sequence[Builder]) -> Builder:
     """Return the builder of a tuple of one or two values. It compiles faster than a comprehension."""
-    first, last = children[0], children[-1]
+    first = children[0]
+    last = children[-1]
 
     def build_single(batch: Any) -> Any:
         return (first(batch),)

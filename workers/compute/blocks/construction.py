@@ -61,7 +61,8 @@ class BlockProgram:
         program.network.check_names_and_refresh_name()
         self._initial: InitialWeights | None = InitialWeights(program, work.seed)
         self.initial_bytes = self._initial.nbytes
-        unsharded, network = UnshardedNetwork(program), Network(program)
+        unsharded = UnshardedNetwork(program)
+        network = Network(program)
         replace_eager_operators(network.shared_generators)
         network.set_train()
         keys = {cell.key.name: cell.key for cell in network.generators}
@@ -125,7 +126,8 @@ class BlockProgram:
 
         The first one gets the initial weights. A later one shares memory with `previous`, and must receive the rest.
         """
-        blocks, everywhere = self.blocks, place_parameters(self.traced.trace, ranges)
+        blocks = self.blocks
+        everywhere = place_parameters(self.traced.trace, ranges)
         boundaries = [*find_boundaries(blocks, self.traced, ranges, everywhere), None]
         table = self._select_partitions(everywhere, mesh, tp_group)
         stages = [
@@ -163,7 +165,9 @@ class BlockProgram:
                 blocks.store.make_compact(item.name, dtype)
         for cell in blocks.structure.cells:
             if isinstance(cell, TablePartition) and cell.weight.name in blocks.store.compact:
-                cell.is_compact = cell.muster_eager = True  # a graph would need the whole table in float32
+                # A graph would need the whole table in float32.
+                cell.is_compact = True
+                cell.muster_eager = True
 
     def _add_dependencies(self, batch: MicroBatch, examples: Sequence[Example]) -> None:
         self.traced = replace(self.traced, trace=order_calls(self._dependencies.amend(self.traced, batch, examples)))
@@ -177,7 +181,8 @@ class BlockProgram:
 
     def _select_partitions(self, table: Table, mesh: Mesh, tp_group: TensorParallelGroup) -> Table:
         """Return the rows of the parameters that this tensor-parallel rank holds in any stage."""
-        trace, tensor = self.traced.trace, mesh.layout.tensor
+        trace = self.traced.trace
+        tensor = mesh.layout.tensor
         if tensor > 1 and trace.partition_counts and trace.tensor_obstacle:
             raise ProgramError(trace.tensor_obstacle)
         if (fewest := min(trace.partition_counts, default=tensor)) < tensor:

@@ -28,7 +28,8 @@ class FlowTracker:
     """Marks each tensor with its origins, under the key `label`. It follows the named `parameters`."""
 
     def __init__(self, parameters: Collection[str], label: str) -> None:
-        self._parameters, self._label = parameters, label
+        self._parameters = parameters
+        self._label = label
         self.escaped = set[Origin]()
         self.read = set[Origin]()
         """The origins of all operands."""

@@ -42,7 +42,8 @@ class MarkingTape(Tape):
         self, parameters: Mapping[str, Parameter], flow: FlowTracker, is_followed: Callable[[OutputId], bool]
     ) -> None:
         super().__init__(parameters)
-        self._flow, self._is_followed = flow, is_followed
+        self._flow = flow
+        self._is_followed = is_followed
 
     def expose(self, variable: Variable) -> Tensor:
         """See Tape.expose."""
@@ -93,7 +94,8 @@ class DependencyFinder:
 
     def amend(self, traced: Traced, batch: MicroBatch, examples: Sequence[Example]) -> Trace:
         """Return the trace with the dependencies of a batch added. `examples` are from that batch's own trace."""
-        trace, replay = traced.trace, DependencyPass(self, batch, examples)
+        trace = traced.trace
+        replay = DependencyPass(self, batch, examples)
         try:
             replay.follow(traced.weights)
         except Exception:  # user code may raise anything on generated values; its own errors appeared in the trace
@@ -128,7 +130,8 @@ class DependencyPass(FollowedPass):
         self.flow = FlowTracker(finder.names, "muster_origins")
         tape = MarkingTape(finder.blocks.store.parameters, self.flow, lambda _: True)
         super().__init__(replace(finder.blocks, compiles=False), batch, TensorParallelGroup(), tape)
-        self._finder, self._examples = finder, examples
+        self._finder = finder
+        self._examples = examples
         self.needs = list[Needs]()
         self.stored: Origins = frozenset()
         """The origins of the tensors that the pass left in Python state."""
@@ -179,8 +182,10 @@ class DependencyPass(FollowedPass):
         return self._finder.captured.get(kind, frozenset())
 
     def _list_operands(self, index: int, block: Block, tensors: Sequence[Tensor], tree: Tree) -> Origins:
-        inner, inputs = FlowTracker(self._finder.names, "muster_operands"), self.tape.cut(tensors)
-        outer, self.flow = self.flow, inner
+        inner = FlowTracker(self._finder.names, "muster_operands")
+        inputs = self.tape.cut(tensors)
+        outer = self.flow
+        self.flow = inner
         try:
             with pausing_gradients(), inner.following():
                 self.compute(index, block, inputs, tree)

@@ -76,7 +76,8 @@ def backpropagate(
     seeds: Sequence[tuple[Tensor, Value]], leaves: Sequence[Tensor], *, keeps_tape: bool
 ) -> list[Value | None]:
     """Return the gradients of `leaves`, given those of some outputs."""
-    outputs, gradients = tuple(tensor for tensor, _ in seeds), tuple(make_tensor(array) for _, array in seeds)
+    outputs = tuple(tensor for tensor, _ in seeds)
+    gradients = tuple(make_tensor(array) for _, array in seeds)
     found = autograd.differentiate(outputs, gradients, tuple(leaves), keeps_tape)
     return [None if gradient is None else view_tensor(gradient) for gradient in found]
 

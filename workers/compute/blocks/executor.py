@@ -67,7 +67,11 @@ class BlockExecutor:
         tp_group: TensorParallelGroup,
         saves_buffers: bool,
     ) -> None:
-        self.model, self.blocks, self.traced, self.tp_group, self._stages = model, blocks, traced, tp_group, stages
+        self.model = model
+        self.blocks = blocks
+        self.traced = traced
+        self.tp_group = tp_group
+        self._stages = stages
         seconds = [call.seconds for call in traced.trace.calls]
         self.load = sum(seconds[index] for stage in stages for index in stage.calls or range(len(seconds))) / sum(
             seconds
@@ -89,7 +93,8 @@ class BlockExecutor:
         """See Executor.forward."""
         batch.report(Activity.COMPUTE)
         self.model.transfer.flush()
-        stage = self._in_flight[run, batch.key] = StagePass(self, self._stages[run], batch, received)
+        stage = StagePass(self, self._stages[run], batch, received)
+        self._in_flight[run, batch.key] = stage
         # Each buffer is accumulated once, by this rank's last stage that holds it.
         buffers = self.model.buffers.keys() & self._stages[run].parameters
         buffers.difference_update(*(later.parameters for later in self._stages[run + 1 :]))
@@ -140,10 +145,15 @@ class StagePass(FollowedPass):
 
     def __init__(self, executor: BlockExecutor, stage: Stage, batch: MicroBatch, received: Array | None) -> None:
         self.flow = FlowTracker(stage.remote, executor.label)
-        outputs = self._outputs = {} if received is None else unpack(received)
+        outputs = {} if received is None else unpack(received)
+        self._outputs = outputs
         """The outputs of this stage and the earlier ones, if there is a pipeline. See also `_sending_buffers`."""
-        self._executor, self._stage, self._traced, self._model = executor, stage, executor.traced, executor.model
-        omitted = self._omitted = {*filter(self._is_planned, outputs)}.difference(stage.receives)
+        self._executor = executor
+        self._stage = stage
+        self._traced = executor.traced
+        self._model = executor.model
+        omitted = {*filter(self._is_planned, outputs)}.difference(stage.receives)
+        self._omitted = omitted
         tape = MarkingTape(executor.blocks.store.parameters, self.flow, omitted.__contains__)
         super().__init__(executor.blocks, batch, executor.tp_group, tape)
         calls = self._traced.trace.calls
@@ -182,7 +192,8 @@ class StagePass(FollowedPass):
         for origin, gradient in ({} if received is None else unpack(received)).items():
             self._outputs[origin].add_gradient(gradient.array)
         inputs = {origin: self._outputs[origin] for origin in self._stage.receives}
-        self._outputs, self.results = {}, []
+        self._outputs = {}
+        self.results = []
         self._accumulate_gradients(divisor)
         gradients = {origin: item.gradient for origin, item in inputs.items() if item.gradient is not None}
         is_first = self._stage.calls is None or self._stage.calls.start == 0
@@ -194,12 +205,14 @@ class StagePass(FollowedPass):
         calls = self._stage.calls
         if calls is None:
             return self._compute_local(index, block, tensors, tree)
-        position, record = self._executor.positions.get(index), self.tape.records[-1]
+        position = self._executor.positions.get(index)
+        record = self.tape.records[-1]
         self._require_traced(position is not None and block.path == self._traced.trace.calls[position].block)
         assert position is not None
         self._refuse_placeholders(self.flow.escaped | (self.flow.find_origins(tensors) if position in calls else set()))
         examples = self._traced.examples if self.is_training else self._traced.evaluation_examples
-        call, example = self._traced.trace.calls[position], examples[index]
+        call = self._traced.trace.calls[position]
+        example = examples[index]
         buffers = sorted(name for name in call.parameters if name in self.blocks.buffers)
         if position < calls.start:
             self._receive_buffers(index, buffers)
@@ -278,9 +291,12 @@ class StagePass(FollowedPass):
 
     def _checkpoint(self, index: int, block: Block, inputs: Sequence[Variable], tree: Tree) -> Outputs:
         """Compute a call, and replace its segments by one that computes it again."""
-        tape, segments = self.tape, self.tape.records[-1].segments
+        tape = self.tape
+        segments = self.tape.records[-1].segments
         restore_buffers = self._save_buffers(block)
-        begin, shared, compute = len(segments), len(tape.shared), partial(self.compute, index, block, inputs, tree)
+        begin = len(segments)
+        shared = len(tape.shared)
+        compute = partial(self.compute, index, block, inputs, tree)
         rewinding = block.save_context(tree)
         outputs, output_tree = compute()
         tape.refuse_overwrites(shared)
@@ -300,7 +316,8 @@ class StagePass(FollowedPass):
 
     def _accumulate_gradients(self, divisor: float) -> None:
         """Rewind the tape. A slot is accumulated after the earliest call that uses it, and unused slots get zeros."""
-        tape, totals = self.tape, dict[str, Value]()
+        tape = self.tape
+        totals = dict[str, Value]()
         due = {slot: 0 for slots in self._stage.slots.values() for slot in slots.values()}
         for index, record in reversed([*enumerate(tape.records)]):
             due |= {self._find_slot(record, name): index for name, _ in record.uses if name in self._stage.slots}

@@ -32,7 +32,8 @@ from workers.numerics.state import Array
 
 MAX_ERROR_CHARACTERS = 200
 SAMPLED_ELEMENTS = 4096
-MAX_DIFFERENCE, MAX_HALF_DIFFERENCE = 0.02, 0.2
+MAX_DIFFERENCE = 0.02
+MAX_HALF_DIFFERENCE = 0.2
 """Relative to an output's norm. Far above rounding errors, because ranks compile on different samples."""
 MASK_MAGNITUDE = 1e4
 """Masks fill in -inf, or a finite value of at least this magnitude."""
@@ -65,9 +66,11 @@ def try_as_python(
     block: Block, call: Callable[..., Any], inputs: Sequence[Variable], tree: Tree, written: Sequence[Parameter]
 ) -> Trial:
     """Run a block without effects on its inputs, on `written` or on Python state."""
-    state, trial = block.capture_state(MAX_COPIED_SIZE), Trial()
+    state = block.capture_state(MAX_COPIED_SIZE)
+    trial = Trial()
     given = [make_input(item.array.copy()) for item in inputs]
-    args, kwargs = arguments = unflatten(tree, given)
+    arguments = unflatten(tree, given)
+    args, kwargs = arguments
     copying = autograd.rebinding(written, (make_tensor(view_tensor(item).copy()) for item in written))
     # Some code runs only when it is compiled, such as `mindspore.grad`. The compiler reports real errors again.
     with copying, _noting_assignments(trial, given), autograd.without_gradients(), suppress(Exception):
@@ -169,7 +172,8 @@ def _noting_assignments(trial: Trial, inputs: Sequence[Tensor]) -> Iterator[None
 
 def _find_names(tensor: Tensor) -> list[str]:
     """Return the local variables of the running block that refer to a tensor."""
-    frame, names = inspect.currentframe(), list[str]()
+    frame = inspect.currentframe()
+    names = list[str]()
     while frame is not None and frame.f_code is not try_as_python.__code__:
         if is_user_module(frame.f_globals.get("__name__")):
             names += [name for name, item in frame.f_locals.items() if item is tensor]

@@ -86,7 +86,10 @@ class ForwardPass:
     """One micro-batch's way through the network. Subclasses decide which calls of blocks are computed."""
 
     def __init__(self, blocks: BlockNetwork, batch: MicroBatch, tp_group: TensorParallelGroup, tape: Tape) -> None:
-        self.blocks, self.batch, self.tape, self._tp_group = blocks, batch, tape, tp_group
+        self.blocks = blocks
+        self.batch = batch
+        self.tape = tape
+        self._tp_group = tp_group
         self.is_training = batch.key[1] >= 0
         evaluation = blocks.network.program.evaluate
         self._sums = None if self.is_training or evaluation is None else evaluation.sums
@@ -103,7 +106,9 @@ class ForwardPass:
 
     def run(self) -> None:
         """Run the network and its loss, or in an evaluation the user's sums."""
-        program, store, structure = self.blocks.network.program, self.blocks.store, self.blocks.structure
+        program = self.blocks.network.program
+        store = self.blocks.store
+        structure = self.blocks.structure
         columns = [make_input(array.copy()) for array in self.batch.arrays]
         inputs, labels = (columns, []) if self._sums is program.loss is None else (columns[:-1], columns[-1:])
         small = (store.parameters[name] for name, array in store.arrays.items() if array.size <= MAX_WATCHED_SIZE)
@@ -174,7 +179,8 @@ class ForwardPass:
     @contextmanager
     def _interpreting(self) -> Iterator[None]:
         """Run all cells as Python, as eager mode does."""
-        before, self._compiles = self._compiles, False
+        before = self._compiles
+        self._compiles = False
         try:
             yield
         finally:
@@ -196,7 +202,8 @@ class ForwardPass:
 
     def _refuse_stale_inputs(self, tensors: Sequence[Tensor]) -> None:
         """Raise ProgramError if the caller may read a tensor again whose items the block has assigned in its copy."""
-        stale, self._assigned = {id(tensors[position]) for position in self._assigned}, ()
+        stale = {id(tensors[position]) for position in self._assigned}
+        self._assigned = ()
         live = list_held_tensors(list_live_values(inspect.currentframe(), ForwardPass.run.__code__)) if stale else ()
         if not stale.isdisjoint(map(id, live)):
             raise ProgramError(Reason.of("blocks_in_place"))
@@ -224,10 +231,12 @@ class ForwardPass:
 
     def _run_python(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> Outputs:
         given = [self.tape.expose(item) for item in inputs]
-        args, kwargs = arguments = unflatten(tree, given)
+        arguments = unflatten(tree, given)
+        args, kwargs = arguments
         # The enclosing block takes the appends of its children, and nothing follows the loss.
         state = block.read_state(tree) if len(self._position) == 2 and block.cells else None
-        watcher, nodes = ArgumentWatcher(arguments), [*map(autograd.get_node, given)]
+        watcher = ArgumentWatcher(arguments)
+        nodes = [*map(autograd.get_node, given)]
         tensors, output_tree = flatten(self._get_function(block)(*args, **kwargs))
         if additions := watcher.take_additions() | (take_appends(state) if state else {}):
             tensors, output_tree = flatten(Extended(unflatten(output_tree, tensors), additions))
@@ -341,7 +350,8 @@ class ForwardPass:
     def _reseed(self, generators: Sequence[Hashing] = ()) -> None:
         """Key all random numbers by the micro-batch and the position, so that skipped calls do not shift them."""
         position = repr((self.batch.key, self._position)).encode()
-        cells, seed = (*self.blocks.network.shared_generators, *generators), xxhash.xxh32_intdigest(position)
+        cells = (*self.blocks.network.shared_generators, *generators)
+        seed = xxhash.xxh32_intdigest(position)
         keys = {cell: xxhash.xxh32_intdigest(position, number) for number, cell in enumerate(cells, 1)}
         if self.batch.observer is not None:
             self.batch.observer.note_reseed(self._position, keys, seed)
@@ -355,7 +365,8 @@ def _run_network(network: nn.Cell, columns: Sequence[Tensor]) -> Any:
     """Call the network. In an nn.SequentialCell, a cell with more required arguments also gets the next columns."""
     if len(columns) == 1 or not is_chain(network):
         return network(*columns)
-    x, counts = columns[0], [_count_arguments(type(cell).construct) for cell in network]
+    x = columns[0]
+    counts = [_count_arguments(type(cell).construct) for cell in network]
     if max(counts) < len(columns):
         raise ProgramError(Reason.of("blocks_unused_columns", columns=len(columns), arguments=max(counts)))
     for cell, count in zip(network, counts, strict=True):

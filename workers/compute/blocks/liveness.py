@@ -42,7 +42,8 @@ def _is_live(code: CodeType, offset: int, name: str) -> bool:
         return True
     instructions = list(dis.get_instructions(code))
     positions = {item.offset: position for position, item in enumerate(instructions)}
-    pending, seen = [max(position for start, position in positions.items() if start <= offset)], set[int]()
+    pending = [max(position for start, position in positions.items() if start <= offset)]
+    seen = set[int]()
     while pending:
         if (position := pending.pop()) in seen or position == len(instructions):
             continue

@@ -34,7 +34,8 @@ class RepeatedValues:
     """Arrays of any size in the physical memory of one tile, which is mapped repeatedly and copy-on-write."""
 
     def __init__(self, tile: Array) -> None:
-        self._file, self._regions = os.memfd_create("muster-placeholder"), list[mmap.mmap]()
+        self._file = os.memfd_create("muster-placeholder")
+        self._regions = list[mmap.mmap]()
         os.write(self._file, tile.tobytes())
 
     def view(self, shape: tuple[int, ...], dtype: Any, offset: int = 0) -> Array:
@@ -51,7 +52,8 @@ class RepeatedValues:
 
     def _map(self, tiles: int) -> mmap.mmap:
         region = mmap.mmap(-1, tiles * TILE_BYTES, mmap.MAP_PRIVATE)
-        begin, protection = np.frombuffer(region, np.uint8).ctypes.data, mmap.PROT_READ | mmap.PROT_WRITE
+        begin = np.frombuffer(region, np.uint8).ctypes.data
+        protection = mmap.PROT_READ | mmap.PROT_WRITE
         for address in range(begin, begin + len(region), TILE_BYTES):
             where = ctypes.c_void_p(address), ctypes.c_size_t(TILE_BYTES)
             if LIBC.mmap(*where, protection, mmap.MAP_PRIVATE | MAP_FIXED, self._file, ctypes.c_long(0)) == -1:
@@ -66,7 +68,8 @@ class ResidentValues:
     """
 
     def __init__(self, tile: Array) -> None:
-        self._tile, self._regions = tile.view(np.uint8), list[weakref.ref[Array]]()
+        self._tile = tile.view(np.uint8)
+        self._regions = list[weakref.ref[Array]]()
         self._largest: Array | None = None
 
     def view(self, shape: tuple[int, ...], dtype: Any, offset: int = 0) -> Array:
@@ -126,7 +129,9 @@ class ParameterStore:
         """The stored type of each compact weight. Its array has that type, and the parameter stays a placeholder."""
         self._addresses = dict[str, int]()
         for name, item in parameters.items():
-            item.init = item.init_mode = None  # or MindSpore would initialize it on first use
+            # Otherwise MindSpore would initialize it on first use.
+            item.init = None
+            item.init_mode = None
             self._bind(name, borrow(self.make_placeholder(name)))
 
     def make_compact(self, name: str, dtype: str) -> None:

@@ -19,13 +19,18 @@ class CallMeter:
         read_pool(RESET_PEAK)
         self.used_before = read_pool(USED)
         self._began = read_clock()
-        self._forward_seconds = self._partitioned_seconds = 0.0
-        self._saved = self._partitioned = self._sum_bytes = self._sums = 0
+        self._forward_seconds = 0.0
+        self._partitioned_seconds = 0.0
+        self._saved = 0
+        self._partitioned = 0
+        self._sum_bytes = 0
+        self._sums = 0
 
     @contextmanager
     def measure_partition(self) -> Iterator[None]:
         """Attribute the enclosed work to a tensor-parallel partition."""
-        used, began = read_pool(USED), read_clock()
+        used = read_pool(USED)
+        began = read_clock()
         yield
         self._partitioned += max(0, read_pool(USED) - used)
         self._partitioned_seconds += read_clock() - began

@@ -34,7 +34,8 @@ def run_partitions(
 ) -> tuple[list[Variable], Tree]:
     """Call `run` for each local partition, and return the sum over all partitions."""
     count = len(block.cells[0].parts)
-    local, segments = range(*tp_group.get_range(count)), tape.records[-1].segments
+    local = range(*tp_group.get_range(count))
+    segments = tape.records[-1].segments
     all_reduce = partial(_all_reduce, tp_group, zlib.crc32(block.path.encode()), count)
     copies = [{index: Variable(item.array, item.requires_grad) for index in local} for item in inputs]
     segments.append(partial(_reduce_gradients, all_reduce, inputs, copies))

@@ -72,13 +72,18 @@ class Variables:
         write: Callable[[str, Any], object],
         is_watched: Callable[[str], bool] | None = None,
     ) -> None:
-        self._prefix, self._owner, self._namespace, self._write = prefix, owner, namespace, write
-        self._is_watched, self._size = is_watched, len(namespace)
+        self._prefix = prefix
+        self._owner = owner
+        self._namespace = namespace
+        self._write = write
+        self._is_watched = is_watched
+        self._size = len(namespace)
         self.values = {name: namespace.get(name, MISSING) for name in names}
 
     def find_changes(self) -> Sequence[Change]:
         """See Watcher.find_changes. An equal scalar is no change."""
-        namespace, values = self._namespace, self.values
+        namespace = self._namespace
+        values = self.values
         if self._is_watched and len(namespace) != self._size:
             values |= {name: MISSING for name in namespace if name not in values and self._is_watched(name)}
             self._size = len(namespace)
@@ -95,7 +100,9 @@ class Container:
     """Watches a list, set, deque or dict."""
 
     def __init__(self, name: str, target: Any, *, is_exact: bool) -> None:
-        self.name, self.target, self._items = name, target, _list_items(target)
+        self.name = name
+        self.target = target
+        self._items = _list_items(target)
         self._is_large = not is_exact and len(target) > MAX_ITEMS
 
     def find_changes(self) -> Sequence[Change]:
@@ -121,7 +128,8 @@ class Contents:
     """Watches the elements of a tensor or array. MindSpore's version counter misses most writes."""
 
     def __init__(self, name: str, target: Any) -> None:
-        self._name, self._target = name, target
+        self._name = name
+        self._target = target
         self._values = self._read().copy()
 
     def find_changes(self) -> Sequence[Change]:
@@ -146,7 +154,9 @@ class Opaque:
     def __init__(
         self, kind: Literal["memo", "generator"], name: str, read: Callable[[], Any], write: Callable[[Any], object]
     ) -> None:
-        self._read, self._change, self._state = read, partial(Change, kind, name, name, write=write), read()
+        self._read = read
+        self._change = partial(Change, kind, name, name, write=write)
+        self._state = read()
 
     def find_changes(self) -> Sequence[Change]:
         """See Watcher.find_changes."""

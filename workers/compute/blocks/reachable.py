@@ -78,12 +78,12 @@ class _Fields:
 
 class _Traversal:
     def __init__(self, max_size: int) -> None:
-        self._max_size, self._pending, self._seen = max_size, deque[tuple[str, Any]](), dict[int, Any]()
-        self._watchers, self._arrays, self._functions = (
-            list[Watcher](),
-            dict[Hashable, Any](),
-            list[Callable[..., Any]](),
-        )
+        self._max_size = max_size
+        self._pending = deque[tuple[str, Any]]()
+        self._seen = dict[int, Any]()
+        self._watchers = list[Watcher]()
+        self._arrays = dict[Hashable, Any]()
+        self._functions = list[Callable[..., Any]]()
         self._names = {"construct", "bprop", "__call__", "__enter__", "__exit__", "__getattr__", "__getitem__"}
         """The names that the code uses."""
         self._named = dict[int, tuple[str, Any, set[str]]]()
@@ -153,7 +153,8 @@ class _Traversal:
     def _visit_class(self, kind: type) -> None:
         if not is_user_module(kind.__module__):
             return
-        namespace, prefix = vars(kind), kind.__qualname__
+        namespace = vars(kind)
+        prefix = kind.__qualname__
         methods = {name for name, value in namespace.items() if isinstance(value, FunctionType) or _unwrap(value)}
         self._methods += [(name, f"{prefix}.{name}", namespace[name]) for name in sorted(methods)]
         names = [name for name in namespace if _is_attribute(name)]
@@ -162,7 +163,8 @@ class _Traversal:
         self._pending += [(prefix, base) for base in kind.__bases__]
 
     def _visit_function(self, function: Any) -> None:
-        prefix, module = function.__qualname__, function.__globals__.get("__name__")
+        prefix = function.__qualname__
+        module = function.__globals__.get("__name__")
         self._pending.append((prefix, getattr(function, "__wrapped__", None)))
         if not is_user_module(module):
             return

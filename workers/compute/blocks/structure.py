@@ -34,7 +34,9 @@ class Block:
     """A cell or a loss function. `kinds` numbers the signatures of all blocks."""
 
     def __init__(self, path: str, function: Callable[..., Any], kinds: dict[Hashable, int]) -> None:
-        self.path, self.function, self._kinds = path, function, kinds
+        self.path = path
+        self.function = function
+        self._kinds = kinds
         self._kind = dict[Hashable, int]()
         self._state: PythonState | None = None
         self.fallback = NOTHING
@@ -121,7 +123,8 @@ class Structure:
     """The blocks of a program. `recomputed` are the cells whose activations are recomputed, or None for all."""
 
     def __init__(self, network: Network, recomputed: Sequence[nn.Cell] | None) -> None:
-        program, kinds = network.program, dict[Hashable, int]()
+        program = network.program
+        kinds = dict[Hashable, int]()
         self.blocks = {
             id(cell): Block(f"{prefix}.{path}".strip(".") or "<network>", cell, kinds)
             for prefix, root in reversed([*zip(("", LOSS), network.roots, strict=False)])

@@ -50,7 +50,8 @@ class Variable:
     def compress(self) -> None:
         """Round a float32 value, and its gradient from now on, so that both can be sent in float16."""
         if self.array.dtype == np.float32:
-            self.array, self.is_compressed = _round_to_half(self.array), True
+            self.array = _round_to_half(self.array)
+            self.is_compressed = True
 
     def add_gradient(self, gradient: Value | None) -> None:
         """Add the next gradient."""
@@ -63,7 +64,8 @@ class Variable:
 
     def take_gradient(self) -> Value | None:
         """Return and forget the gradient."""
-        gradient, self.gradient = self.gradient, None
+        gradient = self.gradient
+        self.gradient = None
         return gradient
 
 
@@ -85,7 +87,8 @@ class Tape:
     """The records of one micro-batch. With `tracks_all`, it also follows values that need no gradient."""
 
     def __init__(self, parameters: Mapping[str, Parameter], *, tracks_all: bool = False) -> None:
-        self._parameters, self._tracks_all = parameters, tracks_all
+        self._parameters = parameters
+        self._tracks_all = tracks_all
         self.records = list[Record]()
         self.partition: Partition | None = None
         self.gradients = dict[str, Value]()
@@ -99,7 +102,8 @@ class Tape:
         """Return a variable as a tensor for user code."""
         tensor = variable.make_leaf()
         if variable.requires_grad or (self._tracks_all and is_floating(variable.array.dtype)):
-            variable.leaf, tensor = tensor, autograd.Alias.apply(autograd.track(tensor))
+            variable.leaf = tensor
+            tensor = autograd.Alias.apply(autograd.track(tensor))
             key, variable.node = autograd.get_node(variable.leaf)
             self._leaves[key] = variable
         self.records[-1].segments.append(variable.keep_alive)
@@ -108,7 +112,9 @@ class Tape:
 
     def cut(self, tensors: Sequence[Tensor]) -> list[Variable]:
         """Return variables for tensors of user code, and record the segment that computed them."""
-        variables, computed, sources = [], dict[Variable, Tensor](), dict[int, Source]()
+        variables = []
+        computed = dict[Variable, Tensor]()
+        sources = dict[int, Source]()
         for tensor in tensors:
             found = self._find_sources(tensor)
             requires_grad = autograd.is_recording() and any(map(needs_gradient, found))
@@ -130,7 +136,8 @@ class Tape:
         bind: Callable[[], AbstractContextManager[None]] | None = None,
     ) -> None:
         """Record a segment of MindSpore's tape. `bind` gives a compiled block its weights."""
-        wanted, totals = [(source, leaf) for source, leaf in leaves if needs_gradient(source)], self.gradients
+        wanted = [(source, leaf) for source, leaf in leaves if needs_gradient(source)]
+        totals = self.gradients
 
         def differentiate() -> None:
             pairs = zip(tensors, map(Variable.take_gradient, outputs), strict=True)

@@ -90,23 +90,29 @@ class TracingPass(ForwardPass):
 
     def __init__(self, blocks: BlockNetwork, batch: MicroBatch) -> None:
         super().__init__(blocks, batch, TensorParallelGroup(), Tape(blocks.store.parameters, tracks_all=True))
-        self.examples, self.seconds, self.digest = list[Example](), list[float](), xxhash.xxh3_128()
+        self.examples = list[Example]()
+        self.seconds = list[float]()
+        self.digest = xxhash.xxh3_128()
         self.arguments = xxhash.xxh3_128()
         """A digest of the calls' arguments and outputs, without gradients."""
         self.side_channels = list[str]()
         """The Python state through which blocks may pass values."""
-        self.recomputed_channels, self.partition_channels = list[str](), list[str]()
+        self.recomputed_channels = list[str]()
+        self.partition_channels = list[str]()
         self.overwritten = list[Change]()
         """The tensors and arrays that every pass modifies in place."""
         self.written = set[Hashable]()
         """The targets of the changes that blocks have made."""
         self.non_finite_buffers = set[str]()
-        self.costs, self._meter = list[CallCost](), CallMeter()
-        self._measured, self._resumed = dict[Hashable, Measured](), read_clock()
+        self.costs = list[CallCost]()
+        self._meter = CallMeter()
+        self._measured = dict[Hashable, Measured]()
+        self._resumed = read_clock()
 
     def call_block(self, index: int, block: Block, tensors: Sequence[Tensor], tree: Tree) -> Outputs:
         """See ForwardPass.call_block."""
-        between, record = read_clock() - self._resumed, self.tape.records[-1]
+        between = read_clock() - self._resumed
+        record = self.tape.records[-1]
         argument_bytes = max(0, read_pool(USED) - self._meter.used_before)
         inputs = self.tape.cut(tensors)
         self._note_values(inputs)
@@ -117,7 +123,8 @@ class TracingPass(ForwardPass):
         names = {one.name: own.name for one, own in zip(first.block.parameters, block.parameters, strict=True)}
         record.uses.update((names.get(name, name), partition) for name, partition in first.uses)
         record.uses.update(self.blocks.structure.list_uses(block))
-        outputs, output_tree = [Variable(item.array, item.requires_grad) for item in first.outputs[0]], first.outputs[1]
+        outputs = [Variable(item.array, item.requires_grad) for item in first.outputs[0]]
+        output_tree = first.outputs[1]
         for position, item in enumerate(outputs):
             item.origin = index, position
         arrays = (_substitute(item.array, 16 * index + position) for position, item in enumerate(outputs))
@@ -125,7 +132,8 @@ class TracingPass(ForwardPass):
         self.seconds.append(first.seconds + PASSES * between)
         is_recomputed = self.blocks.structure.is_recomputed(block)
         self.costs.append(replace(first.cost, argument_bytes=argument_bytes, is_recomputed=is_recomputed))
-        self._meter, self._resumed = CallMeter(), read_clock()
+        self._meter = CallMeter()
+        self._resumed = read_clock()
         return outputs, output_tree
 
     def _execute(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> Outputs:
@@ -154,11 +162,16 @@ class TracingPass(ForwardPass):
         self.arguments.update(digest)
 
     def _measure(self, key: Hashable, index: int, block: Block, inputs: Sequence[Variable], tree: Tree) -> Measured:
-        record, state = self.tape.records[-1], block.capture_state(MAX_COPIED_SIZE, tree)
-        outer_uses, record.uses, begin, sources = record.uses, set(), len(record.segments), set(record.sources)
+        record = self.tape.records[-1]
+        state = block.capture_state(MAX_COPIED_SIZE, tree)
+        outer_uses = record.uses
+        record.uses = set()
+        begin = len(record.segments)
+        sources = set(record.sources)
         self.watch(block.parameters)
         shared = len(self.tape.shared)
-        self._meter, began = CallMeter(), read_clock()
+        self._meter = CallMeter()
+        began = read_clock()
         outputs = self.compute(index, block, inputs, tree)
         self._meter.end_forward(sum(item.array.nbytes for item in outputs[0]))
         seconds = read_clock() - began
@@ -194,7 +207,8 @@ class TracingPass(ForwardPass):
         began = read_clock()
         with autograd.recording(False):
             self.tape.rewind(begin)
-        seconds, named = read_clock() - began, self.tape.gradients
+        seconds = read_clock() - began
+        named = self.tape.gradients
         gradients = [*map(Variable.take_gradient, inputs), *map(named.pop, sorted(named))]
         self.digest.update(digest_arrays([item for item in gradients if item is not None]))
         return seconds
@@ -250,7 +264,9 @@ def trace_network(blocks: BlockNetwork, batch: MicroBatch, weights: Mapping[str,
         _ = block.initial_state
     with blocks.structure.state.restoring() as initial:
         first = run_trace(blocks, batch, weights)
-        digest, written, changes = first.digest.hexdigest(), first.written, initial.find_changes()
+        digest = first.digest.hexdigest()
+        written = first.written
+        changes = initial.find_changes()
         del first  # frees its outputs
         if changes:
             _select_fallbacks(blocks, changes, written)
@@ -305,13 +321,15 @@ def _trace_stateful(
 
     The state is harmless if two different passes give the same results in either order, and none depends on a counter.
     """
-    state, other = blocks.structure.state, _perturb(blocks, batch, weights)
+    state = blocks.structure.state
+    other = _perturb(blocks, batch, weights)
     with state.restoring():
         other_first = run_trace(blocks, *other).arguments.digest()
         later = _run_again(blocks, batch, weights, changes).digest.hexdigest()
     with state.restoring() as initial:
         tracing = run_trace(blocks, batch, weights)
-        changes, between = initial.find_changes(), state.capture()
+        changes = initial.find_changes()
+        between = state.capture()
         again = _run_again(blocks, batch, weights, changes)
         if counters := find_counters(repeated := between.find_changes()):
             again = _trace_distant_passes(blocks, batch, weights, counters, again.digest.hexdigest())
@@ -325,7 +343,8 @@ def _trace_stateful(
     state.scratch -= {change.name for change in counters}
     state.kept = {change.name for change in (*changes, *logs) if change.name not in state.scratch}
     # What only the first call sets is no side channel.
-    tracing.side_channels, tracing.recomputed_channels = again.side_channels, again.recomputed_channels
+    tracing.side_channels = again.side_channels
+    tracing.recomputed_channels = again.recomputed_channels
     tracing.partition_channels = again.partition_channels
     tracing.overwritten = [x for x in varying if x.kind == "array" and x.target not in state.statistics]
     return tracing, later, join_names(logs)
@@ -421,7 +440,8 @@ def _substitute(array: Value, number: int) -> Array:
 
 
 def _summarize(blocks: BlockNetwork, tracing: TracingPass) -> Trace:
-    structure, records = blocks.structure, tracing.tape.records
+    structure = blocks.structure
+    records = tracing.tape.records
     own = {item.name: item for item in blocks.network.list_parameters()}
     registered = [structure.list_uses(structure.blocks[id(root)]) for root in blocks.network.roots]
     partitions = dict[str, set[Partition | None]]()

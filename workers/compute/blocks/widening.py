@@ -78,7 +78,9 @@ class WideningBuffers:
     @contextmanager
     def binding(self, parameters: Sequence[Parameter], written: Sequence[bool]) -> Iterator[None]:
         """Widen a graph's compact weights, always to the same addresses. It must not change those flagged `written`."""
-        weights, counts, memories = [*filter(is_compact, parameters)], Counter[tuple[int, ...]](), []
+        weights = [*filter(is_compact, parameters)]
+        counts = Counter[tuple[int, ...]]()
+        memories = []
         for item in weights:
             counts[item.shape] += 1
             if (key := (item.shape, counts[item.shape])) not in self._buffers:

@@ -41,6 +41,7 @@ class Barrier(nn.Cell):  # type: ignore[misc]
 def insert_barriers(network: nn.Cell) -> None:
     """Put barriers between the cells of a sequential network. They are not child cells, so no name changes."""
     if is_chain(network):
-        barrier, attribute = Barrier(), "cells_in_order" if isinstance(network, CellSequence) else "cell_list"
+        barrier = Barrier()
+        attribute = "cells_in_order" if isinstance(network, CellSequence) else "cell_list"
         cells = [cell for cell in getattr(network, attribute) if not isinstance(cell, Barrier)]
         setattr(network, attribute, [item for cell in cells for item in (barrier, cell)][1:])

@@ -56,7 +56,8 @@ def note_repeats(container: nn.Cell, before: str | None = None) -> None:
     Muster 0.2.0 altered programs that use one cell twice in a container: MindSpore's `name_cells` omits repetitions,
     and that release replaced or dropped layers by their position in it.
     """
-    names, distinct = list(get_children(container)), container.name_cells()
+    names = list(get_children(container))
+    distinct = container.name_cells()
     if repeated := [name for name in names[: None if before is None else names.index(before)] if name not in distinct]:
         vars(container)[REPEAT_MARK] = repeated[0]
 

@@ -14,7 +14,8 @@ from workers.program import Program
 
 def make_loss_call(program: Program) -> Callable[..., Any]:
     """Return a function of the sample columns that returns whatever the user's loss does."""
-    network, loss = outputs_of(program.network), program.loss
+    network = outputs_of(program.network)
+    loss = program.loss
 
     def call(*batch: Tensor) -> Any:
         if loss is None:

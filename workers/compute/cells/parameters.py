@@ -27,7 +27,8 @@ def get_root_cells(program: Program) -> tuple[nn.Cell, ...]:
 
     If a parameter of the loss has the same name as one of the network's, the loss's names get the prefix "loss.".
     """
-    network, loss = program.network, program.loss
+    network = program.network
+    loss = program.loss
     if any(isinstance(cell, nn.TrainOneStepCell) for _, cell in network.cells_and_names()):
         raise ProgramError(Reason.of("refused_trains_itself"))
     if not isinstance(loss, nn.Cell) or loss is network:
@@ -49,7 +50,8 @@ def find_trainable(cells: Sequence[nn.Cell], program: Program) -> list[Parameter
 
 def set_trained(parameter: Parameter, is_trained: bool) -> None:
     """Record whether a parameter is trained. The trace tracks frozen ones too, which sets their `requires_grad`."""
-    parameter.requires_grad = parameter.muster_trained = is_trained
+    parameter.requires_grad = is_trained
+    parameter.muster_trained = is_trained
 
 
 def needs_gradient(source: Any) -> bool:

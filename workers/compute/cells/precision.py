@@ -23,7 +23,8 @@ class BoundaryCast(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, cell: nn.Cell, *, is_halved: bool) -> None:
         super().__init__(auto_prefix=False)
-        self.cell, self.is_halved = cell, is_halved
+        self.cell = cell
+        self.is_halved = is_halved
 
     def construct(self, x: Tensor) -> Any:
         """Run the cell. With activation compression, round its output and gradient to float16."""

@@ -6,7 +6,8 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.numerics.sampling import Ids, Sampling
 
-VARIANCE, MEAN = "moving_variance", "moving_mean"
+VARIANCE = "moving_variance"
+MEAN = "moving_mean"
 
 
 def check_single_sample(

@@ -26,7 +26,8 @@ def run_as_python(step: Step, batch: MicroBatch) -> None:
     if isinstance(executor, GraphExecutor):
         _run_uncompiled(step, batch)
         return
-    compiled, executor.blocks = executor.blocks, replace(executor.blocks, compiles=False)
+    compiled = executor.blocks
+    executor.blocks = replace(executor.blocks, compiles=False)
     try:
         executor.forward(batch, 0, None)
     finally:
@@ -48,7 +49,8 @@ def _run_uncompiled(step: Step, batch: MicroBatch) -> None:
 def find_non_finite_cell(step: Step, batch: MicroBatch) -> str | None:
     """Return the path of the first cell of a graph whose output is not finite."""
     paths = {id(cell): path for root in step.model.network.roots for path, cell in root.cells_and_names()}
-    found, call = list[str](), nn.Cell.__call__
+    found = list[str]()
+    call = nn.Cell.__call__
 
     def watch(cell: nn.Cell, /, *args: Any, **kwargs: Any) -> Any:
         outputs = call(cell, *args, **kwargs)

@@ -103,8 +103,10 @@ def run_optimizer(make: Callable[[list[Parameter]], nn.Optimizer]) -> str:
     """Return the hash of weights after some updates by an optimizer."""
     draw = np.random.default_rng(9)
     shapes = ((131, 301), (257,), (63, 17, 3, 3))
-    weights = [Parameter(Tensor(draw.standard_normal(shape).astype(np.float32)), name=f"w{number}")
-               for number, shape in enumerate(shapes)]  # fmt: skip
+    weights = [
+        Parameter(Tensor(draw.standard_normal(shape).astype(np.float32)), name=f"w{number}")
+        for number, shape in enumerate(shapes)
+    ]
     optimizer = make(weights)
     for _ in range(UPDATES):
         optimizer(tuple(Tensor(draw.standard_normal(shape).astype(np.float32)) for shape in shapes))
@@ -140,7 +142,8 @@ def _update_twice(make: Callable[[list[Parameter]], nn.Optimizer]) -> list[str]:
 
 def _measure_bandwidth() -> str:
     """Measure how fast a parameter is written and read."""
-    parameter, values = Parameter(Tensor(np.zeros(COPY_BYTES, np.uint8)), name="copied"), np.ones(COPY_BYTES, np.uint8)
+    parameter = Parameter(Tensor(np.zeros(COPY_BYTES, np.uint8)), name="copied")
+    values = np.ones(COPY_BYTES, np.uint8)
     seconds = []
     for _ in range(RUNS):
         began = time.perf_counter()
@@ -169,7 +172,8 @@ def _check_arithmetic() -> Iterator[Finding]:
 def main() -> int:
     """Run `determinism DEVICE [OPERATOR...]`."""
     gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
-    device, names = cast(DeviceKind, sys.argv[1]), sys.argv[2:]
+    device = cast(DeviceKind, sys.argv[1])
+    names = sys.argv[2:]
     try:
         found = choose_device(1, kind=device)
     except ProgramError as error:

@@ -156,7 +156,8 @@ def _is_sum(step: Step) -> bool:
 
     It compares an epoch's last, smaller batch, which is compiled already, with a full batch of the same samples.
     """
-    few, many = step.sampling.list_ids_of_each_size()[-1], len(step.sampling.ids(0, 0))
+    few = step.sampling.list_ids_of_each_size()[-1]
+    many = len(step.sampling.ids(0, 0))
     if 2 * len(few) > many:
         return is_sum_by_name(step.model.program.loss)
     small, large = (_loss(step, ids)[0] for ids in (few, np.resize(few, many)))

@@ -187,11 +187,23 @@ class _First(nn.Cell):  # type: ignore[misc]
 def cases() -> list[Case]:
     """Return every operator's case."""
     elementwise: dict[str, Callable[[Tensor], Tensor]] = {
-        "relu": ops.relu, "gelu": ops.gelu, "silu": ops.silu, "sigmoid": ops.sigmoid, "tanh": ops.tanh, "exp": ops.exp,
-        "erf": ops.erf, "sin": ops.sin, "square": ops.square, "abs": ops.abs, "leaky_relu": ops.leaky_relu,
-        "softplus": ops.softplus, "elu": ops.elu, "hardswish": ops.hardswish,
-    }  # fmt: skip
-    heads, table = (3, 3, 67, 33), (127, 65)
+        "relu": ops.relu,
+        "gelu": ops.gelu,
+        "silu": ops.silu,
+        "sigmoid": ops.sigmoid,
+        "tanh": ops.tanh,
+        "exp": ops.exp,
+        "erf": ops.erf,
+        "sin": ops.sin,
+        "square": ops.square,
+        "abs": ops.abs,
+        "leaky_relu": ops.leaky_relu,
+        "softplus": ops.softplus,
+        "elu": ops.elu,
+        "hardswish": ops.hardswish,
+    }
+    heads = (3, 3, 67, 33)
+    table = (127, 65)
     return [
         *(Case(name, (ROWS,), function) for name, function in elementwise.items()),
         # Reductions, which are sensitive to summation order

@@ -35,7 +35,8 @@ def probe(step: Step, state: State, page: ActivityPage) -> tuple[dict[str, str],
 
     Return digests of the initial weights, sample ids, gradient and result, and notes about the update.
     """
-    model, executor = step.model, step.executor
+    model = step.model
+    executor = step.executor
     assert isinstance(executor, GraphExecutor)
     before = state.copy()
     initial = state.weights_sha256()

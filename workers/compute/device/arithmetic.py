@@ -71,9 +71,12 @@ def check_accumulation() -> Finding:
 
 def list_operands(dtype: np.dtype[Any]) -> tuple[Array, Array]:
     """Return all pairs of a floating-point type's edge cases, and random pairs of similar magnitude."""
-    mantissa, unsigned = MANTISSA_BITS[dtype.name], np.dtype(f"u{dtype.itemsize}")
-    sign, normal = 1 << (8 * dtype.itemsize - 1), 1 << mantissa
-    infinity, one = sign - normal, sign // 2 - normal
+    mantissa = MANTISSA_BITS[dtype.name]
+    unsigned = np.dtype(f"u{dtype.itemsize}")
+    sign = 1 << (8 * dtype.itemsize - 1)
+    normal = 1 << mantissa
+    infinity = sign - normal
+    one = sign // 2 - normal
     half_ulp = one - (mantissa + 1) * normal
     edges = [0, 1, normal - 1, normal, normal + 1, 3 * normal // 2, half_ulp, one, one + 1]
     edges += [infinity - 1, infinity, sign - 1]
@@ -82,10 +85,8 @@ def list_operands(dtype: np.dtype[Any]) -> tuple[Array, Array]:
         2, -1
     )
     near = bits ^ (flips & unsigned.type(sign | (8 * normal - 1)))
-    left, right = (
-        np.concatenate([signed.repeat(len(signed)), bits]),
-        np.concatenate([np.tile(signed, len(signed)), near]),
-    )
+    left = np.concatenate([signed.repeat(len(signed)), bits])
+    right = np.concatenate([np.tile(signed, len(signed)), near])
     return left.view(dtype), right.view(dtype)
 
 

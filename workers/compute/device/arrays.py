@@ -32,12 +32,17 @@ MAX_QUEUED_BYTES = 1 << 18
 """An upload up to this size does not wait for the device."""
 MAX_STAGED_BYTES = 1 << 24
 """Mapped memory is uploaded in pieces of this size."""
-wrap_array, _read_tensor = getattr(Tensor, "from_numpy", ms.from_numpy), Tensor.asnumpy
+wrap_array = getattr(Tensor, "from_numpy", ms.from_numpy)
+_read_tensor = Tensor.asnumpy
 """MindSpore's own functions. `wrap_array` gives a host tensor, which an accelerator copies if an operator reads it.
 
 `ms.from_numpy` is the fallback, because in 2.10 it calls the method that `set_copying` replaces.
 """
-_add, _subtract, _multiply, _cast, _not_equal = ops.Add(), ops.Sub(), ops.Mul(), ops.Cast(), ops.NotEqual()
+_add = ops.Add()
+_subtract = ops.Sub()
+_multiply = ops.Mul()
+_cast = ops.Cast()
+_not_equal = ops.NotEqual()
 
 
 @dataclass(slots=True)
@@ -179,7 +184,8 @@ def _copy_and_wait(tensor: Tensor, array: Array) -> None:
 
 def _copy_in_pieces(tensor: Tensor, array: Array, length: int) -> None:
     """Upload a contiguous array through host and device buffers of `length` elements."""
-    target, source = tensor.view(-1), array.reshape(-1)
+    target = tensor.view(-1)
+    source = array.reshape(-1)
     for begin in range(0, source.size, length):
         staged = source[begin : begin + length].copy()
         piece = _allocate(staged.shape, tensor.dtype).tensor
@@ -191,7 +197,8 @@ def _copy_in_pieces(tensor: Tensor, array: Array, length: int) -> None:
 @cache
 def _can_write_slices(is_graph_mode: bool) -> bool:
     """Return whether a write to a view reaches its tensor, which depends on the device, the release and the mode."""
-    values, tensor = np.arange(1, 7, dtype=np.float32).reshape(2, 3), ops.zeros((2, 3), ms.float32)
+    values = np.arange(1, 7, dtype=np.float32).reshape(2, 3)
+    tensor = ops.zeros((2, 3), ms.float32)
     try:
         _copy_in_pieces(tensor, values, 4)
     except (RuntimeError, TypeError):

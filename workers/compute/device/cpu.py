@@ -8,7 +8,8 @@ from pathlib import Path
 FLAGS = ("sse4_2", "avx", "avx2", "fma", "avx512f", "avx512bw", "avx512vl", "avx512_bf16", "amx_tile")
 FEATURES = ("asimdhp", "asimddp", "asimdfhm", "bf16", "i8mm", "sve", "sve2", "svebf16", "svei8mm", "sme")
 """The ARM equivalent of FLAGS. `asimd` is omitted because every 64-bit core has it."""
-MAKER, PART = "CPU implementer", "CPU part"
+MAKER = "CPU implementer"
+PART = "CPU part"
 LIMITS = ("ONEDNN_MAX_CPU_ISA", "DNNL_MAX_CPU_ISA", "OPENBLAS_CORETYPE")
 """Environment variables that override the instruction set used by oneDNN and OpenBLAS."""
 NUMPY_LIMITS = ("NPY_DISABLE_CPU_FEATURES", "NPY_ENABLE_CPU_FEATURES")

@@ -11,12 +11,22 @@ from workers.common.wire.devices import DeviceKind
 from workers.compute.device.interface import Accelerator
 from workers.compute.internals.runtime import read_plugin_error
 
-DRIVER, RUNTIME, CUBLAS, CUDNN = "libcuda.so.1", "libcudart.so.11.0", "libcublas.so.11", "libcudnn.so.8"
-NVRTC, NVRTC_11_1 = "libnvrtc.so.11.2", "libnvrtc.so.11.1"
+DRIVER = "libcuda.so.1"
+RUNTIME = "libcudart.so.11.0"
+CUBLAS = "libcublas.so.11"
+CUDNN = "libcudnn.so.8"
+NVRTC = "libnvrtc.so.11.2"
+NVRTC_11_1 = "libnvrtc.so.11.1"
 """The plugin for CUDA 11.6 links to the first, and the plugin for 11.1 to the second."""
 TOOLKIT = (
-    RUNTIME, CUBLAS, "libcurand.so.10", "libcusolver.so.11", "libcufft.so.10", "libcusparse.so.11", NVRTC,
-)  # fmt: skip
+    RUNTIME,
+    CUBLAS,
+    "libcurand.so.10",
+    "libcusolver.so.11",
+    "libcufft.so.10",
+    "libcusparse.so.11",
+    NVRTC,
+)
 LIBRARIES = {"device_no_cuda_driver": (DRIVER,), "device_no_cuda": TOOLKIT, "device_no_cudnn": (CUDNN,)}
 """The libraries that MindSpore's GPU plugins link to, by the message for a missing one."""
 AMPERE = 8
@@ -70,7 +80,8 @@ class Cuda(Accelerator):
 
 def read_versions() -> dict[str, str]:
     """Return the version numbers of the loaded CUDA runtime, cuBLAS and cuDNN."""
-    runtime, parts = ctypes.c_int(), [ctypes.c_int() for _ in range(3)]
+    runtime = ctypes.c_int()
+    parts = [ctypes.c_int() for _ in range(3)]
     ctypes.CDLL(RUNTIME).cudaRuntimeGetVersion(ctypes.byref(runtime))
     for index, part in enumerate(parts):  # MAJOR_VERSION, MINOR_VERSION, PATCH_LEVEL
         ctypes.CDLL(CUBLAS).cublasGetProperty(index, ctypes.byref(part))

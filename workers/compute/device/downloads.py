@@ -84,7 +84,9 @@ class Downloads:
     """The downloads of one step. They end in the order of their requests, and call back on the calling thread."""
 
     def __init__(self, stream: CopyStream) -> None:
-        self._stream, self._requested, self._started = stream, deque[Copy](), deque[Copy]()
+        self._stream = stream
+        self._requested = deque[Copy]()
+        self._started = deque[Copy]()
 
     def request(self, value: DeviceArray, into: Array, on_done: Callable[[], None] = lambda: None) -> None:
         """Schedule a copy of a value whose computation has been launched."""
@@ -120,8 +122,10 @@ def open_copy_stream() -> CopyStream:
 
 def delivers_values(stream: CopyStream) -> bool:
     """Return whether a stream's copies wait for the computation, and reach the given memory."""
-    values, downloads = np.arange(1 << 20, dtype=np.float32), Downloads(stream)
-    total, found = upload(values), np.zeros_like(values)
+    values = np.arange(1 << 20, dtype=np.float32)
+    downloads = Downloads(stream)
+    total = upload(values)
+    found = np.zeros_like(values)
     for _ in range(32):
         total = total + total
     downloads.request(total, found)

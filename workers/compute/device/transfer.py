@@ -72,7 +72,8 @@ class ZeroCopyTransfer:
     """Zero-copy transfer: arrays alias the parameters' memory."""
 
     def __init__(self, parameters: Mapping[str, Parameter], keys: Sequence[Parameter]) -> None:
-        self._parameters, self._keys = parameters, keys
+        self._parameters = parameters
+        self._keys = keys
         self.views = dict[str, Array]()
         self.bind()
 
@@ -130,7 +131,8 @@ class HostCopies(LazyArrays):
     """Host copies of parameters, made on first access and written back before the next graph runs."""
 
     def __init__(self, parameters: Mapping[str, Parameter]) -> None:
-        self._parameters, self._lent = parameters, dict[str, Array]()
+        self._parameters = parameters
+        self._lent = dict[str, Array]()
 
     def __getitem__(self, name: str) -> Array:
         return self._lent.setdefault(name, self.read(name))
@@ -163,7 +165,9 @@ class CopyTransfer:
     """Transfer by copying, as accelerators require."""
 
     def __init__(self, parameters: Mapping[str, Parameter], keys: Sequence[Parameter]) -> None:
-        self.views, self._parameters, self._keys = HostCopies(parameters), parameters, keys
+        self.views = HostCopies(parameters)
+        self._parameters = parameters
+        self._keys = keys
         self._staging = dict[str, Array]()
         """Host memory for `exchanging`. It is kept, because new pages would fault in every step."""
 

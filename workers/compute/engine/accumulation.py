@@ -29,7 +29,9 @@ class Pool:
 
     def __init__(self, layout: FlatLayout, make: Callable[[], Floats], first: Floats) -> None:
         self.slots = {slot.name: slot for slot in layout.slots}
-        self._make, self._first, self._free = make, first, [first]
+        self._make = make
+        self._first = first
+        self._free = [first]
 
     def take(self) -> Floats:
         """Return a buffer without clearing it."""
@@ -56,7 +58,8 @@ class GradientAccumulator:
     """
 
     def __init__(self, pool: Pool, nodes: Sequence[Subtree]) -> None:
-        self._pool, self._nodes = pool, nodes
+        self._pool = pool
+        self._nodes = nodes
         self._stack = [pool.take() for _ in nodes]
         """The completed subtrees, followed by the partial sums of the current one."""
         self._depths = dict.fromkeys(pool.slots, 0)
@@ -87,7 +90,8 @@ class GradientAccumulator:
 
     def _merge(self, shard: int, name: str, value: Array) -> None:
         """Push a slot's next micro-batch on its stack. If a merge is due, add it directly to the top."""
-        slot, depth = self._pool.slots[name], self._depths[name]
+        slot = self._pool.slots[name]
+        depth = self._depths[name]
         merges = merges_after(node := next(node for node in self._nodes if shard < node[1]), shard)
         self._depths[name] = depth + 1 - merges
         if merges == 0 and depth == len(self._stack):
@@ -134,7 +138,8 @@ class DeviceAccumulator(GradientAccumulator):
             super().push(shard, name, value)
             return
         assert isinstance(value, DeviceArray)
-        slot, stack = self._pool.slots[name], self._partial_sums[name]
+        slot = self._pool.slots[name]
+        stack = self._partial_sums[name]
         node = next(node for node in self._nodes if shard < node[1])
         total = _round(slot.kind, value.astype(np.float32, copy=False))
         for _ in range(merges_after(node, shard)):

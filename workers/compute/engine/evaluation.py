@@ -51,7 +51,8 @@ def evaluate(step: Step, shards: int, batch: int, mine: tuple[int, int]) -> tupl
     assigned = split_evenly(_count_batches(feed, batch), shards)
     records = []
     for shard in range(*mine):
-        sums, samples = [0.0] * _count_sums(wanted), 0
+        sums = [0.0] * _count_sums(wanted)
+        samples = 0
         for number in range(*assigned[shard]):
             values, used = _one_batch(step, wanted, feed, number, batch)
             sums = [total + value for total, value in zip(sums, values, strict=True)]

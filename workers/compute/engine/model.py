@@ -50,9 +50,16 @@ class Model:
         zeros: Callable[[int], Floats],
         tied: Sequence[TiedWeight] = (),
     ) -> None:
-        self.network, self.program, self.mesh, self.precision = network, network.program, mesh, precision
-        self.update, self.optimizer, self.weights, self.scale = update, update.optimizer, update.weights, update.scale
-        self._held, self._zeros = {item.name: item for item in held}, zeros
+        self.network = network
+        self.program = network.program
+        self.mesh = mesh
+        self.precision = precision
+        self.update = update
+        self.optimizer = update.optimizer
+        self.weights = update.weights
+        self.scale = update.scale
+        self._held = {item.name: item for item in held}
+        self._zeros = zeros
         asked = resolve_loss_scale(precision.loss_scale, precision.compute)
         self.scaler = None if asked == 1.0 else LossScale(asked)
         """Muster's loss scale, applied in addition to the optimizer's own `scale`."""

@@ -36,14 +36,16 @@ class Network:
 
     def restrict(self, program: Program) -> None:
         """Keep only the cells of `program`, which are some of the present ones."""
-        self.program, self.roots = program, get_root_cells(program)
+        self.program = program
+        self.roots = get_root_cells(program)
         self._modes = [replace(modes, network=root) for modes, root in zip(self._modes, self.roots, strict=False)]
         kept = {id(cell) for root in self.roots for _, cell in root.cells_and_names()}
         self.generators = tuple(cell for cell in self.generators if id(cell) in kept or cell in self.shared_generators)
 
     def list_parameters(self) -> list[Parameter]:
         """Return the parameters of the network, and those of its loss that extra_state does not name."""
-        keys, extra = {id(cell.key) for cell in self.generators}, {id(item) for item in self.program.extra_state}
+        keys = {id(cell.key) for cell in self.generators}
+        extra = {id(item) for item in self.program.extra_state}
         found = {
             id(item): item
             for root in self.roots

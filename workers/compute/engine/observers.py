@@ -20,13 +20,16 @@ class ExecutorWrapper:
     """An executor that passes all calls on. See Executor."""
 
     def __init__(self, step: Step) -> None:
-        self._step, self._executor = step, step.executor
-        self.model, self.load = step.model, step.executor.load
+        self._step = step
+        self._executor = step.executor
+        self.model = step.model
+        self.load = step.executor.load
 
     @contextmanager
     def attached(self) -> Iterator[None]:
         """Observe the passes within the context."""
-        self._executor, self._step.executor = self._step.executor, self
+        self._executor = self._step.executor
+        self._step.executor = self
         try:
             yield
         finally:
@@ -64,7 +67,9 @@ class TracingExecutor(ExecutorWrapper):
 
     def __init__(self, step: Step, *, flips: bool = False) -> None:
         super().__init__(step)
-        self.entries, self._gradients, self._flips = list[int](), list[int](), flips
+        self.entries = list[int]()
+        self._gradients = list[int]()
+        self._flips = flips
 
     @contextmanager
     def attached(self) -> Iterator[None]:
@@ -106,7 +111,8 @@ class MeasuringExecutor(ExecutorWrapper):
 
     def __init__(self, step: Step) -> None:
         super().__init__(step)
-        self.squares, self.non_finite = dict[str, float](), dict[int, str]()
+        self.squares = dict[str, float]()
+        self.non_finite = dict[int, str]()
 
     def note_reseed(self, position: Sequence[int], keys: Mapping[Hashing, int], seed: int) -> None:
         """See PassObserver.note_reseed."""

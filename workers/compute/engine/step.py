@@ -123,7 +123,8 @@ class Step:
         tp_group: TensorParallelGroup,
     ) -> None:
         self.executor = executor
-        self.model = model = executor.model
+        model = executor.model
+        self.model = model
         self.feed = feed
         self.loader = Loader(feed, sampling, hooks)
         self.sampling = sampling
@@ -134,7 +135,8 @@ class Step:
         self.update_metrics = dict[str, float]()
         """The learning rate and gradient norm of the latest update, where known."""
         self.digests_sums = False
-        self._stages, self._last_stage = model.mesh.virtual_stages, model.mesh.stage_count - 1
+        self._stages = model.mesh.virtual_stages
+        self._last_stage = model.mesh.stage_count - 1
         self._pace = pace / len(self._stages)
         self._hooks = hooks
         self._pool = Pool(model.layout, model.flat, model.reduced)
@@ -204,7 +206,8 @@ class Step:
 
     def evaluate(self, arrays: Sequence[Array], number: int) -> tuple[float, ...] | None:
         """Do this rank's part of evaluation batch `number`. Only the last stage returns the user's sums."""
-        batch, self.last_batch = MicroBatch((0, -1, number), len(arrays[0]), arrays), arrays
+        batch = MicroBatch((0, -1, number), len(arrays[0]), arrays)
+        self.last_batch = arrays
         for run, stage in enumerate(self._stages):
             output = self.executor.evaluate(batch, run, self._receive_input(stage, EVALUATION))
             if stage == self._last_stage:
@@ -290,7 +293,8 @@ class Step:
         if (factor := self._find_factor(stats.squares)) is None:
             return
         for slot in self.model.layout.buffers:
-            view, value = self.model.views[slot.name], slot.view(self.model.reduced)
+            view = self.model.views[slot.name]
+            value = slot.view(self.model.reduced)
             view[...] = view + value if slot.kind == "sum" else value
         # Random numbers in on_gradients must match on all ranks, whichever micro-batches they computed.
         self.model.reseed(self.sampling.seed, step, -1)
@@ -329,7 +333,8 @@ class Step:
         self, shards: range, load: Callable[[int, int], MicroBatch], poll: Callable[[], None]
     ) -> Iterator[ShardRecord]:
         """Run the pipeline schedule, and yield one record per micro-batch. Only the last stage's have the loss."""
-        mesh, in_flight = self.model.mesh, dict[tuple[int, int], MicroBatch]()
+        mesh = self.model.mesh
+        in_flight = dict[tuple[int, int], MicroBatch]()
         schedule = mesh.layout.schedule if mesh.layout.stages > 1 else "1f1b"
         for each in schedule_passes(schedule, mesh.layout.stages, mesh.stage, shards):
             is_last = self._stages[each.run] == self._last_stage
@@ -347,7 +352,8 @@ class Step:
                         yield self._make_record(batch, result)
 
     def _fetch(self, step: int, shard: int) -> Sequence[Array]:
-        fed, ids = self.loader.fetch(step, shard), self.sampling.ids(step, shard)
+        fed = self.loader.fetch(step, shard)
+        ids = self.sampling.ids(step, shard)
         if fed.ids.tobytes() != ids.tobytes():
             raise ValueError(Reason.of("sample_order_mismatch", found=str(fed.ids[:4]), wanted=str(ids[:4])))
         return fed.arrays
@@ -356,7 +362,8 @@ class Step:
         self, step: int, sums: GradientAccumulator, page: ActivityPage, fetch: Fetch, shard: int, run: int
     ) -> MicroBatch:
         page.enter(Activity.FETCH, step)
-        began, ids = time.perf_counter(), self.sampling.ids(step, shard)
+        began = time.perf_counter()
+        ids = self.sampling.ids(step, shard)
         self.last_batch = ()
         if self.executor.needs_samples(run):
             self.last_batch = fetch(step, shard)
@@ -376,7 +383,8 @@ class Step:
         self.clock.sum += time.perf_counter() - began
 
     def _forward(self, batch: MicroBatch, run: int, pace: float) -> MicroBatch:
-        stage, shard = self._stages[run], batch.key[-1]
+        stage = self._stages[run]
+        shard = batch.key[-1]
         received = self._receive_input(stage, shard)
         with self._timed(pace):
             output = self.executor.forward(batch, run, received)
@@ -384,7 +392,10 @@ class Step:
         return batch
 
     def _backward(self, batch: MicroBatch, run: int, pace: float) -> BackwardResult:
-        stage, shard, pipe, received = self._stages[run], batch.key[-1], self._pipe, None
+        stage = self._stages[run]
+        shard = batch.key[-1]
+        pipe = self._pipe
+        received = None
         if pipe.is_open and stage < self._last_stage:
             received = pipe.receive(pipe.after, ("gradient", stage, shard))
             if self.model.scales_mean:
@@ -409,7 +420,8 @@ class Step:
     @contextmanager
     def _timed(self, pace: float) -> Iterator[None]:
         """Time a pass, and then sleep for the fraction `pace` of `pace_ms`."""
-        began, accumulating = time.perf_counter(), self.clock.sum
+        began = time.perf_counter()
+        accumulating = self.clock.sum
         yield
         ended = time.perf_counter()
         self.clock.graph += ended - began - (self.clock.sum - accumulating)
@@ -419,7 +431,8 @@ class Step:
 
     def _make_record(self, batch: MicroBatch, result: BackwardResult) -> ShardRecord:
         _, step, shard = batch.key
-        ids, tokens = ids_digest(self.sampling.ids(step, shard)), self._count_tokens(batch)
+        ids = ids_digest(self.sampling.ids(step, shard))
+        tokens = self._count_tokens(batch)
         metrics = self._hooks.take_metrics(is_first=(step, shard) == (0, 0))
         is_scaled = self.model.scaler is not None
         columns = list_non_finite(batch.arrays, self.model.precision.compute, result.loss) if is_scaled else ()

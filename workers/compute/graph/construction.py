@@ -56,7 +56,8 @@ def create_graph_executor(
     if LINK.is_copying and tp_group.ranks > 1:
         _require_host_sums(precision)
     network = Network(program)
-    all_stages, cells = network.list_parameters(), [program.network]
+    all_stages = network.list_parameters()
+    cells = [program.network]
     if stages[0] is not WHOLE:
         program, cells = select_stages(program, stages)
         network.restrict(program)
@@ -100,10 +101,12 @@ def _make_graphs(model: Model, stage: Stage, cells: nn.Cell, differentiated: Seq
     weights = [item for item in differentiated if item.name in names]
     readers = model.network.loss_readers
     if stage.is_last:
-        forward, evaluation = None, Evaluate(program, readers[False])
+        forward = None
+        evaluation = Evaluate(program, readers[False])
         gradient = (Gradient if stage.is_first else LastStage)(program, weights, readers[True], model.scaling)
     else:
-        forward, evaluation = StageForward(cells).set_train(), StageForward(cells)
+        forward = StageForward(cells).set_train()
+        evaluation = StageForward(cells)
         gradient = StageBackward(cells, weights, is_first=stage.is_first)
     return StageGraphs(stage, program, forward, gradient.set_train(), evaluation.set_train(False), weights, names)
 

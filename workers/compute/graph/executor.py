@@ -78,7 +78,8 @@ class GraphExecutor:
     def forward(self, batch: MicroBatch, run: int, received: Array | None) -> Array | None:
         """See Executor.forward."""
         graphs = self.stages[run]
-        inputs = self._inputs[run, batch.key] = _select_inputs(graphs.stage, batch, received)
+        inputs = _select_inputs(graphs.stage, batch, received)
+        self._inputs[run, batch.key] = inputs
         if graphs.forward is None:
             return None
         with self.model.restoring_buffers():  # buffer updates count once, in the recomputation
@@ -86,7 +87,9 @@ class GraphExecutor:
 
     def backward(self, batch: MicroBatch, run: int, received: Array | None) -> BackwardResult:
         """See Executor.backward."""
-        graphs, model, inputs = self.stages[run], self.model, self._inputs.pop((run, batch.key))
+        graphs = self.stages[run]
+        model = self.model
+        inputs = self._inputs.pop((run, batch.key))
         if not graphs.stage.is_last:
             inputs = (*inputs, make_dummy_tensor(graphs.stage.gives, batch.samples) if received is None else received)
         with model.restoring_buffers() as before:
@@ -129,12 +132,14 @@ class GraphExecutor:
 
     def refuse_hidden(self) -> None:
         """Raise ProgramError if a compiled graph uses stateful random operators or parameters outside the state."""
-        model, update = self.model, self.model.update
+        model = self.model
+        update = self.model.update
         known = {item.name for item in (*model.parameters.values(), *(cell.key for cell in model.network.generators))}
         for graphs in self.stages:
             graph_checks.refuse_hidden(Reason.of("who_both"), graphs.gradient.get_func_graph_proto(), known)
         if update.graph is not None:  # the guard has checked the other graphs for random operators
-            what, proto = Reason.of("who_update"), update.graph.get_func_graph_proto()
+            what = Reason.of("who_update")
+            proto = update.graph.get_func_graph_proto()
             graph_checks.refuse_random(what, proto + graph_checks.serialize_subgraphs(update.graph, proto))
             graph_checks.refuse_hidden(what, proto, known | {item.name for item in update.scratch})
         for graphs in self.stages if model.program.evaluate is not None else ():
@@ -169,7 +174,8 @@ class GraphExecutor:
         if graph.get_inputs() is None and (inputs := get_dynamic_inputs(self.model.program.network, tensors)):
             graph.set_inputs(*inputs)
         with self._guard.watch(graph):
-            outputs = first = self.model.transfer.run(graph, tensors)
+            outputs = self.model.transfer.run(graph, tensors)
+            first = outputs
             while isinstance(first, tuple):
                 first = first[0]
             wait_for(first)

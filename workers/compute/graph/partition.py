@@ -31,7 +31,8 @@ from workers.program import Program
 
 TensorSpec = tuple[str, tuple[int, ...]]
 """The dtype and shape of a tensor passed between cells."""
-OF_ALL, PLAIN = frozenset(vars(nn.Cell())), (int, float, str, tuple)
+OF_ALL = frozenset(vars(nn.Cell()))
+PLAIN = (int, float, str, tuple)
 TIMED_RUNS = 5
 """Timing repetitions. The minimum is used, because other ranks are starting concurrently."""
 
@@ -113,7 +114,8 @@ def profile_cells(
 
     Structurally identical cells are run only once.
     """
-    forms, seconds = dict[int, list[TensorSpec]](), list[float]()
+    forms = dict[int, list[TensorSpec]]()
+    seconds = list[float]()
     known = dict[Any, tuple[Tensor, float]]()
     for number, arrays in enumerate(batches):
         x = make_tensor(arrays[0])

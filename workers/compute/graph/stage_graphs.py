@@ -44,7 +44,8 @@ class StageBackward(nn.Cell):  # type: ignore[misc]
         super().__init__()
         self.run = _held(network)
         self.weights = ParameterTuple(weights)
-        self.is_first, self.is_frozen = is_first, not weights
+        self.is_first = is_first
+        self.is_frozen = not weights
         self.differentiate = ops.GradOperation(get_all=not is_first, get_by_list=bool(weights), sens_param=True)
         self.nothing = Tensor(0.0, ms.float32)
 

@@ -36,20 +36,23 @@ def load_kernel() -> Callable[..., int] | None:
     path = Path(ms.__file__).parent / "lib" / "libnnacl.so"
     kernel = getattr(ctypes.CDLL(str(path)), "AdamFp32", None) if path.exists() else None
     if kernel is not None:
-        pointer, size = ctypes.c_void_p, ctypes.c_size_t
+        pointer = ctypes.c_void_p
+        size = ctypes.c_size_t
         kernel.argtypes = [*[pointer] * 3, *[ctypes.c_float] * 4, pointer, size, size, ctypes.c_bool]
     return kernel
 
 
 def update_in_place(weight: Floats, mean: Floats, square: Floats, gradient: Floats, step: Coefficients) -> None:
     """Update a weight and its two moments. All arrays are contiguous float32 arrays of one shape."""
-    kernel, arrays = load_kernel(), (weight, mean, square, gradient)
+    kernel = load_kernel()
+    arrays = (weight, mean, square, gradient)
     assert kernel is not None
     if not all(item.dtype == np.float32 and item.shape == weight.shape and item.flags.c_contiguous for item in arrays):
         raise ValueError(f"AdamW needs a float32{weight.shape} gradient, got {gradient.dtype}{gradient.shape}")
     *state, source = (item.ctypes.data for item in arrays)
     arguments = (*state, step.step_size, step.beta1, step.beta2, step.eps, source)
-    flat, factor = weight.reshape(-1), np.float32(step.decay_factor)
+    flat = weight.reshape(-1)
+    factor = np.float32(step.decay_factor)
     for begin in range(0, flat.size, CHUNK):
         chunk = flat[begin : begin + CHUNK]
         if step.decay_factor != 1:

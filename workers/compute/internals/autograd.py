@@ -84,7 +84,8 @@ class Graph:
 @cache
 def _adds_in_place() -> bool:
     """Return whether `+=` modifies a tensor in PyNative mode. It does not on CPUs, but by default the compiler does."""
-    total = first = Tensor([0.0])
+    total = Tensor([0.0])
+    first = total
     total += first
     return total is first
 
@@ -93,7 +94,8 @@ def _adds_in_place() -> bool:
 def replacing_grad(call_bprop: Callable[..., Any]) -> Iterator[None]:
     """Refuse `mindspore.grad`, and call the cells that define `bprop` through `call_bprop`."""
     _pynative_executor.grad = _refuse_nested_gradient
-    custom, nn.Cell._call_custom_bprop = nn.Cell._call_custom_bprop, call_bprop
+    custom = nn.Cell._call_custom_bprop
+    nn.Cell._call_custom_bprop = call_bprop
     try:
         yield
     finally:
@@ -200,7 +202,9 @@ def get_node(tensor: Tensor) -> tuple[int, object]:
 
 def find_leaves(tensor: Tensor) -> dict[int, str]:
     """Return the leaves from which a tensor was computed: the names of their nodes by id."""
-    leaves, seen, pending = {}, set[int](), [tensor._grad_node if tensor._requires_grad else None]
+    leaves = {}
+    seen = set[int]()
+    pending = [tensor._grad_node if tensor._requires_grad else None]
     while pending:
         node = pending.pop()
         if node is not None and (key := node._unique_id()) not in seen:
@@ -248,12 +252,14 @@ def get_version(tensor: Tensor) -> int:
 
 def probe_gradients() -> bool:
     """Return whether x * w[ids] is differentiated correctly after w is rebound."""
-    weight, x = Parameter(Tensor([1.0, 1.0]), "w"), track(Tensor([2.0]))
+    weight = Parameter(Tensor([1.0, 1.0]), "w")
+    x = track(Tensor([2.0]))
     ids = track(track(Tensor([1], ms.int32)), False)
     rebind(weight, Tensor([5.0, 3.0]))
     with replacing_grad(_refuse_nested_gradient), recording(True):
         y = Alias.apply(x) * ops.gather(weight, ids, 0)
-    leaves, gradients = find_leaves(y), differentiate((y,), (Tensor([1.0]),), (x, weight), keeps_tape=False)
+    leaves = find_leaves(y)
+    gradients = differentiate((y,), (Tensor([1.0]),), (x, weight), keeps_tape=False)
     values = [None if item is None else item.asnumpy().tolist() for item in gradients]
     return values == [[3], [0, 2]] and leaves.keys() == {get_node(x)[0], get_node(weight)[0]}
 

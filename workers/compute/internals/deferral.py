@@ -33,14 +33,16 @@ class DeferredValues(Initializer):  # type: ignore[misc]
 
     def __init__(self, initializer: Callable[[Array], None], zero_row: int | None = None) -> None:
         super().__init__()
-        self.initializer, self.zero_row = initializer, zero_row
+        self.initializer = initializer
+        self.zero_row = zero_row
         self.key: int | None = None
         """The seed of the sample, fixed at its first use."""
 
     def _initialize(self, out: Array) -> None:
         if self.key is None:
             self.key = int(np.random.randint(1 << 63))
-        numpy_state, python_state = np.random.get_state(), random.getstate()
+        numpy_state = np.random.get_state()
+        python_state = random.getstate()
         np.random.seed(divmod(self.key, 1 << 32))
         random.seed(self.key)
         try:
@@ -79,7 +81,8 @@ def probe_deferral() -> bool:
 
 
 def _list_patches() -> Iterator[tuple[type, str, Any]]:
-    concrete, new_args = Parameter._get_base_class(Tensor), Parameter._get_parameter_new_args
+    concrete = Parameter._get_base_class(Tensor)
+    new_args = Parameter._get_parameter_new_args
     # The flag of `no_init_parameters` would be reset by a library that uses that context manager too.
     yield Parameter, "_get_parameter_new_args", staticmethod(lambda data, count, *_: new_args(data, count, False))
     yield Parameter, "__init__", _share_initializer(Parameter.__init__)
@@ -117,7 +120,8 @@ def _drop_initializer(method: Method) -> Method:
     def run(parameter: Parameter, value: Tensor) -> Any:
         if is_deferred(value):
             value.init_data()
-        parameter.init = parameter.init_mode = None
+        parameter.init = None
+        parameter.init_mode = None
         return method(parameter, value)
 
     return run
@@ -143,7 +147,8 @@ def _defer_padding(constructor: Method) -> Method:
             and not isinstance(given.get("embedding_table"), Tensor)
         ):
             constructor(**given | {"padding_idx": None})
-            cell.padding_idx = cell.embedding_table.init.zero_row = row
+            cell.padding_idx = row
+            cell.embedding_table.init.zero_row = row
         else:
             constructor(**given)
         cell.init_tensor = None  # a second reference to the table, which the layer never reads

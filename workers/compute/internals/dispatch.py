@@ -32,7 +32,8 @@ class Interceptor(MsDispatchMode):  # type: ignore[misc]
     """Routes each uncompiled use of a tensor through `handle`, which gets its name, its function and its arguments."""
 
     def __init__(self, handle: Callable[[str, Callable[[], Any], tuple[Any, ...]], Any]) -> None:
-        self._handle, self._depth = handle, 0
+        self._handle = handle
+        self._depth = 0
         self._replaced = list[tuple[type, str, Any]]()
 
     def __ms_dispatch__(self, func: Any, args: tuple[Any, ...], kwargs: Any = None) -> Any:
@@ -91,7 +92,8 @@ def writes_in_place(name: str, arguments: Sequence[Any]) -> bool:
 
 def probe_dispatch() -> bool:
     """Return whether an operator and a read by Python are both intercepted."""
-    x, names = Tensor([1.0]), list[str]()
+    x = Tensor([1.0])
+    names = list[str]()
 
     def note(name: str, run: Callable[[], Any], arguments: tuple[Any, ...]) -> Any:
         names.append(name)

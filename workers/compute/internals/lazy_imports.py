@@ -15,7 +15,8 @@ class LazyImport:
     """A proxy for `from module import name`, which runs the import on first use."""
 
     def __init__(self, module: str, name: str) -> None:
-        self._module, self._name = module, name
+        self._module = module
+        self._name = name
 
     def __getattr__(self, attribute: str) -> Any:
         """Return a public attribute. Introspection, which probes for private ones, imports nothing."""

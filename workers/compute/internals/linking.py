@@ -14,7 +14,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 LIBC = ctypes.CDLL(None, use_errno=True)
-DT_PLTRELSZ, DT_STRTAB, DT_SYMTAB, DT_STRSZ, DT_JMPREL = 2, 5, 6, 10, 23
+DT_PLTRELSZ = 2
+DT_STRTAB = 5
+DT_SYMTAB = 6
+DT_STRSZ = 10
+DT_JMPREL = 23
 RTLD_DI_LINKMAP = 2
 SYMBOL_BYTES = 24
 PROTECTIONS = {"r": mmap.PROT_READ, "w": mmap.PROT_WRITE, "x": mmap.PROT_EXEC}
@@ -72,7 +76,8 @@ def find_slots(library: ctypes.CDLL, symbol: bytes) -> Iterator[int]:
     tags = dict(itertools.takewhile(lambda entry: entry[0], entries))
     if DT_JMPREL not in tags:
         return
-    names, wanted = ctypes.string_at(tags[DT_STRTAB], tags[DT_STRSZ]), symbol + b"\0"
+    names = ctypes.string_at(tags[DT_STRTAB], tags[DT_STRSZ])
+    wanted = symbol + b"\0"
     if wanted not in names:
         return
     for offset, info, _ in struct.iter_unpack("QQq", ctypes.string_at(tags[DT_JMPREL], tags[DT_PLTRELSZ])):

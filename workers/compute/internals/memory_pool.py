@@ -15,19 +15,24 @@ from mindspore import Tensor
 
 from workers.compute.internals.linking import Region, list_regions, open_loaded
 
-LIBRARY, TYPE_NAME = "libmindspore_cpu.so", b"N9mindspore6device3cpu13CPUMemoryPoolE\0"
+LIBRARY = "libmindspore_cpu.so"
+TYPE_NAME = b"N9mindspore6device3cpu13CPUMemoryPoolE\0"
 USED = "_ZNK9mindspore6device21DynamicMemPoolBestFit22TotalUsedMemStatisticsEv"
 PEAK = "_ZNK9mindspore6device21DynamicMemPoolBestFit25MaxMemAllocatedStatisticsEv"
 RESET_PEAK = "_ZN9mindspore6device21DynamicMemPoolBestFit20ResetMaxMemAllocatedEv"
 HIGH_WATER_MARK = "_ZNK9mindspore6device21DynamicMemPoolBestFit20ActualPeakStatisticsEv"
 ON_ACCELERATORS = {
-    USED: "memory_allocated", PEAK: "max_memory_allocated", RESET_PEAK: "reset_max_memory_allocated",
+    USED: "memory_allocated",
+    PEAK: "max_memory_allocated",
+    RESET_PEAK: "reset_max_memory_allocated",
     HIGH_WATER_MARK: "max_memory_allocated",
-}  # fmt: skip
+}
 """The functions of `ms.runtime` that replace the accessors."""
 SET_BLOCK_SIZES = "_ZN9mindspore6device21DynamicMemPoolBestFit19SetMemAllocUintSizeEmm"
 DEFAULT_BLOCK_BYTES = 1 << 30
-PT_LOAD, PF_X, PF_W = 1, 1, 2
+PT_LOAD = 1
+PF_X = 1
+PF_W = 2
 
 
 def read_pool(accessor: str) -> int:
@@ -55,7 +60,8 @@ def enlarge_pool_blocks(size: int) -> None:
 def probe_pool() -> bool:
     """Return whether the accessors count a tensor that is allocated."""
     read_pool(RESET_PEAK)
-    before, tensor = read_pool(USED), Tensor([1.0] * 1024) + 1
+    before = read_pool(USED)
+    tensor = Tensor([1.0] * 1024) + 1
     return int(tensor.asnumpy().nbytes) + before <= min(map(read_pool, (USED, PEAK, HIGH_WATER_MARK)))
 
 
@@ -80,7 +86,8 @@ def _find_pool() -> tuple[ctypes.CDLL, int] | None:
 
 def _read_library(first: Region) -> tuple[list[int], list[tuple[int, bytes]]]:
     """Return the addresses of the type name, and the addresses and contents of the data sections, .bss last."""
-    names, data = [], []
+    names = []
+    data = []
     with first.path.open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as image:
         table, count = struct.unpack_from("Q16xH", image, 32)
         for kind, flags, offset, start, stored, size in struct.iter_unpack(

@@ -25,8 +25,12 @@ def read_chip_family() -> str:
 def map_context_value(key: str, resolve: Callable[[Any], Any]) -> None:
     """Pass each value that `set_context` gets for `key` through `resolve`, for the rest of the process."""
     original = getattr(context._Context, f"set_{key}")
-    setter = context._Context.setters[key] = lambda self, value: original(self, resolve(value))
-    setattr(context._Context, f"set_{key}", setter)
+
+    def set_resolved(self: Any, value: Any) -> Any:
+        return original(self, resolve(value))
+
+    context._Context.setters[key] = set_resolved
+    setattr(context._Context, f"set_{key}", set_resolved)
 
 
 def discard_tape() -> None:

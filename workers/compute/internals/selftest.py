@@ -29,85 +29,141 @@ class Feature:
 
 
 FEATURES = (
-    Feature("identical results on any number of cores", probes={
-        "libmindspore: std::thread::hardware_concurrency": "thread_pools:rebind_core_count libmindspore",
-        "libdnnl: get_max_threads_to_use": "thread_pools:rebind_core_count libdnnl",
-    }),
-    Feature("building and compiling a program", {
-        ".nn:Cell": "_cells _params _buffers _primitives _forward_pre_hook _forward_hook",
-        ".nn.cell": "_cell_graph_executor.compile _cell_graph_executor._get_func_graph_proto",
-        ".ops.function.random_func": "_set_prim_op_user_data",
-        ".train.anf_ir_pb2": "ModelProto",
-    }, {"graph._parse or _extends.parse: convert_object_map, and MindIR export": "compiler:probe_export"}),
+    Feature(
+        "identical results on any number of cores",
+        probes={
+            "libmindspore: std::thread::hardware_concurrency": "thread_pools:rebind_core_count libmindspore",
+            "libdnnl: get_max_threads_to_use": "thread_pools:rebind_core_count libdnnl",
+        },
+    ),
+    Feature(
+        "building and compiling a program",
+        {
+            ".nn:Cell": "_cells _params _buffers _primitives _forward_pre_hook _forward_hook",
+            ".nn.cell": "_cell_graph_executor.compile _cell_graph_executor._get_func_graph_proto",
+            ".ops.function.random_func": "_set_prim_op_user_data",
+            ".train.anf_ir_pb2": "ModelProto",
+        },
+        {"graph._parse or _extends.parse: convert_object_map, and MindIR export": "compiler:probe_export"},
+    ),
     Feature("the conformance check", {".nn:Cell": "has_bprop _backward_hook _backward_pre_hook"}),
     Feature("falling back from a fused kernel", {".nn.cell": "_pynative_executor.clear_res"}),
-    Feature("diagnosing accelerators", {
-        "._c_expression": "MSContext.load_plugin_error MSContext.get_ascend_soc_version",
-    }),
-    Feature("seeding mindspore.dataset transforms", {
-        ".dataset.core.config": "_config.set_seed",
-        ".dataset.transforms.transforms": "TensorOperation Implementation.PY Compose._execute_py",
-        ".dataset.transforms.py_transforms_util": "random_order",
-    }),
+    Feature(
+        "diagnosing accelerators",
+        {
+            "._c_expression": "MSContext.load_plugin_error MSContext.get_ascend_soc_version",
+        },
+    ),
+    Feature(
+        "seeding mindspore.dataset transforms",
+        {
+            ".dataset.core.config": "_config.set_seed",
+            ".dataset.transforms.transforms": "TensorOperation Implementation.PY Compose._execute_py",
+            ".dataset.transforms.py_transforms_util": "random_order",
+        },
+    ),
     Feature("the samplers of mindspore.dataset", {"._c_dataengine": "GeneratorOp.GetMappedIndex"}),
-    Feature("optimizer sharding and the learning_rate metric", {
-        ".nn.optim.optimizer": "_IteratorLearningRate _ConvertToCell Optimizer._parameters_base_check",
-        ".ops.operations.other_ops": "Load",
-        ".train.mind_ir_pb2": "ModelProto AttributeProto",
-    }),
-    Feature("deferred initialization of weights", {
-        "": "Tensor._data_ptr Parameter._get_base_class Parameter._get_parameter_new_args",
-    }, {"Parameter: lazy allocation": "deferral:probe_deferral"}),
-    Feature("refusing random operators in uncompiled code", {
-        "": "ops.primitive._run_op Generator._step",
-    }, {"_run_op: operator calls": "runtime:probe_refusal"}),
-    Feature("`execution: blocks` and `eager`", {
-        "": "_Function _no_grad Tensor._requires_grad Tensor._grad_node Tensor._version Tensor._update_data",
-        "._c_expression": "run_backward TensorPy.data TensorPy.untyped_storage amp.get_curr_amp_strategy",
-        ".common.recompute": "_RecomputeCell recompute_without_reentrant",
-        ".graph._parse.resources": "parse_augassign_object_map parse_object_map",
-        ".graph.api": "_JitExecutor _pynative_executor.grad_jit _pynative_executor.check_run",
-        ".nn:Cell": """_call_custom_bprop _recompute_cell _has_config_recompute _dynamic_shape_inputs _params_list
+    Feature(
+        "optimizer sharding and the learning_rate metric",
+        {
+            ".nn.optim.optimizer": "_IteratorLearningRate _ConvertToCell Optimizer._parameters_base_check",
+            ".ops.operations.other_ops": "Load",
+            ".train.mind_ir_pb2": "ModelProto AttributeProto",
+        },
+    ),
+    Feature(
+        "deferred initialization of weights",
+        {
+            "": "Tensor._data_ptr Parameter._get_base_class Parameter._get_parameter_new_args",
+        },
+        {"Parameter: lazy allocation": "deferral:probe_deferral"},
+    ),
+    Feature(
+        "refusing random operators in uncompiled code",
+        {
+            "": "ops.primitive._run_op Generator._step",
+        },
+        {"_run_op: operator calls": "runtime:probe_refusal"},
+    ),
+    Feature(
+        "`execution: blocks` and `eager`",
+        {
+            "": "_Function _no_grad Tensor._requires_grad Tensor._grad_node Tensor._version Tensor._update_data",
+            "._c_expression": "run_backward TensorPy.data TensorPy.untyped_storage amp.get_curr_amp_strategy",
+            ".common.recompute": "_RecomputeCell recompute_without_reentrant",
+            ".graph._parse.resources": "parse_augassign_object_map parse_object_map",
+            ".graph.api": "_JitExecutor _pynative_executor.grad_jit _pynative_executor.check_run",
+            ".nn:Cell": """_call_custom_bprop _recompute_cell _has_config_recompute _dynamic_shape_inputs _params_list
             _is_check_and_refresh _lazy_forward_pre_hook _lazy_forward_hook _lazy_backward_pre_hook
             _lazy_backward_hook""",
-    }, {
-        "run_backward and _unique_id: gradients": "autograd:probe_gradients",
-        "_JitExecutor and its _graph_executor: compiled blocks": "autograd:probe_graph",
-    }),
-    Feature("data-flow tracing in blocks and eager mode", {
-        "": "MsDispatchMode Tensor._set_user_data Tensor._get_user_data Tensor._item Tensor._tolist",
-        "._c_expression": "_DispatchGuardStack",
-        ".ops.auto_generate": "Contiguous",
-        ".ops.auto_generate.pyboost_inner_prim": "concat_impl meshgrid_impl stack_ext_impl",
-    }, {"_DispatchGuardStack: operator dispatch": "dispatch:probe_dispatch"}),
-    Feature("starting a script", {
-        ".context": "_Context.setters _Context.set_device_target _Context.set_device_id",
-        ".communication.management": "init_cluster init_hccl _get_local_rank_helper",
-    }),
-    Feature("resuming a script's Model.train", {
-        ".train:Model": """_train_process _train_dataset_sink_process _exec_preprocess _network _optimizer _loss_fn
+        },
+        {
+            "run_backward and _unique_id: gradients": "autograd:probe_gradients",
+            "_JitExecutor and its _graph_executor: compiled blocks": "autograd:probe_graph",
+        },
+    ),
+    Feature(
+        "data-flow tracing in blocks and eager mode",
+        {
+            "": "MsDispatchMode Tensor._set_user_data Tensor._get_user_data Tensor._item Tensor._tolist",
+            "._c_expression": "_DispatchGuardStack",
+            ".ops.auto_generate": "Contiguous",
+            ".ops.auto_generate.pyboost_inner_prim": "concat_impl meshgrid_impl stack_ext_impl",
+        },
+        {"_DispatchGuardStack: operator dispatch": "dispatch:probe_dispatch"},
+    ),
+    Feature(
+        "starting a script",
+        {
+            ".context": "_Context.setters _Context.set_device_target _Context.set_device_id",
+            ".communication.management": "init_cluster init_hccl _get_local_rank_helper",
+        },
+    ),
+    Feature(
+        "resuming a script's Model.train",
+        {
+            ".train:Model": """_train_process _train_dataset_sink_process _exec_preprocess _network _optimizer _loss_fn
             _train_network _eval_network _loss_scale_manager _metric_fns _backbone_is_train""",
-        ".train.callback": "_InternalCallbackParam",
-        ".train.callback:_CallbackManager": "_callbacks",
-        ".train:ModelCheckpoint": "_prefix",
-        ".dataset:Dataset": "_global_step",
-        ".common.seed": "_KERNEL_SEED",
-    }),
-    Feature("the fast rendezvous of scripts", {".communication.management": "_init_cluster_with_store"}, {
-        "TCPStore: an audited release": "communication:supports_store",
-    }, is_required=False),
+            ".train.callback": "_InternalCallbackParam",
+            ".train.callback:_CallbackManager": "_callbacks",
+            ".train:ModelCheckpoint": "_prefix",
+            ".dataset:Dataset": "_global_step",
+            ".common.seed": "_KERNEL_SEED",
+        },
+    ),
+    Feature(
+        "the fast rendezvous of scripts",
+        {".communication.management": "_init_cluster_with_store"},
+        {
+            "TCPStore: an audited release": "communication:supports_store",
+        },
+        is_required=False,
+    ),
     Feature("compilation progress", {"._c_expression": "GraphExecutor_.compile"}, is_required=False),
-    Feature("single-threaded operator dispatch", {"._c_expression": "disable_multi_thread"}, {
-        "libdnnl: activate_threadpool": "thread_pools:run_kernels_inline",
-    }, is_required=False),
-    Feature("measuring activation memory on CPUs", probes={
-        "libmindspore_cpu: CPUMemoryPool": "memory_pool:probe_pool",
-    }, is_required=False),
-    Feature("the fix for leaked scalar arguments", probes={
-        "libmindspore_core: SetDevicePtrDeleter in an audited release": "scalar_leak:patch_scalar_leak",
-    }, is_required=False),
+    Feature(
+        "single-threaded operator dispatch",
+        {"._c_expression": "disable_multi_thread"},
+        {
+            "libdnnl: activate_threadpool": "thread_pools:run_kernels_inline",
+        },
+        is_required=False,
+    ),
+    Feature(
+        "measuring activation memory on CPUs",
+        probes={
+            "libmindspore_cpu: CPUMemoryPool": "memory_pool:probe_pool",
+        },
+        is_required=False,
+    ),
+    Feature(
+        "the fix for leaked scalar arguments",
+        probes={
+            "libmindspore_core: SetDevicePtrDeleter in an audited release": "scalar_leak:patch_scalar_leak",
+        },
+        is_required=False,
+    ),
     Feature("ctx.AdamW's CPU kernel", probes={"libnnacl: AdamFp32": "adam_kernel:probe_kernel"}),
-)  # fmt: skip
+)
 ARGUMENTS: Mapping[str, Callable[[], list[Any]]] = {
     "Model": lambda: [resolve_name("mindspore.nn:Cell")()],
     "_CallbackManager": lambda: [[]],

@@ -47,9 +47,11 @@ def pin_thread_pools(threads: int) -> str:
 
 def flush_subnormals() -> Callable[[], object]:
     """Make this thread, and those that it starts later, treat subnormals as zero. Return a function that undoes it."""
-    libm, saved = ctypes.CDLL("libm.so.6"), (ctypes.c_uint32 * 8)()
+    libm = ctypes.CDLL("libm.so.6")
+    saved = (ctypes.c_uint32 * 8)()
     libm.fegetenv(saved)
-    flushing, (word, flags) = (ctypes.c_uint32 * 8)(*saved), FLUSH_FLAGS.get(platform.machine(), (0, 0))
+    flushing = (ctypes.c_uint32 * 8)(*saved)
+    (word, flags) = FLUSH_FLAGS.get(platform.machine(), (0, 0))
     flushing[word] |= flags
     libm.fesetenv(flushing)
     return lambda: libm.fesetenv(saved)

@@ -10,14 +10,25 @@ from mindspore.train import Model
 from mindspore.train.callback import _InternalCallbackParam
 
 MODEL_PARTS = (
-    "_network", "_optimizer", "_loss_fn", "_train_network", "_eval_network", "_loss_scale_manager", "_metric_fns",
-)  # fmt: skip
+    "_network",
+    "_optimizer",
+    "_loss_fn",
+    "_train_network",
+    "_eval_network",
+    "_loss_scale_manager",
+    "_metric_fns",
+)
 CHECKPOINT_PREFIX = "_prefix"
 """The attribute of `ModelCheckpoint` that has the start of its file names."""
 STATELESS_MODULES = (
-    "mindspore._c_", "mindspore.ops.", "mindspore.common.dtype", "mindspore.common.initializer", "mindspore.profiler",
-    "mindspore.train.summary", "mindspore.train.callback._summary_collector",
-)  # fmt: skip
+    "mindspore._c_",
+    "mindspore.ops.",
+    "mindspore.common.dtype",
+    "mindspore.common.initializer",
+    "mindspore.profiler",
+    "mindspore.train.summary",
+    "mindspore.train.callback._summary_collector",
+)
 
 
 def wrap_loops(wrap: Callable[..., Callable[..., None]]) -> None:

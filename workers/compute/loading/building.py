@@ -22,7 +22,8 @@ def build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Program
 
 def with_samples(program: Program) -> Program:
     """Return the program with its datasets wrapped for indexed access."""
-    dataset, evaluate = as_indexable(program.dataset), program.evaluate
+    dataset = as_indexable(program.dataset)
+    evaluate = program.evaluate
     if evaluate is not None:
         evaluate = replace(evaluate, dataset=as_indexable(evaluate.dataset))
     drops = program.drop_remainder or getattr(dataset, "drops_remainder", False) is True

@@ -60,17 +60,29 @@ def seed_everything(seed: int) -> None:
 
 def call_build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Program, RankHooks]:
     """Import and call the user's `build`. Raise ProgramError from any exception that it raises."""
-    entry, code = work.entry, Path(work.code)
+    entry = work.entry
+    code = Path(work.code)
     models = ModelSource(work.hub, code.absolute(), open_job_storage(work.storage), work.job)
     operators = OperatorSelector(work.precision.compute)
     hooks = RankHooks(
-        steps=work.steps, data_paths=work.data_paths, make_sum=make_sum, make_adamw=AdamW, bind_weight=bind_weight,
-        digest_files=digest_files, open_cache=partial(open_user_cache, code), fetch_model=models.fetch,
-        make_attention=operators.create_attention, select_rms_norm=operators.select_rms_norm, notes=operators.notes,
-        numeric_class=operators.numeric_class, vocabulary=vocabulary, text_loader=loader,
-        make_grouped_linear=GroupedLinear, request_compact=request_compact,
+        steps=work.steps,
+        data_paths=work.data_paths,
+        make_sum=make_sum,
+        make_adamw=AdamW,
+        bind_weight=bind_weight,
+        digest_files=digest_files,
+        open_cache=partial(open_user_cache, code),
+        fetch_model=models.fetch,
+        make_attention=operators.create_attention,
+        select_rms_norm=operators.select_rms_norm,
+        notes=operators.notes,
+        numeric_class=operators.numeric_class,
+        vocabulary=vocabulary,
+        text_loader=loader,
+        make_grouped_linear=GroupedLinear,
+        request_compact=request_compact,
         extend_model=partial(extend_model, models, cached_folder),
-    )  # fmt: skip
+    )
     configure_transfer()
     install_seeding(hooks.aside)
     seed_transforms()

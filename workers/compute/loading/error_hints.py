@@ -18,8 +18,10 @@ OF_BUILD = (
     (r"Unsupported device target", Reason.of("advice_device")),
     (r"but got <class 'pathlib\.|TypeError: path: .* is not string", Reason.of("advice_path")),
 )
-MISSING_FILE = re.compile(r"No such file or directory: '(.+?)'|.*(?:file|folder|path)[:,]? (.+?) does not exist|"
-                          r"did not match any files: \['(.+?)'|FileNotFoundError: (.+) not found")  # fmt: skip
+MISSING_FILE = re.compile(
+    r"No such file or directory: '(.+?)'|.*(?:file|folder|path)[:,]? (.+?) does not exist|"
+    r"did not match any files: \['(.+?)'|FileNotFoundError: (.+) not found"
+)
 """The missing-file errors of Python, MindSpore and NumPy."""
 UNKNOWN_ARGUMENT = re.compile(r"(Program|Evaluation)\.__init__\(\) got an unexpected keyword argument '(\w+)'")
 CONTEXT = re.compile(r"In file .*workers/program\.py")

@@ -30,7 +30,9 @@ def create_safeguards(program: Program, optimizer: Any, budget: MemoryBudget) ->
 
 def _has_memory_to_fork(budget: MemoryBudget) -> bool:
     """Assume the worst case, in which the worker keeps an old copy of every private page."""
-    status, node = read_counters(Path("/proc/self/status")), read_counters(Path("/proc/meminfo"))
-    private, ranks = status.get("RssAnon", status["VmRSS"]), max(1, budget.node_ranks)
+    status = read_counters(Path("/proc/self/status"))
+    node = read_counters(Path("/proc/meminfo"))
+    private = status.get("RssAnon", status["VmRSS"])
+    ranks = max(1, budget.node_ranks)
     limit = budget.limit or read_node_memory() // (2 * ranks)
     return 2 * private + status.get("RssShmem", 0) <= limit and 2 * private * ranks <= node.get("MemAvailable", 0)

@@ -133,9 +133,11 @@ def _format_names(names: Sequence[str]) -> str:
 
 def _match_tensor(parameter: Parameter, name: str, tensor: StoredTensor) -> FileSource:
     info = bound.slice if (bound := get_binding(parameter)) else None
-    shape, dtype = info.shape if info else tuple(parameter.shape), str(parameter.dtype).lower()
+    shape = info.shape if info else tuple(parameter.shape)
+    dtype = str(parameter.dtype).lower()
     if tensor.shape != (stored_shape := (bound and bound.shape) or shape):
-        found, expected = str(tensor.shape), str(stored_shape)
+        found = str(tensor.shape)
+        expected = str(stored_shape)
         raise ProgramError(Reason.of("weights_shape", name=name, path=tensor.path, found=found, expected=expected))
     # Integers in place of floats are quantized weights, which mean nothing without their scales.
     if tensor.dtype not in STORAGE_TYPES or ("float" in tensor.dtype) != ("float" in dtype):

@@ -8,7 +8,8 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.tensor_parallel.sliced_layers import ColumnParallelDense, RowParallelDense, VocabParallelEmbedding
 
-NONE, ALL = ("none",), ("all",)
+NONE = ("none",)
+ALL = ("all",)
 MAX_NAMED = 8
 
 

@@ -18,9 +18,12 @@ from workers.compute.device.runtime import is_cpu_target
 from workers.compute.operators.tiles import MASKED, TiledOperator, check_tile_size, convert, multiply, take_rows
 from workers.numerics.state import Array
 
-CPU_TILE_SCORES, DEVICE_TILE_SCORES = 1 << 22, 1 << 26
+CPU_TILE_SCORES = 1 << 22
+DEVICE_TILE_SCORES = 1 << 26
 """A tile takes several key-value heads up to this size, because each operator call has a fixed cost."""
-AB, ABT, ATB = ops.BatchMatMul(), ops.BatchMatMul(transpose_b=True), ops.BatchMatMul(transpose_a=True)
+AB = ops.BatchMatMul()
+ABT = ops.BatchMatMul(transpose_b=True)
+ATB = ops.BatchMatMul(transpose_a=True)
 _softmax = ops.Softmax()
 
 
@@ -38,13 +41,15 @@ class KeyGradient:
     """Sums the tiles' gradients of the keys or values. A head's range of keys only moves backwards."""
 
     def __init__(self) -> None:
-        self._open, self._finished = dict[int, tuple[Array, Tensor]](), list[tuple[Array, Tensor]]()
+        self._open = dict[int, tuple[Array, Tensor]]()
+        self._finished = list[tuple[Array, Tensor]]()
 
     def add(self, tile: Tile, gradient: Tensor) -> None:
         """Add a tile's gradient, and set aside that of the keys after it."""
         if tile.first_head in self._open:
             rows, total = self._open[tile.first_head]
-            shared, (heads, keys, size) = int(tile.keys[0, -1] + 1 - rows[0, 0]), gradient.shape
+            shared = int(tile.keys[0, -1] + 1 - rows[0, 0])
+            (heads, keys, size) = gradient.shape
             self._finished.append((rows[:, shared:], _take_keys(total, shared, rows.shape[1])))
             if shared:
                 total = _take_keys(total, 0, shared)
@@ -65,13 +70,15 @@ class BlockwiseAttention(TiledOperator):
     def __init__(self, block_size: int, scale: float | None) -> None:
         super().__init__()
         check_tile_size("block_size", block_size)
-        self.block_size, self.scale = int(block_size), scale
+        self.block_size = int(block_size)
+        self.scale = scale
 
     def construct(self, queries: Tensor, keys: Tensor, values: Tensor, positions: Tensor) -> Tensor:
         """Return the weighted values for each query."""
         check_shapes(queries.shape, keys.shape, values.shape, positions.shape)
         q, k, v = map(_flatten, (queries, keys, values))
-        outputs, scale = [], self.get_scale(queries)
+        outputs = []
+        scale = self.get_scale(queries)
         for tile in self._list_tiles(positions, queries.shape[1], keys.shape[1]):
             weights = _compute_weights(take_rows(q, tile.queries) * scale, take_rows(k, tile.keys), tile.mask)
             outputs.append((tile.queries, multiply(AB, weights, take_rows(v, tile.keys))))
@@ -82,7 +89,10 @@ class BlockwiseAttention(TiledOperator):
     ) -> tuple[Tensor | None, ...]:
         """Return the gradients of the queries, keys and values. They are computed in float32."""
         matrices = [_flatten(x) for x in (queries, out, gradient, keys, values)]
-        d_q, d_k, d_v, scale = [], KeyGradient(), KeyGradient(), self.get_scale(queries)
+        d_q = []
+        d_k = KeyGradient()
+        d_v = KeyGradient()
+        scale = self.get_scale(queries)
         for tile in self._list_tiles(positions, queries.shape[1], keys.shape[1]):
             d_q.append((tile.queries, _differentiate_tile(tile, matrices, scale, d_k, d_v)))
         found = _join_rows(d_q), d_k.join(), d_v.join()
@@ -95,7 +105,8 @@ class BlockwiseAttention(TiledOperator):
 
     def _list_tiles(self, positions: Tensor, heads: int, groups: int) -> Iterator[Tile]:
         """Yield the tiles. The query heads that share a key-value head are stacked, which avoids repeating its keys."""
-        (samples, length), repeats = positions.shape, heads // groups
+        (samples, length) = positions.shape
+        repeats = heads // groups
         list_masks = _list_host_masks if is_cpu_target() else _list_device_masks
         limit = (CPU_TILE_SCORES if is_cpu_target() else DEVICE_TILE_SCORES) // (repeats * self.block_size * length)
         count = max((each for each in range(1, min(limit, groups) + 1) if groups % each == 0), default=1)
@@ -129,7 +140,8 @@ def _list_host_masks(positions: Tensor, size: int) -> Iterator[tuple[Array, Arra
     tokens = np.arange(positions.shape[0], dtype=np.int32)
     firsts = np.clip(np.subtract(tokens, read_tensor(positions), dtype=np.int64), 0, tokens).astype(np.int32)
     for begin in reversed(range(0, len(tokens), size)):
-        own, seen = tokens[begin : begin + size], tokens[firsts[begin:].min() // size * size : begin + size]
+        own = tokens[begin : begin + size]
+        seen = tokens[firsts[begin:].min() // size * size : begin + size]
         is_hidden = (seen < firsts[own, None]) | (seen > own[:, None])
         yield own, seen, make_tensor(is_hidden[None] * MASKED)
 

@@ -30,7 +30,8 @@ MAX_FUSED_LENGTH = 8192
 """The fused attention saves a mask of one byte for each pair of tokens."""
 TOLERANCES = {"fp32": 1e-4, "fp16": 5e-3, "bf16": 3e-2}
 """The largest error, relative to the norm of an output or a gradient."""
-PROBE_LENGTH, REPEATS = 520, 3
+PROBE_LENGTH = 520
+REPEATS = 3
 
 
 class FusedAttention(nn.Cell):  # type: ignore[misc]
@@ -38,7 +39,8 @@ class FusedAttention(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, portable: BlockwiseAttention, dtype: Any) -> None:
         super().__init__()
-        self.portable, self.dtype = portable, dtype
+        self.portable = portable
+        self.dtype = dtype
 
     def construct(self, queries: Tensor, keys: Tensor, values: Tensor, positions: Tensor) -> Tensor:
         """Return the weighted values for each query."""
@@ -66,12 +68,15 @@ class OperatorSelector:
     """Chooses between the fused and the portable operators for one program. `compute` is its precision."""
 
     def __init__(self, compute: str) -> None:
-        self._compute, self._is_fused = compute, dict[object, bool]()
-        self.notes, self.numeric_class = list[str](), dict[str, str]()
+        self._compute = compute
+        self._is_fused = dict[object, bool]()
+        self.notes = list[str]()
+        self.numeric_class = dict[str, str]()
 
     def create_attention(self, block_size: int, scale: float | None) -> nn.Cell:
         """See Context.BlockwiseAttention."""
-        portable, dtype = BlockwiseAttention(block_size, scale), COMPUTE_DTYPES[self._compute]
+        portable = BlockwiseAttention(block_size, scale)
+        dtype = COMPUTE_DTYPES[self._compute]
         is_fused = self._select("attention", BlockwiseAttention, partial(_compare_attention, self._compute))
         return FusedAttention(portable, dtype) if is_fused else portable
 
@@ -119,7 +124,8 @@ def _compare_attention(compute: str) -> Reason:
     """Compare grouped heads on packed documents and on a sliding window."""
     if compute == "fp32":
         return Reason.of("fused_precision")
-    portable, tokens = BlockwiseAttention(256, None), np.arange(PROBE_LENGTH, dtype=np.int32)
+    portable = BlockwiseAttention(256, None)
+    tokens = np.arange(PROBE_LENGTH, dtype=np.int32)
     positions = Tensor(np.stack([tokens % (PROBE_LENGTH * 3 // 4), np.minimum(tokens, PROBE_LENGTH // 4)]))
     cases = ((_draw([(2, heads, PROBE_LENGTH, size) for heads in (4, 2, 2)]), positions) for size in HEAD_SIZES)
     return find_difference(FusedAttention(portable, COMPUTE_DTYPES[compute]), portable, cases, TOLERANCES[compute])

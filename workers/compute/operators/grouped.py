@@ -31,7 +31,8 @@ class GroupedLinear(TiledOperator):
         for index, weight in enumerate(weights):
             weight.name = f"weight_{index}"
             self.insert_param_to_cell(weight.name, weight)
-        self.frozen_product, self.trained_product = FrozenProduct(), TrainedProduct()
+        self.frozen_product = FrozenProduct()
+        self.trained_product = TrainedProduct()
 
     def construct(self, x: Tensor, sizes: Sequence[int]) -> Tensor:
         """Return the products. The weights of empty groups are not read."""
@@ -66,7 +67,8 @@ class TrainedProduct(FrozenProduct):
 
 
 def _check_sizes(shape: Sequence[int], sizes: Any, weights: Sequence[Parameter]) -> None:
-    count, width = len(weights), weights[0].shape[1]
+    count = len(weights)
+    width = weights[0].shape[1]
     are_counts = np.shape(sizes) == (count,) and all(isinstance(n, int | np.integer) and n >= 0 for n in sizes)
     if not (are_counts and shape[1:] == (width,) and sum(sizes) <= shape[0]):
         raise ProgramError(Reason.of("grouped_sizes", shape=str(shape), sizes=str(sizes), count=count, width=width))

@@ -33,7 +33,8 @@ TOKEN_MULTIPLE = 32
 """Skipped tokens fill the last chunk to a multiple of this, because MindSpore caches kernels for each shape."""
 Wanted = tuple[bool, bool]
 """Whether the hidden states and the table need gradients."""
-_row_max, _sum_segments = ops.ArgMaxWithValue(1, keep_dims=True), ops.UnsortedSegmentSum()
+_row_max = ops.ArgMaxWithValue(1, keep_dims=True)
+_sum_segments = ops.UnsortedSegmentSum()
 
 
 class ChunkedLogits(TiledOperator):
@@ -66,7 +67,8 @@ class ChunkedLogits(TiledOperator):
         self, hidden: Tensor, table: Tensor, rows: Tensor, wanted: Wanted, out: Sequence[Tensor], d: Sequence[Tensor]
     ) -> tuple[Tensor | None, ...]:
         """Return the gradients of the hidden states and the table, given those of the outputs."""
-        d_hidden = d_table = None
+        d_hidden = None
+        d_table = None
         if wanted[0]:
             d_hidden = _scale_rows(convert(read_rows(table, ops.maximum(rows.reshape(-1), 0))), d[1])
             d_hidden = convert(d_hidden + _scale_rows(out[2], d[0]), hidden.dtype)
@@ -76,14 +78,18 @@ class ChunkedLogits(TiledOperator):
 
     def _reduce_chunk(self, hidden: Tensor, table: Tensor, rows: Tensor, with_means: bool) -> tuple[Tensor, ...]:
         """Return the logsumexps, the target logits and, for the gradient, the means of the table's rows."""
-        total = targets = ops.zeros(rows.shape, ms.float32)
-        shift, sums = total + float(MASKED), ops.zeros(hidden.shape, ms.float32)
+        total = ops.zeros(rows.shape, ms.float32)
+        targets = total
+        shift = total + float(MASKED)
+        sums = ops.zeros(hidden.shape, ms.float32)
         for begin, part in self._split_table(table, hidden):
             logits = multiply(ABT, hidden, part)
             columns = ops.minimum(ops.maximum(rows - begin, 0), part.shape[0] - 1)
             targets = ops.select(rows >= begin, ops.gather_elements(logits, 1, columns), targets)
-            previous, shift = shift, ops.maximum(shift, _row_max(logits)[1])
-            decay, weights = ops.exp(previous - shift), ops.exp(logits - expand_column(shift, logits))
+            previous = shift
+            shift = ops.maximum(shift, _row_max(logits)[1])
+            decay = ops.exp(previous - shift)
+            weights = ops.exp(logits - expand_column(shift, logits))
             total = total * decay + weights.sum(1, keepdims=True)
             if with_means:
                 sums = _scale_rows(sums, decay) + multiply(AB, weights, part)
@@ -98,7 +104,8 @@ class ChunkedLogits(TiledOperator):
         chunks = [
             [take_rows(x, chunk) for x in (hidden, logsumexps, by_logsumexp)] for chunk in self._split_tokens(tokens)
         ]
-        by_target, labels = take_rows(by_target, tokens), take_rows(rows, tokens).reshape(-1)
+        by_target = take_rows(by_target, tokens)
+        labels = take_rows(rows, tokens).reshape(-1)
         for begin, part in self._split_table(table, hidden):
             size = part.shape[0]
             is_inside = convert(ops.logical_and(labels >= begin, labels < begin + size), ms.int32)

@@ -13,7 +13,9 @@ from workers.numerics.state import Array
 
 MASKED = np.float32(-1e30)
 """A score whose exponential is zero. Unlike -inf, it can be subtracted from itself."""
-AB, ABT, ATB = ops.MatMul(), ops.MatMul(transpose_b=True), ops.MatMul(transpose_a=True)
+AB = ops.MatMul()
+ABT = ops.MatMul(transpose_b=True)
+ATB = ops.MatMul(transpose_a=True)
 """The matrix products A B, A Bᵀ and Aᵀ B."""
 _cast = ops.Cast()
 

@@ -17,7 +17,9 @@ from workers.compute.device.arrays import LINK, read_tensor, upload, view_tensor
 from workers.compute.device.runtime import is_graph_mode
 from workers.compute.internals.adam_kernel import Coefficients, load_kernel, update_in_place
 
-_adam, _assign, _mul = ops.Adam(), ops.Assign(), ops.Mul()
+_adam = ops.Adam()
+_assign = ops.Assign()
+_mul = ops.Mul()
 
 
 class AdamW(nn.Optimizer):  # type: ignore[misc]
@@ -35,7 +37,8 @@ class AdamW(nn.Optimizer):  # type: ignore[misc]
         _validate(self.parameters, betas, eps)
         # The kernel takes float32 betas, and the bias correction must match them.
         self.beta1, self.beta2 = (Tensor(float(beta), ms.float32) for beta in betas)
-        self.eps, self.zero = Tensor(float(eps), ms.float32), Tensor(0.0, ms.float32)
+        self.eps = Tensor(float(eps), ms.float32)
+        self.zero = Tensor(0.0, ms.float32)
         self.exp_avg = self.parameters.clone("exp_avg", "zeros")
         self.exp_avg_sq = self.parameters.clone("exp_avg_sq", "zeros")
         if not self.is_group:  # MindSpore exempts parameters named beta or gamma; PyTorch does not
@@ -52,11 +55,13 @@ class AdamW(nn.Optimizer):  # type: ignore[misc]
     def construct(self, gradients: Sequence[Tensor]) -> bool:
         """Apply gradients with MindSpore operators."""
         gradients = self.gradients_centralization(gradients)
-        rates, decays = self.get_lr(), self.get_weight_decay()
+        rates = self.get_lr()
+        decays = self.get_weight_decay()
         self.assignadd(self.global_step, self.global_step_increase_tensor)
         step = self.global_step.to(ms.float32).reshape(())
         root = ops.sqrt(1 - ops.pow(self.beta2, step))
-        correction, eps = root / (1 - ops.pow(self.beta1, step)), self.eps * root
+        correction = root / (1 - ops.pow(self.beta1, step))
+        eps = self.eps * root
         if self.is_group:
             rates = rates if self.is_group_lr else (rates,) * len(gradients)
             scalars = self.map_(ops.partial(_compute_scalars, correction), rates, decays)

@@ -116,14 +116,16 @@ class Interpreter:
             return self._call_both(call.function, call.arguments)
         if not isinstance(call.function, Closure):
             raise UntraceableGraph(Reason.of("heard_optimizer_dispatch"))
-        graph, arguments = call.function.graph, (*call.function.arguments, *call.arguments)
+        graph = call.function.graph
+        arguments = (*call.function.arguments, *call.arguments)
         self._budget -= len(graph.node)
         if self._budget < 0:
             raise UntraceableGraph(Reason.of("heard_optimizer_nesting"))
         scope = ChainMap(dict(zip((item.name for item in graph.input), arguments, strict=True)), self._globals)
         tail = find_tail(graph)
         for node in (item for item in graph.node if item.op_type != "Constant"):
-            target, inputs = get_target(node), tuple(scope.get(name) for name in node.input)
+            target = get_target(node)
+            inputs = tuple(scope.get(name) for name in node.input)
             if target in self._primitives:
                 scope[node.output[0]] = self._execute(node, inputs)
             elif node.output[0] == tail:
@@ -181,8 +183,10 @@ class Interpreter:
     def _call_both(self, branch: Branch, arguments: tuple[Any, ...]) -> Any:
         """Execute each branch on its own copy of the memory until they meet, then merge the copies and the results."""
         before = self._memory
-        if_true, if_false = before.new_child(), before.new_child()
-        first, second = TailCall(branch.if_true, arguments), TailCall(branch.if_false, arguments)
+        if_true = before.new_child()
+        if_false = before.new_child()
+        first = TailCall(branch.if_true, arguments)
+        second = TailCall(branch.if_false, arguments)
         while (one := self._get_distance(first)) != (other := self._get_distance(second)) or one == inf:
             if one >= other:
                 self._memory = if_true
@@ -212,7 +216,8 @@ class Interpreter:
             return Branch(condition, first, second)
         if isinstance(first, tuple) and isinstance(second, tuple) and len(first) == len(second):
             return tuple(self._select(condition, *pair) for pair in zip(first, second, strict=True))
-        one, other = self.read(first), self.read(second)
+        one = self.read(first)
+        other = self.read(second)
         return Buffer(merge_branches(condition, one, other), ((first, one), (second, other)))
 
 

@@ -30,7 +30,8 @@ class CopyOf(Initializer):  # type: ignore[misc]
 @contextmanager
 def deferring_state(weights: Collection[Parameter]) -> Iterator[None]:
     """Leave new parameters uninitialized if their value is a constant, an initializer or a copy of a weight."""
-    known, create = {id(item) for item in weights}, Parameter.__new__
+    known = {id(item) for item in weights}
+    create = Parameter.__new__
 
     def create_deferred(cls: type, default_input: Any, *args: Any, **kwargs: Any) -> Parameter:
         value = default_input
@@ -73,7 +74,8 @@ def record_initial_value(parameter: Parameter) -> None:
         return
     value = _get_initializer(parameter) if parameter.init is not None else parameter.asnumpy().copy()
     if type(value) in (Zero, One, Constant):
-        fill, value = value, np.empty(())
+        fill = value
+        value = np.empty(())
         fill(value)
     parameter.initial_value = value
     unbind(parameter)
@@ -90,7 +92,8 @@ def initialize(parameter: Parameter, zeros: Array) -> None:
 
 def start_equal(first: Parameter, second: Parameter) -> bool:
     """Return whether two state tensors have the same initial value. Random values never count as equal."""
-    one, other = first.initial_value, second.initial_value
+    one = first.initial_value
+    other = second.initial_value
     if (first.shape, first.dtype, type(one)) != (second.shape, second.dtype, type(other)):
         return False
     if isinstance(one, CopyOf):

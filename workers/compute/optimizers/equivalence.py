@@ -82,7 +82,8 @@ class Reference:
         for name in {**origins, **updates}:
             origin = origins.get(name, Origin(name))
             unchanged = origin.make_leaf("value")
-            actual, expected = updates.get(name, unchanged), self._updates.get(origin.name, unchanged)
+            actual = updates.get(name, unchanged)
+            expected = self._updates.get(origin.name, unchanged)
             is_remote = name in self._network and name not in held
             if is_remote or actual.digest != expected.digest or not actual.slices <= origin.slices:
                 yield Difference(origin.name, actual.mixes_slice)
@@ -92,7 +93,8 @@ class Reference:
 
     def find_dependencies(self, name: str) -> Iterator[str]:
         """Yield the other network parameters that a tensor's update reads, in this step or through earlier ones."""
-        pending, seen = [name], {name}
+        pending = [name]
+        seen = {name}
         while pending:
             update = self._updates.get(pending.pop())
             for variable in () if update is None else find_variables(update):
@@ -117,7 +119,9 @@ class Reference:
             return False
         if hasattr(local, "initial_value"):
             return start_equal(local, self._state[origin.name])
-        actual, expected, position = local.asnumpy(), self._state[origin.name].asnumpy(), origin.position
+        actual = local.asnumpy()
+        expected = self._state[origin.name].asnumpy()
+        position = origin.position
         if position is not None and expected.shape == position.shape and actual.ndim == expected.ndim:
             span = slice(position.offset, position.offset + actual.shape[position.axis])
             expected = expected[(slice(None),) * position.axis + (span,)]

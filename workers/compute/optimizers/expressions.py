@@ -53,14 +53,16 @@ def digest_of(*parts: object) -> bytes:
 
 def apply_operator(operator: Operator, inputs: Sequence[Expression]) -> Expression:
     """Return the expression for the result of an operator."""
-    name, shape = operator.name, operator.shape
+    name = operator.name
+    shape = operator.shape
     if name in RESHAPES and (inputs[0].shape == shape or _is_scalar(inputs[0].shape)):
         return replace(inputs[0], shape=shape)
     slices = frozenset[str]().union(*(item.slices for item in inputs))
     shapes = None if name in FILLS or is_elementwise(name) else [item.shape for item in inputs]
     mixes_slice = bool(slices and shapes) or any(item.mixes_slice for item in inputs)
     if summands := _count_summands(operator, inputs):
-        digest, slices = digest_of(operator.dtype, sorted(summands.items())), frozenset()
+        digest = digest_of(operator.dtype, sorted(summands.items()))
+        slices = frozenset()
     else:
         operands = [item.digest for item in (inputs[1:] if name in FILLS else inputs)]
         digest = digest_of(name, operator.attributes, operator.dtype, shapes, operands)
@@ -108,7 +110,8 @@ def _count_summands(operator: Operator, inputs: Sequence[Expression]) -> Counter
 
 def find_variables(expression: Expression) -> Iterator[str]:
     """Yield the names of the parameters whose values or gradients an expression reads."""
-    pending, seen = [expression], {expression}
+    pending = [expression]
+    seen = {expression}
     while pending:
         current = pending.pop()
         if current.variable:

@@ -14,12 +14,14 @@ from workers.numerics.optimizer_state import HYPERPARAMETER
 from workers.numerics.state import Setting
 
 USUAL_BATCH = 256
-PLAIN, ADAPTIVE = 0.1, 0.001
+PLAIN = 0.1
+ADAPTIVE = 0.001
 """Typical learning rates at batch size 256 for SGD and for adaptive optimizers.
 
 The first scales linearly with the batch size (Goyal et al., arXiv 1706.02677), the second with its square root.
 """
-TOO_HIGH, TOO_LOW = 10, 1 / 100
+TOO_HIGH = 10
+TOO_LOW = 1 / 100
 """Warning thresholds relative to the typical rate. Adaptive optimizers have no lower one, to allow fine-tuning."""
 
 
@@ -40,7 +42,8 @@ def _name_apart(optimizer: nn.Optimizer) -> None:
     """Make the parameters' names unique: an optimizer made of several has several parameters named global_step."""
     names: set[str] = set()
     for item in optimizer.get_parameters():
-        name, number = item.name, 1
+        name = item.name
+        number = 1
         while item.name in names:
             number += 1
             item.name = f"{name}.{number}"
@@ -81,7 +84,8 @@ def read_settings(optimizer: nn.Optimizer, weights: Collection[str]) -> dict[str
     lists = {id(cell.learning_rate) for cell in cells if is_rate_list(cell)}
     classes = {type(cell) for cell in cells if isinstance(cell, nn.Optimizer)}
     is_builtin = all(each is AdamW or each.__module__.startswith("mindspore.") for each in classes)
-    settings, suffixes = {}, tuple(f"{mark}{name}" for name in weights for mark in "._")
+    settings = {}
+    suffixes = tuple(f"{mark}{name}" for name in weights for mark in "._")
     for item in optimizer.get_parameters():
         is_shared_scalar = item.size == 1 and item.name not in weights and not item.name.endswith(suffixes)
         if (is_shared_scalar or id(item) in lists) and isinstance(value := _read_initial_value(item), np.ndarray):
@@ -110,7 +114,8 @@ def compare_schedule(optimizer: nn.Optimizer, steps: int) -> tuple[str, ...]:
 
 def compare_rate(optimizer: nn.Optimizer, batch: int) -> tuple[str, ...]:
     """Return a warning if the peak learning rate is far from the typical one for this batch size."""
-    rate, times = max(_rates(optimizer), default=0.0), batch / USUAL_BATCH
+    rate = max(_rates(optimizer), default=0.0)
+    times = batch / USUAL_BATCH
     is_plain = isinstance(optimizer, nn.SGD | nn.Momentum)
     usual = PLAIN * times if is_plain else ADAPTIVE * times**0.5
     most = TOO_HIGH * max(usual, PLAIN if is_plain else ADAPTIVE)  # a small batch does not lower the threshold

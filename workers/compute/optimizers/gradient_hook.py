@@ -74,7 +74,8 @@ def _make_join(indices: tuple[int, ...], first: Parameter) -> Callable[[Gradient
 
 
 def _make_pick(position: int, parameter: Parameter) -> Callable[[Gradients], Tensor]:
-    info, shape = get_slice_info(parameter), tuple(parameter.shape)
+    info = get_slice_info(parameter)
+    shape = tuple(parameter.shape)
     begin = None if info is None else tuple(info.offset if axis == info.axis else 0 for axis in range(len(shape)))
 
     def pick(gradients: Gradients) -> Tensor:

@@ -44,7 +44,8 @@ def _make_copiers(whole: Parameter, local: Sequence[Parameter], indices: Sequenc
 
     if not found:
         return pick, None
-    axis, order = found[0][1], tuple(index for _, _, index in found)
+    axis = found[0][1]
+    order = tuple(index for _, _, index in found)
     slices = tuple(local[index] for index in order)
     sizes = tuple(item.shape[axis] for item in slices)
 

@@ -35,7 +35,8 @@ def create_rate_reader(update: RankOptimizer, state: Mapping[str, Parameter], tr
         return lambda is_sampled: None
     step = keys[id(counter)]
     if is_rate_list(rate):
-        table, last = keys[id(rate.learning_rate)], rate.learning_rate.size - 1
+        table = keys[id(rate.learning_rate)]
+        last = rate.learning_rate.size - 1
         return lambda is_sampled: float(transfer.get_value(table)[min(transfer.read(step).item(), last)].item())
     schedule = _Schedule(rate, {*keys, *map(id, update.scratch)})
     return lambda is_sampled: schedule.evaluate(transfer.read(step)) if is_sampled else None
@@ -57,7 +58,8 @@ class _Schedule:
     """Evaluates a schedule cell outside the update, unless it has parameters, which an extra call might change."""
 
     def __init__(self, cell: nn.Cell, known: set[int]) -> None:
-        self._cell, self._known = cell, known
+        self._cell = cell
+        self._known = known
         self._is_callable: bool | None = None
 
     def evaluate(self, step: Array) -> float | None:

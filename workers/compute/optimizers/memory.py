@@ -44,7 +44,8 @@ def allocate_on_host(tensor: Tensor) -> Array:
 
 def bind(parameter: Parameter, value: Value) -> None:
     """Make a parameter alias a value."""
-    parameter.init = parameter.init_mode = None
+    parameter.init = None
+    parameter.init_mode = None
     parameter.assign_value(make_tensor(value))
 
 

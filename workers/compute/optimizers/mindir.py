@@ -66,7 +66,8 @@ def parse_constant(constant: Any) -> Any:
 
 def _parse_tensor(tensor: Any) -> Expression:
     """Return a constant tensor. If all its elements are equal, the digest omits its shape."""
-    shape, data = tuple(tensor.dims), tensor.raw_data
+    shape = tuple(tensor.dims)
+    data = tensor.raw_data
     first = data[: len(data) // prod(shape)]
     contents = first if data == first * prod(shape) else (shape, hashlib.sha256(data).digest())
     return Expression(digest_of(tensor.data_type, contents), shape)

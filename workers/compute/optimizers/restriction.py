@@ -33,7 +33,8 @@ class Restriction:
 
     def select(self, parameters: Iterable[Parameter]) -> list[Parameter]:
         """Restrict a list. Runs in network order stay in network order, on which a global norm's rounding depends."""
-        runs, previous = [list[int]()], -1
+        runs = [list[int]()]
+        previous = -1
         for item in parameters:
             if self._position[id(item)] < previous:
                 runs.append([])

@@ -25,7 +25,8 @@ log = logging.getLogger(__name__)
 class NoOptimizer(nn.Cell):  # type: ignore[misc]
     """The optimizer of a rank that updates no parameter, such as a frozen pipeline stage."""
 
-    parameters = learning_rate = ()
+    parameters = ()
+    learning_rate = parameters
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +44,8 @@ class OptimizerSearch:
     """Whether the graphs of candidates are compiled for training, or only for analysis."""
 
     def __init__(self, program: Program, network: UnshardedNetwork) -> None:
-        self._program, self._network = replace(program, on_gradients=None), network
+        self._program = replace(program, on_gradients=None)
+        self._network = network
         self.whole = self._build_whole()
         self.trained = factory.trained(self.whole, network.trainable)
         self.scale = factory.loss_scale(self.whole)

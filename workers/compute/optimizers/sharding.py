@@ -64,7 +64,8 @@ def shard_optimizer(
 
     `all_stages`: its parameters before the other pipeline stages were dropped.
     """
-    search, layout = OptimizerSearch(program, network), mesh.layout
+    search = OptimizerSearch(program, network)
+    layout = mesh.layout
     trained = frozenset(item.name for item in search.trained)
     local, frozen = _split_frozen(held, trained)
     slicewise = _try_slicewise(search, layout, *_split_frozen(all_stages, trained))
@@ -76,19 +77,24 @@ def shard_optimizer(
         found = slicewise
     else:
         found = _require(search.restrict([item for item in units if item.name in mine], frozen), layout)
-    optimizer, graph = found.optimizer, found.graph
+    optimizer = found.optimizer
+    graph = found.graph
     if program.on_gradients is not None:
         graph = make_hooked_update(program, optimizer, search.whole, search.scale)
-    select, updated, scratch = Restriction(network.trainable, local).select, list(optimizer.parameters), []
+    select = Restriction(network.trainable, local).select
+    updated = list(optimizer.parameters)
+    scratch = []
     if is_joined:
         shares = [[item.name for item in select(network.parameters[name] for name in names)] for names in shares]
         unsliced = {id(item) for item in local}
-        scratch, updated = [item for item in updated if id(item) not in unsliced], select(updated)
+        scratch = [item for item in updated if id(item) not in unsliced]
+        updated = select(updated)
         graph = None if graph is None else JoinedApply(graph, optimizer.parameters, updated).set_train()
     weights = updated if layout.optimizer == 1 else select(search.trained)
     _unlink_clones([*network.trainable, *all_stages])
     state = {item.name for item in search.whole.get_parameters()} - trained
-    first, settings = search.trained[0].name, read_settings(search.whole, network.parameters)
+    first = search.trained[0].name
+    settings = read_settings(search.whole, network.parameters)
     return RankOptimizer(
         optimizer, graph, search.scale, weights, updated, shares, trained, state, first, settings, scratch
     )

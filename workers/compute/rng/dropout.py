@@ -29,15 +29,24 @@ class Hashing(nn.Cell):  # type: ignore[misc]
         self.mix_1 = Tensor(np.array([MIX_1]))
         self.mix_2 = Tensor(np.array([MIX_2]))
         # int32 shifts are arithmetic. The masks turn them into the logical shifts that the hash needs.
-        self.s16, self.low16 = Tensor(np.array([16], np.int32)), Tensor(np.array([0xFFFF], np.int32))
-        self.s13, self.low19 = Tensor(np.array([13], np.int32)), Tensor(np.array([0x7FFFF], np.int32))
-        self.s8, self.low24 = Tensor(np.array([8], np.int32)), Tensor(np.array([0xFFFFFF], np.int32))
+        self.s16 = Tensor(np.array([16], np.int32))
+        self.low16 = Tensor(np.array([0xFFFF], np.int32))
+        self.s13 = Tensor(np.array([13], np.int32))
+        self.low19 = Tensor(np.array([0x7FFFF], np.int32))
+        self.s8 = Tensor(np.array([8], np.int32))
+        self.low24 = Tensor(np.array([0xFFFFFF], np.int32))
         # Use primitives: MindSpore reparses functions such as ops.arange for every graph, which takes seconds.
-        self.count, self.cast, self.mul, self.add = ops.Range(), ops.Cast(), ops.Mul(), ops.Add()
-        self.shift, self.both, self.differ = ops.RightShift(), ops.BitwiseAnd(), ops.BitwiseXor()
+        self.count = ops.Range()
+        self.cast = ops.Cast()
+        self.mul = ops.Mul()
+        self.add = ops.Add()
+        self.shift = ops.RightShift()
+        self.both = ops.BitwiseAnd()
+        self.differ = ops.BitwiseXor()
         self.reshape = ops.Reshape()
         # Exclude the random values from activation recomputation, because the key has advanced by then.
-        self.reaches, self.take = ops.GreaterEqual().recompute(False), ops.BitwiseAnd().recompute(False)
+        self.reaches = ops.GreaterEqual().recompute(False)
+        self.take = ops.BitwiseAnd().recompute(False)
 
     def words(self, shape: tuple[int, ...]) -> Tensor:
         """Return a random word for each element of `shape`, flat, and change the key for the next call."""

@@ -27,7 +27,8 @@ def find_draws(run: Callable[[], Result]) -> tuple[Result, bool]:
     The first call may import a library that seeds a generator of its own from them.
     """
     for _ in range(2):
-        before, result = read_generators(), run()
+        before = read_generators()
+        result = run()
         if read_generators() == before:
             return result, False
     return result, True

@@ -18,8 +18,11 @@ Maker = Callable[..., Callable[..., Any]]
 
 def make_replacements(dropout: HashDropoutOf, uniform: HashUniform, normal: HashNormal) -> dict[Any, Maker]:
     """Return the replacement factories by primitive class, using the given generators."""
-    return _droppers(dropout) | _noises(uniform, normal) | {
-        ops.EmbeddingLookup: _lookup, ops.SparseGatherV2: _gather, PadV3: _pad}  # fmt: skip
+    return (
+        _droppers(dropout)
+        | _noises(uniform, normal)
+        | {ops.EmbeddingLookup: _lookup, ops.SparseGatherV2: _gather, PadV3: _pad}
+    )
 
 
 def _droppers(dropout: HashDropoutOf) -> dict[Any, Maker]:

@@ -46,7 +46,9 @@ def replace_random_operators(parts: Sequence[nn.Cell]) -> tuple[Hashing, ...]:
     for part in parts:
         _swap_cells(part, found, within)
     count = sum(isinstance(cell.layer, int) for cell in found)
-    dropout, uniform, normal = HashDropoutOf(count), HashUniform(count + 1), HashNormal(count + 2)
+    dropout = HashDropoutOf(count)
+    uniform = HashUniform(count + 1)
+    normal = HashNormal(count + 2)
     makers = make_replacements(dropout, uniform, normal)
     for part in parts:
         _swap_primitives(part, makers)

@@ -56,7 +56,8 @@ class Cells:
 
     def _parameters(self) -> Iterator[tuple[str, Parameter]]:
         """Yield each parameter once with its checkpoint key, which is its own name if the first cell has it."""
-        seen, keys = set[int](), set[str]()
+        seen = set[int]()
+        keys = set[str]()
         for number, cell in enumerate(self._cells):
             for item in cell.get_parameters():
                 if id(item) not in seen:

@@ -41,7 +41,8 @@ def bind_device(kind: DeviceKind, local_rank: int) -> None:
 
 def _guard_target(kind: DeviceKind, own_target: str) -> None:
     """Make `set_device` and `set_context` refuse another kind of device, and map every accelerator number to 0."""
-    rank_pid, set_device = os.getpid(), ms.set_device
+    rank_pid = os.getpid()
+    set_device = ms.set_device
 
     def resolve_target(target: str) -> str:
         is_cpu_child = target == "CPU" and os.getpid() != rank_pid  # such as a data loading worker
@@ -61,7 +62,8 @@ def _guard_target(kind: DeviceKind, own_target: str) -> None:
     def guarded_set_device(device_target: str, device_id: int | None = None) -> None:
         set_device(resolve_target(device_target), resolve_id(device_id))
 
-    ms.set_device = device_manager.set_device = guarded_set_device
+    ms.set_device = guarded_set_device
+    device_manager.set_device = guarded_set_device
     map_context_value("device_target", resolve_target)
     map_context_value("device_id", resolve_id)
 
@@ -75,7 +77,8 @@ def _explain_mismatch(target: str, kind: DeviceKind) -> Reason:
 def _pin_visible_devices() -> None:
     """Keep the script from exposing other jobs' accelerators through `os.environ`. It may still hide its own."""
     pinned = {name: os.environ[name] for name in VISIBLE_VARIABLES.values() if name in os.environ}
-    set_item, delete_item = os._Environ.__setitem__, os._Environ.__delitem__
+    set_item = os._Environ.__setitem__
+    delete_item = os._Environ.__delitem__
 
     def guarded_set_item(self: Any, name: Any, value: Any) -> None:
         if name in pinned and value not in (pinned[name], *HIDING_VALUES):

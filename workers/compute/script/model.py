@@ -57,16 +57,23 @@ class Loop:
     def __init__(
         self, training: Training, operators: RandomOperators, arguments: dict[str, Any], is_sink: bool
     ) -> None:
-        self._training, self._operators, self._arguments, self._is_sink = training, operators, arguments, is_sink
-        self._model, self._data = arguments["self"], arguments["train_dataset"]
-        self._manager, self._params = arguments["list_callback"], arguments["cb_params"]
+        self._training = training
+        self._operators = operators
+        self._arguments = arguments
+        self._is_sink = is_sink
+        self._model = arguments["self"]
+        self._data = arguments["train_dataset"]
+        self._manager = arguments["list_callback"]
+        self._params = arguments["cb_params"]
         self._epochs = arguments["epoch"]
         size = self._params.batch_num if is_sink else self._data.get_dataset_size()
         self._place = Place(arguments["initial_epoch"], 0 if is_sink else self._data.get_init_step() % size, size)
-        self._steps = self._last_step_number = 0
+        self._steps = 0
+        self._last_step_number = 0
         self._context: Any = None
         self._batches: Iterable[Any] = ()
-        self._is_inside_epoch = self._has_left = False
+        self._is_inside_epoch = False
+        self._has_left = False
         self._pipeline: Pipeline | Exception | None = None
         self._rngs = read_rngs()
         self._pipeline_rngs: set[str] = set()
@@ -108,7 +115,8 @@ class Loop:
         return self._batches
 
     def _resume(self, process: Callable[..., None], resumption: Resumption) -> None:
-        place = self._place = resumption.place
+        place = resumption.place
+        self._place = place
         self._steps = resumption.steps
         is_epoch_over = self._fast_forward(resumption)
         modes = _read_modes(training_loop.get_train_network(self._model))
@@ -132,7 +140,8 @@ class Loop:
 
     def _compile_skipped_steps(self, initial_modes: list[tuple[nn.Cell, bool]]) -> None:
         """Compile the graph as the skipped steps did: later calls reuse it, with the constants that it has now."""
-        network, batch = training_loop.get_train_network(self._model), self._params.train_dataset_element
+        network = training_loop.get_train_network(self._model)
+        batch = self._params.train_dataset_element
         if is_graph_mode() and batch is not None:
             restored_modes = _read_modes(network)
             _write_modes(initial_modes)
@@ -173,7 +182,9 @@ class Loop:
             return
         self._pipeline_rngs = changed_rngs(self._rngs)
         self._manager.on_train_begin(context)
-        self._context, self._rngs, self._last_step_number = context, read_rngs(), self._params.cur_step_num
+        self._context = context
+        self._rngs = read_rngs()
+        self._last_step_number = self._params.cur_step_num
         self._operators.reset()
         cells = training_loop.list_trained_cells(self._model)
         call = Call(cells, self._epochs, self._place, self._inspect_state, self._is_sink, read_shard(self._data))
@@ -195,14 +206,16 @@ class Loop:
         # In sink mode, one callback stands for all batches of a sink.
         count = self._params.cur_step_num - self._last_step_number if self._is_sink else 1
         self._manager.on_train_step_end(self._context)
-        self._last_step_number, self._steps = self._params.cur_step_num, self._steps + count
+        self._last_step_number = self._params.cur_step_num
+        self._steps = self._steps + count
         self._place = Place(self._place.epoch, self._place.step + count, self._place.batches)
         self._training.end_step(self._place, self._steps, lambda: loss_of(self._params.net_outputs))
 
     def on_train_epoch_end(self, context: Any) -> None:
         """See Callback."""
         self._manager.on_train_epoch_end(self._context)
-        self._place, self._is_inside_epoch = Place(self._place.epoch + 1, 0, self._place.batches), False
+        self._place = Place(self._place.epoch + 1, 0, self._place.batches)
+        self._is_inside_epoch = False
 
     def on_train_end(self, context: Any) -> None:
         """See Callback."""

@@ -26,9 +26,19 @@ from workers.snapshot.nodes import Node, State, attributes
 
 GLOBAL_RNGS: dict[str, Any] = {"numpy.random": np.random.mtrand._rand, "random": vars(random)["_inst"]}
 DATASET_PARTS = (
-    "children", "source", "sampler", "batch_sampler", "collate_fn", "operations", "per_batch_map", "batch_size",
-    "predicate", "element_length_function", "dataset_dir", "dataset_files",
-)  # fmt: skip
+    "children",
+    "source",
+    "sampler",
+    "batch_sampler",
+    "collate_fn",
+    "operations",
+    "per_batch_map",
+    "batch_size",
+    "predicate",
+    "element_length_function",
+    "dataset_dir",
+    "dataset_files",
+)
 
 
 def describe(item: Any, checkpointed: Collection[int] = ()) -> Node:
@@ -74,7 +84,8 @@ def _describe_tensor(tensor: ms.Tensor, is_checkpointed: bool) -> Node:
 
 
 def _describe_cell(cell: nn.Cell) -> Node:
-    namespace, internal = vars(cell), list_state_attributes()
+    namespace = vars(cell)
+    internal = list_state_attributes()
     own = attributes(namespace, lambda name: name not in internal and not name.startswith("__"))
     if is_graph_mode() or hasattr(cell.construct, "__wrapped__"):
         own = State(own.read)  # compiled as constants: a restarted script would compile other values

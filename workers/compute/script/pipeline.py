@@ -15,12 +15,36 @@ from workers.compute.internals.training_loop import get_initial_step
 from workers.compute.script.objects import describe
 from workers.snapshot.graph import ObjectGraph
 
-SEEKABLE = frozenset({
-    "NumpySlicesDataset", "_NumpySlicesDataset", "ImageFolderDataset", "MnistDataset", "Cifar10Dataset",
-    "Cifar100Dataset", "BatchDataset", "MapDataset", "ProjectDataset", "RenameDataset", "SequentialSampler",
-    "RandomSampler", "DistributedSampler", "Decode", "Resize", "CenterCrop", "Rescale", "Normalize", "HWC2CHW",
-    "ToTensor", "TypeCast", "OneHot", "list", "tuple", "dict", "ndarray",
-})  # fmt: skip
+SEEKABLE = frozenset(
+    {
+        "NumpySlicesDataset",
+        "_NumpySlicesDataset",
+        "ImageFolderDataset",
+        "MnistDataset",
+        "Cifar10Dataset",
+        "Cifar100Dataset",
+        "BatchDataset",
+        "MapDataset",
+        "ProjectDataset",
+        "RenameDataset",
+        "SequentialSampler",
+        "RandomSampler",
+        "DistributedSampler",
+        "Decode",
+        "Resize",
+        "CenterCrop",
+        "Rescale",
+        "Normalize",
+        "HWC2CHW",
+        "ToTensor",
+        "TypeCast",
+        "OneHot",
+        "list",
+        "tuple",
+        "dict",
+        "ndarray",
+    }
+)
 
 
 class Pipeline:
@@ -47,10 +71,12 @@ class Remainder:
     """The batches left after a checkpoint. Each iteration yields one epoch."""
 
     def __init__(self, batches: Iterable[Any], is_epoch_over: bool) -> None:
-        self._batches, self._is_epoch_over = batches, is_epoch_over
+        self._batches = batches
+        self._is_epoch_over = is_epoch_over
 
     def __iter__(self) -> Iterator[Any]:
-        is_over, self._is_epoch_over = self._is_epoch_over, False
+        is_over = self._is_epoch_over
+        self._is_epoch_over = False
         return iter(() if is_over else self._batches)
 
 

@@ -42,7 +42,8 @@ class RandomOperators:
 
     def reset(self) -> None:
         """Forget the operators used so far: a restarted script runs the code outside training calls again."""
-        self._latest, self._seeded = None, ""
+        self._latest = None
+        self._seeded = ""
 
     def find_seeded(self, reachable: Iterable[Any] = ()) -> str:
         """Return the name of a seeded operator that was recorded or is among `reachable`, or ""."""

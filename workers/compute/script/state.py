@@ -56,7 +56,9 @@ class CallState:
     def __init__(
         self, roots: dict[str, Any], pipeline: Pipeline, operators: RandomOperators, checkpointed: Collection[int]
     ) -> None:
-        self._pipeline, self._operators, self._rngs = pipeline, operators, read_rngs()
+        self._pipeline = pipeline
+        self._operators = operators
+        self._rngs = read_rngs()
         roots = roots | {"default_generator": default_generator, "op_seeds": get_operator_seeds()}
         inspect = functools.partial(describe, checkpointed=checkpointed)
         self._graph = ObjectGraph(roots, inspect)

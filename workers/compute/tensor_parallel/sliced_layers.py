@@ -36,7 +36,8 @@ class SumNode(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, left: nn.Cell, right: nn.Cell) -> None:
         super().__init__(auto_prefix=False)
-        self.left, self.right = left, right
+        self.left = left
+        self.right = right
 
     def construct(self, inputs: Any) -> Tensor:
         """Return the sum."""
@@ -48,7 +49,8 @@ class InputLeaf(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, part: nn.Cell, number: int) -> None:
         super().__init__(auto_prefix=False)
-        self.part, self.number = part, number
+        self.part = part
+        self.number = number
 
     def construct(self, inputs: Any) -> Tensor:
         """Return the partition's output."""
@@ -66,7 +68,8 @@ class ColumnProjection(nn.Cell):  # type: ignore[misc]
         nodes = cover(len(spans), begin, end)
         self.subtrees = [tree(Pair, leaves, node) for node in nodes]
         self.is_whole = tp_group.ranks == 1
-        self.before, self.behind = spans[begin][0] - spans[0][0], spans[-1][1] - spans[end - 1][1]
+        self.before = spans[begin][0] - spans[0][0]
+        self.behind = spans[-1][1] - spans[end - 1][1]
         if not self.is_whole:
             self.spread = CopyToPartitions(tp_group, len(spans), len(nodes))
 
@@ -74,7 +77,8 @@ class ColumnProjection(nn.Cell):  # type: ignore[misc]
         """Return all outputs."""
         if self.is_whole:
             return ops.concat(self.subtrees[0](x), -1)
-        inputs, found = self.spread(x), ()
+        inputs = self.spread(x)
+        found = ()
         for index, subtree in enumerate(self.subtrees):
             found += subtree(inputs[index])
         if self.before:
@@ -109,7 +113,8 @@ class RowParallelDense(nn.Cell):  # type: ignore[misc]
         begin, end = tp_group.parts(len(spans))
         self.parts = nn.CellList([_dense(layer, inputs=span) for span in spans[begin:end]], auto_prefix=False)
         self.sizes = [high - low for low, high in spans]
-        self.bias, self.activation = layer.bias, layer.activation
+        self.bias = layer.bias
+        self.activation = layer.activation
         self.total = PartitionSum(
             {number: InputLeaf(part, number) for number, part in enumerate(self.parts, begin)}, spans, tp_group
         )

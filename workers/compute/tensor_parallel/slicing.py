@@ -73,7 +73,8 @@ def plan_slices(
 
     `layers` maps paths to every nn.Dense and nn.Embedding in the network. `excluded` layers stay unpartitioned.
     """
-    trial, cuts = DependencyTracer(program.network, layers, batch), SlicePlan()
+    trial = DependencyTracer(program.network, layers, batch)
+    cuts = SlicePlan()
     dense = [path for path in trial.usual.inputs if isinstance(layers[path], nn.Dense) and path not in excluded]
     regions: list[set[str]] = []
     for alike in _group_paths(dense):

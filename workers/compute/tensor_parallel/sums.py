@@ -39,7 +39,9 @@ class Pair(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, left: nn.Cell, right: nn.Cell) -> None:
         super().__init__(auto_prefix=False)
-        self.twice, self.left, self.right = FanOut(), left, right
+        self.twice = FanOut()
+        self.left = left
+        self.right = right
 
     def construct(self, x: Tensor) -> Tensor:
         """Return the sum."""
@@ -87,7 +89,8 @@ def _stack_sums(sums: tuple[Tensor, ...]) -> Tensor:
 
 def _make_all_reduce(tp_group: TensorParallelGroup, count: int) -> Any:
     """Return a custom operator that all-reduces the output of `_stack_sums`."""
-    number, is_one = next(tp_group.sums), len(cover(count, *tp_group.parts(count))) == 1
+    number = next(tp_group.sums)
+    is_one = len(cover(count, *tp_group.parts(count))) == 1
 
     def add(given: Any) -> Any:
         total = tp_group.add(number, count, *([given] if is_one else given))
@@ -119,10 +122,8 @@ class Sum(nn.Cell):  # type: ignore[misc]
         self.subtrees = [tree(Pair, parts, node) for node in nodes]
         self.is_whole = tp_group.ranks == 1
         if not self.is_whole:
-            self.spread, self.gather = (
-                CopyToPartitions(tp_group, len(parts), len(nodes)),
-                ReduceFromPartitions(tp_group, len(parts)),
-            )
+            self.spread = CopyToPartitions(tp_group, len(parts), len(nodes))
+            self.gather = ReduceFromPartitions(tp_group, len(parts))
 
     @property
     def parts(self) -> dict[int, nn.Cell]:

@@ -45,7 +45,8 @@ class DependencyTracer:
         is_training: bool = False,
         isolating: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
-        self._network, self._layers = network, layers
+        self._network = network
+        self._layers = layers
         self._is_training = is_training
         self._isolating = isolating
         self._batch = [make_tensor(array) for array in batch]
@@ -99,7 +100,8 @@ def _find_features(masks: Iterable[Array]) -> Array:
 @contextmanager
 def _eager_mode(network: nn.Cell, *, is_training: bool) -> Iterator[None]:
     """Run cells in PyNative mode within the context. MindSpore's own, such as dropout, are in evaluation mode."""
-    was_graph_mode, modes = is_graph_mode(), capture_modes(network)
+    was_graph_mode = is_graph_mode()
+    modes = capture_modes(network)
     set_graph_mode(False)
     modes.evaluate()
     for path, cell in network.cells_and_names() if is_training else ():

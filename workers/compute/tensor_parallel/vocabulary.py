@@ -27,7 +27,9 @@ NAN = float("nan")
 MAX_CPU_LOGITS = 1 << 29
 """From this many logits in a partition on, which take 2 GiB, MindSpore's CPU gradient of `gather_nd` fails."""
 DEFAULT_CHUNK_SIZE = 1024
-_cast, _gather_nd, _masked_fill = ops.Cast(), ops.GatherNd(), ops.MaskedFill()
+_cast = ops.Cast()
+_gather_nd = ops.GatherNd()
+_masked_fill = ops.MaskedFill()
 
 
 class TablePartition(nn.Cell):  # type: ignore[misc]
@@ -37,7 +39,9 @@ class TablePartition(nn.Cell):  # type: ignore[misc]
         super().__init__()
         sizes = [table.shape[0] for table in tables]
         self.weight = tables[index]
-        self.begin, self.size, self.vocab_size = sum(sizes[:index]), sizes[index], sum(sizes)
+        self.begin = sum(sizes[:index])
+        self.size = sizes[index]
+        self.vocab_size = sum(sizes)
         self.is_compact = False
         """Set by the block executor, which then runs the cell as Python."""
 
@@ -73,7 +77,8 @@ class LogitsPartition(TablePartition):
 
     def __init__(self, tables: Sequence[Parameter], index: int) -> None:
         super().__init__(tables, index)
-        self.project, self.row_max = ops.MatMul(transpose_b=True), ops.ArgMaxWithValue(1, keep_dims=True)
+        self.project = ops.MatMul(transpose_b=True)
+        self.row_max = ops.ArgMaxWithValue(1, keep_dims=True)
         self.column = Tensor(np.eye(1, len(tables), index, np.float32))
 
     def construct(
@@ -133,12 +138,15 @@ class VocabCrossEntropy(nn.Cell):  # type: ignore[misc]
             raise ProgramError(Reason.of("vocabulary_reduction", reduction=repr(reduction)))
         self.partitions = make_sum([LogitsPartition(tables, index) for index in range(len(tables))])
         self.chunked = ChunkedLogits(DEFAULT_CHUNK_SIZE if chunk_size is None else chunk_size)
-        self.ignore_index, self.reduction, self.is_chunked = ignore_index, reduction, chunk_size is not None
+        self.ignore_index = ignore_index
+        self.reduction = reduction
+        self.is_chunked = chunk_size is not None
         self.max_rows = max(table.shape[0] for table in tables)
 
     def construct(self, hidden: Tensor, labels: Tensor) -> Any:
         """Return the summed loss and the number of labels that are not ignored, or the loss of each label."""
-        hidden, shape = hidden.reshape(-1, hidden.shape[-1]), labels.shape
+        hidden = hidden.reshape(-1, hidden.shape[-1])
+        shape = labels.shape
         labels = _cast(labels, ms.int32).reshape(hidden.shape[0], 1)
         counted = _cast(labels != self.ignore_index, ms.int32)
         is_chunked = self.is_chunked or (hidden.shape[0] * self.max_rows >= MAX_CPU_LOGITS and is_cpu_target())

@@ -25,8 +25,10 @@ class Replay:
 
     def __init__(self, cells: Sequence[nn.Cell]) -> None:
         self._dropouts = {cell: index for index, cell in reversed([*enumerate(cells)]) if isinstance(cell, nn.Dropout)}
-        self._keys, self._segments = dict[int, deque[int]](), deque[Segment]()
-        self._start, self._is_guessing = 0, False
+        self._keys = dict[int, deque[int]]()
+        self._segments = deque[Segment]()
+        self._start = 0
+        self._is_guessing = False
         self._unrecorded_draws = 0
 
     def install_in_pynative_mode(self) -> None:
@@ -41,7 +43,8 @@ class Replay:
 
         nn.Dropout.construct = drop_in_cell
         ops.Dropout.__call__ = lambda op, x: self._drop(DROPOUT, x, 1.0 - op.keep_prob, 0)
-        ops.Dropout2D.__call__ = ops.Dropout3D.__call__ = lambda op, x: self._drop(DROPOUT, x, 1.0 - op.keep_prob, 2)
+        ops.Dropout2D.__call__ = lambda op, x: self._drop(DROPOUT, x, 1.0 - op.keep_prob, 2)
+        ops.Dropout3D.__call__ = ops.Dropout2D.__call__
         ops.UniformReal.__call__ = lambda op, shape: Tensor(self._draw_uniform(UNIFORM, shape))
         ops.StandardNormal.__call__ = lambda op, shape: Tensor(self._draw_normal(shape))
         ops.UniformInt.__call__ = lambda op, shape, low, high: (

@@ -18,9 +18,11 @@ from workers.conformance.samples import Epochs, Row, Survey, digest_row, unpack_
 from workers.data.seeding import seed_sample
 from workers.numerics.state import Array
 
-MIN_RUNS, MAX_RUNS = 2, 12
+MIN_RUNS = 2
+MAX_RUNS = 12
 """The number of seeds with which a pipeline is iterated."""
-SAMPLE_SECONDS, SAMPLE_ROWS = 1.5, 50_000
+SAMPLE_SECONDS = 1.5
+SAMPLE_ROWS = 50_000
 """After this much CPU time or this many rows of a dataset, only the first MIN_RUNS runs are completed."""
 
 
@@ -64,7 +66,8 @@ def compare_epochs(work: Work, sources: Sequence[Source], survey: Survey, *, dro
 
 def _compare_length(reading: Reading, *, is_training: bool) -> Reason | None:
     """Compare the size of an epoch. An evaluation keeps the `drop_remainder` of its own pipeline."""
-    own, length = reading.job.length, reading.length
+    own = reading.job.length
+    length = reading.length
     multiple = 1 if is_training else pipelines.find_dropped_multiple(reading.source.dataset)
     if length is None:
         seen = min(len(epoch) for run in reading.runs for epoch in run)
@@ -87,8 +90,11 @@ def _compare_use(reading: Reading, multiple: int) -> Reason | None:
 
 def _compare_rows(reading: Reading, example: Sequence[Array], held_out: Any) -> Reason | None:
     """Compare a pipeline's rows, as far as its structure determines them. `example` is one of them."""
-    job, runs, dataset = reading.job.rows, reading.runs, reading.source.dataset
-    own, plain = len(job[0][0]), len(runs[0][0][0])
+    job = reading.job.rows
+    runs = reading.runs
+    dataset = reading.source.dataset
+    own = len(job[0][0])
+    plain = len(runs[0][0][0])
     if own != plain:
         return Reason.of("conformance_row_columns", job=own, plain=plain)
     if not reading.is_complete:
@@ -118,7 +124,8 @@ def _compare_overlap(training: Reading, evaluation: Reading, notes: Sequence[Rea
 
 
 def _describe_extent(reading: Reading) -> Reason:
-    name, job = reading.source.name, reading.job
+    name = reading.source.name
+    job = reading.job
     if reading.is_complete:
         return Reason.of("conformance_data_agrees", dataset=name, total=job.length)
     count = min(len(rows[0]) for rows in (job.rows, reading.rows) if rows[0])

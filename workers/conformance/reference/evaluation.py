@@ -65,7 +65,8 @@ class EvaluationComparison:
 
     def _evaluate(self, change: Change | None = None) -> Array:
         """Return the metrics: the loss's sum over its weight, or each of the user's sums over the number of samples."""
-        replayer, sums = self._replayer, self._wanted.sums
+        replayer = self._replayer
+        sums = self._wanted.sums
         network = replayer.network
         replayer.load_weights(self._first, change)
         network.replay.begin((), ())

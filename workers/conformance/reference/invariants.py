@@ -19,7 +19,8 @@ Run = Sequence[Epoch]
 Counts = Counter[Hashable]
 EVIDENCE = 16
 """The negative logarithm of the accepted probability that a correct job fails one comparison."""
-SPREAD_FACTOR, STANDARD_DEVIATIONS = 4, 7
+SPREAD_FACTOR = 4
+STANDARD_DEVIATIONS = 7
 MIN_VARYING_ROWS = 24
 MAX_COLUMNS = 8
 
@@ -65,7 +66,8 @@ def compare_frequencies(job: Run, runs: Sequence[Run], columns: Sequence[int]) -
         own = [Counter(row[column] for row in epoch) for epoch in job]
         plain = [Counter(row[column] for row in run[0]) for run in runs]
         for value in {value for counts in (own[0], plain[0]) for value, _ in counts.most_common(16)}:
-            found, usual = [counts[value] for counts in own], [counts[value] for counts in plain]
+            found = [counts[value] for counts in own]
+            usual = [counts[value] for counts in plain]
             gap = max(min(found) - max(usual), min(usual) - dropped - max(found))
             margin = STANDARD_DEVIATIONS * math.sqrt(max(*found, *usual)) + SPREAD_FACTOR * (max(usual) - min(usual))
             if gap > margin:

@@ -43,7 +43,9 @@ class Comparison:
     """One pass of the job, and the same in plain MindSpore."""
 
     def __init__(self, replayer: Replayer, job: JobPass, work: Work) -> None:
-        self._replayer, self._job, self._plain = replayer, job, replayer.replay(job)
+        self._replayer = replayer
+        self._job = job
+        self._plain = replayer.replay(job)
         self._tolerance = select_tolerance(work, is_half=replayer.network.is_half)
         if not np.isfinite(self._plain[LOSS]).all():
             raise Unchecked(Reason.of("conformance_not_finite"))
@@ -77,7 +79,8 @@ class Comparison:
                 return Finding(self._describe(first))
 
     def _compute_allowed_errors(self, quantities: Sequence[Quantity]) -> dict[Quantity, float]:
-        tolerance, allowed = self._tolerance, {}
+        tolerance = self._tolerance
+        allowed = {}
         largest = max((norm(self._plain[key]) for key in quantities if key[0] == "gradient"), default=0.0)
         for key in quantities:
             size = norm(self._plain[key])
@@ -108,15 +111,18 @@ class Comparison:
 
         The answer is also plain if they are precise enough and confirm neither, as with `stop_gradient`.
         """
-        job, network = self._job.values, self._replayer.network
+        job = self._job.values
+        network = self._replayer.network
         if not all(np.isfinite(job[key]).all() for key in disputed):
             return "plain"
         directions = dict[int, Array]()
         for key in disputed:
-            weights, gap = network.get_values(key[1]), self._plain[key] - job[key]
+            weights = network.get_values(key[1])
+            gap = self._plain[key] - job[key]
             directions[key[1]] = gap / np.abs(gap).max() * max(norm(weights) / weights.size**0.5, 0.01)
         own, plain = (sum(float(each[key] @ directions[key[1]]) for key in disputed) for each in (job, self._plain))
-        margin, error = (plain - own) / 4, LOSS_ERROR * norm(self._plain[LOSS])
+        margin = (plain - own) / 4
+        error = LOSS_ERROR * norm(self._plain[LOSS])
         sizes = [size for size in STEP_SIZES if error / size < margin]
         for size in sizes:
             ahead, behind = (self._compute_loss(directions, sign * size) for sign in (1, -1))
@@ -134,7 +140,8 @@ class Comparison:
 
     def _find_first_block(self) -> Reason | None:
         """Describe the job's first block output that no call of that cell returns in plain MindSpore."""
-        network, found = self._replayer.network, dict[str, list[Array]]()
+        network = self._replayer.network
+        found = dict[str, list[Array]]()
         paths = {cell: path for path, cell in reversed(network.cells)}
         network.on_output = lambda cell, output: found.setdefault(paths.get(cell, ""), []).extend(_sketch_all(output))
         self._replayer.replay(self._job, has_gradients=False)
@@ -147,7 +154,8 @@ class Comparison:
 
     def _describe(self, key: Quantity, block: Reason | None = None, others: Sequence[Quantity] = ()) -> Reason:
         """Describe a difference. One in the loss also names the first block, or else a parameter, that differs."""
-        job, plain = self._job.values, self._plain
+        job = self._job.values
+        plain = self._plain
         if key in (LOSS, WEIGHT):
             own, other = (f"{each[LOSS][0] / (each[WEIGHT][0] or 1):.7g}" for each in (job, plain))
             what = Reason.of("conformance_loss", job=own, plain=other)
@@ -159,7 +167,8 @@ class Comparison:
         return Reason.of("conformance_difference", what=[what, block] if block else [what], **place)
 
     def _describe_parameter(self, key: Quantity) -> Reason:
-        name, unchanged = self._replayer.network.names[key[1]], self._replayer.sketch_unchanged(self._job, key)
+        name = self._replayer.network.names[key[1]]
+        unchanged = self._replayer.sketch_unchanged(self._job, key)
         what = Reason.of("conformance_gradient" if key[0] == "gradient" else "conformance_buffer", name=name)
         count = float(self._plain[WEIGHT][0]) or 1.0
         return describe_tensor(what, *((each[key] - unchanged) / count for each in (self._job.values, self._plain)))

@@ -12,7 +12,9 @@ from mindspore import Tensor, nn, ops
 from workers.conformance.reference.batches import Names
 from workers.program import Program
 
-NO_SCALAR, SCALAR, PYTHON_INT = 0, 1, 2
+NO_SCALAR = 0
+SCALAR = 1
+PYTHON_INT = 2
 """What follows the loss in a returned pair."""
 
 PERCENT = 100

@@ -40,7 +40,8 @@ class PlainNetwork:
     def __init__(self, request: Request, program: Program) -> None:
         self.program = program
         self._method = request.method
-        self.parameters, self.cells = list_parameters(program), list_cells(program)
+        self.parameters = list_parameters(program)
+        self.cells = list_cells(program)
         self.roots = [root for root in (program.network, program.loss) if isinstance(root, nn.Cell)]
         self._initial = InitialWeights(program, request.work.seed)
         self.names = _name_parameters(self.cells, self.parameters)
@@ -56,7 +57,8 @@ class PlainNetwork:
         self.is_half = any(item.dtype in HALF_TYPES for item in self.parameters)
         """Whether the program itself computes in 16 bits."""
         self.on_output: Callable[[nn.Cell, Any], None] = lambda cell, output: None
-        self._has_tensor_hooks, self._functions = False, dict[tuple[object, ...], Any]()
+        self._has_tensor_hooks = False
+        self._functions = dict[tuple[object, ...], Any]()
         self._install_observers()
 
     @property
@@ -146,11 +148,13 @@ class PlainNetwork:
             raise Unchecked(Reason.of("conformance_no_memory"))
         with tempfile.TemporaryFile(dir=".") as file:
             for item in self.parameters:
-                dtype, is_mapped = to_numpy_type(item.dtype), self._method == "streamed" and item.ndim > 1
+                dtype = to_numpy_type(item.dtype)
+                is_mapped = self._method == "streamed" and item.ndim > 1
                 end = file.seek(0, os.SEEK_END)
                 start = end + -end % 64
                 array = np.memmap(file, dtype, "r+", start, item.shape) if is_mapped else np.zeros(item.shape, dtype)
-                item.init = item.init_mode = None
+                item.init = None
+                item.init_mode = None
                 item.set_data(ms.from_numpy(np.asarray(array)))
 
     def _install_observers(self) -> None:
@@ -159,7 +163,8 @@ class PlainNetwork:
             self.replay.install_in_graph_mode()
             return
         self.replay.install_in_pynative_mode()
-        call, register = nn.Cell.__call__, Tensor.register_hook
+        call = nn.Cell.__call__
+        register = Tensor.register_hook
 
         def observe_call(cell: nn.Cell, /, *args: Any, **kwargs: Any) -> Any:
             self.replay.synchronize()
@@ -173,7 +178,8 @@ class PlainNetwork:
             self._has_tensor_hooks = True
             return register(tensor, hook)
 
-        nn.Cell.__call__, Tensor.register_hook = observe_call, observe_hook
+        nn.Cell.__call__ = observe_call
+        Tensor.register_hook = observe_hook
         for operator in (ops.EmbeddingLookup, ops.SparseGatherV2):
             operator.__call__ = self._observe_lookup(operator.__call__)
 

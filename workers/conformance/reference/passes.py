@@ -27,7 +27,8 @@ from workers.numerics.state import Array
 Quantity = tuple[str, int]
 """A kind, which is loss, weight, gradient or a buffer's reduction, and the index of the parameter."""
 Values = dict[Quantity, Array]
-LOSS, WEIGHT = ("loss", -1), ("weight", -1)
+LOSS = ("loss", -1)
+WEIGHT = ("weight", -1)
 BUFFER_KINDS = "mean", "sum", "max"
 Change = Callable[[int, Array], None]
 """Modifies a parameter's values in place. Sample columns have negative indices."""
@@ -175,7 +176,8 @@ def cut_piece(array: Array, piece: Piece) -> Array:
 
 def _is_weighted_in_job(job: JobPass, first_value: float, samples: int) -> bool:
     """Return whether the job read a pair as (sum, weight). It multiplies a mean by the number of samples."""
-    total, weight = job.values[LOSS][0], job.values[WEIGHT][0]
+    total = job.values[LOSS][0]
+    weight = job.values[WEIGHT][0]
     return bool(weight != samples or abs(total - first_value) < abs(total - first_value * samples))
 
 

@@ -87,7 +87,8 @@ class Check:
         """Return a difference if the job skips evaluation samples."""
         if self._survey.evaluation is None:
             return None
-        size, total = self._request.work.shard_batch, self._survey.evaluation.length
+        size = self._request.work.shard_batch
+        total = self._survey.evaluation.length
         batches = self._survey.evaluation_batches
         omitted = sum(min(size, total - number * size) - len(batch.ids) for number, batch in batches.items())
         return Reason.of("conformance_omitted", count=omitted, total=total) if omitted else None
@@ -97,7 +98,8 @@ class Check:
         network = PlainNetwork(request, self._program)
         if [tuple(item.shape) for item in network.parameters] != self._evidence[0].shapes:
             raise Unchecked(Reason.of("conformance_other_network"))
-        replayer = self._replayer = Replayer(network, request, self._storage, self._survey, self._names[0])
+        replayer = Replayer(network, request, self._storage, self._survey, self._names[0])
+        self._replayer = replayer
         if missing := find_missing_parameter(replayer, self._passes[0]):
             yield make_verdict(self._layout, "failed", missing)
             return
@@ -131,7 +133,9 @@ class Check:
         yield make_verdict(self._layout, passes.outcome, Reason.all(notes))
 
     def _compare_evaluation(self, replayer: Replayer) -> Finding:
-        job, wanted, surveyed = self._evidence[0].evaluation, self._program.evaluate, self._survey.evaluation
+        job = self._evidence[0].evaluation
+        wanted = self._program.evaluate
+        surveyed = self._survey.evaluation
         if job is None or wanted is None or surveyed is None:
             is_parallel = len(self._evidence) > 1
             raise Unchecked(Reason.of("conformance_model_parallel" if is_parallel else "conformance_no_evidence"))
@@ -157,10 +161,13 @@ def _note_omission(what: Reason, why: Reason) -> Reason:
 
 
 def _compare_passes(request: Request, replayer: Replayer, passes: Sequence[JobPass]) -> Iterator[Verdict]:
-    layout, began = get_layout(request.recording), time.process_time()
-    compared, note = list[JobPass](), None
+    layout = get_layout(request.recording)
+    began = time.process_time()
+    compared = list[JobPass]()
+    note = None
     for job in passes:
-        comparison, finding = Comparison(replayer, job, request.work), Finding()
+        comparison = Comparison(replayer, job, request.work)
+        finding = Finding()
         if comparison.suspects:
             _require_equal_random_numbers(request, replayer, job)
             yield skip(layout, Reason.of("conformance_unresolved", step=job.step + 1))
@@ -168,7 +175,8 @@ def _compare_passes(request: Request, replayer: Replayer, passes: Sequence[JobPa
         if finding.difference is not None:
             yield make_verdict(layout, "failed", finding.difference)
             return
-        compared, note = compared + [job] * comparison.is_complete, note or finding.note
+        compared = compared + [job] * comparison.is_complete
+        note = note or finding.note
         yield _describe_success(request, compared, note)
         if time.process_time() - began > CPU_SECONDS:
             return

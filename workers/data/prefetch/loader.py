@@ -22,11 +22,13 @@ from workers.rank_hooks import RankHooks
 
 DEPTH = 3
 """The number of micro-batches read ahead."""
-WINDOW_STEPS, WINDOW_SECONDS = 8, 1.0
+WINDOW_STEPS = 8
+WINDOW_SECONDS = 1.0
 """The minimum length of a measurement."""
 BACKOFF = 4
 """The factor by which measurements get longer each time a worker is stopped."""
-MIN_TIMEOUT_SECONDS, TIMEOUT_STEPS = 2.0, 3
+MIN_TIMEOUT_SECONDS = 2.0
+TIMEOUT_STEPS = 3
 MIN_BATCH_SECONDS = 1e-3
 """Reading a micro-batch must take this long to outweigh its transfer between processes."""
 MIN_READ_SHARE = 0.05
@@ -80,12 +82,19 @@ class Loader:
     """Reads a rank's training micro-batches. Without `safeguards`, it never prefetches."""
 
     def __init__(self, feed: Feed, sampling: Sampling, hooks: RankHooks, safeguards: Safeguards | None = None) -> None:
-        self._feed, self._sampling, self._hooks, self._safeguards = feed, sampling, hooks, safeguards
+        self._feed = feed
+        self._sampling = sampling
+        self._hooks = hooks
+        self._safeguards = safeguards
         self._worker: Worker | None = None
-        self._shards, self._latest = range(0), -1
+        self._shards = range(0)
+        self._latest = -1
         self._received = 0
-        self._window, self._window_scale = list[StepTime](), 1
-        self._window_began = self._step_began = self._reading = 0.0
+        self._window = list[StepTime]()
+        self._window_scale = 1
+        self._window_began = 0.0
+        self._step_began = 0.0
+        self._reading = 0.0
         self._baseline: StepTime | None = None
         """The step time without the worker, while it is on trial."""
         self._is_model_unchanged: Callable[[], bool] = lambda: False
@@ -99,26 +108,35 @@ class Loader:
         self._window.append(StepTime(now - self._step_began, self._reading))
         length = min(len(self._window) / WINDOW_STEPS, (now - self._window_began) / WINDOW_SECONDS)
         if shards != self._shards:
-            self._shards, self._baseline, self._window, self._window_began = shards, None, [], now
+            self._shards = shards
+            self._baseline = None
+            self._window = []
+            self._window_began = now
         elif length >= self._window_scale:
             self._adapt(summarize_steps(self._window), self._safeguards)
-            self._window, self._window_began = [], now
-        self._step_began, self._reading, self._latest = now, 0.0, -1
+            self._window = []
+            self._window_began = now
+        self._step_began = now
+        self._reading = 0.0
+        self._latest = -1
 
     def _adapt(self, measured: StepTime, safeguards: Safeguards) -> None:
-        baseline, self._baseline = self._baseline, None
+        baseline = self._baseline
+        self._baseline = None
         if self._worker is not None:
             if baseline is not None and is_slower(measured, baseline):
                 self._back_off("steps were faster without it")
         elif is_input_bound(measured, len(self._shards)) and safeguards.can_fork():
-            self._baseline, timeout = measured, max(MIN_TIMEOUT_SECONDS, TIMEOUT_STEPS * measured.total)
+            self._baseline = measured
+            timeout = max(MIN_TIMEOUT_SECONDS, TIMEOUT_STEPS * measured.total)
             model_state = safeguards.hash_model()
             self._is_model_unchanged = lambda: safeguards.hash_model() == model_state
             log.info(
                 "prefetching started: reading samples took %.0f%% of a step", 100 * measured.reading / measured.total
             )
             try:
-                self._worker, self._received = Worker(self._read_in_worker, timeout), 0
+                self._worker = Worker(self._read_in_worker, timeout)
+                self._received = 0
             except OSError as error:
                 self._back_off(str(error))
 
@@ -135,7 +153,8 @@ class Loader:
 
     def fetch(self, step: int, shard: int) -> LoadedBatch:
         """Return a micro-batch of the current step."""
-        began, key = time.perf_counter(), (step, shard)
+        began = time.perf_counter()
+        key = (step, shard)
         # An interleaved pipeline reads each micro-batch once per virtual stage. Only the first read is prefetched.
         found = self._receive(self._worker, key) if self._worker is not None and shard > self._latest else None
         batch = self._read(key) if found is None else self._adopt(found, key)

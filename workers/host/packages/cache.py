@@ -51,7 +51,8 @@ def ensure_environment(
 
 
 def _cache_key(file: Path, digest: str, variables: Mapping[str, str]) -> str:
-    text, is_local = read_text(file), depends_on_code(file, variables)
+    text = read_text(file)
+    is_local = depends_on_code(file, variables)
     # An environment may hold symbolic links to these packages, so it must not outlive their upgrade or move.
     reused = sorted(f"{lock_line(package)} {package.locate_file('')}" for package in find_installed(NEEDED).values())
     inputs = [text, reused, sys.version, *([digest] if is_local else ())]

@@ -57,7 +57,8 @@ def build_environment(venv: Path, requirements: Requirements, lock: str | None) 
     _run_uv(
         requirements, ["venv", "--quiet", "--no-project", "--allow-existing", "--python", sys.executable, str(venv)]
     )
-    (site,), python = venv.glob("lib/python*/site-packages"), venv / "bin" / "python"
+    (site,) = venv.glob("lib/python*/site-packages")
+    python = venv / "bin" / "python"
     own = [item for item in find_installed(NEEDED).values() if lock is None or lock_line(item) in lock.splitlines()]
     for package in own:
         add_placeholder(package, site)

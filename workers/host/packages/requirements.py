@@ -112,7 +112,8 @@ def _split_options(line: str) -> Iterator[tuple[str, str]]:
     for token in tokens:
         name, _, value = token.removeprefix("--").partition("=")
         if token[:2] in SHORT_OPTIONS:
-            name, value = SHORT_OPTIONS[token[:2]], token[2:].removeprefix("=")
+            name = SHORT_OPTIONS[token[:2]]
+            value = token[2:].removeprefix("=")
         if name not in {*FLAGS, *REPEATABLE, *SHORT_OPTIONS.values()}:
             raise ValueError(f"unknown option {re.split('[=:]', token)[0]!r}")
         if not (value := "true" if name in FLAGS else value or next(tokens, "")):

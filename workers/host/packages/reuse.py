@@ -20,7 +20,8 @@ PLACEHOLDER = "MUSTER_PLACEHOLDER"
 
 def find_installed(names: Iterable[str]) -> dict[str, Distribution]:
     """Return the named packages of this interpreter and their dependencies, by canonical name."""
-    found, pending = dict[str, Distribution](), list(names)
+    found = dict[str, Distribution]()
+    pending = list(names)
     while pending:
         if (name := canonical_name(pending.pop())) in found:
             continue
@@ -78,7 +79,8 @@ def _link(source: Path, target: Path) -> None:
 
 def _copy_script(source: Path, python: Path) -> None:
     """Copy a console script such as msrun, and point it at the new interpreter."""
-    target, data = python.with_name(source.name), source.read_bytes()
+    target = python.with_name(source.name)
+    data = source.read_bytes()
     if not target.exists():
         target.write_bytes(re.sub(rb"\A#!.*python.*", lambda _: b"#!" + bytes(python), data))
         shutil.copymode(source, target)

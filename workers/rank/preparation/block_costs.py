@@ -23,7 +23,9 @@ from workers.memory.fitting import get_max_tensor_degree
 from workers.rank.preparation.machine_costs import Slowdown, complete_profile
 from workers.rank.preparation.memory import MemoryPlanner
 
-MIN_RUNS, MAX_RUNS, TIMING_SECONDS = 2, 20, 3.0
+MIN_RUNS = 2
+MAX_RUNS = 20
+TIMING_SECONDS = 3.0
 MAX_CONTENDED_SECONDS = 0.3
 """The longest trace for which CPU contention is measured, which takes dozens of runs."""
 
@@ -40,15 +42,23 @@ def profile_blocks(
     slowdown = contend(run) if seconds <= MAX_CONTENDED_SECONDS else ()
     cost = tabulate_costs(profile, 1, time_update(program.optimizers), slowdown)
     return Survey(
-        cost, get_max_tensor_degree(profile.trace), None, profile.process.resident, 0.0, profile.micro_batches,
-        sharding_obstacle=str(memory.sharding_obstacle), tensor_obstacle=str(profile.trace.tensor_obstacle),
-        blocks=profile.to_json(), device_memory=memory.device_bytes,
-    )  # fmt: skip
+        cost,
+        get_max_tensor_degree(profile.trace),
+        None,
+        profile.process.resident,
+        0.0,
+        profile.micro_batches,
+        sharding_obstacle=str(memory.sharding_obstacle),
+        tensor_obstacle=str(profile.trace.tensor_obstacle),
+        blocks=profile.to_json(),
+        device_memory=memory.device_bytes,
+    )
 
 
 def store_cost_profile(work: Work, program: BlockProgram, memory: MemoryPlanner) -> None:
     """Profile within a starting rank, unless the job has a profile. Hosts read it when the controller asks."""
-    storage, key = open_storage(work.storage), survey_key(work.job)
+    storage = open_storage(work.storage)
+    key = survey_key(work.job)
     try:
         if storage.read(key) is None:
             storage.put(key, msgspec.json.encode(complete_profile(profile_blocks(program, memory), work)))
@@ -59,7 +69,8 @@ def store_cost_profile(work: Work, program: BlockProgram, memory: MemoryPlanner)
 
 def _time_blocks(profile: BlockProfile, run: Run) -> tuple[BlockProfile, float]:
     """Return the profile with each call's median time, and the seconds that one trace takes."""
-    began, runs = time.monotonic(), [[call.seconds for call in profile.trace.calls]]
+    began = time.monotonic()
+    runs = [[call.seconds for call in profile.trace.calls]]
     while len(runs) <= MIN_RUNS or (len(runs) <= MAX_RUNS and time.monotonic() < began + TIMING_SECONDS):
         seconds = run().seconds
         runs.append([seconds[call.index] for call in profile.trace.calls])

@@ -39,7 +39,8 @@ from workers.rank.preparation.memory import MemoryPlanner
 
 def prepare_blocks(work: Work, zeros: Callable[[int], Floats]) -> Prepared:
     """Build, trace and place the program."""
-    partitioner, mesh = BlockPartitioner(work, zeros), Mesh(work.layout, work.seat)
+    partitioner = BlockPartitioner(work, zeros)
+    mesh = Mesh(work.layout, work.seat)
     if work.device != "cpu":  # `layout: auto` may be requested at any time, and no other process can use the device
         partitioner.admit(mesh)  # a layout that cannot fit is refused without waiting for the profile
         with STARTUP.track("checking"), partitioner.loaded.hooks.aside():
@@ -51,7 +52,8 @@ class BlockPartitioner:
     """A traced program, which allocates no weights until `prepare` is called. See Partitioner."""
 
     def __init__(self, work: Work, zeros: Callable[[int], Floats]) -> None:
-        self._work, self._zeros = work, zeros
+        self._work = work
+        self._zeros = zeros
         self.loaded = load_program(work, TensorParallelGroup())
         if self.loaded.hooks.marked:
             raise ProgramError(Reason.of("blocks_slice", execution=work.execution))

@@ -38,7 +38,9 @@ def prepare_graph(work: Work, zeros: Callable[[int], Floats], *, for_planning: b
     mesh = Mesh(work.layout, work.seat)
     tp_group = TensorParallelGroup(work.layout.tensor, mesh.tensor_rank, zeros, mesh.get_speeds(mesh.stage))
     loaded = load_program(work, tp_group)
-    program, feed, sampling = loaded.program, loaded.feed, loaded.sampling
+    program = loaded.program
+    feed = loaded.feed
+    sampling = loaded.sampling
     loaded.notes.extend(settle_modes(get_root_cells(program)))
     refuse_tied(program.network)
     refuse_free_gradients(program, work.layout)
@@ -89,7 +91,8 @@ def probe_graphs(
     prepared: Prepared, page: ActivityPage, code: Path = Path(), *, checks_loss: bool = True
 ) -> dict[str, str]:
     """Compile the graphs, and run the reproducibility probe."""
-    step, model = prepared.step, prepared.step.model
+    step = prepared.step
+    model = prepared.step.model
     assert isinstance(step.executor, GraphExecutor)
     with explaining_pass(code, lambda: step.last_batch, step.sampling.shard_batch):
         attributes = read_numeric_attributes(model.program.network)

@@ -141,7 +141,8 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
         feed.length, work.shards, work.shard_batch, work.seed, program.drop_remainder, work.shuffle
     )
     hooks.steps = sampling.steps_total(*work.duration)
-    export, loss_names = resolve_export(program, code), record_loss_names(program)
+    export = resolve_export(program, code)
+    loss_names = record_loss_names(program)
     return LoadedProgram(work, program, hooks, feed, sampling, device, loss_names, notes, export, inventory)
 
 
@@ -153,7 +154,9 @@ def assemble(
     probe: Callable[[Prepared, ActivityPage], dict[str, str]],
 ) -> Prepared:
     """Create the step loop and the training state around an executor."""
-    model, work, hooks = executor.model, loaded.work, loaded.hooks
+    model = executor.model
+    work = loaded.work
+    hooks = loaded.hooks
     notes = [*hooks.notes, *loaded.notes]  # the optimizer factory, which runs after `build`, also adds notes
     notes += list_data_notes(loaded.program, loaded.feed, work.shard_batch)
     pace = work.pace_seconds / model.mesh.layout.network

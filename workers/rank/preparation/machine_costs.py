@@ -20,7 +20,8 @@ Slowdown = tuple[tuple[float, float], ...]
 
 def complete_profile(profile: Survey, work: Work, cores: int = 0) -> Survey:
     """Add the machine's memory and bandwidth, and the job's settings. `cores` is 0 without measured contention."""
-    source, target = np.ones(COPY_BYTES, np.uint8), np.empty(COPY_BYTES, np.uint8)
+    source = np.ones(COPY_BYTES, np.uint8)
+    target = np.empty(COPY_BYTES, np.uint8)
     return msgspec.structs.replace(
         profile,
         copied=COPY_BYTES / time_fastest(lambda: np.copyto(target, source)),

@@ -26,11 +26,16 @@ class MemoryPlanner:
     """Create it after the trace, before any weights are allocated."""
 
     def __init__(self, program: BlockProgram, work: Work) -> None:
-        self._program, self._work, self._node_bytes = program, work, read_node_memory()
-        process, limit = _measure_process(program.initial_bytes), work.memory.limit or self._node_bytes
-        self._process_bytes, self.device_bytes = process.resident - process.shared, 0
+        self._program = program
+        self._work = work
+        self._node_bytes = read_node_memory()
+        process = _measure_process(program.initial_bytes)
+        limit = work.memory.limit or self._node_bytes
+        self._process_bytes = process.resident - process.shared
+        self.device_bytes = 0
         if work.device != "cpu":  # stage boundaries then follow the device's memory
-            limit = self.device_bytes = int(get_device(work.device).read_memory() * work.device_share)
+            limit = int(get_device(work.device).read_memory() * work.device_share)
+            self.device_bytes = limit
             process = ProcessMemory(0)
         self.profile = BlockProfile(
             program.traced.trace, program.optimizers.state_bytes, process, work.shards, limit, work.precision.is_one_bit
@@ -42,7 +47,8 @@ class MemoryPlanner:
         Raises ProgramError if the layout cannot fit, and RestartRequired if only the live change cannot.
         """
         is_pipelined = any(each is not None and each.layout.stages > 1 for each in (mesh, active))
-        profile, budget = self._agreed_profile if is_pipelined else self.profile, self._work.memory
+        profile = self._agreed_profile if is_pipelined else self.profile
+        budget = self._work.memory
         if active is not None:  # the job may have shrunk since this rank started
             budget = msgspec.structs.replace(budget, node_ranks=min(budget.node_ranks, mesh.layout.ranks))
         is_new = active is not None or not budget.is_admitted
@@ -75,20 +81,23 @@ class MemoryPlanner:
     @cached_property
     def _agreed_profile(self) -> BlockProfile:
         """The measurements of the first rank that stored its own, so that all ranks choose equal boundaries."""
-        storage, key = open_job_storage(self._work.storage), f"{folder(self._work.job)}/block-profile.json"
+        storage = open_job_storage(self._work.storage)
+        key = f"{folder(self._work.job)}/block-profile.json"
         if (stored := storage.read(key)) is None:
             storage.put(key, self.profile.to_json().encode())
             stored = storage.read(key)
         if stored is None:
             raise StorageError(Reason.of("refused_cut_gone", key=key))
-        first, trace = BlockProfile.from_json(stored), self.profile.trace
+        first = BlockProfile.from_json(stored)
+        trace = self.profile.trace
         pairs = zip(trace.calls, first.trace.calls, strict=True)
         calls = tuple(replace(own, seconds=other.seconds, cost=other.cost) for own, other in pairs)
         return replace(self.profile, trace=replace(trace, calls=calls), process=first.process, limit=first.limit)
 
 
 def _measure_process(initial_bytes: int) -> ProcessMemory:
-    status, pool = read_counters(Path("/proc/self/status")), read_pool(HIGH_WATER_MARK) if is_cpu_target() else 0
+    status = read_counters(Path("/proc/self/status"))
+    pool = read_pool(HIGH_WATER_MARK) if is_cpu_target() else 0
     mapped = min(measure_mapped_data(), status.get("RssFile", 0))
     libraries = status.get("RssFile", 0) - mapped
     resident = max(libraries, status["VmRSS"] - mapped - pool - initial_bytes)

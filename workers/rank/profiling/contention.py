@@ -24,7 +24,8 @@ from workers.rank.preparation.machine_costs import Slowdown
 
 RANKS = 1, 2, 4
 """The numbers of concurrent ranks to measure."""
-SECONDS, ROUNDS = 3.0, 4
+SECONDS = 3.0
+ROUNDS = 4
 """Total measurement time per rank count, and the number of rounds it is split into."""
 Others = Sequence[Connection]
 
@@ -43,7 +44,8 @@ def measure_contention(others: Others, work: Work, run: Callable[[], object]) ->
     """
     if not others or psutil.virtual_memory().available < RANKS[-1] * psutil.Process().memory_info().rss:
         return 0.0, ()
-    found, cores = {ranks: list[float]() for ranks in RANKS}, _cores_for(work)
+    found = {ranks: list[float]() for ranks in RANKS}
+    cores = _cores_for(work)
     try:
         for other in others:
             other.send(work)
@@ -61,7 +63,8 @@ def measure_contention(others: Others, work: Work, run: Callable[[], object]) ->
 
 def _mean(run: Callable[[], object], seconds: float) -> float:
     """Return the mean duration of `run`. The mean predicts a step, which includes slow micro-batches."""
-    began, runs = time.perf_counter(), 0
+    began = time.perf_counter()
+    runs = 0
     while runs < 2 or time.perf_counter() < began + seconds:
         run()
         runs += 1

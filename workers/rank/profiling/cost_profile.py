@@ -77,13 +77,15 @@ def run_planning_job(work: Work, channel: HostChannel, listener: Listener) -> No
     """
     channel.update_report(state="ready", address=listener.address)
     plan = channel.wait_plan(0)
-    pair, is_first = pair_of(plan), plan.members[0].host == work.host
+    pair = pair_of(plan)
+    is_first = plan.members[0].host == work.host
     link = None if pair is None or pair.member(work.host) is None else time_link(pair, work.host, listener)
     if not is_first:
         channel.wait_plan(plan.generation)  # blocks until the host terminates this rank
         return
     channel.update_report(state="building")
-    storage, nothing = open_job_storage(work.storage), Result(0, 0, {}, "", "", 0)
+    storage = open_job_storage(work.storage)
+    nothing = Result(0, 0, {}, "", "", 0)
     storage.put(survey_key(work.job), msgspec.json.encode(msgspec.structs.replace(survey(work), link=link)))
     put_result(storage, work.job, msgspec.to_builtins(nothing))
     channel.update_report(state="finished", generation=plan.generation, lived=plan.generation, result=nothing)
@@ -102,22 +104,27 @@ def _profile_blocks(work: Work, others: Others) -> Survey:
 def _profile_graphs(first: Work, others: Others) -> Survey:
     process = _memory()
     prepared = prepare(first, for_planning=True)
-    whole, obstacle = prepared.step, prepared.sharding_obstacle
+    whole = prepared.step
+    obstacle = prepared.sharding_obstacle
     refuse_too_large(sum(item.nbytes for item in whole.model.weights))
     variants = [_compile(whole, first)]
     if whole.model.program.on_gradients is not None:
         obstacle = Reason.of("heard_optimizer_on_gradients")
-    parts, tensor_obstacle = 1 if obstacle else whole.tp_group.most, ""
+    parts = 1 if obstacle else whole.tp_group.most
+    tensor_obstacle = ""
     if parts > 1 and first.device != "cpu":
-        parts, tensor_obstacle = 1, Reason.of("device_graph_tensor", kind=first.device.upper())
+        parts = 1
+        tensor_obstacle = Reason.of("device_graph_tensor", kind=first.device.upper())
     if parts > 1:
         first = msgspec.structs.replace(first, layout=Layout(tensor=parts))
         try:
             variants.append(_compile(prepare(first).step, first))
         except UnshardableOptimizer as error:
-            parts, tensor_obstacle = 1, error.reason
+            parts = 1
+            tensor_obstacle = error.reason
     costs = _measure_costs(variants, others)
-    found, part = costs[0], costs[1] if parts > 1 else None
+    found = costs[0]
+    part = costs[1] if parts > 1 else None
     result = Survey(found, parts, part, process, 0.0, first.shards)
     return msgspec.structs.replace(result, sharding_obstacle=str(obstacle), tensor_obstacle=str(tensor_obstacle))
 
@@ -155,7 +162,8 @@ def _build_cost(variant: Variant, shard: float, update: float, slowdown: Slowdow
 
 def _measure_activations(step: Step, arrays: Sequence[Array], first: int) -> int:
     """Return a micro-batch's activation memory in bytes. Fall back to `first`, the RSS growth of the first run."""
-    half, double = [array[: -(-len(array) // 2)] for array in arrays], [np.concatenate((item, item)) for item in arrays]
+    half = [array[: -(-len(array) // 2)] for array in arrays]
+    double = [np.concatenate((item, item)) for item in arrays]
     try:
         # A half batch reuses freed activation memory, so its growth measures the overhead of one more graph.
         graph = _measure_rss_growth(lambda: step.compute_loss(half))

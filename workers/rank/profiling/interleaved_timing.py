@@ -19,7 +19,8 @@ def time_interleaved(runs: Sequence[Run], seconds: float) -> list[float]:
     Contention only adds time, so the first duration is the fastest one observed. The others follow from their median
     ratio to it within a round, which also holds when no call ever has a core to itself.
     """
-    deadline, rounds = time.perf_counter() + seconds, list[list[float]]()
+    deadline = time.perf_counter() + seconds
+    rounds = list[list[float]]()
     while len(rounds) < MIN_ROUNDS or time.perf_counter() < deadline:
         rounds.append([_time_fastest(run) for run in runs])
     fastest = min(times[0] for times in rounds)
@@ -28,7 +29,8 @@ def time_interleaved(runs: Sequence[Run], seconds: float) -> list[float]:
 
 def _time_fastest(run: Run) -> float:
     """Return the shortest call within one slice."""
-    deadline, durations = time.perf_counter() + SLICE_SECONDS, list[float]()
+    deadline = time.perf_counter() + SLICE_SECONDS
+    durations = list[float]()
     while (start := time.perf_counter()) < deadline or not durations:
         run()
         durations.append(time.perf_counter() - start)

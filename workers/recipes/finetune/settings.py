@@ -12,12 +12,16 @@ from .options import Option, drop_nulls, list_options, read_strings, require, re
 if TYPE_CHECKING:
     from muster import Context
 
-ATTENTION, MLP = ("q_proj", "k_proj", "v_proj", "o_proj"), ("gate_proj", "up_proj", "down_proj")
+ATTENTION = ("q_proj", "k_proj", "v_proj", "o_proj")
+MLP = ("gate_proj", "up_proj", "down_proj")
 DELTA_NET = ("in_proj_qkv", "in_proj_z", "in_proj_b", "in_proj_a", "out_proj")
 PROJECTIONS = (*ATTENTION, *MLP, *DELTA_NET, "shared_expert_gate")
-LEARNING_RATE, LORA_LEARNING_RATE = 2e-5, 1e-3
-MAX_SHORT_LENGTH, LOSS_CHUNK_SIZE = 768, 2048
-MAX_WHOLE_LENGTH, MAX_WHOLE_LOGITS = 256, 1 << 25
+LEARNING_RATE = 2e-5
+LORA_LEARNING_RATE = 1e-3
+MAX_SHORT_LENGTH = 768
+LOSS_CHUNK_SIZE = 2048
+MAX_WHOLE_LENGTH = 256
+MAX_WHOLE_LOGITS = 1 << 25
 """A short sequence's logits are chunked too if it exceeds both."""
 MAX_WIDENED_HEAD = 1 << 24
 """With LoRA, so are those of a frozen head with more elements, which can then stay in 16 bits."""
@@ -29,7 +33,6 @@ RENAMES = (
 FRACTION = (lambda value: value < 1, "a fraction below 1")
 
 
-# fmt: off
 @dataclass(frozen=True)
 class Params:
     """The job's `params` and their defaults."""
@@ -38,156 +41,322 @@ class Params:
     data: Sequence[str] = ()
     config: Mapping[str, Any] = field(default_factory=dict)
     """Overrides of config.json."""
-    revision: Annotated[str | None, Option(
-        "Model", ("Revision", "模型版本"),
-        ("branch, tag or commit on the hub; main by default", "模型仓库的分支、标签或提交，默认为 main"), is_fixed=True,
-    )] = None
-    adapter: Annotated[str | None, Option(
-        "Model", ("Adapter to continue", "继续训练的适配器"),
-        ("hub id or folder of a peft LoRA adapter of the model, whose training is continued",
-         "该模型的 peft LoRA 适配器的仓库 ID 或目录，在其基础上继续训练"),
-        is_fixed=True,
-    )] = None
-    add_tokens: Annotated[Sequence[str], Option(
-        "Model", ("Tokens to add", "新增 token"),
-        ("comma-separated new tokens; the whole embedding and output head are then trained",
-         "以英文逗号分隔；此时会训练整个词嵌入和输出层"),
-        check=(all, "tokens that are not blank"), is_fixed=True, shows_default=False,
-    )] = ()
-    lora: Annotated[int, Option(
-        "Model", ("LoRA rank", "LoRA 秩"),
-        ("LoRA rank, commonly 8; 0 trains all weights, which needs more memory",
-         "常用值为 8。0 表示全参数微调，需要更多内存"),
-        is_fixed=True, is_basic=True,
-    )] = 0
-    lora_alpha: Annotated[float, Option(
-        "Model", ("LoRA alpha", "LoRA alpha"),
-        ("LoRA scaling numerator; twice the rank by default", "LoRA 缩放系数的分子，默认为秩的两倍"),
-        check=POSITIVE, shows_default=False,
-    )] = 0.0
-    lora_targets: Annotated[Sequence[str], Option(
-        "Model", ("LoRA targets", "LoRA 目标层"),
-        ("comma-separated projections, or all-linear", "以英文逗号分隔的投影层名称，或 all-linear"),
-        choices=(*PROJECTIONS, "all-linear"), is_fixed=True,
-    )] = ("q_proj", "v_proj")
-    lora_dropout: Annotated[float, Option(
-        "Model", ("LoRA dropout", "LoRA dropout"),
-        ("dropout probability of the adapters' inputs", "适配器输入的 dropout 概率"), check=FRACTION,
-    )] = 0.0
-    lora_head: Annotated[bool, Option(
-        "Model", ("Train the head with LoRA", "LoRA 训练输出层"),
-        ("with LoRA, also train the whole output head, and the embedding if they are tied",
-         "使用 LoRA 时同时训练整个输出层；若与词嵌入共享权重，则一并训练"),
-        is_fixed=True,
-    )] = False
-    frozen_layers: Annotated[int, Option(
-        "Model", ("Frozen layers", "冻结层数"),
-        ("number of first layers to freeze, and with them the embedding and the output head",
-         "冻结最前面的若干层，同时冻结词嵌入和输出层"),
-        is_fixed=True,
-    )] = 0
-    template: Annotated[str | None, Option(
-        "Data", ("Chat template", "对话模板"),
-        ("replaces the model's chat template: chatml, alpaca, plain or, in the CLI, FILE.jinja",
-         "替换模型自带的对话模板：chatml、alpaca 或 plain"),
-    )] = None
-    rename_columns: Annotated[Sequence[str], Option(
-        "Data", ("Rename columns", "重命名列"),
-        ("comma-separated OLD=NEW pairs, such as title=prompt,body=completion",
-         "以英文逗号分隔的 原列名=新列名，如 title=prompt,body=completion"),
-        check=RENAMES, aliases=["--columns"], is_fixed=True,
-    )] = ()
-    ignore_columns: Annotated[Sequence[str], Option(
-        "Data", ("Ignore columns", "忽略列"),
-        ("comma-separated columns, or unsupported fields of messages, that are not read",
-         "不读取的列或消息中不受支持的字段，以英文逗号分隔"),
-        check=(all, "names, separated by commas"), is_fixed=True,
-    )] = ()
-    skip_bad_records: Annotated[bool, Option(
-        "Data", ("Skip bad records", "跳过无效记录"),
-        ("skip invalid records and list their lines, instead of refusing the file",
-         "跳过无效的记录并列出其行号，而不是拒绝整个文件"),
-        is_fixed=True,
-    )] = False
-    length: Annotated[int, Option(
-        "Data", ("Maximum sequence length", "最大序列长度"),
-        ("maximum sequence length, in tokens; longer chats are truncated", "单位为 token，更长的对话会被截断"),
-        minimum=2, aliases=["--max-length"],
-    )] = 1024
-    pack: Annotated[bool | None, Option(
-        "Data", ("Packing", "序列打包"),
-        ("several records per sequence; by default only if 100 steps per epoch remain",
-         "将多条记录放入一个序列；默认仅在打包后每轮仍有 100 步时启用"),
-    )] = None
-    mask_empty_think: Annotated[bool, Option(
-        "Data", ("Mask empty think blocks", "屏蔽空的思考块"),
-        ("keep empty think blocks out of the loss, so that the model does not learn to skip reasoning",
-         "空的思考块不计入损失，避免模型学会跳过推理"),
-    )] = False
-    validation: Annotated[float, Option(
-        "Data", ("Validation split", "验证集比例"), ("fraction of the data held out", "留作验证的数据比例"),
-        check=FRACTION, is_fixed=True,
-    )] = 0.05
-    validation_data: Annotated[str | None, Option(
-        "Data", ("Validation file", "验证数据文件"),
-        ("file to evaluate on, instead of a fraction of the data", "在该文件上评估，而不从训练数据中划分验证集"),
-        is_file=True, is_fixed=True,
-    )] = None
-    eval_prompts: Annotated[str | None, Option(
-        "Data", ("Evaluation prompts", "评估提示词"),
-        ("file of prompts that the model answers at each evaluation, for the job page",
-         "每次评估时模型回答该文件中的提示词，结果显示在作业页面"),
-        is_file=True,
-    )] = None
-    objective: Annotated[str, Option(
-        "Training", ("Objective", "训练目标"), ("training objective: {objectives}", "可选值：{objectives}"),
-        is_fixed=True,
-    )] = "sft"
-    dpo_beta: Annotated[float, Option(
-        "Training", ("DPO beta", "DPO beta"),
-        ("with DPO, a higher value keeps the model closer to the initial one", "用于 DPO，值越大，模型越接近初始模型"),
-        check=POSITIVE, aliases=["--beta"],
-    )] = 0.1
-    learning_rate: Annotated[float, Option(
-        "Training", ("Learning rate", "学习率"),
-        (f"peak learning rate; {LEARNING_RATE} by default, or {LORA_LEARNING_RATE} with LoRA; a tenth of that with DPO",
-         f"峰值。默认为 {LEARNING_RATE}，LoRA 默认为 {LORA_LEARNING_RATE}；DPO 默认为其十分之一"),
-        check=POSITIVE, aliases=["--lr"], is_basic=True, shows_default=False,
-    )] = LEARNING_RATE
-    warmup: Annotated[float, Option(
-        "Training", ("Warmup", "预热"), ("warmup steps, or their fraction", "预热步数，或其占总步数的比例"),
-        check=(lambda value: value < 1 or value % 1 == 0, "a fraction below 1, or a number of steps"),
-    )] = 0.1
-    schedule: Annotated[str, Option(
-        "Training", ("Schedule", "衰减方式"),
-        ("learning rate decay: cosine, linear or constant", "学习率的衰减方式：cosine、linear 或 constant"),
-        choices=("cosine", "linear", "constant"),
-    )] = "cosine"
-    weight_decay: Annotated[float, Option(
-        "Training", ("Weight decay", "权重衰减"),
-        ("AdamW weight decay, except for biases and norms", "AdamW 的权重衰减，不作用于偏置和归一化层"),
-    )] = 0.0
-    clip_norm: Annotated[float, Option(
-        "Training", ("Gradient clipping", "梯度裁剪"),
-        ("maximum gradient norm; 0 disables", "梯度范数上限，0 表示不裁剪"),
-    )] = 1.0
-    blockwise_above: Annotated[int, Option(
-        "Training", ("Blockwise attention above", "分块注意力的长度阈值"),
-        ("length in tokens above which attention and logits are tiled; lower saves memory, and may be slower",
-         "序列超过该 token 数时分块计算注意力和 logits；调低可节省内存，但可能变慢"),
-    )] = MAX_SHORT_LENGTH
-    parts: Annotated[int, Option(
-        "Parallelism", ("Tensor-parallel partitions", "张量并行分区数"),
-        ("tensor-parallel partitions, at most one per key-value head or expert; changes the rounding",
-         "不超过键值头或专家的数量，会改变舍入结果"),
-        minimum=1, is_fixed=True,
-    )] = 1
+    revision: Annotated[
+        str | None,
+        Option(
+            "Model",
+            ("Revision", "模型版本"),
+            ("branch, tag or commit on the hub; main by default", "模型仓库的分支、标签或提交，默认为 main"),
+            is_fixed=True,
+        ),
+    ] = None
+    adapter: Annotated[
+        str | None,
+        Option(
+            "Model",
+            ("Adapter to continue", "继续训练的适配器"),
+            (
+                "hub id or folder of a peft LoRA adapter of the model, whose training is continued",
+                "该模型的 peft LoRA 适配器的仓库 ID 或目录，在其基础上继续训练",
+            ),
+            is_fixed=True,
+        ),
+    ] = None
+    add_tokens: Annotated[
+        Sequence[str],
+        Option(
+            "Model",
+            ("Tokens to add", "新增 token"),
+            (
+                "comma-separated new tokens; the whole embedding and output head are then trained",
+                "以英文逗号分隔；此时会训练整个词嵌入和输出层",
+            ),
+            check=(all, "tokens that are not blank"),
+            is_fixed=True,
+            shows_default=False,
+        ),
+    ] = ()
+    lora: Annotated[
+        int,
+        Option(
+            "Model",
+            ("LoRA rank", "LoRA 秩"),
+            (
+                "LoRA rank, commonly 8; 0 trains all weights, which needs more memory",
+                "常用值为 8。0 表示全参数微调，需要更多内存",
+            ),
+            is_fixed=True,
+            is_basic=True,
+        ),
+    ] = 0
+    lora_alpha: Annotated[
+        float,
+        Option(
+            "Model",
+            ("LoRA alpha", "LoRA alpha"),
+            ("LoRA scaling numerator; twice the rank by default", "LoRA 缩放系数的分子，默认为秩的两倍"),
+            check=POSITIVE,
+            shows_default=False,
+        ),
+    ] = 0.0
+    lora_targets: Annotated[
+        Sequence[str],
+        Option(
+            "Model",
+            ("LoRA targets", "LoRA 目标层"),
+            ("comma-separated projections, or all-linear", "以英文逗号分隔的投影层名称，或 all-linear"),
+            choices=(*PROJECTIONS, "all-linear"),
+            is_fixed=True,
+        ),
+    ] = ("q_proj", "v_proj")
+    lora_dropout: Annotated[
+        float,
+        Option(
+            "Model",
+            ("LoRA dropout", "LoRA dropout"),
+            ("dropout probability of the adapters' inputs", "适配器输入的 dropout 概率"),
+            check=FRACTION,
+        ),
+    ] = 0.0
+    lora_head: Annotated[
+        bool,
+        Option(
+            "Model",
+            ("Train the head with LoRA", "LoRA 训练输出层"),
+            (
+                "with LoRA, also train the whole output head, and the embedding if they are tied",
+                "使用 LoRA 时同时训练整个输出层；若与词嵌入共享权重，则一并训练",
+            ),
+            is_fixed=True,
+        ),
+    ] = False
+    frozen_layers: Annotated[
+        int,
+        Option(
+            "Model",
+            ("Frozen layers", "冻结层数"),
+            (
+                "number of first layers to freeze, and with them the embedding and the output head",
+                "冻结最前面的若干层，同时冻结词嵌入和输出层",
+            ),
+            is_fixed=True,
+        ),
+    ] = 0
+    template: Annotated[
+        str | None,
+        Option(
+            "Data",
+            ("Chat template", "对话模板"),
+            (
+                "replaces the model's chat template: chatml, alpaca, plain or, in the CLI, FILE.jinja",
+                "替换模型自带的对话模板：chatml、alpaca 或 plain",
+            ),
+        ),
+    ] = None
+    rename_columns: Annotated[
+        Sequence[str],
+        Option(
+            "Data",
+            ("Rename columns", "重命名列"),
+            (
+                "comma-separated OLD=NEW pairs, such as title=prompt,body=completion",
+                "以英文逗号分隔的 原列名=新列名，如 title=prompt,body=completion",
+            ),
+            check=RENAMES,
+            aliases=["--columns"],
+            is_fixed=True,
+        ),
+    ] = ()
+    ignore_columns: Annotated[
+        Sequence[str],
+        Option(
+            "Data",
+            ("Ignore columns", "忽略列"),
+            (
+                "comma-separated columns, or unsupported fields of messages, that are not read",
+                "不读取的列或消息中不受支持的字段，以英文逗号分隔",
+            ),
+            check=(all, "names, separated by commas"),
+            is_fixed=True,
+        ),
+    ] = ()
+    skip_bad_records: Annotated[
+        bool,
+        Option(
+            "Data",
+            ("Skip bad records", "跳过无效记录"),
+            (
+                "skip invalid records and list their lines, instead of refusing the file",
+                "跳过无效的记录并列出其行号，而不是拒绝整个文件",
+            ),
+            is_fixed=True,
+        ),
+    ] = False
+    length: Annotated[
+        int,
+        Option(
+            "Data",
+            ("Maximum sequence length", "最大序列长度"),
+            ("maximum sequence length, in tokens; longer chats are truncated", "单位为 token，更长的对话会被截断"),
+            minimum=2,
+            aliases=["--max-length"],
+        ),
+    ] = 1024
+    pack: Annotated[
+        bool | None,
+        Option(
+            "Data",
+            ("Packing", "序列打包"),
+            (
+                "several records per sequence; by default only if 100 steps per epoch remain",
+                "将多条记录放入一个序列；默认仅在打包后每轮仍有 100 步时启用",
+            ),
+        ),
+    ] = None
+    mask_empty_think: Annotated[
+        bool,
+        Option(
+            "Data",
+            ("Mask empty think blocks", "屏蔽空的思考块"),
+            (
+                "keep empty think blocks out of the loss, so that the model does not learn to skip reasoning",
+                "空的思考块不计入损失，避免模型学会跳过推理",
+            ),
+        ),
+    ] = False
+    validation: Annotated[
+        float,
+        Option(
+            "Data",
+            ("Validation split", "验证集比例"),
+            ("fraction of the data held out", "留作验证的数据比例"),
+            check=FRACTION,
+            is_fixed=True,
+        ),
+    ] = 0.05
+    validation_data: Annotated[
+        str | None,
+        Option(
+            "Data",
+            ("Validation file", "验证数据文件"),
+            ("file to evaluate on, instead of a fraction of the data", "在该文件上评估，而不从训练数据中划分验证集"),
+            is_file=True,
+            is_fixed=True,
+        ),
+    ] = None
+    eval_prompts: Annotated[
+        str | None,
+        Option(
+            "Data",
+            ("Evaluation prompts", "评估提示词"),
+            (
+                "file of prompts that the model answers at each evaluation, for the job page",
+                "每次评估时模型回答该文件中的提示词，结果显示在作业页面",
+            ),
+            is_file=True,
+        ),
+    ] = None
+    objective: Annotated[
+        str,
+        Option(
+            "Training",
+            ("Objective", "训练目标"),
+            ("training objective: {objectives}", "可选值：{objectives}"),
+            is_fixed=True,
+        ),
+    ] = "sft"
+    dpo_beta: Annotated[
+        float,
+        Option(
+            "Training",
+            ("DPO beta", "DPO beta"),
+            (
+                "with DPO, a higher value keeps the model closer to the initial one",
+                "用于 DPO，值越大，模型越接近初始模型",
+            ),
+            check=POSITIVE,
+            aliases=["--beta"],
+        ),
+    ] = 0.1
+    learning_rate: Annotated[
+        float,
+        Option(
+            "Training",
+            ("Learning rate", "学习率"),
+            (
+                f"peak learning rate; {LEARNING_RATE} by default, or {LORA_LEARNING_RATE} with LoRA; "
+                "a tenth of that with DPO",
+                f"峰值。默认为 {LEARNING_RATE}，LoRA 默认为 {LORA_LEARNING_RATE}；DPO 默认为其十分之一",
+            ),
+            check=POSITIVE,
+            aliases=["--lr"],
+            is_basic=True,
+            shows_default=False,
+        ),
+    ] = LEARNING_RATE
+    warmup: Annotated[
+        float,
+        Option(
+            "Training",
+            ("Warmup", "预热"),
+            ("warmup steps, or their fraction", "预热步数，或其占总步数的比例"),
+            check=(lambda value: value < 1 or value % 1 == 0, "a fraction below 1, or a number of steps"),
+        ),
+    ] = 0.1
+    schedule: Annotated[
+        str,
+        Option(
+            "Training",
+            ("Schedule", "衰减方式"),
+            ("learning rate decay: cosine, linear or constant", "学习率的衰减方式：cosine、linear 或 constant"),
+            choices=("cosine", "linear", "constant"),
+        ),
+    ] = "cosine"
+    weight_decay: Annotated[
+        float,
+        Option(
+            "Training",
+            ("Weight decay", "权重衰减"),
+            ("AdamW weight decay, except for biases and norms", "AdamW 的权重衰减，不作用于偏置和归一化层"),
+        ),
+    ] = 0.0
+    clip_norm: Annotated[
+        float,
+        Option(
+            "Training",
+            ("Gradient clipping", "梯度裁剪"),
+            ("maximum gradient norm; 0 disables", "梯度范数上限，0 表示不裁剪"),
+        ),
+    ] = 1.0
+    blockwise_above: Annotated[
+        int,
+        Option(
+            "Training",
+            ("Blockwise attention above", "分块注意力的长度阈值"),
+            (
+                "length in tokens above which attention and logits are tiled; lower saves memory, and may be slower",
+                "序列超过该 token 数时分块计算注意力和 logits；调低可节省内存，但可能变慢",
+            ),
+        ),
+    ] = MAX_SHORT_LENGTH
+    parts: Annotated[
+        int,
+        Option(
+            "Parallelism",
+            ("Tensor-parallel partitions", "张量并行分区数"),
+            (
+                "tensor-parallel partitions, at most one per key-value head or expert; changes the rounding",
+                "不超过键值头或专家的数量，会改变舍入结果",
+            ),
+            minimum=1,
+            is_fixed=True,
+        ),
+    ] = 1
 
     @property
     def uses_lora(self) -> bool:
         """Whether the job trains an adapter, new or continued."""
         return bool(self.lora or self.adapter)
-# fmt: on
 
 
 def create_optimizer(ctx: "Context", params: Params, parameters: Sequence[Any]) -> Any:
@@ -238,7 +407,8 @@ def read_params(given: Mapping[str, Any]) -> Params:
     values = drop_nulls(given)
     for name in values:
         require_choice("a key of params", name, list(vars(Params())))
-    model, config = values.get("model"), values.get("config", {})
+    model = values.get("model")
+    config = values.get("config", {})
     require(isinstance(model, str) if model else config, "params.model", model, "a model id or folder")
     require(isinstance(config, Mapping), "params.config", config, "a mapping of config.json fields")
     for name in ("eval_prompts", "adapter", "add_tokens"):

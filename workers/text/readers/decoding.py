@@ -28,7 +28,8 @@ codecs.register_error(MARK_INVALID, lambda error: (INVALID, error.end))  # type:
 
 def read_chunks(path: Path, *, is_probe: bool = False) -> Iterator[str]:
     """Yield a file's text in non-empty chunks, with LF line endings. A probe does not add to the bytes read."""
-    encoding, line = detect_encoding(path), 1
+    encoding = detect_encoding(path)
+    line = 1
     decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)(MARK_INVALID), translate=True)
     for index, data in enumerate(_read_bytes(path, is_probe)):
         text = decoder.decode(data, final=not data)
@@ -42,12 +43,14 @@ def read_chunks(path: Path, *, is_probe: bool = False) -> Iterator[str]:
 
 def read_lines(path: Path, *, is_probe: bool = False) -> Iterator[str]:
     """Yield lines with their line ending. Unicode line separators such as U+2028 are ordinary characters."""
-    pending, number = "", 1
+    pending = ""
+    number = 1
     for chunk in read_chunks(path, is_probe=is_probe):
         *lines, rest = chunk.split("\n")
         for line in lines:
             yield f"{pending}{line}\n"
-            pending, number = "", number + 1
+            pending = ""
+            number = number + 1
         pending += rest
         check_record_size(len(pending), path.name, number)
     if pending:
@@ -67,7 +70,8 @@ def detect_encoding(path: Path) -> str:
     for mark, encoding in BYTE_ORDER_MARKS.items():
         if sample.startswith(mark):
             return encoding
-    even, odd = sample[::2].count(0), sample[1::2].count(0)
+    even = sample[::2].count(0)
+    odd = sample[1::2].count(0)
     if abs(even - odd) > len(sample) / 16:
         return "utf-16-be" if even > odd else "utf-16-le"
     while sample and sample.isascii():
@@ -97,7 +101,8 @@ def _is_chinese(characters: list[str]) -> bool:
 def _read_bytes(path: Path, is_probe: bool) -> Iterator[bytes]:
     """Yield decompressed chunks, and finally an empty one."""
     with path.open("rb") as file:
-        source, position = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file, 0
+        source = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
+        position = 0
         while data := source.read(CHUNK_BYTES):
             # One byte per chunk is enough to restart the startup timeout during a long probe.
             STARTUP.advance("tokenizing", 1 if is_probe else file.tell() - position)

@@ -39,7 +39,8 @@ def read_table(path: Path, known: Collection[str]) -> Iterator[Record]:
         if not any(stripped) or stripped == names:  # concatenated files repeat the header
             continue
         if len(cells) < width or any(stripped[width:]):
-            where, delimiter = locate(path.name, line), repr(header.delimiter)
+            where = locate(path.name, line)
+            delimiter = repr(header.delimiter)
             reason = Reason.of("text_cells", where=where, found=len(cells), count=width, delimiter=delimiter)
             yield Record.of_error(ProgramError(reason), path.name, line)
             continue

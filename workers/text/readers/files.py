@@ -90,7 +90,8 @@ def scan_file(path: Path, fields: Collection[str]) -> Iterator[Record]:
 
     Names that differ from one of `fields` only in case or padding are normalized.
     """
-    known, record = {field.lower(): field for field in fields}, None
+    known = {field.lower(): field for field in fields}
+    record = None
     with reading(path):
         for record in _open_reader(path, known):
             for name in [name for name in record if name not in fields]:
@@ -117,7 +118,9 @@ def _open_reader(path: Path, known: Collection[str]) -> Iterator[Record]:
 
 
 def _read_parquet(path: Path) -> Iterator[Record]:
-    arrow, parquet, number = import_library("pyarrow"), import_library("pyarrow.parquet"), 0
+    arrow = import_library("pyarrow")
+    parquet = import_library("pyarrow.parquet")
+    number = 0
     # Without a buffer size, Arrow loads whole column chunks, and one row group may span the file.
     with (
         reading(path, arrow.ArrowException, UnicodeDecodeError),

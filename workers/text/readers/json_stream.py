@@ -22,7 +22,8 @@ MAX_LITERAL_CHARACTERS = 16
 
 def read_json(path: Path) -> Iterator[Record]:
     """Yield the objects at the top level of a file, and those in its top-level arrays."""
-    stream, in_array = JsonStream(path), False
+    stream = JsonStream(path)
+    in_array = False
     while character := stream.peek():
         if character == ("]" if in_array else "["):
             in_array = not in_array
@@ -42,8 +43,11 @@ class JsonStream:
     """A sliding window over a file, with the line number of the current position."""
 
     def __init__(self, path: Path) -> None:
-        self._file, self._chunks = path.name, read_chunks(path)
-        self._buffer, self.position, self._line = "", 0, 1
+        self._file = path.name
+        self._chunks = read_chunks(path)
+        self._buffer = ""
+        self.position = 0
+        self._line = 1
         self._last_line = 0
         """The line on which the previous value ended."""
 
@@ -115,13 +119,15 @@ class JsonStream:
 
     def _refill(self) -> bool:
         """At least double the unread text, so that parsing a long record takes linear time. False at the end."""
-        parts, added = [self._buffer[self.position :]], 0
+        parts = [self._buffer[self.position :]]
+        added = 0
         check_record_size(len(parts[0]), self._file, self._line)
         while added <= len(parts[0]) and (chunk := next(self._chunks, "")):
             parts.append(chunk)
             added += len(chunk)
         if added:
-            self._buffer, self.position = "".join(parts), 0
+            self._buffer = "".join(parts)
+            self.position = 0
         return added > 0
 
     def _reject(self, why: str, position: int) -> ProgramError:

@@ -39,7 +39,9 @@ class Record(dict[str, Any]):
 
     def __init__(self, fields: Mapping[str, Any], file: str, number: int, is_row: bool = False) -> None:
         super().__init__(fields)
-        self.file, self.number, self.is_row = file, number, is_row
+        self.file = file
+        self.number = number
+        self.is_row = is_row
         self.used: set[str] = set()
         """The fields that were read through `require`."""
         self.ignored: dict[str, Any] = {}

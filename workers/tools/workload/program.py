@@ -15,7 +15,8 @@ HOLD_SECONDS = 0.5
 
 def build(ctx: Any) -> Any:
     """Return the program."""
-    hold, width = ctx.params.get("hold"), ctx.params.get("width", reference.WIDTH)
+    hold = ctx.params.get("hold")
+    width = ctx.params.get("width", reference.WIDTH)
 
     def collate_slowly(items: list[tuple[np.ndarray, np.ndarray]]) -> tuple[np.ndarray, ...]:
         if os.path.exists(hold):

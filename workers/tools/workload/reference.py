@@ -11,10 +11,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 Array = NDArray[Any]
-SAMPLES, FEATURES, OUTPUTS = 256, 19, 5
-WIDTH, BLOCKS, PARTS = 36, 2, 2
+SAMPLES = 256
+FEATURES = 19
+OUTPUTS = 5
+WIDTH = 36
+BLOCKS = 2
+PARTS = 2
 STEPS = 160
-LEARNING_RATE, MOMENTUM = 0.002, 0.9
+LEARNING_RATE = 0.002
+MOMENTUM = 0.9
 
 
 def make_dataset(samples: int = SAMPLES) -> tuple[Array, Array]:
@@ -51,7 +56,8 @@ def train(steps: int = STEPS) -> list[float]:
 
 def _compute_gradients(weights: dict[str, Array], inputs: Array, targets: Array) -> tuple[float, dict[str, Array]]:
     """Return the mean squared error and its gradients."""
-    states, hidden = [inputs @ weights["input"].T], {}
+    states = [inputs @ weights["input"].T]
+    hidden = {}
     for block in range(BLOCKS):
         state = states[block]
         for key in (f"{block}{part}" for part in range(PARTS)):
@@ -60,7 +66,8 @@ def _compute_gradients(weights: dict[str, Array], inputs: Array, targets: Array)
         states.append(state)
     error: Array = states[-1] @ weights["output"].T - targets
     delta: Array = 2 * error / error.size
-    gradients, delta = {"output": delta.T @ states[-1]}, delta @ weights["output"]
+    gradients = {"output": delta.T @ states[-1]}
+    delta = delta @ weights["output"]
     for block in reversed(range(BLOCKS)):
         upstream = delta
         for key in (f"{block}{part}" for part in range(PARTS)):

@@ -27,9 +27,11 @@ class Sum(nn.Cell):
 ms.set_context(mode=ms.GRAPH_MODE)
 communication.init()
 ms.set_auto_parallel_context(parallel_mode="data_parallel", gradients_mean=True)
-rank, ranks = communication.get_rank(), communication.get_group_size()
+rank = communication.get_rank()
+ranks = communication.get_group_size()
 inputs, targets = reference.make_dataset()
-network, loss = build_network(reference.WIDTH, Sum), nn.MSELoss()
+network = build_network(reference.WIDTH, Sum)
+loss = nn.MSELoss()
 batches = [(inputs[rank::ranks], targets[rank::ranks])] * reference.STEPS
 model = train.Model(network, loss, build_optimizer(network.trainable_params()))
 model.train(1, dataset.GeneratorDataset(batches, ["inputs", "targets"], shuffle=False), dataset_sink_mode=False)

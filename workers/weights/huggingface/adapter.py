@@ -111,7 +111,8 @@ class _Reader:
         copies = [self._take_copy(name) for name in names]
         embedding, head = (copy or base for copy, base in zip(copies, bases, strict=True))
         if is_base_tied and self._config.ensure_weight_tying and any(copies):
-            embedding = head = self._select_tied_copy(copies[0] or originals[0], copies[1] or originals[1])
+            embedding = self._select_tied_copy(copies[0] or originals[0], copies[1] or originals[1])
+            head = embedding
         if embedding.shape != head.shape:  # only one of them was resized
             name = HEAD if head.shape == self._base[self._embedding].shape else self._embedding
             raise ProgramError(Reason.of("generate_adapter", name=self._get_key(name)))

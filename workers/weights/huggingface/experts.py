@@ -47,7 +47,8 @@ class Stack:
 
 def find_stacks(shapes: Mapping[str, tuple[int, ...]]) -> list[Stack]:
     """Return the stacked parameters that transformers has for these weights, however they are stored."""
-    stacks, matrices = [], defaultdict[tuple[str, str], list[tuple[int, ...]]](list)
+    stacks = []
+    matrices = defaultdict[tuple[str, str], list[tuple[int, ...]]](list)
     for name, shape in shapes.items():
         if (match := STACKED_NAME.fullmatch(name)) and len(shape) == 3:
             stacks.append(Stack(match[1], match[2], shape[0], (shape[1] // len(PROJECTIONS[match[2]]), shape[2])))
@@ -58,7 +59,8 @@ def find_stacks(shapes: Mapping[str, tuple[int, ...]]) -> list[Stack]:
 
 def split_stack(stack: Stack, tensor: LazyTensor) -> Iterator[LazyTensor]:
     """Yield the matrices of a stacked tensor, holding one at a time in memory."""
-    spec, pending = TensorSpec(tensor.spec.dtype, stack.matrix_shape), bytearray()
+    spec = TensorSpec(tensor.spec.dtype, stack.matrix_shape)
+    pending = bytearray()
     for chunk in tensor.read_chunks():
         pending += chunk
         while len(pending) >= spec.nbytes:
@@ -68,13 +70,15 @@ def split_stack(stack: Stack, tensor: LazyTensor) -> Iterator[LazyTensor]:
 
 def stack_factors(stack: Stack, tensors: Mapping[str, LazyTensor]) -> tuple[LazyTensor, LazyTensor]:
     """Return peft's A and B for a stack. Adapters of both its projections become one of twice the rank."""
-    modules, count = stack.list_modules(), len(PROJECTIONS[stack.parameter])
+    modules = stack.list_modules()
+    count = len(PROJECTIONS[stack.parameter])
     adapted = {index: name for index, name in enumerate(modules) if f"{name}.lora_A.weight" in tensors}
     slots = sorted({index % count for index in adapted})
     downs, ups = ([tensors[f"{name}.lora_{factor}.weight"] for name in adapted.values()] for factor in "AB")
     if len(adapted) != len(slots) * stack.experts or len({item.spec for item in downs}) > 1:
         raise ExportError(Reason.of("export_uneven_experts", module=stack.parent))
-    (height, width), total_rank = stack.matrix_shape, len(downs) * downs[0].spec.shape[0]
+    (height, width) = stack.matrix_shape
+    total_rank = len(downs) * downs[0].spec.shape[0]
     return (
         LazyTensor(TensorSpec("float32", (total_rank, width)), partial(_concatenate_downs, downs)),
         LazyTensor(TensorSpec("float32", (count * height, total_rank)), partial(_interleave_ups, stack, slots, ups)),

@@ -35,7 +35,8 @@ from workers.weights.reading import write_files
 
 CACHE_VERSION = 1
 """Increment when the same input would give different files."""
-CHANGED_WEIGHTS, SUMMARY = "changed.safetensors", "extension.json"
+CHANGED_WEIGHTS = "changed.safetensors"
+SUMMARY = "extension.json"
 CHUNK_ROWS = 256
 UNTRAINABLE = ("embed_tokens", "lm_head", ".mlp.gate")
 """Modules whose LoRA factors can be merged for generation, but not trained."""

@@ -66,7 +66,8 @@ def merge_adapter(tensors: Tensors, alpha: Alpha) -> Tensors:
 def extract_adapter(tensors: Tensors, alpha: Alpha, modules_to_save: Sequence[str] = ()) -> tuple[Tensors, Json]:
     """Return the adapter's tensors under peft's names, and the fields of its `LoraConfig`."""
     ranks = {module: tensors[f"{module}.lora_A.weight"].spec.shape[0] for module in find_modules(tensors)}
-    largest, stacks = max(ranks.values()), _find_adapted_stacks(tensors)
+    largest = max(ranks.values())
+    stacks = _find_adapted_stacks(tensors)
     modules = sorted(ranks.keys() - {module for stack in stacks for module in stack.list_modules()})
     alphas = {module: _get_alpha(alpha, module) for module in ranks}
     usual = mode(alphas.values())
@@ -104,7 +105,8 @@ def _get_alpha(alpha: Alpha, module: str) -> float:
 
 
 def _find_adapted_stacks(tensors: Tensors) -> list[Stack]:
-    stacks, adapted = find_stacks({name: item.spec.shape for name, item in tensors.items()}), set(find_modules(tensors))
+    stacks = find_stacks({name: item.spec.shape for name, item in tensors.items()})
+    adapted = set(find_modules(tensors))
     return sorted((item for item in stacks if adapted.intersection(item.list_modules())), key=lambda item: item.name)
 
 
@@ -114,7 +116,8 @@ def _shorten_targets(targets: list[str], names: Collection[str]) -> list[str]:
     # wrapper, and peft then loads none of the weights instead of failing.
     if is_multimodal(names) or any(".experts." in name for name in names):
         return targets
-    short_names, modules = {name.rpartition(".")[2] for name in targets}, {name.rpartition(".")[0] for name in names}
+    short_names = {name.rpartition(".")[2] for name in targets}
+    modules = {name.rpartition(".")[0] for name in names}
     selected = {module for module in modules if module.rpartition(".")[2] in short_names}
     return sorted(short_names) if selected == set(targets) else targets
 
@@ -123,7 +126,10 @@ def _extract_experts(
     stacks: Sequence[Stack], tensors: Tensors, ranks: Mapping[str, int], alpha: Alpha
 ) -> tuple[Tensors, Json]:
     """Return the factors of stacked experts, and the `LoraConfig` fields that keep each expert's scale."""
-    targets, factors, stacked_ranks, alphas = [stack.name for stack in stacks], dict[str, LazyTensor](), {}, {}
+    targets = [stack.name for stack in stacks]
+    factors = dict[str, LazyTensor]()
+    stacked_ranks = {}
+    alphas = {}
     for stack in stacks:
         down, up = stack_factors(stack, tensors)
         # peft wraps a module once per targeted parameter.
@@ -148,7 +154,8 @@ def _add_update(weight: LazyTensor, tensors: Tensors, module: str, alpha: Alpha)
     """Yield weight + alpha / rank × up @ down, computing only the rows that each chunk overlaps."""
     down, up = (read_array(tensors[f"{module}.{suffix}"], "float64") for suffix in FACTORS)
     rank, width = down.shape
-    left, position = up * (_get_alpha(alpha, module) / rank), 0
+    left = up * (_get_alpha(alpha, module) / rank)
+    position = 0
     for chunk in weight.read_chunks():
         values = np.frombuffer(chunk, weight.spec.dtype)
         row, column = divmod(position, width)

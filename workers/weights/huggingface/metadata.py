@@ -26,7 +26,8 @@ from workers.weights.pretrained.snapshots import LICENSE_PATTERNS
 from workers.weights.pretrained.tying import HEAD, check_tied_head
 
 ModelFormat = Literal["hf", "peft"]
-TEXT, TIED = "text_config", "tie_word_embeddings"
+TEXT = "text_config"
+TIED = "tie_word_embeddings"
 COPIED_FILES = (
     "added_tokens.json",
     "chat_template.jinja",
@@ -213,13 +214,15 @@ def _override_config(original: Json, overrides: Json) -> Json:
     if "num_hidden_layers" in overrides and config.get("layer_types"):
         config["layer_types"] = config["layer_types"][: config["num_hidden_layers"]]
     if "rope_theta" in overrides and (rope := config.get("rope_parameters")):
-        theta, full = {"rope_theta": config["rope_theta"]}, rope.get("full_attention")
+        theta = {"rope_theta": config["rope_theta"]}
+        full = rope.get("full_attention")
         config["rope_parameters"] = rope | ({"full_attention": full | theta} if full else theta)
     return config
 
 
 def _build_tokenizer_files(folder: Path, chat_template: str | None) -> dict[str, bytes]:
-    config, files = _read_json(folder / "tokenizer_config.json", {}), {}
+    config = _read_json(folder / "tokenizer_config.json", {})
+    files = {}
     padding_side = REBUILT_TOKENIZERS.get(str(config.get("tokenizer_class")).removesuffix("Fast"))
     if padding_side and config.get("eos_token") and (folder / "tokenizer.json").exists():
         defaults = {"padding_side": padding_side, "model_input_names": ["input_ids", "attention_mask"]}

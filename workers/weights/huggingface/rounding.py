@@ -17,7 +17,8 @@ from workers.weights.dtypes import decode_floats, round_floats
 from workers.weights.formats import LazyTensor
 from workers.weights.pretrained.files import index_weights
 
-MAX_TENSORS, SAMPLE_SIZE = 24, 8192
+MAX_TENSORS = 24
+SAMPLE_SIZE = 8192
 """A sample is the start of a tensor, which costs an export one chunk of the checkpoint."""
 
 
@@ -45,7 +46,8 @@ def estimate_kept_fraction(
     """
     merged = [name for name, tensor in exported.items() if trained.get(name, tensor) is not tensor]
     sampled = [name for name in initial if name in exported and name not in merged]
-    kept = total = 0.0
+    kept = 0.0
+    total = 0.0
     for name in (*_select_evenly(merged), *sampled):
         before = _read_sample(trained[name]) if name in merged else np.frombuffer(initial[name], np.float32)
         after = _read_sample(exported[name])

@@ -11,10 +11,13 @@ from workers.weights.huggingface.adapter_config import read_json
 from workers.weights.huggingface.metadata import COPIED_FILES, encode_json
 from workers.weights.pretrained.snapshots import LICENSE_PATTERNS, match_files
 
-TOKENIZER, TOKENIZER_CONFIG, GENERATION_CONFIG = "tokenizer.json", "tokenizer_config.json", "generation_config.json"
+TOKENIZER = "tokenizer.json"
+TOKENIZER_CONFIG = "tokenizer_config.json"
+GENERATION_CONFIG = "generation_config.json"
 ADDED = "added_tokens_decoder"
 TOKEN_FLAGS = ("single_word", "lstrip", "rstrip", "normalized", "special")
-TEMPLATE_FILES, SPECIAL_TOKENS = ("chat_template.jinja", "additional_chat_templates/"), "special_tokens_map.json"
+TEMPLATE_FILES = ("chat_template.jinja", "additional_chat_templates/")
+SPECIAL_TOKENS = "special_tokens_map.json"
 
 
 def list_model_files(base: Path, adapter: Path | None) -> dict[str, Path]:

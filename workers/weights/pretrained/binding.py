@@ -21,7 +21,8 @@ def bind_weight(
     if not parameters or not all(hasattr(item, "param_info") for item in parameters):
         types = ", ".join(type(item).__name__ for item in parameters)
         raise ProgramError(Reason.of("weights_bind_type", name=name, types=types))
-    shapes, offset = [tuple(item.shape) for item in parameters], 0
+    shapes = [tuple(item.shape) for item in parameters]
+    offset = 0
     joined = _concatenate_shapes(name, shapes, axis) if len(shapes) > 1 else shapes[0]
     stored = None if shape is None else _check_stored_shape(name, shape, joined)
     whole = Origin(name, "loss" if is_reference else "network", shape=stored)
@@ -64,7 +65,8 @@ def _check_stored_shape(name: str, shape: object, joined: tuple[int, ...]) -> tu
 
 def _concatenate_shapes(name: str, shapes: Sequence[tuple[int, ...]], axis: int) -> tuple[int, ...]:
     if all(-len(shape) <= axis < len(shape) for shape in shapes):
-        index, total = axis % len(shapes[0]), sum(shape[axis] for shape in shapes)
+        index = axis % len(shapes[0])
+        total = sum(shape[axis] for shape in shapes)
         if len(found := {(*shape[:index], total, *shape[index + 1 :]) for shape in shapes}) == 1:
             return found.pop()
     raise ProgramError(Reason.of("weights_bind_shapes", name=name, shapes=str(shapes), axis=axis))

@@ -36,7 +36,8 @@ def index_weights(paths: Iterable[Path]) -> dict[str, StoredTensor]:
     try:
         for name, tensor in (item for path in paths for item in _list_tensors(path)):
             if tensors.setdefault(name, tensor) != tensor:
-                first, second = tensors[name].path, tensor.path
+                first = tensors[name].path
+                second = tensor.path
                 raise ProgramError(Reason.of("weights_duplicate", name=name, first=first, second=second))
     except OSError as error:
         raise ProgramError(Reason.of("weights_unreadable", path=error.filename, why=error.strerror)) from error

@@ -19,13 +19,18 @@ SAFETENSORS_TYPES = {
     "BF16": "bfloat16",
     **{f"{kind[0].upper()}{bits}": f"{kind}{bits}" for kind in ("float", "int", "uint") for bits in (8, 16, 32, 64)},
 }
-CRC_MARK, CRC_BYTES = b"crc_num", 17
+CRC_MARK = b"crc_num"
+CRC_BYTES = 17
 """The trailer that `save_checkpoint(crc_check=True)` appends."""
 # Protobuf keys (field number << 3 | wire type) of the messages in MindSpore's checkpoint.proto.
 RECORD = 0x0A
-NAME, TENSOR = 0x0A, 0x12
-DIMENSION, DTYPE, CONTENT = 0x08, 0x12, 0x1A
-VARINT, LENGTH_DELIMITED = 0, 2
+NAME = 0x0A
+TENSOR = 0x12
+DIMENSION = 0x08
+DTYPE = 0x12
+CONTENT = 0x1A
+VARINT = 0
+LENGTH_DELIMITED = 2
 
 Size = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -41,7 +46,8 @@ class HeaderEntry(msgspec.Struct):
 def index_file(path: Path) -> dict[str, StoredTensor]:
     """Return a file's tensors by name. The content decides the format. Raises ProgramError for an invalid file."""
     with path.open("rb") as file:
-        head, size = file.read(64), path.stat().st_size
+        head = file.read(64)
+        size = path.stat().st_size
         refuse_lfs_pointer(path, head)
         try:
             if head[8:9] == b"{" and int.from_bytes(head[:8], "little") <= MAX_HEADER_BYTES:
@@ -78,7 +84,8 @@ def _index_safetensors(path: Path, file: BinaryIO, size: int) -> dict[str, Store
         raise make_truncation_error(path, start)
     header = msgspec.json.decode(file.read(start - 8))
     header.pop("__metadata__", None)
-    tensors, expected = {}, start
+    tensors = {}
+    expected = start
     for name, entry in msgspec.convert(header, dict[str, HeaderEntry]).items():
         begin, end = entry.data_offsets
         dtype = SAFETENSORS_TYPES.get(entry.dtype, entry.dtype)
@@ -110,7 +117,9 @@ def _index_ckpt(path: Path, file: BinaryIO, size: int) -> dict[str, StoredTensor
 
 
 def _index_record(path: Path, file: BinaryIO, length: int) -> StoredTensor:
-    shape, dtype, extent = [], "", (0, 0)
+    shape = []
+    dtype = ""
+    extent = (0, 0)
     for key, value in _walk_fields(path, file, length):
         if key == DIMENSION:
             shape.append(value)
@@ -126,7 +135,8 @@ def _walk_fields(path: Path, file: BinaryIO, length: int) -> Iterator[tuple[int,
     """Yield the key and the integer value or byte length of each protobuf field, with the file at its content."""
     end = file.tell() + length
     while (position := file.tell()) < end:
-        key, value = _read_varint(path, file), _read_varint(path, file)
+        key = _read_varint(path, file)
+        value = _read_varint(path, file)
         following = file.tell() + (value if key & 7 == LENGTH_DELIMITED else 0)
         if key == RECORD and following > end and following > path.stat().st_size:
             raise make_truncation_error(path, following)

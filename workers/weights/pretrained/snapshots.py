@@ -30,7 +30,8 @@ LICENSE_TIMEOUT_SECONDS = 20.0
 NAMED_TEMPLATE = re.compile(r"additional_chat_templates/[^/]+\.jinja")
 WEIGHT_PATTERNS = ("model.safetensors", "model-*-of-*.safetensors", "*.safetensors")
 """The first pattern that matches selects the weights, because some repositories hold several copies."""
-ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
+ADAPTER_CONFIG = "adapter_config.json"
+ADAPTER_WEIGHTS = "adapter_model.safetensors"
 PICKLE_PATTERNS = ("pytorch_model*.bin", "adapter_model.bin", "*.pt", "*.pth")
 SHARD_COUNT = re.compile(r"-of-(\d+)\.safetensors$")
 FIXED_VARIABLES = {f"HF_HUB_DISABLE_{name}": "1" for name in ("TELEMETRY", "UPDATE_CHECK", "PROGRESS_BARS")}
@@ -156,7 +157,8 @@ class Repository:
         """Record a branch or tag for offline use, unless it already names a usable snapshot and this one is not."""
         if revision == commit or (self._find_cached(revision) and not self._find_cached(commit)):
             return
-        path, staging = self._root / "refs" / revision, self._root / f".ref-{os.urandom(6).hex()}"
+        path = self._root / "refs" / revision
+        staging = self._root / f".ref-{os.urandom(6).hex()}"
         with suppress(OSError):  # a prefilled cache may be read-only
             path.parent.mkdir(parents=True, exist_ok=True)
             staging.write_text(commit)
@@ -184,7 +186,8 @@ class Repository:
         return result
 
     def _create_error(self, code: str, revision: str, why: str = "") -> Exception:
-        hub, why = self.access.public_endpoint, redact_urls(why)
+        hub = self.access.public_endpoint
+        why = redact_urls(why)
         reason = Reason.of(code, model=self.name, revision=revision, hub=hub, cache=self.access.cache, why=why)
         if code != "hub_unavailable":
             return ProgramError(reason)

@@ -38,7 +38,8 @@ class StoredTensor:
 
     def read_chunks(self) -> Iterator[memoryview]:
         """Yield the stored bytes. Each chunk is valid until the next is requested."""
-        size, buffer = sum(length for _, length in self.extents), memoryview(bytearray(BUFFER_BYTES))
+        size = sum(length for _, length in self.extents)
+        buffer = memoryview(bytearray(BUFFER_BYTES))
         with FileIO(self.path) as file:
             for position in range(0, size, BUFFER_BYTES):
                 self._read_range(file, position, chunk := buffer[: size - position])
@@ -49,7 +50,8 @@ class StoredTensor:
         assert out.flags.c_contiguous, "reshaping would copy the array"
         if not out.size:
             return
-        stride, start = prod(self.shape[axis:]), offset * prod(self.shape[axis + 1 :])
+        stride = prod(self.shape[axis:])
+        start = offset * prod(self.shape[axis + 1 :])
         rows = out.reshape(prod(self.shape[:axis]), -1)
         kind = STORAGE_TYPES[self.dtype]
         width = min(rows.shape[1], BUFFER_BYTES // kind.itemsize)
@@ -81,7 +83,8 @@ class StoredTensor:
                 count = file.readinto(target[: length - position])
                 if not count:
                     raise make_truncation_error(self.path, begin + length)
-                position, target = position + count, target[count:]
+                position = position + count
+                target = target[count:]
             position -= length
 
 

@@ -26,7 +26,8 @@ def check_tied_head(folder: Path, config: Mapping[str, Any], overrides: Mapping[
     if not _declares_tying(config) or "tie_word_embeddings" in overrides:
         return
     tensors = index_weights([folder]) if any(folder.glob("[!.]*.safetensors")) else {}
-    head, embedding = tensors.get(HEAD), next(filter(None, map(tensors.get, EMBEDDINGS)), None)
+    head = tensors.get(HEAD)
+    embedding = next(filter(None, map(tensors.get, EMBEDDINGS)), None)
     if head and embedding and not are_equal(head, embedding):
         raise ProgramError(Reason.of("weights_tied_head", path=folder))
 

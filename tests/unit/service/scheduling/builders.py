@@ -9,7 +9,8 @@ from service.control.scheduling.speedup import Batch, predict_sizes
 from service.control.state.teams import SchedulerConfig, Team
 from workers.common.spec.model import PRIORITIES, Resources
 
-FIFO, ELASTIC = SchedulerConfig("fifo"), SchedulerConfig("elastic")
+FIFO = SchedulerConfig("fifo")
+ELASTIC = SchedulerConfig("elastic")
 
 
 def config(*teams, policy="elastic"):

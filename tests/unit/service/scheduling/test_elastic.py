@@ -14,7 +14,8 @@ from tests.builders import at, capacity, host, job, live, spec
 from tests.messages import has_code
 from tests.unit.service.scheduling.builders import ELASTIC, claim, config, offers_for, sized, team
 
-LINEAR, TWO_SHARDS = StepTime(1, 1, 8.0, 1.0), StepTime(1, 1, 2.0, 1.0)
+LINEAR = StepTime(1, 1, 8.0, 1.0)
+TWO_SHARDS = StepTime(1, 1, 2.0, 1.0)
 
 
 def assign(claims, cluster, settings=ELASTIC):
@@ -50,7 +51,8 @@ def test_the_job_with_less_work_left_gets_the_ranks():
 
 def test_a_small_difference_in_remaining_work_moves_no_rank():
     def assign_with(steps):
-        holder, other = claim("holder", 1, 2, on="aa"), claim("other", 1, 2, on="a")
+        holder = claim("holder", 1, 2, on="aa")
+        other = claim("other", 1, 2, on="a")
         return assign([sized(holder, TWO_SHARDS, steps=steps), sized(other, TWO_SHARDS, steps=1e4)], capacity(a=3))
 
     assert assign_with(1.1e4) == {"holder": 2, "other": 1}

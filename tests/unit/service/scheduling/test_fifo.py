@@ -124,7 +124,8 @@ def test_idle_capacity_is_offered_round_robin():
 
 
 def test_waiting_job_reclaims_only_opportunistic_ranks_and_only_for_its_minimum():
-    grown, waits = claim("x", 1, 2, 4, on="aaaa"), claim("y", 1, 2)
+    grown = claim("x", 1, 2, 4, on="aaaa")
+    waits = claim("y", 1, 2)
     assert offers_for([grown, waits], capacity(a=4))["x"].released == (3,)
     on_its_way = claim("x", 1, 2, 4, on="aaa", leaving=("a",))
     assert offers_for([on_its_way, waits], capacity(a=4))["x"].released == ()

@@ -11,7 +11,8 @@ from tests.builders import at, capacity, host, job, live, spec
 from tests.unit.service.scheduling.builders import ELASTIC, claim, config, offers_for, sized, team
 from tests.unit.service.scheduling.test_elastic import LINEAR, assign
 
-MINUTE, DAY = 60, 86400
+MINUTE = 60
+DAY = 86400
 
 
 @pytest.mark.parametrize(("rescales", "ranks"), [(0, 1), (25, 8), (10_000, 8)])

@@ -26,7 +26,8 @@ def draw_cluster(random):
     is_mixed = random.random() < 0.4
     sizes = [random.choice((2, 4, 4, 7)) for _ in range(random.randint(1, 4))]
     nodes = tuple(Node(f"n{at}", f"n{at}", {"CPU": size, "NPU": size // 2}) for at, size in enumerate(sizes))
-    teams, left = [], sum(sizes)
+    teams = []
+    left = sum(sizes)
     for name in "abc"[: random.randint(1, 3)]:
         quota = random.choice((0, random.randint(0, left)))
         left -= quota
@@ -42,11 +43,17 @@ def draw_job(random, number, teams, is_mixed):
     least = replica * random.choice((1, 1, 1, 2, 3))
     own = least + replica * random.choice((0, 0, 1, 3))
     made = claim(
-        f"j{number}", least, own, own + replica * random.choice((0, 0, 2)), replica=replica, created=float(number),
-        team=random.choice(sorted(teams)), owner=random.choice("xy"),
+        f"j{number}",
+        least,
+        own,
+        own + replica * random.choice((0, 0, 2)),
+        replica=replica,
+        created=float(number),
+        team=random.choice(sorted(teams)),
+        owner=random.choice("xy"),
         priority=random.choice(PRIORITIES) if random.random() < 0.3 else "normal",
         resources=random.choice(({}, {"cpu": 2}, {"npu": 1}, {"cpu": 0.5})) if is_mixed else {},
-    )  # fmt: skip
+    )
     work = made.most // replica
     times = (StepTime(replica, 1, work, 1.0), StepTime(made.most, 2, 1 + random.choice((0, 0.2, 2)), 1.0))
     if random.random() >= 0.8:
@@ -84,14 +91,18 @@ def check_guarantees(claims, settings):
 def settle(claims, curves, cluster, now, is_deferred):
     """Run passes until nothing changes. A deferred review follows its pass, as on a large cluster."""
     capacity, settings, past, _ = cluster
-    approval, history = Approval() if is_deferred else None, History()
+    approval = Approval() if is_deferred else None
+    history = History()
     for number in range(MAX_PASSES):
         if settings.policy == "elastic":
-            claims = [sized(item, *curves[item.job][0], **curves[item.job][1]) if curves[item.job] else item
-                      for item in claims]  # fmt: skip
+            claims = [
+                sized(item, *curves[item.job][0], **curves[item.job][1]) if curves[item.job] else item
+                for item in claims
+            ]
         history = count_losses(history, claims)
         inputs = damp_cycles(history, claims), capacity, settings, past, now + number
-        offers, used = allocate(*inputs, approval=approval).offers, approval
+        offers = allocate(*inputs, approval=approval).offers
+        used = approval
         history = note_offers(history, claims, offers)
         if is_deferred:
             approval = approve_suspensions(Problem(*inputs))
@@ -106,7 +117,9 @@ def settle(claims, curves, cluster, now, is_deferred):
 
 def run_cluster(seed):
     random = Random(seed)
-    cluster, claims, curves = draw_cluster(random), [], {}
+    cluster = draw_cluster(random)
+    claims = []
+    curves = {}
     for turn in range(6):
         claims = [item for item in claims if item.is_waiting or random.random() < 0.8]
         for _ in range(random.randint(1, 3)):

@@ -80,10 +80,12 @@ def _prepare_update(
     checks_stock: bool = False,
 ) -> Callable[[], str]:
     """Return a function that binds new scratch memory, passes the update to `call`, and returns the digest."""
-    search, update = sharder.search, sharder.make_update(optimizer, checks_stock=checks_stock)
+    search = sharder.search
+    update = sharder.make_update(optimizer, checks_stock=checks_stock)
     extra = {id(item): item.asnumpy() for item in sharder.program.extra_state}
     used = {*map(id, (*optimizer.parameters, *update.take_fingerprint().parameters)), *extra}
-    external, state = [item for key, item in search.external.items() if key in used], search.list_state(optimizer)
+    external = [item for key, item in search.external.items() if key in used]
+    state = search.list_state(optimizer)
 
     def fill_external(item: Parameter, zeros: Array) -> None:
         if id(item) in extra:

@@ -98,7 +98,8 @@ class DeferredSearch(OptimizerSearch):
                 return whole
         except (RuntimeError, ArithmeticError):  # operators reject deferred state; other errors recur below
             log.info("the optimizer does not build without the values of its weights and state", exc_info=True)
-        self.reads_values, self._defers = True, False
+        self.reads_values = True
+        self._defers = False
         return self._call_factory()
 
     def _make(self, parameters: Sequence[Parameter]) -> nn.Optimizer:

@@ -26,8 +26,10 @@ class OptimizerSharder:
     """Builds a rank's optimizer for any layout. Only `shard` allocates state."""
 
     def __init__(self, program: Program, network: UnshardedNetwork) -> None:
-        self.program, self.search = program, DeferredSearch(program, network)
-        self.trained, self.scale = frozenset(item.name for item in self.search.trained), self.search.scale
+        self.program = program
+        self.search = DeferredSearch(program, network)
+        self.trained = frozenset(item.name for item in self.search.trained)
+        self.scale = self.search.scale
         self._state_names = {item.name for item in self.search.list_state(self.search.whole)}
         self._settings = read_settings(self.search.whole, network.parameters)
         self._verified = dict[tuple[frozenset[str], frozenset[str]], Candidate | str]()
@@ -37,9 +39,11 @@ class OptimizerSharder:
     def state_bytes(self) -> dict[str, int]:
         """The bytes of optimizer state for each trained weight. Shared state, such as the step count, is omitted."""
         weights = self.search.trained
-        sizes, shapes = dict.fromkeys(self.trained, 0), {item.name: item.shape for item in weights}
+        sizes = dict.fromkeys(self.trained, 0)
+        shapes = {item.name: item.shape for item in weights}
         for item in self.search.list_state(self.search.whole):
-            name, shape = item.name, item.shape
+            name = item.name
+            shape = item.shape
             owner = next((name[begin:] for begin in range(len(name)) if name[begin:] in sizes), None)
             if owner is None and item.size > 1:  # state with other names goes to the weights of its shape in turn
                 owner = min((each for each in shapes if shapes[each] == shape), key=sizes.__getitem__, default=None)
@@ -61,10 +65,12 @@ class OptimizerSharder:
             self._verified[key] = self.search.restrict(*([x for x in held if x.name in group] for group in key))
         if isinstance(found := self._verified[key], str):
             raise UnshardableOptimizer(mesh.layout, found)
-        optimizer, updated = found.optimizer, list(found.optimizer.parameters)
+        optimizer = found.optimizer
+        updated = list(found.optimizer.parameters)
         self._allocate(optimizer, previous)
         update = self.make_update(optimizer) if updated else None
-        state, first = self._state_names, self.search.trained[0].name
+        state = self._state_names
+        first = self.search.trained[0].name
         return RankOptimizer(
             optimizer, update, self.scale, weights, updated, shares, self.trained, state, first, self._settings
         )
@@ -76,7 +82,8 @@ class OptimizerSharder:
 
     def make_update(self, optimizer: nn.Optimizer, *, checks_stock: bool = False) -> EagerUpdate:
         """Return the update of an optimizer, including `on_gradients`. By default it checks only user code."""
-        known, user_code = self.search.list_known(optimizer), dict[str, Any]()
+        known = self.search.list_known(optimizer)
+        user_code = dict[str, Any]()
         if checks_stock or not self.search.is_stock:
             user_code["optimizer"] = optimizer
         elif schedules := find_user_code(optimizer, known):

@@ -48,7 +48,8 @@ def is_restriction(local: nn.Optimizer, whole: nn.Optimizer, known: Collection[i
     """Return whether `local` has the settings and the initial state that `whole` has for the same parameters."""
     position = {id(item): index for index, item in enumerate(whole.parameters)}
     indices = [position[id(item)] for item in local.parameters]
-    fingerprint, members = Fingerprint(known), dict(list_members(whole))
+    fingerprint = Fingerprint(known)
+    members = dict(list_members(whole))
     if whole.is_group and whole.exec_weight_decay:
         members["exec_weight_decay"] = any(local.decay_flags)
 

@@ -35,7 +35,9 @@ class EagerUpdate(nn.Cell):  # type: ignore[misc]
     ) -> None:
         super().__init__()
         self._constants = constants
-        self._update, self._user_code, self._known = apply.update, user_code, known
+        self._update = apply.update
+        self._user_code = user_code
+        self._known = known
 
     def construct(self, *gradients: Tensor) -> Any:
         """Apply the gradients. Raise ProgramError if that changes anything that checkpoints would miss."""
@@ -52,7 +54,8 @@ class EagerUpdate(nn.Cell):  # type: ignore[misc]
 
     @contextmanager
     def _checking(self) -> Iterator[None]:
-        before, generators = self.take_fingerprint(), read_generators()
+        before = self.take_fingerprint()
+        generators = read_generators()
         memories = [(item, share_memory(item)) for item in before.parameters if id(item) in self._known]
         with refusing_random_operators(Reason.of("who_update")):
             yield

@@ -44,7 +44,8 @@ def expand_overrides(given: Mapping[str, Any], params: Params) -> dict[str, Any]
 
 
 def _select_family(given: Mapping[str, Any], params: Params) -> Family:
-    nested, model_type = params.config.get("text_config"), params.config.get("model_type", given.get("model_type"))
+    nested = params.config.get("text_config")
+    model_type = params.config.get("model_type", given.get("model_type"))
     require(nested is None, "params.config.text_config", nested, "its fields directly under params.config")
     text_type = f"{model_type}_text"
     expected = f"{text_type!r}: save the language model without its vision encoder"

@@ -6,7 +6,9 @@ from typing import Any
 
 from ..options import require, require_choice, require_integer
 
-FULL, SLIDING, LINEAR = "full_attention", "sliding_attention", "linear_attention"
+FULL = "full_attention"
+SLIDING = "sliding_attention"
+LINEAR = "linear_attention"
 """The values in `layer_types`."""
 LAYER_SELECTORS = ("use_sliding_window", "max_window_layers", "sliding_window_pattern")
 """Fields that select the sliding-window layers unless config.json has `layer_types`."""
@@ -81,7 +83,8 @@ class Config:
 
 def list_windows(config: Mapping[str, Any], overrides: Mapping[str, Any], window: Window) -> tuple[int | None, ...]:
     """Return the attention window of each layer. As in transformers, `layer_types` takes precedence."""
-    (size, sliding), count = window, config["num_hidden_layers"]
+    (size, sliding) = window
+    count = config["num_hidden_layers"]
     if kinds := config.get("layer_types"):
         require(isinstance(kinds, list), "config.json: layer_types", kinds, "a list")
         for kind in kinds:

@@ -26,9 +26,11 @@ class Decoder(nn.Cell):  # type: ignore[misc]
         create_tables = partial(create_rotary_tables, size=config.rotary_dim, head_dim=config.head_dim)
         tables = {window: {n: create_tables(rope, length=n) for n in lengths} for window, rope in ropes.items()}
         self.embed_tokens = root.ctx.VocabEmbedding(table, padding_idx=config.pad_token_id)
-        self.windows, self.scales_embeddings = config.windows, config.scales_embeddings
+        self.windows = config.windows
+        self.scales_embeddings = config.scales_embeddings
         self.layers = nn.CellList([create_layer(root, index, tables[each]) for index, each in enumerate(self.windows)])
-        self.norm, self.is_blockwise = root.create_norm(f"{root.trunk}.norm"), is_long_context(root.params, lengths)
+        self.norm = root.create_norm(f"{root.trunk}.norm")
+        self.is_blockwise = is_long_context(root.params, lengths)
         self.linear_layers = config.delta_net.layers if config.delta_net else ()
 
     def construct(self, ids: Tensor, positions: Tensor, loads: list[Tensor] | None = None) -> Tensor:
@@ -95,7 +97,8 @@ class GatedAttention(Attention):
     """Multiplies each head's output by a sigmoid gate, which follows the head's query in the projection."""
 
     def construct(self, x: Tensor, mask: Tensor, shared: Shared) -> Tensor:
-        length, projected = mask.shape[1], self.q_proj(x, shared).reshape(x.shape[0], -1, 2 * self.size)
+        length = mask.shape[1]
+        projected = self.q_proj(x, shared).reshape(x.shape[0], -1, 2 * self.size)
         queries, gates = ops.split(projected, self.size, 2)
         queries = self.rotary(self.q_norm(queries.reshape(x.shape[0], -1), shared), length)
         keys = self.rotary(self.k_norm(self.k_proj(x, shared), shared), length)
@@ -106,7 +109,8 @@ class GatedAttention(Attention):
 
 def create_layer(root: Scope, index: int, rotary_tables: RotaryTables) -> DecoderLayer:
     """Return layer number `index`."""
-    config, scope = root.config, root.enter(f"{root.trunk}.layers.{index}", index < root.params.frozen_layers)
+    config = root.config
+    scope = root.enter(f"{root.trunk}.layers.{index}", index < root.params.frozen_layers)
     if config.delta_net and index in config.delta_net.layers:
         attention = create_delta_net(scope.enter("linear_attn"), config.delta_net)
     else:

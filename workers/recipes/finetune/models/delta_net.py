@@ -28,10 +28,13 @@ class GatedDeltaNet(nn.Cell):  # type: ignore[misc]
     def __init__(self, features: Sequence[nn.Cell], gates: "Gates", rule: "DeltaRule", output: "GatedOutput") -> None:
         super().__init__()
         self.queries, self.keys, self.values = features
-        self.gates, self.rule, self.output = gates, rule, output
+        self.gates = gates
+        self.rule = rule
+        self.output = output
 
     def construct(self, x: Tensor, positions: Tensor, shared: Shared) -> Tensor:
-        queries, keys = self.queries(x, positions, shared), self.keys(x, positions, shared)
+        queries = self.queries(x, positions, shared)
+        keys = self.keys(x, positions, shared)
         log_alpha, beta = self.gates(x, positions, shared)
         return self.output(x, self.rule(queries, keys, self.values(x, positions, shared), log_alpha, beta), shared)
 
@@ -41,8 +44,12 @@ class Features(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, projection: Linear, kernel: Parameter, size: int, norm: float) -> None:
         super().__init__()
-        self.projection, self.kernel, self.size, self.norm = projection, kernel, size, norm
-        self.convolve, self.swap_axes = CausalConvolution(), SwapAxes()
+        self.projection = projection
+        self.kernel = kernel
+        self.size = size
+        self.norm = norm
+        self.convolve = CausalConvolution()
+        self.swap_axes = SwapAxes()
 
     def construct(self, x: Tensor, positions: Tensor, shared: Shared) -> Tensor:
         x = self.convolve(cast(self.projection(x, shared), float32), self.kernel, positions).reshape(-1, self.size)
@@ -61,8 +68,10 @@ class CausalConvolution(nn.Cell):  # type: ignore[misc]
     """Convolves each channel over the tokens of a document. The kernel has the shape (channels, 1, taps)."""
 
     def construct(self, x: Tensor, kernel: Tensor, positions: Tensor) -> Tensor:
-        count, taps = x.shape[0], ops.unbind(kernel, 2)
-        padded, rows = ops.concat((ops.zeros((1, x.shape[1]), x.dtype), x)), ops.arange(1, count + 1)
+        count = x.shape[0]
+        taps = ops.unbind(kernel, 2)
+        padded = ops.concat((ops.zeros((1, x.shape[1]), x.dtype), x))
+        rows = ops.arange(1, count + 1)
         y = x * broadcast(taps[-1].reshape(1, -1), (count, 1))
         for lag in range(1, len(taps)):
             earlier = ops.gather(padded, (rows - lag) * cast(positions.reshape(-1) >= lag, rows.dtype), 0)
@@ -75,12 +84,17 @@ class Gates(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, a_proj: Linear, b_proj: Linear, a_log: Parameter, dt_bias: Parameter) -> None:
         super().__init__()
-        self.a_proj, self.b_proj, self.a_log, self.dt_bias, self.swap_axes = a_proj, b_proj, a_log, dt_bias, SwapAxes()
+        self.a_proj = a_proj
+        self.b_proj = b_proj
+        self.a_log = a_log
+        self.dt_bias = dt_bias
+        self.swap_axes = SwapAxes()
 
     def construct(self, x: Tensor, positions: Tensor, shared: Shared) -> tuple[Tensor, Tensor]:
         log_alpha = -ops.exp(self.a_log) * softplus(cast(self.a_proj(x, shared), float32) + self.dt_bias)
         log_alpha = ops.maximum(log_alpha + RESET * cast(positions.reshape(-1, 1) == 0, float32), RESET)
-        beta, shape = ops.sigmoid(cast(self.b_proj(x, shared), float32)), (*positions.shape, -1, 1)
+        beta = ops.sigmoid(cast(self.b_proj(x, shared), float32))
+        shape = (*positions.shape, -1, 1)
         return self.swap_axes(log_alpha.reshape(shape)), self.swap_axes(beta.reshape(shape))
 
 
@@ -94,14 +108,17 @@ class DeltaRule(nn.Cell):  # type: ignore[misc]
 
     def __init__(self) -> None:
         super().__init__()
-        self.split, self.invert = SplitChunks(), TriangularInverse()
+        self.split = SplitChunks()
+        self.invert = TriangularInverse()
 
     def construct(self, queries: Tensor, keys: Tensor, values: Tensor, log_alpha: Tensor, beta: Tensor) -> Tensor:
         samples, heads, length, size = values.shape
         if (repeats := heads // keys.shape[1]) > 1:
-            queries, keys = tile(queries, (1, 1, repeats, 1)), tile(keys, (1, 1, repeats, 1))
+            queries = tile(queries, (1, 1, repeats, 1))
+            keys = tile(keys, (1, 1, repeats, 1))
         inputs = [each.reshape(samples * heads, length, -1) for each in (queries, keys, values, log_alpha, beta)]
-        state, outputs = ops.zeros((samples * heads, keys.shape[3], size), float32), []
+        state = ops.zeros((samples * heads, keys.shape[3], size), float32)
+        outputs = []
         for chunk in zip(*map(self.split, inputs), strict=True) if length > CHUNK_SIZE else [inputs]:
             output, state = self.advance(state, chunk)
             outputs.append(output)
@@ -113,7 +130,8 @@ class DeltaRule(nn.Cell):  # type: ignore[misc]
         causal, strict = (repeat_matrix(np.tri(q.shape[1], k=offset), q) for offset in (0, -1))
         # Products of α between two tokens. Differences of cumulative sums would cancel after a reset.
         decay = ops.exp(bmm(causal, scale(strict, log_alpha))) * causal
-        from_start, to_end = ops.exp(bmm(causal, log_alpha)), ops.exp(transposed_bmm(strict, log_alpha))
+        from_start = ops.exp(bmm(causal, log_alpha))
+        to_end = ops.exp(transposed_bmm(strict, log_alpha))
         inverse = self.invert(scale(bmm_transposed(k, k) * decay, beta))
         written = bmm(inverse, scale(v - scale(bmm(k, state), from_start), beta))
         output = scale(bmm(q, state), from_start) + bmm(bmm_transposed(q, k) * decay, written)
@@ -162,11 +180,16 @@ class GatedOutput(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, z_proj: Linear, out_proj: Linear, index: int, eps: float) -> None:
         super().__init__()
-        self.z_proj, self.out_proj, self.index, self.eps = z_proj, out_proj, index, eps
-        self.swap_axes, self.glu = SwapAxes(), SwiGLU()
+        self.z_proj = z_proj
+        self.out_proj = out_proj
+        self.index = index
+        self.eps = eps
+        self.swap_axes = SwapAxes()
+        self.glu = SwiGLU()
 
     def construct(self, x: Tensor, heads: Tensor, shared: Shared) -> Tensor:
-        gate, size = self.z_proj(x, shared), heads.shape[3]
+        gate = self.z_proj(x, shared)
+        size = heads.shape[3]
         # RMSNorm in fp32: a head can be so small that the gradient of `rms_norm` overflows in fp16.
         heads = normalize(self.swap_axes(heads).reshape(-1, size), size**0.5, size * self.eps)
         heads = heads * broadcast(shared[self.index].reshape(1, -1), (heads.shape[0], 1))
@@ -178,10 +201,8 @@ def create_delta_net(scope: Scope, config: DeltaNetConfig) -> TensorParallel:
     key_heads = scope.split(config.num_key_heads)
     heads = key_heads * config.num_value_heads // config.num_key_heads
     widths = heads * config.value_head_dim
-    features, gates = (
-        create_features(scope, config, key_heads * config.key_head_dim, widths),
-        create_gates(scope, heads),
-    )
+    features = create_features(scope, config, key_heads * config.key_head_dim, widths)
+    gates = create_gates(scope, heads)
     z_proj = scope.create_linear("in_proj_z", widths, COLUMN_PARALLEL)
     out_proj = scope.create_linear("out_proj", widths, ROW_PARALLEL)
     norm = scope.share("norm.weight", initializer("ones", config.value_head_dim))
@@ -192,8 +213,10 @@ def create_delta_net(scope: Scope, config: DeltaNetConfig) -> TensorParallel:
 
 def create_features(scope: Scope, config: DeltaNetConfig, keys: Any, values: Any) -> list[list[Features]]:
     """Return each partition's queries, keys and values, given their widths. The stored tensors join all three."""
-    widths, init = np.concatenate((keys, keys, values)).tolist(), Normal(scope.config.initializer_range)
-    projections, parts = scope.create_linear("in_proj_qkv", widths, COLUMN_PARALLEL), len(keys)
+    widths = np.concatenate((keys, keys, values)).tolist()
+    init = Normal(scope.config.initializer_range)
+    projections = scope.create_linear("in_proj_qkv", widths, COLUMN_PARALLEL)
+    parts = len(keys)
     kernels = scope.create_weight("conv1d.weight", [initializer(init, (n, 1, config.conv_kernel_dim)) for n in widths])
     sizes = config.key_head_dim, config.key_head_dim, config.value_head_dim
     norms = config.key_head_dim**-0.5, 1.0, 0.0

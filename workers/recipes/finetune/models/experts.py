@@ -49,7 +49,9 @@ class Router(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, gate: Linear, config: ExpertsConfig) -> None:
         super().__init__()
-        self.gate, self.top_k, self.normalizes = gate, config.top_k, config.normalizes
+        self.gate = gate
+        self.top_k = config.top_k
+        self.normalizes = config.normalizes
 
     def construct(self, x: Tensor) -> Tensors:
         probabilities = softmax(cast(self.gate(x, ()), float32))
@@ -75,12 +77,15 @@ class ExpertPartition(nn.Cell):  # type: ignore[misc]
     def __init__(self, scope: Scope, weights: Mapping[str, Sequence[Parameter]], span: range) -> None:
         super().__init__()
         self.gate_proj, self.up_proj, self.down_proj = (ExpertLinear(scope, name, weights[name], span) for name in AXES)
-        self.first, self.count = span.start, len(span)
-        self.glu, self.move = GATES[scope.config.activation](), MoveRows()
+        self.first = span.start
+        self.count = len(span)
+        self.glu = GATES[scope.config.activation]()
+        self.move = MoveRows()
 
     def construct(self, x: Tensor, weights: Tensor, choices: Tensor) -> Tensor:
         sizes, sources, rows = sort_choices(choices.asnumpy().ravel() - self.first, self.count)
-        tokens, by_token = to_indexes([sources // choices.shape[1]]), to_indexes(rows.reshape(choices.shape).T)
+        tokens = to_indexes([sources // choices.shape[1]])
+        by_token = to_indexes(rows.reshape(choices.shape).T)
         x = self.move(x, tokens, by_token)
         weights = self.move(weights.reshape(-1, 1), to_indexes([sources]), to_indexes([rows]))
         # The hidden units are weighted, because they are fewer than the outputs.
@@ -146,7 +151,8 @@ class ExpertLinear(nn.Cell):  # type: ignore[misc]
         if self.scale:
             initial = (scope.initialize_lora(f"{at}.{name}", *weights[at].shape) for at in span)
             factors = [scope.create_weight(key, [values])[0] for each in initial for key, values in each.items()]
-            self.lora_a, self.lora_b = scope.ctx.GroupedLinear(factors[::2]), scope.ctx.GroupedLinear(factors[1::2])
+            self.lora_a = scope.ctx.GroupedLinear(factors[::2])
+            self.lora_b = scope.ctx.GroupedLinear(factors[1::2])
             self.dropout = nn.Dropout(p=scope.dropout) if scope.dropout else None
 
     def construct(self, x: Tensor, sizes: Sequence[int]) -> Tensor:
@@ -170,7 +176,8 @@ class SharedExpert(nn.Cell):  # type: ignore[misc]
 
 def create_expert_weights(scope: Scope, count: int, width: int) -> dict[str, list[Parameter]]:
     """Return the weights by projection. Files have either three tensors per expert, or two that stack all experts."""
-    create, hidden = scope.create_matrices, scope.config.hidden_size
+    create = scope.create_matrices
+    hidden = scope.config.hidden_size
     if f"{scope.prefix}gate_up_proj" not in scope.stored:
         return {name: [create(f"{at}.{name}.weight", [width], AXES[name])[0] for at in range(count)] for name in AXES}
     gate_up = create("gate_up_proj", [width] * 2 * count, COLUMN_PARALLEL, (count, 2 * width, hidden))

@@ -117,13 +117,15 @@ class Family:
         [rotary_dim] = {read_rotary_dim(each, config["head_dim"], PARTIAL in self.defaults) for each in kinds}
         ropes = {"rope": read_rope(kinds[0]), "sliding_rope": read_rope(kinds[1]), "rotary_dim": rotary_dim}
         require_integer(f"config.json: {self.attention_scalar}", config.get(self.attention_scalar))
-        scale, delta_net = config[self.attention_scalar] ** -0.5, self.read_delta_net(config, overrides)
+        scale = config[self.attention_scalar] ** -0.5
+        delta_net = self.read_delta_net(config, overrides)
         unlimited = (None,) * config["num_hidden_layers"]
         windows = unlimited if delta_net else list_windows(config, overrides, self.read_window(config))
         return {**ropes, "windows": windows, "attention_scale": scale, "delta_net": delta_net}
 
     def _check_architecture(self, config: Mapping[str, Any]) -> None:
-        quantization, expected = config.get("quantization_config"), "no value; use the unquantized model"
+        quantization = config.get("quantization_config")
+        expected = "no value; use the unquantized model"
         method = quantization.get("quant_method", quantization) if isinstance(quantization, dict) else quantization
         require(quantization is None, "config.json: quantization_config", method, expected)
         own = {self.activation_field: self.activation, "architectures": [self.architecture]}
@@ -140,7 +142,9 @@ class Family:
 def _check_sizes(config: Mapping[str, Any], params: Params) -> None:
     for name in ("num_key_value_heads", "head_dim"):
         require_integer(f"config.json: {name}", config[name])
-    heads, groups, layers = config["num_attention_heads"], config["num_key_value_heads"], config["num_hidden_layers"]
+    heads = config["num_attention_heads"]
+    groups = config["num_key_value_heads"]
+    layers = config["num_hidden_layers"]
     require(heads % groups == 0, "config.json: num_key_value_heads", groups, f"a divisor of the {heads} heads")
     require(config["head_dim"] % 2 == 0, "config.json: head_dim", config["head_dim"], "an even number")
     require(params.frozen_layers < layers, "params.frozen_layers", params.frozen_layers, f"fewer than {layers}")
@@ -156,7 +160,8 @@ def _check_parts(config: Config, parts: int) -> None:
 
 def _check_lora_targets(config: Config, params: Params) -> None:
     """Raise ValueError for a target that no trained layer has."""
-    trained, linear = range(params.frozen_layers, config.num_hidden_layers), config.delta_net
+    trained = range(params.frozen_layers, config.num_hidden_layers)
+    linear = config.delta_net
     found = {*MLP, *["shared_expert_gate"] * bool(config.experts and config.experts.shared_width)}
     found.update(*(DELTA_NET if linear and index in linear.layers else ATTENTION for index in trained))
     for name in () if params.lora_targets == PROJECTIONS else params.lora_targets:

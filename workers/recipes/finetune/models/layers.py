@@ -25,8 +25,10 @@ class RMSNorm(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, weight: Parameter, config: Config, normalize: Normalize = rms_norm) -> None:
         super().__init__()
-        self.weight, self.normalize = weight, normalize
-        self.eps, self.is_centered = config.rms_norm_eps, config.zero_centered_norms
+        self.weight = weight
+        self.normalize = normalize
+        self.eps = config.rms_norm_eps
+        self.is_centered = config.zero_centered_norms
 
     def construct(self, x: Tensor) -> Tensor:
         return self.normalize(x, self.weight + 1 if self.is_centered else self.weight, self.eps)
@@ -37,8 +39,11 @@ class HeadNorm(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, config: Config, index: int, normalize: Normalize = rms_norm) -> None:
         super().__init__()
-        self.index, self.size, self.normalize = index, config.head_dim, normalize
-        self.eps, self.is_centered = config.rms_norm_eps, config.zero_centered_norms
+        self.index = index
+        self.size = config.head_dim
+        self.normalize = normalize
+        self.eps = config.rms_norm_eps
+        self.is_centered = config.zero_centered_norms
 
     def construct(self, x: Tensor, shared: Shared) -> Tensor:
         weight = shared[self.index] + 1 if self.is_centered else shared[self.index]
@@ -50,8 +55,10 @@ class RotaryHeads(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, size: int, rotary_tables: RotaryTables) -> None:
         super().__init__()
-        self.size, self.lengths = size, tuple(rotary_tables)
-        self.rotations, self.swap_axes = tuple(map(Rotary, rotary_tables.values())), SwapAxes()
+        self.size = size
+        self.lengths = tuple(rotary_tables)
+        self.rotations = tuple(map(Rotary, rotary_tables.values()))
+        self.swap_axes = SwapAxes()
 
     def construct(self, x: Tensor, length: int) -> Tensor:
         heads = self.swap_axes(x.reshape(-1, length, x.shape[1] // self.size, self.size))
@@ -63,7 +70,8 @@ class DotProductAttention(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, scale: float) -> None:
         super().__init__()
-        self.softmax, self.scale = Softmax(), scale
+        self.softmax = Softmax()
+        self.scale = scale
 
     def construct(self, queries: Tensor, keys: Tensor, values: Tensor, mask: Tensor) -> Tensor:
         shape = (keys.shape[0] * keys.shape[1], -1, keys.shape[3])  # stacking a group's queries avoids repeating keys
@@ -81,16 +89,22 @@ class Attention(nn.Cell):  # type: ignore[misc]
         self.q_proj, self.k_proj, self.v_proj, self.o_proj = projections
         self.q_norm: nn.Cell = norms[0] if norms else None
         self.k_norm: nn.Cell = norms[1] if norms else None
-        self.rotary, self.attend, self.swap_axes = rotary, attend, SwapAxes()
-        self.size, self.groups = rotary.size, self.k_proj.weight.shape[0] // rotary.size
+        self.rotary = rotary
+        self.attend = attend
+        self.swap_axes = SwapAxes()
+        self.size = rotary.size
+        self.groups = self.k_proj.weight.shape[0] // rotary.size
 
     def construct(self, x: Tensor, mask: Tensor, shared: Shared) -> Tensor:
         # The structure of this method determines the order in which the three gradients of x are added.
         length = mask.shape[1]
-        queries, keys = self.q_proj(x, shared), self.k_proj(x, shared)
+        queries = self.q_proj(x, shared)
+        keys = self.k_proj(x, shared)
         if self.q_norm is not None:
-            queries, keys = self.q_norm(queries, shared), self.k_norm(keys, shared)
-        queries, keys = self.rotary(queries, length), self.rotary(keys, length)
+            queries = self.q_norm(queries, shared)
+            keys = self.k_norm(keys, shared)
+        queries = self.rotary(queries, length)
+        keys = self.rotary(keys, length)
         values = self.swap_axes(self.v_proj(x, shared).reshape(-1, length, self.groups, self.size))
         heads = self.swap_axes(self.attend(queries, keys, values, mask))
         return self.o_proj(heads.reshape(x.shape[0], -1), shared)

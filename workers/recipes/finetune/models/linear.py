@@ -4,7 +4,8 @@ from collections.abc import Sequence
 
 from mindspore import Parameter, Tensor, nn, ops
 
-matmul_transposed, add_bias = ops.MatMul(transpose_b=True), ops.BiasAdd()
+matmul_transposed = ops.MatMul(transpose_b=True)
+add_bias = ops.BiasAdd()
 Shared = Sequence[Parameter]
 """The weights that all tensor-parallel partitions use."""
 
@@ -14,7 +15,9 @@ class Linear(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, weight: Parameter, bias: Parameter | None, lora: "LoRA | None") -> None:
         super().__init__()
-        self.weight, self.bias, self.lora = weight, bias, lora
+        self.weight = weight
+        self.bias = bias
+        self.lora = lora
         self.is_trained = weight.requires_grad
 
     def construct(self, x: Tensor, shared: Shared) -> Tensor:
@@ -32,7 +35,10 @@ class LoRA(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, factor: Parameter, index: int, shares_a: bool, scale: float, dropout: float) -> None:
         super().__init__()
-        self.factor, self.index, self.shares_a, self.scale = factor, index, shares_a, scale
+        self.factor = factor
+        self.index = index
+        self.shares_a = shares_a
+        self.scale = scale
         self.dropout = nn.Dropout(p=dropout) if dropout else None
 
     def construct(self, x: Tensor, shared: Shared) -> Tensor:

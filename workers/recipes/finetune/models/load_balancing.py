@@ -39,12 +39,14 @@ class BalancedLoss(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, loss: Any, penalty: nn.Cell) -> None:
         super().__init__(auto_prefix=False)
-        self.loss, self.penalty = loss, penalty
+        self.loss = loss
+        self.penalty = penalty
 
     def construct(self, outputs: Any, labels: Tensor) -> Any:
         if not self.training:
             return self.loss(outputs, labels)
-        loss, penalty = self.loss(outputs[0], labels), self.penalty(outputs[1])
+        loss = self.loss(outputs[0], labels)
+        penalty = self.penalty(outputs[1])
         return loss + penalty if isinstance(loss, Tensor) else (loss[0] + penalty * loss[1], loss[1])
 
 
@@ -53,7 +55,8 @@ class LoadPenalty(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, ctx: "Context", weight: float) -> None:
         super().__init__()
-        self.ctx, self.weight = ctx, weight
+        self.ctx = ctx
+        self.weight = weight
 
     def construct(self, loads: Tensor) -> Tensor:
         fractions, probabilities = ops.unbind(loads.mean(0))

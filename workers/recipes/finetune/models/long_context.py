@@ -34,7 +34,8 @@ def replace_operators(layer: nn.Cell) -> None:
 
 def split_rows(*matrices: Tensor) -> list[list[Tensor]]:
     """Return views of equal ranges of the matrices' rows."""
-    rows, step = matrices[0].shape[0], max(1, CHUNK_ELEMENTS // matrices[0].shape[1])
+    rows = matrices[0].shape[0]
+    step = max(1, CHUNK_ELEMENTS // matrices[0].shape[1])
     return [[x[begin : begin + step] for x in matrices] for begin in range(0, rows, step)]
 
 
@@ -51,9 +52,12 @@ class RecomputedNorm(nn.Cell):  # type: ignore[misc]
 
 def differentiate_norm(x: Tensor, gradient: Tensor, weight: Tensor, eps: float) -> tuple[Tensor, Tensor]:
     """Return the gradients of the input and the weight of `rms_norm`, in float32."""
-    (rows, width), x, gradient = x.shape, cast(x, float32), cast(gradient, float32)
+    (rows, width) = x.shape
+    x = cast(x, float32)
+    gradient = cast(gradient, float32)
     scale = broadcast(ops.rsqrt((x * x).sum(1, keepdims=True) / width + eps), (1, width))
-    unit, d_unit = x * scale, gradient * broadcast(weight.reshape(1, -1), (rows, 1))
+    unit = x * scale
+    d_unit = gradient * broadcast(weight.reshape(1, -1), (rows, 1))
     along = broadcast((unit * d_unit).sum(1, keepdims=True) / width, (1, width))
     return (d_unit - unit * along) * scale, matmul(ops.ones((1, rows), float32), gradient * unit)[0]
 

@@ -16,9 +16,12 @@ MAX_HALF = 65280.0
 GELU_A = (8 / np.pi) ** 0.5
 GELU_B = 0.044715 * GELU_A
 matmul = ops.MatMul()
-bmm, bmm_transposed = ops.BatchMatMul(), ops.BatchMatMul(transpose_b=True)
+bmm = ops.BatchMatMul()
+bmm_transposed = ops.BatchMatMul(transpose_b=True)
 # MindSpore fails to compile a helper that `construct` and `bprop` share if it branches, or calls these as functions.
-tile, softmax, transpose = ops.Tile(), ops.Softmax(), ops.Transpose()
+tile = ops.Tile()
+softmax = ops.Softmax()
+transpose = ops.Transpose()
 cast = ops.Cast()  # mixed precision inserts no casts into a `bprop`
 
 

@@ -21,7 +21,8 @@ def read_delta_net(config: Mapping[str, Any], overrides: Mapping[str, Any]) -> D
     """Return the sizes and layers of the linear attention."""
     for name in DELTA_NET_SIZES:
         require_integer(f"config.json: {name}", config.get(name))
-    keys, values = config["linear_num_key_heads"], config["linear_num_value_heads"]
+    keys = config["linear_num_key_heads"]
+    values = config["linear_num_value_heads"]
     require(values % keys == 0, "config.json: linear_num_key_heads", keys, f"a divisor of the {values} value heads")
     sizes = {name.removeprefix("linear_"): config[name] for name in DELTA_NET_SIZES}
     return DeltaNetConfig(list_linear_layers(config, overrides), **sizes)
@@ -29,7 +30,8 @@ def read_delta_net(config: Mapping[str, Any], overrides: Mapping[str, Any]) -> D
 
 def list_linear_layers(config: Mapping[str, Any], overrides: Mapping[str, Any]) -> tuple[int, ...]:
     """Follow `layer_types`, or else return all layers but the last of each interval."""
-    count, kinds = config["num_hidden_layers"], config.get("layer_types")
+    count = config["num_hidden_layers"]
+    kinds = config.get("layer_types")
     if not kinds:
         require_integer(f"config.json: {INTERVAL}", interval := config.get(INTERVAL, 4))
         return tuple(index for index in range(count) if (index + 1) % interval)

@@ -14,11 +14,13 @@ def read_experts(config: Mapping[str, Any]) -> ExpertsConfig:
     """Give experts to every `decoder_sparse_step`-th layer, except those in `mlp_only_layers`."""
     for name in EXPERT_SIZES:
         require_integer(f"config.json: {name}", config.get(name))
-    (count, top_k, width, step), dense = (config[name] for name in EXPERT_SIZES), config.get("mlp_only_layers", [])
+    (count, top_k, width, step) = (config[name] for name in EXPERT_SIZES)
+    dense = config.get("mlp_only_layers", [])
     require(top_k <= count, "config.json: num_experts_per_tok", top_k, f"at most {count}, the number of experts")
     require(isinstance(dense, list), "config.json: mlp_only_layers", dense, "a list of layer numbers")
     layers = tuple(index for index in range(step - 1, config["num_hidden_layers"], step) if index not in dense)
-    normalizes, loss_weight = bool(config.get("norm_topk_prob")), config.get("router_aux_loss_coef", 0.0)
+    normalizes = bool(config.get("norm_topk_prob"))
+    loss_weight = config.get("router_aux_loss_coef", 0.0)
     return ExpertsConfig(layers, count, top_k, width, normalizes, loss_weight)
 
 

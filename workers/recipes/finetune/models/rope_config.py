@@ -23,7 +23,8 @@ UNSCALED_FIELDS = ("rope_theta", PARTIAL, "mrope_section", "mrope_interleaved")
 
 def merge_rope(given: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
     """Return all RoPE fields, since transformers 4 and 5 read different ones. A new type resets the scaling."""
-    base, changes = collect_rope("config.json: ", given), collect_rope("params.config.", overrides)
+    base = collect_rope("config.json: ", given)
+    changes = collect_rope("params.config.", overrides)
     removes_scaling = any(overrides.get(key, True) is None for key in ROPE_KEYS[1:])
     if removes_scaling or changes.get("rope_type") not in (None, base.get("rope_type")):
         base = {name: base[name] for name in UNSCALED_FIELDS if name in base}
@@ -46,7 +47,8 @@ def merge_split_rope(given: Mapping[str, Any], overrides: Mapping[str, Any]) -> 
 
 def split_rope(prefix: str, config: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the RoPE fields of the full-attention and the sliding-window layers, each as if it had all layers."""
-    nested, scaling = config.get("rope_parameters") or {}, config.get("rope_scaling") or {}
+    nested = config.get("rope_parameters") or {}
+    scaling = config.get("rope_scaling") or {}
     is_split = isinstance(nested, Mapping) and nested.keys() <= {FULL, SLIDING}
     is_split = is_split and all(isinstance(each or {}, Mapping) for each in nested.values())
     require(is_split, f"{prefix}rope_parameters", nested, f"parameters under {FULL!r} and {SLIDING!r}")
@@ -86,7 +88,8 @@ def select_rope_key(config: Mapping[str, Any]) -> str:
 
 def read_rope(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the RoPE type and its parameters."""
-    nested, where = collect_rope("config.json: ", config), f"config.json: {select_rope_key(config)}"
+    nested = collect_rope("config.json: ", config)
+    where = f"config.json: {select_rope_key(config)}"
     kind = nested.get("rope_type", "default")
     require_choice(f"{where}.rope_type", kind, list(ROPE_FIELDS))
     values = {"rope_theta": 10000, CONTEXT: config.get(CONTEXT, config.get("max_position_embeddings")), **nested}
@@ -116,6 +119,7 @@ def read_yarn(where: str, values: Mapping[str, Any]) -> dict[str, Any]:
 
     rope = {name: read(name) for name in ("rope_theta", "factor", CONTEXT)}
     rope |= {"beta_fast": read("beta_fast", 32), "beta_slow": read("beta_slow", 1)}
-    growth, mscales = 0.1 * math.log(max(rope["factor"], 1)), (read("mscale", 0), read("mscale_all_dim", 0))
+    growth = 0.1 * math.log(max(rope["factor"], 1))
+    mscales = (read("mscale", 0), read("mscale_all_dim", 0))
     scale = (1 + growth * mscales[0]) / (1 + growth * mscales[1]) if all(mscales) else 1 + growth
     return {"rope_type": "yarn", **rope, "attention_factor": read("attention_factor", scale)}

@@ -16,8 +16,10 @@ def create_rotary_tables(rope: Mapping[str, Any], size: int, length: int, head_d
     """
     angles = np.tile(np.outer(np.arange(length), compute_frequencies(rope, size)), (1, 1, 2))
     rotate_half = np.eye(size, k=size // 2) - np.eye(size, k=-size // 2)
-    scale, rest = rope.get("attention_factor", 1), ((0, 0), (0, 0), (0, head_dim - size))
-    cos, sin = np.pad(scale * np.cos(angles), rest, constant_values=1), np.pad(scale * np.sin(angles), rest)
+    scale = rope.get("attention_factor", 1)
+    rest = ((0, 0), (0, 0), (0, head_dim - size))
+    cos = np.pad(scale * np.cos(angles), rest, constant_values=1)
+    sin = np.pad(scale * np.sin(angles), rest)
     return [Tensor(table.astype(np.float32)) for table in (cos, sin, np.pad(rotate_half, rest[2]))]
 
 
@@ -37,5 +39,6 @@ def compute_yarn_ramp(rope: Mapping[str, Any], size: int) -> Any:
     """Return a line over the frequencies: 0 at `beta_fast` periods in the original context, and 1 at `beta_slow`."""
     wavelengths = rope[CONTEXT] / np.array([rope["beta_fast"], rope["beta_slow"]])
     fast, slow = size / 2 * np.log(wavelengths / (2 * np.pi)) / np.log(rope["rope_theta"])
-    first, last = max(np.floor(fast), 0), min(np.ceil(slow), size - 1)
+    first = max(np.floor(fast), 0)
+    last = min(np.ceil(slow), size - 1)
     return (np.arange(size // 2) - first) / (last - first or 1)

@@ -19,7 +19,8 @@ from .operators import rms_norm
 if TYPE_CHECKING:
     from muster import Context
 
-COLUMN_PARALLEL, ROW_PARALLEL = 0, 1
+COLUMN_PARALLEL = 0
+ROW_PARALLEL = 1
 """The axis along which a weight of shape (outputs, inputs) is partitioned."""
 MULTIMODAL_TRUNK = "model.language_model"
 
@@ -38,11 +39,16 @@ class Scope:
     def __init__(
         self, ctx: "Context", config: Config, params: Params, stored: Collection[str] = (), extension: Any = None
     ) -> None:
-        self.ctx, self.config, self.params, self.stored = ctx, config, params, stored
+        self.ctx = ctx
+        self.config = config
+        self.params = params
+        self.stored = stored
         self.extension = extension
         self.trunk = MULTIMODAL_TRUNK if f"{MULTIMODAL_TRUNK}.norm.weight" in stored else "model"
         """The module that has the embedding and the layers."""
-        self.prefix, self.is_frozen, self.is_reference = "", False, False
+        self.prefix = ""
+        self.is_frozen = False
+        self.is_reference = False
         self.shared: list[Parameter] = []
         self.frozen: dict[str, list[Parameter]] = {}
         """The frozen weights of all scopes, by name."""
@@ -50,13 +56,16 @@ class Scope:
     def enter(self, name: str, is_frozen: bool = False) -> "Scope":
         """Return the scope of a submodule."""
         scope = copy(self)
-        scope.prefix, scope.is_frozen, scope.shared = f"{self.prefix}{name}.", self.is_frozen or is_frozen, []
+        scope.prefix = f"{self.prefix}{name}."
+        scope.is_frozen = self.is_frozen or is_frozen
+        scope.shared = []
         return scope
 
     def as_reference(self) -> "Scope":
         """Return the scope of a frozen copy of the initial model. It has only an adapter that is continued."""
         scope = copy(self)
-        scope.is_frozen = scope.is_reference = True
+        scope.is_frozen = True
+        scope.is_reference = True
         return scope
 
     def list_trained_modules(self) -> list[str]:
@@ -96,7 +105,8 @@ class Scope:
 
     def create_table(self, name: str) -> list[Parameter]:
         """Return the partitions of an embedding or output head."""
-        config, params = self.config, self.params
+        config = self.config
+        params = self.params
         init = Normal(config.initializer_range)
         table = self.ctx.vocab_table(config.vocab_size, config.hidden_size, params.parts, init)
         is_trained = name in self.list_trained_modules() or not (params.uses_lora or params.frozen_layers)
@@ -115,7 +125,8 @@ class Scope:
 
         They are the slices of the tensor `name` or, if it has the shape `stacked`, its consecutive matrices.
         """
-        hidden, init = self.config.hidden_size, partial(Normal, self.config.initializer_range)
+        hidden = self.config.hidden_size
+        init = partial(Normal, self.config.initializer_range)
         shapes = [(width, hidden) if axis == COLUMN_PARALLEL else (hidden, width) for width in map(int, widths)]
         slices = [initializer(init(), shape) for shape in shapes]
         self.ctx.keep_stored_dtype(weights := self.create_weight(name, slices, 0 if stacked else axis, stacked))
@@ -160,12 +171,14 @@ class Scope:
 
     def create_lora(self, name: str, widths: Any, axis: int) -> list[LoRA]:
         """Return the partitions of an adapter."""
-        hidden, shares_a = self.config.hidden_size, axis == COLUMN_PARALLEL
+        hidden = self.config.hidden_size
+        shares_a = axis == COLUMN_PARALLEL
         inputs, outputs = (hidden, sum(widths)) if shares_a else (sum(widths), hidden)
         a, b = self.initialize_lora(name, outputs, inputs).items()
         whole, (sliced, values) = (a, b) if shares_a else (b, a)
         slices = [each.copy() for each in np.split(values, np.cumsum(widths)[:-1], axis)]
-        index, scale = self.share(*whole), self.find_scale(name)
+        index = self.share(*whole)
+        scale = self.find_scale(name)
         factors = self.create_weight(sliced, slices, axis)
         return [LoRA(factor, index, shares_a, scale, self.dropout) for factor in factors]
 

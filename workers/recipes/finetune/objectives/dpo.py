@@ -28,7 +28,8 @@ class Preference(Objective):
         from .dpo_cells import METRICS, PairedNetwork, PreferenceLoss, PreferenceMetrics  # only a rank loads MindSpore
 
         lengths = list_padded_lengths(data.counts, sequences=2)
-        network, reference = model.create_network(lengths), model.create_reference()
+        network = model.create_network(lengths)
+        reference = model.create_reference()
         heads = [create_loss(ctx, self.params, each.head, lengths, "none") for each in (model, reference)]
         loss = PreferenceLoss(*heads, beta=self.params.dpo_beta)
         return describe_batches(data, lengths) | {

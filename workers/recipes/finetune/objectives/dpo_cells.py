@@ -13,7 +13,9 @@ class PairedNetwork(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, policy: nn.Cell, reference: nn.Cell) -> None:
         super().__init__()
-        self.reference, self.policy = reference, policy  # shared weights are named after the last
+        # Shared weights are named after the cell that is assigned last.
+        self.reference = reference
+        self.policy = policy
 
     def construct(self, ids: Tensor, positions: Tensor, *loads: list[Tensor]) -> States:
         """Return the hidden states."""
@@ -27,7 +29,9 @@ class PreferenceLoss(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, policy_head: nn.Cell, reference_head: nn.Cell, *, beta: float) -> None:
         super().__init__()
-        self.reference_head, self.policy_head, self.beta = reference_head, policy_head, beta
+        self.reference_head = reference_head
+        self.policy_head = policy_head
+        self.beta = beta
 
     def construct(self, states: States, labels: Tensor) -> Tensor:
         """Return the mean over the pairs."""
