@@ -77,6 +77,7 @@ nav:
       - reference/mindspore.md
       - reference/operators.md
       - reference/compatibility.md
+      - reference/upgrade-notes.md
       - performance.md
       - performance-results.md
   - Contributing:

@@ -16,7 +16,7 @@ from workers.program import Context, Program
 
 DOCS = ROOT / "docs"
 MANUAL = [
-    *(ROOT / name for name in ("README.md", "README.zh.md", "CONTRIBUTING.md", "deploy/README.md")),
+    *(ROOT / name for name in ("README.md", "README.zh.md", "CHANGELOG.md", "CONTRIBUTING.md", "deploy/README.md")),
     *sorted(DOCS.rglob("*.md")),
 ]
 
@@ -97,4 +97,4 @@ def test_both_languages_have_the_same_code(page):
 
 def test_the_version_matches_the_package_and_has_release_notes():
     assert tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"] == VERSION
-    assert f"### {VERSION}\n" in (DOCS / "reference" / "compatibility.md").read_text("utf-8")
+    assert re.findall(r"^## (\d\S+)", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)[0] == VERSION
