@@ -32,6 +32,7 @@ nav:
       - guides/scripts.md
       - guides/environments.md
       - guides/jobs.md
+      - guides/troubleshooting.md
       - guides/diagnosis.md
       - guides/sweeps.md
       - guides/export.md
@@ -54,8 +55,11 @@ nav:
       - guides/webhooks.md
       - guides/cleanup.md
   - 中文用户指南:
+      - index.zh.md
       - tutorial.zh.md
       - guides/finetune.zh.md
+      - guides/programs.zh.md
+      - guides/scripts.zh.md
   - Concepts:
       - concepts/jobs.md
       - concepts/execution.md
@@ -68,11 +72,17 @@ nav:
       - reference/program.md
       - reference/data-formats.md
       - reference/scripts.md
+      - reference/execution.md
+      - reference/diagnosis.md
+      - reference/sweeps.md
+      - reference/exports.md
+      - reference/scheduling.md
       - reference/cluster.md
       - reference/cli.md
       - reference/sdk.md
       - reference/rest.md
       - reference/errors.md
+      - reference/glossary.md
       - reference/option-map.md
       - reference/mindspore.md
       - reference/operators.md

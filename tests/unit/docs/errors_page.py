@@ -1,24 +1,13 @@
-"""Generator of the troubleshooting reference, which shows each message fragment within a complete message."""
+"""Generator of the error code reference, which shows each message fragment within a complete message."""
 
 import re
 
 from workers.common.messages.reason import CATALOGS, MESSAGES
 
-ERRORS_HEAD = """# Troubleshooting
+ERRORS_HEAD = """# Error codes
 
-Start with `muster status JOB` and `muster events JOB`, and look up the code in brackets below. `muster logs JOB` shows
-the ranks' output, and `muster doctor` checks the installation.
-
-| Symptom | What to do |
-|---|---|
-| The job stays `WAITING` | Check free capacity with `muster nodes`. Lower `ranks.min` or `resources`. |
-| Startup timeout | Raise [`limits.start`](../guides/jobs.md#setting-timeouts). |
-| A slow step is reported as a hang | Raise [`limits.step`](../concepts/fault-tolerance.md#hang-detection). |
-| Out of memory (OOM) | [Reduce memory use](../guides/memory.md), or [split the model](../guides/parallelism.md). |
-| The program fails | [Reproduce the error locally](../guides/programs.md#debugging). |
-| A rank cannot join | Compare its [numeric class](../concepts/reproducibility.md#numeric-class) with the job's. |
-| A script restarts from step 0 | See [what causes a rerun](../reference/scripts.md#what-causes-a-rerun). |
-| Low throughput | [Profile the job](../guides/jobs.md#profiling). |
+Look up the code that a message shows in brackets. To start from a symptom, see
+[Troubleshooting](../guides/troubleshooting.md).
 
 ## Reading a message
 
@@ -26,7 +15,7 @@ Codes are stable; wording is not. In JSON, fields such as `reason_parts` and `te
 its arguments as `values`, which can contain nested messages. A rejected API request has them in `detail_parts`, and
 for each invalid field in `errors_parts`. The tables are generated from the message catalogs.
 A code that is part of a longer message is shown in **bold** within a typical one. See the
-[terminology](../concepts/jobs.md) for host, generation, replica and other terms.
+[glossary](glossary.md) for host, generation, replica and other terms.
 
 | Argument | Meaning |
 |---|---|

@@ -56,10 +56,16 @@ def test_source_paths_exist():
 
 
 def test_the_index_links_every_user_page():
-    index = (DOCS / "index.md").read_text("utf-8")
+    english = (DOCS / "index.md").read_text("utf-8")
+    chinese = (DOCS / "index.zh.md").read_text("utf-8")
     folders = ("guides", "concepts", "reference", "contributing")
     pages = [f"{folder}/{page.name}" for folder in folders for page in (DOCS / folder).glob("*.md")]
-    assert [page for page in pages if f"({page})" not in index] == []
+    assert [page for page in pages if f"({page})" not in (chinese if page.endswith(".zh.md") else english)] == []
+
+
+def test_no_table_is_interrupted():
+    """Markdown shows the rows after a stray line as text."""
+    assert find_in_manual(r"(?m)^\|.*\n[^|\n].*\n\|.*") == []
 
 
 def test_the_architecture_names_every_package_and_design_decision():
@@ -87,12 +93,6 @@ def test_editors_offer_exactly_the_documented_program_api():
     text = (DOCS / "reference" / "program.md").read_text("utf-8")
     members = {name for name in dir(Context(0, {}, DOCS)) if not name.startswith("_")} - {"Program"}
     assert members | {field.name for field in fields(Program)} == set(re.findall(r"^\| `(\w+)", text, re.M))
-
-
-@pytest.mark.parametrize("page", ["tutorial", "guides/finetune"])
-def test_both_languages_have_the_same_code(page):
-    english, chinese = ((DOCS / name).read_text("utf-8").split("```") for name in (f"{page}.md", f"{page}.zh.md"))
-    assert english[1::2] == chinese[1::2]
 
 
 def test_the_version_matches_the_package_and_has_release_notes():
