@@ -91,14 +91,14 @@ class TwoNodeRun(LocalRun):
         kind = Kind("tests.namespaced_rank", SERVERS.kind.loads)
         super().__init__(fields, folder, RANKS, scratch, replace(SERVERS, kind=kind))
 
-    def _start(self, host: int, layout: Layout, seat: int) -> RankProcess:
+    def _start(self, host: int, layout: Layout, mesh_position: int) -> RankProcess:
         node = NODES[host * len(NODES) // RANKS]
 
         def listen_on_node(*arguments: Any) -> Work:
             return msgspec.structs.replace(work_of(*arguments), listen=self._addresses[node])
 
         with enter_namespace(space_of(node)), patch("workers.local.work_of", listen_on_node):
-            return super()._start(host, layout, seat)
+            return super()._start(host, layout, mesh_position)
 
 
 def count_sent_bytes() -> int:

@@ -27,7 +27,7 @@ from benchmarks.service import DIGITS, Json, Service, running
 
 PACE_MS = 50
 RANKS = 4
-SHARDS = 8
+MICRO_BATCHES = 8
 STRETCH = 2.0
 """Minimum length of an interval used to estimate throughput, in seconds."""
 SAVE_EVERY = 5.0
@@ -67,7 +67,7 @@ def run(service: Service, mean: float, count: int, seed: int) -> Run:
     job = service.submit(
         DIGITS,
         ranks={"initial": RANKS, "min": 1, "max": RANKS},
-        shards=SHARDS,
+        shards=MICRO_BATCHES,
         shard_batch=4,
         steps=1_000_000,
         pace_ms=PACE_MS,

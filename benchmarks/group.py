@@ -29,7 +29,7 @@ def _member(rank: int, body: Body, args: tuple[Any, ...], channel: Connection, h
 
 
 def run_group(
-    count: int, shards: int, body: Body, *args: Any, is_apart: bool = False, is_light: bool = False
+    count: int, micro_batch_count: int, body: Body, *args: Any, is_apart: bool = False, is_light: bool = False
 ) -> list[Any]:
     """Run `body(group, plan, *args)` on `count` ranks and return the results in rank order.
 
@@ -47,7 +47,7 @@ def run_group(
         channels.append(ours)
         processes.append(process)
     addresses = [channel.recv() for channel in channels]
-    shares = split_evenly(shards, count)
+    shares = split_evenly(micro_batch_count, count)
     members = tuple(Member(rank, rank, address, *shares[rank]) for rank, address in enumerate(addresses))
     plan = Plan("bench", 1, 1, members, secrets.token_hex(32), Restore(0), is_grid=needs_grid(count))
     for channel in channels:

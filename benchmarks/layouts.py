@@ -112,24 +112,28 @@ def compare_with_torch(report: Report, execution: str, mine: dict[str, float], t
     return mine["one rank"] / float(SPEC["shards"])
 
 
-def pipeline(report: Report, pause: float, stages: int, shards: int, schedule: str = "1f1b") -> None:
+def pipeline(report: Report, pause: float, stages: int, micro_batch_count: int, schedule: str = "1f1b") -> None:
     """Compare pipeline efficiency with the theoretical bound, counting graph time and sleep as useful."""
     layout = {"stages": stages, "schedule": schedule}
-    ranks = train(CHAIN, layout, shards=shards, steps=PACED_STEPS, pace_ms=1000 * pause)
+    ranks = train(CHAIN, layout, shards=micro_batch_count, steps=PACED_STEPS, pace_ms=1000 * pause)
     share = mean((rank["step_graph"] + rank["step_paced"]) / rank["step_whole"] for rank in ranks)
-    theory = shards / (shards + (stages - 1) / (VIRTUAL_STAGES if schedule == "interleaved" else 1))
-    name = f"paced, {stages} stages, {shards} micro-batches, {schedule}"
-    report_efficiency(report, name, 1000 * max(rank["step_whole"] for rank in ranks) / shards, share, theory)
+    theory = micro_batch_count / (
+        micro_batch_count + (stages - 1) / (VIRTUAL_STAGES if schedule == "interleaved" else 1)
+    )
+    name = f"paced, {stages} stages, {micro_batch_count} micro-batches, {schedule}"
+    report_efficiency(report, name, 1000 * max(rank["step_whole"] for rank in ranks) / micro_batch_count, share, theory)
 
 
-def pipeline_with_fixed_sleep(report: Report, stages: int, shards: int) -> None:
+def pipeline_with_fixed_sleep(report: Report, stages: int, micro_batch_count: int) -> None:
     """Compare 1F1B efficiency with the theoretical bound, counting only the nominal sleep as useful."""
     micro_batch_ms = (
-        1000 * ours(CHAIN, {"stages": stages}, shards=shards, steps=PACED_STEPS, pace_ms=FIXED_SLEEP_MS) / shards
+        1000
+        * ours(CHAIN, {"stages": stages}, shards=micro_batch_count, steps=PACED_STEPS, pace_ms=FIXED_SLEEP_MS)
+        / micro_batch_count
     )
-    name = f"{FIXED_SLEEP_MS} ms sleep only, {stages} stages, {shards} micro-batches, 1f1b"
+    name = f"{FIXED_SLEEP_MS} ms sleep only, {stages} stages, {micro_batch_count} micro-batches, 1f1b"
     share = FIXED_SLEEP_MS / stages / micro_batch_ms
-    report_efficiency(report, name, micro_batch_ms, share, shards / (shards + stages - 1))
+    report_efficiency(report, name, micro_batch_ms, share, micro_batch_count / (micro_batch_count + stages - 1))
 
 
 def report_efficiency(report: Report, name: str, micro_batch_ms: float, share: float, theory: float) -> None:
@@ -161,9 +165,9 @@ def main() -> int:
     pause = compare_with_torch(report, "graph", seconds["graph"], seconds["PyTorch"])
     reduces(report, pause)
     for stages in (2, 4):
-        for shards in (4, 8, 16):
-            pipeline(report, pause, stages, shards)
-            pipeline_with_fixed_sleep(report, stages, shards)
+        for micro_batch_count in (4, 8, 16):
+            pipeline(report, pause, stages, micro_batch_count)
+            pipeline_with_fixed_sleep(report, stages, micro_batch_count)
     pipeline(report, pause, 4, 8, "interleaved")
     return report.end(chosen.check)
 

@@ -8,7 +8,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from service.planning.accelerators import Cluster, step_seconds
+from service.planning.accelerators import ClusterSpec, step_seconds
 from service.planning.spread import (
     SIZES,
     STATE,
@@ -37,7 +37,7 @@ def rows(table: str) -> list[dict[str, Any]]:
     return [dict(zip(told["columns"], row, strict=True)) for row in told["rows"]]
 
 
-def steps(cluster: Cluster) -> Factors:
+def steps(cluster: ClusterSpec) -> Factors:
     """Compare predicted and published step times."""
     found = {
         f"Megatron-LM, 1.7 to 1008B parameters, {name}": [_megatron(row, most, cluster) for row in rows("megatron")]
@@ -52,7 +52,7 @@ def steps(cluster: Cluster) -> Factors:
     return found
 
 
-def _megatron(row: dict[str, Any], most: int, cluster: Cluster) -> float:
+def _megatron(row: dict[str, Any], most: int, cluster: ClusterSpec) -> float:
     """Return predicted / published step time. Micro-batch size and virtual stages are unpublished: use the fastest."""
     layers = row["layers"]
     hidden = row["hidden"]
@@ -68,7 +68,7 @@ def _megatron(row: dict[str, Any], most: int, cluster: Cluster) -> float:
         step_seconds(model, of, cut, cluster)
         for of in spreads
         for cut in cuts
-        if of.shards * copies * of.samples == batch
+        if of.micro_batch_count * copies * of.samples == batch
     )
     return seconds * row["devices"] * row["teraflops"] * 1e12 / work
 
@@ -76,28 +76,28 @@ def _megatron(row: dict[str, Any], most: int, cluster: Cluster) -> float:
 def recomputed(row: dict[str, Any], recompute: Any) -> tuple[Transformer, Spread, Cut]:
     """Return a row's configuration. The authors enabled sequence parallelism only with selective recomputation."""
     model = Transformer(row["layers"], row["hidden"], row["heads"], WORDS, 2048)
-    shards = row["batch"] // row["samples"]
-    spread = Spread(row["tensor"], row["stages"], 1, row["samples"], shards, recompute == "selective")
+    micro_batch_count = row["batch"] // row["samples"]
+    spread = Spread(row["tensor"], row["stages"], 1, row["samples"], micro_batch_count, recompute == "selective")
     return model, spread, Cut.even(model, row["stages"], recompute, row["runs"])
 
 
-def _piped(row: dict[str, Any], shards: int, runs: int) -> tuple[Transformer, Spread, Cut]:
+def _piped(row: dict[str, Any], micro_batch_count: int, runs: int) -> tuple[Transformer, Spread, Cut]:
     model = Transformer(row["layers"], row["hidden"], row["heads"], WORDS, 1024)
     stages = row["stages"]
     each = (row["layers"] + 2) // row["stages"]
     layers = (each - 1, *(each,) * (stages - 2), each - 1)
-    return model, Spread(1, stages, 1, row["samples"], shards), Cut(layers, ("none",) * stages, runs)
+    return model, Spread(1, stages, 1, row["samples"], micro_batch_count), Cut(layers, ("none",) * stages, runs)
 
 
-def _scheduled(row: dict[str, Any], name: str, cluster: Cluster) -> float:
+def _scheduled(row: dict[str, Any], name: str, cluster: ClusterSpec) -> float:
     samples = row["samples"]
-    shards = row["shards"]
+    micro_batch_count = row["shards"]
     stages = row["stages"]
-    seconds = step_seconds(*_piped(row, shards, row["runs"] if name == "interleaved" else 1), cluster)
+    seconds = step_seconds(*_piped(row, micro_batch_count, row["runs"] if name == "interleaved" else 1), cluster)
     if name in ZERO_BUBBLE:
-        slot = seconds - step_seconds(*_piped(row, shards - 1, 1), cluster)
+        slot = seconds - step_seconds(*_piped(row, micro_batch_count - 1, 1), cluster)
         seconds -= (1 - ZERO_BUBBLE[name]) * (stages - 1) * slot
-    return seconds * stages * row[name] / samples / shards
+    return seconds * stages * row[name] / samples / micro_batch_count
 
 
 def peaks() -> Factors:

@@ -22,7 +22,7 @@ from scipy.stats import spearmanr
 
 from benchmarks.papers import PUBLIC, WORDS, peaks, steps
 from benchmarks.report import Report, median, options
-from service.planning.accelerators import Cluster, Efficiency, step_seconds
+from service.planning.accelerators import ClusterSpec, Efficiency, step_seconds
 from service.planning.devices import devices
 from service.planning.plan import REACHED, SEARCHES, USABLE_MEMORY_SHARE, plans, stages_of
 from service.planning.spread import Cut, Spread, memory, spreads
@@ -39,9 +39,9 @@ Measured = tuple[Transformer, Spread, float]
 """A model, its parallelism configuration, and the measured step time in seconds."""
 
 
-def on_a100(reached: Efficiency = REACHED) -> Cluster:
+def on_a100(reached: Efficiency = REACHED) -> ClusterSpec:
     """Return the cluster used in the published measurements."""
-    return Cluster(devices()["A100"], NETWORK, reached)
+    return ClusterSpec(devices()["A100"], NETWORK, reached)
 
 
 def read(name: str) -> list[Measured]:
@@ -82,12 +82,12 @@ def of_own_curves(rows: Sequence[Measured]) -> float:
     """
     layouts = [(of.tensor, of.stages) for _, of, _ in rows]
     times = np.array([seconds for _, _, seconds in rows])
-    slots = np.array([[of.shards + of.stages - 1] for _, of, _ in rows]) / times[:, None]
-    shards = np.hstack([slots, slots * np.array([[of.samples] for _, of, _ in rows])])
+    slots = np.array([[of.micro_batch_count + of.stages - 1] for _, of, _ in rows]) / times[:, None]
+    micro_batch_terms = np.hstack([slots, slots * np.array([[of.samples] for _, of, _ in rows])])
     guessed = np.empty(len(rows))
     for layout in set(layouts):
         mine = [each == layout for each in layouts]
-        guessed[mine] = shards[mine] @ nnls(shards[mine], np.ones(sum(mine)))[0] * times[mine]
+        guessed[mine] = micro_batch_terms[mine] @ nnls(micro_batch_terms[mine], np.ones(sum(mine)))[0] * times[mine]
     return float(spearmanr(guessed, times)[0])
 
 

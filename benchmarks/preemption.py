@@ -15,11 +15,11 @@ from tests.e2e.jobs import held, undisturbed
 from tests.eventually import eventually
 from tests.service_fixture import TINY
 
-SHARDS = 4
-SHARD_BATCH = 8
+MICRO_BATCHES = 4
+MICRO_BATCH_SIZE = 8
 PAUSE_PER_SAMPLE = 0.01
 EPOCHS = 100
-LONGEST_STEP = SHARDS * SHARD_BATCH * PAUSE_PER_SAMPLE / 2
+LONGEST_STEP = MICRO_BATCHES * MICRO_BATCH_SIZE * PAUSE_PER_SAMPLE / 2
 """Step time in seconds of a job with two ranks, the fewest that a job has before it shrinks."""
 BACKGROUND = (("red", "normal", 1, 2), ("red", "low", 2, 2), ("blue", "normal", 1, 2), ("blue", "normal", 1, 2))
 """Team, priority, and minimum and requested ranks."""
@@ -33,8 +33,8 @@ def submit(service: Service, team: str, priority: str, least: int, ranks: int, p
         team=team,
         priority=priority,
         ranks={"initial": ranks, "min": least},
-        shards=SHARDS,
-        shard_batch=SHARD_BATCH,
+        shards=MICRO_BATCHES,
+        shard_batch=MICRO_BATCH_SIZE,
         epochs=EPOCHS,
         seed=len(service.client.jobs()),
         params=params,

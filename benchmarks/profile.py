@@ -25,12 +25,12 @@ def step_of(code: Path) -> Callable[[], object]:
     """Build a program and return a function that runs one micro-batch and applies its gradients."""
     from workers.common.local_spec import checked, work_of
     from workers.rank.preparation import prepare
-    from workers.rank.profiling.contention import shard_of
+    from workers.rank.profiling.contention import create_micro_batch_runner
 
     spec = {"program": "program:build", "shards": 2, "shard_batch": 32, "steps": 10}
     step = prepare(work_of(checked(spec, 1), code, 0, str(Path.cwd()))).step
-    shard = shard_of(step)
-    return lambda: (shard(), step.model.apply())
+    micro_batch = create_micro_batch_runner(step)
+    return lambda: (micro_batch(), step.model.apply())
 
 
 def run_worker(code: Path, channel: Connection) -> None:

@@ -22,7 +22,7 @@ from benchmarks.report import Report, median, options, p95
 from workers.collectives import tree
 from workers.collectives.group import Group
 from workers.collectives.reduce import create_all_reduce
-from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Plan
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
 from workers.numerics.mesh import find_groups
@@ -30,7 +30,7 @@ from workers.numerics.reduction import cover
 
 SIZES = {"4 KB": 4 << 10, "1 MB": 1 << 20, "16 MB": 16 << 20, "64 MB": 64 << 20}
 BYTES = ",".join(str(size) for size in SIZES.values())
-SHARDS = {2: 2, 4: 4, 3: 8}
+MICRO_BATCHES = {2: 2, 4: 4, 3: 8}
 """Micro-batches by rank count. Three ranks do not align with the reduction tree and have no peer measurement."""
 CABLE = 2_500_000_000 // 8
 SO_MAX_PACING_RATE = 47
@@ -42,7 +42,7 @@ MCCL = str(Path(__file__).parent / "peers" / "mccl_reduce.py")
 GLOO = str(Path(__file__).parent / "peers" / "gloo_reduce.py")
 
 
-def reduce_seconds(group: Group, plan: Plan, size: int, shards: int, repeats: int) -> list[float]:
+def reduce_seconds(group: Group, plan: Plan, size: int, micro_batch_count: int, repeats: int) -> list[float]:
     """Return this rank's all-reduce latencies in seconds, with a barrier before each call. Verifies the first sum."""
     layout = lay_out([("values", "gradient", (size // 4,))])
     place = find_groups(plan, group.rank)
@@ -50,21 +50,21 @@ def reduce_seconds(group: Group, plan: Plan, size: int, shards: int, repeats: in
     reduce = tree.TreeReduce(group, layout, place.ranges, zeros(layout.size))
     mine = {}
     result = layout.empty()
-    for node in cover(shards, *place.shards):
+    for node in cover(micro_batch_count, *place.micro_batches):
         flat = layout.empty(zeros)
-        flat[:] = sum(shard + 1 for shard in range(*node))
+        flat[:] = sum(micro_batch + 1 for micro_batch in range(*node))
         mine[node] = flat
-    records = tuple(ShardRecord(shard, 1, 0.0, 1.0, b"", {}) for shard in range(*place.shards))
+    records = tuple(MicroBatchRecord(micro_batch, 1, 0.0, 1.0, b"", {}) for micro_batch in range(*place.micro_batches))
     header = Header(0, 0, 1, False, b"", records)
     seconds = []
     for _ in range(repeats + 2):
         reduce.gather_headers(header)
         # The reduction overwrites its inputs, which does not affect the timing of later calls.
         began = time.perf_counter()
-        totals = reduce.collect(header, shards, mine)
+        totals = reduce.collect(header, micro_batch_count, mine)
         reduce.finish(totals, result)
         seconds.append(time.perf_counter() - began)
-        if len(seconds) == 1 and not np.all(result[: size // 4] == np.float32((shards + 1) / 2)):
+        if len(seconds) == 1 and not np.all(result[: size // 4] == np.float32((micro_batch_count + 1) / 2)):
             raise ArithmeticError(f"the reduce gave {result[:3]}")
     return seconds[2:]
 
@@ -91,8 +91,8 @@ def time_backward(group: Group, plan: Plan, size: int, overlaps: bool, repeats: 
     flat = layout.empty()
     seconds = []
     reduce = create_all_reduce(plan, group, groups, layout, aligned_zeros, overlaps=overlaps)
-    header = Header(0, 0, 1, False, b"", (ShardRecord(group.rank, 1, 0.0, 1.0, b"", {}),))
-    mine = {groups.shards: flat}
+    header = Header(0, 0, 1, False, b"", (MicroBatchRecord(group.rank, 1, 0.0, 1.0, b"", {}),))
+    mine = {groups.micro_batches: flat}
     for _ in range(repeats + 1):
         reduce.gather_headers(header)
         began = time.perf_counter()
@@ -121,11 +121,11 @@ def report_overlap(report: Report, repeats: int) -> None:
     report.goal(text, speedup, speedup >= 1.3)
 
 
-def over_a_cable(group: Group, plan: Plan, piece: int, size: int, shards: int, repeats: int) -> list[float]:
+def over_a_cable(group: Group, plan: Plan, piece: int, size: int, micro_batch_count: int, repeats: int) -> list[float]:
     """Return all-reduce latencies over rate-limited links, with chunks of `piece` floats."""
     limit_bandwidth(group)
     tree.PIECE = piece
-    return reduce_seconds(group, plan, size, shards, repeats)
+    return reduce_seconds(group, plan, size, micro_batch_count, repeats)
 
 
 def pieces_or_whole(rounds: int, repeats: int) -> dict[str, list[float]]:
@@ -139,9 +139,9 @@ def pieces_or_whole(rounds: int, repeats: int) -> dict[str, list[float]]:
     return found
 
 
-def ours(ranks: int, shards: int, size: int, repeats: int) -> list[float]:
+def ours(ranks: int, micro_batch_count: int, size: int, repeats: int) -> list[float]:
     """Return the latency of each all-reduce on the slowest rank, in seconds."""
-    results = run_group(ranks, shards, reduce_seconds, size, shards, repeats)
+    results = run_group(ranks, micro_batch_count, reduce_seconds, size, micro_batch_count, repeats)
     return [max(each) for each in zip(*results, strict=True)]
 
 
@@ -166,9 +166,9 @@ def measure(rounds: int, repeats: int) -> dict[str, Found]:
     """Interleave Muster and its peers. Return their latencies in seconds, by (size, ranks)."""
     found: dict[str, Found] = {"Muster": {}, "MCCL": {}, "Gloo": {}}
     for _ in range(rounds):
-        for ranks, shards in SHARDS.items():
+        for ranks, micro_batch_count in MICRO_BATCHES.items():
             for name, size in SIZES.items():
-                found["Muster"].setdefault((name, ranks), []).extend(ours(ranks, shards, size, repeats))
+                found["Muster"].setdefault((name, ranks), []).extend(ours(ranks, micro_batch_count, size, repeats))
             if ranks == 3:
                 continue
             for peer, run in (("MCCL", mccl), ("Gloo", gloo)):
@@ -198,7 +198,7 @@ def main() -> int:
     )
     report = Report("reduce", columns)
     for (name, ranks), seconds in found["Muster"].items():
-        cells: list[object] = [name, ranks, SHARDS[ranks], 1000 * median(seconds), 1000 * p95(seconds)]
+        cells: list[object] = [name, ranks, MICRO_BATCHES[ranks], 1000 * median(seconds), 1000 * p95(seconds)]
         figures = {"ms": 1000 * median(seconds)}
         times = {}
         for peer in ("MCCL", "Gloo"):

@@ -17,7 +17,7 @@ from benchmarks.report import Report, median, options
 from workers.collectives.group import Group
 from workers.collectives.reduce import Reduce, create_all_reduce
 from workers.common.errors import PeerLost
-from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Plan
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
 from workers.numerics.mesh import find_groups
@@ -40,7 +40,7 @@ def exchange(group: Group, plan: Plan) -> tuple[float, float, float]:
     formed = time.process_time()
     place = find_groups(plan, group.rank)
     reduce = create_all_reduce(plan, group, place, lay_out([]), aligned_zeros)
-    records = (ShardRecord(group.rank, 16, 0.5, 16.0, b"x" * 32, {"loss": (8.0, 16.0)}),)
+    records = (MicroBatchRecord(group.rank, 16, 0.5, 16.0, b"x" * 32, {"loss": (8.0, 16.0)}),)
     header = Header(0, 0, 1, False, b"", records)
     reduce.gather_headers(header)
     began = time.process_time()

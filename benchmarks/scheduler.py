@@ -32,7 +32,7 @@ from benchmarks.report import Report, create_parser, format_cell, median
 from benchmarks.scheduling.baselines import Backfill, Fifo, LeastAttainedService
 from benchmarks.scheduling.large_pass import list_states, time_pass
 from benchmarks.scheduling.product import Muster
-from benchmarks.scheduling.replay import Policy, SimulatedJob, replay, summarize
+from benchmarks.scheduling.simulation import Policy, SimulatedJob, simulate, summarize
 from benchmarks.scheduling.workloads import DataError, Submission, read_sets
 
 DATA_VARIABLE = "MUSTER_WORKLOADS"
@@ -60,16 +60,16 @@ MAX_PASS_MS = 200
 PASSES = 7
 
 
-def replay_with(policy: str, workload: Sequence[Submission]) -> list[SimulatedJob]:
+def simulate_with(policy: str, workload: Sequence[Submission]) -> list[SimulatedJob]:
     """Replay a workload with a new instance of the named policy."""
-    return replay(workload, POLICIES[policy]())
+    return simulate(workload, POLICIES[policy]())
 
 
 def compare_policies(report: Report, sets: Mapping[str, Sequence[Sequence[Submission]]]) -> None:
     """Replay every set with every policy. The top-level figures of a set are those of the elastic policy."""
     with ProcessPoolExecutor() as pool:
         runs = {
-            (name, policy): pool.map(partial(replay_with, policy), workloads)
+            (name, policy): pool.map(partial(simulate_with, policy), workloads)
             for name, workloads in sets.items()
             for policy in POLICIES
         }

@@ -47,7 +47,7 @@ def bare_steps(group: Group, plan: Plan, code: str, batch: int, steps: int, road
 
     os.environ.update({"GLOG_v": "3", "MUSTER_ROAD": road} | environment_of(Path(code)))  # before oneDNN loads
     place = find_groups(plan, group.rank)
-    shards = plan.members[-1].end
+    micro_batch_count = plan.members[-1].end
     with tempfile.TemporaryDirectory() as folder:
         os.chdir(folder)
         work = Work(
@@ -58,7 +58,7 @@ def bare_steps(group: Group, plan: Plan, code: str, batch: int, steps: int, road
             entry="program:build",
             params={},
             seed=7,
-            shards=shards,
+            shards=micro_batch_count,
             shard_batch=batch,
             steps=steps,
             epochs=None,
@@ -78,10 +78,10 @@ def bare_steps(group: Group, plan: Plan, code: str, batch: int, steps: int, road
         header = Header(0, 0, 1, False, b"", ())
         tree = create_all_reduce(plan, group, place, step.model.layout, group.memory.floats)
         seconds = []
-        samples = float(shards * batch)
+        samples = float(micro_batch_count * batch)
         for index in range(steps):
             began = time.perf_counter()
-            computed = step.compute(index, place.shards, page, lambda: None)
+            computed = step.compute(index, place.micro_batches, page, lambda: None)
             mine = dict(computed.sums)
             occupied = step.sampling.occupied(index)
             totals = tree.collect(header, occupied, mine)
@@ -93,9 +93,9 @@ def bare_steps(group: Group, plan: Plan, code: str, batch: int, steps: int, road
     return seconds[WARM:]
 
 
-def bare(code: Path, shards: int, batch: int, steps: int, road: str = "") -> list[float]:
+def bare(code: Path, micro_batch_count: int, batch: int, steps: int, road: str = "") -> list[float]:
     """Return the step times of the slower of two bare ranks, in seconds."""
-    results = run_group(2, shards, bare_steps, str(code), batch, steps, road)
+    results = run_group(2, micro_batch_count, bare_steps, str(code), batch, steps, road)
     return [max(each) for each in zip(*results, strict=True)]
 
 

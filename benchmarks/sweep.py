@@ -24,7 +24,7 @@ from typing import Any
 from benchmarks.peers.torch_run import python
 from benchmarks.report import Report, create_parser
 from benchmarks.service import DIGITS, MLP, Json, Service, running
-from service.control.sweep import Rules, Run, find_rung, rank_trials
+from service.control.sweep import HalvingSchedule, Run, find_rung, rank_trials
 from service.settings import ROOT
 from tests.eventually import eventually
 
@@ -37,7 +37,7 @@ SEEDS = 5
 SLOTS = 4
 STEPS = 180
 EVALUATIONS = 9
-RULES = Rules(rungs=3, factor=3, mode="min", parallel=8)
+SCHEDULE = HalvingSchedule(rungs=3, factor=3, mode="min", parallel=8)
 JOB: Json = {
     "name": "tuning",
     "program": "program:build",
@@ -128,12 +128,12 @@ def record_curves(service: Service, task: str, seed: int) -> Iterator[list[float
 def halve_curves(curves: Curves) -> tuple[int, int]:
     """Return the winner by the controller's rules, and the number of evaluation intervals that it takes."""
     runs = [Run(str(number), number) for number in range(len(curves))]
-    for rung in range(RULES.rungs):
-        for number in find_rung(RULES, runs)[1]:
-            curve = curves[number][: (end := EVALUATIONS // RULES.get_divisor(rung))]
+    for rung in range(SCHEDULE.rungs):
+        for number in find_rung(SCHEDULE, runs)[1]:
+            curve = curves[number][: (end := EVALUATIONS // SCHEDULE.get_divisor(rung))]
             score = end, curve[-1] if len(curve) == end else None
             runs[number] = replace(runs[number], scores=(*runs[number].scores, score), step=len(curve))
-    return rank_trials(RULES, runs)[0].trial, sum(run.step for run in runs)
+    return rank_trials(SCHEDULE, runs)[0].trial, sum(run.step for run in runs)
 
 
 def prune_curves(curves: Curves) -> tuple[int, int]:

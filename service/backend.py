@@ -8,7 +8,7 @@ from threading import Lock
 from typing import Any, Self
 
 from service.control.state.observation import Capacity, Node
-from service.store.audit import AuditStore
+from service.store.audit_log import AuditLogStore
 from service.store.autoscaling import AutoscalingStore
 from service.store.capacity import CapacityStore
 from service.store.cleanup import CleanupStore
@@ -26,7 +26,7 @@ from service.store.secrets import SecretStore
 from service.store.sweeps import SweepStore
 from service.store.teams import TeamStore
 from service.store.usage import UsageStore
-from service.store.webhook_outbox import Outbox
+from service.store.webhook_outbox import DeliveryOutbox
 from service.store.webhooks import WebhookStore
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.interface import Storage
@@ -53,10 +53,10 @@ class Backend:
     queue: QueueStore
     usage: UsageStore
     identity: IdentityStore
-    audit: AuditStore
+    audit_log: AuditLogStore
     secrets: SecretStore
     webhooks: WebhookStore
-    outbox: Outbox
+    outbox: DeliveryOutbox
     cleanup: CleanupStore
     fingerprints: FingerprintStore
     capacity_history: CapacityStore
@@ -89,10 +89,10 @@ class Backend:
             QueueStore(truth),
             UsageStore(truth),
             IdentityStore(truth),
-            AuditStore(truth),
+            AuditLogStore(truth),
             SecretStore(truth, home),
             WebhookStore(truth),
-            Outbox(truth),
+            DeliveryOutbox(truth),
             CleanupStore(engines),
             FingerprintStore(engines[1]),
             CapacityStore(engines[1]),

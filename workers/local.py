@@ -43,14 +43,14 @@ from workers.common.storage.verifying import find, find_best_step
 from workers.common.wire.frames import read_frame, send_frame, unpack
 from workers.common.wire.protocol import Layout, Member, MemoryBudget, Plan, Restore, encode
 from workers.common.wire.reports import Exit, Failure, RankReport, Record, Result, Verdict
-from workers.conformance.evidence import read_verdicts
+from workers.conformance.recordings import read_verdicts
 from workers.data.cache import FOLDER_VARIABLE, find_cache_root
 from workers.host.environment import environment
 from workers.host.forking import ForkServers
 from workers.host.interpreters import check_imports, interpreter
 from workers.host.output import Output
 from workers.host.packages.cache import depends_on_code
-from workers.host.process import RankProcess, spawn, sweep
+from workers.host.process import RankProcess, kill_marked, spawn
 from workers.host.redactor import Redactor
 from workers.numerics.grid import needs_grid
 from workers.numerics.sampling import split_evenly
@@ -146,15 +146,17 @@ class LocalRun:
         """Start one more rank process, by default in the spec's layout, and return its host's number."""
         host = len(self.ranks)
         layout = layout or self.spec.layout.wire
-        seat = sum(rank.layout == layout for rank in self.ranks) % layout.ranks
-        self.ranks.append(LocalRank(self._start(host, layout, seat), layout))
+        mesh_position = sum(rank.layout == layout for rank in self.ranks) % layout.ranks
+        self.ranks.append(LocalRank(self._start(host, layout, mesh_position), layout))
         self._readers.append(threading.Thread(target=self._read, args=(self.ranks[host],), daemon=True))
         self._readers[host].start()
         return host
 
-    def _start(self, host: int, layout: Layout, seat: int) -> RankProcess:
+    def _start(self, host: int, layout: Layout, mesh_position: int) -> RankProcess:
         work = work_of(self.spec, self.folder, host, str(self.scratch / "storage"))
-        work = msgspec.structs.replace(work, layout=layout, seat=seat, memory=self._memory, secrets=self._secrets)
+        work = msgspec.structs.replace(
+            work, layout=layout, mesh_position=mesh_position, memory=self._memory, secrets=self._secrets
+        )
         device = assign_device(work.device, host, work.device_share, os.environ)
         cache = {FOLDER_VARIABLE: str(find_cache_root())}
         env = environment(os.environ | device | cache, work.environment, self.mark, work.device)
@@ -265,7 +267,7 @@ class LocalRun:
         if not hosts:
             return ()
         each = self.ranks[hosts[0]].layout.network
-        shares = split_evenly(self.spec.shard_count, -(-len(hosts) // each))
+        shares = split_evenly(self.spec.micro_batch_count, -(-len(hosts) // each))
         return tuple(
             Member(rank, host, self.ranks[host].report.address, *shares[rank // each])
             for rank, host in enumerate(hosts)
@@ -273,7 +275,7 @@ class LocalRun:
 
     def end(self) -> None:
         """Terminate all processes of the run."""
-        sweep(self.mark, below=self.scratch)
+        kill_marked(self.mark, below=self.scratch)
         for reader, rank in zip(self._readers, self.ranks, strict=True):
             reader.join()
             rank.process.close()

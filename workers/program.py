@@ -290,10 +290,10 @@ class Context:
     def keep_stored_dtype(self, parameters: Any) -> None:
         """Keep frozen float32 parameters in bfloat16 or float16, if `Program.weights` stores them in that type.
 
-        In blocks and eager mode, this halves their memory and their checkpoints, and changes no result. Each is widened
+        In blocks and eager mode, this halves their memory and their checkpoints, and changes no result. Each is upcast
         to float32 while a cell that has it as an attribute runs, and no other code may read it.
         """
-        self._hooks.request_compact(parameters if isinstance(parameters, list | tuple) else [parameters])
+        self._hooks.request_half_storage(parameters if isinstance(parameters, list | tuple) else [parameters])
 
     def asset(self, name: str) -> Asset:
         """Return the path of a file or folder in the job's code or `data`. Raise ProgramError if there is none."""

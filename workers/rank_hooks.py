@@ -32,7 +32,7 @@ class RankHooks:
     make_attention: Callable[..., Any] = _require_rank
     select_rms_norm: Callable[..., Any] = field(default=lambda portable: portable)
     bind_weight: Callable[..., None] = _require_rank
-    request_compact: Callable[..., None] = _require_rank
+    request_half_storage: Callable[..., None] = _require_rank
     digest_files: Callable[..., str] = _require_rank
     open_cache: Callable[..., Path] = _require_rank
     fetch_model: Callable[..., "PretrainedModel"] = _require_rank

@@ -35,7 +35,7 @@ SERVICE_CPUS = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class DoctorRequest:
     """What to test."""
 
     device: DeviceKind
@@ -44,7 +44,7 @@ class Request:
     checks: Sequence[str] = CHECKS
 
 
-def run_acceptance(request: Request, report: Report, notify: Callable[[Result], None]) -> None:
+def run_acceptance(request: DoctorRequest, report: Report, notify: Callable[[Result], None]) -> None:
     """Run the checks, add their results to `report`, and call `notify` after each."""
     report.facts |= _describe_machine()
     if request.operators or set(request.checks) != set(CHECKS):
@@ -67,7 +67,7 @@ def _describe_machine() -> dict[str, str]:
 class AcceptanceRun:
     """The state of one run. A failed check skips only the checks that cannot run without it."""
 
-    def __init__(self, request: Request, report: Report, notify: Callable[[Result], None], scratch: Path) -> None:
+    def __init__(self, request: DoctorRequest, report: Report, notify: Callable[[Result], None], scratch: Path) -> None:
         self._request = request
         self._report = report
         self._notify = notify

@@ -46,7 +46,9 @@ def _check_data(
     if {*params.data, *held_out} - files.keys() or is_template_file(params.template or ""):
         return Report(revision=model.revision, notes=[Message.of(Reason.of("finetune_data_unchecked"))])
     with _refusing("data"):
-        options = select_objective(params).select_text_options(model.vocab_size, spec.shard_count * spec.shard_batch)
+        options = select_objective(params).select_text_options(
+            model.vocab_size, spec.micro_batch_count * spec.shard_batch
+        )
         training, validation = ([files[name] for name in names] for names in (params.data, held_out))
         found = preview(training, model.tokenizer, TextOptions(**options), max_records, validation)
         if found.is_complete:
@@ -88,7 +90,7 @@ def _require_validation(spec: JobFields, amount: float) -> None:
 
 
 def _describe_steps(spec: JobFields, found: Preview, warmup: float) -> list[Reason]:
-    sampling = Sampling(found.counts.train_samples, spec.shard_count, spec.shard_batch, spec.seed)
+    sampling = Sampling(found.counts.train_samples, spec.micro_batch_count, spec.shard_batch, spec.seed)
     steps = sampling.steps_total(spec.steps, spec.epochs)
-    batch = spec.shard_count * spec.shard_batch
+    batch = spec.micro_batch_count * spec.shard_batch
     return [Reason.of("finetune_steps", steps=steps, batch=batch), *check_warmup(steps, warmup)]

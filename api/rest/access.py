@@ -6,7 +6,7 @@ from typing import Annotated
 
 from fastapi import Depends, Request
 
-from api.rest.audit import READ_METHODS, annotate_audit
+from api.rest.audit_log import READ_METHODS, annotate_audit_log
 from api.rest.problems import Problem
 from service.control.state.teams import DEFAULT_TEAM
 from service.errors import NotFound
@@ -98,7 +98,7 @@ async def guard_job(request: Request) -> None:
         return
     head: JobHead | None = await request.app.state.job_heads.get(job)
     if head is not None:
-        annotate_audit(request, team=head.team)
+        annotate_audit_log(request, team=head.team)
     if caller.is_operator:
         return
     if head is None or not caller.can_see(head.team):

@@ -6,7 +6,7 @@ from starlette.routing import Route
 
 from api import VERSION
 from api.rest.access import guard_job
-from api.rest.audit import AuditMiddleware
+from api.rest.audit_log import AuditLogMiddleware
 from api.rest.auth import AuthConfig, Authenticator
 from api.rest.auth_middleware import AuthMiddleware
 from api.rest.batching import BatchedLookup
@@ -16,7 +16,7 @@ from api.rest.problems import PROBLEMS, install_error_handlers
 from api.rest.public_url import PublicUrlMiddleware
 from api.rest.request_limits import known_parameters
 from api.rest.routes import (
-    audit,
+    audit_log,
     autoscaling,
     cleanup,
     diagnosis,
@@ -67,7 +67,7 @@ RESOURCES = (
     users,
     tokens,
     oidc,
-    audit,
+    audit_log,
     teams,
     queue,
     usage,
@@ -102,7 +102,7 @@ def create_app(backend: Backend, auth: AuthConfig) -> FastAPI:
     # The middleware that is added last runs first.
     app.add_middleware(NotModifiedMiddleware, heads=heads)
     app.add_middleware(AuthMiddleware, authenticator=authenticator)
-    app.add_middleware(AuditMiddleware, backend=backend)
+    app.add_middleware(AuditLogMiddleware, backend=backend)
     app.add_middleware(PublicUrlMiddleware, public_url=auth.public_url)
     app.add_middleware(BodyLimitMiddleware)
     install_error_handlers(app)

@@ -8,7 +8,7 @@ from workers.common.errors import CorruptFile
 from workers.common.messages.reason import Reason
 from workers.common.storage.index import is_indexed
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Broken, Checkpoint, counting, key, read_lineage
+from workers.common.storage.lineage import Broken, Checkpoint, key, read_lineage, select_valid_checkpoints
 from workers.common.storage.verifying import find_best_step, reporting_damage, verify_piece, verify_size
 
 
@@ -26,7 +26,7 @@ def select_checkpoint(back: Backend, shown: dict[str, Any], choice: str | None) 
     # Rows are read first, because a checkpoint is published before its row is written.
     recorded = {row["number"]: row["step"] for row in back.queries.checkpoints(job) if not row["is_deleted"]}
     entries = read_lineage(back.storage, job)
-    valid = [entry for entry in counting(entries) if isinstance(entry, Checkpoint)]
+    valid = [entry for entry in select_valid_checkpoints(entries) if isinstance(entry, Checkpoint)]
     if choice is not None and choice.isdigit():
         step: int | None = int(choice)
     else:

@@ -16,35 +16,35 @@ from service.control.sweep import (
     rank_trials,
 )
 from service.store.rows import columns_of
-from service.store.sweeps import read_job_reason, read_rules, read_run
+from service.store.sweeps import read_job_reason, read_run, read_schedule
 from workers.common.messages.reason import NOTHING, Json, Reason
 
 
 def summarize_sweep(sweep: Json, runs: Sequence[Run]) -> Json:
     """Return the fields of a sweep's summary."""
-    rules = read_rules(sweep)
-    states = Counter(classify_trials(rules, runs, sweep["desired"]).values())
-    leader = rank_trials(rules, runs)[0]
+    schedule = read_schedule(sweep)
+    states = Counter(classify_trials(schedule, runs, sweep["desired"]).values())
+    leader = rank_trials(schedule, runs)[0]
     return sweep | {
         "phase": derive_phase(sweep["outcome"], sweep["desired"]),
         **columns_of("reason", describe_outcome(sweep["outcome"], sweep["options"]["metric"], runs)),
         "trial_counts": {state: states[state] for state in get_args(TrialState)},
-        "progress": measure_progress(rules, runs),
+        "progress": measure_progress(schedule, runs),
         "best_score": leader.scores[-1] if leader.scores else None,
-        "winner": find_winner(rules, runs),
+        "winner": find_winner(schedule, runs),
     }
 
 
 def build_leaderboard(sweep: Json, rows: Sequence[Json]) -> list[Json]:
     """Return a sweep's trials, the best first."""
-    rules = read_rules(sweep)
+    schedule = read_schedule(sweep)
     runs = [*map(read_run, rows)]
-    states = classify_trials(rules, runs, sweep["desired"])
+    states = classify_trials(schedule, runs, sweep["desired"])
     by_trial = defaultdict[int, list[Json]](list)
     for row in rows:
         by_trial[row["number"]].append(row)
     trials = []
-    for each in rank_trials(rules, runs):
+    for each in rank_trials(schedule, runs):
         own = by_trial[each.trial]
         scores = read_run(own[0]).scores[: len(each.scores)]
         is_scored = bool(scores) and each.scores[-1] is not None

@@ -9,7 +9,7 @@ from ..responses import Timestamp
 
 AnyClient = TypeVar("AnyClient", bound="UsersMethods")
 TeamRole = Literal["member", "admin"]
-MAX_AUDIT_PAGE = 1000
+MAX_AUDIT_LOG_PAGE = 1000
 
 
 class Identity(TypedDict):
@@ -145,7 +145,9 @@ class UsersMethods(Connection):
         entries: list[AuditRecord] = []
         query = drop_none(**filters)
         while len(entries) < limit:
-            page = self._call("GET", "/v1/audit", params=query | {"limit": min(MAX_AUDIT_PAGE, limit - len(entries))})
+            page = self._call(
+                "GET", "/v1/audit", params=query | {"limit": min(MAX_AUDIT_LOG_PAGE, limit - len(entries))}
+            )
             entries += page["items"]
             if page["next"] is None:
                 break

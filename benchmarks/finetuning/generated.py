@@ -8,7 +8,7 @@ import numpy as np
 
 from benchmarks.report import Json
 from workers.common.storage.index import TensorSpec, build_header
-from workers.numerics.widening import narrow
+from workers.numerics.upcasting import narrow
 
 POOL_ELEMENTS = 1 << 24
 RUN_ELEMENTS = 1 << 20

@@ -15,11 +15,11 @@ from benchmarks.repeats import alternate, count_rounds
 from benchmarks.report import Json, Report, median
 from benchmarks.service import Service
 from service.settings import ROOT
-from workers.inference.codec import Codec
+from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.inference.decoding import generate_tokens
 from workers.inference.folder import ModelFiles
 from workers.inference.prompts import Prompt
-from workers.inference.sampling import Sampling
+from workers.inference.sampling import TokenSampling
 
 CHAT = [{"role": "user", "content": "Write a story about a lighthouse keeper."}]
 NEW_TOKENS = 128
@@ -60,10 +60,10 @@ def time_generation(folder: Path, threads: int) -> Json:
 
     start_runtime(threads)
     model = LanguageModel(ModelFiles(folder))
-    prompt = Codec(folder).encode(Prompt(CHAT))
-    list(generate_tokens(model, prompt, Sampling(2)))
+    prompt = ChatTokenizer(folder).encode(Prompt(CHAT))
+    list(generate_tokens(model, prompt, TokenSampling(2)))
     began = time.perf_counter()
-    tokens = list(generate_tokens(model, prompt, Sampling(NEW_TOKENS)))
+    tokens = list(generate_tokens(model, prompt, TokenSampling(NEW_TOKENS)))
     return {"seconds": time.perf_counter() - began, "tokens": tokens}
 
 

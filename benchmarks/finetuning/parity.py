@@ -82,7 +82,7 @@ def save_inputs(params: Json, path: Path) -> None:
     program = loaded.program
     sampling = loaded.sampling
     load_parameters(program, find_file_sources(program))
-    ids = [[sampling.ids(step, shard)[0] for shard in range(work.shards)] for step in range(STEPS)]
+    ids = [[sampling.ids(step, micro_batch)[0] for micro_batch in range(work.shards)] for step in range(STEPS)]
     batches = np.array([[program.dataset[index] for index in step] for step in ids])
     hidden = program.network(*map(Tensor, batches[0, 0, :2, None])).asnumpy()
     [head] = program.loss.get_parameters()

@@ -22,7 +22,7 @@ def compare_preferences(service: Service, workload: Workload, report: Report) ->
     service.client.wait(job := service.client.jobs()[0]["id"], TIMEOUT.total_seconds())
     service.finish(job)
     service.client.export_model(job, folder)
-    results = call_reference(*(("generate_answers", model, HELD_OUT) for model in (folder, workload.model)))
+    results = call_reference(*(("generate_completions", model, HELD_OUT) for model in (folder, workload.model)))
     report.figures["dpo_answers"] = dict(zip(("after", "before"), results, strict=True))
     after, before = (sum(map(is_preferred, answers)) for answers in results)
     report.row("preferred answers after and before DPO", after, before, "")

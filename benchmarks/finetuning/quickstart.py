@@ -9,7 +9,7 @@ from benchmarks.finetuning.workload import PROGRAM, TIMEOUT, Workload, call_refe
 from benchmarks.report import Report
 from benchmarks.service import Service, run_cli
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import counting, read_lineage
+from workers.common.storage.lineage import read_lineage, select_valid_checkpoints
 
 MAX_SECONDS = 600
 MAX_CHECKPOINT_MB = 10
@@ -75,7 +75,7 @@ def wait_for_step(service: Service, job: str, after: int, ranks: int, stages: in
 
 def measure_checkpoints(service: Service, job: str) -> list[int]:
     """Return the bytes that each checkpoint adds to the files of the one before."""
-    checkpoints = counting(read_lineage(FolderStorage(service.home / "storage"), job))
+    checkpoints = select_valid_checkpoints(read_lineage(FolderStorage(service.home / "storage"), job))
     files = [{piece["key"]: piece["size"] for piece in each.manifest["pieces"]} for each in checkpoints]
     return [sum(later[key] for key in later.keys() - earlier.keys()) for earlier, later in pairwise(files)]
 
@@ -91,7 +91,7 @@ def compare_answers(service: Service, workload: Workload, job: str, report: Repo
         "hf export": (merged, None),
         "peft export": (workload.model, adapter),
     }
-    results = call_reference(*(("generate_answers", folder, HELD_OUT, extra) for folder, extra in models.values()))
+    results = call_reference(*(("generate_completions", folder, HELD_OUT, extra) for folder, extra in models.values()))
     report.figures["answers"] = dict(zip(models, results, strict=True))
     for name, answers in report.figures["answers"].items():
         count = sum(answer.startswith(OPENING) and answer.endswith(CLOSING) for answer in answers)

@@ -87,7 +87,7 @@ def train_model(params: Json, inputs: str) -> Json:
     return {"logits_error": error.item(), "losses": losses, "peak": peak}
 
 
-def generate_answers(folder: str, prompts: list[str], adapter: str | None = None) -> list[str]:
+def generate_completions(folder: str, prompts: list[str], adapter: str | None = None) -> list[str]:
     """Return the greedy answer to each prompt."""
     model = load_model(folder)
     tokenizer = AutoTokenizer.from_pretrained(folder, padding_side="left")
@@ -108,7 +108,7 @@ def main() -> None:
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     torch.manual_seed(SEED)
-    functions = {function.__name__: function for function in (save_random_model, train_model, generate_answers)}
+    functions = {function.__name__: function for function in (save_random_model, train_model, generate_completions)}
     results = [functions[name](*arguments) for name, *arguments in options.calls]
     options.out.write_text(json.dumps({"results": results}), encoding="utf-8")
 

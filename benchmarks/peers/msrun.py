@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from service.install.home import free_port
-from workers.host.process import sweep
+from workers.host.process import kill_marked
 
 LOOPBACK = "127.0.0.1"
 RUN_MARK = "MSRUN_PEER_RUN"
@@ -57,7 +57,7 @@ def end_run(msrun: subprocess.Popen[bytes], mark: str) -> None:
     with contextlib.suppress(ProcessLookupError):
         os.killpg(msrun.pid, signal.SIGKILL)
     msrun.wait()
-    sweep(mark, name=RUN_MARK)
+    kill_marked(mark, name=RUN_MARK)
 
 
 def log_tail(folder: Path) -> str:

@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from benchmarks.scheduling.replay import STARTUP_SECONDS, Cluster, SimulatedJob
+from benchmarks.scheduling.simulation import STARTUP_SECONDS, Cluster, SimulatedJob
 from benchmarks.scheduling.workloads import DEVICES_PER_NODE, NODES
 
 DEMOTION_DEVICE_SECONDS = 16 * 3600

@@ -10,7 +10,7 @@ from service.control.scheduling import speedup, utility
 from service.control.scheduling.allocate import allocate
 from service.control.scheduling.claims import Offer, claim_of
 from service.control.scheduling.lookahead import approve_suspensions
-from service.control.scheduling.preparation import Problem
+from service.control.scheduling.preparation import AllocationProblem
 from service.control.state.job import Generation, GenerationState, Host, Job, Phase, Snapshot, StepTime
 from service.control.state.observation import Capacity, Node
 from service.control.state.teams import SchedulerConfig, Team
@@ -45,7 +45,7 @@ def time_pass(jobs: Sequence[Snapshot], *, is_cached: bool) -> tuple[float, floa
     """
     claims = [claim_of(item, CONFIG, NOW) for item in jobs]
     began = time.perf_counter()
-    approval = approve_suspensions(Problem(claims, CAPACITY, CONFIG, PAST, NOW.timestamp()))
+    approval = approve_suspensions(AllocationProblem(claims, CAPACITY, CONFIG, PAST, NOW.timestamp()))
     review = time.perf_counter() - began
     if not is_cached:
         speedup.predict_sizes.cache_clear()
@@ -93,7 +93,7 @@ def _apply(item: Snapshot, offers: Mapping[str, Offer]) -> Snapshot:
         return Snapshot(replace(job, phase=Phase.WAITING), None, ())
     hosts = tuple(Host(number, 1, node) for number, node in enumerate(nodes))
     micro_batch = 0.1 + job.steps_total % 100 / 100
-    step = micro_batch * -(-job.spec.shard_count // len(nodes)) + 0.1 * len(set(nodes))
+    step = micro_batch * -(-job.spec.micro_batch_count // len(nodes)) + 0.1 * len(set(nodes))
     times = speedup.add_measurement(job.step_times, StepTime(len(nodes), len(set(nodes)), step, micro_batch))
     job = replace(job, phase=Phase.RUNNING, started_at=NOW - timedelta(minutes=10), step_times=times)
     return Snapshot(job, Generation(1, GenerationState.LIVE, tuple(range(len(nodes))), NOTHING, NOW, ""), hosts)

@@ -4,7 +4,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cache
 
-from benchmarks.scheduling.replay import NODE_NAMES, Cluster, SimulatedJob
+from benchmarks.scheduling.simulation import NODE_NAMES, Cluster, SimulatedJob
 from benchmarks.scheduling.workloads import DEVICES_PER_NODE
 from service.control.scheduling.allocate import allocate
 from service.control.scheduling.claims import Claim, claim_of
@@ -69,8 +69,8 @@ class Muster:
 
     def _build_snapshot(self, job: SimulatedJob, now: float) -> Snapshot:
         submission = job.submission
-        most = submission.shards if self._config.policy == "elastic" else submission.ranks
-        spec = build_spec(submission.ranks, most, submission.shards, submission.steps)
+        most = submission.micro_batch_count if self._config.policy == "elastic" else submission.ranks
+        spec = build_spec(submission.ranks, most, submission.micro_batch_count, submission.steps)
         row = self._rows.get(submission.name) or Job(submission.name, spec, _to_time(submission.time))
         known = row.step_times
         while job.measurements:
@@ -91,7 +91,7 @@ class Muster:
 
 
 @cache
-def build_spec(initial: int, most: int, shards: int, steps: int) -> JobSpec:
+def build_spec(initial: int, most: int, micro_batch_count: int, steps: int) -> JobSpec:
     """Return the spec of a job that accepts one rank."""
     return JobSpec.model_validate(
         {
@@ -99,7 +99,7 @@ def build_spec(initial: int, most: int, shards: int, steps: int) -> JobSpec:
             "program": "program:build",
             "bundle": "0" * 64,
             "shard_batch": 1,
-            "shards": shards,
+            "shards": micro_batch_count,
             "steps": steps,
             "ranks": {"initial": initial, "max": most},
         }

@@ -22,7 +22,7 @@ class Submission:
     name: str
     time: float
     ranks: int
-    shards: int
+    micro_batch_count: int
     steps: int
     times: Mapping[tuple[int, int], tuple[float, float]]
     """Seconds per micro-batch and per step, by (nodes, ranks). Hidden from the policies, except `backfill`."""
@@ -35,19 +35,21 @@ class Submission:
 def read_sets(folder: Path) -> dict[str, list[list[Submission]]]:
     """Return the workloads of each set in `folder/workloads`."""
     steps = {(name, batch): int(count) for name, batch, count in _read(folder / "steps.csv", "batch_size", "steps")}
-    shards = {}
+    micro_batch_counts = {}
     times = defaultdict[tuple[str, float, float], dict[tuple[int, int], tuple[float, float]]](dict)
     columns = "batch_size", "num_replicas", "shards", "nodes", "ranks", "shard_seconds", "step_seconds"
-    for name, batch, asked, count, nodes, ranks, shard, step in _read(folder / "speeds.csv", *columns):
-        shards[name, batch, asked] = int(count)
-        times[name, batch, asked][int(nodes), int(ranks)] = shard, step
+    for name, batch, asked, count, nodes, ranks, micro_batch, step in _read(folder / "speeds.csv", *columns):
+        micro_batch_counts[name, batch, asked] = int(count)
+        times[name, batch, asked][int(nodes), int(ranks)] = micro_batch, step
     sets = defaultdict[str, list[list[Submission]]](list)
     for path in sorted(folder.glob("workloads/*/[!.~]*.csv")):
         jobs = []
         for number, (name, batch, asked, time) in enumerate(_read(path, "batch_size", "num_replicas", "time")):
-            if (kind := (name, batch, asked)) not in shards or kind[:2] not in steps:
+            if (kind := (name, batch, asked)) not in micro_batch_counts or kind[:2] not in steps:
                 raise DataError(f"{path}: steps.csv or speeds.csv lacks {name} with batch {batch:g} on {asked:g} ranks")
-            jobs.append(Submission(f"{name}-{number}", time, int(asked), shards[kind], steps[kind[:2]], times[kind]))
+            jobs.append(
+                Submission(f"{name}-{number}", time, int(asked), micro_batch_counts[kind], steps[kind[:2]], times[kind])
+            )
         sets[path.parent.name].append(sorted(jobs, key=lambda job: job.time))
     if not sets:
         raise DataError(f"{folder} has no workloads/SET/*.csv")

@@ -46,10 +46,10 @@ def sample() -> int:
     page = read(PAGE.read_text())
     mismatches = 0
     for section, names in SAMPLE.items():
-        for verdict in SECTIONS[section].find({}, names):
-            published = page[section].get(verdict.name)
-            if published != verdict:
-                print(f"{section}: {verdict}; the page says {published}")
+        for case_result in SECTIONS[section].find({}, names):
+            published = page[section].get(case_result.name)
+            if published != case_result:
+                print(f"{section}: {case_result}; the page says {published}")
                 mismatches += 1
     return mismatches
 
@@ -63,9 +63,9 @@ def write(sections: Sequence[str], cases: Sequence[str], again: bool) -> None:
         page = read(PAGE.read_text() if PAGE.exists() else "")
         known = {} if again else page[section]
         page[section] = page[section] if cases else {}
-        for verdict in SECTIONS[section].find(known, cases):
-            page[section][verdict.name] = verdict
-            print(f"{section}: {verdict.name}: {verdict.kind} {verdict.message}", flush=True)
+        for case_result in SECTIONS[section].find(known, cases):
+            page[section][case_result.name] = case_result
+            print(f"{section}: {case_result.name}: {case_result.kind} {case_result.message}", flush=True)
         PAGE.write_text(compose(page))
         print(f"{section}: {len(page[section])} in {time.monotonic() - started:.0f} s", flush=True)
 

@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from importlib.metadata import version
 
-from benchmarks.support.verdict import Kind, Verdict
+from benchmarks.support.case_result import CaseResult, Kind
 from service.settings import ROOT
 
 PAGE = ROOT / "docs" / "reference" / "mindspore.md"
@@ -44,34 +44,36 @@ KINDS: dict[Kind, str] = {
 }
 
 
-def compose(results: Mapping[str, Mapping[str, Verdict]]) -> str:
-    """Render the verdicts as Markdown."""
+def compose(results: Mapping[str, Mapping[str, CaseResult]]) -> str:
+    """Render the results as Markdown."""
     parts = [HEAD.format(version=version("mindspore"))]
-    for section, verdicts in results.items():
+    for section, case_results in results.items():
         parts.append(f"## {TITLES[section]}\n")
         parts += [
-            f"{title}: {_names(verdicts, 'works', message)}\n"
+            f"{title}: {_names(case_results, 'works', message)}\n"
             for title, message in WORKS.items()
-            if _names(verdicts, "works", message)
+            if _names(case_results, "works", message)
         ]
-        others = [each for kind in KINDS for each in verdicts.values() if each.kind == kind]
+        others = [each for kind in KINDS for each in case_results.values() if each.kind == kind]
         if others:
             lines = [f"| `{each.name}` | {KINDS[each.kind]} | {each.message} |" for each in others]
             parts.append("\n".join(["| Name | Status | Message |", "|---|---|---|", *lines]) + "\n")
-        reasons = dict.fromkeys(each.message for each in verdicts.values() if each.kind == "untried")
-        parts += [f"Not tested, {reason}: {_names(verdicts, 'untried', reason)}\n" for reason in reasons]
+        reasons = dict.fromkeys(each.message for each in case_results.values() if each.kind == "untried")
+        parts += [f"Not tested, {reason}: {_names(case_results, 'untried', reason)}\n" for reason in reasons]
     return "\n".join(parts)
 
 
-def _names(verdicts: Mapping[str, Verdict], kind: Kind, message: str) -> str:
-    return " · ".join(f"`{each.name}`" for each in verdicts.values() if (each.kind, each.message) == (kind, message))
+def _names(case_results: Mapping[str, CaseResult], kind: Kind, message: str) -> str:
+    return " · ".join(
+        f"`{each.name}`" for each in case_results.values() if (each.kind, each.message) == (kind, message)
+    )
 
 
-def read(page: str) -> dict[str, dict[str, Verdict]]:
-    """Parse the page into verdicts, by section and name."""
+def read(page: str) -> dict[str, dict[str, CaseResult]]:
+    """Parse the page into results, by section and name."""
     sections = {title: section for section, title in TITLES.items()}
     kinds = {label: kind for kind, label in KINDS.items()}
-    results: dict[str, dict[str, Verdict]] = {section: {} for section in TITLES}
+    results: dict[str, dict[str, CaseResult]] = {section: {} for section in TITLES}
     current = results["layers"]
     for line in page.splitlines():
         start, _, rest = line.partition(": `")
@@ -79,9 +81,9 @@ def read(page: str) -> dict[str, dict[str, Verdict]]:
         if line.startswith("## "):
             current = results[sections[line[3:]]]
         elif start in WORKS:
-            current |= {name: Verdict(name, "works", WORKS[start]) for name in names}
+            current |= {name: CaseResult(name, "works", WORKS[start]) for name in names}
         elif start.startswith("Not tested, "):
-            current |= {name: Verdict(name, "untried", start.removeprefix("Not tested, ")) for name in names}
+            current |= {name: CaseResult(name, "untried", start.removeprefix("Not tested, ")) for name in names}
         elif match := re.fullmatch(r"\| `([^`]+)` \| ([^|]+) \| (.*) \|", line):
-            current[match[1]] = Verdict(match[1], kinds[match[2]], match[3])
+            current[match[1]] = CaseResult(match[1], kinds[match[2]], match[3])
     return results

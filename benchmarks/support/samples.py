@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 from mindspore.dataset import config
 
-from benchmarks.support.verdict import Verdict
-from benchmarks.support.verdicts import failed, outcome, summarize_error
+from benchmarks.support.case_result import CaseResult
+from benchmarks.support.classification import failed, outcome, summarize_error
 from workers.data.feed import Feed
 from workers.program import Program
 
@@ -51,7 +51,7 @@ def _orders(length: int) -> tuple[list[list[int]], list[list[int]]]:
     return [ids[begin : begin + 8] for begin in range(0, length, 8)], [[index] for index in reversed(ids)]
 
 
-def judge_transform(name: str, make: Callable[[], Any], given: Callable[[], tuple[Any, ...]]) -> Verdict:
+def judge_transform(name: str, make: Callable[[], Any], given: Callable[[], tuple[Any, ...]]) -> CaseResult:
     """Test a transform on identical samples."""
 
     def run_reference(count: int) -> list[int]:
@@ -68,7 +68,7 @@ def judge_transform(name: str, make: Callable[[], Any], given: Callable[[], tupl
 
     plain = outcome(lambda: run_reference(FEW))
     if isinstance(plain, Exception):
-        return Verdict(name, "cannot", summarize_error(plain))
+        return CaseResult(name, "cannot", summarize_error(plain))
     count = FEW if len(set(plain)) == 1 else SAMPLES
     one, other = _orders(count)
     plan = ((one, 0), (other, 0), (one, 1))
@@ -77,23 +77,25 @@ def judge_transform(name: str, make: Callable[[], Any], given: Callable[[], tupl
         return failed(name, digests, lambda: run_reference(1))
     first, again, later = digests
     if first != again:
-        return Verdict(name, "wrong", "a sample depends on those read before it")
+        return CaseResult(name, "wrong", "a sample depends on those read before it")
     if count == FEW:
-        return Verdict(name, "works") if {*first, *later} == {*plain} else Verdict(name, "wrong", "another result")
+        return (
+            CaseResult(name, "works") if {*first, *later} == {*plain} else CaseResult(name, "wrong", "another result")
+        )
     return _random(name, digest(given()[0] if len(given()) == 1 else given()), first, later, run_reference(count))
 
 
-def _random(name: str, untouched: int, first: list[int], later: list[int], plain: list[int]) -> Verdict:
+def _random(name: str, untouched: int, first: list[int], later: list[int], plain: list[int]) -> CaseResult:
     if first == later or len(set(first)) == 1:
-        return Verdict(name, "wrong", "it draws the same for all samples, or in all epochs")
+        return CaseResult(name, "wrong", "it draws the same for all samples, or in all epochs")
     shares = [sum(item == untouched for item in digests) / SAMPLES for digests in (first + later, plain + plain)]
     distinct = len(set(first)), len(set(plain))
     if abs(shares[0] / 2 - shares[1] / 2) > 0.3 or distinct[0] * 3 < distinct[1]:
-        return Verdict(name, "wrong", f"{distinct[0]} results of {SAMPLES} samples, without Muster {distinct[1]}")
-    return Verdict(name, "works", "random")
+        return CaseResult(name, "wrong", f"{distinct[0]} results of {SAMPLES} samples, without Muster {distinct[1]}")
+    return CaseResult(name, "works", "random")
 
 
-def judge_source(name: str, make: Callable[[], Any], plain: Callable[[], Any]) -> Verdict:
+def judge_source(name: str, make: Callable[[], Any], plain: Callable[[], Any]) -> CaseResult:
     """Test that a dataset pipeline yields each sample of `plain` once, identically on every rank."""
 
     def run_reference() -> list[int]:
@@ -110,5 +112,5 @@ def judge_source(name: str, make: Callable[[], Any], plain: Callable[[], Any]) -
         return failed(name, digests, run_reference)
     first, again = digests
     if first != again:
-        return Verdict(name, "wrong", "a sample depends on those read before it")
-    return Verdict(name, "works") if sorted(first) == run_reference() else Verdict(name, "wrong", "other samples")
+        return CaseResult(name, "wrong", "a sample depends on those read before it")
+    return CaseResult(name, "works") if sorted(first) == run_reference() else CaseResult(name, "wrong", "other samples")

@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.support import names
+from benchmarks.support.case_result import CaseResult
+from benchmarks.support.classification import judge, judge_layers
 from benchmarks.support.layers import LAYERS
 from benchmarks.support.losses import LOSSES
 from benchmarks.support.names import explain_untested
@@ -18,14 +20,12 @@ from benchmarks.support.programs import PROGRAMS
 from benchmarks.support.samples import judge_source, judge_transform
 from benchmarks.support.sources import OPERATIONS, PLAIN, SOURCES
 from benchmarks.support.transforms import TRANSFORMS
-from benchmarks.support.verdict import Verdict
-from benchmarks.support.verdicts import judge, judge_layers
 
 LAYERS_PER_GRAPH = 24
 """Number of layers compiled into one graph."""
 Cases = Mapping[str, Any]
-Known = Mapping[str, Verdict]
-"""Verdicts from the previous run."""
+Known = Mapping[str, CaseResult]
+"""Results from the previous run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,24 +33,28 @@ class Section:
     """A section's cases, their runner, and the public names it must cover."""
 
     cases: Cases
-    judge: Callable[[Cases, Known], Iterator[Verdict]]
+    judge: Callable[[Cases, Known], Iterator[CaseResult]]
     public: Callable[[], list[str]] = list
 
-    def find(self, known: Known, names: Sequence[str] = ()) -> Iterator[Verdict]:
-        """Yield a verdict for each case, or for those named, then for each public name without a case."""
-        kept = {name: verdict for name, verdict in known.items() if verdict.kind == "cannot" and name in self.cases}
+    def find(self, known: Known, names: Sequence[str] = ()) -> Iterator[CaseResult]:
+        """Yield a result for each case, or for those named, then for each public name without a case."""
+        kept = {
+            name: case_result
+            for name, case_result in known.items()
+            if case_result.kind == "cannot" and name in self.cases
+        }
         selected = [name for name in self.cases if name not in kept and (not names or name in names)]
         yield from self.judge({name: self.cases[name] for name in selected}, known)
         yield from kept.values()
         tried = {name.split(",")[0].split(" ")[0] for name in self.cases}
         yield from (
-            Verdict(name, "untried", explain_untested(name))
+            CaseResult(name, "untried", explain_untested(name))
             for name in self.public()
             if not names and name not in tried
         )
 
 
-def _layers(cases: Cases, known: Known) -> Iterator[Verdict]:
+def _layers(cases: Cases, known: Known) -> Iterator[CaseResult]:
     """Test layers in batches. Previous failures run alone, since they would break a shared graph."""
     alone = [name for name in cases if name in known and known[name].kind != "works"]
     waiting = iter(name for name in cases if name not in alone)
@@ -61,28 +65,28 @@ def _layers(cases: Cases, known: Known) -> Iterator[Verdict]:
         yield from judge_layers({name: cases[name] for name in group}, layers_program, lambda layer: layer.draws)
 
 
-def _each(judged: Callable[[str, Any], Verdict]) -> Callable[[Cases, Known], Iterator[Verdict]]:
+def _each(judged: Callable[[str, Any], CaseResult]) -> Callable[[Cases, Known], Iterator[CaseResult]]:
     return lambda cases, known: (judged(name, case) for name, case in cases.items())
 
 
-def _source(name: str, make: Callable[[Path], Any]) -> Verdict:
+def _source(name: str, make: Callable[[Path], Any]) -> CaseResult:
     with tempfile.TemporaryDirectory() as folder:
         return judge_source(name, lambda: make(Path(folder)), lambda: PLAIN.get(name, make)(Path(folder)))
 
 
-def _transform(name: str, case: Any) -> Verdict:
+def _transform(name: str, case: Any) -> CaseResult:
     return judge_transform(name, *case)
 
 
-def _loss(name: str, case: Any) -> Verdict:
+def _loss(name: str, case: Any) -> CaseResult:
     return judge(name, loss_program(case))
 
 
-def _optimizer(name: str, case: Any) -> Verdict:
+def _optimizer(name: str, case: Any) -> CaseResult:
     return judge(name, optimizer_program(case))
 
 
-def _program(name: str, case: Any) -> Verdict:
+def _program(name: str, case: Any) -> CaseResult:
     return judge(name, case.make, case.plain, lambda parameter: not case.is_random)
 
 

@@ -17,7 +17,7 @@ from mindspore.graph._parse.resources import convert_object_map
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.wire.activity import ActivityPage
-from workers.common.wire.headers import ShardRecord
+from workers.common.wire.headers import MicroBatchRecord
 from workers.common.wire.protocol import Layout, Precision
 from workers.compute.cells.modes import settle_modes
 from workers.compute.cells.parameters import get_root_cells
@@ -27,7 +27,7 @@ from workers.compute.graph.partition import WHOLE
 from workers.compute.loading.building import refuse_lambdas
 from workers.compute.loading.context import seed_everything
 from workers.compute.optimizers.unsharded import UnshardedNetwork
-from workers.conformance.recorder import Inventory
+from workers.conformance.recorder import ProgramInventory
 from workers.data.feed import Feed
 from workers.numerics.flat_buffer import Floats, merge
 from workers.numerics.mesh import Mesh
@@ -81,12 +81,14 @@ def attempt(make: Make, plain: Make, compared: Callable[[str], bool]) -> TrialRe
     state = State(model.views, model.weight_names())
     feed = Feed(program.dataset, program, SEED)
 
-    def stepping(shards: int) -> Step:
-        return Step(executor, feed, Sampling(feed.length, shards, BATCH, SEED), RankHooks(STEPS), 0.0, tp_group)
+    def stepping(micro_batch_count: int) -> Step:
+        return Step(
+            executor, feed, Sampling(feed.length, micro_batch_count, BATCH, SEED), RankHooks(STEPS), 0.0, tp_group
+        )
 
     alone = stepping(1)
     page = ActivityPage(Path(tempfile.mkdtemp()) / "phase")
-    prepared = Prepared(alone, state, {}, list(model.notes), {}, Inventory(program), probe_graphs)
+    prepared = Prepared(alone, state, {}, list(model.notes), {}, ProgramInventory(program), probe_graphs)
     prepared.probe(page)
     before = state.copy()
     actual = _train(alone, state, ((0, 1),), page)
@@ -117,9 +119,9 @@ def _train(step: Step, state: State, assignment: Sequence[tuple[int, int]], page
     """Train from `state`, simulating one rank per micro-batch range, and return the new state."""
     for index in range(STEPS):
         sums: dict[Any, Floats] = {}
-        records: list[ShardRecord] = []
-        for shards in assignment:
-            computed = step.compute(index, shards, page, lambda: None)
+        records: list[MicroBatchRecord] = []
+        for micro_batches in assignment:
+            computed = step.compute(index, micro_batches, page, lambda: None)
             sums |= computed.sums
             records += computed.records
         _reduce(step, index, sums, records)
@@ -127,7 +129,7 @@ def _train(step: Step, state: State, assignment: Sequence[tuple[int, int]], page
     return state.copy()
 
 
-def _reduce(step: Step, index: int, sums: dict[Any, Floats], records: Sequence[ShardRecord]) -> None:
+def _reduce(step: Step, index: int, sums: dict[Any, Floats], records: Sequence[MicroBatchRecord]) -> None:
     """Sum the ranks' gradients in the tree order of the real all-reduce."""
     layout = step.model.layout
 

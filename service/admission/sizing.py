@@ -38,7 +38,7 @@ def check_scale_request(job: str, spec: JobSpec, ranks: int) -> Reason | None:
     if spec.least_ranks <= ranks <= spec.most_ranks:
         return check_replica_multiple(ranks, spec.layout.ranks)
     if ranks > spec.busy_ranks and not spec.script:
-        return Reason.of("scale_above_shards", shards=spec.shard_count, job=job, count=ranks)
+        return Reason.of("scale_above_shards", shards=spec.micro_batch_count, job=job, count=ranks)
     name = "max"
     why = Reason.of("above_fixed_max", most=spec.most_ranks)
     if ranks < spec.least_ranks:
@@ -56,7 +56,7 @@ def check_layout_request(job: str, spec: JobSpec, layout: Layout, pinned: int | 
     if (conflict := next(find_device_conflicts(spec, layout), None)) is not None:
         return conflict[2]
     try:
-        JobSpec.model_validate(spec.model_dump() | {"layout": layout.model_dump(), "shards": spec.shard_count})
+        JobSpec.model_validate(spec.model_dump() | {"layout": layout.model_dump(), "shards": spec.micro_batch_count})
     except ValidationError as error:
         message = describe_value_error(error.errors()[0])
         overrides = " ".join(

@@ -16,13 +16,13 @@ from workers.common.messages.reason import Json, Reason
 from workers.common.spec.errors import field_error, limit_errors
 from workers.common.spec.model import StartFrom
 from workers.common.spec.secret_names import check_clashes
-from workers.common.spec.validation import Draft, check_labels, check_resources
+from workers.common.spec.validation import SpecDraft, check_labels, check_resources
 from workers.common.storage.lineage import Checkpoint
 from workers.common.storage.verifying import find
 from workers.numerics.sampling import Sampling
 
 
-def check_team(draft: Draft, team: str, back: Backend) -> list[Json]:
+def check_team(draft: SpecDraft, team: str, back: Backend) -> list[Json]:
     """Return errors for a priority, a size or a secret that the team may not use. The team must exist."""
     entitlement = back.teams.get(team)
     errors = check_priority(draft.fields.priority, entitlement) if draft.knows("priority") else []
@@ -32,7 +32,7 @@ def check_team(draft: Draft, team: str, back: Backend) -> list[Json]:
 
 
 def check_submission(
-    draft: Draft, can_see: Callable[[str], bool], back: Backend
+    draft: SpecDraft, can_see: Callable[[str], bool], back: Backend
 ) -> tuple[Checkpoint | None, list[Json]]:
     """Return the checkpoint to resume from, if any, and the errors. `can_see` tests access to a team's jobs."""
     errors = [*draft.errors, *_check_bundle(draft, back), *limit_errors(_check_data(draft, back))]
@@ -48,7 +48,7 @@ def check_submission(
     return checkpoint, [*errors, *_check_sampling_matches(draft, checkpoint)]
 
 
-def _check_bundle(draft: Draft, back: Backend) -> Iterator[Json]:
+def _check_bundle(draft: SpecDraft, back: Backend) -> Iterator[Json]:
     if not draft.knows("bundle"):
         return
     digest = draft.fields.bundle
@@ -63,7 +63,7 @@ def read_bundle(digest: str, back: Backend) -> bytes | None:
     return back.storage.read(bundle.key(digest)) if back.requests.has_bundle(digest) else None
 
 
-def _check_bundle_files(draft: Draft, data: bytes) -> Iterator[Json]:
+def _check_bundle_files(draft: SpecDraft, data: bytes) -> Iterator[Json]:
     """Yield errors for a missing or invalid entry point or requirements file."""
     program = draft.fields.program
     python = draft.fields.python
@@ -81,7 +81,7 @@ def _check_bundle_files(draft: Draft, data: bytes) -> Iterator[Json]:
         yield field_error("python", python, Reason.of("python_file_missing"))
 
 
-def _check_data(draft: Draft, back: Backend) -> Iterator[Json]:
+def _check_data(draft: SpecDraft, back: Backend) -> Iterator[Json]:
     is_complete = cache(back.uploads.is_complete)
     for name, digest in draft.fields.data.items():
         try:
@@ -93,7 +93,7 @@ def _check_data(draft: Draft, back: Backend) -> Iterator[Json]:
             yield field_error(f"data.{name}", digest, Reason.of("data_not_uploaded", digest=digest))
 
 
-def _check_devices(draft: Draft) -> Iterator[Json]:
+def _check_devices(draft: SpecDraft) -> Iterator[Json]:
     asked = draft.fields.resources
     layout = draft.fields.layout
     yield from check_resources(asked)
@@ -115,7 +115,7 @@ def _find_source_checkpoint(start: StartFrom, can_see: Callable[[str], bool], ba
     return checkpoint or field_error("start_from.step", start.step, text)
 
 
-def _check_sampling_matches(draft: Draft, start: Checkpoint) -> Iterator[Json]:
+def _check_sampling_matches(draft: SpecDraft, start: Checkpoint) -> Iterator[Json]:
     """Yield errors for fields that must match the source job."""
     spec = draft.fields
     terms = start.manifest["head"].get("sampling")
@@ -124,7 +124,12 @@ def _check_sampling_matches(draft: Draft, start: Checkpoint) -> Iterator[Json]:
         yield field_error("start_from.job", spec.start_from and spec.start_from.job, text)
     if terms is None or spec.script:
         return
-    mine = {"shards": spec.shard_count, "shard_batch": spec.shard_batch, "seed": spec.seed, "shuffle": spec.shuffle}
+    mine = {
+        "shards": spec.micro_batch_count,
+        "shard_batch": spec.shard_batch,
+        "seed": spec.seed,
+        "shuffle": spec.shuffle,
+    }
     terms = {"shuffle": True} | terms  # checkpoints omit the default
     for field, value in mine.items():
         # The default of shards depends on ranks.
@@ -134,7 +139,7 @@ def _check_sampling_matches(draft: Draft, start: Checkpoint) -> Iterator[Json]:
             yield field_error(field, value, text)
 
 
-def check_steps_remain(draft: Draft, start: Checkpoint) -> Iterator[Json]:
+def check_steps_remain(draft: SpecDraft, start: Checkpoint) -> Iterator[Json]:
     """Yield an error if no steps remain after the checkpoint."""
     spec = draft.fields
     if (spec.steps is None) == (spec.epochs is None) or not draft.knows("steps", "epochs", "start_from"):
@@ -152,7 +157,7 @@ def check_steps_remain(draft: Draft, start: Checkpoint) -> Iterator[Json]:
         yield field_error(field, getattr(spec, field), text)
 
 
-def _check_secrets(draft: Draft, team: str, back: Backend) -> list[Json]:
+def _check_secrets(draft: SpecDraft, team: str, back: Backend) -> list[Json]:
     """Return a field error for each secret that the team does not have, or that the job could not use."""
     names = draft.fields.secrets
     if not names:

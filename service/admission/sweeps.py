@@ -11,14 +11,14 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from service.control.sweep import Rules
+from service.control.sweep import HalvingSchedule
 from service.errors import InvalidFields
 from workers.common.jobfolder.jobfile import as_text, changed
 from workers.common.messages.reason import Json, Reason
 from workers.common.spec.coercion import MAX_NAME_BYTES, check_storable
 from workers.common.spec.errors import field_error
 from workers.common.spec.model import JobSpec
-from workers.common.spec.validation import Draft
+from workers.common.spec.validation import SpecDraft
 
 MAX_JOBS = 500
 MAX_CHARACTERS = 2_000_000
@@ -61,9 +61,11 @@ class SweepSpec(BaseModel):
     """With halving: one in `factor` trials survives a rung, and trains `factor` times as far."""
 
     @property
-    def rules(self) -> Rules:
+    def schedule(self) -> HalvingSchedule:
         """What the controller needs."""
-        return Rules(self.rungs if self.method == "halving" else 1, self.factor, self.mode or "min", self.parallel)
+        return HalvingSchedule(
+            self.rungs if self.method == "halving" else 1, self.factor, self.mode or "min", self.parallel
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +172,7 @@ def build_jobs(sweep: SweepSpec, base: JobSpec, number: int, values: Json) -> It
     # A trial that ran out of retries would change the ranking.
     fields["budgets"] = {"RANK_CRASH": None, "NODE_LOST": None} | fields["budgets"]
     if spec.ranks.max is None and not spec.script and spec.layout.ranks == 1 and not spec.redundancy:
-        fields["ranks"]["max"] = max(spec.shard_count, spec.ranks.initial)
+        fields["ranks"]["max"] = max(spec.micro_batch_count, spec.ranks.initial)
         fields["scaling"]["patience"] = min(spec.scaling.patience, GROWTH_SECONDS)
     for repeat in range(sweep.repeats):
         suffix = f"-{number}" + f"-seed{repeat}" * (sweep.repeats > 1)
@@ -185,7 +187,7 @@ def _format_option(name: str, value: Any) -> list[str]:
 
 
 def _validate(fields: Json) -> JobSpec:
-    if not isinstance((draft := Draft.of(fields)).fields, JobSpec):
+    if not isinstance((draft := SpecDraft.of(fields)).fields, JobSpec):
         raise InvalidFields(*draft.errors)
     return draft.fields
 
@@ -199,13 +201,13 @@ def _check_job(sweep: SweepSpec, base: JobSpec, spec: JobSpec) -> None:
         raise _refuse("method" if sweep.method == "halving" else "repeats", None, "sweep_script")
 
 
-def estimate_fraction(rules: Rules, trials: int) -> float:
+def estimate_fraction(schedule: HalvingSchedule, trials: int) -> float:
     """Return the fraction of all trials' steps that the sweep trains, if they are equally long."""
     total = 0.0
     done = 0.0
     alive = trials
-    for rung in range(rules.rungs):
-        total += alive * ((reached := 1 / rules.get_divisor(rung)) - done)
+    for rung in range(schedule.rungs):
+        total += alive * ((reached := 1 / schedule.get_divisor(rung)) - done)
         done = reached
-        alive = math.ceil(alive / rules.factor)
+        alive = math.ceil(alive / schedule.factor)
     return total / trials

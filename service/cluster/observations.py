@@ -21,7 +21,7 @@ class Observations:
         """Store an observation. A dead host stays dead, since its number is never used again."""
         with self._changed:
             known = self._seen[name.job].get(name.number)
-            if isinstance(known, Dead) and (known.is_swept or not isinstance(observed, Dead)):
+            if isinstance(known, Dead) and (known.is_cleaned_up or not isinstance(observed, Dead)):
                 return
             self._seen[name.job][name.number] = observed
             if is_update:

@@ -56,7 +56,7 @@ class Cluster(Protocol):
     def end(self, name: HostName, node: str) -> None:
         """Start terminating a host and its process tree.
 
-        Termination is complete once the host is observed as Dead, with `is_swept` or `node_lost` set.
+        Termination is complete once the host is observed as Dead, with `is_cleaned_up` or `node_lost` set.
         """
         ...
 

@@ -138,7 +138,7 @@ class RayCluster:
         """See Cluster.end."""
         with self._lock:
             # The caller may not know yet that the host is being ended, or has been.
-            if name in self._ending or self._is_swept(name):
+            if name in self._ending or self._is_cleaned_up(name):
                 return
             self._ending.add(name)
         self._termination_pool.submit(self._end, name, node)
@@ -271,16 +271,16 @@ class RayCluster:
     def _record_death(self, name: HostName, why: str, *, is_full: bool = False) -> None:
         """Record a host's death, unless this controller terminated it and therefore has a more precise status."""
         with self._lock:
-            if name in self._ending or self._is_swept(name):
+            if name in self._ending or self._is_cleaned_up(name):
                 return
             observed = self._observations.get(name)
             node = observed.report.node if isinstance(observed, Reporting) else self._placements.get(name)
             has_lost_node = node is not None and not is_alive(node)
             self._observations.record(name, Dead(summarize_actor_error(why), has_lost_node, False, is_full))
 
-    def _is_swept(self, name: HostName) -> bool:
+    def _is_cleaned_up(self, name: HostName) -> bool:
         observed = self._observations.get(name)
-        return isinstance(observed, Dead) and observed.is_swept
+        return isinstance(observed, Dead) and observed.is_cleaned_up
 
     def _mark_unreachable(self, name: HostName, *, is_silent: bool) -> None:
         match self._observations.get(name):
@@ -313,13 +313,13 @@ class RayCluster:
     def _terminate(self, name: HostName, node: str) -> Dead:
         """Terminate a host: ask it to stop its process tree, kill the actor, then kill any orphaned processes."""
         handle = self._handles.get(name) or find_actor(name)
-        is_swept = False
+        is_cleaned_up = False
         if handle is not None:
             if isinstance(self._observations.get(name), Reporting):
                 with contextlib.suppress(RayError):
-                    is_swept = bool(ray.get(handle.end.remote(), timeout=CALL_TIMEOUT_SECONDS * 2))
+                    is_cleaned_up = bool(ray.get(handle.end.remote(), timeout=CALL_TIMEOUT_SECONDS * 2))
             ray.kill(handle, no_restart=True)
-        if not is_swept:
+        if not is_cleaned_up:
             if not is_alive(node):
                 return Dead(Reason.of("node_gone"), True, False)
             place = NodeAffinitySchedulingStrategy(node, soft=False)

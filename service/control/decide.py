@@ -53,7 +53,7 @@ from service.control.state.membership import (
     get_last_report,
 )
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
-from service.control.state.replicas import assign_seats
+from service.control.state.replicas import assign_mesh_positions
 from workers.common.messages.reason import Reason, in_ranks, is_repeat, kind_of
 from workers.common.wire.reports import RankReport
 from workers.numerics.grid import needs_grid
@@ -126,7 +126,7 @@ def _plan(draft: Draft, nodes: tuple[str, ...], secret: str) -> None:
         nodes = tuple(sorted(nodes))  # HCCL and hierarchical all-reduce need consecutive ranks on each node
     if job.spec.goal == "plan":
         nodes = tuple(dict.fromkeys(nodes))  # profiling needs only one rank per node
-    hosts = draft.launch(number, assign_seats(nodes, (), job.spec.layout.ranks))
+    hosts = draft.launch(number, assign_mesh_positions(nodes, (), job.spec.layout.ranks))
     why = Reason.of("first_start") if draft.generation is None else draft.generation.ending
     draft.generation = Generation(
         number,

@@ -42,7 +42,7 @@ class LaunchHost:
     is_newcomer: bool = False
     peer: str = ""
     """Address of a training rank, for the joining rank's connectivity check."""
-    seat: int = 0
+    mesh_position: int = 0
     """Rank index within the replica."""
     layout: Layout | None = None
     """The layout for which the rank is built; None: the job's."""
@@ -92,8 +92,10 @@ def required_effects(snapshot: Snapshot, seen: Seen, term: int) -> tuple[Effect,
             peer = _peer(generation, seen) if is_newcomer and generation is not None else ""
             earlier = _hosts_to_clean_up(host, snapshot.hosts)
             layout = _layout_ahead(host) if host.is_ahead else None
-            effects.append(LaunchHost(job.id, host.number, host.node, earlier, is_newcomer, peer, host.seat, layout))
-        if host.state is HostState.DOOMED and not (isinstance(observed, Dead) and observed.is_swept):
+            effects.append(
+                LaunchHost(job.id, host.number, host.node, earlier, is_newcomer, peer, host.mesh_position, layout)
+            )
+        if host.state is HostState.DOOMED and not (isinstance(observed, Dead) and observed.is_cleaned_up):
             effects.append(EndHost(job.id, host.number, host.node))
     return tuple(effects)
 
@@ -111,9 +113,9 @@ def _standbys(snapshot: Snapshot, generation: Generation, seen: Seen, term: int)
         report = get_host_report(seen, host.number)
         if report is None or Feature.STANDBY not in report.features or host.is_ahead:
             continue
-        reported = None if report.standby is None else (report.standby.layout, report.standby.seat)
+        reported = None if report.standby is None else (report.standby.layout, report.standby.mesh_position)
         ahead = _layout_ahead(host) if host.state is HostState.WANTED else None
-        wanted = None if ahead is None else (ahead, host.next_seat or 0)
+        wanted = None if ahead is None else (ahead, host.next_mesh_position or 0)
         # A standby that is already a member is about to replace its host's current rank.
         if reported != wanted and not _is_standby_process_member(report, generation):
             # Hosts reject commands older than the latest plan they received, even if that plan never went live.
@@ -190,7 +192,7 @@ def _hosts_to_clean_up(host: Host, hosts: tuple[Host, ...]) -> tuple[int, ...]:
 
 
 def work_of(
-    job: Job, number: int, storage: str, is_newcomer: bool = False, seat: int = 0, layout: Layout | None = None
+    job: Job, number: int, storage: str, is_newcomer: bool = False, mesh_position: int = 0, layout: Layout | None = None
 ) -> Work:
     """Build the rank configuration for host `number`. The cluster adds the listen address."""
     device = job.device
@@ -202,7 +204,7 @@ def work_of(
         storage,
         is_newcomer=is_newcomer,
         layout=layout or job.spec.layout.wire,
-        seat=seat,
+        mesh_position=mesh_position,
         npu=resources.npu if device == "npu" else 0.0,
         gpu=resources.gpu if device == "gpu" else 0.0,
         legacy_numerics=_has_legacy_numerics(job),
@@ -265,12 +267,12 @@ def _select_senders(snapshot: Snapshot, before: Generation, after: Generation) -
     """Return the remaining members of the previous generation that send the state, as full replicas."""
     counted_on = (*after.hosts, *after.leaving)
     there = {member.host: member for member in _members(snapshot, before) if member.host in counted_on}
-    seats = {host.number: host.seat for host in snapshot.hosts}
-    return tuple(there[host] for host in group_replicas(there, seats, snapshot.job.layout_in(before).ranks))
+    mesh_positions = {host.number: host.mesh_position for host in snapshot.hosts}
+    return tuple(there[host] for host in group_replicas(there, mesh_positions, snapshot.job.layout_in(before).ranks))
 
 
 def _members(snapshot: Snapshot, generation: Generation) -> tuple[Member, ...]:
-    shares = generation.ranges(snapshot.job.spec.shard_count, snapshot.job.layout_in(generation).network)
+    shares = generation.ranges(snapshot.job.spec.micro_batch_count, snapshot.job.layout_in(generation).network)
     return tuple(
         Member(rank, host, generation.addresses[rank], *shares[rank]) for rank, host in enumerate(generation.hosts)
     )

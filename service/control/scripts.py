@@ -36,7 +36,7 @@ def reconcile_script(draft: Draft, offer: Offer, secret: Callable[[], str]) -> N
         emit_evidence(draft, [other for other in causes.values() if not is_repeat(other.text, cause.text)])
         fail(draft, cause)
     elif draft.next is not None:
-        # Ranks that do not save and stop in time are terminated. Steps since the latest checkpoint are replayed.
+        # Ranks that do not save and stop in time are terminated. Steps since the latest checkpoint are redone.
         since = draft.start_timeout(draft.next.planned_at)
         if not draft.awaits(since + timedelta(seconds=draft.job.spec.limits.stop)):
             end_stopped_generation(draft, draft.next.why)

@@ -30,7 +30,7 @@ class Score(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Rules:
+class HalvingSchedule:
     """A sweep's schedule. Grid and random search have one rung."""
 
     rungs: int
@@ -72,23 +72,23 @@ class Run:
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class TrialResult:
     """A trial's mean score over its seeds, at each rung that all of them have reached."""
 
     trial: int
     scores: tuple[float | None, ...]
 
 
-def rank_trials(rules: Rules, runs: Sequence[Run], rungs: int | None = None) -> list[Standing]:
+def rank_trials(schedule: HalvingSchedule, runs: Sequence[Run], rungs: int | None = None) -> list[TrialResult]:
     """Rank the trials by their first rungs: the farthest first, then by score and number. Diverged ones are last."""
 
-    def order(each: Standing) -> tuple[bool, int, float, int]:
+    def order(each: TrialResult) -> tuple[bool, int, float, int]:
         last = (each.scores and each.scores[-1]) or 0.0
-        return None in each.scores, -len(each.scores), last if rules.mode == "min" else -last, each.trial
+        return None in each.scores, -len(each.scores), last if schedule.mode == "min" else -last, each.trial
 
     trials = groupby(runs, lambda run: run.trial)
     by_rung = ((trial, zip(*(run.scores[:rungs] for run in own), strict=False)) for trial, own in trials)
-    return sorted((Standing(trial, tuple(map(_average, scores))) for trial, scores in by_rung), key=order)
+    return sorted((TrialResult(trial, tuple(map(_average, scores))) for trial, scores in by_rung), key=order)
 
 
 def _average(scores: Sequence[Score]) -> float | None:
@@ -96,22 +96,22 @@ def _average(scores: Sequence[Score]) -> float | None:
     return math.fsum(values) if len(values) == len(scores) else None
 
 
-def find_rung(rules: Rules, runs: Sequence[Run]) -> tuple[int, set[int]]:
+def find_rung(schedule: HalvingSchedule, runs: Sequence[Run]) -> tuple[int, set[int]]:
     """Return the rung in progress and its trials. After the last one, there are none."""
     alive = {run.trial for run in runs}
-    for rung in range(rules.rungs):
+    for rung in range(schedule.rungs):
         own = [run for run in runs if run.trial in alive]
         if any(len(run.scores) <= rung for run in own):
             return rung, alive
-        best = rank_trials(rules, own, rung + 1)[: math.ceil(len(alive) / rules.factor)]
+        best = rank_trials(schedule, own, rung + 1)[: math.ceil(len(alive) / schedule.factor)]
         alive = {each.trial for each in best if None not in each.scores}
-    return rules.rungs, set()
+    return schedule.rungs, set()
 
 
-def find_winner(rules: Rules, runs: Sequence[Run]) -> str | None:
+def find_winner(schedule: HalvingSchedule, runs: Sequence[Run]) -> str | None:
     """Return the first job of the best trial, once the sweep is decided and if that trial has finished."""
-    best = rank_trials(rules, runs)[0]
-    if find_rung(rules, runs)[1] or len(best.scores) < rules.rungs or None in best.scores:
+    best = rank_trials(schedule, runs)[0]
+    if find_rung(schedule, runs)[1] or len(best.scores) < schedule.rungs or None in best.scores:
         return None
     return next(run.job for run in runs if run.trial == best.trial)
 
@@ -148,7 +148,7 @@ def is_metric_missing(runs: Sequence[Run]) -> bool:
 
 
 def find_missing_metric(runs: Sequence[Run]) -> Reason:
-    """Return why the sweep fails early, or nothing. It waits for the probes' scores, which preserve the verdict."""
+    """Return why the sweep fails early, or nothing. It waits for the probes' scores, which preserve the outcome."""
     probes = _list_probes(runs)
     if not (all(run.scores for run in probes) and is_metric_missing(runs)):
         return NOTHING
@@ -164,12 +164,12 @@ def _select_deferred(runs: Sequence[Run], due: Sequence[Run]) -> set[str]:
     return {run.job for run in due} - {run.job for run in preferred}
 
 
-def select_unfit(rules: Rules, runs: Sequence[Run], age: timedelta) -> set[str]:
+def select_unfit(schedule: HalvingSchedule, runs: Sequence[Run], age: timedelta) -> set[str]:
     """Return the jobs that rank last because they fit no node.
 
     They get as much time as the others need for their rung. If no job fits, the cluster is at fault, and all wait.
     """
-    rung, alive = find_rung(rules, runs)
+    rung, alive = find_rung(schedule, runs)
     due = _list_due(runs, rung, alive)
     has_any_fit = any(run.has_fit or run.has_started for run in runs)
     if age < MIN_WAIT_FOR_NODES or not has_any_fit or any(run.fits_now for run in due):
@@ -193,14 +193,14 @@ def _prune(run: Run) -> Run:
     return _stop(run, Reason.of("trial_pruned", step=run.scores[-1].step))
 
 
-def steer_runs(rules: Rules, runs: Sequence[Run], desired: str) -> Iterator[Run]:
+def reconcile_trials(schedule: HalvingSchedule, runs: Sequence[Run], desired: str) -> Iterator[Run]:
     """Yield each run with the state that it should have. `desired` is run, pause or cancel."""
-    rung, alive = find_rung(rules, runs)
+    rung, alive = find_rung(schedule, runs)
     abort = find_missing_metric(runs) or (Reason.of("sweep_cancelled") if desired == "cancel" else NOTHING)
     deferred = _select_deferred(runs, _list_due(runs, rung, alive))
     node_class = find_node_class(runs)
     # One job starts alone, and its node decides the numeric class of all.
-    limit = rules.parallel if node_class or any(run.step for run in runs) else 1
+    limit = schedule.parallel if node_class or any(run.step for run in runs) else 1
     free = limit - sum(not (run.is_paused or run.phase.is_terminal) and len(run.scores) <= rung for run in runs)
     for run in runs:
         is_deferred = run.job in deferred and (run.phase is Phase.WAITING or run.has_evaluated_without_metric)
@@ -212,20 +212,20 @@ def steer_runs(rules: Rules, runs: Sequence[Run], desired: str) -> Iterator[Run]
             yield _prune(run)
         elif desired == "pause" or len(run.scores) > rung or is_deferred:
             yield replace(run, is_paused=True)
-        elif run.divisor != rules.get_divisor(rung) and not run.is_paused:
+        elif run.divisor != schedule.get_divisor(rung) and not run.is_paused:
             yield replace(run, is_paused=True)  # only new ranks learn of the next rung
         elif run.is_paused and run.phase is Phase.WAITING and free > 0:
             free -= 1
-            yield replace(run, is_paused=False, divisor=rules.get_divisor(rung), node_class=node_class)
+            yield replace(run, is_paused=False, divisor=schedule.get_divisor(rung), node_class=node_class)
         else:
             yield run
 
 
-def decide_outcome(rules: Rules, runs: Sequence[Run]) -> Phase:
+def decide_outcome(schedule: HalvingSchedule, runs: Sequence[Run]) -> Phase:
     """Return the outcome of a sweep whose jobs have all ended."""
-    if find_winner(rules, runs):
+    if find_winner(schedule, runs):
         return Phase.SUCCEEDED
-    is_undecided = bool(find_rung(rules, runs)[1]) and not find_missing_metric(runs)
+    is_undecided = bool(find_rung(schedule, runs)[1]) and not find_missing_metric(runs)
     return Phase.CANCELLED if is_undecided else Phase.FAILED
 
 
@@ -247,33 +247,33 @@ def describe_outcome(outcome: str, metric: str, runs: Sequence[Run]) -> Reason:
             return NOTHING
 
 
-def classify_trials(rules: Rules, runs: Sequence[Run], desired: str) -> dict[int, TrialState]:
+def classify_trials(schedule: HalvingSchedule, runs: Sequence[Run], desired: str) -> dict[int, TrialState]:
     """Return each trial's state, by number."""
-    alive = find_rung(rules, runs)[1]
+    alive = find_rung(schedule, runs)[1]
     is_aborted = desired == "cancel" or bool(find_missing_metric(runs))
     active = {run.trial for run in runs if not run.is_paused and run.has_started}
 
-    def classify(each: Standing) -> TrialState:
+    def classify(each: TrialResult) -> TrialState:
         if None in each.scores:
             return "failed"
-        if len(each.scores) == rules.rungs:
+        if len(each.scores) == schedule.rungs:
             return "finished"
         if each.trial not in alive or is_aborted:
             return "stopped"
         return "running" if each.trial in active else "pending"
 
-    return {each.trial: classify(each) for each in rank_trials(rules, runs)}
+    return {each.trial: classify(each) for each in rank_trials(schedule, runs)}
 
 
-def measure_progress(rules: Rules, runs: Sequence[Run]) -> float:
+def measure_progress(schedule: HalvingSchedule, runs: Sequence[Run]) -> float:
     """Return the fraction of the planned training that is done, assuming that the trials are equally long."""
-    rung, alive = find_rung(rules, runs)
+    rung, alive = find_rung(schedule, runs)
     survivors = len({run.trial for run in runs})
     begin = 0.0
     done = 0.0
     total = 0.0
-    for index in range(rules.rungs):
-        end = 1 / rules.get_divisor(index)
+    for index in range(schedule.rungs):
+        end = 1 / schedule.get_divisor(index)
         work = survivors * (end - begin)
         if index < rung:
             done += work
@@ -281,7 +281,7 @@ def measure_progress(rules: Rules, runs: Sequence[Run]) -> float:
             done += work * fmean(_measure_run(run, rung, begin, end) for run in runs if run.trial in alive)
         total += work
         begin = end
-        survivors = math.ceil(survivors / rules.factor)
+        survivors = math.ceil(survivors / schedule.factor)
     return done / total
 
 

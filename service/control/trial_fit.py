@@ -12,7 +12,7 @@ from service.control.provisioning.plan import count_fitting_at_maximum
 from service.control.scheduling.claims import Claim, constraint_of
 from service.control.scheduling.placement import needs_of
 from service.control.state.observation import Capacity
-from service.control.state.workers import Bounds, Provider
+from service.control.state.workers import Provider, WorkerBounds
 from service.control.sweep import Run, find_node_class
 from workers.common.messages.reason import NOTHING
 from workers.common.spec.model import JobSpec
@@ -35,7 +35,7 @@ def restore_nodes(capacity: Capacity) -> Capacity:
 
 
 def assess_fit(
-    runs: Sequence[Run], claims: Mapping[str, Claim], capacity: Capacity, provider: Provider, bounds: Bounds
+    runs: Sequence[Run], claims: Mapping[str, Claim], capacity: Capacity, provider: Provider, bounds: WorkerBounds
 ) -> list[Run]:
     """Return the runs with whether each fits now, and whether it has ever fit in the sweep's numeric class."""
     node_class = find_node_class(runs)

@@ -8,7 +8,7 @@ from service.store.jobs import Versioned
 
 
 @dataclass(slots=True)
-class Cache:
+class JobCache:
     """Cached state, by job id."""
 
     known: dict[str, Versioned] = field(default_factory=dict)

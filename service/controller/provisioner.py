@@ -11,7 +11,7 @@ from service.cluster.port import Cluster
 from service.control.health.nodes import RELEASE, RELEASE_TIMEOUT, Cordon, find_obsolete_cordons
 from service.control.provisioning.awaiting import AwaitingSince, select_unserved, track_awaiting
 from service.control.provisioning.explaining import Explanation, describe_problem, explain_waits
-from service.control.provisioning.plan import Plan, adjust_claim, plan_workers
+from service.control.provisioning.plan import ProvisioningPlan, adjust_claim, plan_workers
 from service.control.provisioning.release import (
     UnneededSince,
     build_request,
@@ -23,14 +23,14 @@ from service.control.scheduling.claims import Claim, Offer
 from service.control.scheduling.ordering import PastUsage
 from service.control.state.observation import Capacity
 from service.control.state.teams import SchedulerConfig
-from service.control.state.workers import Bounds, Provider, WorkerRequest, WorkerStatus
-from service.controller.cache import Cache
+from service.control.state.workers import Provider, WorkerBounds, WorkerRequest, WorkerStatus
+from service.controller.cache import JobCache
 from service.controller.stores import Stores
 from workers.common.messages.reason import NOTHING, Reason
 
 PLAN_INTERVAL = timedelta(seconds=1)
 
-Inputs = tuple[list[Claim], Capacity, SchedulerConfig, Provider, Bounds, PastUsage]
+Inputs = tuple[list[Claim], Capacity, SchedulerConfig, Provider, WorkerBounds, PastUsage]
 
 log = structlog.get_logger()
 
@@ -38,13 +38,13 @@ log = structlog.get_logger()
 class Provisioner:
     """Sizes the cluster. A new leader rebuilds all of its state from the rows, and restarts the idle timeouts."""
 
-    def __init__(self, stores: Stores, cluster: Cluster, cache: Cache, provider: Provider | None) -> None:
+    def __init__(self, stores: Stores, cluster: Cluster, cache: JobCache, provider: Provider | None) -> None:
         self._stores = stores
         self._cluster = cluster
         self._cache = cache
         self._provider = provider
         self._timer = IntervalTimer(PLAN_INTERVAL)
-        self._planned: tuple[Inputs, Plan] | None = None
+        self._planned: tuple[Inputs, ProvisioningPlan] | None = None
         self._unneeded_since: UnneededSince = {}
         self._shown: tuple[WorkerStatus, Reason] | None = None
         self._explanations: Mapping[str, Explanation] = {}
@@ -108,7 +108,7 @@ class Provisioner:
         hosts = {host.node for item in self._cache.known.values() for host in item.snapshot.hosts}
         return hosts.union(*(claim.staying for claim in self._cache.unread.values()))
 
-    def _update_cordons(self, plan: Plan, capacity: Capacity, provider: Provider, now: datetime) -> bool:
+    def _update_cordons(self, plan: ProvisioningPlan, capacity: Capacity, provider: Provider, now: datetime) -> bool:
         """Drain the workers to be released, and delete the cordons of terminated ones. Return whether any is new."""
         store = self._stores.cordons
         term = self._stores.jobs.term

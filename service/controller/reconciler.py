@@ -31,7 +31,7 @@ from service.control.scheduling.claims import claim_of_unreadable
 from service.control.state.job import Event, Json, Phase, Snapshot
 from service.control.state.observation import Capacity, Reporting, SealSeen
 from service.control.state.workers import Provider
-from service.controller.cache import Cache
+from service.controller.cache import JobCache
 from service.controller.drills import FireDrills
 from service.controller.node_monitor import NodeMonitor
 from service.controller.observe import Observer
@@ -92,7 +92,7 @@ class Reconciler:
         self._nodes = NodeMonitor(stores.cordons, stores.jobs.term, is_isolated=is_isolated)
         self._drills = FireDrills(stores.drills, cluster, stores.jobs.term)
         self._profiles = Profiles(stores.profiles, cluster, stores.jobs.term)
-        self._cache = Cache()
+        self._cache = JobCache()
         self._queue = WorkQueue()
         self._scheduler = Scheduler(stores, self._cache)
         self._provisioner = Provisioner(stores, cluster, self._cache, provider)
@@ -304,8 +304,8 @@ class Reconciler:
 
     def _perform(self, effect: Effect, snapshot: Snapshot, now: datetime) -> None:
         match effect:
-            case LaunchHost(job, number, node, earlier, is_newcomer, peer, seat, layout):
-                work = work_of(snapshot.job, number, self._stores.storage_name, is_newcomer, seat, layout)
+            case LaunchHost(job, number, node, earlier, is_newcomer, peer, mesh_position, layout):
+                work = work_of(snapshot.job, number, self._stores.storage_name, is_newcomer, mesh_position, layout)
                 memory = get_memory_budget(snapshot, number)
                 work = msgspec.structs.replace(work, nonce=self._stores.nonce(), peer=peer, memory=memory)
                 limits = self._stores.retention.load_rules().resolve_limits(snapshot.job.team)

@@ -18,17 +18,17 @@ from service.control.health.failure import CORRUPTION
 from service.control.state.job import Event, Job, Snapshot
 from service.control.state.observation import Reporting, Seen
 from service.controller.stores import Stores
-from workers.common.storage.answers import delete_answers
+from workers.common.storage.completions import delete_completions
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import (
     Checkpoint,
     Entry,
     conformance_folder,
-    counting,
     read_lineage,
+    remove_debris,
     retire,
     seal,
-    sweep_debris,
+    select_valid_checkpoints,
 )
 from workers.common.wire.reports import Record
 
@@ -101,21 +101,21 @@ class Records:
         trusted = int(ended.seconds["cause_step"]) if ended is not None and ended.outcome == CORRUPTION else None
         if trusted is not None:
             self._stores.bulk.rewind(job.id, trusted)
-        sweep = partial(_sweep_and_read_lineage, self._stores.storage, snapshot, trusted)
-        for entry in counting(self._stores.tasks.poll(job.id, "sweep", job.generation, sweep)):
+        clean_up = partial(_clean_up_and_read_lineage, self._stores.storage, snapshot, trusted)
+        for entry in select_valid_checkpoints(self._stores.tasks.poll(job.id, "cleanup", job.generation, clean_up)):
             if isinstance(entry, Checkpoint):
                 published = Record("checkpoint", entry.generation, entry.step, "", float(entry.number))
                 store_embedded_records(self._stores, job, entry, now, published)
 
 
-def _sweep_and_read_lineage(storage: Storage, snapshot: Snapshot, trusted: int | None) -> list[Entry]:
+def _clean_up_and_read_lineage(storage: Storage, snapshot: Snapshot, trusted: int | None) -> list[Entry]:
     """After a failed audit, also void the checkpoints beyond step `trusted`, even if the job does not restart."""
     job = snapshot.job.id
-    sweep_debris(storage, job, snapshot.job.generation)
+    remove_debris(storage, job, snapshot.job.generation)
     if trusted is not None:
         fence = seal(storage, job, snapshot.last + 1, trusted, is_rewind=True)
-        delete_answers(storage, job, trusted)
-        # The faulty device may have recorded the evidence, or run the reference. The next generation checks again.
+        delete_completions(storage, job, trusted)
+        # The faulty device may have made the recordings, or run the reference. The next generation checks again.
         storage.delete_tree(conformance_folder(job))
         for entry in read_lineage(storage, job, fence.number):
             if isinstance(entry, Checkpoint) and entry.step > trusted:

@@ -8,15 +8,15 @@ from service.clock import IntervalTimer
 from service.control.scheduling.allocate import Allocation, allocate, estimate_queue
 from service.control.scheduling.claims import Claim, claim_of
 from service.control.scheduling.constraints import select_avoidable
-from service.control.scheduling.damping import History, count_losses, damp_cycles, note_offers
+from service.control.scheduling.damping import DampingHistory, count_losses, damp_cycles, note_offers
 from service.control.scheduling.granting import Approval
 from service.control.scheduling.lookahead import approve_suspensions
 from service.control.scheduling.ordering import PastUsage
-from service.control.scheduling.preparation import Problem
+from service.control.scheduling.preparation import AllocationProblem
 from service.control.state.job import Phase
 from service.control.state.observation import Capacity
 from service.control.state.teams import SchedulerConfig
-from service.controller.cache import Cache
+from service.controller.cache import JobCache
 from service.controller.stores import Stores
 from service.store.jobs import QueueRow, Versioned
 
@@ -38,7 +38,7 @@ Inputs = tuple[Sequence[Claim], Capacity, SchedulerConfig, PastUsage]
 class Scheduler:
     """Keeps the offers in the cache up to date."""
 
-    def __init__(self, stores: Stores, cache: Cache) -> None:
+    def __init__(self, stores: Stores, cache: JobCache) -> None:
         self._stores = stores
         self._cache = cache
         self.config = SchedulerConfig()
@@ -48,7 +48,7 @@ class Scheduler:
         self._avoided: dict[str, tuple[str, ...]] = {}
         """The names of the nodes that each job avoids after a failed audit."""
         self._demand: tuple[object, ...] = ()
-        self._history = History()
+        self._history = DampingHistory()
         self._is_outdated = False
         self._approval = Approval()
         self._review_timer = IntervalTimer(REVIEW_INTERVAL)
@@ -120,7 +120,7 @@ class Scheduler:
         claims, capacity, config, past = inputs
         requests = ((job, item.desired_version) for job, item in self._cache.known.items())
         demand = capacity, config, *self._cache.unread, *requests
-        self._history = count_losses(self._history, claims) if demand == self._demand else History()
+        self._history = count_losses(self._history, claims) if demand == self._demand else DampingHistory()
         approval = self._approval if len(claims) > MAX_JOBS_REVIEWED_IN_PASS else None
         damped = damp_cycles(self._history, claims)
         allocation = allocate(damped, capacity, config, past, now.timestamp(), approval=approval)
@@ -135,7 +135,9 @@ class Scheduler:
             self._approval = Approval()
             self._reviewed = None
         elif inputs != self._reviewed and self._review_timer.begin_if_due(now):
-            approval = approve_suspensions(Problem(damp_cycles(self._history, inputs[0]), *inputs[1:], now.timestamp()))
+            approval = approve_suspensions(
+                AllocationProblem(damp_cycles(self._history, inputs[0]), *inputs[1:], now.timestamp())
+            )
             self._is_outdated |= approval != self._approval
             self._approval = approval
             self._reviewed = inputs

@@ -87,7 +87,7 @@ def _rank_rows(snapshot: Snapshot, seen: Seen) -> list[RankRow]:
     generation = snapshot.generation
     if generation is None or snapshot.job.phase in TERMINAL:
         return []
-    shares = generation.ranges(snapshot.job.spec.shard_count, snapshot.job.layout_in(generation).network)
+    shares = generation.ranges(snapshot.job.spec.micro_batch_count, snapshot.job.layout_in(generation).network)
     rows = []
     for host in snapshot.hosts:
         state, pid, measured = _get_rank_status(seen.host(host.number))

@@ -12,7 +12,7 @@ MAX_BACKOFF = timedelta(seconds=60)
 
 
 @dataclass(frozen=True, slots=True)
-class Backoff:
+class ReconcileBackoff:
     """A reconciliation error, with the duration and end of its backoff."""
 
     why: str
@@ -27,7 +27,7 @@ class WorkQueue:
         self._now: set[str] = set()
         self._timers: dict[str, datetime] = {}
         self._resyncs: dict[str, datetime] = {}
-        self._backoffs: dict[str, Backoff] = {}
+        self._backoffs: dict[str, ReconcileBackoff] = {}
 
     @property
     def jobs(self) -> set[str]:
@@ -50,7 +50,7 @@ class WorkQueue:
         """Double the job's backoff after an error, up to `most`. Return whether the error is new."""
         before = self._backoffs.get(job)
         delay = INITIAL_BACKOFF if before is None else min(most, before.rest * 2)
-        self._backoffs[job] = Backoff(why, delay, now + delay)
+        self._backoffs[job] = ReconcileBackoff(why, delay, now + delay)
         self.add_at(job, now + delay, None)
         return before is None or before.why != why
 

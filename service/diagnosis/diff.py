@@ -45,11 +45,13 @@ def compare_jobs(back: Backend, first: str, second: str) -> Json:
         require_reproducible(job)
     count, step = back.fingerprints.compare(first, second)
     causes = dict(_find_causes(back, one, other))
-    shards, blocks = ([], []) if step is None else _locate(back, first, second, step)
+    micro_batches, blocks = ([], []) if step is None else _locate(back, first, second, step)
     hashes = {job.result["weights_sha256"] for job in (one, other) if job.result}
     if step is not None:
         text = Reason.of("diff_gradients", step=step, name=abridge(blocks) or "-")
-        text = Reason.of("diff_losses", what=text, shards=abridge([*map(str, shards)])) if shards else text
+        text = (
+            Reason.of("diff_losses", what=text, shards=abridge([*map(str, micro_batches)])) if micro_batches else text
+        )
     elif count:
         text = Reason.of("diff_weights" if len(hashes) > 1 else "diff_none", count=count)
     else:
@@ -60,7 +62,7 @@ def compare_jobs(back: Backend, first: str, second: str) -> Json:
     return {
         "step": step,
         "compared": count,
-        "micro_batches": shards,
+        "micro_batches": micro_batches,
         "blocks": blocks,
         "causes": listed,
         **describe(text),
@@ -82,8 +84,8 @@ def _find_causes(back: Backend, one: Job, other: Job) -> Iterator[tuple[str, Rea
         yield "data", Reason.of("diff_data_files", file=abridge(data))
     elif _have_other_samples(one, other):
         yield "data", Reason.of("diff_samples")
-    rosters = filter(None, (back.fingerprints.find_roster(job.id, 1) for job in (one, other)))
-    if len({roster.initial_weights for roster in rosters} - {None}) > 1:
+    schemas = filter(None, (back.fingerprints.find_schema(job.id, 1) for job in (one, other)))
+    if len({schema.initial_weights for schema in schemas} - {None}) > 1:
         yield "initial_weights", Reason.of("diff_initial_weights")
     if changes := list_platform_changes(one.numeric_class, other.numeric_class):
         yield "numeric_class", Reason.of("diff_numeric_class", changes=changes)
@@ -101,14 +103,14 @@ def _locate(back: Backend, first: str, second: str, step: int) -> tuple[list[int
     blocks = []
     for job in (first, second):
         found = Fingerprint.from_text(back.fingerprints.list_texts(job, step - 1, step)[step])
-        roster = back.fingerprints.find_roster(job, step)
+        schema = back.fingerprints.find_schema(job, step)
         losses.append(found.losses)
-        blocks.append(dict(zip(roster.blocks if roster else (), memoryview(found.blocks).cast("I"), strict=False)))
+        blocks.append(dict(zip(schema.blocks if schema else (), memoryview(found.blocks).cast("I"), strict=False)))
     return list_unequal(*losses), _list_changed(*blocks)
 
 
 def _read_fields(job: Job) -> Json:
-    fields = {"shards": job.spec.shard_count}
+    fields = {"shards": job.spec.micro_batch_count}
     for name, value in job.spec.model_dump(mode="json", include=RESULT_FIELDS).items():
         fields |= {f"{name}.{key}": item for key, item in value.items()} if isinstance(value, dict) else {name: value}
     return fields

@@ -17,7 +17,14 @@ from service.errors import Conflict, InvalidFields
 from workers.common.messages.reason import Reason
 from workers.common.spec.errors import field_error
 from workers.common.spec.model import JobSpec, Layout
-from workers.common.storage.lineage import Checkpoint, counting, key, read_lineage, relocate, relocate_revisions
+from workers.common.storage.lineage import (
+    Checkpoint,
+    key,
+    read_lineage,
+    relocate,
+    relocate_revisions,
+    select_valid_checkpoints,
+)
 from workers.common.storage.replays import ReplayRequest, describe, report_key, request_key
 
 MAX_SEGMENTS = 16
@@ -53,7 +60,7 @@ class Segment:
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class ReplaySource:
     """A job that is to be replayed."""
 
     job: Job
@@ -86,18 +93,22 @@ def require_reproducible(job: Job) -> None:
         raise Conflict(Reason.of("diagnosis_relaxed", job=job.id))
 
 
-def load_source(back: Backend, name: str) -> Source:
+def load_source(back: Backend, name: str) -> ReplaySource:
     """Read what a replay needs to know. Raises NotFound or Conflict."""
     require_reproducible(job := back.queries.load(name))
     if job.spec.replay_of:
         raise Conflict(Reason.of("replay_of_replay", job=job.spec.replay_of))
     if not job.steps_total:
         raise Conflict(Reason.of("replay_not_started", job=name))
-    saved = {entry.step: entry for entry in counting(read_lineage(back.storage, name)) if isinstance(entry, Checkpoint)}
-    return Source(job, saved, back.queries.generations(name))
+    saved = {
+        entry.step: entry
+        for entry in select_valid_checkpoints(read_lineage(back.storage, name))
+        if isinstance(entry, Checkpoint)
+    }
+    return ReplaySource(job, saved, back.queries.generations(name))
 
 
-def plan_replay(source: Source, step: int) -> Segment:
+def plan_replay(source: ReplaySource, step: int) -> Segment:
     """Return the segment that ends with `step`, which may be the one in which the job failed."""
     job = source.job
     reached = max([job.step, *source.checkpoints, (job.failure or {}).get("step", 0) - 1])
@@ -105,7 +116,7 @@ def plan_replay(source: Source, step: int) -> Segment:
     return Segment(source.find_start("step", step), step, inspects=True)
 
 
-def plan_verification(source: Source, first: int | None, last: int | None) -> list[Segment]:
+def plan_verification(source: ReplaySource, first: int | None, last: int | None) -> list[Segment]:
     """Split the steps of an ended job at its checkpoints, into segments of similar length."""
     if not source.job.phase.is_terminal:
         raise Conflict(Reason.of("verify_not_ended", job=source.job.id))
@@ -127,7 +138,7 @@ def _check_step(field: str, step: int, low: int, high: int) -> None:
         raise InvalidFields(field_error(field, step, Reason.of("replay_step_outside", first=low, last=high)))
 
 
-def build_spec(source: Source, segment: Segment, layout: Layout | None) -> Json:
+def build_spec(source: ReplaySource, segment: Segment, layout: Layout | None) -> Json:
     """Return the spec of a replay job, which has one replica."""
     spec = source.job.whole or source.job.spec
     layout = (layout or spec.layout).model_copy(update={"choice": "given", "min": None})
@@ -138,13 +149,13 @@ def build_spec(source: Source, segment: Segment, layout: Layout | None) -> Json:
         "team": source.job.team,
         "layout": layout.model_dump(),
         "ranks": {"initial": layout.ranks},
-        "shards": spec.shard_count,
+        "shards": spec.micro_batch_count,
         "conformance": "off",
         "priority": "normal" if segment.inspects and spec.priority != "low" else "low",
     }
 
 
-def choose_nodes(source: Source, segment: Segment, spec: JobSpec, capacity: Capacity) -> tuple[JobSpec, str]:
+def choose_nodes(source: ReplaySource, segment: Segment, spec: JobSpec, capacity: Capacity) -> tuple[JobSpec, str]:
     """Prefer the job's numeric class, and nodes that did not compute these steps. Return the spec and the class."""
 
     def fits(nodes: Sequence[Node]) -> bool:
@@ -163,7 +174,7 @@ def choose_nodes(source: Source, segment: Segment, spec: JobSpec, capacity: Capa
     return spec.model_copy(update={"placement": spec.placement.model_copy(update={"exclude_nodes": excluded})}), wanted
 
 
-def list_files(back: Backend, source: Source, segment: Segment, job: str) -> Files:
+def list_files(back: Backend, source: ReplaySource, segment: Segment, job: str) -> Files:
     """Return the files of the replay job `job`: its checkpoints, its request, and its pending report."""
     files: Files = {**relocate_revisions(back.storage, source.job.id, job)}
     if (start := source.checkpoints.get(segment.start)) is not None:
@@ -190,7 +201,7 @@ def list_files(back: Backend, source: Source, segment: Segment, job: str) -> Fil
     return files | {report_key(source.job.id, job): json.dumps(report).encode()}
 
 
-def _build_request(back: Backend, source: Source, segment: Segment) -> ReplayRequest:
+def _build_request(back: Backend, source: ReplaySource, segment: Segment) -> ReplayRequest:
     job = source.job
     end = source.checkpoints.get(segment.step)
     tensors = {
@@ -208,7 +219,7 @@ def _build_request(back: Backend, source: Source, segment: Segment) -> ReplayReq
         segment.inspects,
         job.numeric_class,
         back.fingerprints.list_texts(job.id, segment.start, segment.step),
-        back.fingerprints.find_roster(job.id, segment.start),
+        back.fingerprints.find_schema(job.id, segment.start),
         tensors,
         nodes,
     )

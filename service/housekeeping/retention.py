@@ -5,18 +5,24 @@ from collections.abc import Collection
 import structlog
 
 from service.backend import Backend
-from service.control.lifecycle.retention import EndedJob, Limits, RetentionClock, Verdict, decide_retention
+from service.control.lifecycle.retention import (
+    EndedJob,
+    RetentionClock,
+    RetentionDecision,
+    RetentionLimits,
+    decide_retention,
+)
 from service.errors import Conflict, NotFound
-from service.store.retention import Rules
-from workers.common.storage.lineage import retire, sweep_debris
+from service.store.retention import RetentionRules
+from workers.common.storage.lineage import remove_debris, retire
 from workers.common.storage.verifying import find_intermediate
 
 log = structlog.get_logger()
 
 
 def find_due(
-    back: Backend, rules: Rules, teams: Collection[str], clock: RetentionClock
-) -> list[tuple[EndedJob, Verdict]]:
+    back: Backend, rules: RetentionRules, teams: Collection[str], clock: RetentionClock
+) -> list[tuple[EndedJob, RetentionDecision]]:
     """Return these teams' jobs that the rules delete or prune, in the order in which they ended."""
     jobs = back.cleanup.retention.list_ended([team for team in teams if rules.resolve(team).has_periods])
     verdicts = [(job, decide_retention(job, rules.resolve(job.team), clock)) for job in jobs]
@@ -35,11 +41,11 @@ def apply_retention(back: Backend, clock: RetentionClock, job: EndedJob) -> None
         log.info("retention skipped a job", job=job.id, why=str(error))
 
 
-def expire_records(back: Backend, clock: RetentionClock, limits: Limits) -> None:
+def expire_records(back: Backend, clock: RetentionClock, limits: RetentionLimits) -> None:
     """Delete the finished webhook deliveries and the audit entries whose period has passed."""
     back.outbox.prune(clock.find_cutoff(limits.delivery_days))
     if limits.audit_days is not None:
-        back.cleanup.expire_audit(clock.find_cutoff(limits.audit_days))
+        back.cleanup.expire_audit_log(clock.find_cutoff(limits.audit_days))
 
 
 def _prune_checkpoints(back: Backend, job: str, reason: str) -> None:
@@ -48,5 +54,5 @@ def _prune_checkpoints(back: Backend, job: str, reason: str) -> None:
     back.cleanup.retention.forget_checkpoints(job, numbers, back.now(), reason)
     for number in numbers:
         retire(back.storage, job, number)
-    sweep_debris(back.storage, job)
+    remove_debris(back.storage, job)
     back.cleanup.retention.mark_pruned(job)

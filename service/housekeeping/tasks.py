@@ -18,7 +18,7 @@ from service.housekeeping.storage_usage import publish_totals
 from workers.common.errors import DiskUnwritable
 
 PURGE_SECONDS = 2
-SWEEP_SECONDS = 3600
+CLEANUP_SECONDS = 3600
 RETRY_SECONDS = 60
 DISK_SECONDS = 2
 
@@ -26,8 +26,12 @@ log = structlog.get_logger()
 
 
 def start_housekeeping(back: Backend) -> None:
-    """Start the cleanup threads. Purging has its own, so that a long sweep does not delay it."""
-    for task, seconds in ((purge_deleted_jobs, PURGE_SECONDS), (sweep, SWEEP_SECONDS), (watch_disks, DISK_SECONDS)):
+    """Start the cleanup threads. Purging has its own, so that a long cleanup does not delay it."""
+    for task, seconds in (
+        (purge_deleted_jobs, PURGE_SECONDS),
+        (clean_up, CLEANUP_SECONDS),
+        (watch_disks, DISK_SECONDS),
+    ):
         threading.Thread(target=_repeat, args=(task, back, seconds), name=task.__name__, daemon=True).start()
 
 
@@ -35,11 +39,11 @@ def watch_disks(back: Backend) -> None:
     """Measure the disks, and store the audit entries that a full one has refused."""
     back.disks.refresh()
     with suppress(StoreUnwritable):  # the status reports it
-        back.audit.flush()
+        back.audit_log.flush()
 
 
 def purge_deleted_jobs(back: Backend) -> None:
-    """Remove the files, metrics and logs of newly deleted jobs. The sweep retries a purge that fails."""
+    """Remove the files, metrics and logs of newly deleted jobs. `clean_up` retries a purge that fails."""
     for tombstone in back.cleanup.list_tombstones(is_visited=False):
         # After such an error the next call tries again, and the other jobs' files are removed meanwhile.
         with suppress(StoreUnwritable, DiskUnwritable):
@@ -47,7 +51,7 @@ def purge_deleted_jobs(back: Backend) -> None:
             back.cleanup.mark_visited(tombstone.job)
 
 
-def sweep(back: Backend) -> None:
+def clean_up(back: Backend) -> None:
     """Apply the retention rules, collect garbage, and update the storage totals."""
     clock = back.cleanup.retention.advance_clock(back.now())
     if clock.gaps and clock.gaps[-1][1] == clock.now:

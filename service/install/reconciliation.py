@@ -25,10 +25,10 @@ from workers.common.storage.lineage import (
     Broken,
     Checkpoint,
     checkpoint_folders,
-    counting,
     folder,
     read_lineage,
     retired_key,
+    select_valid_checkpoints,
 )
 from workers.common.storage.threads import map_ahead
 from workers.common.storage.uploads import data_key
@@ -39,7 +39,7 @@ JOBS_PREFIX = folder("")
 
 
 @dataclass(frozen=True, slots=True)
-class Listing:
+class NameListing:
     """The names of things of one kind, and what to do about them."""
 
     kind: str
@@ -54,7 +54,7 @@ class Listing:
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
+class StorageComparison:
     """The differences between rows and files."""
 
     references: References
@@ -68,7 +68,7 @@ class Comparison:
     """Storage keys. Unused inputs are normal, so they count only while a restore holds them."""
     is_complete: bool
 
-    def list_missing(self) -> list[Listing]:
+    def list_missing(self) -> list[NameListing]:
         """Describe the rows without files."""
         jobs = self.references.jobs
         copy = "copy the files back"
@@ -78,13 +78,15 @@ class Comparison:
             for number in numbers
         ]
         found = [
-            Listing("missing checkpoints", checkpoints, f"{copy}, or run `muster storage reconcile --forget-missing`"),
-            Listing(
+            NameListing(
+                "missing checkpoints", checkpoints, f"{copy}, or run `muster storage reconcile --forget-missing`"
+            ),
+            NameListing(
                 "succeeded jobs without files",
                 [jobs[job].label for job in self.missing_folders],
                 f"{copy}, or run `muster delete JOB`",
             ),
-            Listing(
+            NameListing(
                 "jobs without their code bundle or uploaded data",
                 [jobs[job].label for job in self.missing_inputs],
                 f"{copy}, submit the same code and data again, or run `muster delete JOB`",
@@ -92,21 +94,21 @@ class Comparison:
         ]
         return [listing for listing in found if listing.names]
 
-    def list_orphaned(self) -> list[Listing]:
+    def list_orphaned(self) -> list[NameListing]:
         """Describe the files without rows."""
         remedy = "they stay until you run `muster storage reconcile --delete-orphans`"
         found = [
-            Listing(
+            NameListing(
                 "folders of unknown jobs",
                 [*map(folder, self.orphaned_jobs)],
                 f"copy what you need, or restore a backup that has these jobs; {remedy}",
             ),
-            Listing("bundles and uploaded data of unknown jobs", self.orphaned_inputs, remedy),
+            NameListing("bundles and uploaded data of unknown jobs", self.orphaned_inputs, remedy),
         ]
         return [listing for listing in found if listing.names]
 
 
-def compare_files(store: ReferenceStore, storage: Storage, seconds: float = math.inf) -> Comparison:
+def compare_files(store: ReferenceStore, storage: Storage, seconds: float = math.inf) -> StorageComparison:
     """Compare rows with files, the newest jobs first, for about `seconds`. The service may be running."""
     start = monotonic()
     before = store.load()
@@ -125,7 +127,7 @@ def compare_files(store: ReferenceStore, storage: Storage, seconds: float = math
         if job.id in after.jobs and (lost := sorted(numbers & after.jobs[job.id].checkpoints.keys()))
     }
     unused = inputs.difference(*map(_list_inputs, after.jobs.values())) if after.is_held else ()
-    return Comparison(
+    return StorageComparison(
         after,
         missing,
         [job.id for job in stable if is_listed and job.phase is Phase.SUCCEEDED and job.id not in folders],
@@ -172,7 +174,9 @@ def catch_up(store: ReferenceStore, storage: Storage, now: datetime) -> None:
         if retired:
             store.forget_checkpoints(job.id, retired)
         if not job.phase.is_terminal and (entries := read_lineage(storage, job.id)):
-            store.add_checkpoints(job.id, [item for item in counting(entries) if isinstance(item, Checkpoint)], now)
+            store.add_checkpoints(
+                job.id, [item for item in select_valid_checkpoints(entries) if isinstance(item, Checkpoint)], now
+            )
             newest = max((item.generation for item in entries if not isinstance(item, Broken)), default=0)
             store.skip_generations(job.id, newest, now)
 
@@ -181,7 +185,7 @@ def _list_retired(storage: Storage, job: JobFiles) -> list[int]:
     return [number for number in job.checkpoints if storage.size(retired_key(job.id, number)) is not None]
 
 
-def find_undecryptable(store: ReferenceStore, home: Path) -> Iterator[Listing]:
+def find_undecryptable(store: ReferenceStore, home: Path) -> Iterator[NameListing]:
     """Yield the secrets and webhooks that the installation's key does not decrypt. Raises Unsupported."""
     key = load_key(home)
     remedy = f"copy the original {KEY_FILE} to {home}, or"
@@ -191,11 +195,11 @@ def find_undecryptable(store: ReferenceStore, home: Path) -> Iterator[Listing]:
         if key is None or key.decrypt(ciphertext, label_secret(team, name)) is None
     ]
     if secrets:
-        yield Listing("undecryptable secrets", secrets, f"{remedy} run `muster secret set` for each")
+        yield NameListing("undecryptable secrets", secrets, f"{remedy} run `muster secret set` for each")
     webhooks = [
         f"{webhook} ({team})"
         for team, webhook, ciphertext in store.list_webhooks()
         if decrypt_endpoint(home, webhook, ciphertext) is None
     ]
     if webhooks:
-        yield Listing("undecryptable webhooks", webhooks, f"{remedy} remove and add each again")
+        yield NameListing("undecryptable webhooks", webhooks, f"{remedy} remove and add each again")

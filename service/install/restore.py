@@ -13,8 +13,8 @@ from service.errors import ServiceError, StoreUnavailable, Unsupported
 from service.install import lifetime
 from service.install.home import check_database, create_home, prepare
 from service.install.reconciliation import (
-    Comparison,
-    Listing,
+    NameListing,
+    StorageComparison,
     catch_up,
     compare_files,
     find_undecryptable,
@@ -41,7 +41,7 @@ class Section:
     """A part of a report."""
 
     heading: str
-    listings: Collection[Listing] = ()
+    listings: Collection[NameListing] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,13 +162,13 @@ def _describe_new_home(settings: Settings, carried: CarryOver) -> Section:
     home = settings.home
     paths = [f"{value} ({name})" for name, value in settings if isinstance(value, Path) and not value.exists()]
     listings = [
-        Listing(
+        NameListing(
             "new shared tokens",
             [name for name in ROLE_TOKENS if not (home / name).exists()],
             f"give them to their users, or copy the old *.token files to {home}",
         ),
-        Listing("missing paths", paths, "copy them, or change the setting"),
-        Listing(
+        NameListing("missing paths", paths, "copy them, or change the setting"),
+        NameListing(
             "OIDC client secrets",
             [OIDC_SECRET] if carried.has_oidc and not (home / OIDC_SECRET).exists() else [],
             f"copy the file to {home}, or run `muster oidc set`",
@@ -181,23 +181,26 @@ def _describe_new_home(settings: Settings, carried: CarryOver) -> Section:
 def _describe_withdrawals(carried: CarryOver) -> Iterator[Section]:
     if carried.withdrawn:
         remedies = {"deleted jobs": "to bring one back, restore again with --undelete ID"}
-        listings = [Listing(kind, names, remedies.get(kind, "")) for kind, names in carried.withdrawn.items()]
+        listings = [NameListing(kind, names, remedies.get(kind, "")) for kind, names in carried.withdrawn.items()]
         yield Section("These changes since the backup remain in effect:", listings)
     if carried.lost:
-        listings = [Listing(f"{kind} of the previous database", names) for kind, names in carried.lost.items()]
+        listings = [NameListing(f"{kind} of the previous database", names) for kind, names in carried.lost.items()]
         yield Section("Not in the backup:", listings)
     if carried.reverted:
         heading = "These settings differ from the previous database; set them again after you start Muster:"
-        yield Section(heading, [Listing(kind, names) for kind, names in carried.reverted.items()])
+        yield Section(heading, [NameListing(kind, names) for kind, names in carried.reverted.items()])
     if carried.revivable:
         yield Section(
             f"Warning: {carried.gap}. The following are active again, even if they were withdrawn after the backup:",
-            [Listing(kind, names, f"withdraw with `muster {how}`") for (kind, how), names in carried.revivable.items()],
+            [
+                NameListing(kind, names, f"withdraw with `muster {how}`")
+                for (kind, how), names in carried.revivable.items()
+            ],
         )
     elif carried.unfinished_jobs:
         yield Section(
             "These jobs continue when Muster starts, unless they are paused:",
-            [Listing("unfinished jobs", carried.unfinished_jobs)],
+            [NameListing("unfinished jobs", carried.unfinished_jobs)],
         )
 
 
@@ -241,15 +244,15 @@ def reconcile(
     return [*report, *_describe_differences(found, find_root(settings.home))]
 
 
-def _describe_deletion(found: Comparison) -> Section:
+def _describe_deletion(found: StorageComparison) -> Section:
     listings = [
-        Listing("deleted folders", [*map(folder, found.orphaned_jobs)]),
-        Listing("bundles and uploaded data that the service deletes like any unused ones", found.orphaned_inputs),
+        NameListing("deleted folders", [*map(folder, found.orphaned_jobs)]),
+        NameListing("bundles and uploaded data that the service deletes like any unused ones", found.orphaned_inputs),
     ]
     return Section("Orphaned files:", [listing for listing in listings if listing.names])
 
 
-def _describe_differences(found: Comparison, root: str) -> Iterator[Section]:
+def _describe_differences(found: StorageComparison, root: str) -> Iterator[Section]:
     if missing := found.list_missing():
         advice = "After copying files, run `muster storage reconcile` before you start Muster"
         yield Section(f"Warning: {root} lacks files that the database refers to. {advice}:", missing)

@@ -77,7 +77,7 @@ def _claim_target(target: Storage, url: str, mark: bytes) -> None:
         target.put(MARKER, mark)
     if target.read(MARKER) != mark:
         raise Unsupported(f"{url} is not empty; choose a prefix that nothing else uses")
-    target.sweep_staging("")
+    target.remove_staging("")
 
 
 def _map_keys(source: FolderStorage) -> dict[str, str]:

@@ -27,7 +27,7 @@ from service.install.isolation import describe_isolation, protect_node_folders
 from service.install.lifetime import answers, wait_until
 from service.settings import Settings, service_mark
 from workers.common.storage.disks import CAUSES, probe_disk
-from workers.host.process import marked, marks_below, sweep
+from workers.host.process import kill_marked, marked, marks_below
 from workers.isolation.config import NodeIsolation
 from workers.isolation.leases import end_all_leases, kill_unassigned, list_leases
 from workers.isolation.sandbox import list_sandboxes
@@ -87,7 +87,7 @@ class Supervisor:
             log.error("components are already running here", parts=self.parts, home=str(self.settings.home))
             return 2
         # Orphans of a killed supervisor would still hold ports, the lease and memory.
-        sweep(self._mark, name=SERVICE)
+        kill_marked(self._mark, name=SERVICE)
         self._prepare_isolation()
         if "node" in self.parts and not answers(self.settings.ray_endpoint):
             log.warning("waiting for the Ray head", address=self.settings.ray_address)
@@ -189,7 +189,7 @@ class Supervisor:
         for service in self.services:
             if service.name in RAY_CLIENTS and service.popen is not None:
                 service.popen.kill()
-        self._sweep_ranks()
+        self._kill_ranks()
         with contextlib.suppress(OSError):  # on a full disk; Ray starts only once this has succeeded
             protect_node_folders(self.settings)
 
@@ -233,17 +233,17 @@ class Supervisor:
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     service.popen.wait(GRACE if service.name in RAY else 3.0)
                 _end_session(service.popen.pid)
-        sweep(self._mark, name=SERVICE)
+        kill_marked(self._mark, name=SERVICE)
         if not set(self.parts) & RAY:
             return
-        self._sweep_ranks()
+        self._kill_ranks()
         shutil.rmtree(self.settings.ray_folder, ignore_errors=True)
 
-    def _sweep_ranks(self) -> None:
+    def _kill_ranks(self) -> None:
         """Kill orphaned child processes of ranks, and remove the scratch directory."""
         if (node := self.settings.node_isolation) is not None:
             end_all_leases(node)
-        sweep(*marks_below(self.settings.scratch), below=self.settings.scratch)
+        kill_marked(*marks_below(self.settings.scratch), below=self.settings.scratch)
         shutil.rmtree(self.settings.scratch, ignore_errors=True)
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from service.planning.devices import Device
+from service.planning.devices import DeviceSpec
 from service.planning.host_path import ELEMENT_BYTES, HostPath
 from service.planning.search import pipelined
 from service.planning.spread import WEIGHT, Cut, Recompute, Spread, count_feed_forward_bytes, count_parameters
@@ -39,10 +39,10 @@ class Efficiency:
 
 
 @dataclass(frozen=True, slots=True)
-class Cluster:
+class ClusterSpec:
     """Device type, interconnect and efficiency of a cluster."""
 
-    device: Device
+    device: DeviceSpec
     far: float
     """Inter-node bandwidth per node, in bytes/s."""
     reached: Efficiency
@@ -68,13 +68,13 @@ class Cluster:
         return LINKS * device.near * ((group - 1) / (device.each - 1) if device.mesh else 1.0)
 
 
-def step_seconds(model: Transformer, of: Spread, cut: Cut, cluster: Cluster) -> float:
+def step_seconds(model: Transformer, of: Spread, cut: Cut, cluster: ClusterSpec) -> float:
     """Return the predicted step time."""
     hop = hop_seconds(model, of, cluster) * cut.runs
     kinds = {kind: layer_seconds(model, of, kind, cluster) for kind in set(cut.recompute)}
     times = np.array([layers * kinds[kind] + hop for layers, kind in zip(cut.layers, cut.recompute, strict=True)])
     times[-1] += head_seconds(model, of, cluster)
-    passes = float(pipelined(times, of.shards, cut.runs))
+    passes = float(pipelined(times, of.micro_batch_count, cut.runs))
     if cluster.host is None:
         return passes + update_seconds(model, of, cut.layers[0], cluster)
     # Through the host, a later stage's update can outlast its head start, the earlier stages' last backward passes.
@@ -83,7 +83,7 @@ def step_seconds(model: Transformer, of: Spread, cut: Cut, cluster: Cluster) -> 
     return passes + float(max(updates - head_starts))
 
 
-def hop_seconds(model: Transformer, of: Spread, cluster: Cluster) -> float:
+def hop_seconds(model: Transformer, of: Spread, cluster: ClusterSpec) -> float:
     """Return the time to send a micro-batch's activations to the next stage and their gradients back."""
     if of.stages == 1:
         return 0.0
@@ -95,7 +95,7 @@ def hop_seconds(model: Transformer, of: Spread, cluster: Cluster) -> float:
     return size / cluster.link(of.stages, of.tensor * of.copies)
 
 
-def update_seconds(model: Transformer, of: Spread, layers: int, cluster: Cluster, stage: int = 0) -> float:
+def update_seconds(model: Transformer, of: Spread, layers: int, cluster: ClusterSpec, stage: int = 0) -> float:
     """Return the gradient all-reduce and optimizer time of a stage; by default the first, which starts them last."""
     weights = count_parameters(model, of, stage, layers)
     applying = 16 * weights / cluster.device.bandwidth
@@ -107,7 +107,7 @@ def update_seconds(model: Transformer, of: Spread, layers: int, cluster: Cluster
 
 
 def _host_gradient_seconds(
-    model: Transformer, of: Spread, stage: int, layers: int, cluster: Cluster, host: HostPath
+    model: Transformer, of: Spread, stage: int, layers: int, cluster: ClusterSpec, host: HostPath
 ) -> float:
     """Return the time that a stage's gradients spend outside the backward pass, on their way through the host.
 
@@ -123,14 +123,14 @@ def _host_gradient_seconds(
     return transfers + host.all_reduce_seconds(size, of.copies, of.tensor * of.stages, cluster.device.each)
 
 
-def head_seconds(model: Transformer, of: Spread, cluster: Cluster) -> float:
+def head_seconds(model: Transformer, of: Spread, cluster: ClusterSpec) -> float:
     """Return the forward and backward time of the output head per micro-batch."""
     logits = of.samples * model.length * model.words / of.tensor
     products = cluster.product_seconds(2 * logits * model.hidden, model.hidden)
     return 3 * (products + cluster.moving_seconds(6 * logits))
 
 
-def layer_seconds(model: Transformer, of: Spread, recompute: Recompute, cluster: Cluster) -> float:
+def layer_seconds(model: Transformer, of: Spread, recompute: Recompute, cluster: ClusterSpec) -> float:
     """Return a layer's time per micro-batch: forward, backward (twice the forward work) and recomputation."""
     tokens = of.samples * model.length
     width = model.head * model.heads
@@ -154,7 +154,7 @@ def layer_seconds(model: Transformer, of: Spread, recompute: Recompute, cluster:
     return float((busy**8 + floor**8) ** (1 / 8))  # soft maximum: kernel launches overlap with compute
 
 
-def _all_reduce_seconds(model: Transformer, of: Spread, cluster: Cluster) -> float:
+def _all_reduce_seconds(model: Transformer, of: Spread, cluster: ClusterSpec) -> float:
     """Return the time of one tensor-parallel all-reduce."""
     if of.tensor == 1:
         return 0.0

@@ -27,11 +27,13 @@ def advice(ranks: Sequence[Mapping[str, Any]], balance: str) -> list[Reason]:
         slowest = busy[times.index(max(times))]["rank"]
         return [Reason.of("advise_balance", rank=slowest, times=f"{max(times) / min(times):.2g}")]
     stages = 1 + max(rank["stage"] for rank in busy)
-    shards = max(rank["end_shard"] - rank["first_shard"] for rank in busy)
+    micro_batch_count = max(rank["end_shard"] - rank["first_shard"] for rank in busy)
     waiting = median(rank["bubble_share"] for rank in busy)
-    if waiting > MAX_BUBBLE_SHARE and shards < MICRO_BATCHES_PER_STAGE * stages:
+    if waiting > MAX_BUBBLE_SHARE and micro_batch_count < MICRO_BATCHES_PER_STAGE * stages:
         suggestions.append(
-            Reason.of("advise_shards", share=f"{waiting:.0%}", now=shards, wanted=MICRO_BATCHES_PER_STAGE * stages)
+            Reason.of(
+                "advise_shards", share=f"{waiting:.0%}", now=micro_batch_count, wanted=MICRO_BATCHES_PER_STAGE * stages
+            )
         )
     adding = median(rank["reduce_share"] for rank in busy)
     if adding > MAX_ALL_REDUCE_SHARE:

@@ -17,7 +17,7 @@ from service.planning.families import (
     MODEL_TYPES,
     TIED,
     VISION_LANGUAGE,
-    Family,
+    FamilyDefaults,
 )
 from service.planning.transformer import Experts, LinearAttention, Transformer
 from workers.common.jobfolder.names import did_you_mean
@@ -104,7 +104,7 @@ def _extract_language_model(config: Config) -> Config:
     return {**text, TIED: config.get(TIED, wrapper.tied) or inherited}
 
 
-def _read_fields(text: Config, overrides: Config, family: Family | None) -> Config:
+def _read_fields(text: Config, overrides: Config, family: FamilyDefaults | None) -> Config:
     """Return the fields that the family reads, under their standard names, with defaults and overrides applied."""
     aliases = COMMON_ALIASES
     if family is not None:
@@ -182,7 +182,7 @@ def _build_approximate(fields: Config, length: int) -> Transformer:
     return _build_shape({TIED: True, **fields}, length, gated=gated)
 
 
-def _build_exact(fields: Config, length: int, family: Family) -> Transformer:
+def _build_exact(fields: Config, length: int, family: FamilyDefaults) -> Transformer:
     if family.options.get(INNER) is not None:
         _get_size(fields, INNER)  # Null means four times the hidden size only where it is the default.
     model = _build_shape(fields, length, gated=family.gated)
@@ -226,7 +226,7 @@ def _read_linear_attention(fields: Config, layers: int) -> LinearAttention:
     return LinearAttention(count, *(_get_size(fields, name) for name in LINEAR_SIZES))
 
 
-def _count_norms(fields: Config, family: Family) -> int:
+def _count_norms(fields: Config, family: FamilyDefaults) -> int:
     """Return the number of norms in a layer. Falcon's parallel attention and MLP can share one."""
     if not _get_flag(fields, "parallel_attn"):
         return family.norms_per_layer
@@ -235,7 +235,7 @@ def _count_norms(fields: Config, family: Family) -> int:
     return 2 if _get_size(fields, "num_ln_in_parallel_attn") == 2 else 1
 
 
-def _count_biases(fields: Config, family: Family, model: Transformer) -> int:
+def _count_biases(fields: Config, family: FamilyDefaults, model: Transformer) -> int:
     """Return the number of bias parameters in the projections of all layers."""
     full = model.layers - model.linear.layers
     queries = (1 + model.output_gate) * model.heads

@@ -11,7 +11,7 @@ Slowed = Callable[[int], float]
 
 
 @dataclass(frozen=True, slots=True)
-class Task:
+class RankTask:
     """One task of a rank."""
 
     needs: Hashable
@@ -29,7 +29,7 @@ class Rank:
     """One rank, or `alike` identical ranks that run in lockstep."""
 
     alike: int
-    turns: list[Task]
+    turns: list[RankTask]
     """Remaining tasks, in reverse order."""
 
 

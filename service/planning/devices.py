@@ -9,7 +9,7 @@ from typing import Any, Self
 
 
 @dataclass(frozen=True, slots=True)
-class Device:
+class DeviceSpec:
     """An accelerator's half-precision FLOP/s, memory in bytes, and memory bandwidth in bytes/s."""
 
     flops: float
@@ -50,7 +50,7 @@ def _is_number(value: Any) -> bool:
 
 
 @cache
-def devices() -> dict[str, Device]:
+def devices() -> dict[str, DeviceSpec]:
     """Return the known devices by name."""
     text = files(__package__).joinpath("devices.json").read_text(encoding="utf-8")
-    return {name: Device.of_fields(raw) for name, raw in json.loads(text).items()}
+    return {name: DeviceSpec.of_fields(raw) for name, raw in json.loads(text).items()}

@@ -9,8 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from workers.recipes.finetune import models
-from workers.recipes.finetune.models.family import Bias
-from workers.recipes.finetune.models.family import Family as RecipeFamily
+from workers.recipes.finetune.models.family import Bias, Family
 
 SIZES: Final = "num_hidden_layers", "hidden_size", "num_attention_heads", "vocab_size", "max_position_embeddings"
 INNER = "intermediate_size"
@@ -29,7 +28,7 @@ LINEAR_SIZES: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Family:
+class FamilyDefaults:
     """The architecture and config defaults of one `model_type`."""
 
     sizes: tuple[int | None, ...]
@@ -68,13 +67,13 @@ class VisionLanguage:
     """Whether `text_config` can also turn tying on."""
 
 
-def convert_family(family: RecipeFamily) -> Family:
+def convert_family(family: Family) -> FamilyDefaults:
     """Return the architecture of a family of the fine-tuning recipe."""
     biases = family.attention_bias, family.qkv_bias, family.mlp_bias
     options = {INNER: None, KV_HEADS: None, HEAD_DIM: None, TIED: False}
     options |= {bias: False for bias in biases if isinstance(bias, str)}
     options |= {name: value for name, value in {**family.sizes, **family.defaults}.items() if name in options}
-    return Family(
+    return FamilyDefaults(
         tuple(map(family.sizes.get, SIZES)),
         options,
         attention_bias=family.attention_bias,
@@ -87,12 +86,12 @@ def convert_family(family: RecipeFamily) -> Family:
 
 ATTENTION_BIAS = "attention_bias"
 TRAINABLE: Final = {name: convert_family(family) for name, family in models.FAMILIES.items()}
-GLM = Family(
+GLM = FamilyDefaults(
     (40, 4096, 32, 151552, 131072),
     {INNER: 13696, KV_HEADS: 2, HEAD_DIM: 128, TIED: False, ATTENTION_BIAS: True},
     qkv_bias=ATTENTION_BIAS,
 )
-QWEN3_5 = Family(
+QWEN3_5 = FamilyDefaults(
     (32, 4096, 16, 248320, 32768),
     {
         **LINEAR_SIZES,
@@ -111,9 +110,9 @@ GPT_ALIASES = {
     "num_attention_heads": ("num_attention_heads", "n_head"),
 }
 
-FAMILIES: Final[Mapping[str, Family]] = {
+FAMILIES: Final[Mapping[str, FamilyDefaults]] = {
     **TRAINABLE,  # an entry below takes precedence, because it can describe more than Llama variants
-    "bloom": Family(
+    "bloom": FamilyDefaults(
         (2, 64, 8, 250880, None),
         {TIED: True},
         GPT_ALIASES
@@ -126,13 +125,13 @@ FAMILIES: Final[Mapping[str, Family]] = {
         mlp_bias=True,
         embedding_norm=True,
     ),
-    "ernie4_5": Family(
+    "ernie4_5": FamilyDefaults(
         (18, 1024, 16, 103424, 131072),
         {INNER: 3072, KV_HEADS: 2, HEAD_DIM: 128, TIED: True, "use_bias": False},
         attention_bias="use_bias",
         mlp_bias="use_bias",
     ),
-    "falcon": Family(
+    "falcon": FamilyDefaults(
         (32, 4544, 71, 65024, 2048),
         {
             INNER: None,
@@ -149,7 +148,7 @@ FAMILIES: Final[Mapping[str, Family]] = {
         attention_bias="bias",
         mlp_bias="bias",
     ),
-    "gemma": Family(
+    "gemma": FamilyDefaults(
         (28, 3072, 16, 256000, 8192),
         {INNER: 24576, KV_HEADS: 16, HEAD_DIM: 256, TIED: True, ATTENTION_BIAS: False},
         attention_bias=ATTENTION_BIAS,
@@ -157,7 +156,7 @@ FAMILIES: Final[Mapping[str, Family]] = {
     "gemma2": replace(TRAINABLE["gemma3_text"], sizes=(26, 2304, 8, 256000, 8192), qk_norm=False),
     "glm": GLM,
     "glm4": replace(GLM, norms_per_layer=4),
-    "gpt2": Family(
+    "gpt2": FamilyDefaults(
         (12, 768, 12, 50257, 1024),
         {INNER: None, TIED: True},
         GPT_ALIASES
@@ -171,22 +170,24 @@ FAMILIES: Final[Mapping[str, Family]] = {
         mlp_bias=True,
         learned_positions=True,
     ),
-    "gpt_neox": Family(
+    "gpt_neox": FamilyDefaults(
         (44, 6144, 64, 50432, 2048),
         {INNER: 24576, TIED: False, ATTENTION_BIAS: True},
         gated=False,
         attention_bias=ATTENTION_BIAS,
         mlp_bias=True,
     ),
-    "phi3": Family((32, 3072, 32, 32064, 4096), {INNER: 8192, KV_HEADS: None, HEAD_DIM: None, TIED: False}),
-    "qwen2_5_vl_text": Family((80, 8192, 64, 152064, 32768), {INNER: 29568, KV_HEADS: 8, TIED: False}, qkv_bias=True),
+    "phi3": FamilyDefaults((32, 3072, 32, 32064, 4096), {INNER: 8192, KV_HEADS: None, HEAD_DIM: None, TIED: False}),
+    "qwen2_5_vl_text": FamilyDefaults(
+        (80, 8192, 64, 152064, 32768), {INNER: 29568, KV_HEADS: 8, TIED: False}, qkv_bias=True
+    ),
     "qwen3_5_moe_text": replace(
         QWEN3_5,
         sizes=(40, 2048, 16, 248320, 32768),
         options={**QWEN3_5.options, KV_HEADS: 2, **dict(zip(EXPERT_SIZES, (256, 8, 512, 512), strict=True))},
     ),
     "qwen3_5_text": replace(QWEN3_5, options={**QWEN3_5.options, KV_HEADS: 4, INNER: 12288}),
-    "qwen3_moe": Family(
+    "qwen3_moe": FamilyDefaults(
         (24, 2048, 32, 151936, 32768),
         {INNER: 6144, KV_HEADS: 4, HEAD_DIM: None, TIED: False, ATTENTION_BIAS: False}
         | {"num_experts": 128, "num_experts_per_tok": 8, "moe_intermediate_size": 768}

@@ -60,7 +60,7 @@ class Choice:
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
+class CostedCut:
     """A partition of the model into virtual stages, with its costs."""
 
     cost: Cost
@@ -117,7 +117,7 @@ def listed(candidates: Iterable[Choice], limit: int) -> list[dict[str, Any]]:
     return sorted(each, key=lambda choice: not choice["fits"])
 
 
-def _cuts(survey: Survey, ranks: int, slow: Sequence[float], ways: Topology) -> Iterator[Cut]:
+def _cuts(survey: Survey, ranks: int, slow: Sequence[float], ways: Topology) -> Iterator[CostedCut]:
     """Yield a partition for each valid tensor-parallel degree, pipeline-parallel degree and schedule."""
     for tensor in range(1, min(survey.parts, ranks) + 1):
         cost = _shared(survey, tensor)
@@ -134,10 +134,10 @@ def _cuts(survey: Survey, ranks: int, slow: Sequence[float], ways: Topology) -> 
                 if (
                     borders := partition_stages(seconds, has_weights, speeds * count_virtual_stages(schedule))
                 ) is not None:
-                    yield Cut(cost, tensor, schedule, borders, each, ways)
+                    yield CostedCut(cost, tensor, schedule, borders, each, ways)
 
 
-def _cut_blocks(survey: Survey, slow: Sequence[float], ways: Topology, limit: int) -> Iterator[Cut]:
+def _cut_blocks(survey: Survey, slow: Sequence[float], ways: Topology, limit: int) -> Iterator[CostedCut]:
     """Like `_cuts`, for blocks and eager mode."""
     profile = BlockProfile.from_json(survey.blocks)
     ranks = len(slow)
@@ -153,10 +153,10 @@ def _cut_blocks(survey: Survey, slow: Sequence[float], ways: Topology, limit: in
             for schedule in SCHEDULES if stages > 1 else SCHEDULES[:1]:
                 with suppress(ProgramError):  # the network cannot have this many stages
                     borders = choose_stages(profile.trace, Mesh(Layout(tensor, stages, schedule)))
-                    yield Cut(cost, tensor, schedule, borders, each, ways, profile)
+                    yield CostedCut(cost, tensor, schedule, borders, each, ways, profile)
 
 
-def _estimate_memory(of: Cut, survey: Survey, optimizer: int, nodes: int) -> tuple[Cut, list[Needs]]:
+def _estimate_memory(of: CostedCut, survey: Survey, optimizer: int, nodes: int) -> tuple[CostedCut, list[Needs]]:
     """Return the partition with the boundaries that the ranks would choose, and the memory of each rank."""
     if of.profile is None:
         stages = [_needs(of, stage, optimizer, survey) for stage in range(of.stages)]
@@ -169,12 +169,12 @@ def _estimate_memory(of: Cut, survey: Survey, optimizer: int, nodes: int) -> tup
     return replace(of, borders=borders), [Needs(*each, peak - sum(each)) for each, peak in parts]
 
 
-def _computing_seconds(of: Cut, survey: Survey) -> float:
+def _computing_seconds(of: CostedCut, survey: Survey) -> float:
     """Return the forward and backward time for all micro-batches."""
     runs = _runs(of, survey)
     by_slowness = dict[Slow, Counter[int]]()
-    for slow, shards in zip(of.slow, _shares(of, runs, survey.shards), strict=True):
-        by_slowness.setdefault(slow, Counter())[shards] += 1
+    for slow, micro_batch_count in zip(of.slow, _shares(of, runs, survey.shards), strict=True):
+        by_slowness.setdefault(slow, Counter())[micro_batch_count] += 1
     return max(
         pipeline_seconds(
             of.schedule,
@@ -189,7 +189,7 @@ def _computing_seconds(of: Cut, survey: Survey) -> float:
     )
 
 
-def _runs(of: Cut, survey: Survey) -> list[StageCost]:
+def _runs(of: CostedCut, survey: Survey) -> list[StageCost]:
     """Return each virtual stage's cost per micro-batch on the profiled machine."""
     cost = of.cost
     cells = of.cost.cells
@@ -198,7 +198,7 @@ def _runs(of: Cut, survey: Survey) -> list[StageCost]:
     adding = cost.sums * of.ways.adding(of.tensor, given) if of.tensor > 1 else 0.0
     shares = [sum(cell.forward for cell in cells[begin:end]) / forward for begin, end in of.borders]
     pause = survey.pause / of.tensor / len(shares)
-    backward = cost.shard - cost.loss + adding
+    backward = cost.micro_batch - cost.loss + adding
     sent = given / 2 if survey.has_half_activations else given
     hops = of.ways.hops(of.tensor, of.stages, sent) * count_virtual_stages(of.schedule)
     runs = [
@@ -214,21 +214,23 @@ def _runs(of: Cut, survey: Survey) -> list[StageCost]:
     return runs
 
 
-def _shares(of: Cut, runs: Sequence[StageCost], shards: int) -> Sequence[int]:
+def _shares(of: CostedCut, runs: Sequence[StageCost], micro_batch_count: int) -> Sequence[int]:
     """Return the number of micro-batches per data-parallel replica."""
     if len(set(of.slow)) == 1:
-        return [end - begin for begin, end in split_evenly(shards, len(of.slow))]
+        return [end - begin for begin, end in split_evenly(micro_batch_count, len(of.slow))]
     loads = [sum(run.backward for run in runs[stage :: of.stages]) for stage in range(of.stages)]
-    return split_by_cost(shards, [max(load * many for load, many in zip(loads, slow, strict=True)) for slow in of.slow])
+    return split_by_cost(
+        micro_batch_count, [max(load * many for load, many in zip(loads, slow, strict=True)) for slow in of.slow]
+    )
 
 
-def _slowed(of: Cut, survey: Survey, copies: int) -> Slowed:
+def _slowed(of: CostedCut, survey: Survey, copies: int) -> Slowed:
     """Return the CPU contention function for the cores available to `copies` replicas."""
     cores = survey.cores * copies / len(of.slow)
     return cache(lambda rows: slowness(of.cost, rows * of.tensor / cores) if cores else 1.0)
 
 
-def _ending_seconds(of: Cut, survey: Survey, optimizer: int) -> float:
+def _ending_seconds(of: CostedCut, survey: Survey, optimizer: int) -> float:
     """Return the time of the gradient all-reduce and the optimizer step."""
     cost = of.cost
     cells = of.cost.cells
@@ -240,7 +242,7 @@ def _ending_seconds(of: Cut, survey: Survey, optimizer: int) -> float:
     return _slowed(of, survey, copies)(copies * of.stages) * (exchange + update)
 
 
-def _weights(of: Cut, stage: int) -> int:
+def _weights(of: CostedCut, stage: int) -> int:
     return sum(of.cost.cells[cell].weights for cell in of.cells_of(stage))
 
 
@@ -255,7 +257,7 @@ def slowness(cost: Cost, each: float) -> float:
     raise AssertionError("the last point is above")
 
 
-def _needs(of: Cut, stage: int, optimizer: int, survey: Survey) -> Needs:
+def _needs(of: CostedCut, stage: int, optimizer: int, survey: Survey) -> Needs:
     """Return the memory breakdown of a stage's rank in graph mode."""
     cost = of.cost
     cells = of.cost.cells
@@ -292,7 +294,7 @@ def _shared(survey: Survey, tensor: int) -> Cost:
     )
     return Cost(
         cells,
-        between(one.shard, all_.shard),
+        between(one.micro_batch, all_.micro_batch),
         between(one.update, all_.update),
         round(between(one.state, all_.state)),
         round(between(one.kept, all_.kept)),

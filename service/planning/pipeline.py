@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from service.planning.cores import Rank, Slowed, Task, simulate_makespan
+from service.planning.cores import Rank, RankTask, Slowed, simulate_makespan
 from workers.numerics.schedules import FORWARD, Backward, Schedule, count_virtual_stages, schedule_passes
 
 
@@ -33,30 +33,36 @@ def pipeline_seconds(
     """
     ranks = len(stages) // count_virtual_stages(schedule)
     all_ = [
-        Rank(alike, [*_generate_tasks(schedule, stages, shards, rank)][::-1])
-        for shards, alike in copies.items()
+        Rank(alike, [*_generate_tasks(schedule, stages, micro_batch_count, rank)][::-1])
+        for micro_batch_count, alike in copies.items()
         for rank in range(ranks)
     ]
     return simulate_makespan(all_, slowed)
 
 
-def _generate_tasks(schedule: Schedule, stages: Sequence[StageCost], shards: int, rank: int) -> Iterator[Task]:
+def _generate_tasks(
+    schedule: Schedule, stages: Sequence[StageCost], micro_batch_count: int, rank: int
+) -> Iterator[RankTask]:
     """Yield one rank's tasks in schedule order."""
     ranks = len(stages) // count_virtual_stages(schedule)
     last = len(stages) - 1
-    for each in schedule_passes(schedule, ranks, rank, range(shards)):
+    for each in schedule_passes(schedule, ranks, rank, range(micro_batch_count)):
         number = each.run * ranks + rank
         is_backward = isinstance(each, Backward)
         cost = stages[number]
         back = stages[number - 1].travel
-        before, after = ((shards, False, other, each.shard) for other in (number - 1, number))
+        before, after = ((micro_batch_count, False, other, each.micro_batch) for other in (number - 1, number))
         if number == last:  # the last stage fuses its forward and backward passes
             if is_backward:
-                yield Task(
-                    before if last else None, cost.backward, cost.pause, (shards, True, number, each.shard), back
+                yield RankTask(
+                    before if last else None,
+                    cost.backward,
+                    cost.pause,
+                    (micro_batch_count, True, number, each.micro_batch),
+                    back,
                 )
         elif is_backward:
-            needed, given = ((shards, True, other, each.shard) for other in (number + 1, number))
-            yield Task(needed, cost.backward, cost.pause * (1 - FORWARD), given, back)
+            needed, given = ((micro_batch_count, True, other, each.micro_batch) for other in (number + 1, number))
+            yield RankTask(needed, cost.backward, cost.pause * (1 - FORWARD), given, back)
         else:
-            yield Task(before if number else None, cost.forward, cost.pause * FORWARD, after, cost.travel)
+            yield RankTask(before if number else None, cost.forward, cost.pause * FORWARD, after, cost.travel)

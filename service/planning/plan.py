@@ -11,7 +11,7 @@ from typing import Final
 import numpy as np
 
 from service.planning.accelerators import (
-    Cluster,
+    ClusterSpec,
     Efficiency,
     head_seconds,
     hop_seconds,
@@ -38,7 +38,7 @@ Ways = tuple[Recompute, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class ParallelismPlan:
     """A parallelism configuration and its predicted cost."""
 
     spread: Spread
@@ -51,28 +51,28 @@ class Plan:
 
 
 def plans(
-    model: Transformer, cluster: Cluster, count: int, batch: int, search: Search = dynamic, ways: Ways = RECOMPUTE
-) -> list[Plan]:
+    model: Transformer, cluster: ClusterSpec, count: int, batch: int, search: Search = dynamic, ways: Ways = RECOMPUTE
+) -> list[ParallelismPlan]:
     """Return all plans for `count` devices, ordered by whether they fit in memory, then by step time."""
     candidates = [_best(model, spread, cluster, search, ways) for spread in spreads(model, count, batch)]
     return sorted(candidates, key=lambda plan: (not plan.fits, plan.seconds))
 
 
-def _best(model: Transformer, of: Spread, cluster: Cluster, search: Search, ways: Ways) -> Plan:
+def _best(model: Transformer, of: Spread, cluster: ClusterSpec, search: Search, ways: Ways) -> ParallelismPlan:
     """Return the fastest partition that fits, or else the even partition with the lowest memory use."""
     cuts = list(_cuts(model, of, cluster, search, ways)) or [Cut.even(model, of.stages, ways[-1])]
     timed = [(step_seconds(model, of, cut, cluster), cut) for cut in cuts]
     seconds, cut = min(timed, key=lambda each: each[0])
     memory = needs(model, of, cut)
-    return Plan(of, cut, seconds, memory, memory.total <= USABLE_MEMORY_SHARE * cluster.device.memory)
+    return ParallelismPlan(of, cut, seconds, memory, memory.total <= USABLE_MEMORY_SHARE * cluster.device.memory)
 
 
-def _cuts(model: Transformer, of: Spread, cluster: Cluster, search: Search, ways: Ways) -> Iterator[Cut]:
+def _cuts(model: Transformer, of: Spread, cluster: ClusterSpec, search: Search, ways: Ways) -> Iterator[Cut]:
     """Yield the best partition for 1F1B, and an even partition for each valid number of virtual stages."""
     if (partition := search(stages_of(model, of, cluster, ways))) is not None:
         yield _cut(partition, ways)
     each, rest = divmod(model.layers, of.stages)
-    if of.stages == 1 or rest or of.shards % of.stages:
+    if of.stages == 1 or rest or of.micro_batch_count % of.stages:
         return
     for runs in (runs for runs in range(2, each + 1) if each % runs == 0):
         stages = stages_of(model, of, cluster, ways, runs)
@@ -85,7 +85,7 @@ def _cut(partition: Partition, ways: Ways, runs: int = 1) -> Cut:
     return Cut(tuple(layers for layers, _ in partition), tuple(ways[way] for _, way in partition), runs)
 
 
-def stages_of(model: Transformer, of: Spread, cluster: Cluster, ways: Ways = RECOMPUTE, runs: int = 1) -> Stages:
+def stages_of(model: Transformer, of: Spread, cluster: ClusterSpec, ways: Ways = RECOMPUTE, runs: int = 1) -> Stages:
     """Tabulate each stage's time per micro-batch for every layer count that fits in memory."""
     layers = np.arange(model.layers + 1)
     seconds = np.full((of.stages, model.layers + 1, len(ways)), np.inf)
@@ -100,14 +100,14 @@ def stages_of(model: Transformer, of: Spread, cluster: Cluster, ways: Ways = REC
             seconds[stage, 1 : most + 1, way] = layers[1 : most + 1] * each + hop if most > 0 else np.inf
     seconds[-1] += head_seconds(model, of, cluster)
     if cluster.host is None:
-        return Stages(seconds, _tabulate_update(model, of, cluster, 0), of.shards, runs)
+        return Stages(seconds, _tabulate_update(model, of, cluster, 0), of.micro_batch_count, runs)
     # Through the host, the update of any stage can be the bottleneck, so the search spreads it over the micro-batches.
     for stage in range(of.stages):
-        seconds[stage] += _tabulate_update(model, of, cluster, stage)[:, None] / of.shards
-    return Stages(seconds, np.zeros(model.layers + 1), of.shards, runs)
+        seconds[stage] += _tabulate_update(model, of, cluster, stage)[:, None] / of.micro_batch_count
+    return Stages(seconds, np.zeros(model.layers + 1), of.micro_batch_count, runs)
 
 
-def _tabulate_update(model: Transformer, of: Spread, cluster: Cluster, stage: int) -> Floats:
+def _tabulate_update(model: Transformer, of: Spread, cluster: ClusterSpec, stage: int) -> Floats:
     """Return a stage's update time for every layer count."""
     none, one = (update_seconds(model, of, many, cluster, stage) for many in (0, 1))
     return none + np.arange(model.layers + 1) * (one - none)

@@ -32,7 +32,7 @@ class Stages:
     """
     after: Floats
     """Update time of the first stage, which finishes last, indexed by its layer count."""
-    shards: int
+    micro_batch_count: int
     runs: int = 1
 
     @property
@@ -47,19 +47,19 @@ class Stages:
     def step(self, partition: Partition) -> float:
         """Return the step time of a partition."""
         times = np.array([self.seconds[stage, many, way] for stage, (many, way) in enumerate(partition)])
-        return float(pipelined(times, self.shards, self.runs) + self.after[partition[0][0]])
+        return float(pipelined(times, self.micro_batch_count, self.runs) + self.after[partition[0][0]])
 
 
 Search = Callable[[Stages], Partition | None]
 """A search returns None if no partition fits in memory."""
 
 
-def pipelined(times: Floats, shards: int, runs: int = 1) -> Floats:
+def pipelined(times: Floats, micro_batch_count: int, runs: int = 1) -> Floats:
     """Return the pipeline's total time, given the stage times on the last axis.
 
     Stages are assumed never to idle after their first micro-batch. `runs` virtual stages per rank shorten the warmup.
     """
-    rest = shards - 1 / runs
+    rest = micro_batch_count - 1 / runs
     step: Floats = times.sum(axis=-1) / runs + (rest * times.max(axis=-1) if rest else 0.0)
     return step
 
@@ -113,7 +113,7 @@ def dynamic(of: Stages) -> Partition | None:
     least = np.inf
     lower = _least_sum(times, of.after, limits[-1])[0]
     for limit in limits[low:]:
-        if lower + (of.shards - 1) * limit >= least:
+        if lower + (of.micro_batch_count - 1) * limit >= least:
             break  # no larger bound can improve the result
         partition = of.deal(_least_sum(times, of.after, limit)[1])
         if (seconds := of.step(partition)) < least:
@@ -174,5 +174,7 @@ def _layers(of: Stages, borders: Floats) -> Floats:
 def _steps(of: Stages, times: Floats, borders: Floats) -> Floats:
     layers = _layers(of, borders)
     within = layers.clip(0, of.layers)  # an empty stage has infinite cost
-    steps: Floats = pipelined(times[np.arange(len(times)), within], of.shards, of.runs) + of.after[within[:, 0]]
+    steps: Floats = (
+        pipelined(times[np.arange(len(times)), within], of.micro_batch_count, of.runs) + of.after[within[:, 0]]
+    )
     return steps

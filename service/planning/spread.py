@@ -33,7 +33,7 @@ class Spread:
     copies: int
     samples: int
     """Micro-batch size."""
-    shards: int
+    micro_batch_count: int
     """Micro-batches per data-parallel replica and step."""
     sequence: bool = False
     """Whether sequence parallelism splits the norms across the tensor-parallel group."""
@@ -105,7 +105,7 @@ def count_feed_forward_bytes(model: Transformer) -> float:
 def count_in_flight(of: Spread, stage: int, runs: int = 1) -> float:
     """Return a stage's peak number of in-flight micro-batches."""
     ahead = of.stages - stage
-    return min(of.shards, ahead if runs == 1 else (2 * ahead - 1 + (runs - 1) * of.stages) / runs)
+    return min(of.micro_batch_count, ahead if runs == 1 else (2 * ahead - 1 + (runs - 1) * of.stages) / runs)
 
 
 def build_stage_memory(model: Transformer, of: Spread, recompute: Recompute, runs: int) -> Callable[[int, int], float]:

@@ -25,7 +25,7 @@ class Topology:
     """The inter-node link. If it is unknown (None), all ranks are assumed to share one node."""
     has_half_gradients: bool = False
     """Whether gradients are compressed to half their size between nodes."""
-    one_bit_shards: int = 0
+    one_bit_micro_batches: int = 0
     """With 1-bit gradients, the micro-batches per step, each of which is sent separately. Otherwise 0."""
 
     def adding(self, tensor: int, size: float) -> float:
@@ -63,8 +63,8 @@ class Topology:
 
     def _compute_traffic_ratio(self, copies: int) -> float:
         """Return the inter-node gradient traffic relative to float32."""
-        if self.one_bit_shards:  # each micro-batch in the reduce-scatter, and their mean in the all-gather
-            return (math.ceil(self.one_bit_shards / copies) + 1) / 2 / COMPRESSION_RATIO
+        if self.one_bit_micro_batches:  # each micro-batch in the reduce-scatter, and their mean in the all-gather
+            return (math.ceil(self.one_bit_micro_batches / copies) + 1) / 2 / COMPRESSION_RATIO
         return 0.5 if self.has_half_gradients else 1.0
 
     def _inter_node_seconds(self, size: float) -> float:
@@ -76,5 +76,5 @@ def build_topology(survey: Survey, ranks: int, nodes: int) -> Topology:
     """Return the topology of `ranks` ranks placed evenly and contiguously on `nodes` nodes."""
     assigned = split_evenly(ranks, min(ranks, nodes) if survey.link else 1)
     placed = [node for node, (begin, end) in enumerate(assigned) for _ in range(begin, end)]
-    one_bit_shards = survey.shards if survey.has_one_bit_gradients else 0
-    return Topology(placed, survey.copied, survey.link, survey.has_half_gradients, one_bit_shards)
+    one_bit_micro_batches = survey.shards if survey.has_one_bit_gradients else 0
+    return Topology(placed, survey.copied, survey.link, survey.has_half_gradients, one_bit_micro_batches)

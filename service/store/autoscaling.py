@@ -6,7 +6,7 @@ from dataclasses import asdict
 import msgspec
 import sqlalchemy as sa
 
-from service.control.state.workers import Bounds, WorkerStatus
+from service.control.state.workers import WorkerBounds, WorkerStatus
 from service.store.engine import reading, writing_in_turn
 from service.store.lease import writing_as_leader
 from service.store.repository import Repository
@@ -20,15 +20,15 @@ BOUNDS = sa.select(autoscaling.c.min_workers, autoscaling.c.max_workers)
 class AutoscalingStore(Repository):
     """Operators write the bounds through the API, and the controller writes the status."""
 
-    def load_bounds(self) -> Bounds:
+    def load_bounds(self) -> WorkerBounds:
         """Return the operator's bounds."""
         with reading(self._engine) as connection:
-            return Bounds(*connection.execute(BOUNDS).one())
+            return WorkerBounds(*connection.execute(BOUNDS).one())
 
-    def update_bounds(self, change: Callable[[Bounds], Bounds]) -> Bounds:
+    def update_bounds(self, change: Callable[[WorkerBounds], WorkerBounds]) -> WorkerBounds:
         """Atomically replace the bounds with `change(bounds)`, and return them."""
         with writing_in_turn(self._engine) as connection:
-            bounds = change(Bounds(*connection.execute(BOUNDS.with_for_update()).one()))
+            bounds = change(WorkerBounds(*connection.execute(BOUNDS.with_for_update()).one()))
             connection.execute(sa.update(autoscaling).values(asdict(bounds)))
         return bounds
 

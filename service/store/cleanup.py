@@ -22,11 +22,11 @@ from service.store.inputs import InputStore
 from service.store.logs import measure_lines
 from service.store.repository import lock_job
 from service.store.reserve import REQUESTS_SHARE, spend_reserve, spending_reserve
-from service.store.retention import RetentionStore, audit_retention, refuse_kept_job
+from service.store.retention import RetentionStore, log_retention, refuse_kept_job
 from service.store.storage_usage import StorageUsageStore
 from service.store.summary import carry_over_counters
 from service.store.tables.cleanup import job_storage, pruned_jobs, tombstones
-from service.store.tables.identity import audit
+from service.store.tables.identity import audit_log
 from workers.common.messages.reason import Reason
 
 JOB_TABLES = (
@@ -81,7 +81,7 @@ class CleanupStore:
                 refuse_kept_job(row)
             _refuse_used_job(connection, job, row.phase)
             if retention_reason:
-                audit_retention(connection, job, "delete job", retention_reason, now)
+                log_retention(connection, job, "delete job", retention_reason, now)
             hosts = connection.execute(sa.select(t.hosts.c.number, t.hosts.c.node).where(t.hosts.c.job == job))
             values = {"name": row.name, "idempotency_key": row.idempotency_key, "hosts": [[*host] for host in hosts]}
             connection.execute(sa.insert(tombstones).values(job=job, deleted=now, **values))
@@ -121,12 +121,12 @@ class CleanupStore:
         with reading(self._bulk) as connection:
             return measure_lines(connection, job, prefix_bytes)
 
-    def expire_audit(self, before: datetime) -> None:
+    def expire_audit_log(self, before: datetime) -> None:
         """Delete the audit entries before a moment, in short transactions."""
-        batch = sa.select(audit.c.id).where(audit.c.at < before).order_by(audit.c.id).limit(BATCH_ROWS)
+        batch = sa.select(audit_log.c.id).where(audit_log.c.at < before).order_by(audit_log.c.id).limit(BATCH_ROWS)
         while True:
             with writing(self._engine) as connection:
-                deleted = connection.execute(sa.delete(audit).where(audit.c.id.in_(batch))).rowcount
+                deleted = connection.execute(sa.delete(audit_log).where(audit_log.c.id.in_(batch))).rowcount
             if deleted < BATCH_ROWS:
                 return
             time.sleep(BATCH_PAUSE_SECONDS)

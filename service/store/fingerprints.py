@@ -10,7 +10,7 @@ from service.store.bulk_tables import fingerprints as table
 from service.store.engine import insert_many
 from service.store.repository import Repository
 from workers.common.messages.reason import Reason
-from workers.common.wire.fingerprints import Fingerprint, Roster
+from workers.common.wire.fingerprints import Fingerprint, FingerprintSchema
 from workers.common.wire.reports import Record
 
 
@@ -34,7 +34,7 @@ def put_fingerprints(connection: Connection, job: str, records: Sequence[Record]
             differing.append(record.step)
         if known is None or known["generation"] < record.generation:
             rows[record.step] = {"job": job, "step": record.step, "generation": record.generation, "text": record.name}
-            rows[record.step] |= {"gradients": parsed.gradients, "has_roster": parsed.roster is not None}
+            rows[record.step] |= {"gradients": parsed.gradients, "has_roster": parsed.schema is not None}
     if fresh := [row for step, row in rows.items() if row is not stored.get(step)]:
         if replaced := [row["step"] for row in fresh if row["step"] in stored]:
             connection.execute(sa.delete(table).where(table.c.job == job, table.c.step.in_(replaced)))
@@ -50,11 +50,11 @@ class FingerprintStore(Repository):
         wanted = sa.select(table).where(table.c.job == job, table.c.step > after, table.c.step <= until)
         return {row["step"]: row["text"] for row in self._read_rows(wanted.order_by(table.c.step).limit(limit))}
 
-    def find_roster(self, job: str, step: int) -> Roster | None:
-        """Return the roster in effect at a step."""
+    def find_schema(self, job: str, step: int) -> FingerprintSchema | None:
+        """Return the schema in effect at a step."""
         wanted = sa.select(table).where(table.c.job == job, table.c.step <= step, table.c.has_roster)
         rows = self._read_rows(wanted.order_by(table.c.step.desc()).limit(1))
-        return Fingerprint.from_text(rows[0]["text"]).roster if rows else None
+        return Fingerprint.from_text(rows[0]["text"]).schema if rows else None
 
     def compare(self, job: str, other: str) -> tuple[int, int | None]:
         """Return the number of steps that both jobs have, and the first whose gradients differ."""

@@ -109,7 +109,7 @@ class RequestStore(Repository):
             step = row.step
             pending = row.desired_save
             if row.replaying_from is not None and pending is not None:
-                step = max(step, pending + 1)  # ranks ignore duplicate requests, and `step` is constant during a replay
+                step = max(step, pending + 1)  # ranks ignore duplicate requests, and `step` is constant in redone steps
             update_desired_state(connection, job, desired_save=step)
             text = Reason.of("asks_save", step=step or 0)
             if drill is not None:
@@ -221,7 +221,7 @@ def insert_job(connection: Connection, job: str, spec: JobSpec, now: datetime, *
         )
     )
     ranks = in_ranks(spec.first_ranks)
-    text = Reason.of("described", name=spec.name, ranks=ranks, shards=spec.shard_count)
+    text = Reason.of("described", name=spec.name, ranks=ranks, shards=spec.micro_batch_count)
     if spec.script:
         text = Reason.of("described_script", name=spec.name, ranks=ranks, script=shlex.join(spec.script))
     add_event(connection, job, now, "SUBMITTED", text)

@@ -9,23 +9,23 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import Connection
 
-from service.control.lifecycle.retention import KEEP_LABEL, ClusterRule, EndedJob, Limits, RetentionClock, Rule
+from service.control.lifecycle.retention import KEEP_LABEL, ClusterRule, EndedJob, RetentionClock, RetentionLimits, Rule
 from service.control.state.job import OVER, Phase
 from service.errors import JobKept, NotFound
 from service.store import tables as t
-from service.store.audit import AuditEntry
+from service.store.audit_log import AuditLogEntry
 from service.store.engine import reading, writing
 from service.store.repository import Repository, lock_job, lock_job_if_exists
 from service.store.tables.cleanup import housekeeping, pruned_jobs, retention_rules
-from service.store.tables.identity import audit
+from service.store.tables.identity import audit_log
 from workers.common.messages.reason import Reason
 
-AUDIT_USER = "retention"
+RETENTION_USER = "retention"
 IS_PRUNED = sa.exists().where(pruned_jobs.c.job == t.jobs.c.id)
 
 
 @dataclass(frozen=True, slots=True)
-class Rules:
+class RetentionRules:
     """The cluster-wide default, and each team's own rule. None means that there is no such rule."""
 
     default: Rule | None
@@ -35,23 +35,25 @@ class Rules:
         """Return the rule in effect for a team, or the default for None. A team's rule replaces all default periods."""
         return self.teams.get(team or "") or self.default or ClusterRule()
 
-    def resolve_limits(self, team: str | None) -> Limits:
+    def resolve_limits(self, team: str | None) -> RetentionLimits:
         """Return the limits in effect. Each comes from the team's rule, else from the default, else is built in."""
         rules = (self.default, self.resolve(team))
-        names = [field.name for field in fields(Limits)]
-        return Limits(**{name: value for rule in rules for name in names if (value := getattr(rule, name, None))})
+        names = [field.name for field in fields(RetentionLimits)]
+        return RetentionLimits(
+            **{name: value for rule in rules for name in names if (value := getattr(rule, name, None))}
+        )
 
 
 class RetentionStore(Repository):
     """The API writes the rules, and housekeeping applies them."""
 
-    def load_rules(self) -> Rules:
+    def load_rules(self) -> RetentionRules:
         """Return all rules."""
         wanted = sa.select(t.teams.c.name, retention_rules.c.rule).outerjoin(retention_rules)
         with reading(self._engine) as connection:
             teams = {row.name: _parse_rule(row.rule) for row in connection.execute(wanted.order_by(t.teams.c.name))}
             default = connection.scalar(sa.select(housekeeping.c.default_rule))
-        return Rules(None if default is None else ClusterRule(**default), teams)
+        return RetentionRules(None if default is None else ClusterRule(**default), teams)
 
     def set_rule(self, team: str | None, rule: Rule | None) -> None:
         """Set or clear a team's rule, or the default if `team` is None. Raises NotFound for an unknown team."""
@@ -108,7 +110,7 @@ class RetentionStore(Repository):
         with writing(self._engine) as connection:
             refuse_kept_job(lock_job(connection, job))
             if connection.execute(update.values(is_deleted=True)).rowcount:
-                audit_retention(connection, job, "prune checkpoints", reason, now)
+                log_retention(connection, job, "prune checkpoints", reason, now)
 
     def mark_pruned(self, job: str) -> None:
         """Record that a job's checkpoints have been pruned. Idempotent."""
@@ -124,11 +126,11 @@ def refuse_kept_job(row: sa.Row[Any]) -> None:
         raise JobKept(Reason.of("job_kept", job=row.id))
 
 
-def audit_retention(connection: Connection, job: str, action: str, reason: str, now: datetime) -> None:
+def log_retention(connection: Connection, job: str, action: str, reason: str, now: datetime) -> None:
     """Add an audit entry to the transaction that deletes, so that a crash can neither lose nor duplicate it."""
     name, team = connection.execute(sa.select(t.jobs.c.name, t.jobs.c.team).where(t.jobs.c.id == job)).one()
-    entry = AuditEntry(now, AUDIT_USER, action, f"job={job} ({name}): {reason}", team, HTTPStatus.OK.value)
-    connection.execute(sa.insert(audit), asdict(entry))
+    entry = AuditLogEntry(now, RETENTION_USER, action, f"job={job} ({name}): {reason}", team, HTTPStatus.OK.value)
+    connection.execute(sa.insert(audit_log), asdict(entry))
 
 
 def _parse_rule(stored: Mapping[str, int | None] | None) -> Rule | None:

@@ -1,7 +1,7 @@
 """Conversion between database rows and the job state dataclasses.
 
-Fields and columns have the same names. Only enums, tuples, layouts and the spec are converted. A message uses two
-columns: one for its text, and one for its code and arguments.
+Fields and columns have the same names, except for HOST_COLUMNS. Only enums, tuples, layouts and the spec are converted.
+A message uses two columns: one for its text, and one for its code and arguments.
 """
 
 from dataclasses import astuple, fields, replace
@@ -14,6 +14,7 @@ from workers.common.spec.model import JobSpec, Layout
 
 Row = dict[str, Any]
 NOT_CONTROLLER_FIELDS = ("id", "spec", "created", "owner", "team", "whole")
+HOST_COLUMNS = {"mesh_position": "seat", "next_mesh_position": "next_seat"}
 LAYOUT_FIELDS = tuple(Layout.model_fields)
 _build_layout = lru_cache(maxsize=256)(Layout.model_construct)  # thousands of generations share a few layouts
 STORED_DEFAULTS = {"conformance": "off"}
@@ -49,7 +50,7 @@ def spec_in_layout(row: Any) -> Row:
     layout = row["whole_layout"] or row["layout"]
     if layout is None or layout == spec.get("layout"):
         return dict(spec)
-    return spec | {"layout": layout, "shards": JobSpec.model_validate(spec).shard_count}
+    return spec | {"layout": layout, "shards": JobSpec.model_validate(spec).micro_batch_count}
 
 
 def job_from(row: Any) -> Job:
@@ -96,11 +97,12 @@ def row_of_generation(job: str, generation: Generation) -> Row:
 
 def host_from(row: Any) -> Host:
     """Return the host of a row."""
-    values = {field.name: row[field.name] for field in fields(Host)}
+    values = {field.name: row[HOST_COLUMNS.get(field.name, field.name)] for field in fields(Host)}
     values["next_layout"] = layout_from(row["next_layout"])
     return Host(**(values | {"state": HostState(row["state"]), "leaves": message_from(row, "leaves")}))
 
 
 def row_of_host(job: str, host: Host) -> Row:
     """Return the row of a host."""
-    return _values(host) | columns_of("leaves", host.leaves) | {"state": host.state.value, "job": job}
+    values = {HOST_COLUMNS.get(name, name): value for name, value in _values(host).items()}
+    return values | columns_of("leaves", host.leaves) | {"state": host.state.value, "job": job}

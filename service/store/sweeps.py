@@ -15,15 +15,15 @@ from service.control.scheduling.claims import Claim
 from service.control.state.job import Json, Phase
 from service.control.state.observation import Capacity, Node
 from service.control.sweep import (
-    Rules,
+    HalvingSchedule,
     Run,
     Score,
     decide_outcome,
     find_missing_metric,
     find_rung,
     is_metric_missing,
+    reconcile_trials,
     select_unfit,
-    steer_runs,
 )
 from service.control.trial_fit import NO_AUTOSCALING, assess_fit, build_minimum_claim
 from service.errors import Conflict, NotFound
@@ -70,9 +70,9 @@ class NewRun:
     spec: JobSpec
 
 
-def read_rules(sweep: Json) -> Rules:
-    """Return the rules of a stored sweep."""
-    return Rules(*(sweep["options"][field.name] for field in fields(Rules)))
+def read_schedule(sweep: Json) -> HalvingSchedule:
+    """Return the schedule of a stored sweep."""
+    return HalvingSchedule(*(sweep["options"][field.name] for field in fields(HalvingSchedule)))
 
 
 def read_run(row: Mapping[str, Any]) -> Run:
@@ -179,7 +179,7 @@ class SweepStore(Repository):
 
     def advance(self, sweep: Json, term: int, now: datetime) -> None:
         """Score the jobs that have reached their rung, and commit the resulting decisions with the scores."""
-        rules = read_rules(sweep)
+        schedule = read_schedule(sweep)
         rows = self.list_runs(sweep["id"])
         before = [*map(read_run, rows)]
         runs = before
@@ -187,7 +187,7 @@ class SweepStore(Repository):
             runs = self._assess_fit(sweep["id"], runs)
             runs = self._check_evaluations(sweep["options"]["metric"], runs, rows)
             runs = [*self._score_runs(sweep, runs, rows, now)]
-        after = [*steer_runs(rules, runs, sweep["desired"])]
+        after = [*reconcile_trials(schedule, runs, sweep["desired"])]
         if after != before:
             with writing_as_leader(self._engine, term) as connection:
                 for old, new in zip(before, after, strict=True):
@@ -225,15 +225,15 @@ class SweepStore(Repository):
 
     def _score_runs(self, sweep: Json, runs: Sequence[Run], rows: Rows, now: datetime) -> Iterator[Run]:
         """Yield each run, with a new score if it has reached the rung or never will."""
-        rules = read_rules(sweep)
-        rung, alive = find_rung(rules, runs)
-        unfit = select_unfit(rules, runs, abs(now - sweep["created"]))  # the clock may have been set back
+        schedule = read_schedule(sweep)
+        rung, alive = find_rung(schedule, runs)
+        unfit = select_unfit(schedule, runs, abs(now - sweep["created"]))  # the clock may have been set back
         is_missing = is_metric_missing(runs)
         # A rung that release 0.3.0 began to score is completed by its rule, so that its scores are comparable.
         recorded = [run.scores[rung] for run in runs if len(run.scores) > rung]
         uses_last = any(score.value is not None and score.checkpoint_step is None for score in recorded)
         for run, row in zip(runs, rows, strict=True):
-            is_held = row["held_divisor"] == rules.get_divisor(rung)
+            is_held = row["held_divisor"] == schedule.get_divisor(rung)
             if run.trial not in alive or len(run.scores) != rung:
                 yield run
             elif is_held or run.phase is Phase.SUCCEEDED:
@@ -308,7 +308,7 @@ def _build_trial_columns(run: Run) -> Json:
 
 def _end_sweep(connection: Connection, sweep: Json, runs: Sequence[Run], now: datetime) -> None:
     """Store the outcome, with the webhook deliveries that announce it."""
-    rules = read_rules(sweep)
-    outcome = decide_outcome(rules, runs).value
+    schedule = read_schedule(sweep)
+    outcome = decide_outcome(schedule, runs).value
     connection.execute(sa.update(sweeps).filter_by(id=sweep["id"]).values(outcome=outcome))
-    enqueue_sweep_end(connection, sweep | {"outcome": outcome}, rules, runs, now)
+    enqueue_sweep_end(connection, sweep | {"outcome": outcome}, schedule, runs, now)

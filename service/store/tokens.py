@@ -38,7 +38,7 @@ GRANTS = (
 
 
 @dataclass(frozen=True, slots=True)
-class Grant:
+class TokenGrant:
     """The access that a token gives until it expires."""
 
     user: str
@@ -78,12 +78,12 @@ class TokenStore(Repository):
         with writing_in_turn(self._engine) as connection:
             connection.execute(sa.delete(tokens).where(tokens.c.id == token_id, tokens.c.sha256.is_(None)))
 
-    def find_grants(self, ids: Sequence[str]) -> dict[str, Grant]:
+    def find_grants(self, ids: Sequence[str]) -> dict[str, TokenGrant]:
         """Return the grants by token id, except those of revoked tokens and disabled users."""
-        grants: dict[str, Grant] = {}
+        grants: dict[str, TokenGrant] = {}
         with asking(self._engine) as connection:
             for row in connection.execute(GRANTS, {"ids": ids}):
-                grant = grants.setdefault(row.id, Grant(row.user, row.is_operator, {}, row.expires, row.sha256))
+                grant = grants.setdefault(row.id, TokenGrant(row.user, row.is_operator, {}, row.expires, row.sha256))
                 if row.team is not None:
                     grant.teams[row.team] = row.role
         return grants

@@ -16,7 +16,7 @@ from sqlalchemy import Connection
 
 from service.clock import utc_now
 from service.control.state.job import Job, Phase
-from service.control.sweep import Rules, Run, classify_trials, describe_outcome, find_winner, rank_trials
+from service.control.sweep import HalvingSchedule, Run, classify_trials, describe_outcome, find_winner, rank_trials
 from service.store.engine import asking, to_json, writing
 from service.store.lease import clock
 from service.store.repository import Repository
@@ -47,7 +47,7 @@ IS_PENDING = deliveries.c.state == "pending"
 
 
 @dataclass(frozen=True, slots=True)
-class Attempt:
+class DeliveryAttempt:
     """A claimed delivery. `number` counts its attempts from 1. `job` is a job's or a sweep's id, or None for a test."""
 
     id: str
@@ -89,20 +89,22 @@ def enqueue_job_end(connection: Connection, job: Job, now: datetime) -> None:
         _insert_deliveries(connection, subscribed, build_delivery(f"job.{event}", data, now), job.id, job.reason)
 
 
-def enqueue_sweep_end(connection: Connection, sweep: Json, rules: Rules, runs: Sequence[Run], now: datetime) -> None:
+def enqueue_sweep_end(
+    connection: Connection, sweep: Json, schedule: HalvingSchedule, runs: Sequence[Run], now: datetime
+) -> None:
     """Insert one delivery per subscribed webhook, in the transaction that ends the sweep. Idempotent."""
     event = sweep["outcome"].lower()
     metric = sweep["options"]["metric"]
     reason = describe_outcome(sweep["outcome"], metric, runs)
-    states = Counter(classify_trials(rules, runs, sweep["desired"]).values())
+    states = Counter(classify_trials(schedule, runs, sweep["desired"]).values())
     data = {
         **{name: sweep[name] for name in ("id", "name", "team", "owner")},
         "phase": sweep["outcome"],
         "reason": reason[:MAX_REASON_CHARACTERS],
         "metric": metric,
-        "mode": rules.mode,
+        "mode": schedule.mode,
         "trial_counts": {state: states[state] for state in ("finished", "stopped", "failed")},
-        "winner": _describe_winner(rules, runs),
+        "winner": _describe_winner(schedule, runs),
         "created": sweep["created"].isoformat(),
         "ended": now.isoformat(),
     }
@@ -110,11 +112,11 @@ def enqueue_sweep_end(connection: Connection, sweep: Json, rules: Rules, runs: S
     _insert_deliveries(connection, subscribed, build_delivery(f"sweep.{event}", data, now), sweep["id"], reason)
 
 
-def _describe_winner(rules: Rules, runs: Sequence[Run]) -> Json | None:
+def _describe_winner(schedule: HalvingSchedule, runs: Sequence[Run]) -> Json | None:
     """Return the winner without its values, which are part of its spec."""
-    if (job := find_winner(rules, runs)) is None:
+    if (job := find_winner(schedule, runs)) is None:
         return None
-    best = rank_trials(rules, runs)[0]
+    best = rank_trials(schedule, runs)[0]
     return {"job": job, "trial": best.trial, "score": best.scores[-1]}
 
 
@@ -158,7 +160,7 @@ def _describe_job(job: Job, started: datetime | None, ended: datetime) -> Json:
     }
 
 
-class Outbox(Repository):
+class DeliveryOutbox(Repository):
     """The deliverer's repository. Several deliverers may use it concurrently."""
 
     def read_clock(self) -> datetime:
@@ -173,7 +175,7 @@ class Outbox(Repository):
         with asking(self._engine) as connection:
             return list(connection.scalars(sa.select(deliveries.c.webhook).where(_is_due(now)).distinct()))
 
-    def claim(self, webhook: str, now: datetime) -> Attempt | None:
+    def claim(self, webhook: str, now: datetime) -> DeliveryAttempt | None:
         """Start an attempt of the webhook's oldest due delivery, if there is one."""
         wanted = sa.select(deliveries, *webhooks.c[WEBHOOK_FIELDS])
         wanted = wanted.join(webhooks).where(deliveries.c.webhook == webhook, _is_due(now))
@@ -185,9 +187,9 @@ class Outbox(Repository):
             values = {"attempts": row.attempts + 1, "last_attempt": now, "next_attempt": now + CLAIM_TIMEOUT}
             connection.execute(sa.update(deliveries).where(deliveries.c.id == row.id).values(values))
         settings = {name: getattr(row, name) for name in WEBHOOK_FIELDS}
-        return Attempt(row.id, webhook, row.job, row.attempts + 1, row.payload, row.reason_parts, **settings)
+        return DeliveryAttempt(row.id, webhook, row.job, row.attempts + 1, row.payload, row.reason_parts, **settings)
 
-    def record(self, attempt: Attempt, outcome: Outcome, now: datetime) -> None:
+    def record(self, attempt: DeliveryAttempt, outcome: Outcome, now: datetime) -> None:
         """Store an attempt's outcome, and report a final failure as a job event. A superseded failure is ignored."""
         update = sa.update(deliveries).where(deliveries.c.id == attempt.id, IS_PENDING)
         if outcome.state != "delivered":
@@ -207,7 +209,7 @@ class Outbox(Repository):
             connection.execute(sa.delete(deliveries).where(~IS_PENDING, deliveries.c.last_attempt < before))
 
 
-def _update_webhook(connection: Connection, attempt: Attempt, outcome: Outcome) -> None:
+def _update_webhook(connection: Connection, attempt: DeliveryAttempt, outcome: Outcome) -> None:
     """Apply an outcome to the whole webhook. Its row is locked before any delivery's, as in a removal."""
     is_own = webhooks.c.id == attempt.webhook
     if outcome.disables_webhook or (attempt.is_disabled and outcome.state == "delivered"):

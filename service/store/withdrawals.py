@@ -16,13 +16,13 @@ from sqlalchemy import Connection
 from service.control.lifecycle.retention import Rule
 from service.errors import Unsupported
 from service.store import tables as t
-from service.store.audit import AuditEntry
+from service.store.audit_log import AuditLogEntry
 from service.store.cleanup import JOB_TABLES, delete_rows
 from service.store.grants import Grants, Row, is_active, is_unfinished, list_revivable, name_row, read_grants
 from service.store.inputs import hold_inputs
 from service.store.requests import add_event
 from service.store.reverted import list_lost, list_reverted
-from service.store.tables.identity import audit
+from service.store.tables.identity import audit_log
 from workers.common.messages.reason import Reason
 
 RESTORE_USER = "restore"
@@ -296,8 +296,8 @@ class Withdrawals:
         later = _list_later_entries(self.backup, self.newer)
         rows = [{name: value for name, value in row.items() if name != "id"} for row in later]
         target = _name_backup(self.backup) + ("" if self.is_complete else UNCOMPARED)
-        own = AuditEntry(self.now, RESTORE_USER, RESTORE_ACTION, target, "", HTTPStatus.OK.value)
-        self.connection.execute(sa.insert(audit), [*rows, asdict(own) | {"count": 1}])
+        own = AuditLogEntry(self.now, RESTORE_USER, RESTORE_ACTION, target, "", HTTPStatus.OK.value)
+        self.connection.execute(sa.insert(audit_log), [*rows, asdict(own) | {"count": 1}])
 
 
 def _get_identity(user: Row) -> dict[str, str | None]:

@@ -19,7 +19,7 @@ from service.errors import StoreUnavailable
 from service.settings import Settings
 from service.store.engine import open_databases
 from service.store.tracking import Point, Tracked, TrackStore
-from service.store.webhook_outbox import Outbox
+from service.store.webhook_outbox import DeliveryOutbox
 from service.store.webhooks import WebhookStore
 from service.webhooks.deliverer import Deliverer
 
@@ -144,7 +144,7 @@ class Tracker:
 def run_tracker(settings: Settings) -> int:
     """Export metrics and deliver webhooks until the process is terminated."""
     engine, bulk = open_databases(settings.database_url, settings.metrics_url)
-    outbox = Outbox(engine)
+    outbox = DeliveryOutbox(engine)
     Deliverer(outbox, WebhookStore(engine), settings.home, outbox.read_clock).start()
 
     def begin(place: str, job: Tracked) -> MetricWriter:

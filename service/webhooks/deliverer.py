@@ -16,11 +16,11 @@ import structlog
 
 from service.clock import utc_now
 from service.errors import StoreUnavailable, Unsupported
-from service.store.webhook_outbox import Attempt, Outbox, Outcome
+from service.store.webhook_outbox import DeliveryAttempt, DeliveryOutbox, Outcome
 from service.store.webhooks import WebhookStore
 from service.webhooks.encryption import decrypt_endpoint
 from service.webhooks.formats import build_request
-from service.webhooks.responses import Verdict, classify_response
+from service.webhooks.responses import AttemptResult, classify_response
 from service.webhooks.sender import TIMEOUT_SECONDS, send_request
 from service.webhooks.urls import is_allowed
 from workers.common.messages.reason import Reason
@@ -37,22 +37,22 @@ MAX_ATTEMPTS = 12
 log = structlog.get_logger()
 
 
-def decide_outcome(attempt: Attempt, verdict: Verdict, now: datetime, jitter: float) -> Outcome:
+def decide_outcome(attempt: DeliveryAttempt, result: AttemptResult, now: datetime, jitter: float) -> Outcome:
     """Decide whether and when a delivery is retried, given a random `jitter` from 0 to 1. A test is never retried."""
-    if verdict.kind == "accepted":
-        return Outcome("delivered", verdict.reason)
-    if verdict.kind != "transient" or attempt.job is None or attempt.number >= MAX_ATTEMPTS:
-        return Outcome("failed", verdict.reason, disables_webhook=verdict.kind == "gone")
+    if result.kind == "accepted":
+        return Outcome("delivered", result.reason)
+    if result.kind != "transient" or attempt.job is None or attempt.number >= MAX_ATTEMPTS:
+        return Outcome("failed", result.reason, disables_webhook=result.kind == "gone")
     backoff = FIRST_DELAY * BACKOFF_FACTOR ** (attempt.number - 1)
-    delay = min(max(backoff, verdict.retry_after or backoff), MAX_DELAY) * (1 + MAX_JITTER * jitter)
-    return Outcome("pending", verdict.reason, now + delay, delays_webhook=verdict.retry_after is not None)
+    delay = min(max(backoff, result.retry_after or backoff), MAX_DELAY) * (1 + MAX_JITTER * jitter)
+    return Outcome("pending", result.reason, now + delay, delays_webhook=result.retry_after is not None)
 
 
 @dataclass(slots=True)
 class Deliverer:
     """Sends due deliveries. `now` is the clock of the retry schedule, and `timeout` is in seconds per request."""
 
-    outbox: Outbox
+    outbox: DeliveryOutbox
     store: WebhookStore
     home: Path
     now: Callable[[], datetime]
@@ -83,27 +83,27 @@ class Deliverer:
     def _drain(self, webhook: str) -> None:
         with _logging_errors():
             while attempt := self.outbox.claim(webhook, self.now()):
-                verdict = self._deliver(attempt)
-                outcome = decide_outcome(attempt, verdict, self.now(), self.draw_jitter())
+                result = self._deliver(attempt)
+                outcome = decide_outcome(attempt, result, self.now(), self.draw_jitter())
                 self.outbox.record(attempt, outcome, self.now())
                 log.info("webhook attempt", webhook=webhook, id=attempt.id, state=outcome.state, why=outcome.reason)
 
-    def _deliver(self, attempt: Attempt) -> Verdict:
+    def _deliver(self, attempt: DeliveryAttempt) -> AttemptResult:
         if attempt.is_disabled and attempt.job is not None:
-            return Verdict("rejected", Reason.of("webhook_disabled", webhook=attempt.webhook))
+            return AttemptResult("rejected", Reason.of("webhook_disabled", webhook=attempt.webhook))
         try:
             endpoint = decrypt_endpoint(self.home, attempt.webhook, attempt.ciphertext)
         except Unsupported as error:
             log.warning("cannot decrypt a webhook", webhook=attempt.webhook, why=str(error))
             endpoint = None
         if endpoint is None:  # retried, since an operator can restore the key
-            return Verdict("transient", Reason.of("webhook_undecryptable"))
+            return AttemptResult("transient", Reason.of("webhook_undecryptable"))
         if not is_allowed(endpoint.url, [entry["prefix"] for entry in self.store.list_allowed()]):
-            return Verdict("rejected", Reason.of("webhook_not_allowed"))
+            return AttemptResult("rejected", Reason.of("webhook_not_allowed"))
         request = build_request(attempt, endpoint, utc_now())
         response = send_request(request, self.timeout)
         if isinstance(response, Reason):
-            return Verdict("transient", response)
+            return AttemptResult("transient", response)
         return classify_response(response, attempt.format, request.url, endpoint.secret, utc_now())
 
 

@@ -9,10 +9,10 @@ from datetime import datetime
 
 import httpx
 
-from service.store.webhook_outbox import Attempt
+from service.store.webhook_outbox import DeliveryAttempt
 from service.webhooks.chat_text import render_event
 from service.webhooks.encryption import Endpoint
-from service.webhooks.sender import Request
+from service.webhooks.sender import WebhookRequest
 from service.webhooks.urls import is_allowed
 from workers.common.messages.reason import Json, Reason
 
@@ -46,11 +46,11 @@ def choose_secret(format: str, given: str | None) -> str:
     return given.strip()
 
 
-def build_request(attempt: Attempt, endpoint: Endpoint, now: datetime) -> Request:
+def build_request(attempt: DeliveryAttempt, endpoint: Endpoint, now: datetime) -> WebhookRequest:
     """Return the request of one attempt, signed at `now`."""
     if attempt.format == STANDARD:
         payload = attempt.payload.encode()
-        return Request(endpoint.url, payload, sign_payload(endpoint.secret, attempt.id, payload, now))
+        return WebhookRequest(endpoint.url, payload, sign_payload(endpoint.secret, attempt.id, payload, now))
     text = render_event(json.loads(attempt.payload), attempt.reason_parts, attempt.language)
     url = endpoint.url
     body = _build_body(attempt.format, text, attempt.language)
@@ -58,7 +58,7 @@ def build_request(attempt: Attempt, endpoint: Endpoint, now: datetime) -> Reques
         body |= _sign_feishu(endpoint.secret, now)
     if endpoint.secret and attempt.format == "dingtalk":
         url = str(httpx.URL(url).copy_merge_params(_sign_dingtalk(endpoint.secret, now)))
-    return Request(url, json.dumps(body, ensure_ascii=False).encode())
+    return WebhookRequest(url, json.dumps(body, ensure_ascii=False).encode())
 
 
 def _build_body(format: str, text: str, language: str) -> Json:

@@ -30,7 +30,7 @@ MIN_TOKEN_CHARACTERS = 6
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class AttemptResult:
     """The result of an attempt. Team members see `reason`, so it contains no part of the URL."""
 
     kind: Literal["accepted", "transient", "rejected", "gone"]
@@ -52,7 +52,7 @@ class BotResult:
         return self.code in TRANSIENT_CODES or (self.code == FEISHU_BAD_REQUEST and "too many" in self.text.lower())
 
 
-def classify_response(response: Response, format: str, url: str, secret: str, now: datetime) -> Verdict:
+def classify_response(response: Response, format: str, url: str, secret: str, now: datetime) -> AttemptResult:
     """Decide what a response means for a webhook of the given format. `url` is the one that was requested."""
     service = detect_format(url) if format == STANDARD else format
     status = response.status
@@ -70,17 +70,17 @@ def classify_response(response: Response, format: str, url: str, secret: str, no
         # Relays of Slack's format reply in various ways, but not with a page such as a proxy's sign-in form.
         is_page = response.body.lstrip().startswith(b"<")
         if result is not None or service == STANDARD or (service == "slack" and not is_page):
-            return Verdict("accepted", reason)
+            return AttemptResult("accepted", reason)
         reason = Reason.of("webhook_unconfirmed", status=status, format=service)
     elif service == "slack" and SLACK_ERROR.fullmatch(response.body):
         quoted = _redact_text(response.body.decode(), url, secret)
         reason = Reason.of("webhook_slack_error", status=status, said=quoted)
         is_final = _is_refusal(status, service)
     if status == codes.GONE:
-        return Verdict("gone", Reason.of("webhook_gone", why=reason))
+        return AttemptResult("gone", Reason.of("webhook_gone", why=reason))
     if not is_final:
-        return Verdict("transient", reason, retry_after)
-    return Verdict("rejected", Reason.of("webhook_needs_format", why=reason) if format == STANDARD else reason)
+        return AttemptResult("transient", reason, retry_after)
+    return AttemptResult("rejected", Reason.of("webhook_needs_format", why=reason) if format == STANDARD else reason)
 
 
 def _is_refusal(status: int, service: str) -> bool:

@@ -22,7 +22,7 @@ logging.getLogger("httpx").setLevel(logging.WARNING)  # at INFO, httpx logs each
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class WebhookRequest:
     """A POST request. Its URL may contain a token."""
 
     url: str = field(repr=False)
@@ -39,7 +39,7 @@ class Response:
     retry_after: str = ""
 
 
-def send_request(request: Request, timeout: float) -> Response | Reason:
+def send_request(request: WebhookRequest, timeout: float) -> Response | Reason:
     """POST without following redirects, within `timeout` seconds. Returns the response, or why there is none."""
     try:
         return asyncio.run(_exchange(request, timeout))
@@ -51,7 +51,7 @@ def send_request(request: Request, timeout: float) -> Response | Reason:
         return Reason.of("webhook_request_error", error=type(error).__name__)
 
 
-async def _exchange(request: Request, timeout: float) -> Response:
+async def _exchange(request: WebhookRequest, timeout: float) -> Response:
     context = _load_tls_context()
     # An explicit transport makes httpx ignore the proxy environment variables.
     direct = httpx.AsyncHTTPTransport(verify=context) if is_local_url(request.url) else None

@@ -117,7 +117,7 @@ def ended(stage: Stage, cluster: Cluster, name: HostName, node: str) -> Dead:
     def there() -> Dead | None:
         stage.pass_time()
         found = cluster.observe(name.job).get(name.number)
-        return found if isinstance(found, Dead) and (found.is_swept or found.node_lost) else None
+        return found if isinstance(found, Dead) and (found.is_cleaned_up or found.node_lost) else None
 
     found = eventually(there, LIMIT)
     assert found is not None
@@ -125,7 +125,7 @@ def ended(stage: Stage, cluster: Cluster, name: HostName, node: str) -> Dead:
     stage.pass_time()
     after = cluster.observe(name.job).get(name.number)
     assert isinstance(after, Dead)
-    assert (after.is_swept, after.node_lost) == (found.is_swept, found.node_lost), "it is as dead as before"
+    assert (after.is_cleaned_up, after.node_lost) == (found.is_cleaned_up, found.node_lost), "it is as dead as before"
     return found
 
 
@@ -202,13 +202,13 @@ def check_deaths(stage: Stage) -> None:
     stage.kill_host(second)
     dead = observed(stage, cluster, second, Dead)
     assert isinstance(dead, Dead)
-    assert not dead.is_swept
+    assert not dead.is_cleaned_up
     assert not dead.node_lost
     place = nodes(cluster)[0]
-    assert ended(stage, cluster, second, place).is_swept
-    assert ended(stage, cluster, first, place).is_swept
+    assert ended(stage, cluster, second, place).is_cleaned_up
+    assert ended(stage, cluster, first, place).is_cleaned_up
     assert cluster.names() == ()
-    assert ended(stage, cluster, HostName("j1", 9), place).is_swept, "a host that never was is gone, too"
+    assert ended(stage, cluster, HostName("j1", 9), place).is_cleaned_up, "a host that never was is gone, too"
     cluster.forget("j1")
     assert cluster.observe("j1") == {}
     cluster.close()

@@ -19,7 +19,7 @@ from tests.cluster import contract
 from tests.service_fixture import TINY, host_of
 from workers.common.jobfolder import bundle, packing
 from workers.common.storage.backends import open_storage
-from workers.host.process import sweep
+from workers.host.process import kill_marked
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 HEALTH = {"initial_delay_ms": 0, "period_ms": 500, "timeout_ms": 500, "failure_threshold": 3}
@@ -106,7 +106,7 @@ class RayStage(contract.Stage):
         for name in list(RayNodeProvider.processes):
             RayNodeProvider.stop(name)
         self.ray.shutdown()
-        assert sweep("no rank's mark", below=self.folder), "fork servers wait for more ranks"
+        assert kill_marked("no rank's mark", below=self.folder), "fork servers wait for more ranks"
 
 
 def patiently(start: Callable[[], Any]) -> Any:

@@ -1,4 +1,4 @@
-"""Evidence of jobs that the executors of release 0.2.0 trained incorrectly, for the tests of the conformance check.
+"""Recordings of jobs that the executors of release 0.2.0 trained incorrectly, for the tests of the conformance check.
 
 `python -m tests.conformance.faults` records it. That must run on the commit that added this file, which has the check
 but not yet the corrected executors.
@@ -14,7 +14,7 @@ from service.settings import ROOT
 from tests.fork_servers import SERVERS
 from workers.common.local_spec import LocalFailed, ranks_of, read_spec
 from workers.common.storage.folder import FolderStorage
-from workers.conformance.evidence import list_recordings
+from workers.conformance.recordings import list_recordings
 from workers.local import run_local
 
 PROGRAM = ROOT / "tests" / "programs" / "faults"
@@ -44,21 +44,21 @@ def make_spec(case):
 
 
 class Recorded(Exception):
-    """Ends a run whose evidence has been copied."""
+    """Ends a run whose recording has been copied."""
 
 
 def record(spec, code, folder):
-    """Train a job until it has stored its evidence, and copy that to a storage folder."""
+    """Train a job until it has stored its recording, and copy that to a storage folder."""
     with tempfile.TemporaryDirectory() as scratch:
         storage = Path(scratch, "storage")
 
-        def copy_evidence(report):
+        def copy_recording(report):
             for recording in list_recordings(FolderStorage(storage), "local"):
                 shutil.copytree(storage / recording, folder / recording, dirs_exist_ok=True)
                 raise Recorded
 
         with contextlib.suppress(LocalFailed, Recorded):
-            run_local(spec, code, ranks_of(spec), Path(scratch), copy_evidence, servers=SERVERS)
+            run_local(spec, code, ranks_of(spec), Path(scratch), copy_recording, servers=SERVERS)
 
 
 def main():

@@ -1,4 +1,4 @@
-"""Evidence and data surveys of jobs whose programs release 0.3.0 misread, for the tests of the conformance check.
+"""Recordings and data surveys of jobs whose programs release 0.3.0 misread, for the tests of the conformance check.
 
 `python -m tests.conformance.misread` records them. That must run with the data loader and the
 executors of release 0.3.0, to which survey.py must be adapted.
@@ -11,7 +11,7 @@ from pathlib import Path
 
 from service.settings import ROOT
 from tests.conformance.faults import record
-from tests.conformance.replay import make_request, replay
+from tests.conformance.reference_runs import make_request, run_references
 from workers.common.local_spec import read_spec
 
 PROGRAM = ROOT / "tests" / "programs" / "misread"
@@ -41,7 +41,9 @@ def main():
         folder = Path(name)
         for case in CASES:
             record(make_spec(case), PROGRAM, folder / case)
-        verdicts = replay({case: make_request(make_spec(case), PROGRAM, folder / case) for case in CASES}, folder)
+        verdicts = run_references(
+            {case: make_request(make_spec(case), PROGRAM, folder / case) for case in CASES}, folder
+        )
         for case, verdict in verdicts.items():
             sys.stdout.write(f"{case}: {verdict.outcome}: {verdict.text}\n")
             for item in (case, f"{case}.survey"):

@@ -9,7 +9,7 @@ from service.settings import ROOT
 from workers.common.local_spec import read_spec, validate, work_of
 from workers.common.storage.folder import FolderStorage
 from workers.common.wire.protocol import Layout
-from workers.conformance import checker, evidence
+from workers.conformance import checker, recordings
 
 pytestmark = [pytest.mark.mindspore]
 CODE = ROOT / "tests" / "programs" / "two_faced"
@@ -18,7 +18,9 @@ CODE = ROOT / "tests" / "programs" / "two_faced"
 def test_a_regroup_does_not_wait_while_the_reference_runs(tmp_path, monkeypatch):
     work = work_of(validate(read_spec(CODE) | {"conformance": "on"}), CODE, 0, str(tmp_path))
     storage = FolderStorage(tmp_path)
-    evidence.put_evidence(storage, evidence.locate_recording(work.job, Layout(), 1), 0, evidence.Evidence([], []), [])
+    recordings.put_rank_recording(
+        storage, recordings.locate_recording(work.job, Layout(), 1), 0, recordings.RankRecording([], []), []
+    )
     running = threading.Event()
     regrouped = threading.Event()
     waited_in_vain = []
@@ -26,12 +28,12 @@ def test_a_regroup_does_not_wait_while_the_reference_runs(tmp_path, monkeypatch)
     def run_reference(*arguments):
         running.set()
         waited_in_vain.append(not regrouped.wait(20))
-        return evidence.skip(evidence.name_layout(Layout()), "a test")
+        return recordings.skip(recordings.name_layout(Layout()), "a test")
 
     monkeypatch.setattr(checker, "check_recording", run_reference)
     monkeypatch.setattr(checker, "LOOKUP_SECONDS", 60)
     monkeypatch.setattr(checker, "Recorder", lambda *arguments, **options: None)
-    step = SimpleNamespace(model=SimpleNamespace(mesh=SimpleNamespace(seat=0, layout=Layout())))
+    step = SimpleNamespace(model=SimpleNamespace(mesh=SimpleNamespace(mesh_position=0, layout=Layout())))
     check = checker.Checker(work, None, storage, lambda text: None)
     check.enter(step, 2, range(1), is_restart=False)
     with check.recording(0):

@@ -4,13 +4,13 @@ import numpy as np
 import pytest
 
 from service.settings import ROOT
-from tests.conformance.replay import make_request, replay
+from tests.conformance.reference_runs import make_request, run_references
 from tests.sampling import session_seed
 from workers.common.local_spec import read_spec
 from workers.common.messages.reason import kind_of, kinds_in, walk
 from workers.common.storage.folder import FolderStorage
 from workers.common.wire.protocol import Layout
-from workers.conformance import evidence
+from workers.conformance import recordings
 from workers.conformance.reference import invariants
 
 CODE = ROOT / "tests" / "programs" / "ordinary"
@@ -39,8 +39,8 @@ SMALL = [
 
 def request_comparison(name, folder):
     """Return the request for a recording without steps, of which only the data can be compared."""
-    recording = evidence.locate_recording("local", Layout(), 1)
-    evidence.put_evidence(FolderStorage(folder / name), recording, 0, evidence.Evidence([], []), [])
+    recording = recordings.locate_recording("local", Layout(), 1)
+    recordings.put_rank_recording(FolderStorage(folder / name), recording, 0, recordings.RankRecording([], []), [])
     spec = read_spec(CODE) | {"params": {"data": name, "optimizer": "adam"}, "seed": session_seed() % 1000}
     return make_request(spec, CODE, folder / name)
 
@@ -49,7 +49,7 @@ def request_comparison(name, folder):
 def verdicts(tmp_path_factory):
     folder = tmp_path_factory.mktemp("data")
     names = [*SMALL, "shared_samples", "large", "large_pipeline"]
-    return replay({name: request_comparison(name, folder) for name in names}, folder)
+    return run_references({name: request_comparison(name, folder) for name in names}, folder)
 
 
 @pytest.mark.mindspore

@@ -1,9 +1,9 @@
-"""The check alone finds each fault of release 0.2.0's executors, in the evidence that those executors recorded."""
+"""The check alone finds each fault of release 0.2.0's executors, in the recordings of those executors."""
 
 import pytest
 
 from tests.conformance.faults import ARCHIVE, CASES, PROGRAM, make_spec
-from tests.conformance.replay import make_request, replay
+from tests.conformance.reference_runs import make_request, run_references
 from tests.migrations.kept import extract_tar
 from workers.common.messages.reason import kinds_in, walk
 
@@ -33,7 +33,7 @@ def verdicts(tmp_path_factory):
     requests = {case: make_request(make_spec(case), PROGRAM, folder / case) for case in CASES}
     for case in ("cached_weight", "backward_hook"):
         requests[f"streamed {case}"] = make_request(make_spec(case), PROGRAM, folder / case, "streamed")
-    return replay(requests, folder)
+    return run_references(requests, folder)
 
 
 @pytest.mark.parametrize("case", CASES)

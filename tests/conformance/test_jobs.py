@@ -57,7 +57,7 @@ def test_a_wrong_evaluation_fails_the_job(tmp_path):
         train(TWO_FACED, 1, tmp_path, steps=1, params={"job": "evaluation", "evaluates": True})
 
 
-def test_random_numbers_are_replayed_in_a_pipeline_and_the_weights_do_not_change(tmp_path):
+def test_random_numbers_are_reproduced_in_a_pipeline_and_the_weights_do_not_change(tmp_path):
     checked = train(NOISY, 2, tmp_path / "on", layout={"stages": 2}, recompute="all").result
     assert list_codes(checked) == [("tensor=1,stages=2,schedule=1f1b", "conformance_passed_pynative")]
     unchecked = train(NOISY, 1, tmp_path / "off", conformance="off").result
@@ -66,7 +66,7 @@ def test_random_numbers_are_replayed_in_a_pipeline_and_the_weights_do_not_change
     assert not list((tmp_path / "on" / "storage" / "jobs" / "local" / "conformance").rglob("*.weights"))
 
 
-def test_a_dropout_after_a_tensor_parallel_sum_is_replayed(tmp_path):
+def test_a_dropout_after_a_tensor_parallel_sum_is_reproduced(tmp_path):
     checked = train(SPREAD, 2, tmp_path, layout={"tensor": 2}, steps=1, epochs=None, conformance="on").result
     assert list_codes(checked) == [("tensor=2,stages=1", "conformance_passed_pynative")]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.conformance.misread import ARCHIVE, CASES, PROGRAM, make_spec
-from tests.conformance.replay import make_request, replay
+from tests.conformance.reference_runs import make_request, run_references
 from tests.migrations.kept import extract_tar
 from workers.common.messages.reason import kinds_in
 
@@ -28,7 +28,7 @@ EXPECTED = {
 def verdicts(tmp_path_factory):
     folder = tmp_path_factory.mktemp("misread")
     extract_tar(ARCHIVE, folder)
-    return replay({case: make_request(make_spec(case), PROGRAM, folder / case) for case in CASES}, folder)
+    return run_references({case: make_request(make_spec(case), PROGRAM, folder / case) for case in CASES}, folder)
 
 
 @pytest.mark.parametrize("case", CASES)

@@ -6,13 +6,13 @@ import pytest
 
 from service.settings import ROOT
 from tests.conformance.faults import record
-from tests.conformance.replay import make_request, replay
+from tests.conformance.reference_runs import make_request, run_references
 from workers.common.local_spec import read_spec
 from workers.common.messages.reason import kinds_in
 from workers.common.storage.folder import FolderStorage
 from workers.common.wire.forks import FIXED
 from workers.conformance import process
-from workers.conformance.evidence import read_recording
+from workers.conformance.recordings import read_recording
 
 pytestmark = [pytest.mark.mindspore]
 CODE = ROOT / "tests" / "programs" / "two_faced"
@@ -37,7 +37,7 @@ def verdicts(folder):
     requests["wrong reference"] = make_request(make_spec(plain="gradient"), CODE, folder / "right")
     requests["error"] = make_request(make_spec(plain="error"), CODE, folder / "right")
     requests["other samples"] = make_request(make_spec() | {"seed": 1}, CODE, folder / "right")
-    return replay(requests, folder)
+    return run_references(requests, folder)
 
 
 @pytest.mark.parametrize(

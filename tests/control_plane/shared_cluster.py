@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from service.control.health.nodes import RELEASE
 from service.control.state.observation import Node
 from service.control.state.teams import Team
-from service.control.state.workers import Bounds, Provider
+from service.control.state.workers import Provider, WorkerBounds
 from service.store import tables as t
 from service.store.autoscaling import AutoscalingStore
 from service.store.cordons import CordonStore
@@ -34,7 +34,7 @@ class SharedCluster(Run):
         self.autoscaler = FakeAutoscaler(self.world, self.provider)
 
     def set_bounds(self, least=None, most=None):
-        AutoscalingStore(self.engine).update_bounds(lambda _: Bounds(least, most))
+        AutoscalingStore(self.engine).update_bounds(lambda _: WorkerBounds(least, most))
 
     def count_workers(self):
         return len(self.autoscaler.list_workers())

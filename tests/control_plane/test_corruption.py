@@ -13,11 +13,11 @@ from workers.common.messages.reason import Reason
 from workers.common.storage.verifying import find
 from workers.common.wire.protocol import Layout
 from workers.common.wire.reports import Failure, Verdict
-from workers.conformance.evidence import (
-    Evidence,
+from workers.conformance.recordings import (
+    RankRecording,
     locate_recording,
     locate_recordings,
-    put_evidence,
+    put_rank_recording,
     put_verdict,
     read_verdicts,
 )
@@ -99,12 +99,12 @@ def test_a_node_that_fails_a_first_audit_is_avoided_and_then_quarantined(nodes, 
 
 
 @pytest.mark.slow
-def test_a_failed_audit_discards_the_conformance_evidence_and_verdicts():
+def test_a_failed_audit_discards_the_conformance_recordings_and_verdicts():
     def schedule(run):
         storage = run.world.storage
         fail_first_audit(run, "abc")
         put_verdict(storage, "j0", Verdict("tensor=1,stages=1", "failed", "a faulty device's gradients"))
-        put_evidence(storage, locate_recording("j0", Layout(stages=2), 1), 0, Evidence([], []), [b""])
+        put_rank_recording(storage, locate_recording("j0", Layout(stages=2), 1), 0, RankRecording([], []), [b""])
         run.settle()
         assert (read_verdicts(storage, "j0"), storage.list(locate_recordings("j0"))) == ({}, [])
 

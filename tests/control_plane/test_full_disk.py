@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from service.control.sweep import Rules
+from service.control.sweep import HalvingSchedule
 from service.errors import StoreUnwritable
 from service.store.queries import Queries
 from service.store.requests import RequestStore
@@ -143,7 +143,7 @@ def test_a_cancelled_job_ends_on_a_full_disk(run):
 
 def test_a_cancelled_sweep_ends_and_is_deleted_on_a_full_disk(run):
     store = SweepStore(run.engine, run.engine)
-    options = asdict(Rules(rungs=1, factor=2, mode="min", parallel=1)) | {"metric": "loss"}
+    options = asdict(HalvingSchedule(rungs=1, factor=2, mode="min", parallel=1)) | {"metric": "loss"}
     row = {"id": "s", "name": "search", "owner": "user", "team": "default", "created": run.now, "options": options}
     store.create(row, [NewRun("job", 0, 0, {}, spec(steps=1000, checkpoint={"every_steps": 1000}))])
     run.advance_to("RUNNING")

@@ -14,7 +14,7 @@ from service.store.requests import RequestStore
 from tests.builders import spec
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases
-from workers.common.storage.lineage import Checkpoint, counting, read_lineage
+from workers.common.storage.lineage import Checkpoint, read_lineage, select_valid_checkpoints
 
 
 def advance_until(run, phase):
@@ -32,7 +32,11 @@ def pause_after_training(run):
     run.advance(3)
     RequestStore(run.engine).pause("mine", True, run.now)
     advance_until(run, "WAITING")
-    return max(item.step for item in counting(read_lineage(run.world.storage, "mine")) if isinstance(item, Checkpoint))
+    return max(
+        item.step
+        for item in select_valid_checkpoints(read_lineage(run.world.storage, "mine"))
+        if isinstance(item, Checkpoint)
+    )
 
 
 def stop(run):

@@ -13,8 +13,17 @@ from api.rest.sweep_views import build_leaderboard, summarize_sweep
 from service.control.health.failure import STALLED_CRASH_BUDGET
 from service.control.state.job import Phase
 from service.control.state.observation import Capacity, Node
-from service.control.state.workers import Bounds, Provider, WorkerGroup
-from service.control.sweep import Rules, Run, Score, find_rung, find_winner, measure_progress, rank_trials, steer_runs
+from service.control.state.workers import Provider, WorkerBounds, WorkerGroup
+from service.control.sweep import (
+    HalvingSchedule,
+    Run,
+    Score,
+    find_rung,
+    find_winner,
+    measure_progress,
+    rank_trials,
+    reconcile_trials,
+)
 from service.control.trial_fit import NO_AUTOSCALING, assess_fit, build_minimum_claim
 from service.store.engine import reading
 from service.store.requests import RequestStore
@@ -29,9 +38,9 @@ from tests.control_plane.simulation import databases, run_schedule
 from tests.messages import has_code
 from workers.common.messages.reason import Reason, kinds_in
 
-RULES = Rules(rungs=3, factor=2, mode="min", parallel=3)
+SCHEDULE = HalvingSchedule(rungs=3, factor=2, mode="min", parallel=3)
 LOSSES = 5.0, 2.0, math.nan, 2.0, 9.0, 3.0
-GRID = replace(RULES, rungs=1)
+GRID = replace(SCHEDULE, rungs=1)
 ONE_RANK = {"initial": 1, "min": 1, "max": 1}
 OUTCOMES = ["succeeded", "failed", "cancelled"]
 
@@ -45,14 +54,14 @@ class Sweep:
         for format in ("standard", "slack"):
             WebhookStore(self.run.engine).add(Webhook(format, "default", b"", OUTCOMES, self.run.now, "user", format))
 
-    def create(self, *trials, rules=GRID, metric="loss"):
+    def create(self, *trials, schedule=GRID, metric="loss"):
         """Create one job for each dict of spec fields. By default, a lower number has a lower loss."""
         budgets = dict.fromkeys(("RANK_CRASH", "NODE_LOST"))
         base = {"steps": 4, "ranks": ONE_RANK, "budgets": budgets, "backoff": {kind: {"most": 0.2} for kind in budgets}}
         specs = [spec(**base | {"params": {"loss": at + 1}} | fields) for at, fields in enumerate(trials)]
         row = {"id": "s", "name": "search", "owner": "user", "team": "default", "created": self.run.now}
         runs = [NewRun(f"j{at}", at, 0, {}, each) for at, each in enumerate(specs)]
-        self.store.create(row | {"options": asdict(rules) | {"metric": metric}}, runs)
+        self.store.create(row | {"options": asdict(schedule) | {"metric": metric}}, runs)
         self.run.jobs += [each.job for each in runs]
 
     def run_until(self, is_done, disturb=lambda: None):
@@ -109,7 +118,7 @@ def test_crashes_change_neither_the_trials_nor_their_ranking(seed):
         specs = [spec(steps=8, params={"loss": str(loss)}, budgets=budgets) for loss in LOSSES]
         for prefix in "jk":  # the second request is a retry
             runs = [NewRun(f"{prefix}{at}", at, 0, {}, each) for at, each in enumerate(specs)]
-            store.create(row | {"created": run.now, "options": asdict(RULES) | {"metric": "loss"}}, runs)
+            store.create(row | {"created": run.now, "options": asdict(SCHEDULE) | {"metric": "loss"}}, runs)
         run.jobs += [f"j{at}" for at in range(len(specs))]
         for turn in range(400):
             if store.get("s")["outcome"]:
@@ -125,8 +134,8 @@ def test_crashes_change_neither_the_trials_nor_their_ranking(seed):
             assert sum(not (each.is_paused or each.is_cancelled or each.phase.is_terminal) for each in runs) <= 3
         assert "crash" in run.log
         assert [(each.job, each.step) for each in runs] == [*zip(run.jobs, (2, 8, 2, 8, 2, 4), strict=True)]
-        assert [each.trial for each in rank_trials(RULES, runs)] == [1, 3, 5, 0, 4, 2]
-        assert (store.get("s")["outcome"], find_winner(RULES, runs)) == ("SUCCEEDED", "j1")
+        assert [each.trial for each in rank_trials(SCHEDULE, runs)] == [1, 3, 5, 0, 4, 2]
+        assert (store.get("s")["outcome"], find_winner(SCHEDULE, runs)) == ("SUCCEEDED", "j1")
         run.settle()
 
     with databases() as folder:
@@ -135,15 +144,15 @@ def test_crashes_change_neither_the_trials_nor_their_ranking(seed):
 
 def test_a_rung_waits_for_all_seeds_and_compares_their_mean():
     runs = [Run(f"j{at}", at // 2, (Score(1, value),)) for at, value in enumerate((1.0, 9.0, 4.0, 4.0))]
-    assert find_rung(RULES, [*runs[:3], Run("j3", 1)]) == (0, {0, 1})
-    assert find_rung(RULES, runs) == (1, {1})
-    assert find_rung(replace(RULES, mode="max"), runs) == (1, {0})
+    assert find_rung(SCHEDULE, [*runs[:3], Run("j3", 1)]) == (0, {0, 1})
+    assert find_rung(SCHEDULE, runs) == (1, {1})
+    assert find_rung(replace(SCHEDULE, mode="max"), runs) == (1, {0})
 
 
 def test_the_first_job_starts_alone_and_passes_on_its_numeric_class():
-    first, *others = steer_runs(RULES, [Run(f"j{at}", at) for at in range(5)], "run")
+    first, *others = reconcile_trials(SCHEDULE, [Run(f"j{at}", at) for at in range(5)], "run")
     assert [each.is_paused for each in (first, *others)] == [False, True, True, True, True]
-    runs = steer_runs(RULES, [replace(first, node_class="x"), *others], "run")
+    runs = reconcile_trials(SCHEDULE, [replace(first, node_class="x"), *others], "run")
     assert [each.node_class for each in runs if not each.is_paused] == ["x"] * 3
 
 
@@ -153,7 +162,7 @@ def test_a_damaged_sweep_does_not_stop_the_others(monkeypatch):
     def schedule(run):
         store = SweepStore(run.engine, run.engine)
         row = {"name": "s", "owner": "user", "team": "default"}
-        for name, options in (("damaged", {}), ("sound", asdict(RULES) | {"metric": "loss"})):
+        for name, options in (("damaged", {}), ("sound", asdict(SCHEDULE) | {"metric": "loss"})):
             store.create(row | {"id": name, "created": run.now, "options": options}, [NewRun(name, 0, 0, {}, spec())])
             run.jobs.append(name)
             run.advance(2, seconds=0.6)
@@ -214,7 +223,7 @@ def test_lost_nodes_never_end_a_trial_and_a_plain_job_keeps_its_unlimited_retrie
 
 @pytest.mark.slow
 def test_a_trial_that_fits_no_node_ranks_last_and_blocks_nothing(sweep):
-    sweep.create({"resources": {"cpu": 64}}, {}, {}, rules=replace(RULES, rungs=2, parallel=1))
+    sweep.create({"resources": {"cpu": 64}}, {}, {}, schedule=replace(SCHEDULE, rungs=2, parallel=1))
     sweep.run.advance(4)
     assert sweep.list_trials()[:2] == [(0, "pending", {"trial_unfit"}), (1, "running", set())]
     assert sweep.finish()["winner"] == "j1"
@@ -279,13 +288,13 @@ def test_fit_counts_cordoned_and_autoscaled_nodes_of_the_numeric_class(nodes, pr
     claims = {"j0": build_minimum_claim(spec()), "j1": build_minimum_claim(spec(resources={"cpu": 8}, **fields))}
     # The second job did fit before the first one fixed the numeric class.
     runs = [Run("j0", 0, has_started=True, node_class="x.1"), Run("j1", 1, has_fit=True)]
-    found = assess_fit(runs, claims, Capacity((small, *nodes)), provider, Bounds())[1]
+    found = assess_fit(runs, claims, Capacity((small, *nodes)), provider, WorkerBounds())[1]
     assert (found.has_fit, found.fits_now) == (has_fit, fits_now)
 
 
 @pytest.mark.slow
 def test_a_metric_that_no_trial_reports_fails_the_sweep_after_three_trials(sweep):
-    sweep.create(*[{}] * 9, rules=replace(GRID, parallel=1), metric="val_loss")
+    sweep.create(*[{}] * 9, schedule=replace(GRID, parallel=1), metric="val_loss")
     ended = sweep.finish()
     assert ended["phase"] == "FAILED"
     assert [run.job for run in sweep.list_runs() if run.has_started] == ["j0", "j4", "j8"]
@@ -306,7 +315,7 @@ def report_evaluations(sweep, **own_metrics):
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("last", [{"steps": 10**6}, {"steps": 1}])
 def test_the_first_evaluations_reveal_a_missing_metric_in_endless_trials(sweep, last):
-    sweep.create(*[{"steps": 10**6}] * 8, last, rules=replace(GRID, parallel=2), metric="accuracy")
+    sweep.create(*[{"steps": 10**6}] * 8, last, schedule=replace(GRID, parallel=2), metric="accuracy")
     ended = sweep.finish(lambda: report_evaluations(sweep))
     assert ended["phase"] == "FAILED"
     assert has_code(ended["reason"], "trial_metric_missing", name="accuracy", names="eval_loss, loss")
@@ -315,7 +324,7 @@ def test_the_first_evaluations_reveal_a_missing_metric_in_endless_trials(sweep, 
 
 @pytest.mark.slow
 def test_a_trial_that_was_paused_for_the_probes_continues_once_one_reports_the_metric(sweep):
-    sweep.create(*[{"steps": 10**6}] * 3, rules=replace(GRID, parallel=2), metric="accuracy")
+    sweep.create(*[{"steps": 10**6}] * 3, schedule=replace(GRID, parallel=2), metric="accuracy")
 
     def disturb():
         report_evaluations(sweep, j2={"accuracy": 1.0})
@@ -334,14 +343,16 @@ def test_one_trial_with_the_metric_keeps_the_sweep_running(score, cause):
     missing = Reason.of("trial_metric_missing", name="loss", names="")
     runs = [Run(f"j{at}", at, (Score(4, None),), Phase.SUCCEEDED, cause=missing) for at in range(5)]
     runs[1] = Run("j1", 1)
-    assert [*steer_runs(GRID, runs, "run")][1].is_cancelled
+    assert [*reconcile_trials(GRID, runs, "run")][1].is_cancelled
     runs[4] = replace(runs[4], scores=(score,), cause=cause)
-    assert [*steer_runs(GRID, runs, "run")][1] == replace(runs[1], is_paused=False)
+    assert [*reconcile_trials(GRID, runs, "run")][1] == replace(runs[1], is_paused=False)
 
 
 @pytest.mark.slow
 def test_losers_keep_their_scored_weights_and_webhooks_announce_the_winner(sweep):
-    sweep.create(*[{"steps": 6}] * 3, {"steps": 6, "params": {"loss": "nan"}}, rules=replace(RULES, rungs=2, factor=3))
+    sweep.create(
+        *[{"steps": 6}] * 3, {"steps": 6, "params": {"loss": "nan"}}, schedule=replace(SCHEDULE, rungs=2, factor=3)
+    )
     ended = sweep.finish()
     assert (ended["progress"], ended["best_score"]) == (1, 1 / 6)
     assert sweep.list_trials()[2:] == [(2, "stopped", {"trial_pruned"}), (3, "failed", {"trial_not_finite"})]
@@ -371,5 +382,5 @@ def test_only_a_trial_that_a_user_cancels_is_reported_as_cancelled(sweep):
 def test_progress_weighs_each_rung_by_its_steps():
     """Four trials train 2 of 8 steps, two of them 2 more, and one the last 4: 16 steps in all."""
     runs = [Run(f"j{at}", at, (Score(2, at),), step=2, steps_total=8) for at in range(4)]
-    assert measure_progress(RULES, runs) == 8 / 16
-    assert measure_progress(RULES, [replace(runs[0], step=3), *runs[1:]]) == 9 / 16
+    assert measure_progress(SCHEDULE, runs) == 8 / 16
+    assert measure_progress(SCHEDULE, [replace(runs[0], step=3), *runs[1:]]) == 9 / 16

@@ -4,7 +4,7 @@ import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect
 
-from service.control.state.workers import Bounds
+from service.control.state.workers import WorkerBounds
 from tests.e2e.served import chromium, enter, served
 from tests.unit.api.test_autoscaling import enable_autoscaling
 
@@ -19,7 +19,7 @@ def test_an_operator_sets_the_bounds_and_a_user_only_sees_them(tmp_path):
     with served(tmp_path) as (bench, url), chromium() as browser:
         enable_autoscaling(bench)
         for locale, (least, most, save, bounds, problem) in TEXTS.items():
-            bench.backend.autoscaling.update_bounds(lambda _: Bounds())
+            bench.backend.autoscaling.update_bounds(lambda _: WorkerBounds())
             page = enter(browser.new_page(locale=locale), bench.operator, url)
             page.goto(f"{url}/cluster")
             expect(page.locator("#workers tr[data-key=cpu] .number")).to_have_text(["3", "1", "0"])
@@ -31,7 +31,7 @@ def test_an_operator_sets_the_bounds_and_a_user_only_sees_them(tmp_path):
             page.get_by_role("button", name=save).click()
             page.locator("#ask button[value=yes]").click()  # three workers are ready
             expect(page.locator("#workers-bounds")).to_contain_text(bounds)
-            assert bench.backend.autoscaling.load_bounds() == Bounds(2, 2)
+            assert bench.backend.autoscaling.load_bounds() == WorkerBounds(2, 2)
             if locale == "en":
                 assert (found := Axe().run(page)).violations_count == 0, found.generate_report()
             page.close()

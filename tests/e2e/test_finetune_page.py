@@ -13,7 +13,7 @@ from tests.e2e.served import chromium, enter, served
 from tests.e2e.test_page import assert_accessible
 from tests.tiny_chat_model import ANSWER, write_chats, write_model
 from workers.common.messages.reason import NOTHING, Reason
-from workers.common.storage.answers import put_answers
+from workers.common.storage.completions import put_completions
 from workers.common.wire.progress import Progress
 from workers.common.wire.reports import RankReport
 
@@ -86,7 +86,7 @@ def test_the_job_page_shows_answers_as_text(site):
 
     def record(step, *texts, error=NOTHING):
         answers = [{"prompt": "<i>Q</i>", "answer": text, "is_truncated": False} for text in texts]
-        put_answers(bench.backend.storage, job, step, answers, error)
+        put_completions(bench.backend.storage, job, step, answers, error)
 
     record(0, "before")
     record(9, error=Reason.of("answers_timeout", seconds=600))

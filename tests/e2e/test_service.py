@@ -23,7 +23,7 @@ from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import Checkpoint, read_lineage
 from workers.common.wire.activity import Activity, read_activity
 from workers.host.process import folder_of, marked
-from workers.numerics.audit import expected_ledger
+from workers.numerics.ledger import expected_ledger
 from workers.numerics.sampling import Sampling
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]

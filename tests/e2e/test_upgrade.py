@@ -19,7 +19,7 @@ from tests.migrations.releases import LATEST, OLDER_RELEASE, extract_release
 from tests.network import needs_root
 from tests.postgres import Postgres
 from tests.service_fixture import Muster, cli
-from workers.numerics.audit import expected_ledger
+from workers.numerics.ledger import expected_ledger
 from workers.numerics.sampling import Sampling
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]

@@ -19,7 +19,7 @@ from service.control.state.workers import AutoscalerSeen, WorkerRequest
 from service.errors import ClusterUnavailable
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Checkpoint, counting, publish, read_lineage, result_key
+from workers.common.storage.lineage import Checkpoint, publish, read_lineage, result_key, select_valid_checkpoints
 from workers.common.wire.costs import CellCost, Cost, Link, Survey
 from workers.common.wire.features import Feature
 from workers.common.wire.protocol import (
@@ -75,18 +75,18 @@ class FakeHost:
     wanted_profile: int = 0
     standby: Standby | None = None
     survey: Survey | None = None
-    seat: int = -1
+    mesh_position: int = -1
     """The rank's mesh position."""
 
     def __post_init__(self) -> None:
-        self.seat = self.order.work.seat
+        self.mesh_position = self.order.work.mesh_position
 
     def change_over(self, plan: Plan) -> None:
         """Promote the standby rank if the plan refers to it."""
         standby = self.standby
         if standby is not None and plan.counts_on(self.order.work.host, standby.rank.address):
             self.rank = standby.rank
-            self.seat = standby.seat
+            self.mesh_position = standby.mesh_position
             self.standby = None
 
     def update_report(self, **changes: Any) -> None:
@@ -165,7 +165,7 @@ class World:
         """Kill a host's standby rank."""
         host = self.hosts[name]
         if host.standby is not None and not host.is_dead:
-            host.standby = Standby(host.standby.layout, host.standby.seat, host.standby.rank, KILLED)
+            host.standby = Standby(host.standby.layout, host.standby.mesh_position, host.standby.rank, KILLED)
             host.seq += 1
 
     def notify(self, name: HostName) -> None:
@@ -202,14 +202,14 @@ class World:
                     state="ready",
                     address=f"127.0.0.1:{9000 + number}",
                     pid=100 + number,
-                    probe=_probe(host.order.work.layout, host.seat),
+                    probe=_probe(host.order.work.layout, host.mesh_position),
                     numeric_class={"device": "CPU"},
                 )
             if host.standby is not None and host.standby.rank.state == "starting" and self.random.random() < 0.7:
                 address = f"127.0.0.1:{19000 + host.order.work.host}-{host.seq}"  # never that of one before
-                probe = _probe(host.standby.layout, host.standby.seat)
+                probe = _probe(host.standby.layout, host.standby.mesh_position)
                 rank = RankReport("ready", address=address, pid=1, probe=probe, numeric_class={"device": "CPU"})
-                host.standby = Standby(host.standby.layout, host.standby.seat, rank)
+                host.standby = Standby(host.standby.layout, host.standby.mesh_position, rank)
                 host.seq += 1
         plans = [host.plan for host in self.hosts.values() if host.plan is not None]
         held = {(plan.job, plan.generation): plan for plan in plans}
@@ -344,7 +344,7 @@ class World:
         step = max(host.rank.applied for host in group)
         assert any(host.rank.generation > 0 for host in group), "nobody holds a state"
         held = {
-            host.seat
+            host.mesh_position
             for rank, host in enumerate(group)
             if host.rank.lived > 0 and host.rank.applied == step and not plan.is_smaller(rank)
         }
@@ -378,7 +378,7 @@ class World:
 
     def _restore(self, plan: Plan, group: list[FakeHost]) -> None:
         assert plan.restore is not None, "its plan names a checkpoint"
-        entries = counting(read_lineage(self.storage, plan.job, plan.restore.below))
+        entries = select_valid_checkpoints(read_lineage(self.storage, plan.job, plan.restore.below))
         found = [entry for entry in entries if isinstance(entry, Checkpoint)]
         step, number = (found[-1].step, found[-1].number) if found else (0, 0)
         for host in group:
@@ -425,13 +425,13 @@ class World:
             host.unsaved += records
             if is_reporter(rank, len(group)):
                 host.outbox.add(tuple(records))
-            shard = 1.0 if self.scales else self.random.choice((1.0, 2.0, 4.0))
+            micro_batch = 1.0 if self.scales else self.random.choice((1.0, 2.0, 4.0))
             host.update_report(
                 step=step,
                 applied=step,
                 samples=step * 32,
                 step_seconds=seconds,
-                shard_seconds=shard,
+                shard_seconds=micro_batch,
                 load=0.5,
                 profiled=profiled,
             )
@@ -528,8 +528,8 @@ class FakeCluster:
         match command:
             case Plan():
                 firsts = [command.members[copy[0]] for copy in list_dp_replicas(command)]  # the others compute the same
-                dealt = [shard for member in firsts for shard in range(member.begin, member.end)]
-                assert dealt == list(range(host.order.work.shards)), "every shard is dealt once, in order"
+                dealt = [micro_batch for member in firsts for micro_batch in range(member.begin, member.end)]
+                assert dealt == list(range(host.order.work.shards)), "every micro-batch is assigned once, in order"
                 each = command.layout.ranks
                 redundancy = int(command.job in self._world.redundant)
                 busy = [member.begin < member.end for member in command.members]
@@ -545,8 +545,8 @@ class FakeCluster:
                 host.wanted_profile = command.number
             case Prepare(layout=None):
                 host.standby = None
-            case Prepare(layout=layout, seat=seat):
-                host.standby = Standby(layout, seat)  # type: ignore[arg-type]
+            case Prepare(layout=layout, mesh_position=mesh_position):
+                host.standby = Standby(layout, mesh_position)  # type: ignore[arg-type]
         host.seq += 1
 
     def _measure(self, host: FakeHost, pair: Plan | None) -> None:
@@ -618,17 +618,17 @@ class FakeCluster:
             if host is None:
                 continue
             known = self._known.get(name)
-            if _is_dead(known) and (known.is_swept or known.node_lost or known.is_away):  # type: ignore[union-attr]
+            if _is_dead(known) and (known.is_cleaned_up or known.node_lost or known.is_away):  # type: ignore[union-attr]
                 continue
             if not host.is_dead:
                 self._known[name] = Reporting(host.report())
             elif known is not None:
-                is_swept = not host.has_tree and self._world.alive(host.order.node)
-                self._known[name] = Dead("its actor died", not self._world.alive(host.order.node), is_swept)
+                is_cleaned_up = not host.has_tree and self._world.alive(host.order.node)
+                self._known[name] = Dead("its actor died", not self._world.alive(host.order.node), is_cleaned_up)
 
 
-def _probe(layout: Layout, seat: int) -> dict[str, str]:
-    return {f"result of seat {seat}" if layout.ranks > 1 else "result": "same"}
+def _probe(layout: Layout, mesh_position: int) -> dict[str, str]:
+    return {f"result of seat {mesh_position}" if layout.ranks > 1 else "result": "same"}
 
 
 def _is_dead(observed: HostSeen | None) -> bool:

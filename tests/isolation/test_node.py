@@ -95,7 +95,7 @@ def test_a_delegated_cgroup_gets_the_limits_and_explains_a_kill(folder):
     limits.enable_controllers(folder)
     assert (folder / "cgroup.subtree_control").read_text() == "+memory +pids"
     box, _ = open_teams(folder, cgroup=str(folder), rank_tasks=99)
-    rank = limits.Limits(box, "j-h1", 1 << 30)
+    rank = limits.RankLimits(box, "j-h1", 1 << 30)
     with sleeping(box, "j-h1") as process:
         assert (rank.check_processes(), rank.explain_failure()) == (None, None)
     written = {path.name: int(path.read_text()) for path in (folder / "j-h1").iterdir()}
@@ -106,7 +106,7 @@ def test_a_delegated_cgroup_gets_the_limits_and_explains_a_kill(folder):
 
 @needs_root
 def test_a_node_that_runs_low_fails_its_heaviest_users(folder, monkeypatch):
-    heavy, light = (limits.Limits(box, "j-h1", 0) for box in open_teams(folder))
+    heavy, light = (limits.RankLimits(box, "j-h1", 0) for box in open_teams(folder))
     box, _ = open_teams(folder)
     (box.files / "cache").write_bytes(b"x" * 100_000)
     monkeypatch.setattr(limits, "read_node_memory", lambda: 1000)

@@ -19,10 +19,10 @@ from workers.common.jobfolder import bundle
 from workers.common.messages.reason import Reason, error_code, identify
 from workers.common.storage import lineage
 from workers.common.storage.backends import open_storage
-from workers.common.storage.gateway import Request, send_chunks, shorten_address
+from workers.common.storage.gateway import GatewayRequest, send_chunks, shorten_address
 from workers.common.storage.schemas import check_object
 from workers.common.storage.verifying import why_broken
-from workers.common.storage.workspace import Entry, StoredWorkspace
+from workers.common.storage.workspace import StoredWorkspace, WorkspaceEntry
 from workers.common.wire.features import decode_host_report, encode_host_report
 from workers.common.wire.fingerprints import Fingerprint
 from workers.common.wire.protocol import encode
@@ -101,7 +101,7 @@ def test_the_gateway_refuses_objects_that_would_mislead_the_service(storages, mo
 def test_the_gateway_drops_a_client_that_announces_a_huge_chunk(storages, tmp_path):
     with socket.socket(socket.AF_UNIX) as sock, shorten_address(tmp_path / "socket") as address:
         sock.connect(address)
-        send_chunks(sock, [encode(Request("put", "jobs/j/x"))])
+        send_chunks(sock, [encode(GatewayRequest("put", "jobs/j/x"))])
         sock.sendall(b"\xff" * 4)
         while sock.recv(1000):
             pass
@@ -111,7 +111,7 @@ def test_the_gateway_drops_a_client_that_announces_a_huge_chunk(storages, tmp_pa
 @pytest.mark.parametrize(("name", "target"), [("files/x", "jobs/k/x"), ("files/../../x", "jobs/j/workspace/blobs/0.x")])
 def test_an_export_yields_nothing_of_a_forged_workspace_entry(storages, name, target):
     storages[0].put(target, b"secret")
-    StoredWorkspace(storages[1], "j").start_generation(0, {name: Entry("file", size=6, target=target)})
+    StoredWorkspace(storages[1], "j").start_generation(0, {name: WorkspaceEntry("file", size=6, target=target)})
     with pytest.raises(CorruptFile):
         next(next(list_output_files(storages[0], "j", "c"))[2])
 

@@ -10,14 +10,14 @@ from datetime import timedelta
 
 import msgspec
 
-from tests.unit.workers.test_collectives import LAYOUT, SHARDS, sums_of
+from tests.unit.workers.test_collectives import LAYOUT, MICRO_BATCHES, sums_of
 from workers.collectives.links import listen
 from workers.collectives.memory import SharedMemory
 from workers.collectives.rendezvous import form_group
 from workers.collectives.timing import time_link
 from workers.collectives.tree import TreeReduce
 from workers.common.errors import PeerLost
-from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Plan
 
 
@@ -39,10 +39,12 @@ def main() -> None:
     ranges = tuple((member.begin, member.end) for member in plan.members)
     tree = TreeReduce(group, LAYOUT, ranges, memory.floats(LAYOUT.size))
     result = LAYOUT.empty()
-    records = tuple(ShardRecord(shard, 3 + shard, 0.5, 2.0, b"", {}) for shard in range(*ranges[rank]))
+    records = tuple(
+        MicroBatchRecord(micro_batch, 3 + micro_batch, 0.5, 2.0, b"", {}) for micro_batch in range(*ranges[rank])
+    )
     header = Header(0, 0, 1, False, b"", records)
     for _ in range(2):
-        tree.finish(tree.collect(header, SHARDS, sums_of(SHARDS, *ranges[rank])), result)
+        tree.finish(tree.collect(header, MICRO_BATCHES, sums_of(MICRO_BATCHES, *ranges[rank])), result)
     tree.gather_headers(header)
     if "stay" in sys.argv:
         _write_line("waits")

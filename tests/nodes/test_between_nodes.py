@@ -15,7 +15,7 @@ import pytest
 from service.settings import ROOT
 from tests.eventually import eventually
 from tests.network import ip, needs_root, slow_down
-from tests.unit.workers.test_collectives import SHARDS, reduce_with
+from tests.unit.workers.test_collectives import MICRO_BATCHES, reduce_with
 from workers.common.wire.costs import Link
 from workers.common.wire.protocol import Member, Plan, Restore
 from workers.numerics.sampling import split_evenly
@@ -75,7 +75,7 @@ def members(names: tuple[str, str], *more: str) -> Iterator[tuple[list[Node], Pl
             nodes.append(node)
         dealt = tuple(
             Member(rank, rank, node.address, *share)
-            for rank, (node, share) in enumerate(zip(nodes, split_evenly(SHARDS, 2), strict=True))
+            for rank, (node, share) in enumerate(zip(nodes, split_evenly(MICRO_BATCHES, 2), strict=True))
         )
         yield nodes, Plan("job", 1, 1, dealt, secrets.token_hex(32), Restore(0))
 
@@ -84,7 +84,7 @@ def test_inter_node_all_reduce_is_bitwise_equal_to_intra_node() -> None:
     with two_nodes() as names, members(names) as (nodes, plan):
         for node in nodes:
             node.send_plan(plan)
-        digest = hashlib.sha256(reduce_with(2, SHARDS)).hexdigest()
+        digest = hashlib.sha256(reduce_with(2, MICRO_BATCHES)).hexdigest()
         assert [node.read_line() for node in nodes] == [f"{digest} 0"] * 2, "and nobody read the other's memory"
 
 

@@ -12,7 +12,7 @@ from tests.e2e.jobs import lived, undisturbed, wait_gone, wait_ranks, wait_step
 from tests.machines import HEAD, Machines
 from tests.network import needs_root, switched
 from tests.numerics.test_relaxed import MIXED, OLD_CPU, find_differences
-from workers.numerics.audit import expected_ledger
+from workers.numerics.ledger import expected_ledger
 from workers.numerics.sampling import Sampling
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, pytest.mark.endurance, needs_root]

@@ -72,7 +72,7 @@ def compare(page, execution, case, recompute="none", stages="1"):
     step.sum_tied()
     ours = model.gradients | {slot.name: slot.view(model.reduced) for slot in model.layout.buffers}
     ours["loss"] = sum(record.loss for record in computed.records)
-    batches = [step.feed.fetch(step.sampling.ids(0, shard), 0).arrays for shard in range(3)]
+    batches = [step.feed.fetch(step.sampling.ids(0, micro_batch), 0).arrays for micro_batch in range(3)]
     each = [compute_reference(case, model.views, arrays) for arrays in batches]
     theirs = {name: sum(found[name] for found in each) for name in each[0]}
     assert ours.keys() == theirs.keys()

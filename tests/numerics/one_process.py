@@ -38,7 +38,7 @@ def step(prepared: Prepared, index: int, ranks: int, page: ActivityPage) -> floa
         computed = prepared.step.compute(index, share, page, lambda: None)
         sums |= computed.sums
         records += computed.records
-    records.sort(key=lambda record: record.shard)
+    records.sort(key=lambda record: record.micro_batch)
 
     def add(left: Any, right: Any) -> Any:
         for section in model.layout.sections:
@@ -63,7 +63,7 @@ def evaluated(prepared: Prepared, ranks: int) -> str:
     records = [
         record for share in shares for record in evaluate(prepared.step, sampling.shards, sampling.shard_batch, share)
     ]
-    return str(aggregate_metrics(tuple(sorted(records, key=lambda record: record.shard)), "eval_") or "")
+    return str(aggregate_metrics(tuple(sorted(records, key=lambda record: record.micro_batch)), "eval_") or "")
 
 
 def train(work: Work, page: ActivityPage) -> dict[str, Any]:

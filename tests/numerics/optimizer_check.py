@@ -68,7 +68,8 @@ def compare_updates(params, layout):
     """Return the refusal, or the state of all ranks after asserting that the weights are plain MindSpore's."""
     with tempfile.TemporaryDirectory() as storage:
         works = [
-            make_work(params, storage, layout=Layout(**layout), seat=seat) for seat in range(Layout(**layout).ranks)
+            make_work(params, storage, layout=Layout(**layout), mesh_position=mesh_position)
+            for mesh_position in range(Layout(**layout).ranks)
         ]
         try:
             models = [prepare(work).step.model for work in works]

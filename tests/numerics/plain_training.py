@@ -13,7 +13,7 @@ import numpy as np
 
 from tests.programs.patterns import program
 
-SHARDS = 3
+MICRO_BATCHES = 3
 STEPS = 2
 
 
@@ -31,7 +31,7 @@ def train(params):
         order = np.random.Generator(np.random.Philox(key=np.array([0, step], np.uint64))).permutation(len(job.dataset))
         before = read(buffers)
         results = []
-        for ids in order.reshape(SHARDS, -1):
+        for ids in order.reshape(MICRO_BATCHES, -1):
             write(buffers, before)
             gradients = differentiate(*map(ms.Tensor, collate([job.dataset[index] for index in ids])))[1]
             results.append([*read(buffers), *read(gradients)])

@@ -28,24 +28,24 @@ BATCHES[2, 0, 0, 0] = 9  # takes a branch that the trace has not seen
 
 def prepare_stages(fields, stages):
     with tempfile.TemporaryDirectory() as storage:  # ranks agree on the stage boundaries through it
-        for seat in range(stages):
+        for mesh_position in range(stages):
             sys.modules.pop("program", None)  # ranks do not share globals
-            yield prepare(work_of(checked(read_spec(CODE) | fields, stages), CODE, seat, storage))
+            yield prepare(work_of(checked(read_spec(CODE) | fields, stages), CODE, mesh_position, storage))
 
 
 def differentiate(executors, order):
     """Return each micro-batch's loss and gradients. All forward passes come first, as in the GPipe schedule."""
-    found, batches = {shard: {} for shard in order}, {}
-    for shard in order:
-        keep = lambda name, value, shard=shard: found[shard].update({name: to_host(value).copy()})  # noqa: E731
-        batches[shard], boundary = MicroBatch((0, 0, shard), 2, [*BATCHES[shard]], keep), None
+    found, batches = {micro_batch: {} for micro_batch in order}, {}
+    for micro_batch in order:
+        keep = lambda name, value, micro_batch=micro_batch: found[micro_batch].update({name: to_host(value).copy()})  # noqa: E731
+        batches[micro_batch], boundary = MicroBatch((0, 0, micro_batch), 2, [*BATCHES[micro_batch]], keep), None
         for executor in executors:
-            boundary = executor.forward(batches[shard], 0, boundary)
-    for shard in order:
-        last = result = executors[-1].backward(batches[shard], 0, None)
+            boundary = executor.forward(batches[micro_batch], 0, boundary)
+    for micro_batch in order:
+        last = result = executors[-1].backward(batches[micro_batch], 0, None)
         for executor in reversed(executors[:-1]):
-            result = executor.backward(batches[shard], 0, result.boundary)
-        found[shard]["loss"] = np.float32(last.loss)
+            result = executor.backward(batches[micro_batch], 0, result.boundary)
+        found[micro_batch]["loss"] = np.float32(last.loss)
     return found
 
 
@@ -85,9 +85,9 @@ def run_case(execution, case, recompute="none", stages="1"):
     executors = [rank.step.executor for rank in ranks]
     # Results must not depend on which micro-batch a rank sees first.
     order = (0, 1, 2) if (recompute, stages) == ("none", "1") else (2, 1, 0)
-    groups = [order] if len(executors) > 1 else [[shard] for shard in order]
-    results = {shard: each for group in groups for shard, each in differentiate(executors, group).items()}
-    found = [dict(sorted(results[shard].items())) for shard in range(3)]
+    groups = [order] if len(executors) > 1 else [[micro_batch] for micro_batch in order]
+    results = {micro_batch: each for group in groups for micro_batch, each in differentiate(executors, group).items()}
+    found = [dict(sorted(results[micro_batch].items())) for micro_batch in range(3)]
     evaluation = evaluate(executors)
     weights = {name: value for rank in ranks for name, value in rank.step.model.views.items()}
     pairs = zip(found, compute_reference(case, weights), strict=True)

@@ -15,7 +15,7 @@ from mindspore import Parameter, Tensor, nn, ops
 from sklearn.datasets import load_digits
 
 SEED = 7
-SHARDS = 8
+MICRO_BATCHES = 8
 BATCH = 16
 STEPS = 20
 RATE = 0.02
@@ -88,12 +88,12 @@ def main() -> None:
 
     gradient = ms.value_and_grad(loss, None, weights, has_aux=True)
     running = {"norm1": [np.zeros(16), np.ones(16)], "norm2": [np.zeros(32), np.ones(32)]}
-    steps_per_epoch = -(-len(images) // (SHARDS * BATCH))
+    steps_per_epoch = -(-len(images) // (MICRO_BATCHES * BATCH))
     for step in range(STEPS):
         epoch, within = divmod(step, steps_per_epoch)
         key = np.array([SEED, epoch], dtype=np.uint64)
         order = np.random.Generator(np.random.Philox(key=key)).permutation(len(images))
-        chosen = order[within * SHARDS * BATCH : (within + 1) * SHARDS * BATCH]
+        chosen = order[within * MICRO_BATCHES * BATCH : (within + 1) * MICRO_BATCHES * BATCH]
         sums = [np.zeros(w.shape) for w in weights]
         seen = 0
         means = {name: [np.zeros_like(part) for part in parts] for name, parts in running.items()}

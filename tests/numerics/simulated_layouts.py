@@ -41,11 +41,11 @@ def prepare_block_ranks(partitioner, initial, fields, choice):
     program = partitioner.program
     ranks = []
     layout, ranges = draw_stages(program.traced.trace, fields, choice)
-    for seat in range(layout.ranks):
+    for mesh_position in range(layout.ranks):
         program.blocks.store.retain(program._replicated)
         program._initial = initial
         tp_group = TensorParallelGroup()
-        executor = program.create_executor(Mesh(layout, seat), ranges, tp_group, None)
+        executor = program.create_executor(Mesh(layout, mesh_position), ranges, tp_group, None)
         step = assemble(partitioner.loaded, executor, tp_group, {}, None).step
         ranks.append((step, partial(program.blocks.store.substituting, dict(program.blocks.store.arrays))))
     return ranks
@@ -63,28 +63,30 @@ def draw_stages(trace, fields, choice):
 def prepare_graph_ranks(work, fields):
     layout = Layout(**fields)
     with tempfile.TemporaryDirectory() as storage:
-        works = (msgspec.structs.replace(work, layout=layout, seat=n, storage=storage) for n in range(layout.ranks))
+        works = (
+            msgspec.structs.replace(work, layout=layout, mesh_position=n, storage=storage) for n in range(layout.ranks)
+        )
         return [(prepare(each).step, nullcontext) for each in works]
 
 
 def run_passes(pipeline, index, page):
     """Accumulate a step's micro-batches on each pipeline rank, and return their results."""
-    shards = range(pipeline[0][0].sampling.shards)
+    micro_batches = range(pipeline[0][0].sampling.shards)
     count = pipeline[0][0].model.mesh.stage_count
-    sums = [step._create_accumulator(index, (0, len(shards))) for step, _ in pipeline]
-    passed = [None for _ in shards]
+    sums = [step._create_accumulator(index, (0, len(micro_batches))) for step, _ in pipeline]
+    passed = [None for _ in micro_batches]
     results = []
     for name, stages in (("forward", range(count)), ("backward", reversed(range(count)))):
         for run, rank in (divmod(stage, len(pipeline)) for stage in stages):
             step, activate = pipeline[rank]
             with activate():
-                for shard in shards:
-                    batch = step._load(index, sums[rank], page, step._fetch, shard, run)
-                    found = getattr(step.executor, name)(batch, run, passed[shard])
+                for micro_batch in micro_batches:
+                    batch = step._load(index, sums[rank], page, step._fetch, micro_batch, run)
+                    found = getattr(step.executor, name)(batch, run, passed[micro_batch])
                     results += [found] if name == "backward" else []
                     found = found.boundary if name == "backward" else found
-                    passed[shard] = None if found is None else found.copy()
-    return [each.finish()[0, len(shards)] for each in sums], results[: len(shards)]
+                    passed[micro_batch] = None if found is None else found.copy()
+    return [each.finish()[0, len(micro_batches)] for each in sums], results[: len(micro_batches)]
 
 
 def sum_tied(steps):
@@ -113,8 +115,8 @@ def train(ranks, steps, page):
                 )
             step.release([total])
         sum_tied(pipeline)
-        for seat, (step, activate) in reversed([*enumerate(ranks)]):
-            step.model.reduced[:] = pipeline[seat % stages].model.reduced
+        for mesh_position, (step, activate) in reversed([*enumerate(ranks)]):
+            step.model.reduced[:] = pipeline[mesh_position % stages].model.reduced
             with activate():
                 step.apply(index)
         for stage in range(stages):

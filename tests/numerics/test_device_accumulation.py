@@ -45,29 +45,29 @@ def create_accumulator(nodes, stream):
     return DeviceAccumulator(Pool(LAYOUT, LAYOUT.empty, LAYOUT.empty()), nodes, ON_DEVICE, stream)
 
 
-def draw(slot, shard):
-    rng = np.random.default_rng([shard, slot.begin])
+def draw(slot, micro_batch):
+    rng = np.random.default_rng([micro_batch, slot.begin])
     return np.array(rng.standard_normal(slot.shape) * 10.0 ** rng.integers(-4, 4, slot.shape), np.float32)
 
 
 def sum_in_numpy(slot, node):
-    leaves = {(shard, shard + 1): draw(slot, shard).reshape(-1) for shard in range(*node)}
+    leaves = {(micro_batch, micro_batch + 1): draw(slot, micro_batch).reshape(-1) for micro_batch in range(*node)}
     leaves = {key: rounded(value) if slot.kind == "rounded" else value for key, value in leaves.items()}
     return combine_below(node, leaves, lambda left, right: merged(slot.kind, left, right, None))
 
 
 @pytest.mark.parametrize("stream", [CopyStream(), SlowStream()], ids=["blocking", "asynchronous"])
-@pytest.mark.parametrize(("shards", "begin", "end"), [(1, 0, 1), (11, 0, 11), (13, 3, 12)])
-def test_each_subtree_is_summed_in_tree_order_and_downloaded_once(shards, begin, end, stream):
-    nodes = cover(shards, begin, end)
+@pytest.mark.parametrize(("micro_batch_count", "begin", "end"), [(1, 0, 1), (11, 0, 11), (13, 3, 12)])
+def test_each_subtree_is_summed_in_tree_order_and_downloaded_once(micro_batch_count, begin, end, stream):
+    nodes = cover(micro_batch_count, begin, end)
     reported = {}
     before = LINK.downloaded
     sums = create_accumulator(nodes, stream)
     slots = {slot.name: slot for slot in LAYOUT.slots}
     sums.on_ready = lambda name: reported.setdefault(name, [slots[name].cut(sums.sums[x]).tobytes() for x in nodes])
-    for shard in range(begin, end):
+    for micro_batch in range(begin, end):
         for slot in LAYOUT.slots:
-            sums.push(shard, slot.name, upload(draw(slot, shard)))
+            sums.push(micro_batch, slot.name, upload(draw(slot, micro_batch)))
             sums.advance()
     sums.finish()
     assert reported == {slot.name: [sum_in_numpy(slot, node).tobytes() for node in nodes] for slot in LAYOUT.slots}

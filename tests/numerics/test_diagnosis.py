@@ -17,7 +17,7 @@ from workers.common.storage.index import locate_tensors
 from workers.common.storage.verifying import find
 from workers.common.wire.fingerprints import Fingerprint
 from workers.local import LocalFailed, run_local
-from workers.numerics.audit import expected_ledger
+from workers.numerics.ledger import expected_ledger
 from workers.numerics.loss_scale import INITIAL_SCALE
 from workers.numerics.sampling import Sampling
 from workers.weights.reading import open_tensor, read_weights
@@ -47,7 +47,7 @@ def read_history(run):
     found = {each.step: Fingerprint.from_text(each.name) for each in run.records if each.kind == "fingerprint"}
     events = {each.step: each.name for each in run.records if each.kind == "anomaly"}
     digests = [(each.gradients, each.blocks) for _, each in sorted(found.items())]
-    return events, digests, found[1].roster.initial_weights, run.result.weights_sha256
+    return events, digests, found[1].schema.initial_weights, run.result.weights_sha256
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def train_plainly(steps):
         ms.nn.WithLossCell(network, ms.nn.MSELoss()), ms.nn.Adam(network.trainable_params(), 0.01)
     )
     for step in steps:
-        batch = x[np.concatenate([SAMPLING.ids(step - 1, shard) for shard in range(6)])]
+        batch = x[np.concatenate([SAMPLING.ids(step - 1, micro_batch) for micro_batch in range(6)])]
         train_step(ms.Tensor(batch), ms.Tensor(batch[:, :1].copy()))
     return network.weight.asnumpy()
 

@@ -20,7 +20,7 @@ from workers.common.storage.verifying import find
 from workers.common.wire.frames import send_frame
 from workers.common.wire.protocol import Layout, Plan, Restore, encode
 from workers.local import LocalRun
-from workers.numerics.audit import expected_ledger
+from workers.numerics.ledger import expected_ledger
 from workers.numerics.state import sha256_of
 
 pytestmark = [pytest.mark.mindspore]

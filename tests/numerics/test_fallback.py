@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from tests.messages import has_code
-from workers.compute.blocks.fallback import Trial, compare_outputs, describe_compile_error
+from workers.compute.blocks.fallback import PythonRun, compare_outputs, describe_compile_error
 
 pytestmark = [pytest.mark.mindspore]
 
@@ -40,7 +40,7 @@ def test_a_lack_of_resources_is_no_reason_for_python(text):
 
 
 def differs(python, graph):
-    return bool(compare_outputs(Trial(outputs=[np.array(python, np.complex128)]), [np.array(graph, np.complex128)]))
+    return bool(compare_outputs(PythonRun(outputs=[np.array(python, np.complex128)]), [np.array(graph, np.complex128)]))
 
 
 @pytest.mark.parametrize("mask", [-np.inf, np.nan, -1e9, float(np.finfo(np.float32).min)])

@@ -92,7 +92,7 @@ NAMED = TRAINED | {name: case for name, (case, _) in REFUSED.items()} | {"compil
 def draw_program(number):
     rng = random.Random(number)
     size = rng.choice([1, 2, 3, 4, 8, 64])
-    shards = rng.randint(1, 3)
+    micro_batch_count = rng.randint(1, 3)
     execution = rng.choice(["graph", "blocks", "eager"])
     form = rng.choice(FORMS)
     optimizer = rng.choice(["sgd", "scaled", "adam", "decay", *["halved"] * (execution != "graph")])
@@ -109,9 +109,9 @@ def draw_program(number):
         "execution": execution,
         "precision": precision,
         "steps": 16 if precision == DYNAMIC else 6,
-        "shards": shards,
+        "shards": micro_batch_count,
         "micro_batch": size,
-        "samples": size * rng.randint(shards, 2 * shards) + remainder % size,
+        "samples": size * rng.randint(micro_batch_count, 2 * micro_batch_count) + remainder % size,
         "held_out": size * rng.randint(1, 2) + rng.choice([0, 1]),
         "drop_remainder": rng.random() < 0.3,
         "form": form,

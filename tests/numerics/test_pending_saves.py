@@ -17,9 +17,9 @@ from tests.numerics.test_early_stopping import finish, send_plan
 from tests.numerics.test_resharding import list_members
 from workers import local
 from workers.common.local_spec import read_spec
-from workers.common.storage.answers import list_answers
+from workers.common.storage.completions import list_completions
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import ANSWERS, Checkpoint, counting, read_lineage, seal
+from workers.common.storage.lineage import COMPLETIONS, Checkpoint, read_lineage, seal, select_valid_checkpoints
 from workers.common.storage.verifying import find, why_broken
 from workers.common.wire.frames import send_frame
 from workers.common.wire.protocol import Layout, Member, Plan, Restore, encode
@@ -83,7 +83,9 @@ def start(scratch, ranks, spec=PINNED, **params):
 def read_saved(scratch):
     """Return each checkpoint's step, pins and tensor checksums, in the order of publication."""
     storage = FolderStorage(scratch / "storage")
-    saved = [entry for entry in counting(read_lineage(storage, "local")) if isinstance(entry, Checkpoint)]
+    saved = [
+        entry for entry in select_valid_checkpoints(read_lineage(storage, "local")) if isinstance(entry, Checkpoint)
+    ]
     assert {why_broken(storage, entry) for entry in saved} <= {None}
     return [(entry.step, entry.pins, read_checksums(entry)) for entry in saved]
 
@@ -162,7 +164,7 @@ def test_the_job_restarts_if_the_only_holder_dies_and_a_rollback_waits_for_its_r
 
 
 def send_plan_to(run, generation, host, restore):
-    member = Member(0, host, run.ranks[host].report.address, 0, run.spec.shard_count)
+    member = Member(0, host, run.ranks[host].report.address, 0, run.spec.micro_batch_count)
     plan = Plan("local", generation, 1, (member,), secrets.token_hex(32), restore)
     send_frame(run.ranks[host].process.channel, encode(plan))
 
@@ -207,7 +209,7 @@ def test_answers_follow_after_the_outage_and_a_lost_rank(tmp_path):
     with start(tmp_path, 2, {"evaluate_every": 2, "steps": 10}, generates=True, bad=[]) as run:
         run.send_plan(1)
         run.train_to(3, 0, 1)
-        assert len(list_answers(storage, "local", 0, 10)) == 1
+        assert len(list_completions(storage, "local", 0, 10)) == 1
         run.begin_outage()
         run.train_to(7, 0, 1)
         run.kill(0)
@@ -216,10 +218,10 @@ def test_answers_follow_after_the_outage_and_a_lost_rank(tmp_path):
         assert run.wait_blocked() == 10
         run.end_outage()
         finish(run, 2, 1)
-    answers = [(each["step"], each["answers"]) for each in list_answers(storage, "local", 0, 10)]
+    answers = [(each["step"], each["answers"]) for each in list_completions(storage, "local", 0, 10)]
     assert answers == [(step, [{"checkpoint": step}]) for step in (2, 4, 6, 8, 10)]
-    assert find(storage, "local", 8).pins == [(step, ANSWERS) for step in (4, 6, 8)]
-    assert find(storage, "local", 10).pins == [(10, ANSWERS)]
+    assert find(storage, "local", 8).pins == [(step, COMPLETIONS) for step in (4, 6, 8)]
+    assert find(storage, "local", 10).pins == [(10, COMPLETIONS)]
 
 
 def test_a_trial_reports_its_rung_only_after_its_checkpoints_are_published(tmp_path, baseline, monkeypatch):

@@ -56,10 +56,10 @@ def read_steps(dataset, transform, *, prefetch=True, model=lambda: None, memory=
     safeguards = create_safeguards(Program(model, list, (), prefetch=prefetch), None, MemoryBudget(memory))
     reader = loader.Loader(source, sampling, hooks, safeguards)
     try:
-        for step, shards in [*((n, range(2)) for n in range(6)), *((n, range(1, 3)) for n in range(5, 10))]:
-            reader.begin_step(shards)
-            for shard in range(shards.start, min(shards.stop, sampling.occupied(step))):
-                arrays = reader.fetch(step, shard).arrays
+        for step, micro_batches in [*((n, range(2)) for n in range(6)), *((n, range(1, 3)) for n in range(5, 10))]:
+            reader.begin_step(micro_batches)
+            for micro_batch in range(micro_batches.start, min(micro_batches.stop, sampling.occupied(step))):
+                arrays = reader.fetch(step, micro_batch).arrays
                 metrics = hooks.take_metrics()
                 assert all(array.ctypes.data % 64 == 0 for array in arrays)
                 seen = [array.tobytes() for array in arrays], metrics["drawn"], np.random.rand(), random.random()
@@ -175,5 +175,5 @@ def test_no_worker_without_memory_or_benefit(monkeypatch):
     assert count_prefetched(X, memory=1 << 20) == 0
     monkeypatch.setattr(loader, "is_slower", lambda *_: True)
     assert count_prefetched(X) == 0
-    times = [loader.StepTime(0.1, 0.02), loader.StepTime(1, 0.02), loader.StepTime(0.004, 0.002)]
+    times = [loader.ReadTime(0.1, 0.02), loader.ReadTime(1, 0.02), loader.ReadTime(0.004, 0.002)]
     assert [is_input_bound(each, 4) for each in times] == [True, False, False]

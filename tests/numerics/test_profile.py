@@ -15,7 +15,9 @@ from workers.common.storage.profiles import parts_of, timeline
 from workers.common.wire.frames import send_frame
 from workers.common.wire.protocol import ProfileCommand, encode
 from workers.common.wire.reports import Result
+from workers.compute.engine.step import Clock
 from workers.local import TERM, LocalRun
+from workers.rank.step_times import StepTimes
 
 pytestmark = [pytest.mark.mindspore]
 Json = dict[str, Any]
@@ -77,3 +79,11 @@ def assert_operators_lie_within_steps(events):
         operators = [event for event in mine if event.get("cat") == "operator"]
         assert any(event["name"] == "MatMul" for event in operators)
         assert all(begin <= event["ts"] and event["ts"] + event["dur"] <= end for event in operators)
+
+
+def test_step_times_are_reported_under_their_released_names():
+    times = StepTimes()
+    times.add(spent := Clock(graph=2.0, tp_all_reduce=1.0, total=5.0, steps=1, micro_batch_count=4, transferred=7))
+    measured = {"graph": 2.0, "row": 1.0, "whole": 5.0, "over": 3.0, "steps": 1, "shards": 4, "transferred": 7}
+    idle = dict.fromkeys(("fetch", "paced", "sum", "exchange", "wait", "add", "apply", "bubble"), 0.0)
+    assert times.summary(spent) == {f"step_{name}": value for name, value in (measured | idle).items()}

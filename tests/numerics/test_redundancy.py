@@ -22,7 +22,7 @@ class Doubled(LocalRun):
 
     def _members(self, hosts: Sequence[int]) -> tuple[Member, ...]:
         busy = count_active_ranks(len(hosts), self.ranks[0].layout.ranks, 1)
-        end = self.spec.shard_count
+        end = self.spec.micro_batch_count
         rest = [
             Member(rank, hosts[rank], self.ranks[hosts[rank]].report.address, end, end)
             for rank in range(busy, len(hosts))

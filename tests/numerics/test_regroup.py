@@ -19,7 +19,7 @@ from tests.messages import has_code
 from tests.numerics.runs import WRAPPED
 from workers.common.local_spec import read_spec
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import Checkpoint, counting, read_lineage
+from workers.common.storage.lineage import Checkpoint, read_lineage, select_valid_checkpoints
 from workers.common.wire.activity import Activity, read_activity
 from workers.common.wire.protocol import Layout
 from workers.common.wire.reports import Result
@@ -243,7 +243,7 @@ def test_resumed_stale_rank_cannot_affect_the_job(tmp_path: Path, wide_alone: Re
         made.kill(0, signal.SIGCONT)
         eventually(lambda: made.run.ranks[0].report.state == "parked", 30)
         assert like(made.result(), wide_alone)
-        lineage = counting(read_lineage(FolderStorage(tmp_path / "storage"), "local"))
+        lineage = select_valid_checkpoints(read_lineage(FolderStorage(tmp_path / "storage"), "local"))
         steps = [entry.step for entry in lineage if isinstance(entry, Checkpoint)]
         assert steps == sorted(steps)
         assert steps[-1] == STEPS
@@ -289,6 +289,6 @@ def test_random_failures_and_rescales_preserve_the_weights(
         points = made.points()
         assert sorted(points) == list(range(1, STEPS + 1))
         assert all(len(values) == 1 for values in points.values())
-        lineage = counting(read_lineage(FolderStorage(tmp_path / "storage"), "local"))
+        lineage = select_valid_checkpoints(read_lineage(FolderStorage(tmp_path / "storage"), "local"))
         steps = [entry.step for entry in lineage if isinstance(entry, Checkpoint)]
         assert steps == sorted(steps)

@@ -27,9 +27,9 @@ class MixedRun(LocalRun):
 
     old_hosts = (1, 3)
 
-    def _start(self, host, layout, seat):
+    def _start(self, host, layout, mesh_position):
         self.spec = self.spec.model_copy(update={"environment": OLD_CPU if host in self.old_hosts else {}})
-        return super()._start(host, layout, seat)
+        return super()._start(host, layout, mesh_position)
 
 
 def find_differences(folder):

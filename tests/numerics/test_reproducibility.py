@@ -110,16 +110,16 @@ def test_ledger_has_each_sample_once_per_epoch(shared: Path) -> None:
     state = State({}, ())
     epochs: list[str] = []
     for step in range(36):
-        ids = [sampling.ids(step, shard) for shard in range(sampling.occupied(step))]
+        ids = [sampling.ids(step, micro_batch) for micro_batch in range(sampling.occupied(step))]
         whole = state.feed(
-            tuple((shard, ids_digest(part)) for shard, part in enumerate(ids)), sampling.ends_epoch(step)
+            tuple((micro_batch, ids_digest(part)) for micro_batch, part in enumerate(ids)), sampling.ends_epoch(step)
         )
         epochs += [whole.hex()] if whole else []
     fed = [record.name for record in alone(DIGITS, shared).records if record.kind == "epoch"]
     assert alone(DIGITS, shared).result.ledger == state.ledger.hex()
     assert fed == epochs
     assert alone(DIGITS, shared).result.samples == 3 * 1498
-    used = np.concatenate([sampling.ids(step, shard) for step in range(12) for shard in range(8)])
+    used = np.concatenate([sampling.ids(step, micro_batch) for step in range(12) for micro_batch in range(8)])
     assert sorted(used.tolist()) == list(range(1498))
 
 

@@ -25,7 +25,7 @@ REPLICATED = Layout()
 
 
 def list_members(run, layout):
-    shares = split_evenly(run.spec.shard_count, len(run.ranks) // layout.network)
+    shares = split_evenly(run.spec.micro_batch_count, len(run.ranks) // layout.network)
     return tuple(
         Member(host, host, rank.report.address, *shares[host // layout.network]) for host, rank in enumerate(run.ranks)
     )

@@ -26,7 +26,7 @@ def compute_reference(clip=None, is_cell=False):
     found = defaultdict(dict)
     warmup = 0 if is_cell else 3
     for index in range(STEPS):
-        ids = np.concatenate([SAMPLING.ids(index, shard) for shard in range(SAMPLING.occupied(index))])
+        ids = np.concatenate([SAMPLING.ids(index, micro_batch) for micro_batch in range(SAMPLING.occupied(index))])
         x = 1.25 * TRAIN[0][ids]
         y = TRAIN[1][ids]
         middle = left + right

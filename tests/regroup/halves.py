@@ -13,9 +13,9 @@ from workers.common.errors import DivergenceError
 from workers.common.wire.headers import Header
 from workers.rank.regroup import Continue, LeaveFor, after_step, committed, find_partial_step, start_of
 
-SEATS = (0, 1, 0, 1)
+MESH_POSITIONS = (0, 1, 0, 1)
 """Which half of the network each of the first hosts holds."""
-NEWCOMER = len(SEATS)
+NEWCOMER = len(MESH_POSITIONS)
 
 
 class Rank(NamedTuple):
@@ -52,7 +52,7 @@ class World(NamedTuple):
     """The global state. `plans`: members and leavers by generation. `in_flight`: undelivered (generation, host)."""
 
     ranks: tuple[Rank, ...]
-    seats: tuple[int, ...]
+    mesh_positions: tuple[int, ...]
     plans: tuple[Membership, ...]
     in_flight: frozenset[tuple[int, int]]
     notes: frozenset[Note]
@@ -70,7 +70,9 @@ def begin(deaths: int, joins: int, steps: int) -> World:
     hosts = tuple(range(NEWCOMER))
     ranks = (*(Rank(applied=0) for _ in hosts), Rank())
     in_flight = frozenset((1, host) for host in hosts)
-    return World(ranks, (*SEATS, -1), ((hosts, ()),), in_flight, frozenset(), deaths=deaths, joins=joins, steps=steps)
+    return World(
+        ranks, (*MESH_POSITIONS, -1), ((hosts, ()),), in_flight, frozenset(), deaths=deaths, joins=joins, steps=steps
+    )
 
 
 def send(world: World, host: int) -> World:
@@ -90,7 +92,7 @@ def header_of(note: Note) -> Header:
 def column(world: World, host: int) -> tuple[int, ...]:
     """The members of a rank's generation that hold the same half."""
     members = world.plans[world.ranks[host].generation - 1][0]
-    return tuple(member for member in members if world.seats[member] == world.seats[host])
+    return tuple(member for member in members if world.mesh_positions[member] == world.mesh_positions[host])
 
 
 def advance(world: World, host: int) -> Iterator[tuple[str, World]]:

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Iterator
 from itertools import permutations
 
-from service.control.state.replicas import Bounds, select_replicas
+from service.control.state.replicas import SizeBounds, select_replicas
 from tests.regroup.halves import NEWCOMER, World, advance, begin, send
 from tests.regroup.membership import ACTIVE, MAX_PLANS, put, receive_plan, tidy, with_plan
 from tests.regroup.search import Wrong, run, search
@@ -52,26 +52,29 @@ def planned(world: World) -> Iterator[tuple[str, World]]:
         for hosts in choices(world, [*alive, *left_out]):
             yield f"plan {hosts} without the lost", with_plan(world, hosts)
     elif world.joins and left_out:
-        missing = 1 - world.seats[left_out[0]]
-        after = world._replace(joins=world.joins - 1, seats=(*world.seats[:NEWCOMER], missing))
+        missing = 1 - world.mesh_positions[left_out[0]]
+        after = world._replace(joins=world.joins - 1, mesh_positions=(*world.mesh_positions[:NEWCOMER], missing))
         for hosts in choices(after, [*alive, *left_out, NEWCOMER]):
             yield f"! plan {hosts} with a newcomer", with_plan(after, hosts)
 
 
 def choices(world: World, free: list[int]) -> set[tuple[int, ...]]:
     """Return the member sets that the controller can select, over all host orders."""
-    seats = dict(enumerate(world.seats))
-    bounds = Bounds(2, 2, 4)
+    mesh_positions = dict(enumerate(world.mesh_positions))
+    bounds = SizeBounds(2, 2, 4)
     return {
         tuple(sorted(chosen))
         for order in permutations(free)
-        if (chosen := select_replicas(order, (), world.plans[world.lived - 1][0], seats, bounds))
+        if (chosen := select_replicas(order, (), world.plans[world.lived - 1][0], mesh_positions, bounds))
     }
 
 
 def is_over(world: World) -> bool:
     """Return whether the state is terminal: the job is done, or one half has no live holder."""
-    return any(rank.stage == "done" for rank in world.ranks) or len({world.seats[host] for host in holders(world)}) < 2
+    return (
+        any(rank.stage == "done" for rank in world.ranks)
+        or len({world.mesh_positions[host] for host in holders(world)}) < 2
+    )
 
 
 def renamed(world: World, names: tuple[int, ...]) -> World:
@@ -80,7 +83,7 @@ def renamed(world: World, names: tuple[int, ...]) -> World:
     ranks = [world.ranks[host] for host in hosts]
     return world._replace(
         ranks=tuple(rank._replace(sources=tuple(sorted(names[host] for host in rank.sources))) for rank in ranks),
-        seats=tuple(world.seats[host] for host in hosts),
+        mesh_positions=tuple(world.mesh_positions[host] for host in hosts),
         plans=tuple((tuple(sorted(names[host] for host in hosts)), ()) for hosts, _ in world.plans),
         in_flight=frozenset((generation, names[host]) for generation, host in world.in_flight),
         notes=frozenset(note._replace(sender=names[note.sender]) for note in world.notes),
@@ -100,11 +103,11 @@ def canonical(world: World) -> World:
         for host in range(NEWCOMER)
     }
     halves = [sorted(hosts, key=marks.__getitem__) for hosts in ((0, 2), (1, 3))]
-    if world.seats[NEWCOMER] < 0:  # the two halves are also symmetric until a rank joins for one of them
+    if world.mesh_positions[NEWCOMER] < 0:  # the two halves are also symmetric until a rank joins for one of them
         halves.sort(key=lambda half: [marks[host] for host in half])
     names = {halves[half][place]: half + 2 * place for half in (0, 1) for place in (0, 1)}
     after = renamed(world, (*(names[host] for host in range(NEWCOMER)), NEWCOMER))
-    return after._replace(seats=world.seats)
+    return after._replace(mesh_positions=world.mesh_positions)
 
 
 def explore(deaths: int, joins: int = 0, steps: int = 2) -> int:

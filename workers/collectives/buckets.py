@@ -59,9 +59,9 @@ class BucketedReduce:
         self.times = ReduceTimes()
         """Only what computation did not hide."""
 
-    def begin(self, key: tuple[int, int], shards: int, result: Floats, sums: Accumulator) -> None:
+    def begin(self, key: tuple[int, int], micro_batch_count: int, result: Floats, sums: Accumulator) -> None:
         """Start a step, in which `sums` reports each complete slot to `mark_ready`."""
-        self._step = (shards, sums.sums, result)
+        self._step = (micro_batch_count, sums.sums, result)
         sums.on_ready = self.mark_ready
         self._pending_slots = self._slot_counts.copy()
         self._ready = list[int]()
@@ -82,7 +82,7 @@ class BucketedReduce:
         self.times.exchanging += time.perf_counter() - began
         return headers
 
-    def collect(self, header: Header, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
+    def collect(self, header: Header, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """Wait for the overlapped buckets, then all-gather the headers and start the last bucket's reduce-scatter."""
         began = time.perf_counter()
         last = self._order[-1]
@@ -91,7 +91,7 @@ class BucketedReduce:
         self._group.join()
         if not self._is_order_observed and len(self._ready) == len(self._order):
             header = msgspec.structs.replace(header, bucket_order=tuple(self._ready))
-        totals = self._reduces[last].collect(header, shards, self._cut(mine, last))
+        totals = self._reduces[last].collect(header, micro_batch_count, self._cut(mine, last))
         self.times.exchanging += time.perf_counter() - began
         return totals
 
@@ -119,8 +119,8 @@ class BucketedReduce:
 
     def _reduce_bucket(self, bucket: int, step: Totals | None = None) -> None:
         reduce = self._reduces[bucket]
-        (shards, mine, result) = self._step
-        totals = reduce.scatter(shards, self._cut(mine, bucket))
+        (micro_batch_count, mine, result) = self._step
+        totals = reduce.scatter(micro_batch_count, self._cut(mine, bucket))
         if step is not None:
             totals = replace(step, mine=totals.mine, theirs=totals.theirs)
         reduce.finish(totals, result[self._cuts[bucket]])

@@ -36,18 +36,18 @@ def estimate_gradient_memory(
     `gradient_bytes` is the size of its flat buffer, and `ranges` holds each rank's micro-batches. `overlaps` and
     `is_one_bit` are the arguments of `create_all_reduce`.
     """
-    shards = max(end for _, end in ranges)
+    micro_batch_count = max(end for _, end in ranges)
     ranks = len(ranges)
     if is_one_bit:
         # Codes of the rank's own micro-batches, of its slice of the others, and of the mean replace the partial sums.
         own = ranges[index][1] - ranges[index][0]
-        codes = (own + (shards - own) / ranks + 1) / COMPRESSION_RATIO
+        codes = (own + (micro_batch_count - own) / ranks + 1) / COMPRESSION_RATIO
         return GradientMemory(round(gradient_bytes * (1 + codes + IDENTITY_SHARE)), 0)
-    accumulation = gradient_bytes * max(1, count_partial_sums(shards, *ranges[index]))
+    accumulation = gradient_bytes * max(1, count_partial_sums(micro_batch_count, *ranges[index]))
     if ranks == 1:
         return GradientMemory(accumulation, 0)
     result = (min(gradient_bytes, 4 * BUCKET) if overlaps else gradient_bytes) // ranks
-    peer_sums = sum(len(cover(shards, *each)) for peer, each in enumerate(ranges) if peer != index)
+    peer_sums = sum(len(cover(micro_batch_count, *each)) for peer, each in enumerate(ranges) if peer != index)
     if is_one_node:
         return GradientMemory(accumulation + result, peer_sums * gradient_bytes // ranks + (ranks - 1) * result)
     return GradientMemory(accumulation + result + peer_sums * min(result, 2 * 4 * PIECE), 0)

@@ -71,7 +71,7 @@ class GridReduce:
         """The receive buffers for the peers' partial sums. Unused with shared memory."""
         self.times = ReduceTimes() if self._lane is None else self._lane.times
 
-    def begin(self, key: tuple[int, int], shards: int, result: Floats, sums: Accumulator) -> None:
+    def begin(self, key: tuple[int, int], micro_batch_count: int, result: Floats, sums: Accumulator) -> None:
         """Do nothing: the all-reduce starts in `collect`."""
 
     def gather_headers(self, header: Header) -> tuple[Header, ...]:
@@ -90,16 +90,20 @@ class GridReduce:
         headers = [header for part in parts for header in decode(list[Header], encode(part))]
         return tuple(headers[(rank - other) % count] for other in range(count))
 
-    def collect(self, header: Header, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
+    def collect(self, header: Header, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """All-gather the headers, reduce-scatter `mine` within the block, and start the lane's all-reduce."""
         headers = self.gather_headers(header)
-        started = self.scatter(shards, mine)
-        return totals_of(headers, shards, started.mine, started.theirs)
+        started = self.scatter(micro_batch_count, mine)
+        return totals_of(headers, micro_batch_count, started.mine, started.theirs)
 
-    def scatter(self, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
+    def scatter(self, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """Do the same as `collect` without headers. The totals describe an unnormalized sum."""
-        sums = self._add_block(shards, mine) if self._mates else mine
-        return self._lane.scatter(shards, sums) if self._lane is not None else Totals((), 1.0, 1.0, shards, {}, {})
+        sums = self._add_block(micro_batch_count, mine) if self._mates else mine
+        return (
+            self._lane.scatter(micro_batch_count, sums)
+            if self._lane is not None
+            else Totals((), 1.0, 1.0, micro_batch_count, {}, {})
+        )
 
     def finish(self, totals: Totals, result: Floats) -> None:
         """Reduce this rank's slice and all-gather the slices into `result`."""
@@ -120,7 +124,7 @@ class GridReduce:
             self._packing.open(peer, result[cuts[peer]], cuts[peer].start)
         self._group.confirm()
 
-    def _add_block(self, shards: int, mine: Mapping[Subtree, Floats]) -> dict[Subtree, Floats]:
+    def _add_block(self, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> dict[Subtree, Floats]:
         """Return the sums of the block's largest subtrees, for this rank's slice."""
         own = self._cuts.get(self._group.rank)
         pack = self._packing
@@ -132,7 +136,7 @@ class GridReduce:
         if own is None:
             self._exchange(b"", sent, {})
             return {}
-        nodes = {peer: cover(shards, *self._ranges[peer]) for peer in self._mates}
+        nodes = {peer: cover(micro_batch_count, *self._ranges[peer]) for peer in self._mates}
         places = {
             peer: [pack.place(peer, self._inbox[peer, node], own.start) for node in theirs]
             for peer, theirs in nodes.items()
@@ -143,7 +147,7 @@ class GridReduce:
         for peer, arrival in received.items():
             for node, buffer in zip(nodes[peer], arrival.buffers, strict=True):
                 parts[node] = pack.taken(peer, buffer, self._inbox[peer, node], own.start)
-        sums = {node: self._sum(place, node, parts) for place, node in enumerate(cover(shards, *self._span))}
+        sums = {node: self._sum(place, node, parts) for place, node in enumerate(cover(micro_batch_count, *self._span))}
         self.times.adding += time.perf_counter() - began
         # Validate shared-memory reads before sending anything derived from them.
         self._group.confirm()

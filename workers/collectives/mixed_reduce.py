@@ -65,14 +65,14 @@ class MixedReduce:
                 if peer != rank:
                     self._results_out[peer].append(slot)
 
-    def begin(self, key: tuple[int, int], shards: int, result: Floats, sums: Accumulator) -> None:
+    def begin(self, key: tuple[int, int], micro_batch_count: int, result: Floats, sums: Accumulator) -> None:
         """Do nothing: the all-reduce starts in `collect`."""
 
     def gather_headers(self, header: Header) -> tuple[Header, ...]:
         """All-gather the headers and return them in rank order."""
         return self._headers.gather_headers(header)
 
-    def collect(self, header: Header, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
+    def collect(self, header: Header, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """All-gather the headers and send the partial sums in `mine` to their reducing ranks."""
         headers = self.gather_headers(header)
         pack = self._packing
@@ -82,7 +82,7 @@ class MixedReduce:
             )
             for peer, slots in self._sums_out.items()
         }
-        nodes = {peer: cover(shards, *self._ranges[peer]) for peer in self._sums_in}
+        nodes = {peer: cover(micro_batch_count, *self._ranges[peer]) for peer in self._sums_in}
         asked = {
             peer: [(slot, node) for slot in slots for node in nodes[peer]] for peer, slots in self._sums_in.items()
         }
@@ -96,7 +96,7 @@ class MixedReduce:
             for (slot, node), buffer in zip(asked[peer], arrival.buffers, strict=True):
                 taken = pack.taken(peer, buffer, self._place(peer, slot, node), slot.begin)
                 self._sums[slot.name][node] = taken
-        return totals_of(headers, shards, mine, {})
+        return totals_of(headers, micro_batch_count, mine, {})
 
     def finish(self, totals: Totals, result: Floats) -> None:
         """Reduce this rank's tensors and gather the remaining ones into `result`."""
@@ -106,7 +106,7 @@ class MixedReduce:
             total = slot.cut(self._result)
             average(
                 slot.kind,
-                sum_subtree(slot.kind, (0, totals.shards), self._sums[slot.name], total),
+                sum_subtree(slot.kind, (0, totals.micro_batch_count), self._sums[slot.name], total),
                 totals.weight,
                 totals.samples,
                 total,

@@ -26,7 +26,7 @@ from workers.numerics.flat_buffer import FlatLayout, Floats, Slot, lay_out
 from workers.numerics.grid import grid_of
 from workers.numerics.mesh import RankGroups
 from workers.numerics.one_bit import BLOCK, CODE_WORDS, MEAN, Codes
-from workers.numerics.one_bit_routes import CodeRoutes, Round, Transfer, route_flat, route_grid, route_tensors
+from workers.numerics.one_bit_routes import CodeRoutes, CodeTransfer, Round, route_flat, route_grid, route_tensors
 from workers.numerics.reduction import Subtree
 
 CHUNK_BLOCKS = 128
@@ -42,13 +42,13 @@ class CodeStore:
     def __init__(self) -> None:
         self._regions = defaultdict[int, list[tuple[range, Codes]]](list)
 
-    def get(self, shard: int, blocks: range) -> Codes:
+    def get(self, micro_batch: int, blocks: range) -> Codes:
         """Return a view of the codes, and allocate them unless an earlier request included these blocks."""
-        for held, codes in self._regions[shard]:
+        for held, codes in self._regions[micro_batch]:
             if held.start <= blocks.start and blocks.stop <= held.stop:
                 return codes[blocks.start - held.start : blocks.stop - held.start]
         codes = np.zeros((len(blocks), CODE_WORDS), np.uint16)
-        self._regions[shard].append((blocks, codes))
+        self._regions[micro_batch].append((blocks, codes))
         return codes
 
 
@@ -64,7 +64,7 @@ class OneBitReduce:
         create: Callable[[FlatLayout], GridReduce | MixedReduce | TreeReduce],
     ) -> None:
         self._group = group
-        self._shards = range(*groups.shards)
+        self._micro_batches = range(*groups.micro_batches)
         self._slots = {slot.name: slot for slot in layout.slots}
         sizes = one_bit.select_quantized(layout)
         self.names = frozenset(sizes)
@@ -77,33 +77,35 @@ class OneBitReduce:
         self._inner = create(self._rest)
         self._routes = _plan_routes(group, plan, groups, self._blocks)
         self._codes = CodeStore()
-        for shard in (*self._shards, MEAN):
-            self._codes.get(shard, range(len(self._identities)))
+        for micro_batch in (*self._micro_batches, MEAN):
+            self._codes.get(micro_batch, range(len(self._identities)))
         self.times = self._inner.times
         self._key = (0, 0)
         self._pushed = 0
 
-    def begin(self, key: tuple[int, int], shards: int, result: Floats, sums: Accumulator) -> None:
+    def begin(self, key: tuple[int, int], micro_batch_count: int, result: Floats, sums: Accumulator) -> None:
         """Start a step, in which `sums` passes each micro-batch of the quantized slots to `push`."""
         self._key = key
         self._pushed = 0
         sums.divert(self.names, self.push)
 
-    def push(self, shard: int, name: str, value: NDArray[Any]) -> None:
+    def push(self, micro_batch: int, name: str, value: NDArray[Any]) -> None:
         """Quantize one micro-batch's gradient of a slot."""
         for blocks, values in self._split_tensor(name, value.reshape(-1)):
-            self._encode(shard, blocks, one_bit.to_blocks(values))
+            self._encode(micro_batch, blocks, one_bit.to_blocks(values))
         self._pushed += 1
 
     def gather_headers(self, header: Header) -> tuple[Header, ...]:
         """All-gather the headers and return them in rank order."""
         return self._inner.gather_headers(header)
 
-    def collect(self, header: Header, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
+    def collect(self, header: Header, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """All-gather the headers and start the all-reduce of the slots that are not quantized."""
-        computed = sum(shard < shards for shard in self._shards)
+        computed = sum(micro_batch < micro_batch_count for micro_batch in self._micro_batches)
         assert self._pushed == computed * len(self.names), "every quantized slot got every micro-batch"
-        return self._inner.collect(header, shards, {node: self._extract_rest(flat) for node, flat in mine.items()})
+        return self._inner.collect(
+            header, micro_batch_count, {node: self._extract_rest(flat) for node, flat in mine.items()}
+        )
 
     def finish(self, totals: Totals, result: Floats) -> None:
         """Complete the all-reduce, and write the mean of all slots to `result`."""
@@ -113,10 +115,10 @@ class OneBitReduce:
             np.copyto(self._slots[slot.name].cut(result), slot.cut(rest))
         began = time.perf_counter()
         exchanged = self.times.exchanging
-        self._exchange(self._routes.scatter, totals.shards)
+        self._exchange(self._routes.scatter, totals.micro_batch_count)
         for blocks in self._routes.reduces:
             self._reduce_blocks(blocks, totals)
-        self._exchange(self._routes.gather, totals.shards)
+        self._exchange(self._routes.gather, totals.micro_batch_count)
         for name in self._blocks:
             self._decode_mean(self._slots[name], result)
         self.times.adding += time.perf_counter() - began - (self.times.exchanging - exchanged)
@@ -131,8 +133,8 @@ class OneBitReduce:
         """Decode all micro-batches, and quantize their mean."""
         for blocks in _split_chunks(owned):
             total = self._decode(0, blocks)
-            for shard in range(1, totals.shards):
-                total += self._decode(shard, blocks)
+            for micro_batch in range(1, totals.micro_batch_count):
+                total += self._decode(micro_batch, blocks)
             total /= np.float32(totals.weight)
             self._encode(MEAN, blocks, total)
 
@@ -140,13 +142,13 @@ class OneBitReduce:
         for blocks, values in self._split_tensor(slot.name, slot.cut(result)):
             values[:] = self._decode(MEAN, blocks).reshape(-1)[: len(values)]
 
-    def _encode(self, shard: int, blocks: range, values: Floats) -> None:
+    def _encode(self, micro_batch: int, blocks: range, values: Floats) -> None:
         identities = self._identities[blocks.start : blocks.stop]
-        self._codes.get(shard, blocks)[...] = one_bit.encode_blocks(values, identities, (*self._key, shard))
+        self._codes.get(micro_batch, blocks)[...] = one_bit.encode_blocks(values, identities, (*self._key, micro_batch))
 
-    def _decode(self, shard: int, blocks: range) -> Floats:
+    def _decode(self, micro_batch: int, blocks: range) -> Floats:
         identities = self._identities[blocks.start : blocks.stop]
-        return one_bit.decode_blocks(self._codes.get(shard, blocks), identities, (*self._key, shard))
+        return one_bit.decode_blocks(self._codes.get(micro_batch, blocks), identities, (*self._key, micro_batch))
 
     def _split_tensor(self, name: str, values: NDArray[Any]) -> Iterator[tuple[range, NDArray[Any]]]:
         """Yield the blocks and values of each chunk of a slot."""
@@ -154,35 +156,40 @@ class OneBitReduce:
         for blocks in _split_chunks(self._blocks[name]):
             yield blocks, values[(blocks.start - first) * BLOCK : (blocks.stop - first) * BLOCK]
 
-    def _exchange(self, rounds: Sequence[Round], shards: int) -> None:
+    def _exchange(self, rounds: Sequence[Round], micro_batch_count: int) -> None:
         began = time.perf_counter()
         for each in rounds:
             outgoing = {
-                peer: Outgoing(b"", buffers) for peer, buffers in self._list_buffers(each.sends, shards).items()
+                peer: Outgoing(b"", buffers)
+                for peer, buffers in self._list_buffers(each.sends, micro_batch_count).items()
             }
-            self._group.exchange(outgoing, self._list_buffers(each.receives, shards))
+            self._group.exchange(outgoing, self._list_buffers(each.receives, micro_batch_count))
         self.times.exchanging += time.perf_counter() - began
 
-    def _list_buffers(self, transfers: Sequence[Transfer], shards: int) -> Mapping[int, Sequence[memoryview]]:
-        """Return the buffers by peer. An epoch's last step may have only `shards` micro-batches."""
+    def _list_buffers(
+        self, transfers: Sequence[CodeTransfer], micro_batch_count: int
+    ) -> Mapping[int, Sequence[memoryview]]:
+        """Return the buffers by peer. An epoch's last step may have only `micro_batch_count` micro-batches."""
         buffers = defaultdict[int, list[memoryview]](list)
         for each in transfers:
             buffers[each.peer] += [
-                as_bytes(self._codes.get(shard, each.blocks)) for shard in each.shards if shard < shards
+                as_bytes(self._codes.get(micro_batch, each.blocks))
+                for micro_batch in each.micro_batches
+                if micro_batch < micro_batch_count
             ]
         return buffers
 
 
 def _plan_routes(group: Group, plan: Plan, groups: RankGroups, blocks: Mapping[str, range]) -> CodeRoutes:
-    shards = {rank: range(member.begin, member.end) for rank, member in enumerate(plan.members)}
+    micro_batches = {rank: range(member.begin, member.end) for rank, member in enumerate(plan.members)}
     if plan.smaller is not None:
         sizes = {name: len(span) for name, span in blocks.items()}
-        return route_tensors(group.rank, shards, blocks, agree_on_routes(group, plan, sizes))
-    shards = {rank: shards[rank] for rank in groups.dp_group}
+        return route_tensors(group.rank, micro_batches, blocks, agree_on_routes(group, plan, sizes))
+    micro_batches = {rank: micro_batches[rank] for rank in groups.dp_group}
     everything = range(sum(map(len, blocks.values())))
     if plan.is_grid:
-        return route_grid(group.rank, shards, everything, grid_of(groups.dp_group, group.size))
-    return route_flat(group.rank, shards, everything)
+        return route_grid(group.rank, micro_batches, everything, grid_of(groups.dp_group, group.size))
+    return route_flat(group.rank, micro_batches, everything)
 
 
 def _split_chunks(blocks: range) -> Iterator[range]:

@@ -21,8 +21,8 @@ class Reduce(Protocol):
 
     times: ReduceTimes
 
-    def begin(self, key: tuple[int, int], shards: int, result: Floats, sums: Accumulator) -> None:
-        """Start a step of `shards` micro-batches, before `sums` gets a gradient. `key` is (seed, step).
+    def begin(self, key: tuple[int, int], micro_batch_count: int, result: Floats, sums: Accumulator) -> None:
+        """Start a step of `micro_batch_count` micro-batches, before `sums` gets a gradient. `key` is (seed, step).
 
         The all-reduce may subscribe to `sums` and write to `result` from now on. `collect` and `finish` follow.
         """
@@ -30,7 +30,7 @@ class Reduce(Protocol):
     def gather_headers(self, header: Header) -> tuple[Header, ...]:
         """All-gather the headers and return them in rank order."""
 
-    def collect(self, header: Header, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
+    def collect(self, header: Header, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """All-gather the headers and start the reduce-scatter of `mine`, this rank's partial sums."""
 
     def finish(self, totals: Totals, result: Floats) -> None:

@@ -51,7 +51,7 @@ class Totals:
     """The total loss weight of all micro-batches, by which gradients are divided."""
     samples: float
     """The number of samples in the global batch."""
-    shards: int
+    micro_batch_count: int
     mine: Mapping[Subtree, Floats]
     """The sums of this rank's subtrees."""
     theirs: Mapping[Subtree, Floats]
@@ -116,7 +116,7 @@ class TreeReduce:
         self._inbox: dict[tuple[int, Subtree], Floats] = {}
         self.times = ReduceTimes()
 
-    def begin(self, key: tuple[int, int], shards: int, result: Floats, sums: Accumulator) -> None:
+    def begin(self, key: tuple[int, int], micro_batch_count: int, result: Floats, sums: Accumulator) -> None:
         """Do nothing: the all-reduce starts in `collect`."""
 
     def gather_headers(self, header: Header) -> tuple[Header, ...]:
@@ -124,28 +124,30 @@ class TreeReduce:
         silent = dict.fromkeys((*self._peers, *self._others), ((), ()))
         return self._ordered(header, self._exchange(encode(header), silent))
 
-    def collect(self, header: Header, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
+    def collect(self, header: Header, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """All-gather the headers and exchange the first piece of `mine`, this rank's partial sums."""
-        load = {**self._load(0, shards, mine), **dict.fromkeys(self._others, ((), ()))}
+        load = {**self._load(0, micro_batch_count, mine), **dict.fromkeys(self._others, ((), ()))}
         received = self._exchange(encode(header), load)
-        return totals_of(self._ordered(header, received), shards, mine, self._sums(shards, received, 0))
+        return totals_of(
+            self._ordered(header, received), micro_batch_count, mine, self._sums(micro_batch_count, received, 0)
+        )
 
-    def scatter(self, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
+    def scatter(self, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """Exchange the first piece of `mine` without headers. The totals describe an unnormalized sum."""
-        theirs = self._sums(shards, self._exchange(b"", self._load(0, shards, mine)), 0)
-        return Totals((), 1.0, 1.0, shards, mine, theirs)
+        theirs = self._sums(micro_batch_count, self._exchange(b"", self._load(0, micro_batch_count, mine)), 0)
+        return Totals((), 1.0, 1.0, micro_batch_count, mine, theirs)
 
     def finish(self, totals: Totals, result: Floats) -> None:
         """Reduce this rank's slice and all-gather the slices into `result`."""
         theirs = totals.theirs
         self._digests = dict[int, int]()
         for turn in range(1, self._pieces + 2):
-            load = self._load(turn, totals.shards, totals.mine, result)
+            load = self._load(turn, totals.micro_batch_count, totals.mine, result)
             digests = encode(self._digests) if turn > self._pieces and self._digests else b""
             received = self._exchange(digests, load, self._add(turn - 1, theirs, totals, result))
             began = time.perf_counter()
             if turn < self._pieces:
-                theirs = self._sums(totals.shards, received, turn)
+                theirs = self._sums(totals.micro_batch_count, received, turn)
             if turn >= 2:
                 for peer, arrival in received.items():
                     copy_received(Received(b"", arrival.buffers[-1:]), load[peer][1][-1:])
@@ -158,7 +160,9 @@ class TreeReduce:
         if totals.hasher is not None:
             totals.hasher.known |= self._digests
 
-    def _load(self, turn: int, shards: int, mine: Mapping[Subtree, Floats], result: Floats | None = None) -> Load:
+    def _load(
+        self, turn: int, micro_batch_count: int, mine: Mapping[Subtree, Floats], result: Floats | None = None
+    ) -> Load:
         """Return one round's buffers: the partial sums of piece `turn` and the result of piece `turn - 2`."""
         if self._pieces == turn == 1:
             return {}  # a single piece must be reduced before any result can be sent
@@ -174,7 +178,7 @@ class TreeReduce:
                 sent += [self._packing.sent(peer, flat[cut], cut.start) for flat in mine.values()]
                 places += [
                     self._packing.place(peer, self._place(peer, node, turn), own[turn].start)
-                    for node in cover(shards, *self._ranges[peer])
+                    for node in cover(micro_batch_count, *self._ranges[peer])
                 ]
             if result is not None and peer in results:
                 cut = self._cuts[peer][turn - 2]
@@ -196,12 +200,14 @@ class TreeReduce:
         self.times.exchanging += time.perf_counter() - began - (self.times.adding - added)
         return received
 
-    def _sums(self, shards: int, received: Mapping[int, Received], piece: int) -> dict[Subtree, Floats]:
+    def _sums(self, micro_batch_count: int, received: Mapping[int, Received], piece: int) -> dict[Subtree, Floats]:
         """Extract the peers' partial sums from their messages."""
         begin = self._cuts[self._group.rank][piece].start
         found = dict[Subtree, Floats]()
         for peer in self._peers:
-            for node, buffer in zip(cover(shards, *self._ranges[peer]), received[peer].buffers, strict=False):
+            for node, buffer in zip(
+                cover(micro_batch_count, *self._ranges[peer]), received[peer].buffers, strict=False
+            ):
                 found[node] = self._packing.taken(peer, buffer, self._place(peer, node, piece), begin)
         return found
 
@@ -217,7 +223,7 @@ class TreeReduce:
                 target = result[begin:end]
                 # `result` may be one of the partial sums, so the total must form elsewhere.
                 scratch = self._shared[begin - base : end - base] if self._peers else target
-                total = sum_subtree(kind, (0, totals.shards), pieces, scratch)
+                total = sum_subtree(kind, (0, totals.micro_batch_count), pieces, scratch)
                 average(kind, total, totals.weight, totals.samples, scratch)
                 if self._peers:
                     np.copyto(target, scratch)
@@ -253,13 +259,16 @@ class TreeReduce:
 
 
 def totals_of(
-    headers: tuple[Header, ...], shards: int, mine: Mapping[Subtree, Floats], theirs: Mapping[Subtree, Floats]
+    headers: tuple[Header, ...],
+    micro_batch_count: int,
+    mine: Mapping[Subtree, Floats],
+    theirs: Mapping[Subtree, Floats],
 ) -> Totals:
     """Build the all-reduce state from all headers and the partial sums of this rank's slice."""
     records = collect_records(headers)
     weight = tree_sum([record.weight for record in records])
     samples = tree_sum([float(record.samples) for record in records])
-    return Totals(headers, weight, samples, shards, mine, theirs)
+    return Totals(headers, weight, samples, micro_batch_count, mine, theirs)
 
 
 def sum_subtree(kind: Kind, node: Subtree, pieces: Mapping[Subtree, Floats], target: Floats) -> Floats:

@@ -127,7 +127,7 @@ def checked(fields: Json, ranks: int) -> JobFields:
     """Validate a spec for a run on `ranks` ranks. Raises LocalRefused."""
     spec = validate(fields)
     each = spec.layout.ranks
-    most = spec.shard_count * spec.layout.network
+    most = spec.micro_batch_count * spec.layout.network
     if ranks % each:
         raise LocalRefused(f"ranks is {ranks}, but the layout needs {each} per replica; use a multiple of {each}")
     if not each <= ranks <= most:
@@ -168,10 +168,10 @@ def read_secrets(spec: JobFields) -> dict[str, str]:
 
 def work_of(spec: JobFields, folder: Path, host: int, storage: str) -> Work:
     """Build the startup message for one local rank."""
-    seat = host % spec.layout.ranks
+    mesh_position = host % spec.layout.ranks
     hub = read_hub_access(os.environ)
     files = {"code": str(folder), "data": {}, "data_paths": _locate_data(spec, folder)}
-    return build_work(spec, "local", host, storage, listen="127.0.0.1", seat=seat, hub=hub, **files)
+    return build_work(spec, "local", host, storage, listen="127.0.0.1", mesh_position=mesh_position, hub=hub, **files)
 
 
 def _locate_data(spec: JobFields, folder: Path) -> dict[str, str]:

@@ -17,12 +17,12 @@ from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.protocol import decode
 from workers.common.wire.reports import Verdict
 from workers.compute.internals.lazy_imports import deferring_scipy
-from workers.conformance.evidence import Request, Unchecked, get_layout, read_recording, skip
 from workers.conformance.process import VERDICT_FILE, describe_error, end_with_parent, yield_to_ranks
-from workers.conformance.samples import Survey
+from workers.conformance.recordings import ReferenceRequest, Unchecked, get_layout, read_recording, skip
+from workers.conformance.samples import DataSurvey
 
 
-def check(request: Request, target: Path) -> None:
+def check(request: ReferenceRequest, target: Path) -> None:
     """Survey the job's data, and keep the latest verdict in `target`."""
     with freeze_imports(), deferring_scipy():
         import workers.conformance.reference.verdicts  # noqa: F401 - before the fork, so that it is imported once
@@ -38,7 +38,7 @@ def check(request: Request, target: Path) -> None:
         _write_verdict(target, skip(get_layout(request.recording), Reason.of("conformance_crashed", code=code)))
 
 
-def write_survey(request: Request, survey: Path, target: Path) -> None:
+def write_survey(request: ReferenceRequest, survey: Path, target: Path) -> None:
     """Write the survey of the job's data, or else a verdict to `target`."""
     from workers.conformance.survey import take_survey
 
@@ -47,17 +47,17 @@ def write_survey(request: Request, survey: Path, target: Path) -> None:
         _write(survey, msgspec.msgpack.encode(take_survey(request, parts)))
 
 
-def compare(request: Request, survey: Path, target: Path) -> None:
+def compare(request: ReferenceRequest, survey: Path, target: Path) -> None:
     """Run the reference, and keep its latest verdict in `target`."""
     from workers.conformance.reference.verdicts import list_verdicts
 
     with _skipping_on_errors(request, target):
-        for verdict in list_verdicts(request, msgspec.msgpack.decode(survey.read_bytes(), type=Survey)):
+        for verdict in list_verdicts(request, msgspec.msgpack.decode(survey.read_bytes(), type=DataSurvey)):
             _write_verdict(target, verdict)
 
 
 @contextmanager
-def _skipping_on_errors(request: Request, target: Path) -> Iterator[None]:
+def _skipping_on_errors(request: ReferenceRequest, target: Path) -> Iterator[None]:
     """A program that plain MindSpore cannot run here is not at fault."""
     try:
         yield
@@ -78,5 +78,5 @@ def _write(target: Path, data: bytes) -> None:
 
 if __name__ == "__main__":
     yield_to_ranks()
-    check(decode(Request, sys.stdin.buffer.read()), Path(VERDICT_FILE).resolve())
+    check(decode(ReferenceRequest, sys.stdin.buffer.read()), Path(VERDICT_FILE).resolve())
     os._exit(0)  # without joining MindSpore's or the program's threads

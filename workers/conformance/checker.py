@@ -1,7 +1,7 @@
 """A rank's part in the conformance check: records the first steps in each layout, and has them compared meanwhile.
 
 The ranks that compute a step's first micro-batch record. The first of them, the leader, runs the reference process.
-Evidence and verdicts are in the job's storage, so a later leader continues. Training never waits for the reference.
+Recordings and verdicts are in the job's storage, so a later leader continues. Training never waits for the reference.
 """
 
 import logging
@@ -22,10 +22,10 @@ from workers.common.storage.retrying import wait_for_disk
 from workers.common.wire.protocol import CONFORMANCE_VARIABLE, Layout, Work
 from workers.common.wire.reports import Verdict
 from workers.compute.engine.step import Step
-from workers.conformance import evidence
-from workers.conformance.evidence import name_layout, skip
+from workers.conformance import recordings
 from workers.conformance.process import DATA_DIFFERENCES, check_recording, measure_spare_memory
-from workers.conformance.recorder import Inventory, Recorder
+from workers.conformance.recorder import ProgramInventory, Recorder
+from workers.conformance.recordings import name_layout, skip
 from workers.data.digests import code_digest
 from workers.recipes import finetune
 
@@ -40,7 +40,9 @@ POLL_SECONDS = 0.1
 class Checker:
     """The conformance check of one rank, over all its generations. `announce` adds an event to the job."""
 
-    def __init__(self, work: Work, inventory: Inventory, storage: Storage, announce: Callable[[Reason], None]) -> None:
+    def __init__(
+        self, work: Work, inventory: ProgramInventory, storage: Storage, announce: Callable[[Reason], None]
+    ) -> None:
         self._work = work
         self._inventory = inventory
         self._storage = storage
@@ -61,7 +63,7 @@ class Checker:
         """Begin a generation, and record its first steps unless its layout has been checked."""
         self.publish()
         mesh = step.model.mesh
-        self._part = mesh.seat % mesh.layout.network if 0 in micro_batches else -1
+        self._part = mesh.mesh_position % mesh.layout.network if 0 in micro_batches else -1
         self._layout = name_layout(mesh.layout)
         if self._exemption is not None and self._work.conformance != "off" and self._part == 0 and is_restart:
             self._announce(self._exemption.reason)
@@ -73,7 +75,7 @@ class Checker:
         if self._layout not in self._verdicts:
             spare = measure_spare_memory() // (2 * max(1, self._work.memory.node_ranks))
             self._recorder = Recorder(step, self._inventory, spare, is_graph=self._work.execution == "graph")
-            self._recording = evidence.locate_recording(self._work.job, mesh.layout, generation)
+            self._recording = recordings.locate_recording(self._work.job, mesh.layout, generation)
 
     @contextmanager
     def recording(self, index: int) -> Iterator[None]:
@@ -92,16 +94,16 @@ class Checker:
         """End the recording, and store the steps that it has."""
         recorder = self._recorder
         self._recorder = None
-        if recorder is not None and ((found := recorder.finish()).steps or found.obstacle):
+        if recorder is not None and ((found := recorder.finish()).steps or found.skip_reason):
             weights = recorder.file.chunks
-            put = partial(evidence.put_evidence, self._storage, self._recording, self._part, found, weights)
+            put = partial(recordings.put_rank_recording, self._storage, self._recording, self._part, found, weights)
             self._upload = self._submit(put)
             self._search_interval = POLL_SECONDS
             if self._part == 0:
                 self._submit(self._check_stored)
 
     def flush(self, poll: Callable[[], None]) -> None:
-        """Wait until this rank's evidence is stored. `poll` may raise."""
+        """Wait until this rank's records are stored. `poll` may raise."""
         self.publish()
         _wait_for(self._upload, poll)
 
@@ -128,7 +130,7 @@ class Checker:
                 raise ProgramError(verdict.reason)
 
     def _search_if_due(self) -> None:
-        """Look for complete evidence, at growing intervals. Another rank may record more steps than the leader."""
+        """Look for complete recordings, at growing intervals. Another rank may record more steps than the leader."""
         if self._exemption is not None or self._part != 0 or self._layout in self._verdicts:
             return
         if self._is_idle() and time.monotonic() >= self._next_search:
@@ -144,16 +146,16 @@ class Checker:
         return self._task
 
     def _load_verdicts(self) -> None:
-        self._verdicts = evidence.read_verdicts(self._storage, self._work.job)
+        self._verdicts = recordings.read_verdicts(self._storage, self._work.job)
 
     def _check_stored(self) -> None:
         self._load_verdicts()
-        for recording in evidence.list_recordings(self._storage, self._work.job):
-            layout = evidence.get_layout(recording)
+        for recording in recordings.list_recordings(self._storage, self._work.job):
+            layout = recordings.get_layout(recording)
             if is_new := layout not in self._verdicts:
                 self._announce(Reason.of("conformance_running", layout=layout))
             verdict = self._check(recording) if is_new else self._verdicts[layout]
-            evidence.put_verdict(self._storage, self._work.job, verdict)
+            recordings.put_verdict(self._storage, self._work.job, verdict)
             if is_new:  # before the verdict can end the job
                 self._announce(verdict.reason)
             self._load_verdicts()
@@ -167,9 +169,9 @@ class Checker:
 
     def _check_once(self, recording: str) -> Verdict:
         try:
-            verdict = check_recording(self._work, recording, evidence.read_recording(self._storage, recording))
+            verdict = check_recording(self._work, recording, recordings.read_recording(self._storage, recording))
         except (OSError, msgspec.DecodeError) as error:
-            return skip(evidence.get_layout(recording), Reason.of("conformance_error", error=str(error)))
+            return skip(recordings.get_layout(recording), Reason.of("conformance_error", error=str(error)))
         return explain_mismatch(verdict, self._work.execution) if verdict.outcome == "failed" else verdict
 
 
@@ -201,7 +203,7 @@ def explain_mismatch(verdict: Verdict, execution: str) -> Verdict:
     text = Reason.of(
         "conformance_mismatch", execution=execution, layout=verdict.layout, difference=verdict.reason, remedy=remedy
     )
-    return evidence.make_verdict(verdict.layout, "failed", text)
+    return recordings.make_verdict(verdict.layout, "failed", text)
 
 
 def _wait_for(task: Future[None] | None, poll: Callable[[], None]) -> None:

@@ -20,7 +20,7 @@ from workers.common.messages.reason import Reason, kinds_in
 from workers.common.wire.devices import DEVICE_VARIABLE, NO_ACCELERATORS, SIMULATION_VARIABLE
 from workers.common.wire.protocol import Work, encode
 from workers.common.wire.reports import Verdict
-from workers.conformance.evidence import Evidence, Request, get_layout, make_verdict, skip
+from workers.conformance.recordings import RankRecording, ReferenceRequest, get_layout, make_verdict, skip
 from workers.memory.system import read_available_memory, read_counters, read_node_memory
 
 VERDICT_FILE = "verdict.json"
@@ -72,22 +72,22 @@ def yield_to_ranks() -> None:
         Path("/proc/self/oom_score_adj").write_text("1000")
 
 
-def check_recording(work: Work, recording: str, parts: list[Evidence]) -> Verdict:
+def check_recording(work: Work, recording: str, parts: list[RankRecording]) -> Verdict:
     """Compare a recording with plain MindSpore, by the most thorough method that fits in memory."""
     layout = get_layout(recording)
-    if obstacle := next((part.obstacle for part in parts if part.obstacle), None):
-        return skip(layout, Reason(*obstacle))
+    if skip_reason := next((part.skip_reason for part in parts if part.skip_reason), None):
+        return skip(layout, Reason(*skip_reason))
     weights = _count_bytes(parts[0].shapes)
     spare = measure_spare_memory()
     trained = {item.parameter for part in parts for item in part.steps[0].passes[0].sketches}
     fits = weights + _count_bytes([parts[0].shapes[index] for index in trained]) < spare
-    verdict = _run_reference(Request(work, recording, "pynative")) if fits else skip(layout, NO_MEMORY)
+    verdict = _run_reference(ReferenceRequest(work, recording, "pynative")) if fits else skip(layout, NO_MEMORY)
     if work.execution != "graph":  # only then can `build` run without allocating the weights
         lacks_memory = "conformance_no_memory" in kinds_in(verdict.reason)
-        return _run_reference(Request(work, recording, "streamed")) if lacks_memory else verdict
+        return _run_reference(ReferenceRequest(work, recording, "streamed")) if lacks_memory else verdict
     if verdict.outcome == "passed" or kinds_in(verdict.reason) & SAME_IN_GRAPH_MODE:
         return verdict
-    return _combine(verdict, _run_reference(Request(work, recording, "graph")))
+    return _combine(verdict, _run_reference(ReferenceRequest(work, recording, "graph")))
 
 
 def _combine(pynative: Verdict, graph: Verdict) -> Verdict:
@@ -102,7 +102,7 @@ def _count_bytes(shapes: list[tuple[int, ...]]) -> int:
     return 4 * sum(math.prod(shape) for shape in shapes)
 
 
-def _run_reference(request: Request) -> Verdict:
+def _run_reference(request: ReferenceRequest) -> Verdict:
     """Run a reference process. One that is stopped leaves its verdict on the passes that it has compared."""
     environment = create_cpu_environment()
     command = [sys.executable, "-P", "-m", "workers.conformance"]

@@ -25,22 +25,22 @@ from workers.compute.rng.dropout import Hashing, keys
 from workers.compute.rng.substitution import REPLACED
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
 from workers.compute.tensor_parallel.sums import CopyToPartitions, ReduceFromPartitions
-from workers.conformance import evidence
-from workers.conformance.evidence import (
+from workers.conformance import recordings
+from workers.conformance.generators import MASK, advance_key, digest_global_generators
+from workers.conformance.recordings import (
     Draws,
     EvaluationRecord,
-    Evidence,
-    Output,
+    GeneratorSegment,
+    OptimizerUpdate,
+    OutputSketch,
     Pass,
     Piece,
-    Segment,
+    RankRecording,
     Sketch,
     StateTensor,
     StepRecord,
-    Update,
     sketch,
 )
-from workers.conformance.generators import MASK, advance_key, digest_global_generators
 from workers.conformance.samples import select_evaluation_batches
 from workers.data.feed import Feed
 from workers.numerics.clipping import overflows
@@ -62,7 +62,7 @@ EVALUATION_SECONDS = 0.5
 MAX_DRAWS = 1 << 16
 
 
-class Inventory:
+class ProgramInventory:
     """The indices of a program's parameters and dropout layers. Create it right after `build`."""
 
     def __init__(self, program: Program) -> None:
@@ -85,7 +85,7 @@ class Inventory:
 
 def _list_plain_cells(program: Program) -> list[nn.Cell]:
     """Return the cells that the reference has too. With tensor parallelism, a `ctx.Sum` adds two that communicate."""
-    cells = [cell for _, cell in evidence.list_cells(program)]
+    cells = [cell for _, cell in recordings.list_cells(program)]
     added = (cell for cell in cells if isinstance(cell, CopyToPartitions | ReduceFromPartitions))
     hidden = {id(inner) for cell in added for _, inner in cell.cells_and_names()}
     return [cell for cell in cells if id(cell) not in hidden]
@@ -108,7 +108,7 @@ class WeightsFile:
 class Recorder(ExecutorWrapper):
     """Records the first steps of one rank. `spare_bytes` is the memory that it may use for copies of weights."""
 
-    def __init__(self, step: Step, inventory: Inventory, spare_bytes: int, *, is_graph: bool) -> None:
+    def __init__(self, step: Step, inventory: ProgramInventory, spare_bytes: int, *, is_graph: bool) -> None:
         super().__init__(step)
         self._inventory = inventory
         self._is_graph = is_graph
@@ -122,10 +122,10 @@ class Recorder(ExecutorWrapper):
         self._owners = {slot: weight.name for weight in self.model.tied for slot, _ in weight.uses}
         network = self.model.network
         self._generators = {cell: inventory.dropouts.get(REPLACED.get(cell)) for cell in network.generators}
-        self._generators |= zip(network.shared_generators, evidence.SHARED_GENERATORS, strict=True)
+        self._generators |= zip(network.shared_generators, recordings.SHARED_GENERATORS, strict=True)
         self._steps = list[StepRecord]()
         self._observers = dict[int, PassRecorder]()
-        self._obstacle: Reason | None = None
+        self._skip_reason: Reason | None = None
         self._evaluation: EvaluationRecord | None = None
         self._has_all_steps = False
         self._copied_bytes = 0
@@ -135,22 +135,22 @@ class Recorder(ExecutorWrapper):
     @property
     def is_complete(self) -> bool:
         """Whether no further step needs to be recorded."""
-        return self._obstacle is not None or (self._has_all_steps and self._updates.is_complete)
+        return self._skip_reason is not None or (self._has_all_steps and self._updates.is_complete)
 
-    def finish(self) -> Evidence:
+    def finish(self) -> RankRecording:
         """Stop recording, and return the records of the completed steps."""
         updates = self._updates
         updates.stop()
-        why = [None if item is None else (str(item), item.parts) for item in (self._obstacle, updates.obstacle)]
+        why = [None if item is None else (str(item), item.parts) for item in (self._skip_reason, updates.skip_reason)]
         shapes = self._inventory.shapes
-        return Evidence(shapes, self._steps, why[0], updates.records, updates.state, why[1], self._evaluation)
+        return RankRecording(shapes, self._steps, why[0], updates.records, updates.state, why[1], self._evaluation)
 
     @contextmanager
     def recording(self, index: int) -> Iterator[None]:
         """Record the passes that the step with this index computes within the context, if due, and then its update."""
         if not self._steps:
-            self._obstacle = self._find_obstacle(index)
-        if self._obstacle is not None:
+            self._skip_reason = self._find_skip_reason(index)
+        if self._skip_reason is not None:
             yield
             return
         age = index - self._steps[0].step if self._steps else 0
@@ -174,7 +174,7 @@ class Recorder(ExecutorWrapper):
             return self._executor.forward(batch, run, received)
         observer = self._observers.setdefault(number, PassRecorder(number, self._generators))
         if batch.arrays:
-            observer.record.samples = evidence.digest_samples(batch.arrays)
+            observer.record.samples = recordings.digest_samples(batch.arrays)
         boundary = self._executor.forward(self._observe(batch, observer), run, received)
         observer.close()
         return boundary
@@ -192,7 +192,7 @@ class Recorder(ExecutorWrapper):
             observer.record.loss = result.loss, result.weight
         return result
 
-    def _find_obstacle(self, index: int) -> Reason | None:
+    def _find_skip_reason(self, index: int) -> Reason | None:
         if unknown := sorted(self._changing - self._indices.keys()):
             return Reason.of("conformance_unknown_parameter", name=unknown[0])
         if index > 0 and self._step_bytes > self._spare_bytes:
@@ -206,8 +206,8 @@ class Recorder(ExecutorWrapper):
             if name in self._changing or not self._steps:
                 array = self.model.transfer.read(name)
                 start = self.file.append(array) if index > 0 and name in self._changing else None
-                fingerprint = evidence.take_fingerprint(array, is_compact=name in self.model.compact)
-                pieces.append(Piece(number, array.shape, *_locate(self.model.parameters[name]), fingerprint, start))
+                digest = recordings.digest_elements(array, has_half_storage=name in self.model.half_stored)
+                pieces.append(Piece(number, array.shape, *_locate(self.model.parameters[name]), digest, start))
                 self._copied_bytes += 0 if start is None else array.nbytes
         return pieces
 
@@ -242,9 +242,9 @@ class UpdateRecorder:
         self._update_bytes = sum(item.nbytes for item in self._model.gradients.values())
         self._attachment = ExitStack()
         self._next_step: int | None = None
-        self.records = list[Update]()
+        self.records = list[OptimizerUpdate]()
         self.state = dict[str, StateTensor]()
-        self.obstacle: Reason | None = None
+        self.skip_reason: Reason | None = None
         self.is_complete = False
 
     def expect(self, index: int, *, is_overdue: bool) -> None:
@@ -266,7 +266,7 @@ class UpdateRecorder:
         names = [name for name in self._model.parameters if name.startswith(prefix) and index > 0]
         self._spare_bytes -= sum(self._model.parameters[name].nbytes for name in names)
         if self._update_bytes > self._spare_bytes:
-            self.obstacle = Reason.of("conformance_update_too_large")
+            self.skip_reason = Reason.of("conformance_update_too_large")
             self.stop()
             return
         for name in names:
@@ -285,7 +285,7 @@ class UpdateRecorder:
         before = {item.name: self._read_weight(item.name) for item in self._model.update.updated}
         apply(step, stats)
         changes = [(self._describe(name), sketch(self._read_weight(name) - x).tobytes()) for name, x in before.items()]
-        self.records.append(Update(step, gradients, changes))
+        self.records.append(OptimizerUpdate(step, gradients, changes))
         if len(self.records) == UPDATES or (len(self.records) + 1) * self._update_bytes > self._spare_bytes:
             self.stop()
 
@@ -315,7 +315,7 @@ def record_evaluation(step: Step, *, is_graph: bool) -> EvaluationRecord | None:
             found = evaluate(step, count, batch, (number, number + 1))
         if found and found[0].samples == len(step.last_batch[0]):  # a filled batch is computed in several passes
             records.append(found[0])
-            digests[number] = evidence.digest_samples(step.last_batch)
+            digests[number] = recordings.digest_samples(step.last_batch)
         if time.monotonic() > deadline:
             break
     step.drop_metrics()
@@ -353,7 +353,7 @@ class PassRecorder:
     def note_outputs(self, index: int, block: str, outputs: Sequence[Value]) -> None:
         """See PassObserver.note_outputs."""
         if (first := next((item for item in outputs if is_floating(item.dtype)), None)) is not None:
-            self.record.outputs.append(Output(index, block, sketch(to_host(first)).tobytes()))
+            self.record.outputs.append(OutputSketch(index, block, sketch(to_host(first)).tobytes()))
 
     def report(self, publish: Any, activity: Activity) -> None:
         """Publish an activity. The compiler reseeds the global generators, which is not a draw by the program."""
@@ -372,7 +372,7 @@ class PassRecorder:
             (position, seed) = self._seeded
             self._seeded = None
             if (end := digest_global_generators()) != digest_global_generators(seed):
-                self.record.segments.append(Segment(position, seed, end))
+                self.record.segments.append(GeneratorSegment(position, seed, end))
 
     def _close_draws(self, cell: Hashing) -> None:
         if cell not in self._keyed:

@@ -23,7 +23,7 @@ class Column(msgspec.Struct, frozen=True, array_like=True):
     data: bytes
 
 
-class Batch(msgspec.Struct, frozen=True):
+class FedBatch(msgspec.Struct, frozen=True):
     """A micro-batch that the job feeds to the network."""
 
     epoch: int
@@ -44,15 +44,15 @@ class Epochs(msgspec.Struct, frozen=True):
     """False if `rows` is the beginning of one epoch."""
 
 
-class Survey(msgspec.Struct, frozen=True):
+class DataSurvey(msgspec.Struct, frozen=True):
     """The data of a job, as its own data loader reads it."""
 
     steps: int
-    batches: dict[tuple[int, int], Batch]
+    batches: dict[tuple[int, int], FedBatch]
     """The recorded micro-batches and the job's first, by step and index."""
     training: Epochs
     evaluation: Epochs | None = None
-    evaluation_batches: dict[int, Batch] = {}
+    evaluation_batches: dict[int, FedBatch] = {}
     """By number. One that the job omits has no columns."""
 
 

@@ -15,13 +15,13 @@ from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Work
 from workers.compute.engine.evaluation import evaluate
 from workers.compute.loading.building import with_samples
-from workers.conformance.evidence import Evidence, Request, Unchecked, digest_samples
+from workers.conformance.recordings import RankRecording, ReferenceRequest, Unchecked, digest_samples
 from workers.conformance.reference.building import build_program, is_pipeline
 from workers.conformance.samples import (
-    Batch,
+    DataSurvey,
     Epochs,
+    FedBatch,
     Row,
-    Survey,
     digest_row,
     list_values,
     pack_column,
@@ -65,13 +65,13 @@ class RowReader:
             return [(index,) for index in ids.tolist()]
         return [digest_row(item) for item in self.read(ids, epoch)]
 
-    def describe(self, ids: Ids, epoch: int, arrays: Sequence[Array]) -> Batch:
+    def describe(self, ids: Ids, epoch: int, arrays: Sequence[Array]) -> FedBatch:
         """Return a micro-batch with the samples that it was made of."""
         rows = [list(map(pack_column, list_values(item))) for item in self.read(ids, epoch)]
-        return Batch(epoch, ids.tolist(), list(map(pack_column, arrays)), rows)
+        return FedBatch(epoch, ids.tolist(), list(map(pack_column, arrays)), rows)
 
 
-def take_survey(request: Request, parts: Sequence[Evidence]) -> Survey:
+def take_survey(request: ReferenceRequest, parts: Sequence[RankRecording]) -> DataSurvey:
     """Build the program, and read its data as a rank does. Raises Unchecked if that gives other samples."""
     work = request.work
     built, _ = build_program(request)
@@ -89,14 +89,16 @@ def take_survey(request: Request, parts: Sequence[Evidence]) -> Survey:
         _require_digests(arrays, digests)
         batches[step, number] = reader.describe(ids, epoch, arrays)
     epochs = _read_epochs(reader, (_list_micro_batches(sampling, epoch) for epoch in range(MAX_EPOCHS)))
-    survey = Survey(sampling.steps_total(*work.duration), batches, epochs)
+    survey = DataSurvey(sampling.steps_total(*work.duration), batches, epochs)
     if built.evaluate is None or program.evaluate is None:
         return survey
     reader = RowReader(program.evaluate.dataset, program, 0, is_indexed=not is_pipeline(built.evaluate.dataset))
-    return Survey(survey.steps, batches, epochs, *_survey_evaluation(work, program, program.evaluate, reader, parts[0]))
+    return DataSurvey(
+        survey.steps, batches, epochs, *_survey_evaluation(work, program, program.evaluate, reader, parts[0])
+    )
 
 
-def _list_recorded_batches(parts: Sequence[Evidence]) -> dict[tuple[int, int], set[int]]:
+def _list_recorded_batches(parts: Sequence[RankRecording]) -> dict[tuple[int, int], set[int]]:
     """Return the digests that ranks recorded, by step and micro-batch. The first one decides the loss's form."""
     found: dict[tuple[int, int], set[int]] = {(0, 0): set()}
     for record in (record for part in parts for record in part.steps):
@@ -135,8 +137,8 @@ def _read_epochs(reader: RowReader, epochs: Iterable[Iterable[Ids]]) -> Epochs:
 
 
 def _survey_evaluation(
-    work: Work, program: Program, wanted: Evaluation, reader: RowReader, recorded: Evidence
-) -> tuple[Epochs, dict[int, Batch]]:
+    work: Work, program: Program, wanted: Evaluation, reader: RowReader, recorded: RankRecording
+) -> tuple[Epochs, dict[int, FedBatch]]:
     count, numbers = select_evaluation_batches(reader.length, work.shard_batch)
     feed = Feed(wanted.dataset, program, 0, training=False)
     # The job's evaluation loop says how many samples of a batch it counts. The step computes nothing.

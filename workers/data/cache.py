@@ -41,7 +41,7 @@ OnBytes = Callable[[int], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class CacheEntry:
     """A complete cache entry, protected from eviction until it is released or the process exits."""
 
     folder: Path
@@ -58,7 +58,7 @@ class Cache:
     def __init__(self, root: Path | None = None) -> None:
         self._entries = (root or find_cache_root()).absolute() / "entries"
 
-    def open(self, key: str, write: Writer, on_bytes: OnBytes = lambda count: None, *, keep: bool = True) -> Entry:
+    def open(self, key: str, write: Writer, on_bytes: OnBytes = lambda count: None, *, keep: bool = True) -> CacheEntry:
         """Return an entry, and call `write` with an empty folder if it is missing.
 
         `on_bytes` receives the entry's growth, whichever process writes it. Without `keep`, the entry is evicted once
@@ -66,7 +66,7 @@ class Cache:
         """
         place = self._entries / key
         try:
-            entry = Entry(place / "data", _lock_shared(place / "users"))
+            entry = CacheEntry(place / "data", _lock_shared(place / "users"))
         except OSError as error:
             raise self._unwritable(error) from error
         try:

@@ -11,7 +11,7 @@ from typing import IO, NamedTuple
 import xxhash
 
 from workers.common.storage.interface import CHUNK_BYTES, Chunk
-from workers.common.storage.workspace import Entry
+from workers.common.storage.workspace import WorkspaceEntry
 
 
 class Stamp(NamedTuple):
@@ -50,16 +50,16 @@ def scan_tree(root: Path, folder: str) -> dict[str, Stamp]:
     return found
 
 
-def describe_path(root: Path, name: str, stamp: Stamp, digest: str = "") -> Entry:
+def describe_path(root: Path, name: str, stamp: Stamp, digest: str = "") -> WorkspaceEntry:
     """Return the entry of a path. A file's entry lacks its storage key."""
     if stat.S_ISDIR(stamp.mode):
-        return Entry("folder", stat.S_IMODE(stamp.mode))
+        return WorkspaceEntry("folder", stat.S_IMODE(stamp.mode))
     if stat.S_ISREG(stamp.mode):
-        return Entry("file", stat.S_IMODE(stamp.mode), stamp.size, stamp.mtime_ns, digest)
+        return WorkspaceEntry("file", stat.S_IMODE(stamp.mode), stamp.size, stamp.mtime_ns, digest)
     target = (root / name).readlink()
     # The workspace may have another path on the next node.
     is_internal = target.is_relative_to(root)
-    return Entry("link", target=os.path.relpath(target, (root / name).parent) if is_internal else str(target))
+    return WorkspaceEntry("link", target=os.path.relpath(target, (root / name).parent) if is_internal else str(target))
 
 
 def read_chunks(file: IO[bytes], size: int) -> Iterator[bytes]:
@@ -79,7 +79,7 @@ def hash_chunks(chunks: Iterable[bytes], consume: Callable[[bytes], object] = le
     return checksum.hexdigest()
 
 
-def create_path(path: Path, entry: Entry, content: Iterable[Chunk]) -> None:
+def create_path(path: Path, entry: WorkspaceEntry, content: Iterable[Chunk]) -> None:
     """Make a path match its entry, replacing whatever is there."""
     if not path.is_dir() or path.is_symlink():
         with suppress(FileNotFoundError, NotADirectoryError):

@@ -13,13 +13,13 @@ from workers.common.messages.reason import Reason
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.interface import Chunk, Storage
 from workers.common.storage.lineage import files_folder, folder, workspace_folder
-from workers.common.storage.workspace import CONFLICTS, FILES, RESUME, Entry, Index, StoredWorkspace
+from workers.common.storage.workspace import CONFLICTS, FILES, RESUME, Index, StoredWorkspace, WorkspaceEntry
 from workers.data.cache import locked
 from workers.data.file_tree import describe_path, hash_chunks, make_stamp, read_chunks, scan_tree
 from workers.data.uploaded import list_unchanged_data
 
 WORKSPACE_FILE = re.compile(r"jobs/[^/]+/(files/.+|\.files-.+|resume/[^/]+)", re.DOTALL)
-OutputFile = tuple[str, Entry, Iterable[Chunk]]
+OutputFile = tuple[str, WorkspaceEntry, Iterable[Chunk]]
 """A file's path relative to the working directory, its metadata and its content."""
 
 
@@ -107,14 +107,14 @@ def copy_workspace(source: FolderStorage, target: Storage, job: str, bundle_dige
     found = scan_tree(root, FILES) | {name: stamp for name, stamp in retained.items() if stat.S_ISREG(stamp.mode)}
     stored = StoredWorkspace(target, job)
     target.delete_tree(workspace_folder(job))
-    index: Index = {f"{FILES}/{name}": Entry("deleted") for name in code if f"{FILES}/{name}" not in found}
+    index: Index = {f"{FILES}/{name}": WorkspaceEntry("deleted") for name in code if f"{FILES}/{name}" not in found}
     for name in found.keys() - inputs:
         entry = describe_path(root, name, found[name])
         index[name] = _copy_file(stored, root, name, entry) if entry.kind == "file" else entry
     stored.start_generation(0, index)
 
 
-def _copy_file(stored: StoredWorkspace, root: Path, name: str, entry: Entry) -> Entry:
+def _copy_file(stored: StoredWorkspace, root: Path, name: str, entry: WorkspaceEntry) -> WorkspaceEntry:
     digest = hash_chunks(_read_file(root / name, entry.size))
     entry = replace(entry, digest=digest, target=stored.name_blob(0, 0, 0, digest))
     stored.storage.put_stream(entry.target, _read_file(root / name, entry.size))

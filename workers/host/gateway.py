@@ -15,7 +15,15 @@ import msgspec
 from workers.common.errors import StorageError, StorageRefused
 from workers.common.jobfolder import bundle
 from workers.common.messages.reason import Reason
-from workers.common.storage.gateway import LOCAL, REMOTE, Reply, Request, receive_chunks, send_chunks, shorten_address
+from workers.common.storage.gateway import (
+    LOCAL,
+    REMOTE,
+    GatewayRequest,
+    Reply,
+    receive_chunks,
+    send_chunks,
+    shorten_address,
+)
 from workers.common.storage.interface import CHUNK_BYTES, Chunk, Storage
 from workers.common.storage.lineage import folder, retired_key
 from workers.common.storage.lineage import key as entry_key
@@ -85,12 +93,12 @@ class Gateway:
         try:
             with sock, suppress(ConnectionError, ValueError, msgspec.DecodeError):  # the client is gone, or broken
                 [head] = receive_chunks(sock)
-                reply = self._answer(msgspec.msgpack.decode(head, type=Request), sock)
+                reply = self._answer(msgspec.msgpack.decode(head, type=GatewayRequest), sock)
                 send_chunks(sock, [msgspec.msgpack.encode(reply)])
         finally:
             self._slots.release()
 
-    def _answer(self, request: Request, sock: socket.socket) -> Reply:
+    def _answer(self, request: GatewayRequest, sock: socket.socket) -> Reply:
         incoming = receive_chunks(sock)
         try:
             value, outgoing = self._perform(request, incoming)
@@ -102,7 +110,7 @@ class Gateway:
             return Reply(str(error), type(error).__name__, Reason.from_error(error).parts)
         return Reply(value)
 
-    def _perform(self, request: Request, chunks: Iterator[bytes]) -> tuple[Any, Iterable[Chunk]]:
+    def _perform(self, request: GatewayRequest, chunks: Iterator[bytes]) -> tuple[Any, Iterable[Chunk]]:
         """Return a call's result, and the chunks to send."""
         storage = self._storage
         method = request.method
@@ -121,6 +129,9 @@ class Gateway:
                 self._authorize("read", request.source)
                 self._check_size(key, storage.size(request.source) or 0)
                 storage.copy(request.source, key)
+                return None, ()
+            case "sweep_staging":
+                storage.remove_staging(key)
                 return None, ()
             case _:
                 result = getattr(storage, method)(key)

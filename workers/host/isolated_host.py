@@ -34,7 +34,7 @@ from workers.host.rank_host import clear
 from workers.host.team_server import fork_team_host
 from workers.isolation.config import NodeIsolation
 from workers.isolation.leases import add_lease, end_lease, list_leases
-from workers.isolation.limits import Limits
+from workers.isolation.limits import RankLimits
 from workers.isolation.processes import kill_processes
 from workers.isolation.sandbox import open_sandbox
 
@@ -104,7 +104,7 @@ class IsolatedHost(Host):
             if self._is_over.is_set():
                 return lambda: None
             add_lease(box, self._mark, self._list_devices())
-            self._limits = Limits(box, self._mark, work.memory.limit)
+            self._limits = RankLimits(box, self._mark, work.memory.limit)
             self._gateway = Gateway(storage, work, box.folder / f"{self._mark}.socket")
         channel, server = fork_team_host(box, self._mark)
         return lambda: self._supervise(channel, server)

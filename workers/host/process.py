@@ -92,7 +92,7 @@ class RankProcess:
 
     def kill(self) -> None:
         """Kill the process with everything it started, and wait until nothing is left."""
-        sweep(self.mark, below=self.folder)
+        kill_marked(self.mark, below=self.folder)
         self.forked.wait(timedelta(seconds=5))
 
     def close(self) -> None:
@@ -186,7 +186,9 @@ def _is_of_rank(process: psutil.Process, below: Path) -> bool:
     return False
 
 
-def sweep(*marks: str, name: str = MARK, below: Path | None = None, limit: timedelta = timedelta(seconds=10)) -> bool:
+def kill_marked(
+    *marks: str, name: str = MARK, below: Path | None = None, limit: timedelta = timedelta(seconds=10)
+) -> bool:
     """Kill all processes that `marked` finds. Return False if any remain after the timeout."""
     deadline = time.monotonic() + limit.total_seconds()
     while left := marked(*marks, name=name, below=below):

@@ -48,7 +48,7 @@ from workers.host.hang_rules import StartupClock
 from workers.host.host import Host
 from workers.host.interpreters import check_imports, has_own_python, has_started, job_interpreter, record_start
 from workers.host.packages.installer import UnfitPython
-from workers.host.process import RankProcess, spawn, sweep
+from workers.host.process import RankProcess, kill_marked, spawn
 from workers.host.storage_access import export_access, install_uploads, locate_cache, open_host_storage
 from workers.host.supervised_rank import SupervisedRank
 from workers.isolation.config import read_node_isolation
@@ -59,7 +59,7 @@ from workers.isolation.sandbox import list_sandboxes
 def clear(mark: str, folder: Path) -> bool:
     """Kill all processes of a host and remove its folder; True if no process is left."""
     if (isolation := read_node_isolation()) is None:
-        is_gone = sweep(mark, below=folder)
+        is_gone = kill_marked(mark, below=folder)
     else:
         is_gone = all(end_lease(box, mark) for box in list_sandboxes(isolation) if mark in list_leases(box))
     shutil.rmtree(folder, ignore_errors=True)
@@ -130,7 +130,7 @@ class RankHost(Host):
                 self._forward_plan(request, command)
 
     def _launch(self, earlier: list[str]) -> Callable[[], None]:
-        sweep(*earlier)  # their processes may still hold devices
+        kill_marked(*earlier)  # their processes may still hold devices
         self._prepare_node()
         self._update_report(listens=self._surveying.listen(), is_update=False)
         if self._work.python.endswith(".txt"):
@@ -209,12 +209,16 @@ class RankHost(Host):
     def _prepare(self, request: Prepare) -> None:
         """Start, replace or stop the standby as requested. Idempotent."""
         known = self._report.standby
-        if (known and (known.layout, known.seat)) == (request.layout and (request.layout, request.seat)):
+        if (known and (known.layout, known.mesh_position)) == (
+            request.layout and (request.layout, request.mesh_position)
+        ):
             return
         with self._changed:
             before = self._standby
             self._standby = None
-            self._update_report(standby=None if request.layout is None else Standby(request.layout, request.seat))
+            self._update_report(
+                standby=None if request.layout is None else Standby(request.layout, request.mesh_position)
+            )
         if before is not None:
             before.dismiss()
         if self._work.execution != "graph":
@@ -222,7 +226,9 @@ class RankHost(Host):
             self._rank.standby_clock = StartupClock(time.monotonic(), self._work.patience)
             send_frame(self._rank.process.channel, encode(request))
         elif request.layout is not None:
-            work = msgspec.structs.replace(self._work, layout=request.layout, seat=request.seat, is_newcomer=True)
+            work = msgspec.structs.replace(
+                self._work, layout=request.layout, mesh_position=request.mesh_position, is_newcomer=True
+            )
             threading.Thread(target=self._run_standby, args=(work,), name="standby", daemon=True).start()
 
     def _run_standby(self, work: Work) -> None:
@@ -231,11 +237,11 @@ class RankHost(Host):
             rank = self._start(work, folder)
         except (OSError, WorkerError) as error:
             report = self._describe_failed_start(error)
-            self._update_report(standby=Standby(work.layout, work.seat, report))
+            self._update_report(standby=Standby(work.layout, work.mesh_position, report))
             return
         with self._changed:
             wanted = self._report.standby
-            if wanted is not None and (wanted.layout, wanted.seat) == (work.layout, work.seat):
+            if wanted is not None and (wanted.layout, wanted.mesh_position) == (work.layout, work.mesh_position):
                 self._standby = rank
         if self._standby is not rank:  # superseded by a later request
             rank.dismiss()
@@ -253,7 +259,7 @@ class RankHost(Host):
                 status = {"rank": rank.report, "exit": rank.exit, "stuck": rank.stuck, "usage": rank.usage}
                 self._update_report(is_update=is_update, standby=_update_standby(self._report.standby, rank), **status)
             elif rank is self._standby:
-                standby = Standby(rank.work.layout, rank.work.seat, rank.report, rank.exit)
+                standby = Standby(rank.work.layout, rank.work.mesh_position, rank.report, rank.exit)
                 self._update_report(is_update=is_update, standby=standby)
             former = self._former
             # The replaced rank may still be writing its checkpoint shard. It parks when that is done.
@@ -267,7 +273,7 @@ def _update_standby(requested: Standby | None, rank: SupervisedRank) -> Standby 
     reply = rank.report.standby
     if requested is None:
         return None
-    if reply is not None and (reply.layout, reply.seat) == (requested.layout, requested.seat):
+    if reply is not None and (reply.layout, reply.mesh_position) == (requested.layout, requested.mesh_position):
         return msgspec.structs.replace(reply, exit=rank.exit)
     if rank.standby_clock is None:
         return requested

@@ -1,4 +1,4 @@
-"""Entry point of the process that answers evaluation prompts. It reads a Request, and writes to a given folder."""
+"""Entry point of the process that completes evaluation prompts. It reads a request, and writes to a given folder."""
 
 import os
 import shutil
@@ -9,27 +9,27 @@ from pathlib import Path
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.common.storage.lineage import Checkpoint, Json, counting, read_lineage
+from workers.common.storage.lineage import Checkpoint, Json, read_lineage, select_valid_checkpoints
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.protocol import decode
 from workers.compute.internals.lazy_imports import deferring_scipy
 from workers.conformance.process import measure_spare_memory, yield_to_ranks
-from workers.inference.codec import Codec
+from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.inference.decoding import Completion
 from workers.inference.folder import RECORD, ModelFiles
-from workers.inference.process import Request, write_result
+from workers.inference.process import CompletionRequest, write_result
 from workers.inference.prompts import read_evaluation_prompts
-from workers.inference.sampling import Sampling
+from workers.inference.sampling import TokenSampling
 from workers.weights.huggingface.folder import encode_folder
 from workers.weights.reading import read_weights, write_files
 
-GREEDY = Sampling(max_new_tokens=128)
+GREEDY = TokenSampling(max_new_tokens=128)
 
 
-def export_checkpoint(request: Request, folder: Path) -> None:
+def export_checkpoint(request: CompletionRequest, folder: Path) -> None:
     """Write the step's model folder, unless the model would take more than half of the spare memory or disk."""
     storage = open_job_storage(request.work.storage)
-    entries = reversed(counting(read_lineage(storage, request.work.job)))
+    entries = reversed(select_valid_checkpoints(read_lineage(storage, request.work.job)))
     checkpoint = next(item for item in entries if isinstance(item, Checkpoint) and item.step == request.step)
     weights = read_weights(storage, checkpoint)
     size = 4 * sum(prod(weights.tensors[key].spec.shape) for key in weights.index.networks[0])
@@ -40,32 +40,32 @@ def export_checkpoint(request: Request, folder: Path) -> None:
     write_files(folder, files)
 
 
-def answer_prompts(request: Request, folder: Path) -> Iterator[Json]:
-    """Yield the greedy answer to each prompt."""
+def complete_prompts(request: CompletionRequest, folder: Path) -> Iterator[Json]:
+    """Yield the greedy completion of each prompt."""
     prompts = read_evaluation_prompts(Path(request.prompts))
     export_checkpoint(request, folder)
     with deferring_scipy():
         from workers.inference.model import LanguageModel, start_runtime
     start_runtime(request.work.threads)
-    codec = Codec(folder)
+    chat_tokenizer = ChatTokenizer(folder)
     model = LanguageModel(ModelFiles(folder))
     for prompt in prompts:
-        completion = Completion(model, codec, prompt, GREEDY)
+        completion = Completion(model, chat_tokenizer, prompt, GREEDY)
         yield {"prompt": prompt.text, "answer": "".join(completion), "is_truncated": completion.is_truncated}
 
 
-def main(request: Request, folder: Path) -> None:
-    """Keep the answers so far in the folder. An unexpected error's traceback goes to the rank's log."""
-    answers: list[Json] = []
+def main(request: CompletionRequest, folder: Path) -> None:
+    """Keep the completions so far in the folder. An unexpected error's traceback goes to the rank's log."""
+    completions: list[Json] = []
     try:
-        for answer in answer_prompts(request, folder):
-            answers.append(answer)
-            write_result(folder, answers)
+        for record in complete_prompts(request, folder):
+            completions.append(record)
+            write_result(folder, completions)
     except ProgramError as error:
-        write_result(folder, answers, Reason.from_error(error))
+        write_result(folder, completions, Reason.from_error(error))
 
 
 if __name__ == "__main__":
     yield_to_ranks()
-    main(decode(Request, sys.stdin.buffer.read()), Path(sys.argv[1]))
+    main(decode(CompletionRequest, sys.stdin.buffer.read()), Path(sys.argv[1]))
     os._exit(0)  # without joining MindSpore's threads

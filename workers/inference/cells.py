@@ -72,7 +72,7 @@ class LocalSum(nn.CellList):  # type: ignore[misc]
         return self[0](*inputs)
 
 
-class Cache:
+class DecoderCache:
     """The states of all layers. Creating it makes each call of `network` continue the sequence of the last one."""
 
     def __init__(self, network: nn.Cell) -> None:

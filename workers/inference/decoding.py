@@ -7,13 +7,13 @@ import numpy as np
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.inference.codec import Codec
+from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.inference.prompts import Prompt
-from workers.inference.sampling import Sampling
+from workers.inference.sampling import TokenSampling
 from workers.numerics.state import Array
 
 
-class Model(Protocol):
+class CausalModel(Protocol):
     """What the loop needs of `LanguageModel`, whose module loads MindSpore."""
 
     context: int
@@ -24,7 +24,11 @@ class Model(Protocol):
 
 
 def generate_tokens(
-    model: Model, prompt: Sequence[int], sampling: Sampling, stop_tokens: Container[int] = (), number: int = 0
+    model: CausalModel,
+    prompt: Sequence[int],
+    sampling: TokenSampling,
+    stop_tokens: Container[int] = (),
+    number: int = 0,
 ) -> Iterator[int]:
     """Yield new tokens, up to and including a stop token. Each `number` has its own random numbers."""
     if not 0 < len(prompt) < model.context:
@@ -41,23 +45,30 @@ def generate_tokens(
 class Completion:
     """An answer, which is generated while it is iterated."""
 
-    def __init__(self, model: Model, codec: Codec, prompt: Prompt, sampling: Sampling, number: int = 0) -> None:
-        self._codec = codec
-        self._prompt = codec.encode(prompt)
-        self._source = generate_tokens(model, self._prompt, sampling, codec.stop_tokens, number)
+    def __init__(
+        self,
+        model: CausalModel,
+        chat_tokenizer: ChatTokenizer,
+        prompt: Prompt,
+        sampling: TokenSampling,
+        number: int = 0,
+    ) -> None:
+        self._chat_tokenizer = chat_tokenizer
+        self._prompt = chat_tokenizer.encode(prompt)
+        self._source = generate_tokens(model, self._prompt, sampling, chat_tokenizer.stop_tokens, number)
         self.text = ""
         self.tokens = 0
         self.is_truncated = True
 
     def __iter__(self) -> Iterator[str]:
         """Yield the pieces of `text`."""
-        for piece in self._codec.stream_text(self._prompt, self._count_tokens()):
+        for piece in self._chat_tokenizer.stream_text(self._prompt, self._count_tokens()):
             self.text += piece
             yield piece
 
     def _count_tokens(self) -> Iterator[int]:
         for token in self._source:
-            if token in self._codec.stop_tokens:
+            if token in self._chat_tokenizer.stop_tokens:
                 self.is_truncated = False
                 return
             self.tokens += 1

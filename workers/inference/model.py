@@ -47,7 +47,7 @@ class LanguageModel:
 
     def __init__(self, files: ModelFiles) -> None:
         # The recipe selects its operators by the device when it is imported.
-        from workers.inference.cells import Cache, LocalSum
+        from workers.inference.cells import DecoderCache, LocalSum
         from workers.recipes.finetune.models.scope import Scope
         from workers.recipes.finetune.training import create_model
 
@@ -67,7 +67,7 @@ class LanguageModel:
             bind_weight=bind_weight,
             vocabulary=vocabulary,
             make_grouped_linear=GroupedLinear,
-            request_compact=lambda parameters: None,  # widening them for each token would be slow
+            request_half_storage=lambda parameters: None,  # upcasting them for each token would be slow
         )
         with defer_initialization():
             model = create_model(family, Scope(Context(0, {}, Path(), hooks), config, params, stored))
@@ -76,7 +76,7 @@ class LanguageModel:
             self._network = network
         [self._head] = model.head
         load_weights(network, model.head, files.weights, adapter)
-        self._cache = Cache(network)
+        self._cache = DecoderCache(network)
         self._seen = list[int]()
         self._project = ops.MatMul(transpose_b=True)
         for number, item in enumerate(network.get_parameters()):

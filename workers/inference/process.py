@@ -1,4 +1,4 @@
-"""Supervision of the process that answers a job's evaluation prompts. It cannot change or crash the rank."""
+"""Supervision of the process that completes a job's evaluation prompts. It cannot change or crash the rank."""
 
 import json
 import os
@@ -23,16 +23,16 @@ MAX_SECONDS = 600
 POLL_SECONDS = 0.1
 
 
-class Request(msgspec.Struct, frozen=True):
-    """The step whose checkpoint answers a file of prompts."""
+class CompletionRequest(msgspec.Struct, frozen=True):
+    """The step whose checkpoint completes a file of prompts."""
 
     work: Work
     step: int
     prompts: str
 
 
-def generate_answers(request: Request, poll: Callable[[], object]) -> tuple[list[Json], Reason]:
-    """Return the completed answers, and why any are missing. `poll` is polled, and may raise to abort."""
+def generate_completions(request: CompletionRequest, poll: Callable[[], object]) -> tuple[list[Json], Reason]:
+    """Return the finished completions, and why any are missing. `poll` is polled, and may raise to abort."""
     with tempfile.TemporaryDirectory(prefix="answers-", dir=".") as name:
         command = [sys.executable, "-P", "-m", "workers.inference", os.path.abspath(name)]
         with subprocess.Popen(command, env=create_cpu_environment() | {"GLOG_v": "3"}, stdin=subprocess.PIPE) as run:
@@ -43,14 +43,14 @@ def generate_answers(request: Request, poll: Callable[[], object]) -> tuple[list
             finally:
                 run.kill()
         path = Path(name, RESULT_FILE)
-        answers, *error = json.loads(path.read_bytes()) if path.exists() else ([], "")
-    return answers, Reason(*error) or why
+        completions, *error = json.loads(path.read_bytes()) if path.exists() else ([], "")
+    return completions, Reason(*error) or why
 
 
-def write_result(folder: Path, answers: list[Json], error: Reason = NOTHING) -> None:
+def write_result(folder: Path, completions: list[Json], error: Reason = NOTHING) -> None:
     """Replace the result atomically, because the process may be killed at any time."""
     partial = folder / f"{RESULT_FILE}.partial"
-    partial.write_text(json.dumps([answers, error, error.parts]))
+    partial.write_text(json.dumps([completions, error, error.parts]))
     partial.replace(folder / RESULT_FILE)
 
 

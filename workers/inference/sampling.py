@@ -32,7 +32,7 @@ NEUTRAL_AT_1 = ("num_beams", "num_beam_groups", "num_return_sequences", "typical
 
 
 @dataclass(frozen=True, slots=True)
-class Sampling:
+class TokenSampling:
     """A `temperature` of 0 is greedy, and a `top_k` of 0 keeps all tokens."""
 
     max_new_tokens: int
@@ -75,7 +75,7 @@ class Sampling:
 
 
 def read_generation_config(config: Mapping[str, Any], temperature: float | None) -> tuple[dict[str, Any], list[str]]:
-    """Return the fields of `Sampling` in a generation_config.json, and its settings that are not applied.
+    """Return the fields of `TokenSampling` in a generation_config.json, and its settings that are not applied.
 
     A `temperature` overrides `do_sample`. Raises ProgramError for an invalid value.
     """

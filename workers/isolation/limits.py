@@ -29,7 +29,7 @@ def enable_controllers(cgroup: Path) -> None:
         raise CannotIsolate(Reason.of("isolation_cgroup", folder=cgroup, why=error.strerror)) from error
 
 
-class Limits:
+class RankLimits:
     """The limits of the rank with this mark. `memory` is its `resources.memory` in bytes, or 0."""
 
     def __init__(self, box: Sandbox, mark: str, memory: int) -> None:

@@ -27,7 +27,7 @@ def check_layout(
         limit = _format_size(budget.limit)
         return Reason.of("memory_rank", layout=_format_layout(layout), needs=needs, limit=limit, remedy=remedy)
     # Which other ranks share the node is unknown, so assume the smallest.
-    own = ranks.pop(mesh.seat)
+    own = ranks.pop(mesh.mesh_position)
     others = sorted(rank.peak - rank.shared for rank in ranks)[: budget.node_ranks - 1]
     if (total := profile.process.shared + own.peak - own.shared + sum(others)) <= node_bytes:
         return None

@@ -12,7 +12,10 @@ from workers.numerics.mesh import Mesh
 def tabulate_costs(profile: BlockProfile, tensor: int, update: float, crowd: tuple[tuple[float, float], ...]) -> Cost:
     """Return the costs of the busiest rank at a tensor-parallel degree. `update` is the unpartitioned update time."""
     trace = profile.trace
-    mesh = min((Mesh(Layout(tensor), seat) for seat in range(tensor)), key=lambda each: get_remote_share(trace, each))
+    mesh = min(
+        (Mesh(Layout(tensor), mesh_position) for mesh_position in range(tensor)),
+        key=lambda each: get_remote_share(trace, each),
+    )
     remote = get_remote_share(trace, mesh)
     local = {None, *list_partitions(trace, mesh)}
     held = {name: info for name, info in trace.parameters.items() if info.partition in local}
@@ -28,7 +31,7 @@ def tabulate_costs(profile: BlockProfile, tensor: int, update: float, crowd: tup
     own, total = (sum(info.nbytes for info in each.values() if info.is_trained) for each in (held, trace.parameters))
     return Cost(
         cells=tuple(cells),
-        shard=sum(cell.forward + cell.backward for cell in cells),
+        micro_batch=sum(cell.forward + cell.backward for cell in cells),
         update=update * own / max(1, total),
         state=sum(info.nbytes + profile.optimizer_bytes.get(name, 0) for name, info in held.items()),
         kept=round(sum(call.cost.saved_bytes - remote * call.cost.partitioned_bytes for call in trace.calls)),

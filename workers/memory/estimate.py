@@ -17,7 +17,7 @@ from workers.common.storage.interface import CHUNK_BYTES
 from workers.common.storage.staging import STAGING_BYTES
 from workers.common.wire.protocol import Layout
 from workers.numerics.mesh import Mesh
-from workers.numerics.placement import Call, Partition, Trace
+from workers.numerics.placement import BlockCall, Partition, Trace
 from workers.numerics.reduction import count_partial_sums
 from workers.numerics.sampling import split_evenly
 from workers.numerics.schedules import Forward, Schedule, count_virtual_stages, schedule_passes
@@ -97,8 +97,8 @@ def estimate_ranks(
     kinds = [(end - begin, count_partial_sums(profile.micro_batches, begin, end)) for begin, end in shares]
 
     @cache
-    def estimate(seat: int, index: int) -> RankMemory:
-        return estimate_rank(profile, Mesh(layout, seat), stages, shares, index, is_one_node)
+    def estimate(mesh_position: int, index: int) -> RankMemory:
+        return estimate_rank(profile, Mesh(layout, mesh_position), stages, shares, index, is_one_node)
 
     return [estimate(rank % layout.ranks, kinds.index(kinds[rank // layout.network])) for rank in range(ranks)]
 
@@ -161,11 +161,11 @@ def get_remote_share(trace: Trace, mesh: Mesh) -> float:
     return 1 - len(list_partitions(trace, mesh)) / total if total else 0.0
 
 
-def _list_calls(trace: Trace, mesh: Mesh, stages: StageRanges) -> list[Call]:
+def _list_calls(trace: Trace, mesh: Mesh, stages: StageRanges) -> list[BlockCall]:
     return [call for stage in mesh.virtual_stages for call in trace.calls[slice(*stages[stage])]]
 
 
-def _count_uses(calls: Iterable[Call]) -> Counter[str]:
+def _count_uses(calls: Iterable[BlockCall]) -> Counter[str]:
     return Counter(name for name, _ in {(name, call.block) for call in calls for name in call.parameters})
 
 

@@ -63,7 +63,7 @@ class History(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def list_pinned(self, policy: AnomalyPolicy, *, is_audited: bool) -> list[int]:
         """Return the steps to which the job, or a replay of it, may return."""
-        returns = [kept for _, kept in self.dropped[self.inherited :] if policy.action == "rollback"]
+        returns = [restore_step for _, restore_step in self.dropped[self.inherited :] if policy.action == "rollback"]
         return sorted({*self.restore_points, *returns, *[self.audited] * is_audited})
 
     def count_steps(self, step: int) -> StepCounts:
@@ -74,22 +74,22 @@ class History(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def is_recovering(self, step: int) -> bool:
         """Return whether the job has not yet made up for the steps that a rollback discarded."""
-        return any(bad <= step < 2 * bad - kept for bad, kept in self.dropped if bad - kept > 1)
+        return any(bad <= step < 2 * bad - restore_step for bad, restore_step in self.dropped if bad - restore_step > 1)
 
 
 def _count_discarded(dropped: Sequence[tuple[int, int]]) -> int:
     """Return the number of steps between each kept state and its bad step. These ranges may be nested."""
     count = 0
     earliest = math.inf
-    for bad, kept in reversed(dropped):
+    for bad, restore_step in reversed(dropped):
         if bad <= earliest:
-            count += bad - kept
-            earliest = kept
+            count += bad - restore_step
+            earliest = restore_step
     return count
 
 
 @dataclass(frozen=True, slots=True)
-class LossScale:
+class LossScaleReading:
     """The job's loss scale in one step."""
 
     value: float
@@ -98,7 +98,7 @@ class LossScale:
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class StepReading:
     """The reduced values of one step."""
 
     step: int
@@ -109,7 +109,7 @@ class Reading:
     non_finite_columns: frozenset[int] = frozenset()
     fill: float = 1.0
     """The step's samples as a fraction of a full step's. It is less at the end of an epoch."""
-    scale: LossScale | None = None
+    scale: LossScaleReading | None = None
 
     @property
     def is_finite(self) -> bool:
@@ -125,7 +125,7 @@ class Anomaly:
     subject: Subject
     why: Reason
     action: str
-    kept: int
+    restore_step: int
     """The step whose weights and optimizer state the job continues with."""
     remedy: Reason | None = None
     """Why the job fails although `on_anomaly` is not the cause, and what to change."""
@@ -136,15 +136,15 @@ class Anomaly:
         if self.action == "skip":
             return Reason.of("anomaly_skipped", **facts)
         if self.action == "rollback":
-            return Reason.of("anomaly_rolled_back", **facts, kept=self.kept, first=self.kept + 1)
+            return Reason.of("anomaly_rolled_back", **facts, kept=self.restore_step, first=self.restore_step + 1)
         if self.remedy is not None:
-            return Reason.of("anomaly_ends_job", **facts, kept=self.kept, remedy=self.remedy)
+            return Reason.of("anomaly_ends_job", **facts, kept=self.restore_step, remedy=self.remedy)
         if policy.action == "fail":
-            return Reason.of("anomaly_failed", **facts, kept=self.kept)
-        return Reason.of("anomaly_budget_spent", **facts, kept=self.kept, budget=policy.budget)
+            return Reason.of("anomaly_failed", **facts, kept=self.restore_step)
+        return Reason.of("anomaly_budget_spent", **facts, kept=self.restore_step, budget=policy.budget)
 
 
-def find_anomaly(history: History, policy: AnomalyPolicy, reading: Reading, steps_total: int) -> Anomaly | None:
+def find_anomaly(history: History, policy: AnomalyPolicy, reading: StepReading, steps_total: int) -> Anomaly | None:
     """Return the decision on a bad step, or None for a normal one or an overflow that the loss scale handles."""
     if is_overflow(history, reading):
         return _limit_overflows(history, reading)
@@ -164,7 +164,7 @@ def list_non_finite(columns: Sequence[Array], compute: str, loss: float) -> tupl
     return tuple(index for index, column in floats.items() if not float(np.abs(column).max()) <= limit)
 
 
-def is_overflow(history: History, reading: Reading) -> bool:
+def is_overflow(history: History, reading: StepReading) -> bool:
     """Return whether a non-finite step is put down to the loss scale, which then skips its update."""
     if reading.scale is None or reading.is_finite or _blames_input(history, reading):
         return False
@@ -173,7 +173,7 @@ def is_overflow(history: History, reading: Reading) -> bool:
     return reading.has_finite_buffers
 
 
-def _blames_input(history: History, reading: Reading) -> bool:
+def _blames_input(history: History, reading: StepReading) -> bool:
     """Return whether a non-finite input explains a non-finite step.
 
     An activation may hide it from the loss. That looks like an overflow in a program that masks such values, so it
@@ -185,7 +185,7 @@ def _blames_input(history: History, reading: Reading) -> bool:
     return has_trained or not math.isfinite(reading.loss)
 
 
-def _limit_overflows(history: History, reading: Reading) -> Anomaly | None:
+def _limit_overflows(history: History, reading: StepReading) -> Anomaly | None:
     """Fail a job that keeps overflowing at a loss scale that cannot fall."""
     scale = reading.scale
     if scale is None or scale.can_fall or history.excess_overflows + 1 < MAX_EXCESS_OVERFLOWS:
@@ -196,16 +196,16 @@ def _limit_overflows(history: History, reading: Reading) -> Anomaly | None:
 
 def _plan_rollback(history: History, anomaly: Anomaly, steps_total: int) -> Anomaly:
     """Return to the earlier restore point, or fail if rollbacks would then have discarded most of the job."""
-    kept = history.restore_points[0]
-    discarded = _count_discarded((*history.dropped[history.inherited :], (anomaly.step, kept)))
+    restore_step = history.restore_points[0]
+    discarded = _count_discarded((*history.dropped[history.inherited :], (anomaly.step, restore_step)))
     steps = steps_total - history.start.total
     if 2 * discarded <= steps:
-        return Anomaly(anomaly.step, anomaly.subject, anomaly.why, "rollback", kept)
-    remedy = Reason.of("rollback_too_long", target=kept, discarded=discarded, steps=steps)
-    return Anomaly(anomaly.step, anomaly.subject, anomaly.why, "fail", anomaly.kept, remedy)
+        return Anomaly(anomaly.step, anomaly.subject, anomaly.why, "rollback", restore_step)
+    remedy = Reason.of("rollback_too_long", target=restore_step, discarded=discarded, steps=steps)
+    return Anomaly(anomaly.step, anomaly.subject, anomaly.why, "fail", anomaly.restore_step, remedy)
 
 
-def _find_non_finite(history: History, reading: Reading) -> tuple[Subject, Reason] | None:
+def _find_non_finite(history: History, reading: StepReading) -> tuple[Subject, Reason] | None:
     if reading.is_finite:
         return None
     if _blames_input(history, reading):
@@ -215,7 +215,7 @@ def _find_non_finite(history: History, reading: Reading) -> tuple[Subject, Reaso
     return "gradient", Reason.of("anomaly_gradient" if reading.has_finite_buffers else "anomaly_buffer")
 
 
-def _find_spike(history: History, policy: AnomalyPolicy, reading: Reading) -> tuple[Subject, Reason] | None:
+def _find_spike(history: History, policy: AnomalyPolicy, reading: StepReading) -> tuple[Subject, Reason] | None:
     if policy.action == "fail" or len(history.losses) < min(MIN_HISTORY, policy.window):
         return None
     limit = _compute_limit(history.losses, policy.loss_factor, reading.fill)
@@ -243,7 +243,7 @@ def _compute_limit(values: Sequence[float], factor: float, fill: float) -> float
     return typical + (limit - typical) / fill
 
 
-def add_step(history: History, policy: AnomalyPolicy, reading: Reading, anomaly: Anomaly | None) -> History:
+def add_step(history: History, policy: AnomalyPolicy, reading: StepReading, anomaly: Anomaly | None) -> History:
     """Return the history after a step."""
     if anomaly is not None:
         return _add_anomaly(history, anomaly)
@@ -261,12 +261,12 @@ def add_step(history: History, policy: AnomalyPolicy, reading: Reading, anomaly:
 
 
 def _add_anomaly(history: History, anomaly: Anomaly) -> History:
-    history = replace(history, dropped=(*history.dropped, (anomaly.step, anomaly.kept)))
+    history = replace(history, dropped=(*history.dropped, (anomaly.step, anomaly.restore_step)))
     if anomaly.action != "rollback":
         return history
-    overflowed = dict(history.overflowed_at).get(anomaly.kept, 0)
+    overflowed = dict(history.overflowed_at).get(anomaly.restore_step, 0)
     # The restored weights may have a higher loss than the recent steps.
-    return replace(history, losses=(), norms=(), restore_points=(anomaly.kept,), overflowed=overflowed)
+    return replace(history, losses=(), norms=(), restore_points=(anomaly.restore_step,), overflowed=overflowed)
 
 
 def add_restore_point(history: History, policy: AnomalyPolicy, step: int) -> History:

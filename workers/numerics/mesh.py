@@ -1,8 +1,8 @@
 """The device mesh: each rank's coordinates and its data-, tensor- and pipeline-parallel groups.
 
 Ranks are numbered with the tensor-parallel rank varying fastest, then the pipeline stage, the optimizer shard and the
-replica. A replica is a group of ranks that together hold the whole training state once. A seat is a rank's index within
-its replica.
+replica. A replica is a group of ranks that together hold the whole training state once. A mesh position is a rank's
+index within its replica.
 """
 
 from dataclasses import dataclass
@@ -16,22 +16,22 @@ class Mesh:
     """A replica's (optimizer shard, pipeline stage, tensor partition) mesh, and one rank's coordinates in it."""
 
     layout: Layout
-    seat: int = 0
+    mesh_position: int = 0
 
     @property
     def tensor_rank(self) -> int:
         """The index in the tensor-parallel group."""
-        return self.seat % self.layout.tensor
+        return self.mesh_position % self.layout.tensor
 
     @property
     def stage(self) -> int:
         """The index in the pipeline-parallel group."""
-        return self.seat // self.layout.tensor % self.layout.stages
+        return self.mesh_position // self.layout.tensor % self.layout.stages
 
     @property
     def optimizer_rank(self) -> int:
         """The index in the optimizer sharding group."""
-        return self.seat // self.layout.network
+        return self.mesh_position // self.layout.network
 
     @property
     def stage_count(self) -> int:
@@ -52,7 +52,7 @@ class Mesh:
 class RankGroups:
     """A rank's micro-batches and communication groups in one generation."""
 
-    shards: tuple[int, int]
+    micro_batches: tuple[int, int]
     """The micro-batches [begin, end) that the rank computes."""
     dp_group: tuple[int, ...]
     """The data-parallel group: ranks with the same model partition, which all-reduce gradients."""
@@ -82,12 +82,12 @@ def find_groups(plan: Plan, rank: int) -> RankGroups:
     def along(index: int, size: int, stride: int) -> tuple[int, ...]:
         return tuple(rank + (other - index) * stride for other in range(size))
 
-    dp_group = tuple(ranks[mesh.seat % layout.network :: layout.network])
+    dp_group = tuple(ranks[mesh.mesh_position % layout.network :: layout.network])
     pipeline = along(mesh.stage, layout.stages, layout.tensor)
     return RankGroups(
-        shards=(plan.members[rank].begin, plan.members[rank].end),
+        micro_batches=(plan.members[rank].begin, plan.members[rank].end),
         dp_group=dp_group,
-        state_peers=tuple(ranks[mesh.seat :: layout.ranks]),
+        state_peers=tuple(ranks[mesh.mesh_position :: layout.ranks]),
         zero_group=along(mesh.optimizer_rank, layout.optimizer, layout.network),
         ranges=tuple((plan.members[other].begin, plan.members[other].end) for other in dp_group),
         tp_group=along(mesh.tensor_rank, layout.tensor, 1),

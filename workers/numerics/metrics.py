@@ -7,7 +7,7 @@ import math
 
 from workers.common.errors import LossNotFinite, PeerLost
 from workers.common.messages.reason import Reason
-from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Plan
 from workers.numerics.reduction import tree_sum
 
@@ -21,18 +21,18 @@ def is_sampled_step(index: int) -> bool:
     return index == 0 or (index + 1) % SAMPLING_INTERVAL == 0
 
 
-def sum_tokens(records: tuple[ShardRecord, ...]) -> float | None:
+def sum_tokens(records: tuple[MicroBatchRecord, ...]) -> float | None:
     """Return the number of tokens in a step, or None if the program does not count them."""
     counts = [record.tokens for record in records if record.tokens is not None]
     return float(sum(counts)) if counts else None
 
 
-def collect_records(headers: tuple[Header, ...]) -> tuple[ShardRecord, ...]:
+def collect_records(headers: tuple[Header, ...]) -> tuple[MicroBatchRecord, ...]:
     """Return all micro-batch records, sorted by index."""
-    return tuple(sorted((record for header in headers for record in header.shards), key=lambda item: item.shard))
+    return tuple(sorted((record for header in headers for record in header.records), key=lambda item: item.micro_batch))
 
 
-def aggregate_metrics(records: tuple[ShardRecord, ...], prefix: str = "") -> dict[str, float]:
+def aggregate_metrics(records: tuple[MicroBatchRecord, ...], prefix: str = "") -> dict[str, float]:
     """Return each metric's weighted mean, and the loss for a training step."""
     found: dict[str, float] = {}
     if not prefix and records:
@@ -49,12 +49,12 @@ def aggregate_metrics(records: tuple[ShardRecord, ...], prefix: str = "") -> dic
     return found
 
 
-def check_finite_losses(index: int, records: tuple[ShardRecord, ...], plan: Plan, rank: int) -> None:
+def check_finite_losses(index: int, records: tuple[MicroBatchRecord, ...], plan: Plan, rank: int) -> None:
     """End the step if a loss is not finite: LossNotFinite on the rank that computed it, PeerLost on the others."""
     for record in records:
         if not math.isfinite(record.loss):
-            why = Reason.of("refused_loss", shard=record.shard, value=record.loss, step=index + 1)
-            owner = next(member.rank for member in plan.members if member.begin <= record.shard < member.end)
+            why = Reason.of("refused_loss", shard=record.micro_batch, value=record.loss, step=index + 1)
+            owner = next(member.rank for member in plan.members if member.begin <= record.micro_batch < member.end)
             if owner == rank:
                 raise LossNotFinite(why)
             raise PeerLost(owner, why)

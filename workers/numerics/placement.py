@@ -50,7 +50,7 @@ class CallCost:
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class BlockCall:
     """One call of a block, together with the code that computes its arguments. The last call is the loss."""
 
     block: str
@@ -75,7 +75,7 @@ class Call:
 class Trace:
     """What a forward pass does. It does not depend on the layout."""
 
-    calls: tuple[Call, ...]
+    calls: tuple[BlockCall, ...]
     """In pipeline order; see `order_calls`."""
     parameters: Mapping[str, ParameterInfo]
     partition_counts: tuple[int, ...]
@@ -117,7 +117,7 @@ def choose_stages(trace: Trace, mesh: Mesh) -> StageRanges:
     return tuple((cuts[begin], cuts[end]) for begin, end in ranges)
 
 
-def _explain_too_few(groups: Sequence[Sequence[Call]], stages: int, separable: int) -> Reason:
+def _explain_too_few(groups: Sequence[Sequence[BlockCall]], stages: int, separable: int) -> Reason:
     blocks = Counter(call.block for call in max(groups, key=len) if call.parameters)
     if len(blocks) > 1:
         return Reason.of("pipeline_repeated_block", stages=stages, blocks=separable, block=blocks.most_common(1)[0][0])
@@ -147,7 +147,7 @@ def order_calls(trace: Trace) -> Trace:
     return replace(trace, calls=tuple(calls[index] for index in order))
 
 
-def _list_constraints(trace: Trace, calls: Sequence[Call]) -> Iterator[tuple[int, int]]:
+def _list_constraints(trace: Trace, calls: Sequence[BlockCall]) -> Iterator[tuple[int, int]]:
     """Yield pairs of calls of which the second cannot be in an earlier stage than the first."""
     chains = dict[object, list[int]]()
     learning = set[int]()
@@ -212,7 +212,7 @@ def _name_uses(name: str, info: ParameterInfo, users: Sequence[tuple[str, int]],
     return *uses, *(Use("", f"{name}@<stage {stage}>", stage, True) for stage in sorted(readers - stages))
 
 
-def list_outputs(calls: Iterable[Call]) -> frozenset[OutputId]:
+def list_outputs(calls: Iterable[BlockCall]) -> frozenset[OutputId]:
     """Return all outputs of these calls."""
     return frozenset((call.index, position) for call in calls for position in range(len(call.output_bytes)))
 

@@ -20,8 +20,8 @@ def split(begin: int, end: int) -> int:
 
 
 @lru_cache(maxsize=1024)
-def cover(shards: int, begin: int, end: int) -> tuple[Subtree, ...]:
-    """Return, in order, the largest subtrees of the tree over `shards` shards that lie within [begin, end)."""
+def cover(micro_batch_count: int, begin: int, end: int) -> tuple[Subtree, ...]:
+    """Return, in order, the largest subtrees within [begin, end) of the tree over `micro_batch_count` leaves."""
 
     def within(left: int, right: int) -> Iterator[Subtree]:
         if begin <= left and right <= end:
@@ -31,15 +31,15 @@ def cover(shards: int, begin: int, end: int) -> tuple[Subtree, ...]:
             yield from within(left, middle)
             yield from within(middle, right)
 
-    return tuple(within(0, shards)) if shards > 0 and begin < end else ()
+    return tuple(within(0, micro_batch_count)) if micro_batch_count > 0 and begin < end else ()
 
 
-def combine(shards: int, parts: Mapping[Subtree, Value], add: Callable[[Value, Value], Value]) -> Value:
+def combine(micro_batch_count: int, parts: Mapping[Subtree, Value], add: Callable[[Value, Value], Value]) -> Value:
     """Add the `parts`, a set of subtrees that together cover the tree, in tree order.
 
     `add(left, right)` may reuse `left`.
     """
-    return combine_below((0, shards), parts, add)
+    return combine_below((0, micro_batch_count), parts, add)
 
 
 def combine_below(node: Subtree, parts: Mapping[Subtree, Value], add: Callable[[Value, Value], Value]) -> Value:
@@ -52,15 +52,15 @@ def combine_below(node: Subtree, parts: Mapping[Subtree, Value], add: Callable[[
 
 
 def tree_sum(values: Sequence[float]) -> float:
-    """Add one float per shard in tree order; 0.0 for none."""
+    """Add one float per micro-batch in tree order; 0.0 for none."""
     if not values:
         return 0.0
     parts = {(index, index + 1): value for index, value in enumerate(values)}
     return combine(len(values), parts, lambda left, right: left + right)
 
 
-def merges_after(node: Subtree, shard: int) -> int:
-    """Return how many times to merge the top two partial sums after pushing micro-batch `shard` on the stack.
+def merges_after(node: Subtree, micro_batch: int) -> int:
+    """Return how many times to merge the top two partial sums after pushing micro-batch `micro_batch` on the stack.
 
     Pushing all micro-batches of `node` in order yields its sum in tree order, with logarithmic stack depth.
     """
@@ -68,7 +68,7 @@ def merges_after(node: Subtree, shard: int) -> int:
     due = 0  # the number of right turns with which the path from the node to the micro-batch ends
     while end - begin > 1:
         middle = split(begin, end)
-        if shard < middle:
+        if micro_batch < middle:
             end = middle
             due = 0
         else:
@@ -77,12 +77,12 @@ def merges_after(node: Subtree, shard: int) -> int:
     return due
 
 
-def count_partial_sums(shards: int, begin: int, end: int) -> int:
+def count_partial_sums(micro_batch_count: int, begin: int, end: int) -> int:
     """Return the peak number of partial sums that a rank holds while it accumulates micro-batches [begin, end)."""
     depth = 0
     peak = 0
-    for node in cover(shards, begin, end):
-        for shard in range(*node):
-            depth += 1 - merges_after(node, shard)
+    for node in cover(micro_batch_count, begin, end):
+        for micro_batch in range(*node):
+            depth += 1 - merges_after(node, micro_batch)
             peak = max(peak, depth)
     return peak

@@ -43,7 +43,9 @@ class Sampling:
 
     length: int
     shards: int
+    """The number of micro-batches per step. Checkpoints store this and the next field under the spec's names."""
     shard_batch: int
+    """The micro-batch size."""
     seed: int
     drop_remainder: bool = False
     shuffle: bool = True
@@ -98,9 +100,9 @@ class Sampling:
         first = (step % self.steps_per_epoch) * self.global_batch
         return min(self.shards, -(-(self.used - first) // self.shard_batch))
 
-    def ids(self, step: int, shard: int) -> Ids:
+    def ids(self, step: int, micro_batch: int) -> Ids:
         """Return the sample ids of a micro-batch. At most one micro-batch per epoch is incomplete."""
-        begin = (step % self.steps_per_epoch) * self.global_batch + shard * self.shard_batch
+        begin = (step % self.steps_per_epoch) * self.global_batch + micro_batch * self.shard_batch
         end = min(begin + self.shard_batch, self.used)
         if not self.shuffle:
             return np.arange(begin, end, dtype=np.int64)
@@ -120,20 +122,20 @@ class Sampling:
         return epochs * self.used + min(rest * self.global_batch, self.used)
 
 
-def split_evenly(shards: int, ranks: int) -> tuple[tuple[int, int], ...]:
-    """Split `shards` items evenly into one contiguous range [begin, end) per rank, larger ranges first."""
-    small, extra = divmod(shards, ranks)
+def split_evenly(micro_batch_count: int, ranks: int) -> tuple[tuple[int, int], ...]:
+    """Split `micro_batch_count` items evenly into one contiguous range [begin, end) per rank, larger ranges first."""
+    small, extra = divmod(micro_batch_count, ranks)
     borders = [rank * small + min(rank, extra) for rank in range(ranks + 1)]
     return tuple(pairwise(borders))
 
 
-def split_by_cost(shards: int, seconds: Sequence[float]) -> tuple[int, ...]:
+def split_by_cost(micro_batch_count: int, seconds: Sequence[float]) -> tuple[int, ...]:
     """Return the micro-batch counts (at least one per rank) that minimize the time of the slowest rank.
 
     `seconds` is each rank's time per micro-batch.
     """
     counts = [1] * len(seconds)
-    for _ in range(shards - len(seconds)):
+    for _ in range(micro_batch_count - len(seconds)):
         # Greedy assignment to the rank that would finish first is optimal.
         counts[min(range(len(seconds)), key=lambda rank: (counts[rank] + 1) * seconds[rank])] += 1
     return tuple(counts)

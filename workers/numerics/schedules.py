@@ -18,7 +18,7 @@ FORWARD = 1 / 3
 class Forward:
     """The forward pass of one micro-batch through one virtual stage."""
 
-    shard: int
+    micro_batch: int
     run: int = 0
     """The index of the virtual stage on this rank."""
 
@@ -27,7 +27,7 @@ class Forward:
 class Backward:
     """The backward pass of one micro-batch through one virtual stage."""
 
-    shard: int
+    micro_batch: int
     run: int = 0
 
 
@@ -39,34 +39,39 @@ def count_virtual_stages(schedule: Schedule) -> int:
     return VIRTUAL_STAGES if schedule == "interleaved" else 1
 
 
-def schedule_passes(schedule: Schedule, stages: int, stage: int, shards: Sequence[int]) -> tuple[Pass, ...]:
+def schedule_passes(schedule: Schedule, stages: int, stage: int, micro_batches: Sequence[int]) -> tuple[Pass, ...]:
     """Return a stage's forward and backward passes in execution order.
 
     GPipe runs all forward passes first. 1F1B alternates after a warmup of two micro-batches per later stage; one would
     not hide the transfer latency. In every schedule, the last stage runs backward immediately.
     """
     if schedule == "interleaved":
-        return _interleaved(stages, stage, shards)
+        return _interleaved(stages, stage, micro_batches)
     behind = stages - 1 - stage
-    ahead = len(shards) if schedule == "gpipe" and behind else 2 * behind
+    ahead = len(micro_batches) if schedule == "gpipe" and behind else 2 * behind
     order: list[Pass] = []
-    for index, shard in enumerate(shards):
-        order.append(Forward(shard))
+    for index, micro_batch in enumerate(micro_batches):
+        order.append(Forward(micro_batch))
         if index >= ahead:
-            order.append(Backward(shards[index - ahead]))
-    return (*order, *(Backward(shard) for shard in shards[max(0, len(shards) - ahead) :]))
+            order.append(Backward(micro_batches[index - ahead]))
+    return (*order, *(Backward(micro_batch) for micro_batch in micro_batches[max(0, len(micro_batches) - ahead) :]))
 
 
-def _interleaved(stages: int, stage: int, shards: Sequence[int]) -> tuple[Pass, ...]:
+def _interleaved(stages: int, stage: int, micro_batches: Sequence[int]) -> tuple[Pass, ...]:
     """Return one rank's interleaved 1F1B schedule.
 
     Micro-batches pass through each virtual stage in groups of `stages`. The warmup is long enough for gradients to
     arrive when they are needed.
     """
-    groups = [shards[begin : begin + stages] for begin in range(0, len(shards), stages)]
-    forward = [Forward(shard, run) for group in groups for run in range(VIRTUAL_STAGES) for shard in group]
-    backward = [Backward(shard, run) for group in groups for run in reversed(range(VIRTUAL_STAGES)) for shard in group]
-    rest = len(shards) % stages  # an incomplete last group needs a longer warmup to avoid deadlock
+    groups = [micro_batches[begin : begin + stages] for begin in range(0, len(micro_batches), stages)]
+    forward = [Forward(micro_batch, run) for group in groups for run in range(VIRTUAL_STAGES) for micro_batch in group]
+    backward = [
+        Backward(micro_batch, run)
+        for group in groups
+        for run in reversed(range(VIRTUAL_STAGES))
+        for micro_batch in group
+    ]
+    rest = len(micro_batches) % stages  # an incomplete last group needs a longer warmup to avoid deadlock
     ahead = min(len(forward), 2 * (stages - 1 - stage) + (VIRTUAL_STAGES - 1) * stages + max(0, rest - 1))
     order: list[Pass] = [*forward[:ahead]]
     for index, each in enumerate(forward[ahead:]):

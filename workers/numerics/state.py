@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from workers.common.errors import DivergenceError
 from workers.common.messages.reason import Reason
-from workers.numerics.widening import widen_chunks
+from workers.numerics.upcasting import upcast_chunks
 
 Array = NDArray[Any]
 EMPTY = b"\0" * 32
@@ -61,7 +61,7 @@ class State:
     """The names of the optimizer's tensors without any sharding or slicing."""
     settings: Mapping[str, Setting] = field(default_factory=dict)
     """The tensors of all ranks that a resumed job may change, by name."""
-    compact: frozenset[str] = frozenset()
+    half_stored: frozenset[str] = frozenset()
     """The float32 weights that are stored in 16 bits."""
     names: tuple[str, ...] = field(init=False)
     """All names, sorted."""
@@ -110,15 +110,17 @@ class State:
 
     def weights_sha256(self) -> str:
         """Return the hash of the network's parameters, as docs/concepts/reproducibility.md defines it."""
-        return sha256_of({name: self.read(name) for name in self.weights}, self.compact)
+        return sha256_of({name: self.read(name) for name in self.weights}, self.half_stored)
 
-    def feed(self, records: tuple[tuple[int, bytes], ...], ends_epoch: bool, kept: int | None = None) -> bytes | None:
-        """Add a step's (shard, digest of fed ids) to the ledgers; return the epoch's ledger if this step ends it.
+    def feed(
+        self, records: tuple[tuple[int, bytes], ...], ends_epoch: bool, restore_step: int | None = None
+    ) -> bytes | None:
+        """Add a step's (micro-batch, digest of fed ids) to the ledgers; return the epoch's ledger if this step ends it.
 
-        With `kept`, the samples after that step, including these, have no effect on the weights.
+        With `restore_step`, the samples after that step, including these, have no effect on the weights.
         """
-        text = b"".join(shard.to_bytes(4, "big") + ids for shard, ids in records)
-        text += b"" if kept is None else b"kept %d" % kept
+        text = b"".join(micro_batch.to_bytes(4, "big") + ids for micro_batch, ids in records)
+        text += b"" if restore_step is None else b"kept %d" % restore_step
         self.ledger = hashlib.sha256(self.ledger + text).digest()
         self.epoch_ledger = hashlib.sha256(self.epoch_ledger + text).digest()
         if not ends_epoch:
@@ -133,15 +135,15 @@ def ids_digest(ids: NDArray[np.int64]) -> bytes:
     return hashlib.sha256(np.ascontiguousarray(ids, dtype="<i8").tobytes()).digest()
 
 
-def sha256_of(tensors: Mapping[str, Array], compact: Collection[str] = ()) -> str:
+def sha256_of(tensors: Mapping[str, Array], half_stored: Collection[str] = ()) -> str:
     """Return the SHA-256 over tensors in name order: name, dtype, shape, bytes, each text ended by a zero byte.
 
-    The tensors in `compact` count as float32.
+    The tensors in `half_stored` count as float32.
     """
     total = hashlib.sha256()
     for name, array in sorted(tensors.items()):
-        total.update(encode_hash_prefix(name, "float32" if name in compact else array.dtype.name, array.shape))
-        for chunk in widen_chunks(array, array.dtype.name) if name in compact else [array.ravel()]:
+        total.update(encode_hash_prefix(name, "float32" if name in half_stored else array.dtype.name, array.shape))
+        for chunk in upcast_chunks(array, array.dtype.name) if name in half_stored else [array.ravel()]:
             total.update(chunk.view(np.uint8).data)
     return total.hexdigest()
 

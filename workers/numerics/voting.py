@@ -16,7 +16,7 @@ MIN_RECURRENCES = 6
 
 
 @dataclass(frozen=True, slots=True)
-class Ballot:
+class RecomputeResult:
     """One rank's computations of the same work."""
 
     group: int
@@ -27,7 +27,7 @@ class Ballot:
 
 
 @dataclass(frozen=True, slots=True)
-class Blame:
+class FaultAttribution:
     """The outcome of a vote. Without `ranks`, it is undecided."""
 
     ranks: tuple[int, ...] = ()
@@ -36,21 +36,23 @@ class Blame:
     """Whether no rank of some group can repeat its own result."""
 
 
-def assign_blame(ballots: Sequence[Ballot]) -> Blame:
-    """Return the ranks at which wrong results originate. `ballots` is in rank order."""
+def attribute_fault(results: Sequence[RecomputeResult]) -> FaultAttribution:
+    """Return the ranks at which wrong results originate. `results` is in rank order."""
     recurrences = dict[int, int]()
-    for group in {each.group for each in ballots}:
-        members = {rank: each for rank, each in enumerate(ballots) if each.group == group}
+    for group in {each.group for each in results}:
+        members = {rank: each for rank, each in enumerate(results) if each.group == group}
         votes = Counter(each.repeats[0] for each in members.values() if len(set(each.repeats)) == 1).most_common(2)
         if not votes:
-            return Blame(is_random=True)
+            return FaultAttribution(is_random=True)
         (correct, count), *others = votes
         if 2 * count < len(members) or any(other == count for _, other in others):
-            return Blame()
+            return FaultAttribution()
         for rank, each in members.items():
             if _count_faults(each.repeats + each.disputed, correct):
                 recurrences[rank] = _count_faults(each.repeats, correct)
-    return Blame(tuple(sorted(recurrences)), len(recurrences) == 1 and max(recurrences.values()) >= MIN_RECURRENCES)
+    return FaultAttribution(
+        tuple(sorted(recurrences)), len(recurrences) == 1 and max(recurrences.values()) >= MIN_RECURRENCES
+    )
 
 
 def _count_faults(traces: Iterable[Trace], correct: Trace) -> int:

@@ -10,7 +10,6 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 import numpy as np
-from msgspec.structs import replace
 
 from workers.common.errors import Corruption
 from workers.common.messages.reason import Reason
@@ -19,7 +18,7 @@ from workers.common.wire.forks import CORRUPTION_FILE
 from workers.compute.engine.observers import TracingExecutor
 from workers.compute.engine.step import Computed
 from workers.numerics.digests import add_digests, digest_array
-from workers.numerics.voting import REPEATS, Ballot, Blame, Trace, assign_blame
+from workers.numerics.voting import REPEATS, FaultAttribution, RecomputeResult, Trace, attribute_fault
 from workers.rank.generation import Generation
 from workers.rank.hooks import NO_OBSERVER, Hook, ReducedStep
 
@@ -32,7 +31,7 @@ class Auditor(Hook):
         groups = generation.groups
         place = (groups.dp_group.index(generation.group.rank) + 1) % len(groups.dp_group)
         self._neighbour = groups.dp_group[place]
-        self._shards = groups.ranges[place]
+        self._micro_batches = groups.ranges[place]
         self._has_passed = False
         self._is_requested = True
         self._tracer: TracingExecutor | None = None
@@ -41,7 +40,7 @@ class Auditor(Hook):
 
     def before_step(self) -> None:
         """Recompute the next replica's micro-batches if an audit is due."""
-        if self._is_due(self._local.state.step + 1):
+        if self._is_due(self._rank_state.state.step + 1):
             self._tracer = self.create_tracer()
             self._recomputed = self.recompute()
 
@@ -62,22 +61,21 @@ class Auditor(Hook):
         self._tracer = None
         self._has_passed = True
         self._is_requested = False
-        journal = self._local.journal
-        journal.history = replace(journal.history, audited=self._local.state.step)
+        self._rank_state.step_monitor.mark_audited(self._rank_state.state.step)
 
     def before_leave(self) -> bool:
         """Request an audit of the next step unless this one had it: no later audit can test a departing rank."""
-        local = self._local
-        is_unaudited = local.journal.history.audited < local.state.step
-        self._is_requested = is_unaudited and local.state.step < local.rung
+        rank_state = self._rank_state
+        is_unaudited = rank_state.step_monitor.get_audited_step() < rank_state.state.step
+        self._is_requested = is_unaudited and rank_state.state.step < rank_state.rung
         return not self._is_requested
 
     def _is_due(self, step: int) -> bool:
-        local = self._local
-        is_sampled = math.floor(step * local.work.audit) > math.floor((step - 1) * local.work.audit)
+        rank_state = self._rank_state
+        is_sampled = math.floor(step * rank_state.work.audit) > math.floor((step - 1) * rank_state.work.audit)
         # Sample generation takes minutes, and a rescale can interrupt it only after an audited step.
-        generates = local.prompts is not None and not local.is_mixed and local.evaluates_after(step)
-        return is_sampled or generates or self._is_requested or local.may_end_after(step)
+        generates = rank_state.prompts is not None and not rank_state.is_mixed and rank_state.evaluates_after(step)
+        return is_sampled or generates or self._is_requested or rank_state.may_end_after(step)
 
     def confirm(self, computed: Computed) -> None:
         """Raise Corruption unless another replica repeats this rank's result of a step that was not traced."""
@@ -86,12 +84,12 @@ class Auditor(Hook):
 
     def create_tracer(self) -> TracingExecutor:
         """Return a tracer for one computation. A drill corrupts only what the tracer sees, and never the weights."""
-        return TracingExecutor(self._local.step, flips=Path(CORRUPTION_FILE).exists())
+        return TracingExecutor(self._rank_state.step, flips=Path(CORRUPTION_FILE).exists())
 
-    def recompute(self, shards: tuple[int, int] | None = None) -> Trace:
+    def recompute(self, micro_batches: tuple[int, int] | None = None) -> Trace:
         """Compute micro-batches of the next step, by default the next replica's. This overwrites the gradients."""
         with (tracer := self.create_tracer()).attached():
-            computed = self._generation.recompute(shards or self._shards)
+            computed = self._generation.recompute(micro_batches or self._micro_batches)
         return *tracer.entries, *summarize(computed)
 
     def compare(self, claimed: Trace, recomputed: Trace) -> None:
@@ -100,45 +98,50 @@ class Auditor(Hook):
         found = generation.all_gather((_fold(claimed), _fold(recomputed), self._neighbour), tuple[int, int, int])
         if (owner := next((other for _, again, other in found if found[other][0] != again), None)) is None:
             return
-        shards = generation.plan.members[owner].begin, generation.plan.members[owner].end
-        results = (claimed, generation.groups.shards), (recomputed, self._shards)
+        micro_batches = generation.plan.members[owner].begin, generation.plan.members[owner].end
+        results = (claimed, generation.groups.micro_batches), (recomputed, self._micro_batches)
         with self._investigating():
             self._compare_states()
-            repeats = tuple(self.recompute(shards) for _ in range(REPEATS))
-            disputed = tuple(trace for trace, its in results if its == shards)
-            blame = self._vote(Ballot(generation.groups.dp_group[0], repeats, disputed))
+            repeats = tuple(self.recompute(micro_batches) for _ in range(REPEATS))
+            disputed = tuple(trace for trace, its in results if its == micro_batches)
+            attribution = self._vote(RecomputeResult(generation.groups.dp_group[0], repeats, disputed))
         # Without audits, a nondeterministic program is allowed, and its bad step is not the hardware's fault.
-        if self._local.work.audit or not blame.is_random:
-            raise self.accuse(blame, Reason.of("audit_gradients", step=self._local.state.step + 1))
+        if self._rank_state.work.audit or not attribution.is_random:
+            raise self.make_corruption_error(
+                attribution, Reason.of("audit_gradients", step=self._rank_state.state.step + 1)
+            )
 
     def _compare_states(self) -> None:
         peers = self._generation.groups.state_peers
-        with self._local.page.within(Activity.SAVE):
-            digest = int.from_bytes(self._local.state.digest()[:7]) << 1 if len(peers) > 1 else 0
-        states = self._generation.all_gather(Ballot(peers[0], ((digest,),)), Ballot)
+        with self._rank_state.page.within(Activity.SAVE):
+            digest = int.from_bytes(self._rank_state.state.digest()[:7]) << 1 if len(peers) > 1 else 0
+        states = self._generation.all_gather(RecomputeResult(peers[0], ((digest,),)), RecomputeResult)
         if all(each == states[each.group] for each in states):
             return
         with self._investigating():
-            blame = self._vote(Ballot(peers[0], tuple(self._update_constants() for _ in range(REPEATS))))
-        what = Reason.of("audit_state", step=self._local.state.step)
-        raise self.accuse(blame if blame.ranks or blame.is_random else assign_blame(states), what)
+            attribution = self._vote(RecomputeResult(peers[0], tuple(self._update_constants() for _ in range(REPEATS))))
+        what = Reason.of("audit_state", step=self._rank_state.state.step)
+        raise self.make_corruption_error(
+            attribution if attribution.ranks or attribution.is_random else attribute_fault(states), what
+        )
 
     def _update_constants(self) -> Trace:
         """Run the optimizer on constants, since the inputs of the wrong update are gone. This destroys the state."""
-        local = self._local
-        model = self._local.step.model
+        rank_state = self._rank_state
+        model = rank_state.step.model
         self._generation.fence()
-        names = set(local.state.names) - local.list_frozen() - local.state.others
-        for array in map(local.state.arrays.__getitem__, names):
+        names = set(rank_state.state.names) - rank_state.list_frozen() - rank_state.state.others
+        for name in names:
+            array = rank_state.state.arrays[name]
             array[...] = 1 if array.dtype.kind in "biu" else 0.3
         model.reduced.fill(0.7)
         model.reseed(0, 0, -1)
-        with local.page.within(Activity.APPLY):
+        with rank_state.page.within(Activity.APPLY):
             model.apply()
-        return (add_digests(digest_array(local.state.read(name), name) for name in names) & ~1,)
+        return (add_digests(digest_array(rank_state.state.read(name), name) for name in names) & ~1,)
 
-    def _vote(self, ballot: Ballot) -> Blame:
-        return assign_blame(self._generation.all_gather(ballot, Ballot))
+    def _vote(self, result: RecomputeResult) -> FaultAttribution:
+        return attribute_fault(self._generation.all_gather(result, RecomputeResult))
 
     @contextmanager
     def _investigating(self) -> Iterator[None]:
@@ -148,20 +151,22 @@ class Auditor(Hook):
         except Corruption:
             raise
         except Exception as error:
-            raise self.accuse(Blame(), Reason.of("audit_state", step=self._local.state.step)) from error
+            raise self.make_corruption_error(
+                FaultAttribution(), Reason.of("audit_state", step=self._rank_state.state.step)
+            ) from error
 
-    def accuse(self, blame: Blame, what: Reason) -> Corruption:
+    def make_corruption_error(self, attribution: FaultAttribution, what: Reason) -> Corruption:
         """Return the error that makes the controller discard the steps after the latest passed audit."""
-        local = self._local
-        trusted = local.journal.history.audited if local.work.audit else local.state.step
-        if not blame.ranks:
-            code = "corruption_random" if blame.is_random else "corruption_undecided"
+        rank_state = self._rank_state
+        trusted = rank_state.step_monitor.get_audited_step() if rank_state.work.audit else rank_state.state.step
+        if not attribution.ranks:
+            code = "corruption_random" if attribution.is_random else "corruption_undecided"
             return Corruption(Reason.of(code, what=what, trusted=trusted), trusted)
-        hosts = tuple(self._generation.plan.members[rank].host for rank in blame.ranks)
-        facts = {"what": what, "ranks": ", ".join(map(str, blame.ranks)), "hosts": ", ".join(map(str, hosts))}
-        if not blame.is_permanent:
+        hosts = tuple(self._generation.plan.members[rank].host for rank in attribution.ranks)
+        facts = {"what": what, "ranks": ", ".join(map(str, attribution.ranks)), "hosts": ", ".join(map(str, hosts))}
+        if not attribution.is_permanent:
             return Corruption(Reason.of("corruption_transient", trusted=trusted, **facts), trusted)
-        if local.work.audit and not self._has_passed:  # it may differ from these peers in Python state instead
+        if rank_state.work.audit and not self._has_passed:  # it may differ from these peers in Python state instead
             return Corruption(Reason.of("corruption_suspected", trusted=trusted, **facts), trusted)
         return Corruption(Reason.of("corruption_permanent", trusted=trusted, **facts), trusted, hosts)
 

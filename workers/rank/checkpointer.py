@@ -32,19 +32,19 @@ class Checkpointer(Hook):
 
     def __init__(self, generation: Generation) -> None:
         super().__init__(generation)
-        self._saving = generation.local.saving
+        self._saving = generation.rank_state.saving
         self._is_requested = False
         self._blocks_update = False
         """Whether live memory has the only copy of a pinned checkpoint."""
-        if self._local.channel.report.trouble:  # the previous generation may have ended during a wait
-            self._local.channel.report_storage_error("", QUEUE_FULL)
+        if self._rank_state.has_storage_error:  # the previous generation may have ended during a wait
+            self._rank_state.channel.report_storage_error("", QUEUE_FULL)
 
     def save(self, guarantee: Guarantee, *, is_stale: bool = False, then: Callable[[], None] | None = None) -> None:
         """Save the current step, unless that has begun. Except for a periodic save, this ends with a barrier.
 
         With `is_stale`, the step's existing checkpoint does not count. `then` runs before a durable save's barrier.
         """
-        is_missing = is_stale or not self._saving.has(self._local.state.step)
+        is_missing = is_stale or not self._saving.has(self._rank_state.state.step)
         if guarantee is Guarantee.PERIODIC:
             if is_missing:
                 self._begin_or_postpone()
@@ -61,33 +61,39 @@ class Checkpointer(Hook):
     def _begin_or_postpone(self) -> None:
         """Begin a save, unless it would wait for a member's upload to an object store."""
         generation = self._generation
-        if self._local.storage.is_remote and any(each.save for each in generation.gather_headers(save=self._is_busy())):
+        if self._rank_state.storage.is_remote and any(
+            each.save for each in generation.gather_headers(save=self._is_busy())
+        ):
             self._saving.postpone()
         else:
             generation.begin_save()
 
     def _enqueue_copy(self) -> bool:
         """Queue a save from a local copy, and return whether all members had space for one."""
-        local = self._local
+        rank_state = self._rank_state
         generation = self._generation
-        if local.is_mixed or not local.storage.is_remote:  # writing a shard to a folder is faster than a whole copy
+        if (
+            rank_state.is_mixed or not rank_state.storage.is_remote
+        ):  # writing a shard to a folder is faster than a whole copy
             return False
         self._is_busy()  # with a responsive store, this keeps the queue short
-        copy = local.checkpointing.copy_state(local.state, local.list_frozen(), generation.plan, generation.group.rank)
+        copy = rank_state.checkpointing.copy_state(
+            rank_state.state, rank_state.list_frozen(), generation.plan, generation.group.rank
+        )
         if any(header.save for header in generation.gather_headers(save=copy is None)):
-            why = Reason.of("save_queue_full", step=local.state.step, count=len(self._saving.queue.steps))
-            local.channel.report_storage_error(why, QUEUE_FULL, is_urgent=True)
+            why = Reason.of("save_queue_full", step=rank_state.state.step, count=len(self._saving.queue.steps))
+            rank_state.channel.report_storage_error(why, QUEUE_FULL, is_urgent=True)
             return False
         generation.begin_save(copy)
         return True
 
     def _is_busy(self) -> bool:
-        return self._saving.is_busy(self._local.state.step, self._generation.plan, self._generation.group.poll)
+        return self._saving.is_busy(self._rank_state.state.step, self._generation.plan, self._generation.group.poll)
 
     def fence(self) -> None:
         """Wait until the optimizer may modify the state. No member applies the step before all have passed this."""
         if self._blocks_update:  # if a writer died after the update, these weights could not be saved again
-            with self._local.checkpointing.blocking():
+            with self._rank_state.checkpointing.blocking():
                 self._wait()
         self._generation.fence()
 
@@ -105,8 +111,8 @@ class Checkpointer(Hook):
         is_delayed = False
         while self._saving.queue.steps and not is_delayed:
             time.sleep(POLL_SECONDS)
-            self._local.checkpointing.raise_error()
-            headers = generation.gather_headers(save=bool(self._local.channel.report.trouble))
+            self._rank_state.checkpointing.raise_error()
+            headers = generation.gather_headers(save=self._rank_state.has_storage_error)
             generation.commit(headers)
             is_delayed = any(header.save for header in headers)
         return not self._saving.queue.steps
@@ -114,8 +120,8 @@ class Checkpointer(Hook):
     def _wait(self) -> None:
         self._generation.wait_saved()
         self._blocks_update = False
-        if self._local.channel.report.trouble:
-            self._local.channel.report_storage_error("", QUEUE_FULL)
+        if self._rank_state.has_storage_error:
+            self._rank_state.channel.report_storage_error("", QUEUE_FULL)
 
     def after_reduce(self, step: ReducedStep) -> None:
         """Note whether a member requests a checkpoint."""
@@ -127,8 +133,8 @@ class Checkpointer(Hook):
         """Publish the pinned checkpoints if the ranks that stay could not complete them."""
         if not (own := self._saving.queue.announce()):
             return True
-        newer = self._local.channel.wait_plan(self._generation.plan.generation)
-        stays = newer.member(self._local.work.host) is not None and not newer.givers
+        newer = self._rank_state.channel.wait_plan(self._generation.plan.generation)
+        stays = newer.member(self._rank_state.work.host) is not None and not newer.givers
         announced = self._generation.all_gather(own if stays else (), tuple[PendingSave, ...])
         if not all(can_complete(each, announced) for each in own):
             self._wait()
@@ -137,13 +143,13 @@ class Checkpointer(Hook):
 
     def after_step(self) -> None:
         """Save the step if it is pinned or due. The last step is saved when the job ends, with its evaluation."""
-        local = self._local
-        step = local.state.step
-        if local.is_done:
+        rank_state = self._rank_state
+        step = rank_state.state.step
+        if rank_state.is_done:
             return
-        every = local.work.checkpoint.keep_every
+        every = rank_state.work.checkpoint.keep_every
         is_kept = every > 0 and step > 0 and step % every == 0
-        if is_kept or step in local.journal.history.restore_points:
+        if is_kept or rank_state.step_monitor.is_restore_point(step):
             self.save(Guarantee.PINNED)
         elif self._is_requested or self._saving.is_due_after(step):
             self.save(Guarantee.PERIODIC)

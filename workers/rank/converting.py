@@ -1,4 +1,4 @@
-"""Streaming restore of float32 weights that are compact in only one of the checkpoint and the program."""
+"""Streaming restore of float32 weights that have half storage in only one of the checkpoint and the program."""
 
 from collections.abc import Mapping
 
@@ -12,12 +12,12 @@ from workers.common.storage.lineage import Checkpoint
 from workers.common.storage.verifying import reporting_damage, verify_piece
 from workers.common.wire.progress import STARTUP
 from workers.numerics.state import Array
-from workers.numerics.widening import narrow, widen
+from workers.numerics.upcasting import narrow, upcast
 
 CHUNK_ELEMENTS = 1 << 21
 
 
-def list_compact(checkpoint: Checkpoint) -> set[str]:
+def list_half_stored(checkpoint: Checkpoint) -> set[str]:
     """Return the float32 weights that a checkpoint stores in 16 bits."""
     origins = (each for piece in checkpoint.manifest["pieces"] for each in piece.get("origins", {}).items())
     return {name for name, origin in origins if origin.get("is_compact")}
@@ -44,6 +44,6 @@ def _convert(reader: TensorReader, dtype: str, target: Array) -> bool:
     for begin in range(0, bits.size, CHUNK_ELEMENTS):
         chunk = bits[begin : begin + CHUNK_ELEMENTS]
         reader.read_into((stored := np.empty(chunk.size, dtype)).view(np.uint8).data)
-        chunk[...] = narrow(values := widen(stored, dtype), target.dtype.name)
-        is_exact &= np.array_equal(widen(chunk, target.dtype.name), values)
+        chunk[...] = narrow(values := upcast(stored, dtype), target.dtype.name)
+        is_exact &= np.array_equal(upcast(chunk, target.dtype.name), values)
     return is_exact

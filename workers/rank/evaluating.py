@@ -10,8 +10,8 @@ from workers.common.wire.reports import Record
 from workers.compute.engine.evaluation import evaluate
 from workers.numerics.early_stopping import observe
 from workers.numerics.metrics import EVALUATION_PREFIX, aggregate_metrics, collect_records
-from workers.rank.answers import record_answers
 from workers.rank.checkpointer import Checkpointer, Guarantee
+from workers.rank.completions import record_completions
 from workers.rank.generation import Generation
 from workers.rank.hooks import Hook, LeaveIfPlanned
 
@@ -28,69 +28,73 @@ class Evaluator(Hook):
 
     def after_step(self) -> None:
         """Evaluate if due. The last step is evaluated when the job ends."""
-        step = self._local.state.step
-        if self._local.evaluates_after(step) and step < self._local.steps_total:
+        step = self._rank_state.state.step
+        if self._rank_state.evaluates_after(step) and step < self._rank_state.steps_total:
             self.evaluate()
 
     def evaluate(self) -> None:
-        """Report the metrics of the current weights, and their answers to the evaluation prompts."""
-        local = self._local
-        step = local.state.step
-        self.answer_deferred()  # the last checkpoint must not pin those of earlier evaluations
-        if local.prompts is not None and step not in local.unanswered:
-            local.unanswered += (step,)
+        """Report the metrics of the current weights, and their completions of the evaluation prompts."""
+        rank_state = self._rank_state
+        step = rank_state.state.step
+        self.generate_deferred_completions()  # the last checkpoint must not pin those of earlier evaluations
+        if rank_state.prompts is not None and step not in rank_state.pending_completions:
+            rank_state.pending_completions += (step,)
         report_metrics(self._generation)
-        if local.step.model.program.evaluate is not None and local.work.monitor is not None and step:
-            self._track_best(local.work.monitor)
-        if local.prompts is not None and self._publish_for_answers():
-            record_answers(self._generation, local.prompts, step, self._leave_if_planned)
+        if rank_state.has_evaluation and rank_state.work.monitor is not None and step:
+            self._track_best(rank_state.work.monitor)
+        if rank_state.prompts is not None and self._publish_for_completions():
+            record_completions(self._generation, rank_state.prompts, step, self._leave_if_planned)
 
-    def _publish_for_answers(self) -> bool:
-        """Save this step. Return False if a storage outage defers its answers to the next evaluation."""
-        local = self._local
+    def _publish_for_completions(self) -> bool:
+        """Save this step. Return False if a storage outage defers its completions to the next evaluation."""
+        rank_state = self._rank_state
         self._generation.barrier()
-        is_last = local.is_done or local.state.step >= local.rung
-        if is_last or local.is_mixed or not local.storage.is_remote:
+        is_last = rank_state.is_done or rank_state.state.step >= rank_state.rung
+        if is_last or rank_state.is_mixed or not rank_state.storage.is_remote:
             self._checkpointer.save(Guarantee.DURABLE)
             return True
         self._checkpointer.save(Guarantee.PINNED)
         return self._checkpointer.wait_unless_delayed()
 
-    def answer_deferred(self) -> None:
-        """If the job may end at this step, wait for the storage and generate the answers of earlier evaluations."""
-        local = self._local
-        if local.prompts is None or local.is_mixed:
+    def generate_deferred_completions(self) -> None:
+        """If the job may end at this step, wait for the storage and generate the completions of earlier evaluations."""
+        rank_state = self._rank_state
+        if rank_state.prompts is None or rank_state.is_mixed:
             return
-        last = local.state.step - 1
-        is_due = local.may_end_after(local.state.step) and any(step <= last for step in local.unanswered)
+        last = rank_state.state.step - 1
+        is_due = rank_state.may_end_after(rank_state.state.step) and any(
+            step <= last for step in rank_state.pending_completions
+        )
         # After an interrupted evaluation, members may differ in both conditions.
         if any(header.save for header in self._generation.gather_headers(save=is_due)):
             self._checkpointer.wait_pinned()
             self._generation.barrier()
-            record_answers(self._generation, local.prompts, last, self._leave_if_planned)
+            record_completions(self._generation, rank_state.prompts, last, self._leave_if_planned)
 
     def _track_best(self, monitor: Monitor) -> None:
         """Count the evaluation, and save a checkpoint if it is the best so far."""
-        local = self._local
-        step = local.state.step
-        is_recovering = local.journal.history.is_recovering(step)
-        observed = observe(local.monitor, monitor, step, local.evaluation, is_recovering=is_recovering)
+        rank_state = self._rank_state
+        step = rank_state.state.step
+        is_recovering = rank_state.step_monitor.is_recovering(step)
+        observed = observe(rank_state.monitor, monitor, step, rank_state.evaluation, is_recovering=is_recovering)
         is_best = observed.is_best(step)
-        local.monitor = observed.with_digest(self._generation.hash_weights()) if is_best else observed
-        local.record_metrics(self._generation.plan, local.monitor.metrics)
+        rank_state.monitor = observed.with_digest(self._generation.hash_weights()) if is_best else observed
+        rank_state.record_metrics(self._generation.plan, rank_state.monitor.metrics)
         if is_best and not self._is_saved_as_best():
-            self._checkpointer.save(Guarantee.DURABLE if local.is_done else Guarantee.PINNED, is_stale=True)
+            self._checkpointer.save(Guarantee.DURABLE if rank_state.is_done else Guarantee.PINNED, is_stale=True)
         else:
             self._generation.barrier()
 
     def _is_saved_as_best(self) -> bool:
         """Agree on whether this step's checkpoint is marked as best. One from a pause may predate the evaluation."""
-        local = self._local
-        step = local.state.step
-        if not local.saving.has(step):
+        rank_state = self._rank_state
+        step = rank_state.state.step
+        if not rank_state.saving.has(step):
             return False
-        local.page.enter(Activity.SAVE, step)
-        is_missing = self._generation.group.rank == 0 and find_best_step(local.storage, local.work.job) != step
+        rank_state.page.enter(Activity.SAVE, step)
+        is_missing = (
+            self._generation.group.rank == 0 and find_best_step(rank_state.storage, rank_state.work.job) != step
+        )
         return not self._generation.gather_headers(save=is_missing)[0].save
 
 
@@ -113,19 +117,21 @@ class RungGate(Hook):
 
     def before_step(self) -> None:
         """At the rung, report the metrics and wait. Early stopping ignores the extra evaluation."""
-        local = self._local
+        rank_state = self._rank_state
         generation = self._generation
-        step = local.state.step
-        if step < local.rung:
+        step = rank_state.state.step
+        if step < rank_state.rung:
             return
-        if not local.evaluates_after(step):
+        if not rank_state.evaluates_after(step):
             report_metrics(generation)
-            self._evaluator.answer_deferred()
+            self._evaluator.generate_deferred_completions()
         self._checkpointer.wait_pinned()  # the sweep may end the trial, and export its best checkpoint
         generation.barrier()
         if generation.group.rank == 0:
-            local.channel.record(Record("rung", generation.plan.generation, step, "", float(local.work.rung_divisor)))
-        local.channel.flush()
+            rank_state.channel.record(
+                Record("rung", generation.plan.generation, step, "", float(rank_state.work.rung_divisor))
+            )
+        rank_state.channel.flush()
         while True:
             self._leave_if_planned(generation.gather_headers())
             self._serve_commands()
@@ -135,16 +141,16 @@ class RungGate(Hook):
 
 def report_metrics(generation: Generation) -> None:
     """Evaluate the current weights and report the metrics, if the program has an evaluation."""
-    local = generation.local
+    rank_state = generation.rank_state
     groups = generation.groups
-    if local.step.model.program.evaluate is None:
+    if not rank_state.has_evaluation:
         return
-    local.page.enter(Activity.EVALUATE, local.state.step)
-    local.channel.update_report(state="evaluating")
-    records = evaluate(local.step, local.work.shards, local.work.shard_batch, groups.shards)
-    local.step.end_exchanges()
-    local.step.drop_metrics()
-    headers = generation.gather_headers(shards=records if groups.reports_loss else ())
-    local.evaluation = aggregate_metrics(collect_records(headers), prefix=EVALUATION_PREFIX)
-    local.record_metrics(generation.plan, local.evaluation)
+    rank_state.page.enter(Activity.EVALUATE, rank_state.state.step)
+    rank_state.channel.update_report(state="evaluating")
+    records = evaluate(rank_state.step, rank_state.work.shards, rank_state.work.shard_batch, groups.micro_batches)
+    rank_state.step.end_exchanges()
+    rank_state.step.drop_metrics()
+    headers = generation.gather_headers(records=records if groups.reports_loss else ())
+    rank_state.evaluation = aggregate_metrics(collect_records(headers), prefix=EVALUATION_PREFIX)
+    rank_state.record_metrics(generation.plan, rank_state.evaluation)
     generation.commit(headers)

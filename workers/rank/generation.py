@@ -14,7 +14,7 @@ from workers.collectives.group import Group
 from workers.collectives.reduce import Reduce
 from workers.common.storage.copies import LocalCopy
 from workers.common.wire.activity import Activity
-from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Plan, decode, encode
 from workers.numerics.mesh import RankGroups, find_groups
 from workers.numerics.state import Array
@@ -31,7 +31,7 @@ Value = TypeVar("Value")
 class Generation:
     """This rank in the process group of a plan. All members must make the same calls."""
 
-    local: "RankState"
+    rank_state: "RankState"
     plan: Plan
     group: Group
     reduce: Reduce
@@ -41,61 +41,65 @@ class Generation:
         """This rank's data-, tensor- and pipeline-parallel groups."""
         return find_groups(self.plan, self.group.rank)
 
-    def make_header(self, records: tuple[ShardRecord, ...] = ()) -> Header:
+    def make_header(self, records: tuple[MicroBatchRecord, ...] = ()) -> Header:
         """Return this rank's header. Only one with the `records` of a step requests scheduled checkpoints."""
-        local = self.local
-        saving = self.local.saving
-        step = self.local.state.step
-        is_due = bool(records) and records[0].shard == 0 and saving.is_due()
-        save = is_due or (bool(records) and saving.is_outstanding(local.channel.wanted_save, step + 1))
-        save |= local.checkpointing.needs_new_save
-        newest = max(self.plan.generation, local.channel.newest_plan())
-        return Header(step, step, newest, save, b"", records, saving.published, profile=local.profiling.announced)
+        rank_state = self.rank_state
+        saving = self.rank_state.saving
+        step = self.rank_state.state.step
+        is_due = bool(records) and records[0].micro_batch == 0 and saving.is_due()
+        save = is_due or (bool(records) and saving.is_outstanding(rank_state.channel.wanted_save, step + 1))
+        save |= rank_state.checkpointing.needs_new_save
+        newest = max(self.plan.generation, rank_state.channel.newest_plan())
+        return Header(step, step, newest, save, b"", records, saving.published, profile=rank_state.profiling.announced)
 
     def gather_headers(self, **fields: Any) -> tuple[Header, ...]:
         """All-gather the headers outside an all-reduce. The SEND activity lets hang detection blame a peer."""
-        self.local.page.enter(Activity.SEND, self.local.state.step)
+        self.rank_state.page.enter(Activity.SEND, self.rank_state.state.step)
         headers = self.reduce.gather_headers(replace(self.make_header(), **fields))
-        self.local.page.enter(Activity.IDLE, self.local.state.step)
+        self.rank_state.page.enter(Activity.IDLE, self.rank_state.state.step)
         return headers
 
     def all_gather(self, value: Value, kind: type[Value]) -> list[Value]:
         """Return all members' values in rank order."""
         return [decode(kind, header.state) for header in self.gather_headers(state=encode(value))]
 
-    def recompute(self, shards: tuple[int, int], arrays: Sequence[Array] | None = None) -> "Computed":
+    def recompute(self, micro_batches: tuple[int, int], arrays: Sequence[Array] | None = None) -> "Computed":
         """Compute micro-batches of the next step on this replica, without applying them. See Step.recompute."""
-        return self.local.step.recompute(self.local.state.step, shards, self.local.page, self.group.poll, arrays)
+        return self.rank_state.step.recompute(
+            self.rank_state.state.step, micro_batches, self.rank_state.page, self.group.poll, arrays
+        )
 
     def commit(self, headers: tuple[Header, ...]) -> None:
         """Report the steps that all members have applied, and read their profile requests."""
-        self.local.profiling.read_requests(headers)
-        self.local.reporting.commit(headers, self.plan.generation, self.local.state.step)
+        self.rank_state.profiling.read_requests(headers)
+        self.rank_state.reporting.commit(headers, self.plan.generation, self.rank_state.state.step)
 
     def share_weights(self) -> None:
         """All-gather the updated weights if the optimizer is sharded."""
-        self.local.step.share(self.group, self.groups, self.local.page)
+        self.rank_state.step.share(self.group, self.groups, self.rank_state.page)
 
     def hash_weights(self) -> str:
         """Return the SHA-256 of the whole model's weights."""
         header = self.make_header()
         ranks = self.plan.layout.network
-        is_legacy = self.local.work.legacy_numerics
-        return weights_sha256(self.local.state, self.group, self.reduce, header, ranks, is_legacy=is_legacy)
+        is_legacy = self.rank_state.work.legacy_numerics
+        return weights_sha256(self.rank_state.state, self.group, self.reduce, header, ranks, is_legacy=is_legacy)
 
     def begin_save(self, copy: LocalCopy | None = None) -> None:
         """Begin a checkpoint of the current step, from live memory or from a copy."""
-        local = self.local
-        save = local.checkpointing.describe_save(local.state, *local.describe_checkpoint(), self.plan, self.group.rank)
+        rank_state = self.rank_state
+        save = rank_state.checkpointing.describe_save(
+            rank_state.state, *rank_state.describe_checkpoint(), self.plan, self.group.rank
+        )
         if copy is None:
-            local.checkpointing.begin(save, local.state, self.plan, self.group.poll)
+            rank_state.checkpointing.begin(save, rank_state.state, self.plan, self.group.poll)
         else:
-            local.checkpointing.enqueue(save, copy, self.plan)
+            rank_state.checkpointing.enqueue(save, copy, self.plan)
 
     def wait_saved(self) -> None:
         """Wait until this rank's parts of the current checkpoints are done."""
-        self.local.saving.drop_departed_writers(self.plan)
-        self.local.saving.wait(self.local.state.step, self.group.poll)
+        self.rank_state.saving.drop_departed_writers(self.plan)
+        self.rank_state.saving.wait(self.rank_state.state.step, self.group.poll)
 
     def barrier(self) -> None:
         """Wait for all members, and report the steps that they have applied."""
@@ -103,4 +107,4 @@ class Generation:
 
     def fence(self) -> None:
         """Wait until the current checkpoint no longer reads the state."""
-        self.local.checkpointing.fence(self.group.poll)
+        self.rank_state.checkpointing.fence(self.group.poll)

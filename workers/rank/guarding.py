@@ -1,8 +1,7 @@
-"""The hook for `on_anomaly`: judges each reduced step, explains a bad one, and schedules the restore points."""
+"""The hook for `on_anomaly`: checks each reduced step, explains a bad one, and schedules the restore points."""
 
 from workers.common.errors import BadStep
 from workers.common.messages.reason import Reason
-from workers.numerics.anomalies import add_restore_point
 from workers.rank.auditing import Auditor
 from workers.rank.checkpointer import Checkpointer, Guarantee
 from workers.rank.generation import Generation
@@ -20,25 +19,24 @@ class AnomalyGuard(Hook):
 
     def after_reduce(self, step: ReducedStep) -> None:
         """For a bad step, rule out the hardware and find the samples. Raise BadStep if the job must fail."""
-        local = self._local
+        rank_state = self._rank_state
         plan = self._generation.plan
-        if (anomaly := local.judge_step()) is None:
+        if (anomaly := rank_state.check_step()) is None:
             return
-        if not local.journal.is_shared:  # ranks of earlier releases would join none of these exchanges
+        if not rank_state.step_monitor.is_shared:  # ranks of earlier releases would join none of these exchanges
             raise BadStep(Reason.of("anomaly_unexplained", step=anomaly.step, why=anomaly.why))
         if anomaly.action == "rollback":  # it reads its restore point from the storage
             self._checkpointer.wait_pinned()
         self._generation.gather_headers()  # peers may still read the gradient buffers
-        if len(plan.members) > plan.layout.network and not local.work.is_relaxed:
+        if len(plan.members) > plan.layout.network and not rank_state.work.is_relaxed:
             self._auditor.confirm(step.computed)
-        local.journal.samples = find_samples(self._generation, anomaly, step.records)
+        rank_state.step_monitor.samples = find_samples(self._generation, anomaly, step.records)
         if anomaly.action == "fail":
-            local.step_commit.end()
-            local.channel.record(*local.list_journal_records(plan))
+            rank_state.step_commit.end()
+            rank_state.channel.record(*rank_state.list_step_records(plan))
             self._checkpointer.save(Guarantee.DURABLE)
-            raise BadStep(local.journal.describe_anomaly())
+            raise BadStep(rank_state.step_monitor.describe_anomaly())
 
     def after_step(self) -> None:
         """Make the step a restore point if one is due. The Checkpointer saves it."""
-        journal = self._local.journal
-        journal.history = add_restore_point(journal.history, self._local.work.anomaly, self._local.state.step)
+        self._rank_state.step_monitor.schedule_restore_point(self._rank_state.state.step)

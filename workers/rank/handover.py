@@ -30,7 +30,7 @@ if TYPE_CHECKING:  # it imports MindSpore
     from workers.rank.rank_state import RankState
 
 
-class Inventory(msgspec.Struct, frozen=True, array_like=True):
+class SenderInventory(msgspec.Struct, frozen=True, array_like=True):
     """A sender's tensor inventory and non-tensor state."""
 
     tensors: dict[str, int]
@@ -39,7 +39,7 @@ class Inventory(msgspec.Struct, frozen=True, array_like=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Transfer:
+class Handover:
     """The temporary group of a state transfer. Each process has one rank in it, and senders come first."""
 
     plan: Plan
@@ -57,7 +57,7 @@ class Transfer:
         return next((each.rank for each in self.plan.members if _identify(each) == (host, address)), None)
 
 
-def plan_transfer(plan: Plan, *, is_in_process: bool) -> Transfer:
+def plan_transfer(plan: Plan, *, is_in_process: bool) -> Handover:
     """Return the state transfer that precedes a generation. Senders also receive only if `is_in_process`."""
     processes = {_identify(each): each for each in plan.givers}
     processes |= {_identify(each): each for each in plan.members if _identify(each) not in processes}
@@ -68,16 +68,16 @@ def plan_transfer(plan: Plan, *, is_in_process: bool) -> Transfer:
     # A derived secret keeps this group's connections distinct from the training group's.
     secret = hmac.digest(bytes.fromhex(plan.secret), b"handover", "sha256").hex()
     group_plan = msgspec.structs.replace(plan, members=members, secret=secret, is_grid=False, smaller=None)
-    return Transfer(group_plan, range(len(plan.givers)), receivers)
+    return Handover(group_plan, range(len(plan.givers)), receivers)
 
 
-def hand_over(local: "RankState", transfer: Transfer, group: Group, target: State) -> None:
+def hand_over(rank_state: "RankState", transfer: Handover, group: Group, target: State) -> None:
     """Take part in a state transfer. A receiver fills `target`, which may be its current state."""
-    state = local.state
+    state = rank_state.state
     is_sender = group.rank in transfer.senders
-    applied = state.step if local.holds_state else -1
-    headers_only = TreeReduce(group, local.step.model.layout, ((0, 0),), aligned_zeros(0), (group.rank,))
-    generation = Generation(local, transfer.source_plan if is_sender else transfer.plan, group, headers_only)
+    applied = state.step if rank_state.holds_state else -1
+    headers_only = TreeReduce(group, rank_state.step.gradient_layout, ((0, 0),), aligned_zeros(0), (group.rank,))
+    generation = Generation(rank_state, transfer.source_plan if is_sender else transfer.plan, group, headers_only)
     if not is_sender or target is not state:
         generation.fence()
     if is_sender:
@@ -86,41 +86,41 @@ def hand_over(local: "RankState", transfer: Transfer, group: Group, target: Stat
     else:
         latest = follow_reconciliation(generation)
         # An outdated state is overwritten in place, so it must not be used again if the transfer fails.
-        local.holds_state &= state.step == latest
-        current = {name: state.arrays[name] for name in state.arrays.keys() - state.others if local.holds_state}
-    if local.saving.queue.steps:  # the senders may exit afterward, and their copies with them
+        rank_state.holds_state &= state.step == latest
+        current = {name: state.arrays[name] for name in state.arrays.keys() - state.others if rank_state.holds_state}
+    if rank_state.has_queued_saves:  # the senders may exit afterward, and their copies with them
         generation.wait_saved()
     if target is not state:
-        local.step.free_buffers()
-    extras = transfer_state(transfer, group, current, local.export_extras(), target)
+        rank_state.step.free_buffers()
+    extras = transfer_state(transfer, group, current, rank_state.export_extras(), target)
     if not is_sender:
-        local.adopt_extras(extras, state.step if current else applied)
-    local.holds_state = True
+        rank_state.adopt_extras(extras, state.step if current else applied)
+    rank_state.holds_state = True
 
 
 def transfer_state(
-    transfer: Transfer, group: Group, local: Mapping[str, Array], extras: StateExtras, target: State
+    transfer: Handover, group: Group, held: Mapping[str, Array], extras: StateExtras, target: State
 ) -> StateExtras:
-    """Send from `local` and fill `target`, as far as this rank has these roles. Return the non-tensor state.
+    """Send from `held` and fill `target`, as far as this rank has these roles. Return the non-tensor state.
 
-    `local` holds this rank's up-to-date tensors. They may be shared with `target`, and are never written. Raises
+    `held` holds this rank's up-to-date tensors. They may be shared with `target`, and are never written. Raises
     DivergenceError if a tensor is missing or fails its checksum.
     """
     is_sender = group.rank in transfer.senders
     is_receiver = group.rank in transfer.receivers
     senders = [rank for rank in transfer.senders if is_receiver and rank != group.rank]
     receivers = [rank for rank in transfer.receivers if is_sender and rank != group.rank]
-    inventory = Outgoing(encode(Inventory({name: array.nbytes for name, array in local.items()}, extras)))
+    inventory = Outgoing(encode(SenderInventory({name: array.nbytes for name, array in held.items()}, extras)))
     received = group.exchange(dict.fromkeys(receivers, inventory), dict.fromkeys(senders, ()))
-    inventories = {sender: decode(Inventory, message.header) for sender, message in received.items()}
-    missing = [name for name in target.names if is_receiver and name not in local]
+    inventories = {sender: decode(SenderInventory, message.header) for sender, message in received.items()}
+    missing = [name for name in target.names if is_receiver and name not in held]
     sizes = {sender: each.tensors for sender, each in inventories.items()}
     requests = choose_senders(missing, sizes, set(senders) - group.far, group.rank)
-    _exchange_tensors(group, local, receivers, target.arrays, requests)
+    _exchange_tensors(group, held, receivers, target.arrays, requests)
     if not is_sender:
         extras = inventories[senders[0]].extras
     if is_receiver:
-        _copy_unshared(local, target.arrays)
+        _copy_unshared(held, target.arrays)
         target.step = extras.step
         target.ledger = extras.ledger
         target.epoch_ledger = extras.epoch_ledger

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 
-from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.compute.engine.step import Computed
 from workers.rank.generation import Generation
 
@@ -20,7 +20,7 @@ class ReducedStep:
     computed: Computed
     """This rank's micro-batches."""
     headers: tuple[Header, ...]
-    records: tuple[ShardRecord, ...]
+    records: tuple[MicroBatchRecord, ...]
     """The micro-batches of all members."""
 
 
@@ -32,7 +32,7 @@ class Hook:
 
     def __init__(self, generation: Generation) -> None:
         self._generation = generation
-        self._local = generation.local
+        self._rank_state = generation.rank_state
 
     def before_step(self) -> None:
         """Run before the forward and backward passes."""
@@ -60,4 +60,4 @@ class ConformanceRecorder(Hook):
 
     def observe_passes(self) -> AbstractContextManager[object]:
         """See Hook.observe_passes."""
-        return self._local.conformance.recording(self._local.state.step)
+        return self._rank_state.conformance.recording(self._rank_state.state.step)

@@ -5,13 +5,12 @@ All members must make the same calls. Each overwrites the reduced gradients.
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from statistics import median
 
+import msgspec
 import numpy as np
 
 from workers.common.messages.reason import Reason, abridge
-from workers.common.wire.headers import ShardRecord
+from workers.common.wire.headers import MicroBatchRecord
 from workers.compute.engine.observers import MeasuringExecutor
 from workers.data.feed import Feed
 from workers.numerics.anomalies import Anomaly, list_non_finite
@@ -21,11 +20,10 @@ from workers.rank.generation import Generation
 MAX_NAMED = 8
 
 
-@dataclass(frozen=True, slots=True)
-class Measurement:
+class Measurement(msgspec.Struct, frozen=True):
     """One micro-batch's loss sum and weight, its squared gradient norms by slot, and its non-finite calls."""
 
-    shard: int
+    micro_batch: int = msgspec.field(name="shard")
     loss: float
     weight: float
     squares: dict[str, float]
@@ -42,19 +40,19 @@ Score = Callable[[Measurement], float]
 
 def measure_step(generation: Generation) -> list[Measurement]:
     """Measure each micro-batch of the next step on the replica that owns it."""
-    local = generation.local
-    (begin, end) = generation.groups.shards
-    count = local.step.sampling.occupied(local.state.step)
-    own = [_measure_locally(generation, shard) for shard in range(begin, min(end, count))]
+    rank_state = generation.rank_state
+    (begin, end) = generation.groups.micro_batches
+    count = rank_state.count_micro_batches()
+    own = [_measure_locally(generation, micro_batch) for micro_batch in range(begin, min(end, count))]
     parts = [part for each in generation.all_gather(own, list[Measurement]) for part in each]
-    return [_merge([part for part in parts if part.shard == shard]) for shard in range(count)]
+    return [_merge([part for part in parts if part.micro_batch == micro_batch]) for micro_batch in range(count)]
 
 
-def _measure_locally(generation: Generation, shard: int, arrays: Sequence[Array] | None = None) -> Measurement:
-    with (observer := MeasuringExecutor(generation.local.step)).attached():
-        [record] = generation.recompute((shard, shard + 1), arrays).records
+def _measure_locally(generation: Generation, micro_batch: int, arrays: Sequence[Array] | None = None) -> Measurement:
+    with (observer := MeasuringExecutor(generation.rank_state.step)).attached():
+        [record] = generation.recompute((micro_batch, micro_batch + 1), arrays).records
     loss, weight = (record.loss, record.weight) if generation.groups.reports_loss else (0.0, 0.0)
-    return Measurement(shard, loss, weight, observer.squares, observer.non_finite)
+    return Measurement(micro_batch, loss, weight, observer.squares, observer.non_finite)
 
 
 def _merge(parts: Sequence[Measurement]) -> Measurement:
@@ -63,7 +61,7 @@ def _merge(parts: Sequence[Measurement]) -> Measurement:
     calls = {index: block for part in parts for index, block in part.non_finite.items()}
     loss = sum(part.loss for part in parts)
     weight = sum(part.weight for part in parts)
-    return Measurement(parts[0].shard, loss, weight, squares, calls)
+    return Measurement(parts[0].micro_batch, loss, weight, squares, calls)
 
 
 def score_gradient(measurement: Measurement) -> float:
@@ -71,37 +69,37 @@ def score_gradient(measurement: Measurement) -> float:
     return measurement.norm if math.isfinite(measurement.norm + measurement.loss) else math.inf
 
 
-def find_samples(generation: Generation, anomaly: Anomaly, records: Sequence[ShardRecord]) -> Reason:
+def find_samples(generation: Generation, anomaly: Anomaly, records: Sequence[MicroBatchRecord]) -> Reason:
     """Name the samples that contribute most to an anomaly."""
     if anomaly.subject == "input":
         return _name_non_finite_inputs(generation, records)
     if anomaly.subject == "gradient":
         return name_worst(generation, measure_step(generation), score_gradient)
-    usual = median(generation.local.journal.history.losses or [0.0])
+    usual = generation.rank_state.step_monitor.compute_median_loss()
 
     def score_loss(item: Measurement) -> float:
         return item.loss - usual * item.weight if math.isfinite(item.loss) else math.inf
 
     return name_worst(
-        generation, [Measurement(each.shard, each.loss, each.weight, {}, {}) for each in records], score_loss
+        generation, [Measurement(each.micro_batch, each.loss, each.weight, {}, {}) for each in records], score_loss
     )
 
 
-def _name_non_finite_inputs(generation: Generation, records: Sequence[ShardRecord]) -> Reason:
-    step = generation.local.step
-    masked = set(generation.local.journal.history.masked_columns)
-    shard = next(each.shard for each in records if not masked.issuperset(each.non_finite_columns))
-    ids = step.sampling.ids(generation.local.state.step, shard).tolist()
-    epoch = step.sampling.epoch_of(generation.local.state.step)
+def _name_non_finite_inputs(generation: Generation, records: Sequence[MicroBatchRecord]) -> Reason:
+    step = generation.rank_state.step
+    masked = generation.rank_state.step_monitor.get_masked_columns()
+    micro_batch = next(each.micro_batch for each in records if not masked.issuperset(each.non_finite_columns))
+    ids = step.sampling.ids(generation.rank_state.state.step, micro_batch).tolist()
+    epoch = step.sampling.epoch_of(generation.rank_state.state.step)
     samples = name_samples(step.feed, _select_non_finite(generation, ids), epoch, MAX_NAMED)
-    return Reason.of("anomaly_samples", shard=shard, samples=samples)
+    return Reason.of("anomaly_samples", shard=micro_batch, samples=samples)
 
 
 def _select_non_finite(generation: Generation, ids: list[int]) -> list[int]:
     """Return the samples that have a non-finite value, or all if none has."""
-    step = generation.local.step
-    arrays = step.feed.fetch(np.array(ids), step.sampling.epoch_of(generation.local.state.step)).arrays
-    masked = set(generation.local.journal.history.masked_columns)
+    step = generation.rank_state.step
+    arrays = step.feed.fetch(np.array(ids), step.sampling.epoch_of(generation.rank_state.state.step)).arrays
+    masked = generation.rank_state.step_monitor.get_masked_columns()
 
     def is_non_finite(row: int) -> bool:
         columns = [array[row : row + 1] for array in arrays]
@@ -114,31 +112,31 @@ def name_worst(generation: Generation, measurements: Sequence[Measurement], scor
     """Name the micro-batch with the highest score, and the samples in it that cause this."""
     if len(measurements) > 1 and all(score(each) == math.inf for each in measurements):
         return Reason.of("anomaly_everywhere")
-    step = generation.local.step
+    step = generation.rank_state.step
     worst = max(measurements, key=score)
     feed = step.feed
-    ids = step.sampling.ids(generation.local.state.step, worst.shard).tolist()
+    ids = step.sampling.ids(generation.rank_state.state.step, worst.micro_batch).tolist()
     ids = _bisect(generation, feed, ids, worst, score)
     if len(ids) > 1 and score(worst) == math.inf:  # under a loss scale, a repeated clean sample may overflow too
         ids = _select_non_finite(generation, ids)
     if len(ids) == 1 and hasattr(feed.dataset, "unpack_sample"):
         feed = Feed(feed.dataset.unpack_sample(ids[0]), step.model.program, step.sampling.seed)
         ids = _bisect(generation, feed, [*range(feed.length)], worst, score)
-    epoch = step.sampling.epoch_of(generation.local.state.step)
-    return Reason.of("anomaly_samples", shard=worst.shard, samples=name_samples(feed, ids, epoch, MAX_NAMED))
+    epoch = step.sampling.epoch_of(generation.rank_state.state.step)
+    return Reason.of("anomaly_samples", shard=worst.micro_batch, samples=name_samples(feed, ids, epoch, MAX_NAMED))
 
 
 def _bisect(generation: Generation, feed: Feed, ids: list[int], whole: Measurement, score: Score) -> list[int]:
     """Narrow down samples. A half is repeated to fill the micro-batch, whose shape is already compiled."""
-    sampling = generation.local.step.sampling
-    index = generation.local.state.step
+    sampling = generation.rank_state.step.sampling
+    index = generation.rank_state.state.step
 
     def score_half(half: list[int]) -> float:
-        size = len(sampling.ids(index, whole.shard))
+        size = len(sampling.ids(index, whole.micro_batch))
         scores = []
         for begin in range(0, len(half), size):  # a packed sample may have more documents than a micro-batch has rows
             arrays = feed.fetch(np.resize(half[begin : begin + size], size), sampling.epoch_of(index)).arrays
-            parts = generation.all_gather(_measure_locally(generation, whole.shard, arrays), Measurement)
+            parts = generation.all_gather(_measure_locally(generation, whole.micro_batch, arrays), Measurement)
             scores.append(score(_merge(parts[: generation.plan.layout.network])))
         return max(scores)
 

@@ -110,7 +110,7 @@ def run(channel: HostChannel, work: Work) -> None:
         with STARTUP.track("checking"):
             digests = mark_step_rules(prepared.probe(page), work, has_scaler=prepared.step.model.scaler is not None)
     if work.layout.ranks > 1 and work.execution == "graph":  # these digests depend on the partition
-        digests = {f"{name} of seat {work.seat}": digest for name, digest in digests.items()}
+        digests = {f"{name} of seat {work.mesh_position}": digest for name, digest in digests.items()}
     watch.lap("probe")
     storage = open_job_storage(work.storage)
     if prepared.export is not None:  # this may copy a vision encoder, for which peers must not wait in a collective
@@ -132,7 +132,7 @@ def run(channel: HostChannel, work: Work) -> None:
 
 
 def mark_step_rules(digests: dict[str, str], work: Work, *, has_scaler: bool) -> dict[str, str]:
-    """Keep ranks of 0.3.0 out of a job in which they would judge overflows, spikes or rollbacks differently.
+    """Keep ranks of 0.3.0 out of a job in which they would treat overflows, spikes or rollbacks differently.
 
     A job with `determinism: relaxed` compares only the sample ids.
     """

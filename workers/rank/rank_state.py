@@ -14,9 +14,9 @@ from workers.common.errors import RestoreError
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import (
-    ANSWERS,
     AUDIT,
     BEST,
+    COMPLETIONS,
     REPLAY,
     RESTORE_POINT,
     Json,
@@ -29,18 +29,18 @@ from workers.common.storage.lineage import (
 from workers.common.storage.replays import read_request
 from workers.common.storage.tensors import is_finite, is_float
 from workers.common.wire.activity import Activity, ActivityPage
-from workers.common.wire.headers import ShardRecord
+from workers.common.wire.headers import MicroBatchRecord, PendingSave
 from workers.common.wire.protocol import Plan, Restore, Work
 from workers.common.wire.reports import Record, Restored
 from workers.compute.device.transfer import CopyTransfer
 from workers.compute.engine.step import UpdateStats
 from workers.conformance.checker import Checker
 from workers.numerics.anomalies import Anomaly, History, warn_of_long_rollbacks
+from workers.numerics.digests import add_digests
 from workers.numerics.early_stopping import MonitorState, should_stop
 from workers.numerics.metrics import aggregate_metrics, is_sampled_step
 from workers.numerics.sampling import MAX_STEPS
 from workers.rank.host_channel import HostChannel
-from workers.rank.journal import Journal
 from workers.rank.preparation import Prepared
 from workers.rank.reporting import Reporting
 from workers.rank.restoring import describe_numeric_changes, restore
@@ -48,6 +48,7 @@ from workers.rank.resuming import apply_settings, digest_tensors
 from workers.rank.saving import Checkpointing
 from workers.rank.state_sync import StateExtras, undoing
 from workers.rank.step_commit import StepCommit
+from workers.rank.step_monitor import StepMonitor
 from workers.rank.step_profiler import Profiling
 
 
@@ -68,7 +69,7 @@ class RankState:
         self.steps_total = sampling.steps_total(*work.duration) if self.replay is None else self.replay.step
         # A replay repeats the job's rollbacks, however many of its own steps they discard.
         job_steps = self.steps_total if self.replay is None else MAX_STEPS
-        self.journal = Journal(work.anomaly, job_steps, sampling.samples_before(1))
+        self.step_monitor = StepMonitor(work.anomaly, job_steps, sampling.samples_before(1))
         self.checkpointing = Checkpointing(work, sampling, channel, storage, page)
         self.checkpointing.numeric_class = prepared.numeric_class
         self.checkpointing.origins = prepared.origins
@@ -81,8 +82,8 @@ class RankState:
         self.evaluation = dict[str, float]()
         self.holds_state = False
         self.is_reproducible = not work.is_relaxed
-        self.unanswered: tuple[int, ...] = ()
-        """The evaluated steps whose answers to the prompts may be missing. Members may differ in answered ones."""
+        self.pending_completions: tuple[int, ...] = ()
+        """The evaluated steps whose completions may be missing. Members may differ in the steps that have them."""
         self.is_mixed = False
         """Whether the generation has ranks of 0.3.0 or earlier, with whose collective operations it must agree."""
         self.moved_at = time.monotonic()
@@ -100,12 +101,14 @@ class RankState:
             self.saving.note_restored(loaded.step)
             self.monitor = msgspec.convert(loaded.head.get("monitor", {}), MonitorState)
             self.is_reproducible &= loaded.head.get("bitwise_reproducible", True)
-            self.journal.history = self._read_history(loaded.head)
-            self.unanswered = tuple(step for step, reason in loaded.head.get("pins", ()) if reason == ANSWERS)
+            self.step_monitor.history = self._read_history(loaded.head)
+            self.pending_completions = tuple(
+                step for step, reason in loaded.head.get("pins", ()) if reason == COMPLETIONS
+            )
         if self.replay is None:
-            found += warn_of_long_rollbacks(self.journal.history, self.work.anomaly, self.steps_total)
+            found += warn_of_long_rollbacks(self.step_monitor.history, self.work.anomaly, self.steps_total)
         if not loaded.step:
-            self.journal.note_initial_weights(self.state)
+            self.step_monitor.note_initial_weights(self.state)
         self.holds_state = True
         report = self.channel.report
         self.channel.update_report(
@@ -132,16 +135,16 @@ class RankState:
         # An accelerator's state does not compete for host memory, so a snapshot is cheaper than waiting for storage.
         stable = frozenset() if isinstance(model.transfer, CopyTransfer) else stable
         extras = {"evaluation": self.evaluation, "monitor": msgspec.to_builtins(self.monitor)}
-        extras |= {"history": msgspec.to_builtins(self.journal.history), **describe_pins(self._list_pins())}
-        extras["step_counts"] = msgspec.to_builtins(self.journal.history.count_steps(self.state.step))
+        extras |= {"history": msgspec.to_builtins(self.step_monitor.history), **describe_pins(self._list_pins())}
+        extras["step_counts"] = msgspec.to_builtins(self.step_monitor.count_steps(self.state.step))
         return stable, self.list_frozen(), extras if self.is_reproducible else extras | {"bitwise_reproducible": False}
 
     def _list_pins(self) -> list[Pin]:
-        history = self.journal.history
+        history = self.step_monitor.history
         pins = [Pin(step, RESTORE_POINT) for step in history.restore_points]
         returns = set(history.list_pinned(self.work.anomaly, is_audited=False)) - set(history.restore_points)
         pins += [Pin(step, REPLAY) for step in sorted(returns)]
-        pins += [Pin(step, ANSWERS) for step in self.unanswered]
+        pins += [Pin(step, COMPLETIONS) for step in self.pending_completions]
         if self.work.audit:
             pins.append(Pin(history.audited, AUDIT))
         if self.monitor.best is not None:
@@ -160,9 +163,52 @@ class RankState:
 
     @property
     def prompts(self) -> str | None:
-        """The file of prompts that the job answers at each evaluation."""
+        """The file of prompts that the job completes at each evaluation."""
         export = self.step.model.program.export
         return str(export.eval_prompts) if export is not None and export.eval_prompts else None
+
+    @property
+    def has_evaluation(self) -> bool:
+        """Whether the program defines an evaluation."""
+        return self.step.model.program.evaluate is not None
+
+    @property
+    def has_storage_error(self) -> bool:
+        """Whether this rank reports a storage problem."""
+        return bool(self.channel.report.trouble)
+
+    @property
+    def has_queued_saves(self) -> bool:
+        """Whether a pinned checkpoint may not be published yet."""
+        return bool(self.saving.queue.steps)
+
+    def announce_saves(self) -> tuple[PendingSave, ...]:
+        """Return the pinned checkpoints that may not be published yet, for a header."""
+        return self.saving.queue.announce()
+
+    def get_restored(self) -> Restored | None:
+        """Return the checkpoint that this rank has loaded, if any."""
+        return self.channel.report.restored
+
+    def describe_numerics(self) -> dict[str, str]:
+        """Return the numeric class and the probe's digests. They are equal on ranks that round alike."""
+        return self.checkpointing.numeric_class | self.channel.report.probe
+
+    def count_micro_batches(self) -> int:
+        """Return the number of non-empty micro-batches in the next step."""
+        return self.step.sampling.occupied(self.state.step)
+
+    def count_samples(self) -> int:
+        """Return the number of samples in all completed steps."""
+        return self.step.sampling.samples_before(self.state.step)
+
+    def format_ledger(self) -> str:
+        """Return the sample ledger in hexadecimal."""
+        return self.state.ledger.hex()
+
+    def digest_gradients(self) -> int:
+        """Return the digest of the pending step's reduced gradients."""
+        return add_digests(self.step_commit.stats.digests.values())
 
     def evaluates_after(self, step: int) -> bool:
         """Return whether a periodic evaluation, or the initial one, follows a step."""
@@ -221,14 +267,14 @@ class RankState:
             model.apply(np.float32(model.program.clip_norm is None))  # an infinite norm clips with the factor 0
             return count_non_finite() <= before
 
-    def judge_step(self) -> Anomaly | None:
+    def check_step(self) -> Anomaly | None:
         """Decide whether `update_weights` applies the reduced gradients."""
-        return self.journal.judge(self.state.step + 1, self.step_commit.stats, self.step.model)
+        return self.step_monitor.check(self.state.step + 1, self.step_commit.stats, self.step.model)
 
     def update_weights(self, plan: Plan) -> None:
-        """Apply or drop the judged step, unless an interrupted call has. ZeRO-1 shards are not all-gathered yet."""
+        """Apply or drop the checked step, unless an interrupted call has. ZeRO-1 shards are not all-gathered yet."""
         commit = self.step_commit
-        anomaly = self.journal.anomaly
+        anomaly = self.step_monitor.anomaly
         if commit.is_begun:
             return
         if anomaly is None:
@@ -236,7 +282,7 @@ class RankState:
         else:
             self.step.note_update(commit.stats)
             if anomaly.action == "rollback":
-                self._roll_back(plan, anomaly.kept)
+                self._roll_back(plan, anomaly.restore_step)
         commit.is_begun = self.step.shares_weights
 
     def _roll_back(self, plan: Plan, step: int) -> None:
@@ -251,16 +297,18 @@ class RankState:
             raise RestoreError(Reason.of("rollback_checkpoint_lost", step=step))
         apply_settings(tensors, loaded.head, {})
 
-    def complete_step(self, plan: Plan, records: tuple[ShardRecord, ...]) -> None:
+    def complete_step(self, plan: Plan, records: tuple[MicroBatchRecord, ...]) -> None:
         """Count the step and its samples, and record its metrics."""
         sampling = self.step.sampling
         index = self.state.step
         self.step_commit.end()
-        changed_counts = self.journal.end()
-        for entry in self.list_journal_records(plan):
+        changed_counts = self.step_monitor.end()
+        for entry in self.list_step_records(plan):
             self.reporting.later(entry)
-        kept = None if self.journal.anomaly is None else self.journal.anomaly.kept
-        epoch = self.state.feed(tuple((each.shard, each.ids) for each in records), sampling.ends_epoch(index), kept)
+        restore_step = None if self.step_monitor.anomaly is None else self.step_monitor.anomaly.restore_step
+        epoch = self.state.feed(
+            tuple((each.micro_batch, each.ids) for each in records), sampling.ends_epoch(index), restore_step
+        )
         self.state.step = index + 1
         self.moved_at = time.monotonic()
         built_in = self.step.model.metrics() | self.step.update_metrics | changed_counts
@@ -268,17 +316,17 @@ class RankState:
         if epoch is not None:
             self.record(plan, "epoch", epoch.hex(), float(sampling.epoch_of(index)))
 
-    def list_journal_records(self, plan: Plan) -> list[Record]:
-        """Return the fingerprint of the judged step, and its event if it is not applied."""
-        journal = self.journal
+    def list_step_records(self, plan: Plan) -> list[Record]:
+        """Return the fingerprint of the checked step, and its event if it is not applied."""
+        step_monitor = self.step_monitor
         place = (plan.generation, self.state.step + 1)
         records = []
-        if journal.is_shared and not self.work.is_relaxed:
+        if step_monitor.is_shared and not self.work.is_relaxed:
             records.append(
-                Record("fingerprint", *place, journal.take_fingerprint(self.step_commit.stats).to_text(), 0.0)
+                Record("fingerprint", *place, step_monitor.take_fingerprint(self.step_commit.stats).to_text(), 0.0)
             )
-        if journal.anomaly is not None:
-            text = journal.describe_anomaly()
+        if step_monitor.anomaly is not None:
+            text = step_monitor.describe_anomaly()
             records.append(Record("anomaly", *place, str(text), 0.0, text.parts))
         return records
 
@@ -302,17 +350,17 @@ class RankState:
             self.saving.records(),
             self.monitor,
             self.is_reproducible,
-            self.journal.history,
-            self.unanswered,
+            self.step_monitor.history,
+            self.pending_completions,
         )
 
     def adopt_extras(self, received: StateExtras, applied: int) -> None:
         """Adopt another rank's evaluation, and its records for the steps after `applied`."""
         self.evaluation = received.evaluation
         self.monitor = received.monitor
-        self.journal.history = received.history
+        self.step_monitor.history = received.history
         self.is_reproducible &= received.is_reproducible
-        self.unanswered = received.unanswered
+        self.pending_completions = received.pending_completions
         self.reporting.take_over(received.pending, applied)
         for record in received.unsaved:
             if record.step > applied:

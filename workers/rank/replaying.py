@@ -13,7 +13,7 @@ from workers.collectives.group import Group
 from workers.common.messages.reason import NOTHING, Reason, abridge
 from workers.common.storage.lineage import Json, number_of
 from workers.common.storage.replays import complete_report, describe
-from workers.common.wire.fingerprints import Fingerprint, Roster, list_unequal, pack_digests, unpack_names
+from workers.common.wire.fingerprints import Fingerprint, FingerprintSchema, list_unequal, pack_digests, unpack_names
 from workers.common.wire.protocol import Plan
 from workers.common.wire.reports import Result
 from workers.compute.checks.debugging import find_non_finite_cell, run_as_python, stopping_in
@@ -53,11 +53,11 @@ class _Breakpoint(Hook):
 class Replayer(Trainer):
     """Trains up to the requested step, or the first one that differs."""
 
-    def __init__(self, local: RankState, plan: Plan, group: Group) -> None:
-        super().__init__(local, plan, group)
-        assert local.replay is not None
-        self._request = local.replay
-        self._changes = list_platform_changes(local.replay.numeric_class, local.checkpointing.numeric_class)
+    def __init__(self, rank_state: RankState, plan: Plan, group: Group) -> None:
+        super().__init__(rank_state, plan, group)
+        assert rank_state.replay is not None
+        self._request = rank_state.replay
+        self._changes = list_platform_changes(rank_state.replay.numeric_class, rank_state.checkpointing.numeric_class)
         self._suspect = 0
 
     def _create_hooks(self, serve_commands: Callable[[], None]) -> list[Hook]:
@@ -69,30 +69,29 @@ class Replayer(Trainer):
     def _train(self, serve_commands: Callable[[], None]) -> Result:
         with suppress(_Stopped):
             return super()._train(serve_commands)
-        self.local.step_commit.end()
+        self.rank_state.step_commit.end()
         norms = self._measure_blocks()
         findings = self._explain_difference() if self._differs() else self._confirm(has_equal_state=False)
         if self._request.inspects:
-            self.local.channel.update_report(state="saving")
+            self.rank_state.channel.update_report(state="saving")
             self._checkpointer.save(Guarantee.DURABLE)
             findings |= self._inspect(norms)
         return self._report(findings)
 
     def _must_stop(self) -> bool:
-        return self._differs() or (self._request.inspects and self.local.state.step + 1 == self._request.step)
+        return self._differs() or (self._request.inspects and self.rank_state.state.step + 1 == self._request.step)
 
     def _get_recorded(self, step: int) -> Fingerprint | None:
         return Fingerprint.from_text(text) if (text := self._request.fingerprints.get(step)) else None
 
     def _differs(self) -> bool:
-        recorded = self._get_recorded(self.local.state.step + 1)
-        digests = self.local.step_commit.stats.digests
-        return not self._changes and recorded is not None and recorded.gradients != add_digests(digests.values())
+        recorded = self._get_recorded(self.rank_state.state.step + 1)
+        return not self._changes and recorded is not None and recorded.gradients != self.rank_state.digest_gradients()
 
     def _finish(self) -> Result:
         """Compare the state with the job's checkpoint, from which the verification of the next steps starts."""
-        state = self.local.state
-        step = self.local.state.step
+        state = self.rank_state.state
+        step = self.rank_state.state.step
         found = dict[str, bool]()
         for name in self._request.tensors.keys() & state.arrays.keys() - state.others:
             array = state.read(name)
@@ -117,34 +116,34 @@ class Replayer(Trainer):
 
     def _explain_difference(self) -> Json:
         """Name the ranks whose input to the all-reduce was not the one that this replay computes."""
-        step = self.local.state.step + 1
+        step = self.rank_state.state.step + 1
         earlier = filter(None, map(self._get_recorded, range(step, self._request.start, -1)))
-        roster = next((each.roster for each in earlier if each.roster), self._request.roster)
+        schema = next((each.schema for each in earlier if each.schema), self._request.schema)
         recorded = self._get_recorded(step)
         text = Reason.of("replay_differs", step=step)
         ranks = []
-        if recorded is not None and roster is not None:
-            ranks = [0] if len(roster.ranks) == 1 else list_unequal(recorded.contributions, self._contribute(roster))
-            nodes = {self._request.nodes.get(roster.ranks[rank].host, "?") for rank in ranks}
+        if recorded is not None and schema is not None:
+            ranks = [0] if len(schema.ranks) == 1 else list_unequal(recorded.contributions, self._contribute(schema))
+            nodes = {self._request.nodes.get(schema.ranks[rank].host, "?") for rank in ranks}
             names = {"ranks": abridge([*map(str, ranks)]), "node": abridge(sorted(nodes))}
-            text = Reason.of("replay_rank_differs", step=step, generation=roster.generation, **names) if ranks else text
+            text = Reason.of("replay_rank_differs", step=step, generation=schema.generation, **names) if ranks else text
         return {"outcome": "differs", "differs_at": step, "ranks": ranks, **describe(text)}
 
-    def _contribute(self, roster: Roster) -> bytes:
-        """Return the contributions that the roster's ranks should have made."""
+    def _contribute(self, schema: FingerprintSchema) -> bytes:
+        """Return the contributions that the schema's ranks should have made."""
         generation = self.generation
         digests = defaultdict[tuple[int, int], dict[str, int]](dict)
-        self.local.step.digests_sums = True
-        for shards in sorted({(each.begin, each.end) for each in roster.ranks}):
-            for part in generation.all_gather(dict(generation.recompute(shards).digests), dict[str, int]):
-                digests[shards] |= part
-        slots = [*map(unpack_names, roster.partitions)]
-        sums = ([digests[each.begin, each.end].get(name, 0) for name in slots[each.partition]] for each in roster.ranks)
+        self.rank_state.step.digests_sums = True
+        for micro_batches in sorted({(each.begin, each.end) for each in schema.ranks}):
+            for part in generation.all_gather(dict(generation.recompute(micro_batches).digests), dict[str, int]):
+                digests[micro_batches] |= part
+        slots = [*map(unpack_names, schema.partitions)]
+        sums = ([digests[each.begin, each.end].get(name, 0) for name in slots[each.partition]] for each in schema.ranks)
         return pack_digests(map(add_digests, sums))
 
     def _measure_blocks(self) -> dict[str, float]:
         """Return the norm of each block's reduced gradients, in the order of the network's parameters."""
-        model = self.local.step.model
+        model = self.rank_state.step.model
         blocks = defaultdict[str, float](float)
         parts = self.generation.all_gather({k: square_sum(v) for k, v in model.gradients.items()}, dict[str, float])
         for name, squares in {name: value for part in parts for name, value in part.items()}.items():
@@ -153,7 +152,7 @@ class Replayer(Trainer):
 
     def _inspect(self, norms: dict[str, float]) -> Json:
         measurements = measure_step(self.generation)
-        self._suspect = max(measurements, key=score_gradient).shard
+        self._suspect = max(measurements, key=score_gradient).micro_batch
         return {
             "micro_batches": [self._describe_micro_batch(each) for each in measurements],
             "blocks": [{"block": name, "gradient_norm": _to_json(norm)} for name, norm in norms.items()],
@@ -162,15 +161,15 @@ class Replayer(Trainer):
         }
 
     def _describe_micro_batch(self, item: Measurement) -> Json:
-        step = self.local.step
+        step = self.rank_state.step
         weight = item.weight or 1
-        ids = step.sampling.ids(self.local.state.step, item.shard).tolist()
+        ids = step.sampling.ids(self.rank_state.state.step, item.micro_batch).tolist()
         values = {
             "loss": _to_json(item.loss / weight),
             "gradient_norm": _to_json(item.norm / weight / step.model.loss_scale),
         }
-        samples = name_samples(step.feed, ids, step.sampling.epoch_of(self.local.state.step), MAX_LISTED)
-        return {"micro_batch": item.shard, **values, **describe(samples, "samples")}
+        samples = name_samples(step.feed, ids, step.sampling.epoch_of(self.rank_state.state.step), MAX_LISTED)
+        return {"micro_batch": item.micro_batch, **values, **describe(samples, "samples")}
 
     def _find_non_finite(self, measurements: Sequence[Measurement], norms: dict[str, float]) -> Reason:
         """Return where the first non-finite value appears: in the samples, the forward pass or the backward pass."""
@@ -178,42 +177,42 @@ class Replayer(Trainer):
             return NOTHING
         batch = self._load_suspect()
         if columns := [index for index, array in enumerate(batch.arrays) if is_overflow(array)]:
-            return Reason.of("replay_input", shard=item.shard, column=columns[0])
+            return Reason.of("replay_input", shard=item.micro_batch, column=columns[0])
         block = item.non_finite[min(item.non_finite)] if item.non_finite else None
-        if self.local.work.execution == "graph" and self.generation.plan.layout.network == 1:
+        if self.rank_state.work.execution == "graph" and self.generation.plan.layout.network == 1:
             try:
-                block = find_non_finite_cell(self.local.step, batch)
+                block = find_non_finite_cell(self.rank_state.step, batch)
             except Exception:  # the rest of the report is still of use
                 log.exception("the network cannot run in PyNative mode, so no block is named")
         if block is not None:  # a ReLU may hide it from the loss
-            return Reason.of("replay_forward", shard=item.shard, name=block)
+            return Reason.of("replay_forward", shard=item.micro_batch, name=block)
         if not math.isfinite(item.loss):
-            return Reason.of("replay_loss", shard=item.shard)
+            return Reason.of("replay_loss", shard=item.micro_batch)
         blocks = [name for name, norm in norms.items() if not math.isfinite(norm)]
-        return Reason.of("replay_backward", shard=item.shard, name=blocks[-1]) if blocks else NOTHING
+        return Reason.of("replay_backward", shard=item.micro_batch, name=blocks[-1]) if blocks else NOTHING
 
     def _load_suspect(self) -> MicroBatch:
-        step = self.local.step
-        index = self.local.state.step
+        step = self.rank_state.step
+        index = self.rank_state.state.step
         fed = step.feed.fetch(step.sampling.ids(index, self._suspect), step.sampling.epoch_of(index))
         return MicroBatch((step.sampling.seed, index, self._suspect), len(fed.ids), fed.arrays)
 
     def _report(self, findings: Json) -> Result:
-        local = self.local
+        rank_state = self.rank_state
         generation = self.generation
-        step = self.local.state.step
+        step = self.rank_state.state.step
         generation.wait_saved()
         if generation.group.rank == 0:
-            complete_report(local.storage, self._request.source, local.work.job, findings)
+            complete_report(rank_state.storage, self._request.source, rank_state.work.job, findings)
         generation.barrier()
         digest = generation.hash_weights()
-        number = number_of(local.storage, local.work.job, step)
-        if local.work.replay == "debug":
+        number = number_of(rank_state.storage, rank_state.work.job, step)
+        if rank_state.work.replay == "debug":
             log.info("%s\nentering micro-batch %d of step %d", findings["text"], self._suspect, step + 1)
             batch = self._load_suspect()
-            with stopping_in(local.step, local.work.code):
-                run_as_python(local.step, batch)
-        return Result(step, local.step.sampling.samples_before(step), {}, digest, local.state.ledger.hex(), number)
+            with stopping_in(rank_state.step, rank_state.work.code):
+                run_as_python(rank_state.step, batch)
+        return Result(step, rank_state.count_samples(), {}, digest, rank_state.format_ledger(), number)
 
 
 def _to_json(value: float) -> float | str:

@@ -5,6 +5,7 @@ state also gets the buffer, so that a failure does not lose them.
 """
 
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from workers.common.wire.headers import Header
 from workers.common.wire.reports import Record
@@ -13,6 +14,9 @@ from workers.rank.host_channel import HostChannel
 from workers.rank.regroup import committed
 from workers.rank.saving import SaveScheduler
 from workers.rank.step_times import StepTimes
+
+if TYPE_CHECKING:  # it imports MindSpore
+    from workers.compute.engine.step import Clock
 
 METRIC_KINDS = "metric", "reading"
 SHARED_KINDS = *METRIC_KINDS, "fingerprint", "anomaly"
@@ -77,6 +81,18 @@ class Reporting:
             **self.position(step),
             **self.times.get_report_fields(),
         )
+
+    def add_step_time(self, spent: "Clock") -> None:
+        """Record one step's time breakdown."""
+        self.times.add(spent)
+
+    def describe_step_times(self) -> dict[str, float]:
+        """Return the report's fields for the recent step times."""
+        return self.times.get_report_fields()
+
+    def summarize_step_times(self, clock: "Clock") -> dict[str, float]:
+        """See StepTimes.summary."""
+        return self.times.summary(clock)
 
     def position(self, step: int) -> dict[str, int]:
         """Return the report's fields for this number of committed steps."""

@@ -23,7 +23,7 @@ from workers.numerics.numeric_class import PLATFORM_KEYS, REPEATED_CELL
 from workers.numerics.optimizer_state import map_stored_tensors
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State
-from workers.rank.converting import list_compact, load_converted
+from workers.rank.converting import list_half_stored, load_converted
 from workers.rank.resuming import describe_sampling_change
 from workers.weights.index import Origins
 
@@ -83,10 +83,10 @@ def _select_targets(
     unexpected = stored.keys() - targets.keys() - ignored if is_whole else set()
     if odd := sorted(unexpected | (targets.keys() - stored.keys())):
         raise DivergenceError(Reason.of("refused_tensors", names=", ".join(odd[:3])))
-    compact = list_compact(checkpoint)
+    half_stored = list_half_stored(checkpoint)
     for name, array in targets.items():
-        found = f"{'float32' if name in compact else stored[name].dtype}{stored[name].shape}"
-        expected = f"{'float32' if name in state.compact else array.dtype.name}{array.shape}"
+        found = f"{'float32' if name in half_stored else stored[name].dtype}{stored[name].shape}"
+        expected = f"{'float32' if name in state.half_stored else array.dtype.name}{array.shape}"
         if found != expected:
             raise DivergenceError(Reason.of("refused_tensor", name=name, stored=found, mine=expected))
     return targets

@@ -43,11 +43,11 @@ class Session:
         self.work = work
         self._channel = channel
         self._storage = storage
-        self._local = RankState(work, prepared, channel, storage, page)
+        self._rank_state = RankState(work, prepared, channel, storage, page)
         self._left_at: float | None = None
         self._partitions: Partitions[Prepared] | None = None
         if prepared.partitioner is not None:
-            self._partitions = Partitions(prepared.partitioner, Mesh(work.layout, work.seat), prepared)
+            self._partitions = Partitions(prepared.partitioner, Mesh(work.layout, work.mesh_position), prepared)
         if prepared.notes:
             channel.update_report(notes=tuple(prepared.notes))
 
@@ -74,24 +74,26 @@ class Session:
         rank = next(member.rank for member in plan.members if member.host == self.work.host)
         if not plan.givers:
             self._select_partition(find_mesh(plan, rank))
-        if plan.restore is not None and not self._local.holds_state:
+        if plan.restore is not None and not self._rank_state.holds_state:
             # Ranks of earlier releases verify the whole checkpoint, and do not repeat the restore if ranks disagree.
-            self._local.load(plan, verify_all=self.work.legacy_numerics)
+            self._rank_state.load(plan, verify_all=self.work.legacy_numerics)
         if self._left_at is not None:
             # detect: from the last applied step to leaving the generation, including the discarded step. decide: from
             # then to receiving this plan.
             self._channel.report_durations(
-                detect=self._left_at - self._local.moved_at, decide=time.monotonic() - self._left_at
+                detect=self._left_at - self._rank_state.moved_at, decide=time.monotonic() - self._left_at
             )
         with self._connected(plan, rank, listener) as group:
-            outcome = (Replayer if self.work.replay else Trainer)(self._local, plan, group).run(self._serve_commands)
+            outcome = (Replayer if self.work.replay else Trainer)(self._rank_state, plan, group).run(
+                self._serve_commands
+            )
         if outcome == "left":
             return False
-        self._local.profiling.end()
+        self._rank_state.profiling.end()
         if isinstance(outcome, Result):
             self._end(plan, outcome)
         else:
-            self._channel.update_report(state="stopped", generation=plan.generation, step=self._local.state.step)
+            self._channel.update_report(state="stopped", generation=plan.generation, step=self._rank_state.state.step)
         return True
 
     def _hand_over(self, plan: Plan, listener: Listener) -> None:
@@ -103,14 +105,14 @@ class Session:
         if rank in transfer.senders:
             self._select_partition(find_mesh(transfer.source_plan, rank))
         with self._reshard(plan) as target, self._connected(transfer.plan, rank, listener, is_short=True) as group:
-            hand_over(self._local, transfer, group, target)
+            hand_over(self._rank_state, transfer, group, target)
 
     @contextmanager
     def _reshard(self, plan: Plan) -> Iterator[State]:
         """Yield the state that this rank needs in the plan, and switch to it once the context has filled it."""
         member = plan.member(self.work.host)
         if self._partitions is None or member is None:
-            yield self._local.state
+            yield self._rank_state.state
             return
         with self._partitions.reshard(find_mesh(plan, member.rank)) as target:
             yield target.state
@@ -122,8 +124,8 @@ class Session:
             self._activate(self._partitions.active)
 
     def _activate(self, partition: Prepared) -> None:
-        if partition.step is not self._local.step:
-            self._local.switch(partition)
+        if partition.step is not self._rank_state.step:
+            self._rank_state.switch(partition)
 
     def _serve_commands(self) -> None:
         """Between two steps, free the previous partition and prepare a requested one."""
@@ -139,13 +141,13 @@ class Session:
         layout = command.layout
         status = RankReport("ready", address=own.address, pid=own.pid, probe=own.probe, numeric_class=own.numeric_class)
         try:
-            self._partitions.prepare_standby(None if layout is None else Mesh(layout, command.seat))
+            self._partitions.prepare_standby(None if layout is None else Mesh(layout, command.mesh_position))
         except Exception as error:  # noqa: BLE001 - the optimizer factory is user code
             kind = "storage" if isinstance(error, RestartRequired | StorageError) else "user"
             failure = Failure(kind, summarize(Reason.from_error(error)), "", own.applied)
             status = RankReport("failed", failure=failure)
             log_error(error, self.work.code)
-        self._channel.update_report(standby=None if layout is None else Standby(layout, command.seat, status))
+        self._channel.update_report(standby=None if layout is None else Standby(layout, command.mesh_position, status))
         self._channel.flush()
 
     def _park(self, plan: Plan) -> None:
@@ -173,8 +175,8 @@ class Session:
                 yield group
         finally:
             # The generation may have ended in the middle of a step; from now on the rank waits for a plan.
-            self._local.page.enter(Activity.IDLE, self._local.state.step)
-            self._local.conformance.publish()
+            self._rank_state.page.enter(Activity.IDLE, self._rank_state.state.step)
+            self._rank_state.conformance.publish()
             self._channel.interrupt_by(None)
             self._left_at = time.monotonic()
 
@@ -189,10 +191,10 @@ class Session:
 
     def _finish_writing(self, plan: Plan, poll: Callable[[], None] = lambda: None) -> None:
         """Finish this rank's checkpoint shard and profile before leaving. `poll` is polled and may raise."""
-        self._local.saving.enter(plan, self._local.state.step + 1)
-        self._local.checkpointing.cancel_queue()
-        self._local.saving.wait(self._local.state.step, poll)
-        self._local.profiling.end()
+        self._rank_state.saving.enter(plan, self._rank_state.state.step + 1)
+        self._rank_state.checkpointing.cancel_queue()
+        self._rank_state.saving.wait(self._rank_state.state.step, poll)
+        self._rank_state.profiling.end()
 
     def _end(self, plan: Plan, result: Result) -> None:
         """Write the end record, then report the end. All ranks write the same record; the first write counts."""

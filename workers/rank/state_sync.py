@@ -52,7 +52,7 @@ class StateExtras(msgspec.Struct, frozen=True, array_like=True):
     is_reproducible: bool = True
     """False if any step so far ran with `determinism: relaxed`."""
     history: History = History()
-    unanswered: tuple[int, ...] = ()
+    pending_completions: tuple[int, ...] = ()
 
 
 def synchronize_state(

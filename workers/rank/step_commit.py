@@ -9,7 +9,7 @@ from collections import defaultdict
 import msgspec
 
 from workers.collectives.reduce import Reduce
-from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.compute.engine.step import UpdateStats
 from workers.numerics.digests import NON_FINITE, add_digests
 from workers.rank.regroup import find_partial_step
@@ -23,14 +23,14 @@ class StepCommit:
         """This rank's statistics. Kept until the next step, since recovering peers may need them."""
         self._index = -1
         """The step that they belong to."""
-        self.records: tuple[ShardRecord, ...] = ()
+        self.records: tuple[MicroBatchRecord, ...] = ()
         """The records of the step that is reduced but not yet applied."""
         self.is_begun = False
         """Whether this rank has updated its ZeRO-1 shard but may lack the other ranks' updates."""
         self.stats = UpdateStats({})
         """The statistics of all partitions."""
 
-    def agree(self, header: Header, reduce: Reduce, records: tuple[ShardRecord, ...], local: UpdateStats) -> None:
+    def agree(self, header: Header, reduce: Reduce, records: tuple[MicroBatchRecord, ...], local: UpdateStats) -> None:
         """Wait until all members have their reduced gradients."""
         self.records = records
         self._local_stats = local

@@ -24,9 +24,6 @@ from workers.rank.trace import Mark, StepSpan, clock_events, operator_events
 if TYPE_CHECKING:
     from workers.compute.engine.step import Clock
 
-COUNTS = ("steps", "shards", "transferred")
-"""The fields of Clock that are counts rather than seconds."""
-
 
 class Recording:
     """One rank's events for a profile that ends at step `until`. It keeps the first `max_events` of each kind."""
@@ -48,9 +45,8 @@ class Recording:
 
     def add(self, step: int, spent: "Clock") -> None:
         """Record a completed step."""
-        took = {name: getattr(spent, name) for name in spent.__slots__ if name not in COUNTS}
         now = self._now()
-        self.steps.append(StepSpan(step, now - spent.whole, now, took))
+        self.steps.append(StepSpan(step, now - spent.total, now, spent.report_seconds()))
 
     def parts(self, host: int) -> dict[str, bytes]:
         """Return the recording as Chrome trace events."""

@@ -41,7 +41,7 @@ class StepWatch:
         clock.exchange += self._times.exchanging - exchanging
         clock.add += self._times.adding - adding
         clock.wait += self._group.waiting - waiting
-        clock.whole += time.perf_counter() - self._began
+        clock.total += time.perf_counter() - self._began
         clock.steps += 1
         return clock.since(self._before)
 
@@ -52,37 +52,41 @@ class StepTimes:
     def __init__(self) -> None:
         self._kept: deque[Clock] = deque(maxlen=STEPS_OF_SUMMARY)
         self._steps: deque[float] = deque(maxlen=STEPS_OF_MEDIAN)
-        self._shards: deque[float] = deque(maxlen=STEPS_OF_MEDIAN)
+        self._micro_batches: deque[float] = deque(maxlen=STEPS_OF_MEDIAN)
         self._reduces: deque[float] = deque(maxlen=STEPS_OF_MEDIAN)
         self._bubbles: deque[float] = deque(maxlen=STEPS_OF_MEDIAN)
 
     def begin(self) -> None:
         """Reset the windows for a new generation."""
-        for kept in (self._steps, self._shards, self._reduces, self._bubbles):
+        for kept in (self._steps, self._micro_batches, self._reduces, self._bubbles):
             kept.clear()
 
     def add(self, spent: Clock) -> None:
         """Record one step."""
         self._kept.append(spent)
-        self._steps.append(spent.whole)
-        self._reduces.append(spent.exchange + spent.add + spent.row)
+        self._steps.append(spent.total)
+        self._reduces.append(spent.exchange + spent.add + spent.tp_all_reduce)
         self._bubbles.append(spent.bubble)
-        if spent.shards:
-            self._shards.append((spent.fetch + spent.graph + spent.paced - spent.row) / spent.shards)
+        if spent.micro_batch_count:
+            self._micro_batches.append(
+                (spent.fetch + spent.graph + spent.paced - spent.tp_all_reduce) / spent.micro_batch_count
+            )
 
     def get_report_fields(self) -> dict[str, float]:
         """Return the fields of a rank's report."""
         if len(self._steps) < MIN_STEPS_MEASURED:
             return dict.fromkeys(REPORT_FIELDS, 0.0)
-        kept = (self._steps, self._shards or (0.0,), self._reduces, self._bubbles)
+        kept = (self._steps, self._micro_batches or (0.0,), self._reduces, self._bubbles)
         return dict(zip(REPORT_FIELDS, map(statistics.median, kept), strict=True))
 
-    def summary(self, whole: Clock) -> dict[str, float]:
-        """Return the median time breakdown of a step. `whole` supplies the total step and micro-batch counts."""
-        found = {"step_steps": float(whole.steps), "step_shards": float(whole.shards)}
-        for name in (*whole.__slots__, "over"):
-            if self._kept and name not in ("steps", "shards"):
-                found[f"step_{name}"] = statistics.median(getattr(item, name) for item in self._kept)
+    def summary(self, clock: Clock) -> dict[str, float]:
+        """Return the median time breakdown of a step. `clock` supplies the total step and micro-batch counts."""
+        found = {"step_steps": float(clock.steps), "step_shards": float(clock.micro_batch_count)}
+        steps = [
+            item.report_seconds() | {"transferred": item.transferred, "over": item.overhead} for item in self._kept
+        ]
+        for name in steps[0] if steps else ():
+            found[f"step_{name}"] = statistics.median(each[name] for each in steps)
         if len(self._kept) > 1:
-            found["step_p95"] = statistics.quantiles((item.whole for item in self._kept), n=20)[-1]
+            found["step_p95"] = statistics.quantiles((item.total for item in self._kept), n=20)[-1]
         return found

@@ -5,7 +5,7 @@ All members run the same collective operations in this order, and ranks of 0.3.0
     before_step      RungGate waits at a sweep's rung; Auditor recomputes the next replica's micro-batches
     passes           forward and backward, which ConformanceRecorder and Auditor observe
     all-reduce       its headers carry the newest plan and the requests for a checkpoint
-    after_reduce     Auditor compares gradients; AnomalyGuard judges the step, and explains a bad one
+    after_reduce     Auditor compares gradients; AnomalyGuard checks the step, and explains a bad one
     update           the optimizer step, a skip or a rollback
     after_update     Auditor compares states
     before_leave     only for a newer plan: Auditor may ask for one more step; Checkpointer secures pending saves
@@ -27,14 +27,14 @@ from workers.common.errors import DivergenceError, ProgramError, WorkerError
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.storage.lineage import number_of
 from workers.common.wire.activity import Activity
-from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Plan
 from workers.common.wire.reports import Result
 from workers.compute.engine.step import Clock, Computed
 from workers.numerics.anomalies import find_missing_update
 from workers.numerics.mesh import find_groups
 from workers.numerics.metrics import check_finite_losses, check_nonzero_weight, collect_records, sum_tokens
-from workers.numerics.voting import Blame
+from workers.numerics.voting import FaultAttribution
 from workers.rank.auditing import Auditor
 from workers.rank.checkpointer import Checkpointer, Guarantee
 from workers.rank.evaluating import Evaluator, RungGate
@@ -58,18 +58,18 @@ class _Left(WorkerError):
 class Trainer:
     """Trains in one generation. It alone begins and finishes the gradient all-reduce."""
 
-    def __init__(self, local: RankState, plan: Plan, group: Group) -> None:
+    def __init__(self, rank_state: RankState, plan: Plan, group: Group) -> None:
         reduce = create_all_reduce(
             plan,
             group,
             find_groups(plan, group.rank),
-            local.step.model.layout,
-            local.step.tp_group.zeros,
-            overlaps=local.work.execution != "graph",  # a single graph returns all gradients at once
-            is_one_bit=local.work.precision.is_one_bit,
+            rank_state.step.gradient_layout,
+            rank_state.step.allocator,
+            overlaps=rank_state.work.execution != "graph",  # a single graph returns all gradients at once
+            is_one_bit=rank_state.work.precision.is_one_bit,
         )
-        self.local = local
-        self.generation = Generation(local, plan, group, reduce)
+        self.rank_state = rank_state
+        self.generation = Generation(rank_state, plan, group, reduce)
         self._replica_sync: ReplicaSync | None = None
         """Set if the generation spans numeric classes."""
         self._auditor = Auditor(self.generation)
@@ -80,7 +80,7 @@ class Trainer:
 
     def _create_hooks(self, serve_commands: Callable[[], None]) -> list[Hook]:
         """Return the hooks that the job uses, in the order of their calls."""
-        work = self.local.work
+        work = self.rank_state.work
         hooks: list[Hook] = []
         if work.rung_divisor > 1:
             leave = self._leave_if_planned
@@ -102,20 +102,24 @@ class Trainer:
         except _Left:
             return "left"
         except DivergenceError as error:
-            if self.local.work.audit and kind_of(Reason.from_error(error)) == "refused_states":
-                raise self._auditor.accuse(Blame(), Reason.of("audit_state", step=self.local.state.step)) from error
+            if self.rank_state.work.audit and kind_of(Reason.from_error(error)) == "refused_states":
+                raise self._auditor.make_corruption_error(
+                    FaultAttribution(), Reason.of("audit_state", step=self.rank_state.state.step)
+                ) from error
             raise
 
     def _train(self, serve_commands: Callable[[], None]) -> Result:
-        local = self.local
+        rank_state = self.rank_state
         plan = self.generation.plan
-        micro_batches = range(*self.generation.groups.shards)
-        local.conformance.enter(local.step, plan.generation, micro_batches, is_restart=plan.restore is not None)
+        micro_batches = range(*self.generation.groups.micro_batches)
+        rank_state.conformance.enter(
+            rank_state.step, plan.generation, micro_batches, is_restart=plan.restore is not None
+        )
         while True:
             # This comes first, because the previous generation may have ended before its evaluation or its save.
             for hook in self._hooks:
                 hook.after_step()
-            if local.is_done:
+            if rank_state.is_done:
                 return self._finish()
             serve_commands()
             self._leave_if_planned(self._run_step())
@@ -124,8 +128,8 @@ class Trainer:
         """Compute, reduce and apply one step. Return the headers of its all-reduce."""
         for hook in self._hooks:
             hook.before_step()
-        step = self.local.step
-        index = self.local.state.step
+        step = self.rank_state.step
+        index = self.rank_state.state.step
         watch = StepWatch(step.clock, self.generation.reduce, self.generation.group)
         computed = self._compute_gradients(index)
         try:
@@ -145,8 +149,8 @@ class Trainer:
         generation = self.generation
         if not isinstance(after_step(generation.plan.generation, headers), LeaveFor):
             return
-        follows_update = committed(headers) < self.local.state.step
-        asks_hooks = follows_update or not self.local.is_mixed  # 0.3.0 leaves a wait without an audit
+        follows_update = committed(headers) < self.rank_state.state.step
+        asks_hooks = follows_update or not self.rank_state.is_mixed  # 0.3.0 leaves a wait without an audit
         if asks_hooks and not all(hook.before_leave() for hook in self._hooks):
             return
         generation.commit(generation.gather_headers() if follows_update else headers)
@@ -154,151 +158,155 @@ class Trainer:
 
     def _enter(self) -> None:
         """Reach the members' latest state, and report that this rank trains."""
-        local = self.local
+        rank_state = self.rank_state
         generation = self.generation
         began = time.monotonic()
         reconcile(generation)
-        local.holds_state = True
+        rank_state.holds_state = True
         self._replica_sync = create_step_sync(generation)
-        local.reporting.enter(local.state.step, generation.group.rank, generation.group.size)
-        local.saving.enter(generation.plan, local.state.step)
-        local.moved_at = time.monotonic()
-        step = local.state.step
+        rank_state.reporting.enter(rank_state.state.step, generation.group.rank, generation.group.size)
+        rank_state.saving.enter(generation.plan, rank_state.state.step)
+        rank_state.moved_at = time.monotonic()
+        step = rank_state.state.step
         number = generation.plan.generation
-        report = local.channel.report
-        local.channel.update_report(
+        report = rank_state.channel.report
+        rank_state.channel.update_report(
             state="training",
             generation=number,
             lived=number,
             applied=step,
             entered=step,
-            steps_total=local.steps_total,
+            steps_total=rank_state.steps_total,
             seconds=report.seconds | {"copy": time.monotonic() - began},
-            metrics=report.metrics | local.monitor.metrics | local.journal.report_counts(step),
-            **local.reporting.position(step),
-            **local.reporting.times.get_report_fields(),
+            metrics=report.metrics | rank_state.monitor.metrics | rank_state.step_monitor.report_counts(step),
+            **rank_state.reporting.position(step),
+            **rank_state.reporting.describe_step_times(),
         )
-        local.step.enter(generation.group, generation.groups, local.page)
-        local.step.digests_sums = generation.group.size > 1 and not local.work.is_relaxed
+        rank_state.step.enter(generation.group, generation.groups, rank_state.page)
+        rank_state.step.digests_sums = generation.group.size > 1 and not rank_state.work.is_relaxed
 
     def _compute_gradients(self, index: int) -> Computed:
         """Run this rank's micro-batches. The all-reduce may already send gradients during the backward passes."""
         generation = self.generation
-        step = self.local.step
+        step = self.rank_state.step
         key = step.sampling.seed, index
-        begin = partial(generation.reduce.begin, key, step.sampling.occupied(index), step.model.reduced)
+        begin = partial(generation.reduce.begin, key, self.rank_state.count_micro_batches(), step.model.reduced)
         with ExitStack() as observers:
             for hook in self._hooks:
                 if (observer := hook.observe_passes()) is not NO_OBSERVER:
                     observers.enter_context(observer)
-            return step.compute(index, generation.groups.shards, self.local.page, generation.group.poll, begin)
+            return step.compute(
+                index, generation.groups.micro_batches, self.rank_state.page, generation.group.poll, begin
+            )
 
     def _reduce_gradients(self, index: int, computed: Computed) -> ReducedStep:
         """Complete the all-reduce into `model.reduced`."""
-        local = self.local
+        rank_state = self.rank_state
         generation = self.generation
-        step = self.local.step
+        step = self.rank_state.step
         reduce = self.generation.reduce
         self._checkpointer.fence()  # it may raise, so it precedes the exchange after which a peer may apply the step
         header = generation.make_header(computed.records if generation.groups.reports_loss else ())
-        header = local.journal.annotate_header(header, generation.plan, step.model, computed.digests)
-        local.page.enter(Activity.SEND, index)
-        totals = reduce.collect(header, step.sampling.occupied(index), computed.sums)
+        header = rank_state.step_monitor.annotate_header(header, generation.plan, step.model, computed.digests)
+        rank_state.page.enter(Activity.SEND, index)
+        totals = reduce.collect(header, rank_state.count_micro_batches(), computed.sums)
         generation.commit(totals.headers)
         records = collect_records(totals.headers)
-        local.journal.begin(generation.plan, totals.headers, records)
-        if not (local.journal.is_shared or step.model.may_overflow()):
+        rank_state.step_monitor.begin(generation.plan, totals.headers, records)
+        if not (rank_state.step_monitor.is_shared or step.model.may_overflow()):
             check_finite_losses(index, records, generation.plan, generation.group.rank)
-        if local.work.anomaly.action == "fail":  # otherwise the loss is NaN, and the step is dropped
+        if rank_state.work.anomaly.action == "fail":  # otherwise the loss is NaN, and the step is dropped
             check_nonzero_weight(index, totals.weight)
-        local.page.enter(Activity.GATHER, index)
-        step.model.hasher.known.clear()  # an interrupted all-reduce may have left some
-        reduce.finish(replace(totals, hasher=step.model.hasher), step.model.reduced)
+        rank_state.page.enter(Activity.GATHER, index)
+        reduce.finish(replace(totals, hasher=step.reset_hasher()), step.model.reduced)
         step.sum_tied(generation.group, generation.groups)
         if generation.plan.layout.ranks > 1:
-            local.step_commit.agree(generation.make_header(), reduce, records, local.measure_update())
+            rank_state.step_commit.agree(generation.make_header(), reduce, records, rank_state.measure_update())
         else:
-            local.step_commit.stats = local.measure_update()
+            rank_state.step_commit.stats = rank_state.measure_update()
         return ReducedStep(computed, totals.headers, records)
 
-    def _update(self, records: tuple[ShardRecord, ...]) -> None:
-        """Apply or drop the judged step, and count it."""
-        local = self.local
-        local.page.enter(Activity.APPLY, local.state.step)
-        local.update_weights(self.generation.plan)
+    def _update(self, records: tuple[MicroBatchRecord, ...]) -> None:
+        """Apply or drop the checked step, and count it."""
+        rank_state = self.rank_state
+        rank_state.page.enter(Activity.APPLY, rank_state.state.step)
+        rank_state.update_weights(self.generation.plan)
         self.generation.share_weights()
-        local.complete_step(self.generation.plan, records)
+        rank_state.complete_step(self.generation.plan, records)
         self._synchronize_replicas()
-        local.page.enter(Activity.IDLE, local.state.step)
+        rank_state.page.enter(Activity.IDLE, rank_state.state.step)
 
     def _synchronize_replicas(self) -> None:
         """Remove the rounding differences between the replicas' updates, if the generation spans numeric classes."""
         if self._replica_sync is None:
             return
-        with self.local.page.within(Activity.SEND):
-            has_copied = self._replica_sync.synchronize(self.local.state, self.generation.fence)
+        with self.rank_state.page.within(Activity.SEND):
+            has_copied = self._replica_sync.synchronize(self.rank_state.state, self.generation.fence)
         if has_copied:
             self.generation.share_weights()
 
-    def _record_throughput(self, spent: Clock, records: tuple[ShardRecord, ...]) -> None:
-        local = self.local
+    def _record_throughput(self, spent: Clock, records: tuple[MicroBatchRecord, ...]) -> None:
+        rank_state = self.rank_state
         plan = self.generation.plan
-        local.reporting.times.add(spent)
+        rank_state.reporting.add_step_time(spent)
         if (tokens := sum_tokens(records)) is not None:
-            local.record(plan, "reading", "tokens_per_second", tokens / spent.whole)
+            rank_state.record(plan, "reading", "tokens_per_second", tokens / spent.total)
         if spent.transferred:
-            local.record(plan, "reading", "host_device_bytes", float(spent.transferred))
-        local.profiling.after(local.state.step, spent, plan)
+            rank_state.record(plan, "reading", "host_device_bytes", float(spent.transferred))
+        rank_state.profiling.after(rank_state.state.step, spent, plan)
 
     def _close(self) -> Literal["stopped"]:
         """Save the state that all members hold, and end once it is published."""
         self.generation.barrier()
-        self.local.channel.update_report(state="saving")
+        self.rank_state.channel.update_report(state="saving")
         self._checkpointer.save(Guarantee.DURABLE)
         return "stopped"
 
     def _finish(self) -> Result:
         """Evaluate and save the last step, and wait for the conformance check."""
-        local = self.local
-        step = local.state.step
-        local.conformance.flush(self.generation.group.poll)
+        rank_state = self.rank_state
+        step = rank_state.state.step
+        rank_state.conformance.flush(self.generation.group.poll)
         self.generation.barrier()
-        if (why := find_missing_update(local.journal.history, step)) is not None:
+        if (why := find_missing_update(rank_state.step_monitor.history, step)) is not None:
             raise ProgramError(why)
-        if stopped_early := step < local.steps_total:
-            local.step.feed.verify_first_batch()  # this step has been evaluated, but lacks a last step's data check
+        if stopped_early := step < rank_state.steps_total:
+            rank_state.step.verify_data()  # this step has been evaluated, but lacks a last step's data check
         else:
             self._evaluator.evaluate()
         self._save_last_step()
         return Result(
             step,
-            local.step.sampling.samples_before(step),
-            local.evaluation,
+            rank_state.count_samples(),
+            rank_state.evaluation,
             self.generation.hash_weights(),
-            local.state.ledger.hex(),
-            number_of(local.storage, local.work.job, step),
+            rank_state.format_ledger(),
+            number_of(rank_state.storage, rank_state.work.job, step),
             stopped_early,
-            local.monitor.best,
-            bitwise_reproducible=local.is_reproducible,
-            conformance=local.conformance.read_verdicts(),
-            step_counts=local.journal.history.count_steps(step),
+            rank_state.monitor.best,
+            bitwise_reproducible=rank_state.is_reproducible,
+            conformance=rank_state.conformance.read_verdicts(),
+            step_counts=rank_state.step_monitor.count_steps(step),
         )
 
     def _save_last_step(self) -> None:
         """Publish the checkpoint and the conformance verdicts, before which no member may end."""
-        local = self.local
-        saves = local.checkpointing
-        local.channel.update_report(state="saving")
-        local.channel.report_durations(checkpoint_blocked=saves.blocked_seconds, checkpoint_count=float(saves.count))
+        rank_state = self.rank_state
+        saves = rank_state.checkpointing
+        rank_state.channel.update_report(state="saving")
+        rank_state.channel.report_durations(
+            checkpoint_blocked=saves.blocked_seconds, checkpoint_count=float(saves.count)
+        )
         began = time.perf_counter()
         checking = 0.0
 
         def conclude_check() -> None:
             nonlocal checking
-            local.page.enter(Activity.IDLE, local.state.step)
-            checking = local.conformance.conclude(self.generation.group.poll)
+            rank_state.page.enter(Activity.IDLE, rank_state.state.step)
+            checking = rank_state.conformance.conclude(self.generation.group.poll)
 
         self._checkpointer.save(Guarantee.DURABLE, then=conclude_check)
-        local.channel.report_durations(
-            checkpoint_final=time.perf_counter() - began - checking, **local.reporting.times.summary(local.step.clock)
+        rank_state.channel.report_durations(
+            checkpoint_final=time.perf_counter() - began - checking,
+            **rank_state.reporting.summarize_step_times(rank_state.step.clock),
         )

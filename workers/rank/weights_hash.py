@@ -19,7 +19,7 @@ from workers.common.storage.interface import CHUNK_BYTES, Chunk
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import decode, encode
 from workers.numerics.state import State, encode_hash_prefix
-from workers.numerics.widening import widen
+from workers.numerics.upcasting import upcast
 
 Named = tuple[str, str, tuple[int, ...]]
 """A weight's name, type and shape."""
@@ -46,13 +46,13 @@ def weights_sha256(state: State, group: Group, reduce: Reduce, header: Header, r
 
 
 def _split_weight(state: State, name: str, limit: int) -> Iterator[memoryview]:
-    """Yield the hashed bytes of a weight in chunks of `limit` bytes. A compact weight counts as float32."""
+    """Yield the hashed bytes of a weight in chunks of `limit` bytes. A half-stored weight counts as float32."""
     flat = state.read(name).ravel()
-    is_compact = name in state.compact
-    count = limit // (4 if is_compact else flat.itemsize)
+    has_half_storage = name in state.half_stored
+    count = limit // (4 if has_half_storage else flat.itemsize)
     for begin in range(0, max(flat.size, 1), count):
         values = flat[begin : begin + count]
-        yield as_bytes(widen(values, flat.dtype.name) if is_compact else values)
+        yield as_bytes(upcast(values, flat.dtype.name) if has_half_storage else values)
 
 
 def _stream_weights(state: State, group: Group, holders: list[tuple[int, Named]], limit: int) -> Iterator[Chunk]:
@@ -83,4 +83,4 @@ def _holders(state: State, group: Group, ranks: int) -> list[tuple[int, Named]]:
 
 def _named(state: State) -> list[Named]:
     arrays = ((name, state.read(name)) for name in state.weights)  # on an accelerator, each read is a download
-    return [(name, "float32" if name in state.compact else array.dtype.name, array.shape) for name, array in arrays]
+    return [(name, "float32" if name in state.half_stored else array.dtype.name, array.shape) for name, array in arrays]

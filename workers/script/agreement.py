@@ -22,14 +22,14 @@ WHOLE = 24
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class RankRequest:
     """A rank's request that all ranks save or stop."""
 
     save: bool = False
     stop: bool = False
 
 
-NOTHING = Request()
+NOTHING = RankRequest()
 
 
 class Agreement:
@@ -41,7 +41,7 @@ class Agreement:
         self._asked_at = now
         self._asked_in = 0
 
-    def exchange(self, step: int, request: Request, now: float) -> Request:
+    def exchange(self, step: int, request: RankRequest, now: float) -> RankRequest:
         """Return all ranks' combined requests after `step` (from 1), or NOTHING if no exchange is due."""
         if step < self._next:
             return NOTHING
@@ -53,7 +53,7 @@ class Agreement:
         self._next = step + max(1, between)
         self._asked_at = now
         self._asked_in = step
-        return Request(bool(save), bool(stop))
+        return RankRequest(bool(save), bool(stop))
 
 
 def find_replicated(arrays: Mapping[str, Array], gather: Gather) -> frozenset[str]:

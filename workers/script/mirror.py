@@ -22,7 +22,7 @@ from workers.common.messages.reason import Reason
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.interface import Chunk
 from workers.common.storage.threads import map_ahead
-from workers.common.storage.workspace import FILES, RESUME, Entry, Index, StoredWorkspace
+from workers.common.storage.workspace import FILES, RESUME, Index, StoredWorkspace, WorkspaceEntry
 from workers.common.wire.progress import STARTUP
 from workers.data.cache import locked
 from workers.data.file_tree import Stamp, create_path, describe_path, hash_chunks, make_stamp, read_chunks, scan_tree
@@ -56,7 +56,7 @@ class UploadState:
     """The number of uploads begun."""
     owned: list[str] = field(default_factory=list)
     """The keys that this node has written, and deletes once they are replaced."""
-    changes: dict[str, tuple[Stamp, Entry]] = field(default_factory=dict)
+    changes: dict[str, tuple[Stamp, WorkspaceEntry]] = field(default_factory=dict)
     """The published differences from the restored state."""
 
 
@@ -125,7 +125,7 @@ class Mirror:
                 shutil.rmtree(self._staging)
                 self._save_state(state)
 
-    def _stage_changes(self, state: UploadState) -> dict[str, tuple[Stamp, Entry]]:
+    def _stage_changes(self, state: UploadState) -> dict[str, tuple[Stamp, WorkspaceEntry]]:
         """Return the differences from the restored state. Scan again until no file has changed during the copying."""
         changes = dict(state.changes)
         for _ in range(MAX_PASSES):
@@ -141,9 +141,9 @@ class Mirror:
                 if (change := self._stage(name, changed[name], digests)) is not None:
                     changes[name] = change
                     digests[change[0]] = change[1].digest
-        return changes | dict.fromkeys(self._restored.keys() - found.keys(), (Stamp(0), Entry("deleted")))
+        return changes | dict.fromkeys(self._restored.keys() - found.keys(), (Stamp(0), WorkspaceEntry("deleted")))
 
-    def _stage(self, name: str, stamp: Stamp, digests: dict[Stamp, str]) -> tuple[Stamp, Entry] | None:
+    def _stage(self, name: str, stamp: Stamp, digests: dict[Stamp, str]) -> tuple[Stamp, WorkspaceEntry] | None:
         """Copy a file to the staging folder. Return None if it was removed or overwritten meanwhile."""
         try:
             if not stat.S_ISREG(stamp.mode) or stamp in digests:
@@ -163,7 +163,7 @@ class Mirror:
         (self._staging / "next").replace(self._staging / digest)
         return stamp, describe_path(self._root, name, stamp, digest)
 
-    def _publish(self, state: UploadState, changes: dict[str, tuple[Stamp, Entry]]) -> None:
+    def _publish(self, state: UploadState, changes: dict[str, tuple[Stamp, WorkspaceEntry]]) -> None:
         """Upload the new contents and then the index, and delete what that replaces."""
         state.number += 1
         version = self._generation, state.rank, state.number
@@ -200,7 +200,7 @@ class Mirror:
         path = self._root / "uploaded.json"
         if not path.exists() or (fields := json.loads(path.read_text()))["generation"] != self._generation:
             return None
-        changes = {name: (Stamp(*stamp), Entry(**entry)) for name, (stamp, entry) in fields["changes"].items()}
+        changes = {name: (Stamp(*stamp), WorkspaceEntry(**entry)) for name, (stamp, entry) in fields["changes"].items()}
         return UploadState(**fields | {"changes": changes})
 
     def _save_state(self, state: UploadState) -> None:

@@ -48,7 +48,7 @@ FAILURE_UPLOAD_SECONDS = 30.0
 """How long the report of a script's failure waits for the upload of its files."""
 
 
-class Preemption:
+class PreemptionNotice:
     """Reports a preemption notice (SIGTERM) to the host, and remembers whether the script has handled it itself."""
 
     def __init__(self, channel: HostChannel) -> None:
@@ -85,7 +85,7 @@ def main(channel_number: int) -> int:
     os.environ.update(work.secrets)
     DELAYS.handler = channel.report_storage_delay
     SECRET_REFERENCES.register(work.secrets)
-    preemption = Preemption(channel)
+    preemption = PreemptionNotice(channel)
     with _reserved(work.listen) as place:
         host, port = place.getsockname()[:2]
         channel.update_report(state="ready", pid=os.getpid(), address=f"{host}:{port}", notes=describe_mindspore())
@@ -108,7 +108,9 @@ def _reserved(host: str) -> socket.socket:
     return made
 
 
-def _join_generation(work: Work, plan: Plan, channel: HostChannel, output: OutputParser, preemption: Preemption) -> int:
+def _join_generation(
+    work: Work, plan: Plan, channel: HostChannel, output: OutputParser, preemption: PreemptionNotice
+) -> int:
     """Run the script in its generation, and report its end."""
     member = plan.member(work.host)
     if member is None or plan.restore is None:
@@ -132,7 +134,7 @@ def _join_generation(work: Work, plan: Plan, channel: HostChannel, output: Outpu
     channel.interrupt_by(lambda newer: _handle_plan(newer, attempt, training))
     seed_generators(work.job, member.rank, is_resumable=training.wants_state)
     if training.wants_state:
-        sys.addaudithook(files.audit)
+        sys.addaudithook(files.observe_event)
     return _run(attempt, folder, training, rendezvous, output, preemption)
 
 
@@ -191,7 +193,7 @@ def _run(
     training: Training,
     rendezvous: Rendezvous,
     output: OutputParser,
-    preemption: Preemption,
+    preemption: PreemptionNotice,
 ) -> int:
     try:
         failure = _run_script(attempt, folder, output)

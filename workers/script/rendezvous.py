@@ -19,7 +19,7 @@ from workers.script.attempt import Attempt
 from workers.script.completion import wait_for_key
 from workers.script.placement import RankPlacement, find_placement_problem
 from workers.script.rank_environment import build_scheduler_environment
-from workers.script.scheduler import Scheduler
+from workers.script.scheduler import SchedulerProcess
 from workers.script.snapshots import resume_folder
 
 RENDEZVOUS_VARIABLE = "MUSTER_RENDEZVOUS"
@@ -39,7 +39,7 @@ class Rendezvous:
         self._port = int(environment["MS_SCHED_PORT"])
         self._ranks = len(attempt.plan.members)
         self._timeout = int(environment["MS_TOPO_TIMEOUT"])
-        self._scheduler: Scheduler | None = None
+        self._scheduler: SchedulerProcess | None = None
         self._is_released = False
 
     def join(self, native_init: Callable[[], None]) -> None:
@@ -78,10 +78,10 @@ class Rendezvous:
         attempt.storage.put(self._key(attempt.rank), msgspec.json.encode(own))
         self._wait_for_ranks([0], deadline)  # rank 0 writes its placement last
 
-    def _start_scheduler(self) -> Scheduler:
+    def _start_scheduler(self) -> SchedulerProcess:
         secrets = self._attempt.work.secrets
         public = {name: value for name, value in self._environment.items() if name not in secrets}
-        return Scheduler(build_scheduler_environment(public), self._handle_scheduler_failure)
+        return SchedulerProcess(build_scheduler_environment(public), self._handle_scheduler_failure)
 
     def _handle_scheduler_failure(self, reason: Reason) -> None:
         if not self._is_released:

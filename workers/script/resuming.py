@@ -153,8 +153,8 @@ class Resumer:
             are_equal(None, self._gather)  # a barrier: no rank may write to a file that another still rolls back
 
         steps = snapshot.steps if is_exact else place.steps - call.start.steps
-        replays = is_exact and not is_forced and not self.is_seekable
-        return Resumption(place, steps, restore, not failure, is_exact, replays)
+        rereads = is_exact and not is_forced and not self.is_seekable
+        return Resumption(place, steps, restore, not failure, is_exact, rereads)
 
     def _own_files(self, snapshot: Snapshot) -> tuple[Version, ...]:
         return self._files.relocate(snapshot.files) if self._attempt.rank < snapshot.ranks else ()

@@ -24,7 +24,7 @@ WATCHDOG = 'read -r _; echo "$0" >&2; kill -KILL "$PPID"'
 """A shell program that waits for the end of its input, then prints a message and kills its parent."""
 
 
-class Scheduler:
+class SchedulerProcess:
     """A running scheduler process. `on_failure` is called from another thread if it exits with an error."""
 
     def __init__(self, environment: Mapping[str, str], on_failure: Callable[[Reason], None]) -> None:

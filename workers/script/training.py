@@ -21,7 +21,7 @@ from workers.common.wire.activity import Activity
 from workers.numerics.epochs import Place
 from workers.numerics.state import Array, sha256_of
 from workers.rank.saving import SaveRequest
-from workers.script.agreement import Agreement, Gather, Request, agree_on_reason, are_equal, find_replicated
+from workers.script.agreement import Agreement, Gather, RankRequest, agree_on_reason, are_equal, find_replicated
 from workers.script.attempt import Attempt, ResumeStatus
 from workers.script.resuming import Resumer
 from workers.script.snapshots import write_completed
@@ -94,7 +94,7 @@ class Training:
         self._report_start()
         self._steps_total = self._job_step + call.steps - self._call_steps
         self._attempt.channel.update_report(steps_total=self._steps_total)
-        self.is_under_way = resumption is None  # a replay of the data can take long, and has nothing to save
+        self.is_under_way = resumption is None  # skipping the data can take long, and has nothing to save
         if resumption is None:
             return None
 
@@ -130,7 +130,7 @@ class Training:
         self.is_under_way = True
         return self._job_step
 
-    def report_replay(self, batches: int) -> None:
+    def report_skipped_batches(self, batches: int) -> None:
         """Show the hang detector that consumed batches are being read again."""
         self._attempt.page.enter(Activity.FETCH, batches)
 
@@ -171,7 +171,7 @@ class Training:
         is_late = self._is_save_owed or 0 < cadence.every_seconds <= now - self._saved_at
         is_late |= self._save_request.is_outstanding(attempt.channel.wanted_save, attempt.step, self._saved)
         is_closing = attempt.channel.newest_plan() > attempt.plan.generation
-        agreed = self._agreement.exchange(self._reports, Request(is_late, is_closing), now)
+        agreed = self._agreement.exchange(self._reports, RankRequest(is_late, is_closing), now)
         is_due = agreed.save or agreed.stop or (cadence.every_steps and attempt.step % cadence.every_steps < count)
         if is_due and not agreed.stop and self._is_any_saving():
             self._is_save_owed = True

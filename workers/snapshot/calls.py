@@ -62,5 +62,5 @@ class Resumption:
     """Whether callback state is restored, and not only parameters."""
     is_exact: bool = False
     """Whether the position is the saved one, and not converted to another epoch length or start."""
-    replays: bool = False
+    rereads: bool = False
     """Whether the consumed batches are read again."""

@@ -89,7 +89,7 @@ class FileTracker:
         """Return whether pickled state has a path in an earlier attempt's working directory, which has moved since."""
         return state.count(os.fsencode(self._suffix[:-1])) > state.count(os.fsencode(self._workdir[:-1]))
 
-    def audit(self, event: str, args: tuple[Any, ...]) -> None:
+    def observe_event(self, event: str, args: tuple[Any, ...]) -> None:
         """Handle an audit event; see `sys.addaudithook`."""
         if event not in EVENTS or os.getpid() != self._pid or getattr(self._local, "is_suspended", False):
             return

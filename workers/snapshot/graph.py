@@ -72,7 +72,7 @@ class ObjectGraph:
             self._opaque.append(path)
         for index, state in enumerate(node.states):
             value = state.read()
-            self.tracked[path, index] = Tracked(_identity(item), state, _fingerprint(value))
+            self.tracked[path, index] = Tracked(_identity(item), state, _summarize(value))
             yield from _children(path, item, value)
         yield from ((f"{path}.{name}", child) for name, child in node.links.items())
 
@@ -189,7 +189,7 @@ def _children(path: str, item: Any, value: Any) -> Iterator[tuple[str, Any]]:
             yield f"{path}[{label}]", child
 
 
-def _fingerprint(value: Any) -> Any:
+def _summarize(value: Any) -> Any:
     return array_digest(value) if isinstance(value, np.ndarray) else value
 
 
@@ -214,6 +214,6 @@ def _change(tracked: Tracked) -> Any:
         return changed | dict.fromkeys(old.keys() - new.keys(), Deleted.ATTRIBUTE) or None
     if isinstance(new, list):
         return None if len(old) == len(new) and all(map(_is_same, old, new)) else new
-    if old == _fingerprint(new):
+    if old == _summarize(new):
         return None
     return new.view() if isinstance(new, np.ndarray) else new  # the array itself would be pickled as its path

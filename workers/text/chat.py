@@ -13,7 +13,7 @@ from os.path import commonprefix
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.text.sandbox import GENERATION_END, GENERATION_START, Sandbox
+from workers.text.sandbox import GENERATION_END, GENERATION_START, TemplateSandbox
 from workers.text.schemas import INLINE_REASONING, Conversation, Message, Span
 
 ANSWER = "\udc03"
@@ -31,7 +31,7 @@ GENERATION_MARKER = re.compile(f"[{GENERATION_START}{GENERATION_END}]")
 class ChatRenderer:
     """A chat template, and what a probe conversation reveals about its turn boundaries."""
 
-    def __init__(self, sandbox: Sandbox, added_tokens: Mapping[str, int]) -> None:
+    def __init__(self, sandbox: TemplateSandbox, added_tokens: Mapping[str, int]) -> None:
         self._sandbox = sandbox
         self._verified: set[str] = set()
         turn = [{"role": "user", "content": PROMPT}, ANSWER_PLACEHOLDER]

@@ -26,7 +26,7 @@ from workers.text.preferences import PREFERENCE_FIELDS, parse_preference
 from workers.text.readers.decoding import read_chunks
 from workers.text.readers.files import detect_format, reading, scan_file
 from workers.text.readers.record import Record, find_field
-from workers.text.sandbox import Sandbox
+from workers.text.sandbox import TemplateSandbox
 from workers.text.schemas import (
     FIELDS,
     TARGET_FIELDS,
@@ -353,7 +353,7 @@ class DocumentEncoder(ExitStack):
         source = select_template(template, tokenizer.templates, has_tools, adds_bos=bool(tokenizer.prefix))
         if source not in self._renderers:
             defaults = {"tools": None, "documents": None, "add_generation_prompt": False}
-            sandbox = self.enter_context(closing(Sandbox(source, {**tokenizer.special_tokens, **defaults})))
+            sandbox = self.enter_context(closing(TemplateSandbox(source, {**tokenizer.special_tokens, **defaults})))
             self._renderers[source] = ChatRenderer(sandbox, tokenizer.added_tokens)
             self.summary.stop_tokens = {item.stop_text: item.stop_token for item in self._renderers.values()}
         own = tokenizer.templates.get("default")

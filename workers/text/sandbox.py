@@ -23,7 +23,7 @@ GENERATION_END = "\udc02"
 """Markers around `{% generation %}` blocks. Validated records contain no lone surrogates."""
 
 
-class Sandbox:
+class TemplateSandbox:
     """Renders one template, with `variables` defined in every call."""
 
     def __init__(self, source: str, variables: Mapping[str, Any]) -> None:

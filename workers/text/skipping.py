@@ -20,7 +20,7 @@ def is_bad_record(error: ProgramError) -> bool:
 
 
 @dataclass(slots=True)
-class Cause:
+class SkipCause:
     """The number of records with one error code, and the first one's message."""
 
     text: str
@@ -34,7 +34,7 @@ class SkippedRecords:
 
     numbers: dict[str, list[int]] = field(default_factory=dict)
     binary_files: list[str] = field(default_factory=list)
-    causes: dict[str, Cause] = field(default_factory=dict)
+    causes: dict[str, SkipCause] = field(default_factory=dict)
 
     @property
     def count(self) -> int:
@@ -47,7 +47,7 @@ class SkippedRecords:
         self.numbers.setdefault(record.file, []).append(record.number)
         if record.is_row and record.file not in self.binary_files:
             self.binary_files.append(record.file)
-        self.causes.setdefault(error_code(reason.parts), Cause(str(reason), reason.parts)).count += 1
+        self.causes.setdefault(error_code(reason.parts), SkipCause(str(reason), reason.parts)).count += 1
 
     def describe(self, total: int) -> list[Reason]:
         """Return a note with the count and the lines, and one for each cause."""

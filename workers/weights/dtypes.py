@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from workers.common.storage.index import TensorSpec
 from workers.common.storage.interface import Chunk
-from workers.numerics.widening import HALF_TYPES, widen
+from workers.numerics.upcasting import HALF_TYPES, upcast
 from workers.weights.formats import LazyTensor
 
 ExportDtype = Literal["bf16"]
@@ -47,12 +47,12 @@ def _cast_chunks(tensor: LazyTensor, dtype: str) -> Iterator[Chunk]:
 
 def decode_floats(chunk: Chunk, dtype: str) -> NDArray[Any]:
     """Return the values in stored bytes. 16-bit ones become float32."""
-    return widen(np.frombuffer(chunk, np.uint16), dtype) if dtype in HALF_TYPES else np.frombuffer(chunk, dtype)
+    return upcast(np.frombuffer(chunk, np.uint16), dtype) if dtype in HALF_TYPES else np.frombuffer(chunk, dtype)
 
 
 def round_floats(values: NDArray[Any]) -> NDArray[Any]:
     """Return the nearest bfloat16 values, as float32."""
-    return widen(_round_to_bfloat16(values), "bfloat16")
+    return upcast(_round_to_bfloat16(values), "bfloat16")
 
 
 def _round_to_bfloat16(values: NDArray[Any]) -> NDArray[np.uint16]:

@@ -19,7 +19,7 @@ from workers.common.storage.index import StoredTensor, TensorReader, TensorSpec,
 from workers.common.storage.interface import CHUNK_BYTES, Chunk, Storage
 from workers.common.storage.lineage import Checkpoint, Json
 from workers.numerics.state import encode_hash_prefix
-from workers.numerics.widening import HALF_TYPES, widen
+from workers.numerics.upcasting import HALF_TYPES, upcast
 from workers.weights.dtypes import ExportDtype, cast_tensor, cast_weights
 from workers.weights.formats import LazyTensor, encode_ckpt, encode_safetensors
 from workers.weights.index import Origin, Origins, WeightIndex
@@ -34,7 +34,7 @@ class Weights:
     index: WeightIndex
     tensors: Mapping[str, StoredTensor]
     metadata: Mapping[str, str]
-    compact: Collection[StoredTensor] = ()
+    half_stored: Collection[StoredTensor] = ()
     """The tensors that are stored in 16 bits, and read as float32."""
 
     def list_files(self) -> dict[str, Origins]:
@@ -46,7 +46,7 @@ class Weights:
     def open_key(self, key: str) -> LazyTensor:
         """Return a tensor of the checkpoint in its parameter's dtype."""
         stored = open_tensor(self.storage, self.tensors[key])
-        return cast_tensor(stored, "float32") if self.tensors[key] in self.compact else stored
+        return cast_tensor(stored, "float32") if self.tensors[key] in self.half_stored else stored
 
     def open_cell(self, origins: Origins) -> dict[str, LazyTensor]:
         """Return one cell's whole parameters by name."""
@@ -72,7 +72,7 @@ class Weights:
         if slices := {key: origin.slice for key, origin in parts.items() if origin.slice is not None}:
             keys = sorted(slices, key=lambda key: slices[key].offset)
             stored = [self.tensors[key] for key in keys]
-            copies.append(concatenate(self.storage, stored, slices[keys[0]].axis, self.compact))
+            copies.append(concatenate(self.storage, stored, slices[keys[0]].axis, self.half_stored))
             if copies[-1].spec.shape != slices[keys[0]].shape:
                 raise ExportError(Reason.of("export_missing_slices", name=name))
         check_equal(name, copies)
@@ -95,8 +95,8 @@ def read_weights(storage: Storage, checkpoint: Checkpoint, *, raw: bool = False)
             if key in wanted and tensors.setdefault(key, tensor) is not tensor and not raw:
                 check_equal(key, [open_tensor(storage, tensors[key]), open_tensor(storage, tensor)])
     marked = {key for key, origin in _read_origins(manifest).items() if origin.is_compact}
-    compact = {tensor for key, tensor in tensors.items() if key in marked and tensor.spec.dtype in HALF_TYPES}
-    return Weights(storage, index, tensors, _describe_origin(checkpoint), compact)
+    half_stored = {tensor for key, tensor in tensors.items() if key in marked and tensor.spec.dtype in HALF_TYPES}
+    return Weights(storage, index, tensors, _describe_origin(checkpoint), half_stored)
 
 
 def _describe_origin(checkpoint: Checkpoint) -> dict[str, str]:
@@ -179,12 +179,12 @@ def open_tensor(storage: Storage, tensor: StoredTensor) -> LazyTensor:
 
 
 def concatenate(
-    storage: Storage, slices: Sequence[StoredTensor], axis: int, compact: Collection[StoredTensor] = ()
+    storage: Storage, slices: Sequence[StoredTensor], axis: int, half_stored: Collection[StoredTensor] = ()
 ) -> LazyTensor:
-    """Return the concatenation of tensors along an axis. They have one dtype once those in `compact` are widened."""
+    """Return the concatenation of tensors along an axis. They have one dtype once those in `half_stored` are upcast."""
     first = slices[0].spec
     shape = (*first.shape[:axis], sum(item.spec.shape[axis] for item in slices), *first.shape[axis + 1 :])
-    spec = TensorSpec("float32" if slices[0] in compact else first.dtype, shape)
+    spec = TensorSpec("float32" if slices[0] in half_stored else first.dtype, shape)
     return LazyTensor(spec, partial(_interleave_rows, storage, slices, prod(shape[:axis]), spec.dtype))
 
 
@@ -204,19 +204,19 @@ def _interleave_rows(storage: Storage, slices: Sequence[StoredTensor], rows: int
         if batch == 1:  # a row may be larger than a chunk
             for reader, spec in sources:
                 for chunk in reader.read_chunks(spec.nbytes // rows):
-                    yield _widen_bytes(np.frombuffer(chunk, np.uint8), spec.dtype, dtype).data
+                    yield _upcast_bytes(np.frombuffer(chunk, np.uint8), spec.dtype, dtype).data
             continue
         blocks = []
         for reader, spec in sources:
             block = np.empty((min(batch, rows - begin), spec.nbytes // rows), np.uint8)
             reader.read_into(block.ravel().data)
-            blocks.append(_widen_bytes(block, spec.dtype, dtype))
+            blocks.append(_upcast_bytes(block, spec.dtype, dtype))
         yield np.concatenate(blocks, 1).ravel().data
 
 
-def _widen_bytes(data: NDArray[np.uint8], stored: str, dtype: str) -> NDArray[np.uint8]:
-    is_widened = stored in HALF_TYPES and dtype == "float32"
-    return widen(data.view(np.uint16), stored).view(np.uint8) if is_widened else data
+def _upcast_bytes(data: NDArray[np.uint8], stored: str, dtype: str) -> NDArray[np.uint8]:
+    is_upcast = stored in HALF_TYPES and dtype == "float32"
+    return upcast(data.view(np.uint16), stored).view(np.uint8) if is_upcast else data
 
 
 def _hash_values(tensor: LazyTensor) -> bytes:

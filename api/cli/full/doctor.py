@@ -57,7 +57,7 @@ def _diagnose_installation() -> bool:
 
 def _test_device(device: str, python: str, operators: Sequence[str], checks: Sequence[str], path: Path) -> bool:
     """Run the acceptance test. The report is rewritten after each check, so that it survives a crash of the machine."""
-    from api.doctor.run import CHECKS, Request, run_acceptance  # deferred to keep CLI startup fast
+    from api.doctor.run import CHECKS, DoctorRequest, run_acceptance  # deferred to keep CLI startup fast
     from workers.common.wire.devices import DeviceKind
 
     _check_choices("--device", [device], get_args(DeviceKind))
@@ -76,7 +76,7 @@ def _test_device(device: str, python: str, operators: Sequence[str], checks: Seq
         if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
             signal.signal(number, signal.default_int_handler)
     try:
-        run_acceptance(Request(cast(DeviceKind, device), python, operators, selected), report, save)
+        run_acceptance(DoctorRequest(cast(DeviceKind, device), python, operators, selected), report, save)
     except KeyboardInterrupt:
         report.limits.append("The run was interrupted.")
     save()

@@ -48,12 +48,12 @@ def chat(
     threads: Threads = 1,
 ) -> None:
     """Chat with a fine-tuned model on this machine's CPU. Each line of input is a message."""
-    from api.cli.full import answering  # deferred to keep CLI startup fast
+    from api.cli.full import completions  # deferred to keep CLI startup fast
 
     options = {"max_new_tokens": max_new_tokens, "temperature": temperature, "top_k": top_k, "top_p": top_p}
     options |= {"repetition_penalty": repetition_penalty, "seed": seed}
-    session = answering.open_session(source, checkpoint, base, threads, options, generation_config, thinks=think)
-    answering.run_chat(session, system)
+    session = completions.open_session(source, checkpoint, base, threads, options, generation_config, thinks=think)
+    completions.run_chat(session, system)
 
 
 @command
@@ -78,7 +78,7 @@ def generate(
     as_json: Annotated[bool, typer.Option("--json", help="print one line of JSON per answer")] = False,
 ) -> None:
     """Answer a file of prompts with a fine-tuned model on this machine's CPU."""
-    from api.cli.full import answering  # deferred to keep CLI startup fast
+    from api.cli.full import completions  # deferred to keep CLI startup fast
     from workers.inference.prompts import read_prompts
 
     options = {"max_new_tokens": max_new_tokens, "temperature": temperature, "top_k": top_k, "top_p": top_p}
@@ -86,9 +86,9 @@ def generate(
     if not prompts.is_file():
         raise ValueError(f"PROMPTS is {prompts}, which is not a regular file; save the prompts to a file")
     records = [prompt.with_system(system) for prompt in read_prompts(prompts)]
-    session = answering.open_session(
+    session = completions.open_session(
         source, checkpoint, base, threads, options, generation_config, thinks=think, is_raw=raw
     )
-    if session.codec.is_raw and not raw:
+    if session.chat_tokenizer.is_raw and not raw:
         err.print("the model has no chat template, so it continues the prompts as plain text")
-    answering.print_answers(session, records, as_json)
+    completions.print_completions(session, records, as_json)

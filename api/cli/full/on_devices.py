@@ -10,11 +10,11 @@ from typing import Any
 
 import yaml
 
-from service.planning.accelerators import Cluster, step_seconds
+from service.planning.accelerators import ClusterSpec, step_seconds
 from service.planning.configs import ParsedModel, parse_config
-from service.planning.devices import Device, devices
+from service.planning.devices import DeviceSpec, devices
 from service.planning.host_path import HostPath
-from service.planning.plan import REACHED, SEARCHES, USABLE_MEMORY_SHARE, Plan, plans
+from service.planning.plan import REACHED, SEARCHES, USABLE_MEMORY_SHARE, ParallelismPlan, plans
 from service.planning.spread import RECOMPUTE
 from service.planning.transformer import Transformer
 from workers.common.jobfolder import yaml_text
@@ -84,7 +84,7 @@ def parse_host_path(text: str) -> HostPath:
     return HostPath(**given)
 
 
-def load_cluster(device: str, network: float, memory: int, host: HostPath) -> Cluster:
+def load_cluster(device: str, network: float, memory: int, host: HostPath) -> ClusterSpec:
     """Build a cluster from a device name or file. A nonzero `memory` overrides the device memory, in bytes."""
     if device.endswith(FILES):
         known = _read_device(Path(device))
@@ -92,17 +92,17 @@ def load_cluster(device: str, network: float, memory: int, host: HostPath) -> Cl
         known = devices()[device.upper()]
     else:
         raise ValueError(f"--device is {device!r}; choose from {', '.join(devices())}, or pass a .yaml file")
-    return Cluster(replace(known, memory=memory) if memory else known, network * GBIT, REACHED, host)
+    return ClusterSpec(replace(known, memory=memory) if memory else known, network * GBIT, REACHED, host)
 
 
-def usable_memory(cluster: Cluster) -> int:
+def usable_memory(cluster: ClusterSpec) -> int:
     """Return the device memory available to a plan, in bytes."""
     return int(USABLE_MEMORY_SHARE * cluster.device.memory)
 
 
-def _read_device(path: Path) -> Device:
+def _read_device(path: Path) -> DeviceSpec:
     try:
-        return Device.of_fields(yaml_text.load(path.read_text(encoding="utf-8")))
+        return DeviceSpec.of_fields(yaml_text.load(path.read_text(encoding="utf-8")))
     except yaml.YAMLError as error:
         raise ValueError(f"{path} is neither YAML nor JSON: {error}") from error
     except ValueError as error:
@@ -110,7 +110,7 @@ def _read_device(path: Path) -> Device:
 
 
 def plan_on_devices(
-    model: Transformer, cluster: Cluster, count: int, batch: int, search: str, recompute: str, transport: str
+    model: Transformer, cluster: ClusterSpec, count: int, batch: int, search: str, recompute: str, transport: str
 ) -> list[Json]:
     """Return all candidate layouts as output rows, optimized and ordered for `transport`."""
     _check_choice("--transport", transport, TRANSPORTS)
@@ -132,10 +132,10 @@ def _check_choice(option: str, value: str, known: Mapping[str, object]) -> None:
         raise ValueError(f"{option} is {value!r}; choose from {', '.join(known)}")
 
 
-def _plan_row(plan: Plan, model: Transformer, host: Cluster, direct: Cluster) -> Json:
+def _plan_row(plan: ParallelismPlan, model: Transformer, host: ClusterSpec, direct: ClusterSpec) -> Json:
     seconds, host_seconds = (step_seconds(model, plan.spread, plan.cut, cluster) for cluster in (direct, host))
     return (
-        asdict(plan.spread)
+        {"shards" if name == "micro_batch_count" else name: value for name, value in asdict(plan.spread).items()}
         | asdict(plan.cut)
         | {
             "seconds": seconds,

@@ -9,7 +9,7 @@ from api.finetune.preflight import run_preflight
 from api.finetune.request import FinetuneRequest, Json, build_spec
 from api.finetune_options import name_inputs
 from workers.common.spec.errors import format_errors
-from workers.common.spec.validation import PLACEHOLDERS, Draft, convert_error
+from workers.common.spec.validation import PLACEHOLDERS, SpecDraft, convert_error
 from workers.common.wire.hub_access import read_hub_access
 
 DRY_RUN_RECORDS = 20_000
@@ -24,7 +24,7 @@ def preview_locally(options: Json) -> tuple[Json, Json]:
         )
     except ValidationError as error:
         raise ValueError(format_errors(map(convert_error, error.errors()))) from error
-    draft = Draft.of(spec | {"bundle": PLACEHOLDERS["bundle"], "data": None})
+    draft = SpecDraft.of(spec | {"bundle": PLACEHOLDERS["bundle"], "data": None})
     if draft.errors:
         raise ValueError(format_errors(draft.errors))
     limit = None if spec["params"].get("skip_bad_records") else DRY_RUN_RECORDS  # to list every line that the job skips

@@ -6,13 +6,13 @@ from typing import Any
 
 from fastapi import APIRouter, Request
 
-from api.rest.audit import annotate_audit
+from api.rest.audit_log import annotate_audit_log
 from api.rest.auth import OPERATORS
 from api.rest.backend import Back
 from api.rest.schemas import RequestBody, derive_model
 from api.sdk import autoscaling as sdk
 from service.autoscaling.config import Count
-from service.control.state.workers import Bounds, Provider, WorkerStatus
+from service.control.state.workers import Provider, WorkerBounds, WorkerStatus
 from service.errors import Conflict, InvalidFields
 from workers.common.messages.reason import Reason
 from workers.common.spec.errors import field_error
@@ -68,14 +68,14 @@ def configure_autoscaling(body: BoundChanges, back: Back, request: Request) -> A
     """Change the minimum or maximum number of workers. Workers beyond a lowered maximum are drained at once."""
     if changes := body.model_dump(exclude_unset=True):
         shown = (f"{name}={'default' if value is None else value}" for name, value in changes.items())
-        annotate_audit(request, target=" ".join(shown))
+        annotate_audit_log(request, target=" ".join(shown))
         if (status := back.autoscaling.load_status()[0]) is None:
             raise Conflict(Reason.of("autoscaling_off"))
         back.autoscaling.update_bounds(lambda bounds: _apply_changes(bounds, changes, status.provider))
     return get_autoscaling(back)
 
 
-def _apply_changes(bounds: Bounds, changes: Mapping[str, int | None], provider: Provider) -> Bounds:
+def _apply_changes(bounds: WorkerBounds, changes: Mapping[str, int | None], provider: Provider) -> WorkerBounds:
     bounds = replace(bounds, **changes)
     if errors := list(_check_range(changes, provider)):
         raise InvalidFields(*errors)

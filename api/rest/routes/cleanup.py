@@ -8,7 +8,7 @@ from fastapi import APIRouter, Query, Request
 from pydantic import BaseModel, ConfigDict, Field
 
 from api.rest.access import Caller
-from api.rest.audit import skip_audit
+from api.rest.audit_log import skip_audit_log
 from api.rest.auth import OPERATORS
 from api.rest.backend import Back
 from api.rest.problems import Problem
@@ -18,7 +18,7 @@ from service.backend import Backend
 from service.control.lifecycle.retention import ClusterRule, Rule
 from service.housekeeping.retention import find_due
 from service.housekeeping.storage_usage import measure_usage
-from service.store.retention import Rules
+from service.store.retention import RetentionRules
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.storage.disks import READ_ONLY, probe_disk
 
@@ -163,7 +163,7 @@ def clear_team_retention(team: str, back: Back, caller: Caller, request: Request
     return _change_rule(request, back, team, None, dry_run)
 
 
-def _load_rules(back: Backend, team: str | None) -> Rules:
+def _load_rules(back: Backend, team: str | None) -> RetentionRules:
     """Return all rules. Responds with 404 if `team` does not exist."""
     rules = back.cleanup.retention.load_rules()
     if team is not None and team not in rules.teams:
@@ -181,18 +181,18 @@ def _change_rule(request: Request, back: Backend, team: str | None, rule: Rule |
     rules = replace(rules, default=rule) if team is None else replace(rules, teams={**rules.teams, team: rule})
     result = _describe_rule(rules, team, _list_due(back, rules, _list_covered(rules, team)))
     if dry_run:  # in the audit log, a preview would look like a change
-        skip_audit(request)
+        skip_audit_log(request)
     else:
         back.cleanup.retention.set_rule(team, rule)
     return result
 
 
-def _list_covered(rules: Rules, team: str | None) -> list[str]:
+def _list_covered(rules: RetentionRules, team: str | None) -> list[str]:
     """Return the teams to which a team's rule, or the default for None, applies."""
     return [name for name, own in rules.teams.items() if own is None] if team is None else [team]
 
 
-def _list_due(back: Backend, rules: Rules, teams: Collection[str]) -> list[sdk.DueJob]:
+def _list_due(back: Backend, rules: RetentionRules, teams: Collection[str]) -> list[sdk.DueJob]:
     due = find_due(back, rules, teams, back.cleanup.retention.read_clock(back.now()))
     return [
         sdk.DueJob(id=job.id, name=job.name, team=job.team, phase=job.phase, action=it.action, reason=it.reason)
@@ -200,7 +200,7 @@ def _list_due(back: Backend, rules: Rules, teams: Collection[str]) -> list[sdk.D
     ]
 
 
-def _describe_rule(rules: Rules, team: str | None, due: Sequence[sdk.DueJob]) -> Retention:
+def _describe_rule(rules: RetentionRules, team: str | None, due: Sequence[sdk.DueJob]) -> Retention:
     teams = set(_list_covered(rules, team))
     covered = [job for job in due if job["team"] in teams]
     source = "team" if rules.teams.get(team or "") else "cluster" if rules.default else "none"

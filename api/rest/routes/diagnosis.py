@@ -29,9 +29,9 @@ from workers.common.jobfolder import bundle
 from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import MAX_NUMBER
 from workers.common.spec.model import JobSpec, Layout
-from workers.common.spec.validation import Draft
+from workers.common.spec.validation import SpecDraft
 from workers.common.storage.lineage import abandon
-from workers.common.storage.replays import describe, judge_verification, list_reports, report_key
+from workers.common.storage.replays import describe, list_reports, report_key, summarize_verification
 from workers.common.storage.uploads import data_key
 from workers.common.wire.fingerprints import Fingerprint
 
@@ -121,7 +121,7 @@ def list_replays(job: str, back: Back) -> ReplayList:
         ReplayView(**report | (_read_status(back, report["id"]) if report["outcome"] == "pending" else {}))
         for report in reports
     ]
-    return ReplayList(items=items, verification=judge_verification(reports, step))
+    return ReplayList(items=items, verification=summarize_verification(reports, step))
 
 
 @router.get("/v1/jobs/{job}/replay/inputs", response_class=Response, responses=DESCRIBED)
@@ -161,12 +161,16 @@ def _read_status(back: Backend, job: str) -> Json:
 
 
 def _submit(
-    back: Backend, caller: Principal, source: replays.Source, segments: Sequence[replays.Segment], layout: Layout | None
+    back: Backend,
+    caller: Principal,
+    source: replays.ReplaySource,
+    segments: Sequence[replays.Segment],
+    layout: Layout | None,
 ) -> ReplayList:
     team = source.job.team
     made = []
     for segment in segments:
-        draft = Draft.of(replays.build_spec(source, segment, layout))
+        draft = SpecDraft.of(replays.build_spec(source, segment, layout))
         errors = [*check_submission(draft, caller.can_see, back)[1], *check_team(draft, team, back)]
         if errors or not isinstance(draft.fields, JobSpec):
             raise InvalidFields(*errors)
@@ -178,7 +182,7 @@ def _submit(
     return listed.model_copy(update={"items": [item for item in listed.items if item.id in made]})
 
 
-def _store_files(back: Backend, source: replays.Source, segment: replays.Segment, job: str) -> None:
+def _store_files(back: Backend, source: replays.ReplaySource, segment: replays.Segment, job: str) -> None:
     try:
         for key, content in replays.list_files(back, source, segment, job).items():
             if isinstance(content, bytes):

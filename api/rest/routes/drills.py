@@ -19,8 +19,8 @@ from service.control.state.job import TERMINAL, Generation, Phase
 from service.errors import Conflict
 from workers.common.messages.reason import Reason
 from workers.common.spec.errors import field_error
-from workers.common.storage.lineage import Checkpoint, counting, read_lineage
-from workers.numerics.audit import expected_ledger
+from workers.common.storage.lineage import Checkpoint, read_lineage, select_valid_checkpoints
+from workers.numerics.ledger import expected_ledger
 from workers.numerics.sampling import Sampling
 
 Json = dict[str, Any]
@@ -116,7 +116,7 @@ def _verify_samples(item: Drill, row: Json, back: Backend) -> bool | None:
     rows = back.queries.checkpoints(row["id"])
     if not rows or (row["phase"] not in TERMINAL and any(rows[-1]["at"] <= strike.at for strike in item.strikes)):
         return None
-    entries = counting(read_lineage(back.storage, row["id"]))
+    entries = select_valid_checkpoints(read_lineage(back.storage, row["id"]))
     saved = [entry for entry in entries if isinstance(entry, Checkpoint)]
     if not saved:
         return None

@@ -12,7 +12,7 @@ from service.settings import ROOT
 from workers.common.jobfolder import packing
 from workers.common.jobfolder.jobfile import parse_job_file
 from workers.common.messages.reason import Reason
-from workers.common.spec.validation import Draft
+from workers.common.spec.validation import SpecDraft
 
 EXAMPLES = ROOT / "examples"
 
@@ -30,4 +30,4 @@ def train(
     digest, data = packing.pack(folder)
     store_bundle(back, digest, data)
     fields = parse_job_file((folder / "job.yaml").read_text(encoding="utf-8"))
-    return submit_draft(Draft.of(fields | {"bundle": digest, "team": team}), back, by, key=idempotency_key)
+    return submit_draft(SpecDraft.of(fields | {"bundle": digest, "team": team}), back, by, key=idempotency_key)

@@ -34,7 +34,7 @@ from service.store.metrics import Series
 from workers.common.errors import CorruptFile, ExportError, StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Chunk
-from workers.common.storage.replays import judge_verification, list_reports
+from workers.common.storage.replays import list_reports, summarize_verification
 from workers.data.outputs import OutputFile, find_lost_output, list_output_files
 from workers.weights.dtypes import ExportDtype
 from workers.weights.huggingface.folder import check_rounding, encode_folder, measure_folder
@@ -184,8 +184,9 @@ def _write_archive(
         for part in ("job", "generations", "events", "epochs", "checkpoints"):
             data = json.dumps(shown if part == "job" else jsonable_encoder(_rows(back, job, part)), indent=2).encode()
             add_stream(archive, f"{part}.json", [data], len(data))
-        if (verdict := judge_verification(list_reports(back.storage, job), shown["step"]))["outcome"] != "unverified":
-            add_stream(archive, "verification.json", [json.dumps(verdict, indent=2).encode()], 0)
+        verification = summarize_verification(list_reports(back.storage, job), shown["step"])
+        if verification["outcome"] != "unverified":
+            add_stream(archive, "verification.json", [json.dumps(verification, indent=2).encode()], 0)
         series = back.queries.metrics(job, Series(buckets=1))
         size = sum(row["count"] * (2 * len(row["name"].encode()) + MAX_ROW_OVERHEAD_BYTES) for row in series)
         add_stream(archive, "metrics.csv", _encode_metrics(back, job, {row["name"] for row in series}), size)

@@ -9,7 +9,7 @@ from api.finetune.isolation import report_skipped, run_isolated
 from api.finetune.report import Refusal, Report
 from api.finetune.request import FinetuneRequest, build_spec
 from api.rest.access import Principal, resolve_team
-from api.rest.audit import skip_audit
+from api.rest.audit_log import skip_audit_log
 from api.rest.backend import Back
 from api.rest.problems import Problem
 from api.rest.routes.submit import NO_NEW_JOB, IdempotencyKey, Submitting, store_bundle, submit_draft
@@ -21,7 +21,7 @@ from workers.common.jobfolder.aliases import AliasError
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.spec.errors import CROSS_FIELD, field_error
 from workers.common.spec.model import JobSpec
-from workers.common.spec.validation import Draft
+from workers.common.spec.validation import SpecDraft
 from workers.isolation.sandbox import open_sandbox
 from workers.recipes.finetune import FOLDER
 
@@ -51,7 +51,7 @@ def finetune(
 ) -> FinetuneSubmitted:
     """Check a pretrained model and its data, and create a fine-tuning job. With `dry_run`, only preview it."""
     if dry_run:
-        skip_audit(by.request)
+        skip_audit_log(by.request)
     try:
         fields = build_spec(request)
     except AliasError:
@@ -60,7 +60,7 @@ def finetune(
         raise _create_problem(CROSS_FIELD, Reason.from_error(error)) from error
     digest, bundle = packing.pack(FOLDER)
     store_bundle(back, digest, bundle)
-    draft = Draft.of(fields | {"bundle": digest})
+    draft = SpecDraft.of(fields | {"bundle": digest})
     is_retry = (
         not dry_run and idempotency_key is not None and back.requests.submitted_with(idempotency_key, by.caller.name)
     )

@@ -10,7 +10,7 @@ from service.planning.advice import advice as advise
 from service.store.logs import Wanted
 from service.store.metrics import Series, split_non_finite
 from workers.common.spec.coercion import MAX_NUMBER
-from workers.common.storage.answers import list_answers
+from workers.common.storage.completions import list_completions
 
 router = APIRouter()
 After = Annotated[int, Query(ge=0, lt=1 << 53, description="return rows after this id")]
@@ -120,4 +120,4 @@ def answers(
 ) -> Rows:
     """List the model's answers to the job's evaluation prompts, with one row per evaluation."""
     back.queries.etag(job)  # raises for an unknown job
-    return Rows(items=list_answers(back.storage, job, after, limit))
+    return Rows(items=list_completions(back.storage, job, after, limit))

@@ -9,7 +9,7 @@ from pydantic import AfterValidator, BaseModel, Field
 
 from api import VERSION
 from api.rest.access import Caller
-from api.rest.audit import annotate_audit
+from api.rest.audit_log import annotate_audit_log
 from api.rest.auth import JOIN_PATH, OPERATORS
 from api.rest.backend import Back
 from api.rest.problems import Problem
@@ -63,7 +63,7 @@ def create_join_token(
     """Create a token with which any number of nodes can join until it expires."""
     now = back.now()
     row = back.identity.join_tokens.create(body.name, caller.name, now, timedelta(seconds=body.expires_in))
-    annotate_audit(request, target=row["id"])
+    annotate_audit_log(request, target=row["id"])
     response.headers["Cache-Control"] = "no-store"
     return NewJoinTokenView(**add_state(row, now))
 
@@ -84,18 +84,18 @@ def revoke_join_token(token: str, back: Back) -> JoinTokenView:
 
 def _authenticate_node(request: Request, back: Back) -> None:
     """Respond with 401 unless the bearer token is an active join token. Every attempt is audited."""
-    annotate_audit(request, action="join node", target=_get_address(request))
+    annotate_audit_log(request, action="join node", target=_get_address(request))
     scheme, _, token = request.headers.get("authorization", "").partition(" ")
     token = token.strip() if scheme.lower() == "bearer" else ""
     standing = read_optional(back.home / JOIN_TOKEN)
     if is_token(standing) and hmac.compare_digest(standing.encode(), token.encode()):
-        annotate_audit(request, user="join/file")
+        annotate_audit_log(request, user="join/file")
         return
     if "msj_" in token and not TOKEN_PATTERN.fullmatch(token):
         raise Problem(401, Reason.of("join_token_malformed"))
     if (row := back.identity.join_tokens.find(token)) is None:
         raise Problem(401, Reason.of("join_token_unknown"))
-    annotate_audit(request, user=f"join/{row['id']}")
+    annotate_audit_log(request, user=f"join/{row['id']}")
     if (state := add_state(row, back.now())["state"]) != "active":
         raise Problem(401, Reason.of("join_token_inactive", name=row["id"], state=state))
 
@@ -103,7 +103,7 @@ def _authenticate_node(request: Request, back: Back) -> None:
 @router.post(JOIN_PATH, dependencies=[Depends(_authenticate_node)])
 def join(body: JoinRequest, request: Request, response: Response, back: Back) -> NodeConfig:
     """Get a node's configuration, including Ray's token and the storage keys. The bearer token is a join token."""
-    annotate_audit(request, target=f"{body.name} ({_get_address(request)})")
+    annotate_audit_log(request, target=f"{body.name} ({_get_address(request)})")
     if mismatch := find_release_mismatch(body.release, Release.detect(VERSION)):
         raise Problem(409, mismatch)
     response.headers["Cache-Control"] = "no-store"

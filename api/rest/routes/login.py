@@ -10,7 +10,7 @@ from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import RedirectResponse
 
 from api.rest.access import Caller, Principal
-from api.rest.audit import annotate_audit
+from api.rest.audit_log import annotate_audit_log
 from api.rest.auth import LINK_LIFETIME, SESSION_LIFETIME, Auth, Authenticator, Role, session_cookie_name
 from api.rest.backend import Back
 from api.rest.problems import Problem
@@ -48,7 +48,7 @@ async def login_page(
     """Redeem a login link for a session cookie, or show the login form."""
     if code is None:
         return await render_login(request, back, to)
-    annotate_audit(request, action="sign in with link")
+    annotate_audit_log(request, action="sign in with link")
     subject, nonce = auth.config.verify("link", code) or (None, "")
     caller = None if subject is None else await auth.identify_subject(subject)
     if caller is None or not await run_in_threadpool(back.requests.use_link, nonce, back.now()):
@@ -59,7 +59,7 @@ async def login_page(
 @files.post("/login")
 async def login(request: Request, auth: Auth, back: Back) -> Response:
     """Exchange a token for a session cookie."""
-    annotate_audit(request, action="sign in with token")
+    annotate_audit_log(request, action="sign in with token")
     size = request.headers.get("content-length", "")
     if not size.isdecimal() or int(size) > MAX_FORM_BYTES:
         raise Problem(413, Reason.of("login_form_too_large", most=MAX_FORM_BYTES))
@@ -74,7 +74,7 @@ async def login(request: Request, auth: Auth, back: Back) -> Response:
 @files.post("/logout")
 def logout(request: Request, caller: Caller, back: Back) -> Response:
     """Delete the session cookie, and end an OIDC session on the server too."""
-    annotate_audit(request, action="sign out")
+    annotate_audit_log(request, action="sign out")
     if caller.token_id is not None:
         back.identity.tokens.end_session(caller.token_id)
     answer = RedirectResponse("/login", 303)
@@ -101,7 +101,7 @@ def enter_from_other_site(request: Request, auth: Authenticator, caller: Princip
 
 def _start_session(request: Request, auth: Authenticator, caller: Principal, answer: Response) -> Response:
     """Set the session cookie on a response."""
-    annotate_audit(request, user=caller.name, target=caller.token_id or "")
+    annotate_audit_log(request, user=caller.name, target=caller.token_id or "")
     cookie = auth.config.sign("session", caller, SESSION_LIFETIME)
     seconds = int(SESSION_LIFETIME.total_seconds())
     answer.set_cookie(

@@ -14,7 +14,7 @@ from itsdangerous import BadData, URLSafeSerializer
 from pydantic import BaseModel, Field
 
 from api.rest.access import Principal
-from api.rest.audit import annotate_audit
+from api.rest.audit_log import annotate_audit_log
 from api.rest.auth import (
     OIDC_CALLBACK_PATH,
     OIDC_PATH,
@@ -73,7 +73,7 @@ def get_oidc(request: Request, back: Back) -> OidcStatus:
 @router.put("/v1/oidc")
 def set_oidc(body: OidcRequest, request: Request, back: Back) -> OidcStatus:
     """Turn OIDC sign-in on, replacing any earlier configuration."""
-    annotate_audit(request, target=body.issuer)
+    annotate_audit_log(request, target=body.issuer)
     if missing := sorted({item.team for item in body.groups if not back.identity.has_team(item.team)}):
         raise InvalidFields(*[field_error("groups", team, Reason.of("oidc_team_unknown")) for team in missing])
     config = body.model_dump(exclude={"client_secret"}, exclude_defaults=True)  # older replicas reject new fields
@@ -124,7 +124,7 @@ async def finish_sign_in(request: Request, auth: Auth, back: Back, code: str = "
     """Verify the provider's response and start a session."""
     try:
         config, provider = await run_in_threadpool(_open_provider, back)
-        annotate_audit(request, action="sign in with OIDC")
+        annotate_audit_log(request, action="sign in with OIDC")
         flow = _verify_flow(request, auth.config, state)
         if not code:
             reason = request.query_params.get("error", "")[:100]
@@ -158,7 +158,7 @@ def _admit_user(request: Request, back: Backend, config: OidcConfig, claims: Cla
     )
     user = back.identity.sign_in_subject(config.issuer, claims["sub"], names, roles)
     # The operator needs the subject to add an unknown user.
-    annotate_audit(request, user="" if user is None else user["name"], target=claims["sub"])
+    annotate_audit_log(request, user="" if user is None else user["name"], target=claims["sub"])
     if user is None or user["is_disabled"]:
         return None
     session = back.identity.tokens.create_session(user["name"], back.now(), SESSION_LIFETIME)

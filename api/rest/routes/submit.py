@@ -14,7 +14,7 @@ from fastapi.concurrency import run_in_threadpool
 
 from api.finetune.resuming import list_changed_options
 from api.rest.access import Caller, Principal, resolve_team
-from api.rest.audit import annotate_audit, skip_audit
+from api.rest.audit_log import annotate_audit_log, skip_audit_log
 from api.rest.backend import Back
 from api.rest.body_limits import MAX_STRING_CHARACTERS
 from api.rest.problems import Problem
@@ -26,7 +26,7 @@ from service.control.scheduling.claims import Claim, constraint_of
 from service.control.scheduling.constraints import matches_placement
 from service.control.scheduling.placement import count_fitting_ranks, needs_of
 from service.control.state.observation import Capacity
-from service.control.state.workers import Bounds, Provider
+from service.control.state.workers import Provider, WorkerBounds
 from service.errors import InvalidFields, StoreUnavailable
 from workers.common.jobfolder import bundle
 from workers.common.jobfolder.aliases import AliasError, drop_derived_batch_field, override_fields, resolve_aliases
@@ -36,7 +36,7 @@ from workers.common.spec.coercion import MAX_NESTING, check_storable, find_param
 from workers.common.spec.errors import MAX_ERRORS, Json, field_error
 from workers.common.spec.model import DIGEST, JobSpec
 from workers.common.spec.quantities import MIN_MEMORY_BYTES
-from workers.common.spec.validation import Draft, SentSpec
+from workers.common.spec.validation import SentSpec, SpecDraft
 from workers.common.storage.lineage import Checkpoint, abandon, branch
 
 router = APIRouter()
@@ -76,7 +76,7 @@ def schema() -> dict[str, Any]:
 @router.post("/v1/yaml")
 def translate(text: Written, request: Request) -> Written:
     """Convert a job spec between YAML and JSON, resolving aliases in YAML. Nothing is validated or stored."""
-    skip_audit(request)
+    skip_audit_log(request)
     if (text.yaml is None) == (text.spec is None):
         raise Problem(422, Reason.of("yaml_or_spec"))
     try:
@@ -127,8 +127,8 @@ def submit(
     The aliases `tensor_parallel`, `pipeline_parallel`, `micro_batch_size` and `global_batch_size` are accepted.
     """
     if dry_run:
-        skip_audit(by.request)
-    return submit_draft(Draft.of(sent), back, by, dry_run, idempotency_key)
+        skip_audit_log(by.request)
+    return submit_draft(SpecDraft.of(sent), back, by, dry_run, idempotency_key)
 
 
 @router.post("/v1/jobs/{job}/clone", status_code=201, responses=NO_NEW_JOB)
@@ -145,7 +145,7 @@ def clone(
     The caller owns the new job. It stays in the source job's team unless the body sets `team`.
     """
     if dry_run:
-        skip_audit(by.request)
+        skip_audit_log(by.request)
     source = back.queries.job(job)
     stored = {name: value for name, value in source["spec"].items() if name not in ("start_from", "replay_of")}
     if idempotency_key and not dry_run and (known := back.requests.submitted_with(idempotency_key, by.caller.name)):
@@ -154,11 +154,11 @@ def clone(
     merged = drop_derived_batch_field(override_fields(stored, changes), changes)
     wanted = {name: value for name, value in merged.items() if value is not None}
     team = None if "team" in changes else source["team"]
-    return submit_draft(Draft.of(wanted), back, by, dry_run, idempotency_key, team)
+    return submit_draft(SpecDraft.of(wanted), back, by, dry_run, idempotency_key, team)
 
 
 def submit_draft(
-    draft: Draft,
+    draft: SpecDraft,
     back: Backend,
     by: Submitter,
     dry_run: bool = False,
@@ -180,7 +180,7 @@ def submit_draft(
     if start is not None:  # with other fine-tuning data, the step count would be wrong
         errors += [*_check_finetune_options(draft, start, back)] or check_steps_remain(draft, start)
     if team is not None:
-        annotate_audit(by.request, team=team)
+        annotate_audit_log(by.request, team=team)
     if errors or team_errors or team is None or not isinstance(spec, JobSpec):
         raise InvalidFields(*errors, *team_errors)
     if dry_run:
@@ -191,7 +191,9 @@ def submit_draft(
     return _create_job(spec, back, by, key, start, team)
 
 
-def _choose_team(draft: Draft, caller: Principal, back: Backend, default: str | None) -> tuple[str | None, list[Json]]:
+def _choose_team(
+    draft: SpecDraft, caller: Principal, back: Backend, default: str | None
+) -> tuple[str | None, list[Json]]:
     """Return the job's team, if it can be resolved, and the errors that depend on it."""
     if not draft.knows("team"):
         return None, []
@@ -204,7 +206,7 @@ def _choose_team(draft: Draft, caller: Principal, back: Backend, default: str | 
     return team, check_team(draft, team, back)
 
 
-def _check_finetune_options(draft: Draft, start: Checkpoint, back: Backend) -> Iterator[Json]:
+def _check_finetune_options(draft: SpecDraft, start: Checkpoint, back: Backend) -> Iterator[Json]:
     if draft.knows("bundle", "params", "data") and (code := read_bundle(draft.fields.bundle, back)):
         job = start.manifest["job"]
         spec = draft.fields.model_dump(include={"params", "data"})
@@ -234,7 +236,7 @@ def _create_job(
 
 
 def _describe_job(job: str, spec: JobSpec, back: Backend, by: Submitter, status: int) -> Submitted:
-    annotate_audit(by.request, target="/".join([*by.request.path_params.values(), job]))
+    annotate_audit_log(by.request, target="/".join([*by.request.path_params.values(), job]))
     by.response.headers["Location"] = f"/v1/jobs/{job}"
     by.response.status_code = status
     return _report_submission(job, spec, back)
@@ -278,7 +280,7 @@ def _capacity_warnings(spec: JobSpec, back: Backend) -> list[Reason]:
     return [Reason.of("warning_cluster_too_small", why=_describe_shortage(spec, most))]
 
 
-def _check_maximum_size(spec: JobSpec, capacity: Capacity, provider: Provider, bounds: Bounds) -> list[Reason]:
+def _check_maximum_size(spec: JobSpec, capacity: Capacity, provider: Provider, bounds: WorkerBounds) -> list[Reason]:
     """Warn if the job exceeds the largest cluster that node autoscaling may build."""
     ranks = spec.least_ranks
     claim = Claim("", needs_of(spec.resources), ranks, ranks, ranks, is_waiting=True, constraint=constraint_of(spec))

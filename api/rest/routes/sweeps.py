@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 from fastapi import APIRouter, Depends, Query, Request
 
 from api.rest.access import Caller, resolve_team
-from api.rest.audit import READ_METHODS, annotate_audit, skip_audit
+from api.rest.audit_log import READ_METHODS, annotate_audit_log, skip_audit_log
 from api.rest.backend import Back
 from api.rest.problems import Problem
 from api.rest.routes.cleanup import refuse_read_only_disks
@@ -25,7 +25,7 @@ from workers.common.jobfolder import packing
 from workers.common.messages.reason import Json, Reason
 from workers.common.spec.errors import field_error
 from workers.common.spec.model import JobSpec
-from workers.common.spec.validation import Draft
+from workers.common.spec.validation import SpecDraft
 from workers.recipes.finetune import FOLDER
 from workers.recipes.finetune.options import OptionError
 from workers.recipes.finetune.settings import read_params
@@ -65,7 +65,7 @@ class SweepList(Items[SweepSummary]):
 
 def _load_sweep(sweep: str, back: Back, caller: Caller, request: Request) -> Json:
     """Return the sweep in the path, under the rules for jobs."""
-    annotate_audit(request, team=(row := back.sweeps.get(sweep))["team"])
+    annotate_audit_log(request, team=(row := back.sweeps.get(sweep))["team"])
     if not caller.can_see(row["team"]):
         raise NotFound(Reason.of("sweep_not_found", name=sweep))
     if request.method not in READ_METHODS and not caller.can_change(row["owner"], row["team"]):
@@ -82,17 +82,17 @@ def submit_sweep(
 ) -> SweepSubmitted:
     """Validate all trials of a sweep, and create it. With `dry_run`, only list them."""
     if dry_run:
-        skip_audit(by.request)
+        skip_audit_log(by.request)
     sweep.job = sweep.job if isinstance(sweep.job, dict) else _read_spec(ascii(sweep.job)[:60].strip("'"), back, by)
     trials = list_trials(sweep)
-    base = submit_draft(Draft.of(sweep.job), back, by, dry_run=True)
+    base = submit_draft(SpecDraft.of(sweep.job), back, by, dry_run=True)
     # A retry derives the same id, and thus creates nothing.
     seed = f"{by.caller.name}\n{idempotency_key or back.new_id()}\n{sweep!r}"
     name = sdk.PREFIX + hashlib.sha256(seed.encode()).hexdigest()[:12]
     runs, trial_warnings = _admit_runs(name, sweep, base, trials, back, by)
     if not dry_run:
         _create(name, sweep, base.spec, runs, back, by)
-    fraction = estimate_fraction(sweep.rules, len(trials))
+    fraction = estimate_fraction(sweep.schedule, len(trials))
     steps, epochs = (fraction * sum(getattr(run.spec, unit) or 0 for run in runs) for unit in ("steps", "epochs"))
     warnings = format_warnings([*_read_warnings(base), *find_space_warnings(trials), *trial_warnings])
     return SweepSubmitted(
@@ -121,7 +121,7 @@ def _admit_runs(
     for number, values in enumerate(trials):
         jobs = _build_trial(sweep, base.spec, number, values, is_finetune=is_finetune)
         if (key := (jobs[0].model_dump_json(include=ADMITTED_FIELDS), jobs[0].least_ranks)) not in admitted:
-            for warning in _read_warnings(submit_draft(Draft(jobs[0]), back, by, dry_run=True)):
+            for warning in _read_warnings(submit_draft(SpecDraft(jobs[0]), back, by, dry_run=True)):
                 first_trials.setdefault(warning, number)
             admitted.add(key)
         for repetition, spec in enumerate(jobs):
@@ -149,9 +149,9 @@ def _create(name: str, sweep: SweepSpec, base: JobSpec, runs: Sequence[NewRun], 
     for digest in {digest for run in runs for digest in run.spec.data.values()}:
         back.uploads.retain(digest)
     row = {"id": name, "name": base.name, "owner": by.caller.name, "team": resolve_team(by.caller, base.team)}
-    options = sweep.model_dump(exclude={"job"}) | asdict(sweep.rules)
+    options = sweep.model_dump(exclude={"job"}) | asdict(sweep.schedule)
     back.sweeps.create(row | {"created": back.now(), "options": options}, runs)
-    annotate_audit(by.request, target=name)
+    annotate_audit_log(by.request, target=name)
     by.response.status_code = 201
 
 

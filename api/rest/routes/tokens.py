@@ -8,7 +8,7 @@ from fastapi import APIRouter, Request, Response
 from pydantic import AfterValidator
 
 from api.rest.access import Caller, Principal
-from api.rest.audit import annotate_audit
+from api.rest.audit_log import annotate_audit_log
 from api.rest.backend import Back
 from api.rest.problems import Problem
 from api.rest.schemas import Items, RequestBody, derive_model
@@ -61,13 +61,13 @@ class TokenList(Items[TokenView]):
 @router.post("/v1/tokens", status_code=201)
 def create_token(body: TokenRequest, request: Request, response: Response, caller: Caller, back: Back) -> NewTokenView:
     """Create a personal token for the caller, who may be signed in with a web session, or for another user."""
-    annotate_audit(request, target=body.user or caller.name)
+    annotate_audit_log(request, target=body.user or caller.name)
     user = _resolve_user(caller, body.user) or caller.name
     now = back.now()
     if body.user is None and caller.token_id is None:
         raise InvalidFields(field_error("user", None, Reason.of("token_user_required")))
     row = back.identity.tokens.create(user, body.name, now, timedelta(seconds=body.expires_in))
-    annotate_audit(request, target=f"{user}/{row['id']}")
+    annotate_audit_log(request, target=f"{user}/{row['id']}")
     response.headers["Cache-Control"] = "no-store"
     return NewTokenView(**add_state(row, now))
 

@@ -8,7 +8,7 @@ from pydantic import BaseModel
 from starlette.requests import ClientDisconnect
 
 from api.rest.access import get_caller
-from api.rest.audit import skip_audit
+from api.rest.audit_log import skip_audit_log
 from api.rest.backend import Back
 from api.rest.problems import Problem
 from api.rest.request_limits import BINARY_ROUTES
@@ -67,5 +67,5 @@ async def put_chunk(
     except ClientDisconnect as error:
         raise Problem(400, Reason.of("upload_chunk_incomplete")) from error
     if offset + len(chunk) < size:
-        skip_audit(request)  # the last chunk stands for the upload
+        skip_audit_log(request)  # the last chunk stands for the upload
     return await run_in_threadpool(get_upload, digest, back)

@@ -6,7 +6,7 @@ from fastapi import APIRouter, Request
 from pydantic import Field
 
 from api.rest.access import Caller, Principal
-from api.rest.audit import annotate_audit
+from api.rest.audit_log import annotate_audit_log
 from api.rest.auth import OPERATORS, Auth
 from api.rest.backend import Back
 from api.rest.problems import Problem
@@ -84,7 +84,7 @@ def list_users(back: Back) -> UserList:
 @router.post("/v1/users", status_code=201, dependencies=OPERATORS)
 def add_user(body: NewUser, request: Request, back: Back) -> UserView:
     """Create a user, with no team and no token."""
-    annotate_audit(request, target=body.name + (" is_operator=true" if body.is_operator else ""))
+    annotate_audit_log(request, target=body.name + (" is_operator=true" if body.is_operator else ""))
     identity = _resolve_subject(body.subject, back)
     return _describe_user(back.identity.add_user(body.name, is_operator=body.is_operator, **identity))
 
@@ -94,7 +94,7 @@ def update_user(user: Name, body: UserChanges, request: Request, back: Back, aut
     """Disable or enable a user, or change its operator role or OIDC subject. `user` is the shared user token."""
     flags = body.model_dump(exclude_none=True, exclude={"subject"})
     changes = [f"{name}={str(value).lower()}" for name, value in flags.items()]
-    annotate_audit(request, target=" ".join([user, *changes, *([] if body.subject is None else ["subject"])]))
+    annotate_audit_log(request, target=" ".join([user, *changes, *([] if body.subject is None else ["subject"])]))
     if user == SHARED_USER and (body.is_operator or body.subject):
         raise Problem(422, Reason.of("user_shared_fixed"))
     row = back.identity.update_user(user, **flags, **_resolve_subject(body.subject, back))
@@ -114,7 +114,7 @@ def set_member(
     team: Name, user: UserName, body: MemberRole, request: Request, caller: Caller, back: Back
 ) -> MemberView:
     """Add a user to a team, or change a member's role. Requires a team admin or an operator."""
-    annotate_audit(request, target=f"{team}/{user} role={body.role}")
+    annotate_audit_log(request, target=f"{team}/{user} role={body.role}")
     _require_manager(caller, team)
     return MemberView(**back.identity.set_member(team, user, body.role))
 

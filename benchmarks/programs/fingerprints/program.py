@@ -36,14 +36,14 @@ def time_hashing():
         return SimpleNamespace(update=timed((digest := start(name)).update), intdigest=digest.intdigest)
 
     accumulation.start_digest, GradientHasher.hash_chunk = start_timed, timed(GradientHasher.hash_chunk)
-    RankState.list_journal_records = timed(RankState.list_journal_records)
+    RankState.list_step_records = timed(RankState.list_step_records)
 
 
-def disable_fingerprints(local, stack):
+def disable_fingerprints(rank_state, stack):
     hasher = SimpleNamespace(known={}, list_chunks=lambda part: (), finish=dict)
-    stack.enter_context(patch.object(local.step.model, "hasher", hasher))
-    stack.enter_context(patch.object(local.step, "digests_sums", False))
-    stack.enter_context(patch.object(local, "list_journal_records", lambda plan: []))
+    stack.enter_context(patch.object(rank_state.step.model, "hasher", hasher))
+    stack.enter_context(patch.object(rank_state.step, "digests_sums", False))
+    stack.enter_context(patch.object(rank_state, "list_step_records", lambda plan: []))
 
 
 def build(ctx):
@@ -51,20 +51,20 @@ def build(ctx):
     run_step = Trainer._run_step
 
     def measure_step(trainer):
-        local, kind = trainer.local, "on"
+        rank_state, kind = trainer.rank_state, "on"
         with ExitStack() as stack:
-            if alternates and local.state.step % 4 >= 2:
+            if alternates and rank_state.state.step % 4 >= 2:
                 kind = "off"
-                disable_fingerprints(local, stack)
+                disable_fingerprints(rank_state, stack)
             SECONDS.clear()
-            transferred, began = local.step.clock.transferred, time.perf_counter()
-            verdict = run_step(trainer)
-            row = {"seconds": time.perf_counter() - began, "bytes": local.step.clock.transferred - transferred}
-        kind = "audited" if local.journal.history.audited == local.state.step else kind
+            transferred, began = rank_state.step.clock.transferred, time.perf_counter()
+            headers = run_step(trainer)
+            row = {"seconds": time.perf_counter() - began, "bytes": rank_state.step.clock.transferred - transferred}
+        kind = "audited" if rank_state.step_monitor.get_audited_step() == rank_state.state.step else kind
         if trainer.generation.group.rank == 0:
             with open(log, "a") as file:
                 print(json.dumps(row | {"kind": kind, "hashing": sum(SECONDS)}), file=file)
-        return verdict
+        return headers
 
     Trainer._run_step = measure_step
     if not alternates:

@@ -66,7 +66,7 @@ class FaultOutcome:
     back: float | None
     """Recovery time in seconds."""
     redone: int
-    """Number of committed steps that were replayed. The drill passes only if it is 0, except after `corrupt`."""
+    """Number of committed steps that were redone. The drill passes only if it is 0, except after `corrupt`."""
     said: str
     """Why the fault was skipped; empty if it was injected."""
 

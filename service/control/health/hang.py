@@ -1,6 +1,6 @@
 """Hang detection: distinguishing a hung rank from a stall that affects most ranks.
 
-The verdict rests on evidence from the rank's own host. If the host is unresponsive, the rank counts as hung only while
+The decision rests on evidence from the rank's own host. If the host is unresponsive, the rank counts as hung only while
 its peers wait for it.
 """
 

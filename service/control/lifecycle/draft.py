@@ -104,15 +104,17 @@ class Draft:
             self.next = None
 
     def launch(self, generation: int, places: Sequence[tuple[str, int]], ahead: Layout | None = None) -> list[Host]:
-        """Add and return one new host per (node, seat).
+        """Add and return one new host per (node, mesh position).
 
         If `ahead` is given, the hosts are built for that upcoming layout and have no rank in the current one.
         """
         hosts = []
-        for number, (node, seat) in enumerate(places, self.job.next_host):
-            host = Host(number, generation, node, wanted_at=self.now, seat=seat)
+        for number, (node, mesh_position) in enumerate(places, self.job.next_host):
+            host = Host(number, generation, node, wanted_at=self.now, mesh_position=mesh_position)
             if ahead is not None:
-                host = replace(host, next_layout=ahead, next_seat=seat, next_since=self.now, is_ahead=True)
+                host = replace(
+                    host, next_layout=ahead, next_mesh_position=mesh_position, next_since=self.now, is_ahead=True
+                )
             hosts.append(host)
         self.hosts = (*self.hosts, *hosts)
         self.job = replace(self.job, next_host=self.job.next_host + len(hosts))
@@ -175,7 +177,7 @@ class Draft:
 
     @property
     def reached(self) -> int:
-        """The latest step committed by this generation, which is below the job's step during a replay."""
+        """The latest step committed by this generation, which is below the job's step while steps are redone."""
         if self.job.replaying_from is None:
             return self.job.step
         ranks = [report.rank for report in self.seen.reports(self.live.hosts)]

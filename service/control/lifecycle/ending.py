@@ -195,7 +195,7 @@ def reap_hosts(draft: Draft) -> None:
 
 def _reap_host(draft: Draft, host: Host) -> Host:
     match draft.seen.host(host.number):
-        case Dead(node_lost=True) | Dead(is_swept=True):
+        case Dead(node_lost=True) | Dead(is_cleaned_up=True):
             return replace(host, state=HostState.GONE)
         case Dead(is_away=True):
             return _abandon_host(draft, host)

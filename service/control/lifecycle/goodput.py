@@ -1,4 +1,4 @@
-"""Goodput accounting: stalls, replayed steps, faults, rescales and throughput from a job's generations."""
+"""Goodput accounting: stalls, redone steps, faults, rescales and throughput from a job's generations."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -44,7 +44,7 @@ def summarize_goodput(generations: Iterable[Generation], until: datetime) -> Goo
     last = lived[-1]
     stalled = 0.0
     redone = 0
-    replayed = 0.0
+    redone_seconds = 0.0
     paused = 0.0
     for before, after in pairwise(lived):
         if before.outcome in (PAUSED, SUSPENDED):
@@ -54,7 +54,7 @@ def summarize_goodput(generations: Iterable[Generation], until: datetime) -> Goo
         if (again := (before.ended_step or 0) - (after.from_step or 0)) > 0:
             speed = _measure_generation(after)
             redone += again
-            replayed += again * (speed.seconds / speed.steps) if speed.steps > 0 else 0.0
+            redone_seconds += again * (speed.seconds / speed.steps) if speed.steps > 0 else 0.0
     # A generation that lost members stalls until the next one is live, which can take a long time.
     planned = [item.planned_at for item in generations if item.number > last.number and last.outcome]
     stands_since = last.ended_at or last.parked_at or min(planned, default=None)
@@ -64,7 +64,7 @@ def summarize_goodput(generations: Iterable[Generation], until: datetime) -> Goo
         stalled += max(0.0, (until - stands_since).total_seconds())
     end = last.ended_at if last.ended_at is not None and last.outcome == "FINISHED" else until
     whole = (end - lived[0].live_at).total_seconds() - paused
-    goodput = None if whole <= 0 else min(1.0, max(0.0, 1 - (stalled + replayed) / whole))
+    goodput = None if whole <= 0 else min(1.0, max(0.0, 1 - (stalled + redone_seconds) / whole))
     faults, rescaled_at = find_disruptions(generations)
     return GoodputSummary(goodput, stalled, redone, faults, len(rescaled_at))
 

@@ -47,7 +47,7 @@ class ClusterRule(Rule):
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class RetentionLimits:
     """The limits in effect for a team, with their defaults."""
 
     log_mib_per_hour: int = LOG_MIB_PER_HOUR
@@ -77,7 +77,7 @@ class EndedJob:
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class RetentionDecision:
     """What to do with a job, and why."""
 
     action: Literal["keep", "prune", "delete"]
@@ -110,17 +110,19 @@ class RetentionClock:
         return cutoff
 
 
-def decide_retention(job: EndedJob, rule: Rule, clock: RetentionClock) -> Verdict:
+def decide_retention(job: EndedJob, rule: Rule, clock: RetentionClock) -> RetentionDecision:
     """Decide whether a rule deletes a job or prunes its checkpoints."""
     if KEEP_LABEL in job.labels:
-        return Verdict("keep", f"it has the label {KEEP_LABEL}")
+        return RetentionDecision("keep", f"it has the label {KEEP_LABEL}")
     days = clock.measure_age(job.ended).days
     field = f"{job.phase.value.lower()}_days"
     if _has_expired(days, getattr(rule, field)) and not job.is_exporting:
-        return Verdict("delete", _describe_expiry(days, rule, field))
+        return RetentionDecision("delete", _describe_expiry(days, rule, field))
     if _has_expired(days, rule.checkpoint_days) and job.is_prunable:
-        return Verdict("prune", _describe_expiry(days, rule, "checkpoint_days"))
-    return Verdict("keep", "its metrics export is incomplete" if job.is_exporting else "no retention period has passed")
+        return RetentionDecision("prune", _describe_expiry(days, rule, "checkpoint_days"))
+    return RetentionDecision(
+        "keep", "its metrics export is incomplete" if job.is_exporting else "no retention period has passed"
+    )
 
 
 def _has_expired(days: int, period: int | None) -> bool:

@@ -45,6 +45,6 @@ def record_step_time(draft: Draft) -> None:
         return
     members = set(draft.live.hosts)
     nodes = {host.node for host in draft.hosts if host.number in members}
-    known = add_measurement(draft.job.step_times, StepTime(len(members), len(nodes), timings.step, timings.shard))
+    known = add_measurement(draft.job.step_times, StepTime(len(members), len(nodes), timings.step, timings.micro_batch))
     if known is not draft.job.step_times:
         draft.job = replace(draft.job, step_times=known)

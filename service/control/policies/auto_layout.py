@@ -28,7 +28,7 @@ WEIGHED = "weighed"
 
 
 @dataclass(frozen=True, slots=True)
-class Option:
+class LayoutOption:
     """A candidate layout for the job's ranks."""
 
     layout: Layout
@@ -37,7 +37,7 @@ class Option:
     memory: int
     """Peak memory of the largest rank, in bytes."""
     holders: int
-    """Number of ranks that hold each partition of the state. Losing a sole holder replays steps."""
+    """Number of ranks that hold each partition of the state. Losing a sole holder repeats steps."""
 
 
 def propose_layout(draft: Draft, free_ranks: int) -> Job | None:
@@ -76,7 +76,7 @@ def propose_layout(draft: Draft, free_ranks: int) -> Job | None:
     return job.in_layout(best.layout)
 
 
-def _should_switch(draft: Draft, ranks: int, step: float, best: Option) -> bool:
+def _should_switch(draft: Draft, ranks: int, step: float, best: LayoutOption) -> bool:
     """Return whether the speedup justifies the change, or the current layout needs more than `ranks` ranks."""
     return ranks < draft.job.spec.layout.ranks or is_accepted(draft, Proposal(step, best.seconds))
 
@@ -123,7 +123,7 @@ def _is_first(draft: Draft, what: str) -> bool:
     return True
 
 
-def _options(draft: Draft, survey: Survey, ranks: int, step: float) -> Iterator[Option]:
+def _options(draft: Draft, survey: Survey, ranks: int, step: float) -> Iterator[LayoutOption]:
     """Yield the candidate layouts for `ranks` ranks, with predictions calibrated against the current step time."""
     job = draft.job
     layout = draft.job.spec.layout
@@ -142,7 +142,7 @@ def _options(draft: Draft, survey: Survey, ranks: int, step: float) -> Iterator[
     for choice in _choices(survey, max(1, ranks // repeating), nodes):
         option = _layout(job, choice)
         seconds = known.get(option.wire, choice.seconds * calibration)
-        yield Option(option, seconds, choice.memory, ranks // option.ranks)
+        yield LayoutOption(option, seconds, choice.memory, ranks // option.ranks)
 
 
 @lru_cache(maxsize=256)
@@ -176,7 +176,7 @@ def _memory_budget(draft: Draft, survey: Survey) -> float:
     return USABLE_MEMORY_SHARE * survey.memory / max(nodes.values())
 
 
-def _report_kept_layout(draft: Draft, ranks: int, step: float, best: Option | None) -> None:
+def _report_kept_layout(draft: Draft, ranks: int, step: float, best: LayoutOption | None) -> None:
     """Emit an event that explains why the layout is kept."""
     arguments = {"now": draft.job.spec.layout.cli_syntax, "ranks": in_ranks(ranks)}
     if best is None or best.layout.even == draft.job.spec.layout.even or best.seconds >= step:
@@ -186,7 +186,7 @@ def _report_kept_layout(draft: Draft, ranks: int, step: float, best: Option | No
         draft.emit("LAYOUT", Reason.of("keeps_layout", faster=faster, then=best.layout.cli_syntax, **arguments))
 
 
-def _report_memory_limit(draft: Draft, wanted: Option, most: float) -> None:
+def _report_memory_limit(draft: Draft, wanted: LayoutOption, most: float) -> None:
     """Emit an event if the preferred layout exceeds the memory budget."""
     if wanted.memory > most:
         arguments = {"layout": wanted.layout.cli_syntax, "needs": _gigabytes(wanted.memory), "there": _gigabytes(most)}

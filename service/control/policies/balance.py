@@ -45,11 +45,11 @@ def assign_micro_batches(spec: JobSpec, ranks: Sequence[int], seconds: Sequence[
         # An unmeasured replica is assumed to have the median speed, scaled by its size.
         usual = median([one * count for one, count in zip(known, ranks, strict=False) if one] or [1.0])
         costs = [one or usual / count for one, count in zip(known, ranks, strict=False)]
-        shares = split_by_cost(spec.shard_count, costs)
+        shares = split_by_cost(spec.micro_batch_count, costs)
     elif busy == len(ranks):
         return ()
     else:
-        shares = tuple(end - begin for begin, end in split_evenly(spec.shard_count, busy))
+        shares = tuple(end - begin for begin, end in split_evenly(spec.micro_batch_count, busy))
     return (*shares, *[0] * (len(ranks) - busy))
 
 
@@ -61,13 +61,13 @@ def propose_rebalance(draft: Draft) -> Reason | None:
         return None  # a pending layout change reassigns the micro-batches anyway
     # Hot standbys come last and have no measured speed.
     each = job.spec.layout.network
-    shares = [end - begin for begin, end in live.ranges(job.spec.shard_count, each)[::each] if begin < end]
+    shares = [end - begin for begin, end in live.ranges(job.spec.micro_batch_count, each)[::each] if begin < end]
     seconds = [_seconds(draft, copy) for copy in _split_replicas(job.spec, live.hosts)[: len(shares)]]
     if len(seconds) < 2 or min(seconds) <= 0:
         return None
     if not has_stabilized(draft, live.live_at):
         return None
-    proposed = split_by_cost(job.spec.shard_count, seconds)
+    proposed = split_by_cost(job.spec.micro_batch_count, seconds)
     now = _slowest(shares, seconds)
     then = _slowest(proposed, seconds)
     if not is_accepted(draft, Proposal(now, then, is_rebalance=True)):

@@ -26,7 +26,7 @@ MIN_STEPS_MEASURED = 20
 """Minimum number of steps for using a generation's throughput."""
 
 
-class Verdict(Enum):
+class GateDecision(Enum):
     """The gate's decision on a proposal."""
 
     ACCEPTED = auto()
@@ -56,21 +56,21 @@ class Proposal:
         return steps * (self.before - self.after) * self.repeats_per_step
 
 
-def evaluate_proposal(job: Job, proposal: Proposal, stall: float) -> Verdict:
+def evaluate_proposal(job: Job, proposal: Proposal, stall: float) -> GateDecision:
     """Apply the gain and cost thresholds to a change that stalls training for `stall` seconds."""
     if proposal.is_rebalance:  # compare times: for 10 s -> 9 s, `gain` rounds to just below 0.1
         has_gain = proposal.after <= proposal.before * (1 - MIN_REBALANCE_GAIN)
     else:
         has_gain = proposal.gain >= job.spec.scaling.least_gain
     if not has_gain:
-        return Verdict.GAIN_TOO_SMALL
+        return GateDecision.GAIN_TOO_SMALL
     pays_off = proposal.estimate_savings(job) >= MIN_SAVED_PER_STALL * stall
-    return Verdict.ACCEPTED if pays_off else Verdict.STALL_TOO_COSTLY
+    return GateDecision.ACCEPTED if pays_off else GateDecision.STALL_TOO_COSTLY
 
 
 def is_accepted(draft: Draft, proposal: Proposal) -> bool:
     """Return whether a proposal passes the gate at the job's typical stall."""
-    return evaluate_proposal(draft.job, proposal, estimate_stall(draft)) is Verdict.ACCEPTED
+    return evaluate_proposal(draft.job, proposal, estimate_stall(draft)) is GateDecision.ACCEPTED
 
 
 def estimate_stall(draft: Draft) -> float:

@@ -49,7 +49,7 @@ def _layout_for_speeds(draft: Draft, layout: Layout) -> Layout | None:
     now = max(share / speed for share, speed in measurements)
     then = sum(shares) / sum(speeds)
     copies = len(live.hosts) // layout.network
-    proposal = Proposal(now, then, repeats_per_step=draft.job.spec.shard_count / copies, is_rebalance=True)
+    proposal = Proposal(now, then, repeats_per_step=draft.job.spec.micro_batch_count / copies, is_rebalance=True)
     if not _differ(before, speeds) or not is_accepted(draft, proposal):
         return None
     fastest = max(speeds)
@@ -64,7 +64,7 @@ def _measure_speeds(draft: Draft, each: int) -> list[tuple[float, float]]:
     """
     live = draft.live
     measurements = list[tuple[float, float]]()
-    ranges = live.ranges(draft.job.spec.shard_count, each)
+    ranges = live.ranges(draft.job.spec.micro_batch_count, each)
     for place in range(each):
         busy = [number for number, (begin, end) in zip(live.hosts, ranges, strict=True) if begin < end][place::each]
         ranks = [get_rank_report(draft.seen, number) for number in busy]

@@ -11,8 +11,8 @@ from service.control.lifecycle.draft import Draft
 from service.control.policies.gate import (
     MIN_EVALUATION_INTERVAL,
     MIN_STEPS_MEASURED,
+    GateDecision,
     Proposal,
-    Verdict,
     estimate_stall,
     evaluate_proposal,
     has_stabilized,
@@ -20,7 +20,7 @@ from service.control.policies.gate import (
     schedule_reevaluation,
 )
 from service.control.scheduling.claims import Offer
-from service.control.scheduling.speedup import Batch, estimate_startup, extrapolate_step_time
+from service.control.scheduling.speedup import StepDivision, estimate_startup, extrapolate_step_time
 from service.control.state.job import Job, StepTime
 from service.control.state.membership import get_rank_report
 from workers.common.messages.reason import Reason, in_ranks
@@ -32,7 +32,7 @@ class Timings:
 
     step: float
     """Current step time."""
-    shard: float
+    micro_batch: float
     """Time per micro-batch on the slowest rank."""
     stall: float
     """Stall caused by a rescale."""
@@ -117,8 +117,10 @@ def measure_timings(draft: Draft) -> Timings | None:
     if len(mine) < len(draft.live.hosts):
         return None
     step = max(report.step_seconds for report in mine)
-    shard = max(report.shard_seconds for report in mine)
-    return Timings(step, shard, estimate_stall(draft), estimate_startup(draft.snapshot.lived), step_by_ranks(draft))
+    micro_batch = max(report.shard_seconds for report in mine)
+    return Timings(
+        step, micro_batch, estimate_stall(draft), estimate_startup(draft.snapshot.lived), step_by_ranks(draft)
+    )
 
 
 def step_by_ranks(draft: Draft) -> dict[int, float]:
@@ -136,7 +138,9 @@ def predict_step_time(job: Job, have: int, ranks: int, measured: Timings) -> flo
         return measured.step
     if ranks in measured.step_by_ranks:
         return measured.step_by_ranks[ranks]
-    return extrapolate_step_time(Batch.of(job.spec), StepTime(have, 1, measured.step, measured.shard), ranks)
+    return extrapolate_step_time(
+        StepDivision.of(job.spec), StepTime(have, 1, measured.step, measured.micro_batch), ranks
+    )
 
 
 def propose_scale_down(job: Job, have: int, measured: Timings) -> ScalingTarget | None:
@@ -163,14 +167,14 @@ def propose_scale_up(job: Job, have: int, most: int, measured: Timings) -> Scali
     fastest = min(seconds.values())
     ranks = min(count for count, value in seconds.items() if value <= fastest * 1.02)
     proposal = Proposal(measured.step, seconds[ranks], delay_steps=measured.start / measured.step)
-    verdict = evaluate_proposal(job, proposal, measured.stall)
+    decision = evaluate_proposal(job, proposal, measured.stall)
     saved = proposal.estimate_savings(job)
-    if ranks == have or verdict is Verdict.GAIN_TOO_SMALL:
+    if ranks == have or decision is GateDecision.GAIN_TOO_SMALL:
         most_faster = 1 - fastest / measured.step
         wanted = f"{job.spec.scaling.least_gain:.0%}"
         why = Reason.of("no_gain", ranks=in_ranks(have), most=most, faster=f"{most_faster:.0%}", least=wanted)
         return ScalingTarget(have, "no gain", why)
-    if verdict is Verdict.STALL_TOO_COSTLY:
+    if decision is GateDecision.STALL_TOO_COSTLY:
         costs = {"saved": f"{saved:.1f}", "stall": f"{measured.stall:.2f}"}
         return ScalingTarget(have, "no time", Reason.of("no_time", ranks=in_ranks(have), most=ranks, **costs))
     gains = {"patience": f"{job.spec.scaling.patience:g}", "faster": f"{proposal.gain:.0%}", "saved": f"{saved:.0f}"}

@@ -6,7 +6,7 @@ A long job yields only to shorten another job's wait. New workers do that too, w
 from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta
 
-from service.control.provisioning.plan import Plan
+from service.control.provisioning.plan import ProvisioningPlan
 
 WORKER_TIMEOUT = timedelta(minutes=10)
 """How long a job waits for its workers. Not every failure is reported: an unschedulable pod just stays pending."""
@@ -15,12 +15,14 @@ AwaitingSince = Mapping[str, datetime]
 """When workers were first requested for each job."""
 
 
-def track_awaiting(plan: Plan, waiting: Iterable[str], before: AwaitingSince, now: datetime) -> AwaitingSince:
+def track_awaiting(
+    plan: ProvisioningPlan, waiting: Iterable[str], before: AwaitingSince, now: datetime
+) -> AwaitingSince:
     """Return since when each job has waited for new workers without interruption."""
 
     def is_awaiting(job: str) -> bool:
-        if (verdict := plan.verdicts.get(job)) is not None:
-            return verdict == "workers"
+        if (bottleneck := plan.bottlenecks.get(job)) is not None:
+            return bottleneck == "workers"
         # The plan puts the job on a worker that has just joined, but the scheduler may give that one to another job.
         return job in before and bool(plan.new)
 

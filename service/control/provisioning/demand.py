@@ -18,7 +18,7 @@ from service.control.scheduling.placement import Needs, to_units
 from service.control.scheduling.utility import scaling_of
 from service.control.state.teams import SchedulerConfig
 
-Verdict = Literal["workers", "limit", "maximum", "cluster"]
+Bottleneck = Literal["workers", "limit", "maximum", "cluster"]
 """Why a job lacks ranks: workers are starting, its team's limit, other jobs fill the maximum, or it can never fit."""
 
 
@@ -52,7 +52,7 @@ class Admission:
         self._fits_ever: dict[tuple[Needs, int], bool] = {}
         self._too_many: dict[Needs, int] = {}
         """Minimum sizes that are known not to fit."""
-        self.verdicts: dict[str, Verdict] = {}
+        self.bottlenecks: dict[str, Bottleneck] = {}
         self.heads = set[str]()
         """Jobs at the head of their queue that have no ticket."""
 
@@ -71,7 +71,7 @@ class Admission:
         for tier in (order_running_first(list(tier), self._is_backfill) for _, tier in tiers):
             for admitted in [admitted for claim in tier if (admitted := self._admit_minimum(claim))]:
                 self._admit_request(admitted)
-        held = (claim for claim in queue if self.verdicts.get(claim.job) in ("workers", "limit", "maximum"))
+        held = (claim for claim in queue if self.bottlenecks.get(claim.job) in ("workers", "limit", "maximum"))
         self.heads = select_new_heads(claim for claim in held if claim.is_waiting)
 
     def _is_backfill(self, running: Claim, head: Claim) -> bool:
@@ -96,16 +96,16 @@ class Admission:
         if (missing := claim.least - len(claim.staying)) <= 0:
             return claim
         if not self._can_ever_fit(claim):
-            self.verdicts[claim.job] = "cluster"
+            self.bottlenecks[claim.job] = "cluster"
         elif find_exceeded(self._limits.get(claim.team, {}), self._used[claim.team], claim.needs, missing):
-            self.verdicts[claim.job] = "limit"
+            self.bottlenecks[claim.job] = "limit"
         elif options := [(option, packing) for option in self._list_options(claim) if (packing := self._pack(option))]:
             claim, packing = min(options, key=lambda option: sum(not item.node for item, _ in option[1]))
             self._commit(claim, packing, is_minimum=True)
             add_usage(self._used[claim.team], claim.needs, claim.least - len(claim.staying))
             return claim
         else:
-            self.verdicts[claim.job] = "maximum"
+            self.bottlenecks[claim.job] = "maximum"
         return None
 
     def _pack(self, claim: Claim) -> Packing:
@@ -163,7 +163,7 @@ class Admission:
     def _commit(self, claim: Claim, packing: Packing, *, is_minimum: bool) -> None:
         self._fleet.commit(packing, claim.needs, is_minimum=is_minimum)
         if (is_minimum or not claim.is_waiting) and any(not item.node for item, _ in packing):
-            self.verdicts[claim.job] = "workers"
+            self.bottlenecks[claim.job] = "workers"
 
     def _list_options(self, claim: Claim) -> Sequence[Claim]:
         return self._alternatives.get(claim.job, (claim,))

@@ -3,8 +3,8 @@
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from service.control.provisioning.demand import Verdict
-from service.control.provisioning.plan import Plan
+from service.control.provisioning.demand import Bottleneck
+from service.control.provisioning.plan import ProvisioningPlan
 from service.control.scheduling.claims import Claim, Offer
 from service.control.scheduling.ordering import get_team
 from service.control.scheduling.placement import Needs, to_units
@@ -33,27 +33,31 @@ def describe_problem(seen: AutoscalerSeen) -> Reason:
 
 
 def explain_waits(
-    plan: Plan, claims: Iterable[Claim], offers: Mapping[str, Offer], config: SchedulerConfig, problem: Reason
+    plan: ProvisioningPlan,
+    claims: Iterable[Claim],
+    offers: Mapping[str, Offer],
+    config: SchedulerConfig,
+    problem: Reason,
 ) -> dict[str, Explanation]:
     """Explain the jobs that wait for new workers, and those that the scheduler finds too large for the cluster."""
-    shared: dict[tuple[Verdict, Needs, str], Explanation] = {}
+    shared: dict[tuple[Bottleneck, Needs, str], Explanation] = {}
     is_too_large: dict[str, bool] = {}
     explanations = {}
     for claim in claims:
-        if (verdict := plan.verdicts.get(claim.job)) is None or (offer := offers.get(claim.job)) is None:
+        if (bottleneck := plan.bottlenecks.get(claim.job)) is None or (offer := offers.get(claim.job)) is None:
             continue
         if offer.text not in is_too_large:
             is_too_large[offer.text] = bool(SMALL_CLUSTER_CODES & kinds_in(offer.text))
-        if verdict == "workers" or is_too_large[offer.text]:
-            if (key := (verdict, claim.needs, claim.team)) not in shared:
-                shared[key] = _explain(verdict, claim.needs, get_team(config, claim.team), plan.max_workers, problem)
+        if bottleneck == "workers" or is_too_large[offer.text]:
+            if (key := (bottleneck, claim.needs, claim.team)) not in shared:
+                shared[key] = _explain(bottleneck, claim.needs, get_team(config, claim.team), plan.max_workers, problem)
             is_head = claim.job in plan.heads and is_too_large[offer.text]
             explanations[claim.job] = shared[key]._replace(is_head=True) if is_head else shared[key]
     return explanations
 
 
-def _explain(verdict: Verdict, needs: Needs, team: Team, most: int, problem: Reason) -> Explanation:
-    match verdict:
+def _explain(bottleneck: Bottleneck, needs: Needs, team: Team, most: int, problem: Reason) -> Explanation:
+    match bottleneck:
         case "workers":
             causes = [Reason.of("held_by_workers"), *filter(None, [problem])]
         case "limit":
@@ -64,4 +68,4 @@ def _explain(verdict: Verdict, needs: Needs, team: Team, most: int, problem: Rea
         case "cluster":
             causes = [Reason.of("exceeds_max_workers", workers=most)]
     text = Reason.all([f"{{{format_units(dict(needs))}}}", *causes])
-    return Explanation(text, "capacity" if verdict == "maximum" else verdict)
+    return Explanation(text, "capacity" if bottleneck == "maximum" else bottleneck)

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from service.control.provisioning.demand import Admission, Verdict, occupy_nodes
+from service.control.provisioning.demand import Admission, Bottleneck, occupy_nodes
 from service.control.provisioning.fleet import Bin, Fleet, count_fitting, count_ranks, subtract
 from service.control.provisioning.templates import build_templates, estimate_largest_capacity
 from service.control.scheduling.claims import Claim, Offer, as_suspended
@@ -15,14 +15,14 @@ from service.control.scheduling.placement import to_units
 from service.control.state.job import Job, Phase
 from service.control.state.observation import Capacity, Node
 from service.control.state.teams import SchedulerConfig
-from service.control.state.workers import Bounds, Provider
+from service.control.state.workers import Provider, WorkerBounds
 
 MAX_CANDIDATES = 16
 """Number of workers examined per plan, in ascending order of load. It bounds the cost on a large cluster."""
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class ProvisioningPlan:
     """The difference between the current workers and the needed ones."""
 
     new: Mapping[str, int]
@@ -31,7 +31,7 @@ class Plan:
     """The workers that the cluster can do without, with the jobs whose requested ranks would move."""
     excess: frozenset[str]
     """The workers beyond the maximum."""
-    verdicts: Mapping[str, Verdict]
+    bottlenecks: Mapping[str, Bottleneck]
     heads: frozenset[str]
     """The waiting jobs that have reached the head of their queue."""
     max_workers: int
@@ -66,9 +66,9 @@ def plan_workers(
     capacity: Capacity,
     config: SchedulerConfig,
     provider: Provider,
-    bounds: Bounds,
+    bounds: WorkerBounds,
     past: PastUsage,
-) -> Plan:
+) -> ProvisioningPlan:
     """Pack the admitted, requested ranks onto as few workers as possible, within the bounds."""
     least, most = bounds.clamp(provider)
     templates = build_templates(provider, capacity.nodes, claims)
@@ -92,10 +92,10 @@ def plan_workers(
     unneeded = {item.node: frozenset(claim.job for claim, _ in item.jobs) for item in workers if not item.is_needed}
     new = Counter(item.group for item in workers if not item.node)
     excess = _select_excess(workers, provider, most)
-    return Plan(new, unneeded, excess, admission.verdicts, frozenset(admission.heads), most)
+    return ProvisioningPlan(new, unneeded, excess, admission.bottlenecks, frozenset(admission.heads), most)
 
 
-def count_fitting_at_maximum(claim: Claim, capacity: Capacity, provider: Provider, bounds: Bounds) -> int:
+def count_fitting_at_maximum(claim: Claim, capacity: Capacity, provider: Provider, bounds: WorkerBounds) -> int:
     """Return how many of a waiting job's minimum ranks fit in the empty cluster at its maximum size."""
     templates = build_templates(provider, capacity.nodes, [claim])
     nodes = _select_alive(capacity)

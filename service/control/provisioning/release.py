@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Container, Iterable, Mapping
 from datetime import datetime, timedelta
 
-from service.control.provisioning.plan import Plan
+from service.control.provisioning.plan import ProvisioningPlan
 from service.control.state.observation import Node
 from service.control.state.workers import Provider, WorkerCounts, WorkerRequest
 from workers.common.messages.reason import Reason, kind_of
@@ -17,12 +17,14 @@ UnneededSince = Mapping[tuple[str, frozenset[str]], datetime]
 """When each worker became unneeded. The key includes its jobs, so that a new job restarts the timeout."""
 
 
-def track_unneeded(plan: Plan, before: UnneededSince, now: datetime) -> UnneededSince:
+def track_unneeded(plan: ProvisioningPlan, before: UnneededSince, now: datetime) -> UnneededSince:
     """Return since when each unneeded worker has been so without interruption."""
     return {key: min(before.get(key, now), now) for key in plan.unneeded.items()}
 
 
-def select_releases(plan: Plan, since: UnneededSince, provider: Provider, now: datetime) -> dict[str, Reason]:
+def select_releases(
+    plan: ProvisioningPlan, since: UnneededSince, provider: Provider, now: datetime
+) -> dict[str, Reason]:
     """Return the workers to drain now, with the reason."""
     timeout = timedelta(seconds=provider.idle_timeout)
     releases = {
@@ -33,7 +35,9 @@ def select_releases(plan: Plan, since: UnneededSince, provider: Provider, now: d
     return releases | {node: Reason.of("worker_over_maximum") for node in sorted(plan.excess)}
 
 
-def build_request(plan: Plan, nodes: Iterable[Node], occupied: Container[str], provider: Provider) -> WorkerRequest:
+def build_request(
+    plan: ProvisioningPlan, nodes: Iterable[Node], occupied: Container[str], provider: Provider
+) -> WorkerRequest:
     """Return the request for the new workers, and for the current ones that are schedulable or still have hosts."""
     counts = Counter(plan.new)
     excluded = set[str]()
@@ -48,7 +52,7 @@ def build_request(plan: Plan, nodes: Iterable[Node], occupied: Container[str], p
     return WorkerRequest(dict(counts), frozenset(excluded))
 
 
-def count_workers(plan: Plan, nodes: Iterable[Node], provider: Provider) -> dict[str, WorkerCounts]:
+def count_workers(plan: ProvisioningPlan, nodes: Iterable[Node], provider: Provider) -> dict[str, WorkerCounts]:
     """Return the workers of each group by state."""
     alive = Counter((provider.get_group_name(node), bool(node.closed)) for node in nodes if node.is_alive)
     names = (group.name for group in provider.groups)

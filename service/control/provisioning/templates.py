@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 
 from service.control.scheduling.claims import Claim
 from service.control.state.observation import Capacity, Node
-from service.control.state.workers import GROUP_LABEL, Bounds, Provider, WorkerGroup
+from service.control.state.workers import GROUP_LABEL, Provider, WorkerBounds, WorkerGroup
 
 ASSUMED_MEMORY_BYTES = 1 << 44
 
@@ -28,7 +28,7 @@ def build_templates(provider: Provider, nodes: Iterable[Node], claims: Iterable[
     ]
 
 
-def estimate_largest_capacity(capacity: Capacity, provider: Provider, bounds: Bounds) -> Capacity:
+def estimate_largest_capacity(capacity: Capacity, provider: Provider, bounds: WorkerBounds) -> Capacity:
     """Return an upper bound on the cluster's resources, with one node for the largest size of each group."""
     totals = {node.name: node.total for node in build_templates(provider, capacity.nodes, ())}
     nodes = [node for node in capacity.nodes if not provider.get_group_name(node)]

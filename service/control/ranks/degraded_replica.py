@@ -1,7 +1,7 @@
 """Degraded replicas: training on the survivors of a replica while there is no capacity for replacements.
 
 Each surviving host prepares a standby rank for a smaller replica, which gets the generation's last rank numbers. Its
-mesh positions (`seat`) are offset by the size of a full replica to keep the two kinds apart. When capacity returns, the
+mesh positions are offset by the size of a full replica to keep the two kinds apart. When capacity returns, the
 hosts prepare ranks for a full replica again.
 """
 
@@ -24,8 +24,8 @@ from service.control.state.job import Generation, Host, HostState, Phase
 from workers.common.messages.reason import Reason, in_ranks
 from workers.common.spec.model import Layout
 
-Seats = dict[int, tuple[Layout, int]]
-"""Layout and seat of the standby rank to prepare, by host."""
+StandbyTargets = dict[int, tuple[Layout, int]]
+"""Layout and mesh position of the standby rank to prepare, by host."""
 
 
 def prepare_survivors(draft: Draft, offer: Offer) -> None:
@@ -44,39 +44,47 @@ def prepare_survivors(draft: Draft, offer: Offer) -> None:
         if host.state is HostState.WANTED and not host.leaves and not host.is_ahead and host.number not in members
     ]
     copies = (len(others) + len(offer.nodes)) // layout.ranks
-    seats = _seats_in_full_replicas(others, copies, layout) if copies else _seats_in_degraded_replica(draft, others)
-    draft.update_hosts(assign_standby(draft, host, *seats.get(host.number, (None, None))) for host in others)
+    mesh_positions = (
+        _place_in_full_replicas(others, copies, layout) if copies else _place_in_degraded_replica(draft, others)
+    )
+    draft.update_hosts(assign_standby(draft, host, *mesh_positions.get(host.number, (None, None))) for host in others)
 
 
-def _seats_in_full_replicas(others: Iterable[Host], copies: int, layout: Layout) -> Seats:
-    """Return the seat changes needed for these hosts and the joining ones to form full replicas."""
+def _place_in_full_replicas(others: Iterable[Host], copies: int, layout: Layout) -> StandbyTargets:
+    """Return the mesh position changes needed for these hosts and the joining ones to form full replicas."""
     left = Counter(dict.fromkeys(range(layout.ranks), copies))
-    changes = Seats()
+    changes = StandbyTargets()
     without = list[Host]()
     for host in others:
-        if left[host.seat] > 0:
-            left[host.seat] -= 1
+        if left[host.mesh_position] > 0:
+            left[host.mesh_position] -= 1
         else:
             without.append(host)
     for host in sorted(without, key=lambda host: host.next_layout != layout):  # keep existing standbys
-        seat = host.next_seat if host.next_layout == layout and host.next_seat is not None else -1
-        seat = seat if left[seat] > 0 else next((seat for seat in range(layout.ranks) if left[seat] > 0), -1)
-        if seat >= 0:
-            left[seat] -= 1
-            changes[host.number] = layout, seat
+        mesh_position = (
+            host.next_mesh_position if host.next_layout == layout and host.next_mesh_position is not None else -1
+        )
+        mesh_position = (
+            mesh_position
+            if left[mesh_position] > 0
+            else next((mesh_position for mesh_position in range(layout.ranks) if left[mesh_position] > 0), -1)
+        )
+        if mesh_position >= 0:
+            left[mesh_position] -= 1
+            changes[host.number] = layout, mesh_position
     return changes
 
 
-def _seats_in_degraded_replica(draft: Draft, others: list[Host]) -> Seats:
-    """Return the hosts' seats in a new degraded replica; empty if they already form one or cannot form one."""
+def _place_in_degraded_replica(draft: Draft, others: list[Host]) -> StandbyTargets:
+    """Return the hosts' mesh positions in a new degraded replica; empty if they already form one or cannot form one."""
     cut = find_degraded_layout(draft.job, len(others))
     copies = len(draft.live.whole) // draft.job.spec.layout.network
-    if cut is None or copies >= draft.job.spec.shard_count:
+    if cut is None or copies >= draft.job.spec.micro_batch_count:
         return {}
     there = [host.number for host in others]
     if draft.live.smaller == cut and set(draft.live.rest) <= set(there):
         return {}
-    return {number: (cut, seat) for seat, number in enumerate(there[: cut.ranks])}
+    return {number: (cut, mesh_position) for mesh_position, number in enumerate(there[: cut.ranks])}
 
 
 def _note_refusal(draft: Draft) -> None:
@@ -91,21 +99,24 @@ def _note_refusal(draft: Draft) -> None:
             return
 
 
-def get_available_seats(draft: Draft) -> dict[int, int]:
-    """Return each host's seat in a full replica: that of its ready standby, or else that of its current rank."""
+def get_available_positions(draft: Draft) -> dict[int, int]:
+    """Return each host's mesh position in a full replica: its ready standby's, or else its current rank's."""
     whole = draft.job.spec.layout
     return {
-        host.number: (host.next_seat or 0) if get_ready_standby(draft, host, whole) else host.seat
+        host.number: (host.next_mesh_position or 0) if get_ready_standby(draft, host, whole) else host.mesh_position
         for host in draft.hosts
     }
 
 
 def promote_standbys(draft: Draft, after: Generation) -> None:
-    """Update the seats of the hosts that entered the generation with their standby ranks."""
+    """Update the mesh positions of the hosts that entered the generation with their standby ranks."""
     each = draft.job.spec.layout.ranks
     rest = after.rest
     draft.update_hosts(
-        replace(assign_standby(draft, host, None), seat=(host.next_seat or 0) + (each if host.number in rest else 0))
+        replace(
+            assign_standby(draft, host, None),
+            mesh_position=(host.next_mesh_position or 0) + (each if host.number in rest else 0),
+        )
         for host in hosts_to_promote(draft, after)
     )
 
@@ -138,7 +149,7 @@ def select_degraded_replica(
     whole = draft.job.spec.layout
     ahead = sorted(
         (host for host in free.values() if host.next_layout not in (None, whole) and not host.is_ahead),
-        key=lambda host: host.next_seat or 0,
+        key=lambda host: host.next_mesh_position or 0,
     )
     selected = live.rest if free.keys() >= set(live.rest) else ()
     smaller = live.smaller

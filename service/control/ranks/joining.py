@@ -20,7 +20,7 @@ from service.control.state.membership import (
     get_failure_reason,
     get_rank_report,
 )
-from service.control.state.replicas import assign_seats
+from service.control.state.replicas import assign_mesh_positions
 from workers.common.messages.reason import Reason, in_ranks, kind_of
 
 MISSING = "missing"
@@ -61,7 +61,7 @@ def admit_joining_hosts(draft: Draft) -> tuple[int, ...]:
     whole = draft.job.spec.layout
     for number in joining_hosts(draft):
         ahead = get_ready_standby(draft, rows[number], whole)
-        if ahead is None and rows[number].seat >= each:
+        if ahead is None and rows[number].mesh_position >= each:
             continue  # it was in a degraded replica, and has no rank for a full one yet
         report = ahead or get_rank_report(draft.seen, number)
         too_old = find_missing_support(draft.job, draft.seen, number)
@@ -131,9 +131,12 @@ def launch_joining_hosts(draft: Draft, offer: Offer) -> None:
         return
     layout = draft.job.spec.layout
     there = draft.select_hosts({*staying, *coming})
-    taken = [(host.node, (host.next_seat or 0) if host.next_layout == layout else host.seat) for host in there]
-    evicted = [host.seat for host in draft.hosts if host.number in asked and host.number in newest_plan.hosts]
-    draft.launch(newest_plan.number, assign_seats(nodes, taken, layout.ranks, evicted))
+    taken = [
+        (host.node, (host.next_mesh_position or 0) if host.next_layout == layout else host.mesh_position)
+        for host in there
+    ]
+    evicted = [host.mesh_position for host in draft.hosts if host.number in asked and host.number in newest_plan.hosts]
+    draft.launch(newest_plan.number, assign_mesh_positions(nodes, taken, layout.ranks, evicted))
     draft.emit("JOINING", Reason.of("joining", ranks=in_ranks(len(nodes)), others=len(staying)))
 
 

@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.stopping import end_stopped_generation, find_stop_reason
-from service.control.ranks.degraded_replica import get_available_seats
+from service.control.ranks.degraded_replica import get_available_positions
 from service.control.ranks.joining import joining_hosts
 from service.control.scheduling.claims import Offer
 from service.control.state.job import Generation, Host
@@ -94,7 +94,7 @@ def reason_to_close(
 
 def _count_usable(draft: Draft, numbers: Iterable[int]) -> int:
     """Return how many of these hosts form full replicas."""
-    return len(group_replicas(numbers, get_available_seats(draft), draft.job.spec.layout.ranks))
+    return len(group_replicas(numbers, get_available_positions(draft), draft.job.spec.layout.ranks))
 
 
 def _check_parking_timeout(draft: Draft, since: datetime, staying: Sequence[int], least: int) -> Reason | None:

@@ -19,11 +19,14 @@ def standby_of(draft: Draft, host: Host) -> Standby | None:
     """Return the host's standby rank, once the host has started it."""
     assert host.next_layout is not None, "the host is assigned a standby"
     layout = host.next_layout.wire
-    seat = host.next_seat or 0
+    mesh_position = host.next_mesh_position or 0
     match draft.seen.host(host.number):
         case Reporting(report) if host.is_ahead:
-            return Standby(layout, seat, report.rank, report.exit)
-        case Reporting(report) if report.standby and (report.standby.layout, report.standby.seat) == (layout, seat):
+            return Standby(layout, mesh_position, report.rank, report.exit)
+        case Reporting(report) if report.standby and (report.standby.layout, report.standby.mesh_position) == (
+            layout,
+            mesh_position,
+        ):
             return report.standby
         case _:
             return None
@@ -73,8 +76,10 @@ def get_unready_reason(draft: Draft, host: Host) -> Reason | None:
     return None if standby is None else get_exit_reason(standby.rank, standby.exit)
 
 
-def assign_standby(draft: Draft, host: Host, layout: Layout | None, seat: int | None = None) -> Host:
+def assign_standby(draft: Draft, host: Host, layout: Layout | None, mesh_position: int | None = None) -> Host:
     """Return the host's row with a standby assigned, or with the assignment cleared if `layout` is None."""
-    if host.is_ahead or (host.next_layout, host.next_seat) == (layout, seat):
+    if host.is_ahead or (host.next_layout, host.next_mesh_position) == (layout, mesh_position):
         return host
-    return replace(host, next_layout=layout, next_seat=seat, next_since=None if layout is None else draft.now)
+    return replace(
+        host, next_layout=layout, next_mesh_position=mesh_position, next_since=None if layout is None else draft.now
+    )

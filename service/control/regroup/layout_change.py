@@ -28,7 +28,7 @@ from service.control.scheduling.degraded_layout import degrade_job
 from service.control.state.features import find_missing_support
 from service.control.state.job import Generation, GenerationState, Host, HostState, Job
 from service.control.state.membership import find_numeric_mismatch, forms_grid
-from service.control.state.replicas import assign_seats, group_replicas
+from service.control.state.replicas import assign_mesh_positions, group_replicas
 from workers.common.messages.reason import Reason, in_ranks, kind_of
 from workers.common.spec.model import Layout
 from workers.common.wire.features import Feature
@@ -155,31 +155,35 @@ def _launch_ahead(draft: Draft, offer: Offer, there: Sequence[Host], most: int, 
         return []
     nodes = offer.nodes[: most - len(there)]
     each = target.ranks
-    taken = assign_seats([host.node for host in there], (), each)
-    return draft.launch(draft.live.number, assign_seats(nodes, taken, each), ahead=target)
+    taken = assign_mesh_positions([host.node for host in there], (), each)
+    return draft.launch(draft.live.number, assign_mesh_positions(nodes, taken, each), ahead=target)
 
 
 def _assign_standbys(draft: Draft, numbers: Sequence[int], target: Layout) -> None:
-    """Distribute the new layout's seats evenly over these hosts, and clear the standbys of all others."""
+    """Distribute the new layout's mesh positions evenly over these hosts, and clear the standbys of all others."""
     each = target.ranks
     hosts = {host.number: host for host in draft.hosts if host.number in numbers}
-    seats = dict[int, int]()
-    is_recut = target.even == draft.job.spec.layout.even  # speeds are per seat
+    mesh_positions = dict[int, int]()
+    is_recut = target.even == draft.job.spec.layout.even  # speeds are per mesh position
     for host in sorted(hosts.values(), key=lambda host: not host.is_ahead):
-        # Keep an existing standby, unless the loss of a host has made its seat oversubscribed.
-        seat = host.seat if is_recut and host.next_seat is None else host.next_seat
-        if seat is not None and [*seats.values()].count(seat) < len(numbers) // each:
-            seats[host.number] = seat
-    taken = [(hosts[number].node, seat) for number, seat in seats.items()]
-    left = [host for host in hosts.values() if host.number not in seats]
-    for node, seat in assign_seats([host.node for host in left], taken, each):
-        host = next(host for host in left if host.node == node and host.number not in seats)
-        seats[host.number] = seat
+        # Keep an existing standby, unless the loss of a host has made its mesh position oversubscribed.
+        mesh_position = host.mesh_position if is_recut and host.next_mesh_position is None else host.next_mesh_position
+        if mesh_position is not None and [*mesh_positions.values()].count(mesh_position) < len(numbers) // each:
+            mesh_positions[host.number] = mesh_position
+    taken = [(hosts[number].node, mesh_position) for number, mesh_position in mesh_positions.items()]
+    left = [host for host in hosts.values() if host.number not in mesh_positions]
+    for node, mesh_position in assign_mesh_positions([host.node for host in left], taken, each):
+        host = next(host for host in left if host.node == node and host.number not in mesh_positions)
+        mesh_positions[host.number] = mesh_position
     draft.terminate(
-        *(number for number in numbers if hosts[number].is_ahead and hosts[number].next_seat != seats[number])
+        *(
+            number
+            for number in numbers
+            if hosts[number].is_ahead and hosts[number].next_mesh_position != mesh_positions[number]
+        )
     )
     draft.hosts = tuple(
-        assign_standby(draft, host, target if host.number in seats else None, seats.get(host.number))
+        assign_standby(draft, host, target if host.number in mesh_positions else None, mesh_positions.get(host.number))
         for host in draft.hosts
     )
 
@@ -196,9 +200,11 @@ def _hand_over(draft: Draft, job: Job, secret: Callable[[], str]) -> Reason | No
         if text := find_missing_support(job, draft.seen, number) or find_numeric_mismatch(job, rank):
             return text
         job = replace(job, probe=job.probe | rank.probe)
-    members = group_replicas(ready, {host.number: host.next_seat or 0 for host in hosts}, job.spec.layout.ranks)
+    members = group_replicas(
+        ready, {host.number: host.next_mesh_position or 0 for host in hosts}, job.spec.layout.ranks
+    )
     if not members:
-        return None  # a host with a duplicate seat was terminated: wait for its replacement
+        return None  # a host with a duplicate mesh position was terminated: wait for its replacement
     others = {*joining_hosts(draft), *(host.number for host in hosts if host.is_ahead)}
     draft.terminate(*(others - {*members}))
     leaving = tuple(number for number in draft.live.hosts if number in draft.wanted() and number not in members)
@@ -255,7 +261,7 @@ def enter_layout(draft: Draft, after: Generation) -> None:
     """Switch the job and its hosts to the layout of a generation that has gone live."""
     # A host lists its new rank as a standby until it sees that rank train.
     ranks = [(report.standby or report).rank for report in draft.seen.reports(sorted(after.hosts))]
-    draft.hosts = tuple(_in_next_seat(host, after.hosts) for host in draft.hosts)
+    draft.hosts = tuple(_adopt_next_position(host, after.hosts) for host in draft.hosts)
     probe = {name: digest for rank in ranks for name, digest in rank.probe.items()}
     layout = draft.job.layout_in(after)
     is_cut = draft.job.whole is not None
@@ -265,6 +271,12 @@ def enter_layout(draft: Draft, after: Generation) -> None:
     draft.job = replace(job, probe=probe, aim=draft.job.aim if is_kept else None)
 
 
-def _in_next_seat(host: Host, members: Container[int]) -> Host:
-    seat = host.next_seat if host.number in members and host.next_seat is not None else host.seat
-    return replace(host, seat=seat, next_layout=None, next_seat=None, next_since=None, is_ahead=False)
+def _adopt_next_position(host: Host, members: Container[int]) -> Host:
+    mesh_position = (
+        host.next_mesh_position
+        if host.number in members and host.next_mesh_position is not None
+        else host.mesh_position
+    )
+    return replace(
+        host, mesh_position=mesh_position, next_layout=None, next_mesh_position=None, next_since=None, is_ahead=False
+    )

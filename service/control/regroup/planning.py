@@ -5,13 +5,13 @@ from dataclasses import replace
 
 from service.control.lifecycle.draft import Draft
 from service.control.policies.balance import assign_by_speed
-from service.control.ranks.degraded_replica import get_available_seats, select_degraded_replica
+from service.control.ranks.degraded_replica import get_available_positions, select_degraded_replica
 from service.control.ranks.joining import find_incomplete_replica_hosts
 from service.control.ranks.leaving import RECLAIMED
 from service.control.ranks.standby import get_ready_standby
 from service.control.state.job import Generation, GenerationState, Phase
 from service.control.state.membership import forms_grid, get_rank_report
-from service.control.state.replicas import Bounds, select_replicas
+from service.control.state.replicas import SizeBounds, select_replicas
 from workers.common.messages.reason import Reason, in_ranks, kind_of
 from workers.common.spec.model import Layout
 
@@ -65,7 +65,9 @@ def save_from_degraded_replica(draft: Draft, secret: Callable[[], str], why: Rea
     smaller = draft.live.smaller
     assert smaller is not None, "the generation has a degraded replica"
     draft.terminate(*(number for number in draft.wanted() if number not in draft.live.rest))
-    draft.update_hosts(replace(host, seat=host.seat - each) for host in draft.select_hosts(draft.live.rest))
+    draft.update_hosts(
+        replace(host, mesh_position=host.mesh_position - each) for host in draft.select_hosts(draft.live.rest)
+    )
     draft.job = draft.job.degrade_to(smaller)
     plan_generation(draft, draft.live.rest, secret, why, is_closing=True)
     if draft.job.phase is Phase.RUNNING:
@@ -105,10 +107,10 @@ def select_members(draft: Draft, staying: Sequence[int], ready: Sequence[int], l
     holders = draft.live.hosts
     layout = job.spec.layout
     if layout.ranks > 1:
-        seats = get_available_seats(draft)
+        mesh_positions = get_available_positions(draft)
         stays, leaves = ([n for n in (*staying, *ready) if (n in asked) is is_asked] for is_asked in (False, True))
-        bounds = Bounds(layout.ranks, least, min(job.target, job.spec.busy_ranks))
-        return select_replicas(stays, leaves, holders, seats, bounds)
+        bounds = SizeBounds(layout.ranks, least, min(job.target, job.spec.busy_ranks))
+        return select_replicas(stays, leaves, holders, mesh_positions, bounds)
     free = [number for number in (*staying, *ready) if number not in asked]
     is_held = any(number in holders and number not in asked for number in staying)
     needed = max(least - len(free), 0 if is_held else 1)

@@ -92,8 +92,10 @@ def _close(
         return
     each = draft.job.spec.layout.ranks
     if each > 1:
-        seats = {host.number: host.seat for host in draft.hosts}
-        staying = group_replicas(sorted(staying, key=lambda number: number not in draft.live.hosts), seats, each)
+        mesh_positions = {host.number: host.mesh_position for host in draft.hosts}
+        staying = group_replicas(
+            sorted(staying, key=lambda number: number not in draft.live.hosts), mesh_positions, each
+        )
     plan_generation(draft, staying, secret, why, is_closing=True)
 
 

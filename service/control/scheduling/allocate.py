@@ -19,7 +19,7 @@ from service.control.scheduling.ledger import Grant, Hold, Ledger
 from service.control.scheduling.lookahead import grant_without_cycles
 from service.control.scheduling.ordering import PastUsage, select_new_heads
 from service.control.scheduling.placement import VIRTUAL_PREFIX, FreeCapacity, to_units
-from service.control.scheduling.preparation import Problem
+from service.control.scheduling.preparation import AllocationProblem
 from service.control.scheduling.shortage import Shortages
 from service.control.state.observation import Capacity
 from service.control.state.teams import SchedulerConfig
@@ -50,7 +50,7 @@ def allocate(
 
     Without the `approval` of an earlier review, the pass reviews its suspensions itself, which takes longer.
     """
-    problem = Problem(claims, capacity, config, past or {}, now)
+    problem = AllocationProblem(claims, capacity, config, past or {}, now)
     rounds = grant_without_cycles(problem) if approval is None else problem.run_rounds(problem.claims, approval)
     rounds.explain_shortages()
     ledger = rounds.ledger

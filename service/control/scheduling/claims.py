@@ -9,7 +9,7 @@ from typing import NamedTuple
 from service.control.scheduling.degraded_layout import min_ranks
 from service.control.scheduling.job_length import JobLength, classify_length
 from service.control.scheduling.placement import Needs, needs_of
-from service.control.scheduling.speedup import Batch, Size, estimate_startup, predict_sizes
+from service.control.scheduling.speedup import Size, StepDivision, estimate_startup, predict_sizes
 from service.control.state.job import TRAINS, Host, HostState, Job, Phase, Snapshot
 from service.control.state.teams import DEFAULT_TEAM, SchedulerConfig
 from workers.common.messages.reason import NOTHING, Reason
@@ -286,7 +286,7 @@ def _build_curve(snapshot: Snapshot, claim: Claim, now: datetime) -> Curve:
     is_settled = not claim.is_waiting and bool(job.step_times) and (settles is None or now >= settles)
     have = len(claim.staying) - len(claim.staying) % claim.replica
     most = claim.most if is_settled else min(claim.most, max(claim.own, have))
-    sizes = predict_sizes(Batch.of(job.spec), claim.least, most, have, job.step_times)
+    sizes = predict_sizes(StepDivision.of(job.spec), claim.least, most, have, job.step_times)
     steps = _round_coarsely((job.steps_total or job.spec.steps or 0) - job.step)
     startup = estimate_startup(snapshot.lived, ASSUMED_STARTUP_SECONDS)
     recent = [when for when in snapshot.rescaled_at if now - when < RESCALE_WINDOW]

@@ -23,7 +23,7 @@ class Loss(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class History:
+class DampingHistory:
     """What the jobs have lost since the demand last changed."""
 
     losses: Counter[Loss] = field(default_factory=Counter)
@@ -31,24 +31,24 @@ class History:
     """The losses of the latest pass. They count once the jobs have followed their offers."""
 
 
-def note_offers(history: History, claims: Sequence[Claim], offers: Mapping[str, Offer]) -> History:
+def note_offers(history: DampingHistory, claims: Sequence[Claim], offers: Mapping[str, Offer]) -> DampingHistory:
     """Return the history with the losses that a pass has decided."""
     offered = [
         Loss(claim.job, tuple(sorted(claim.staying)), offer.suspends)
         for claim in claims
         if (offer := offers[claim.job]).suspends or offer.released
     ]
-    return History(history.losses, offered)
+    return DampingHistory(history.losses, offered)
 
 
-def count_losses(history: History, claims: Sequence[Claim]) -> History:
+def count_losses(history: DampingHistory, claims: Sequence[Claim]) -> DampingHistory:
     """Return the history with the losses that have happened since the latest pass."""
     nodes = {claim.job: claim.staying for claim in claims} if history.offered else {}
     happened = (loss for loss in history.offered if tuple(sorted(nodes[loss.job])) != loss.nodes)
-    return History(history.losses + Counter(happened))
+    return DampingHistory(history.losses + Counter(happened))
 
 
-def damp_cycles(history: History, claims: Sequence[Claim]) -> Sequence[Claim]:
+def damp_cycles(history: DampingHistory, claims: Sequence[Claim]) -> Sequence[Claim]:
     """Return the claims, with the jobs that are in a cycle protected or capped."""
     if not (repeated := [loss for loss, count in history.losses.items() if count >= REPEATS]):
         return claims

@@ -11,14 +11,14 @@ from collections.abc import Iterator, Sequence
 from heapq import heapify, heappop, heappush
 
 from service.control.scheduling.ledger import Grant
-from service.control.scheduling.requests import Request, request_minimums, request_opportunistic, request_up_to
-from service.control.scheduling.utility import Options, Scaling
+from service.control.scheduling.requests import GrowthRequest, request_minimums, request_opportunistic, request_up_to
+from service.control.scheduling.utility import Options, UtilityCurve
 
 ORDER_OFFSET = 3.5
 ORDER_EXPONENT = 1.5
 
 
-def request_elastic(grants: Sequence[Grant], *, is_last: bool, is_shared: bool) -> Iterator[Request]:
+def request_elastic(grants: Sequence[Grant], *, is_last: bool, is_shared: bool) -> Iterator[GrowthRequest]:
     """Yield the requests of one team.
 
     `is_last` says that no jobs of lower priority follow, so that opportunistic ranks may be granted. `is_shared` says
@@ -38,7 +38,9 @@ def request_elastic(grants: Sequence[Grant], *, is_last: bool, is_shared: bool) 
         yield from request_opportunistic(fixed)
 
 
-def _request_by_utility(scalings: Sequence[tuple[Grant, Scaling]], is_last: bool, is_shared: bool) -> Iterator[Request]:
+def _request_by_utility(
+    scalings: Sequence[tuple[Grant, UtilityCurve]], is_last: bool, is_shared: bool
+) -> Iterator[GrowthRequest]:
     """Yield the step with the most utility per unit of capacity, until no step is left."""
     by_work = sorted(scalings, key=lambda item: -item[1].work * item[0].cost)
     heap = []
@@ -52,8 +54,8 @@ def _request_by_utility(scalings: Sequence[tuple[Grant, Scaling]], is_last: bool
         _, longer, ranks, weight, most = heappop(heap)
         grant, scaling = by_work[longer]
         if is_shared:
-            yield from (Request(grant, size) for size, _ in scaling.options if len(grant.nodes) < size < ranks)
-        yield Request(grant, ranks)
+            yield from (GrowthRequest(grant, size) for size, _ in scaling.options if len(grant.nodes) < size < ranks)
+        yield GrowthRequest(grant, ranks)
         most = most if len(grant.nodes) >= ranks else ranks - 1
         if step := _find_best_step(scaling.options, len(grant.nodes), most):
             heappush(heap, (-step[0] * weight, longer, step[1], weight, most))
@@ -73,9 +75,9 @@ def _find_best_step(options: Options, have: int, most: int) -> tuple[float, int]
     return best
 
 
-def _request_remainder(grant: Grant) -> Iterator[Request]:
+def _request_remainder(grant: Grant) -> Iterator[GrowthRequest]:
     """Give a job the size that it requested if nobody else has a use for the capacity."""
     claim = grant.claim
     yield from request_up_to(grant, claim.own if claim.is_waiting else min(claim.own, len(claim.staying)))
     if len(grant.nodes) < claim.own:
-        yield Request(grant, claim.own, is_spare_only=True)
+        yield GrowthRequest(grant, claim.own, is_spare_only=True)

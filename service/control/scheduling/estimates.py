@@ -1,6 +1,6 @@
 """Estimated start times of waiting jobs.
 
-The estimate replays the queue in order against resource totals. It ignores node boundaries, later submissions and the
+The estimate simulates the queue in order against resource totals. It ignores node boundaries, later submissions and the
 slowdown of jobs that shrink.
 """
 

@@ -24,7 +24,7 @@ from service.control.scheduling.estimates import estimate_waits
 from service.control.scheduling.ledger import Grant, Hold, Ledger
 from service.control.scheduling.placement import Needs
 from service.control.scheduling.preemption import EPSILON, Preemptor, Victims, select_victims
-from service.control.scheduling.requests import Request, request_fifo, request_minimums, request_survivors
+from service.control.scheduling.requests import GrowthRequest, request_fifo, request_minimums, request_survivors
 from service.control.state.teams import Policy
 from workers.common.messages.reason import Reason
 
@@ -138,7 +138,7 @@ class Rounds:
             active = _select(queues, priority, priorities[0]) if is_last else level
             self._share_fairly(self._list_requests(active, is_last=is_last), is_guaranteed)
 
-    def _list_first_requests(self, level: Queues, *, is_guaranteed: bool) -> Iterator[Request]:
+    def _list_first_requests(self, level: Queues, *, is_guaranteed: bool) -> Iterator[GrowthRequest]:
         """Yield the requests that precede fair sharing.
 
         Running jobs below their minimum size come first: they hold idle ranks, and two of them could deadlock. Then
@@ -150,13 +150,13 @@ class Rounds:
             heads.sort(key=lambda grant: (grant.claim.ticket, grant.claim.created))
             yield from request_minimums(head for head in heads if head.account.share < self._fair_share - EPSILON)
 
-    def _list_requests(self, queues: Queues, *, is_last: bool) -> list[Iterator[Request]]:
+    def _list_requests(self, queues: Queues, *, is_last: bool) -> list[Iterator[GrowthRequest]]:
         teams = [queue for queue in queues.values() if queue]
         if self._policy == "fifo":
             return [request_fifo(queue, is_last=is_last) for queue in teams]
         return [request_elastic(queue, is_last=is_last, is_shared=len(teams) > 1) for queue in teams]
 
-    def _share_fairly(self, teams: Sequence[Iterator[Request]], is_guaranteed: bool) -> None:
+    def _share_fairly(self, teams: Sequence[Iterator[GrowthRequest]], is_guaranteed: bool) -> None:
         """Serve the teams' requests in ascending order of the weighted share that each one results in."""
         heap = [
             (_rate(request), index, request)
@@ -172,7 +172,7 @@ class Rounds:
             else:
                 heapreplace(heap, (_rate(following), index, following))
 
-    def _serve(self, request: Request, *, is_guaranteed: bool) -> None:
+    def _serve(self, request: GrowthRequest, *, is_guaranteed: bool) -> None:
         """Grant a request entirely, or record why it is refused."""
         grant = request.grant
         claim = request.grant.claim
@@ -195,7 +195,7 @@ class Rounds:
         elif not claim.is_preemptible:
             add_usage(self._unpreemptible, claim.needs, count)
 
-    def _admit_in_any_class(self, request: Request, count: int, is_guaranteed: bool) -> Hold | None:
+    def _admit_in_any_class(self, request: GrowthRequest, count: int, is_guaranteed: bool) -> Hold | None:
         grant = request.grant
         hold = None
         for claim in self.ledger.list_alternatives(grant):
@@ -204,7 +204,7 @@ class Rounds:
                 break
         return hold
 
-    def _admit(self, request: Request, count: int, is_guaranteed: bool) -> Hold | None:
+    def _admit(self, request: GrowthRequest, count: int, is_guaranteed: bool) -> Hold | None:
         """Grant the ranks, by preemption if necessary. Return what prevents that, or None."""
         grant = request.grant
         claim = request.grant.claim
@@ -331,7 +331,7 @@ def _select(queues: Queues, lowest: int, highest: int) -> dict[str, list[Grant]]
     }
 
 
-def _rate(request: Request) -> float:
+def _rate(request: GrowthRequest) -> float:
     """Return the team's weighted share after a request, or before it if the job already has these ranks.
 
     A rank therefore moves only to a team that is then still no better off, and indivisible shares cause no flapping.

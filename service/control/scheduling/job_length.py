@@ -7,7 +7,7 @@ and only if it can grow to make up for that.
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
-from service.control.scheduling.speedup import Batch, predict_sizes
+from service.control.scheduling.speedup import StepDivision, predict_sizes
 from service.control.state.job import Job
 
 LONG_SECONDS = 3 * 3600.0
@@ -29,7 +29,7 @@ def classify_length(job: Job, now: datetime) -> JobLength:
     if not job.step_times:
         return JobLength(is_short=True)
     least = job.spec.least_ranks
-    (size,) = predict_sizes(Batch.of(job.spec), least, least, 0, job.step_times)
+    (size,) = predict_sizes(StepDivision.of(job.spec), least, least, 0, job.step_times)
     seconds = (job.steps_total - job.step) * size.across_nodes
     if job.spec.max_runtime is not None:
         seconds = min(seconds, job.spec.max_runtime - job.runtime_at(now))

@@ -13,7 +13,7 @@ from typing import Literal
 from service.control.scheduling.admission import Units, add_usage
 from service.control.scheduling.claims import Claim
 from service.control.scheduling.placement import VIRTUAL_PREFIX, FreeCapacity, Needs
-from service.control.scheduling.utility import Scaling, scaling_of
+from service.control.scheduling.utility import UtilityCurve, scaling_of
 from workers.common.messages.reason import Reason
 
 Hold = Literal["capacity", "fragmentation", "limit", "cluster", "reservation", "release", "backoff"]
@@ -55,7 +55,7 @@ class Grant:
     """Why the latest request was refused."""
     suspension: Reason | None = None
     """Why the running job must be suspended."""
-    scaling: Scaling | None = None
+    scaling: UtilityCurve | None = None
     """Set once the job has ranks, if the elastic policy sizes it."""
 
 

@@ -10,27 +10,27 @@ from dataclasses import replace
 from service.control.scheduling.claims import Claim, as_suspended
 from service.control.scheduling.granting import Approval, Rounds, Suspension
 from service.control.scheduling.placement import UNLIMITED
-from service.control.scheduling.preparation import Problem
+from service.control.scheduling.preparation import AllocationProblem
 from workers.common.collector import pause_collector
 
 CLAIMS_PER_REVIEW = 2000
 """Bounds the time of a review: the number of trials times the number of claims, but at least one trial."""
 
 
-def grant_without_cycles(problem: Problem) -> Rounds:
+def grant_without_cycles(problem: AllocationProblem) -> Rounds:
     """Run the rounds without futile suspensions."""
     rounds, futile = _review(problem)
     return problem.run_rounds(problem.claims, _approve(rounds.suspensions, futile)) if futile else rounds
 
 
 @pause_collector()
-def approve_suspensions(problem: Problem) -> Approval:
+def approve_suspensions(problem: AllocationProblem) -> Approval:
     """Return the suspensions that a later pass may make without a trial of its own."""
     rounds, futile = _review(problem)
     return _approve(rounds.suspensions, futile)
 
 
-def _review(problem: Problem) -> tuple[Rounds, list[Suspension]]:
+def _review(problem: AllocationProblem) -> tuple[Rounds, list[Suspension]]:
     """Repeat the rounds without the futile requests. Return the last rounds and their futile suspensions."""
     sizes = dict.fromkeys((claim.job for claim in problem.claims), UNLIMITED)
     trials = CLAIMS_PER_REVIEW // max(1, len(sizes))

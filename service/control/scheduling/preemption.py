@@ -38,7 +38,7 @@ EPSILON = 1e-9
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
+class VictimGroup:
     """The possible victims among one team's guaranteed or borrowing jobs of one priority."""
 
     priority: int
@@ -58,12 +58,12 @@ class Victims:
         members = defaultdict[tuple[str, int, bool], list[Grant]](list)
         for grant in grants:
             members[grant.claim.team, grant.claim.priority, grant.claim.job in guaranteed].append(grant)
-        self.by_team = defaultdict[str, list[Group]](list)
-        self.borrowing = list[Group]()
-        self._group_of: dict[str, Group] = {}
+        self.by_team = defaultdict[str, list[VictimGroup]](list)
+        self.borrowing = list[VictimGroup]()
+        self._group_of: dict[str, VictimGroup] = {}
         for (team, priority, is_guaranteed), jobs in members.items():
             running = _order_victims(grant for grant in jobs if grant.nodes and grant.claim.job in suspendable)
-            group = Group(priority, jobs[0].account, running, min(grant.cost for grant in jobs))
+            group = VictimGroup(priority, jobs[0].account, running, min(grant.cost for grant in jobs))
             self.by_team[team].append(group)
             self.borrowing += [] if is_guaranteed else [group]
             self._group_of.update((grant.claim.job, group) for grant in jobs)
@@ -132,7 +132,7 @@ def _drop_unneeded(trial: "_Trial", chosen: Sequence[Preemption]) -> list[Preemp
     return needed
 
 
-def _list_candidates(request: Preemptor, eligible: Sequence[Group]) -> Iterator[Preemption]:
+def _list_candidates(request: Preemptor, eligible: Sequence[VictimGroup]) -> Iterator[Preemption]:
     """Yield the grants of this pass that can be revoked, and then the running jobs that can be suspended."""
     removed = defaultdict[str, float](float)
     shrunk = set[str]()
@@ -154,7 +154,7 @@ def _list_candidates(request: Preemptor, eligible: Sequence[Group]) -> Iterator[
             yield from preempt(grant, 0, grant.claim.least if grant.claim.job in shrunk else len(grant.nodes))
 
 
-def _select_groups(request: Preemptor, victims: Victims) -> list[Group]:
+def _select_groups(request: Preemptor, victims: Victims) -> list[VictimGroup]:
     """Return the groups that may hold victims: lowest priority first, and then the team that borrows most."""
     claim = request.grant.claim
     account = request.grant.account

@@ -13,7 +13,7 @@ from service.control.state.teams import SchedulerConfig
 from workers.common.spec.model import UNIT
 
 
-class Problem:
+class AllocationProblem:
     """Ordered claims and the empty cluster. The rounds can run on them any number of times."""
 
     def __init__(

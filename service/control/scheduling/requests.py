@@ -9,7 +9,7 @@ from typing import NamedTuple
 from service.control.scheduling.ledger import Grant
 
 
-class Request(NamedTuple):
+class GrowthRequest(NamedTuple):
     """A job's request to grow to `ranks` ranks."""
 
     grant: Grant
@@ -18,12 +18,12 @@ class Request(NamedTuple):
     """Whether the request must not take capacity from a running rank."""
 
 
-def request_minimums(grants: Iterable[Grant]) -> Iterator[Request]:
+def request_minimums(grants: Iterable[Grant]) -> Iterator[GrowthRequest]:
     """Yield the minimum size of each job that does not have it."""
-    return (Request(grant, grant.claim.least) for grant in grants if len(grant.nodes) < grant.claim.least)
+    return (GrowthRequest(grant, grant.claim.least) for grant in grants if len(grant.nodes) < grant.claim.least)
 
 
-def request_fifo(grants: Sequence[Grant], *, is_last: bool) -> Iterator[Request]:
+def request_fifo(grants: Sequence[Grant], *, is_last: bool) -> Iterator[GrowthRequest]:
     """Serve jobs in order, and reclaim only opportunistic ranks, only for a waiting job's minimum size.
 
     `is_last` says that no jobs of lower priority follow, so that opportunistic ranks may be granted.
@@ -41,20 +41,20 @@ def request_fifo(grants: Sequence[Grant], *, is_last: bool) -> Iterator[Request]
         yield from request_opportunistic(grants)
 
 
-def request_up_to(grant: Grant, ranks: int, *, is_spare_only: bool = False) -> Iterator[Request]:
+def request_up_to(grant: Grant, ranks: int, *, is_spare_only: bool = False) -> Iterator[GrowthRequest]:
     """Grow a job that has its minimum size towards `ranks`, one replica at a time, until a request is refused."""
     claim = grant.claim
     if claim.is_script and claim.staying:
-        yield Request(grant, ranks, is_spare_only)
+        yield GrowthRequest(grant, ranks, is_spare_only)
         return
     for step in (claim.replica, 1) if claim.uses_partial_replica else (claim.replica,):
         while (grant.nodes or claim.staying) and (wanted := _next_multiple(len(grant.nodes), step)) <= ranks:
-            yield Request(grant, wanted, is_spare_only)
+            yield GrowthRequest(grant, wanted, is_spare_only)
             if len(grant.nodes) < wanted:
                 break
 
 
-def request_opportunistic(grants: Iterable[Grant]) -> Iterator[Request]:
+def request_opportunistic(grants: Iterable[Grant]) -> Iterator[GrowthRequest]:
     """Let jobs keep their opportunistic ranks, oldest job first, and offer more to their autoscalers in turn."""
     able = [grant for grant in grants if grant.claim.own <= len(grant.nodes) < grant.claim.most]
     for grant in able:
@@ -64,18 +64,18 @@ def request_opportunistic(grants: Iterable[Grant]) -> Iterator[Request]:
         able = []
         for grant in growing:
             wanted = len(grant.nodes) + 1
-            yield Request(grant, wanted)
+            yield GrowthRequest(grant, wanted)
             if len(grant.nodes) == wanted:
                 able.append(grant)
 
 
-def request_survivors(grants: Iterable[Grant]) -> Iterator[Request]:
+def request_survivors(grants: Iterable[Grant]) -> Iterator[GrowthRequest]:
     """Let jobs keep the survivors of an incomplete replica, which replacements may complete."""
     for grant in grants:
         have = len(grant.claim.staying)
         replica = grant.claim.replica
         if have % replica and have - have % replica == len(grant.nodes) and have <= grant.claim.most:
-            yield Request(grant, have)
+            yield GrowthRequest(grant, have)
 
 
 def _next_multiple(ranks: int, step: int) -> int:

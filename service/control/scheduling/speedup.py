@@ -30,24 +30,24 @@ class Size(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Batch:
+class StepDivision:
     """How a job divides a step among its ranks."""
 
-    shards: int
+    micro_batch_count: int
     model_copy: int
     """Ranks per model copy."""
     replica: int
     redundancy: int
 
     @classmethod
-    def of(cls, spec: JobSpec) -> "Batch":
+    def of(cls, spec: JobSpec) -> "StepDivision":
         """Return the division of a spec in its current layout."""
-        return cls(spec.shard_count, spec.layout.network, spec.layout.ranks, spec.redundancy)
+        return cls(spec.micro_batch_count, spec.layout.network, spec.layout.ranks, spec.redundancy)
 
     def count_micro_batches(self, ranks: int) -> int:
         """Return the micro-batch count of the busiest rank. Hot standbys compute none."""
         copies = count_active_ranks(ranks, self.replica, self.redundancy) // self.model_copy
-        return -(-self.shards // max(1, copies))
+        return -(-self.micro_batch_count // max(1, copies))
 
 
 def estimate_startup(lived: Sequence[GenerationSpeed], unmeasured: float = 0.0) -> float:
@@ -64,7 +64,9 @@ def add_measurement(known: tuple[StepTime, ...], new: StepTime) -> tuple[StepTim
 
 
 @lru_cache(maxsize=8192)
-def predict_sizes(batch: Batch, least: int, most: int, have: int, known: tuple[StepTime, ...]) -> tuple[Size, ...]:
+def predict_sizes(
+    batch: StepDivision, least: int, most: int, have: int, known: tuple[StepTime, ...]
+) -> tuple[Size, ...]:
     """Return the rank counts that reduce the busiest rank's work, and the current one, in ascending order.
 
     Without measurements, the times are in micro-batches instead of seconds.
@@ -79,7 +81,7 @@ def predict_sizes(batch: Batch, least: int, most: int, have: int, known: tuple[S
     return tuple(sizes)
 
 
-def _predict_size(batch: Batch, ranks: int, known: Sequence[StepTime]) -> Size:
+def _predict_size(batch: StepDivision, ranks: int, known: Sequence[StepTime]) -> Size:
     local = _find_nearest(ranks, [item for item in known if item.nodes == 1])
     remote = _find_nearest(ranks, [item for item in known if item.nodes > 1]) or local
     assert remote is not None, "there is a measurement"
@@ -96,12 +98,12 @@ def _find_nearest(ranks: int, known: Sequence[StepTime]) -> StepTime | None:
     return min(reversed(known), key=lambda item: abs(log(item.ranks / ranks)), default=None)
 
 
-def _time_per_micro_batch(batch: Batch, measured: StepTime) -> float:
+def _time_per_micro_batch(batch: StepDivision, measured: StepTime) -> float:
     longest = measured.step / batch.count_micro_batches(measured.ranks)
     return min(measured.micro_batch, longest) or longest
 
 
-def extrapolate_step_time(batch: Batch, measured: StepTime, ranks: int) -> float:
+def extrapolate_step_time(batch: StepDivision, measured: StepTime, ranks: int) -> float:
     """Return the step time with `ranks` ranks, if the communication overhead stays the same."""
     more = batch.count_micro_batches(ranks) - batch.count_micro_batches(measured.ranks)
     return measured.step + more * _time_per_micro_batch(batch, measured)

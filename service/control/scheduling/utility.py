@@ -32,7 +32,7 @@ Options = tuple[tuple[int, float], ...]
 """Rank counts with their utility, in ascending order."""
 
 
-class Scaling(NamedTuple):
+class UtilityCurve(NamedTuple):
     """A job's utility by size, before it is weighted against other jobs."""
 
     options: Options
@@ -46,7 +46,7 @@ class Scaling(NamedTuple):
     """Whether the job was rescaled so often that it neither makes way for a move, nor takes ranks without a speedup."""
 
 
-def scaling_of(claim: Claim, per_node: int) -> Scaling | None:
+def scaling_of(claim: Claim, per_node: int) -> UtilityCurve | None:
     """Return a job's utilities, if the elastic policy sizes it. `per_node` of its ranks fit on the largest node."""
     if claim.curve is None:
         return None
@@ -56,7 +56,7 @@ def scaling_of(claim: Claim, per_node: int) -> Scaling | None:
 
 
 @lru_cache(maxsize=8192)
-def compute_scaling(curve: Curve, have: int, is_on_one_node: bool, per_node: int) -> Scaling:
+def compute_scaling(curve: Curve, have: int, is_on_one_node: bool, per_node: int) -> UtilityCurve:
     """Return the utilities of a job that has `have` ranks."""
     seconds = dict[int, float]()
     one_node = set[int]()
@@ -75,7 +75,7 @@ def compute_scaling(curve: Curve, have: int, is_on_one_node: bool, per_node: int
     least = curve.sizes[0].ranks
     is_often_rescaled = curve.rescales >= MANY_RESCALES
     work = curve.steps_left * slowest * least * (HOLDER_WORK_FACTOR if have > least else 1.0)
-    return Scaling(tuple(values.items()), frozenset(one_node), useful[-1] in one_node, work, is_often_rescaled)
+    return UtilityCurve(tuple(values.items()), frozenset(one_node), useful[-1] in one_node, work, is_often_rescaled)
 
 
 def _add_hysteresis(speedups: Mapping[int, float], curve: Curve, have: int, discount: float) -> dict[int, float]:

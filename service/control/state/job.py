@@ -1,7 +1,7 @@
 """Immutable job state (jobs, generations, hosts) and the job phase state machine.
 
 A replica is the smallest group of ranks that holds the full training state: tensor-parallel degree x pipeline stages x
-optimizer shards. A seat is a rank's index within its replica.
+optimizer shards. A mesh position is a rank's index within its replica.
 """
 
 from dataclasses import dataclass, field, replace
@@ -86,12 +86,12 @@ class Host:
     """Eviction deadline, if known."""
     leaves_from: int | None = None
     """The job's step when the eviction notice arrived."""
-    seat: int = 0
+    mesh_position: int = 0
     """Rank index within the replica. In a degraded replica it is offset by the size of a full replica."""
     next_layout: Layout | None = None
     """The layout for which the host prepares a standby rank."""
-    next_seat: int | None = None
-    """The seat of the standby rank."""
+    next_mesh_position: int | None = None
+    """The mesh position of the standby rank."""
     next_since: datetime | None = None
     is_ahead: bool = False
     """Whether the host was launched for `next_layout` and has no rank in the current layout."""
@@ -146,12 +146,12 @@ class Generation:
     seconds: Json = field(default_factory=dict)
     """Duration of each startup and step phase."""
 
-    def ranges(self, shards: int, each: int = 1) -> tuple[tuple[int, int], ...]:
+    def ranges(self, micro_batch_count: int, each: int = 1) -> tuple[tuple[int, int], ...]:
         """Return each rank's micro-batch range [begin, end). The `each` ranks of a data-parallel replica share one."""
         assigned = (
             pairwise(accumulate(self.shares, initial=0))
             if self.shares
-            else split_evenly(shards, len(self.hosts) // each)
+            else split_evenly(micro_batch_count, len(self.hosts) // each)
         )
         return tuple(part for part in assigned for _ in range(each))
 
@@ -219,12 +219,12 @@ class Job:
     next_host: int = 1
     """The number for the next host."""
     step: int = 0
-    """Highest committed step. It does not decrease while a restart replays earlier steps."""
+    """Highest committed step. It does not decrease while a restart redoes earlier steps."""
     steps_total: int = 0
     epoch: int = 0
     samples: int = 0
     replaying_from: int | None = None
-    """The checkpoint step from which steps up to `step` are being replayed."""
+    """The checkpoint step from which steps up to `step` are being redone."""
     not_before: datetime | None = None
     """End of the backoff after a failure."""
     aim: int | None = None

@@ -39,7 +39,7 @@ class Dead:
 
     why: str
     node_lost: bool
-    is_swept: bool
+    is_cleaned_up: bool
     """Whether its entire process tree is confirmed to have exited."""
     is_full: bool = False
     """Whether Ray killed the actor because its node ran out of memory."""

@@ -1,7 +1,7 @@
 """Grouping of hosts into model-parallel replicas.
 
-Each host is built for one seat (rank index within a replica), which determines its partition of the model. Any hosts
-that cover all seats form a replica, regardless of the replicas they belonged to before.
+Each host is built for one mesh position (rank index within a replica), which determines its partition of the model.
+Any hosts that cover all mesh positions form a replica, regardless of the replicas they belonged to before.
 """
 
 from collections import Counter
@@ -12,45 +12,53 @@ from service.control.state.job import Generation, Host, Job
 from workers.common.spec.model import Layout
 
 Place = tuple[str, int]
-"""A host's node and seat."""
+"""A host's node and mesh position."""
 
 
-def group_replicas(numbers: Iterable[int], seats: Mapping[int, int], ranks: int) -> tuple[int, ...]:
+def group_replicas(numbers: Iterable[int], mesh_positions: Mapping[int, int], ranks: int) -> tuple[int, ...]:
     """Return the hosts that form full replicas of size `ranks`, in replica order, preferring earlier hosts."""
-    by_seat: list[list[int]] = [[] for _ in range(ranks)]
+    by_position: list[list[int]] = [[] for _ in range(ranks)]
     for number in numbers:
-        if seats[number] < ranks:  # not in a degraded replica
-            by_seat[seats[number]].append(number)
-    return tuple(number for replica in zip(*by_seat, strict=False) for number in replica)
+        if mesh_positions[number] < ranks:  # not in a degraded replica
+            by_position[mesh_positions[number]].append(number)
+    return tuple(number for replica in zip(*by_position, strict=False) for number in replica)
 
 
-def assign_seats(
+def assign_mesh_positions(
     nodes: Sequence[str], taken: Collection[Place], ranks: int, evicted: Sequence[int] = ()
 ) -> tuple[Place, ...]:
-    """Assign a seat to one new host per entry of `nodes`, given the existing placements.
+    """Assign a mesh position to one new host per entry of `nodes`, given the existing placements.
 
-    Each host gets the least occupied seat. Ties favor a seat without an evicted host (`evicted` lists their seats),
-    which can train until it is replaced, and then one that its node does not hold yet, so that a node failure loses as
-    few sole copies as possible. Hosts on one node are consecutive, so that they form one replica.
+    Each host gets the least occupied position. Ties favor a position without an evicted host (`evicted` lists their
+    positions), which can train until it is replaced, and then one that its node does not hold yet, so that a node
+    failure loses as few sole copies as possible. Hosts on one node are consecutive, so that they form one replica.
     """
     if ranks == 1:
         return tuple((node, 0) for node in nodes)
     held = set(taken)
-    there = Counter(seat for _, seat in taken)
+    there = Counter(mesh_position for _, mesh_position in taken)
     choices = Counter(node for node, _ in held)
     counts = Counter(nodes)
     assigned = []
     for node in sorted(nodes, key=lambda node: (-choices[node], -counts[node], node)):
-        seat = min(range(ranks), key=lambda seat: (there[seat], evicted.count(seat), (node, seat) in held, seat))
-        there[seat] += 1
-        held.add((node, seat))
-        assigned.append((node, seat))
+        mesh_position = min(
+            range(ranks),
+            key=lambda mesh_position: (
+                there[mesh_position],
+                evicted.count(mesh_position),
+                (node, mesh_position) in held,
+                mesh_position,
+            ),
+        )
+        there[mesh_position] += 1
+        held.add((node, mesh_position))
+        assigned.append((node, mesh_position))
     return tuple(assigned)
 
 
 def has_full_state(hosts: Iterable[Host], numbers: Container[int], ranks: int) -> bool:
-    """Return whether the given hosts cover every seat, and therefore hold the full state."""
-    return len({host.seat for host in hosts if host.number in numbers and host.seat < ranks}) == ranks
+    """Return whether the given hosts cover every mesh position, and therefore hold the full state."""
+    return len({host.mesh_position for host in hosts if host.number in numbers and host.mesh_position < ranks}) == ranks
 
 
 def locate_partition(rank: int, count: int, layout: Layout, smaller: Layout | None) -> tuple[int, int]:
@@ -69,7 +77,7 @@ def needs_handover(job: Job, hosts: Collection[Host], before: Generation, after:
     """Return whether the next generation needs a state handover from the current ranks.
 
     This is the case if some of its ranks use another layout, or if the sole holder of a partition leaves. A rank that
-    changes its seat within its process also needs one, because it receives only the tensors that it lacks.
+    changes its mesh position within its process also needs one, because it receives only the tensors that it lacks.
     """
     layout = job.layout_in(before)
     staying = set(before.hosts) & set(after.hosts)
@@ -84,7 +92,7 @@ def needs_handover(job: Job, hosts: Collection[Host], before: Generation, after:
 
 
 @dataclass(frozen=True, slots=True)
-class Bounds:
+class SizeBounds:
     """Minimum and maximum size of a generation whose replicas have `ranks` ranks each."""
 
     ranks: int
@@ -93,20 +101,28 @@ class Bounds:
 
 
 def select_replicas(
-    free: Sequence[int], asked: Sequence[int], holders: Container[int], seats: Mapping[int, int], bounds: Bounds
+    free: Sequence[int],
+    asked: Sequence[int],
+    holders: Container[int],
+    mesh_positions: Mapping[int, int],
+    bounds: SizeBounds,
 ) -> tuple[int, ...]:
     """Select the next generation's members, keeping as few of the evicted hosts (`asked`) as possible.
 
     The result is empty if a partition has no holder. An evicted host sends its partition to a joining rank if no other
     holder can.
     """
-    held = {seats[number] for number in (*free, *asked) if number in holders and seats[number] < bounds.ranks}
+    held = {
+        mesh_positions[number]
+        for number in (*free, *asked)
+        if number in holders and mesh_positions[number] < bounds.ranks
+    }
     if len(held) < bounds.ranks:
         return ()
     for count in range(len(asked) + 1):
         # State holders come first, so that the selection never consists of joining ranks alone.
         pool = sorted((*free, *asked[:count]), key=lambda number: number not in holders)
-        members = group_replicas(pool, seats, bounds.ranks)[: bounds.most]
+        members = group_replicas(pool, mesh_positions, bounds.ranks)[: bounds.most]
         if members and (len(members) >= bounds.least or count == len(asked)):
             return members
     return ()

@@ -42,7 +42,7 @@ class Provider:
 
 
 @dataclass(frozen=True, slots=True)
-class Bounds:
+class WorkerBounds:
     """The operator's bounds on the total number of workers. None stands for the provider's bound."""
 
     min_workers: int | None = None

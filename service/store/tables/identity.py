@@ -72,7 +72,7 @@ oidc = Table(
 )
 
 # No foreign keys: entries outlive the jobs and teams that they name.
-audit = Table(
+audit_log = Table(
     "audit",
     metadata,
     Column("id", sa.Integer, primary_key=True),
@@ -84,5 +84,5 @@ audit = Table(
     Column("status", sa.Integer, nullable=False),
     Column("count", sa.Integer, nullable=False, server_default="1"),
 )
-Index("ix_audit_user", audit.c.user, audit.c.at)
-Index("ix_audit_team", audit.c.team, audit.c.id)
+Index("ix_audit_user", audit_log.c.user, audit_log.c.at)
+Index("ix_audit_team", audit_log.c.team, audit_log.c.id)

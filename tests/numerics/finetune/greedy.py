@@ -7,7 +7,7 @@ from pathlib import Path
 from workers.inference import model
 from workers.inference.decoding import generate_tokens
 from workers.inference.folder import ModelFiles
-from workers.inference.sampling import Sampling
+from workers.inference.sampling import TokenSampling
 
 FOLDER = Path(__file__).parent
 
@@ -15,7 +15,7 @@ FOLDER = Path(__file__).parent
 def generate(name, prompt, count):
     base, is_adapter, _ = name.partition("+")
     loaded = model.LanguageModel(ModelFiles(FOLDER / base, FOLDER / "adapters" / base if is_adapter else None))
-    tokens = list(generate_tokens(loaded, prompt, Sampling(count)))
+    tokens = list(generate_tokens(loaded, prompt, TokenSampling(count)))
     logits = [float(loaded.compute_logits(prompt + tokens[:index]).max()) for index in range(count)]  # after a reset
     return {"tokens": tokens, "logits": logits}
 

@@ -7,7 +7,7 @@ import numpy as np
 from mindspore import Parameter, Tensor, nn, ops
 
 RANDOM = np.random.default_rng(0)
-X = RANDOM.standard_normal((50, 8)).astype(np.float32)  # an epoch of 32 and 18 samples, whose last shard has 2
+X = RANDOM.standard_normal((50, 8)).astype(np.float32)  # an epoch of 32 and 18 samples, whose last micro-batch has 2
 Y = (X.sum(1) > 0).astype(np.int32)
 IDS = RANDOM.integers(0, 20, (50, 4)).astype(np.int32)
 
@@ -385,7 +385,7 @@ CASES = {
 
 EVEN = {"cells", "primitives", "library", "padded", "half", "watched", "centres", "frozen", "evaluated", "enclosed",
         "eager", "steep", "two optimizers", "kept", "logits", "synchronous", "limited"}  # fmt: skip
-"""Cases that need no smaller last shard, for which each would be compiled once more."""
+"""Cases that need no smaller last micro-batch, for which each would be compiled once more."""
 
 
 def build(ctx):

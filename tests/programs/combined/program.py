@@ -12,7 +12,7 @@ from mindspore import nn
 
 from workers.numerics.sampling import Sampling
 
-SHARDS, FEATURES, HELD_OUT = 4, 6, 16
+MICRO_BATCHES, FEATURES, HELD_OUT = 4, 6, 16
 DELAY_SECONDS = 0.01
 """The delay of a micro-batch is this times the square of its distance from the gate, in steps."""
 
@@ -36,16 +36,16 @@ def make_throttle(gate, steps_by_label):
 
 
 def build(ctx):
-    sampling = Sampling(ctx.steps * ctx.batch, SHARDS, ctx.batch // SHARDS, ctx.seed)
+    sampling = Sampling(ctx.steps * ctx.batch, MICRO_BATCHES, ctx.batch // MICRO_BATCHES, ctx.seed)
     inputs, labels = make_samples(sampling.length, 0)
     for step in ctx.params.get("nan_steps", ()):
         inputs[sampling.ids(step - 1, 2)[1]] = np.nan
     throttle = None
     if "gate" in ctx.params:
         steps_by_label = {
-            labels[sampling.ids(index, shard)].tobytes(): index + 1
+            labels[sampling.ids(index, micro_batch)].tobytes(): index + 1
             for index in range(ctx.steps)
-            for shard in range(SHARDS)
+            for micro_batch in range(MICRO_BATCHES)
         }
         throttle = make_throttle(Path(ctx.params["gate"]), steps_by_label)
     return ctx.Program(

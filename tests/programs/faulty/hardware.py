@@ -15,17 +15,17 @@ def install_fault(kind, hosts, step, bits=1, once=False):
 
     def install(trainer):
         enter(trainer)
-        local, Trainer._enter = trainer.local, enter
+        rank_state, Trainer._enter = trainer.rank_state, enter
 
         def flip(array):
-            if array is None or local.state.step + 1 < step or (once and flips):
+            if array is None or rank_state.state.step + 1 < step or (once and flips):
                 return array
             flips.append(array := np.array(array))
             array.reshape(-1).view(np.uint8)[:4].view(np.uint32)[0] ^= bits or secrets.randbits(20)
             return array
 
-        if local.work.host in hosts and not local.work.replay:
-            KINDS[kind](local.step, flip)
+        if rank_state.work.host in hosts and not rank_state.work.replay:
+            KINDS[kind](rank_state.step, flip)
 
     Trainer._enter = install
 

@@ -17,7 +17,7 @@ from workers.common.messages.reason import NOTHING
 from workers.common.storage import checkpoint, retrying, staging
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.verifying import find
-from workers.rank import answers
+from workers.rank import completions
 from workers.rank.generation import Generation
 from workers.rank.trainer import Trainer
 
@@ -32,7 +32,7 @@ def install_store(folder):
 
     def note_wait(generation):
         if (folder / "outage").exists():
-            (folder / f"waits-{generation.local.state.step}").touch()
+            (folder / f"waits-{generation.rank_state.state.step}").touch()
         wait_saved(generation)
 
     wait_saved, Generation.wait_saved = Generation.wait_saved, note_wait
@@ -48,9 +48,9 @@ def install_gate(folder):
     run_step = Trainer._run_step
 
     def wait_and_step(trainer):
-        local = trainer.local
-        (folder / f"at-{local.work.host}").write_text(str(local.state.step))
-        while local.state.step >= int((folder / "gate").read_text()):
+        rank_state = trainer.rank_state
+        (folder / f"at-{rank_state.work.host}").write_text(str(rank_state.state.step))
+        while rank_state.state.step >= int((folder / "gate").read_text()):
             time.sleep(0.01)
         return run_step(trainer)
 
@@ -62,7 +62,7 @@ def install_generation(folder):
 
     def enter_with_prompts(trainer):
         enter(trainer)
-        object.__setattr__(trainer.local.step.model.program, "export", SimpleNamespace(eval_prompts="prompts"))
+        object.__setattr__(trainer.rank_state.step.model.program, "export", SimpleNamespace(eval_prompts="prompts"))
 
     def generate(request, poll):
         while (folder / "generating").exists():
@@ -73,7 +73,7 @@ def install_generation(folder):
         return [{"checkpoint": saved.step}], NOTHING
 
     Trainer._enter = enter_with_prompts
-    answers.generate_answers = generate
+    completions.generate_completions = generate
 
 
 def build(ctx):

@@ -26,7 +26,7 @@ def observe(folder):
     )  # fmt: skip
 
     def record_and_step(trainer):
-        state = trainer.local.state
+        state = trainer.rank_state.state
         digests = {name: hashlib.sha256(state.arrays[name].tobytes()).hexdigest()[:16] for name in state.names}
         with Path(folder, f"state-{os.getpid()}").open("a") as file:
             file.write(json.dumps([trainer.generation.plan.generation, state.step, digests]) + "\n")

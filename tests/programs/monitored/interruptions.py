@@ -25,7 +25,7 @@ current = {}
 
 
 def install_faults(faults):
-    add_hook(Trainer, "run", lambda self, _: current.update(rank=self.local, plan=self.generation.plan))
+    add_hook(Trainer, "run", lambda self, _: current.update(rank=self.rank_state, plan=self.generation.plan))
     for action, point, step, hosts in faults:
         add_hook(*POINTS[point], make_fault(action, step, set(hosts)))
 

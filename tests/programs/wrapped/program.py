@@ -79,8 +79,8 @@ def shift_dropout():
 
     keys = workers.compute.engine.model.keys
 
-    def other_keys(seed, step, shard, layers):
-        return keys(seed + 1, step, shard, layers)
+    def other_keys(seed, step, micro_batch, layers):
+        return keys(seed + 1, step, micro_batch, layers)
 
     workers.compute.engine.model.keys = other_keys
 
@@ -109,10 +109,10 @@ def start_scale(scale):
 
 
 def chain():
-    """Add each shard's gradients to the sum of those before, not along the tree."""
+    """Add each micro-batch's gradients to the sum of those before, not along the tree."""
     import workers.compute.engine.accumulation
 
-    workers.compute.engine.accumulation.merges_after = lambda node, shard: int(shard > node[0])
+    workers.compute.engine.accumulation.merges_after = lambda node, micro_batch: int(micro_batch > node[0])
 
 
 def watch_buckets(size):

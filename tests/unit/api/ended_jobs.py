@@ -6,7 +6,7 @@ from datetime import timedelta
 import sqlalchemy as sa
 
 from service.control.lifecycle.retention import MAX_INTERVAL
-from service.housekeeping.tasks import sweep
+from service.housekeeping.tasks import clean_up
 from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.logs import put_lines
@@ -64,9 +64,9 @@ def let_pass(bench, **duration):
     execute(bench, sa.update(housekeeping).values(last_run=bench.now - MAX_INTERVAL))
 
 
-def sweep_after(bench, **duration):
+def clean_up_after(bench, **duration):
     let_pass(bench, **duration)
-    sweep(bench.backend)
+    clean_up(bench.backend)
 
 
 def list_ids(bench):

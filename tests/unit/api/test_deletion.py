@@ -12,14 +12,14 @@ from api.rest.routes import export, stream
 from service.control.state.job import Event
 from service.controller.retention import Retention
 from service.errors import JobKept
-from service.housekeeping.tasks import purge_deleted_jobs, sweep
+from service.housekeeping.tasks import clean_up, purge_deleted_jobs
 from service.store import cleanup
 from service.store import tables as t
 from service.store.bulk_tables import bulk_metadata
 from service.store.tracking import TrackStore
 from tests.migrations.kept import RELEASES, bring
 from tests.unit.api.bench import SPEC, Bench
-from tests.unit.api.ended_jobs import SHARD, end, execute, let_pass, list_ids, save, select, submit, sweep_after
+from tests.unit.api.ended_jobs import SHARD, clean_up_after, end, execute, let_pass, list_ids, save, select, submit
 from workers.common.errors import StorageError
 from workers.common.jobfolder import bundle
 from workers.common.messages.reason import Reason
@@ -135,12 +135,12 @@ def test_housekeeping_completes_a_failed_purge_and_removes_late_writes(bench, mo
     with monkeypatch.context() as patch:
         patch.setattr(folder, "_remove_tree", Mock(side_effect=PermissionError))
         delete(bench, job)
-        sweep_after(bench, days=31)
+        clean_up_after(bench, days=31)
     assert "jobs" in find_traces(bench, job)
     other = fill(bench)
     delete(bench, other)
     bench.storage.put(f"jobs/{other}/saves/late/piece", b"from an orphaned rank")
-    sweep(bench.backend)
+    clean_up(bench.backend)
     assert find_traces(bench, job) == find_traces(bench, other) == set()
     assert [item.job for item in bench.backend.cleanup.list_tombstones(is_visited=True)] == [other]
 
@@ -181,8 +181,8 @@ def test_descendants_outlive_their_source(bench):
     grandchild = submit(bench, start_from={"job": child})
     assert bench.user.post(f"/v1/jobs/{child}/clone", json={}).status_code == 201
     delete(bench, child)
-    sweep(bench.backend)
-    sweep_after(bench, days=4)
+    clean_up(bench.backend)
+    clean_up_after(bench, days=4)
     assert bench.storage.read(find(bench.storage, grandchild, 4).manifest["pieces"][0]["key"]) == SHARD
     assert bench.storage.read(f"jobs/{grandchild}/revisions/model") == b"commit"
     assert bench.user.get(f"/v1/jobs/{grandchild}").status_code == 200
@@ -224,7 +224,7 @@ def test_a_submission_that_races_with_the_deletion_of_its_source_creates_nothing
 def test_a_late_retry_does_not_run_a_deleted_job_again(both):
     delete(both, end(both, submit(both, key="once")))
     assert both.submit(key="once").status_code == 409
-    sweep_after(both, days=30)
+    clean_up_after(both, days=30)
     assert both.submit(key="once").status_code == 201
 
 
@@ -282,10 +282,10 @@ def leave_inputs_unused(bench):
     bench.backend.uploads.append(DIGEST, len(DATA), 0, DATA)
     job = end(bench, submit(bench, data={"rows": DIGEST}))
     os.utime(bench.storage.place(data_key(DIGEST)), (0, (bench.now - timedelta(days=9)).timestamp()))
-    sweep(bench.backend)
-    sweep_after(bench, days=9)
+    clean_up(bench.backend)
+    clean_up_after(bench, days=9)
     delete(bench, job)
-    sweep(bench.backend)
+    clean_up(bench.backend)
 
 
 def list_inputs(bench):
@@ -295,9 +295,9 @@ def list_inputs(bench):
 @slow
 def test_unused_inputs_are_collected_after_the_grace_period(both):
     leave_inputs_unused(both)
-    sweep_after(both, days=2, hours=23)
+    clean_up_after(both, days=2, hours=23)
     assert list_inputs(both) == ["bundles", "data"]
-    sweep_after(both, hours=1)
+    clean_up_after(both, hours=1)
     assert (list_inputs(both), both.backend.requests.has_bundle(both.digest)) == ([], False)
     assert both.submit().status_code == 201, "the bundle can be uploaded again"
 
@@ -317,13 +317,13 @@ def test_an_input_that_is_about_to_be_used_is_not_collected(bench, monkeypatch, 
         monkeypatch.setattr(owner, name, lambda *given, **named: (action(), original(*given, **named))[1])
 
     if moment == "before the insert":
-        run_first(bench.backend.requests, "submit", lambda: sweep(bench.backend))
+        run_first(bench.backend.requests, "submit", lambda: clean_up(bench.backend))
     elif moment == "after the upload":
         upload()
-        sweep(bench.backend)
+        clean_up(bench.backend)
     else:
         run_first(bench.backend.cleanup.inputs, "collect", upload)
-        sweep(bench.backend)
+        clean_up(bench.backend)
     assert (
         bench.user.post("/v1/jobs", json=SPEC | {"bundle": bench.digest, "data": {"rows": DIGEST}}).status_code == 201
     )

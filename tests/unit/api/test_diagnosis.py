@@ -11,7 +11,7 @@ from service.control.state.observation import Node
 from tests.builders import NOW, host, live
 from tests.unit.api.bench import Bench
 from workers.common.messages.reason import Reason
-from workers.common.wire.fingerprints import Fingerprint, Roster, pack_digests
+from workers.common.wire.fingerprints import Fingerprint, FingerprintSchema, pack_digests
 from workers.common.wire.reports import Record
 
 SKIPPED = Reason.of("anomaly_skipped", step=2, why=Reason.of("anomaly_gradient"), samples="<b>x</b>.jsonl")
@@ -30,8 +30,8 @@ def train(bench, wrong=99, initial=0, numerics=(), **spec):
     records = [Record("anomaly", 1, 2, str(SKIPPED), 0.0, SKIPPED.parts)]
     for step in range(1, 13):
         parts = pack_digests([0, step >= wrong])
-        roster = Roster(1, ("body", "head"), (), (), initial)
-        text = Fingerprint((step >= wrong) << 62, parts, parts, b"", roster if step == 1 else None).to_text()
+        schema = FingerprintSchema(1, ("body", "head"), (), (), initial)
+        text = Fingerprint((step >= wrong) << 62, parts, parts, b"", schema if step == 1 else None).to_text()
         records += [Record("fingerprint", 1, step, text, 0.0), Record("metric", 1, step, "loss", 1 / step)]
     assert stores.bulk.keep(job, records * 2, NOW) == []
     return job

@@ -7,9 +7,9 @@ import pytest
 import sqlalchemy as sa
 
 from service.housekeeping import retention
-from service.store.audit import AuditFilter
+from service.store.audit_log import AuditLogFilter
 from tests.unit.api import test_everyday_commands, test_retention
-from tests.unit.api.ended_jobs import end, execute, let_pass, list_ids, save, submit, sweep_after
+from tests.unit.api.ended_jobs import clean_up_after, end, execute, let_pass, list_ids, save, submit
 from workers.common.storage.verifying import find_intermediate
 
 both = test_retention.both
@@ -87,7 +87,7 @@ def test_edits_are_merged_filtered_and_audited(both):
     for query in ({"label": "实验=一"}, {"label": ["keep", "b=2"]}, {"text": "BASELINE"}):
         assert [found["id"] for found in list_pages(both, **query)] == [job]
     assert list_pages(both, label="a") == list_pages(both, label="b=") == []
-    entries = both.backend.audit.search(AuditFilter(user="user"), 100)
+    entries = both.backend.audit_log.search(AuditLogFilter(user="user"), 100)
     assert [entry["target"] for entry in entries if entry["action"] == "PATCH /v1/jobs/{job}"] == [job, job]
 
 
@@ -126,11 +126,11 @@ def test_keep_protects_a_job_that_retention_has_already_selected(bench, period):
     [(due, _)] = retention.find_due(back, back.cleanup.retention.load_rules(), ["default"], clock)
     edit(bench, job, labels={"keep": ""})
     retention.apply_retention(back, clock, due)
-    sweep_after(bench, days=1)
+    clean_up_after(bench, days=1)
     assert list_ids(bench) == [job]
     assert find_intermediate(bench.storage, job)
     edit(bench, job, labels={"keep": None})
-    sweep_after(bench, hours=1)  # an edit does not restart the retention period
+    clean_up_after(bench, hours=1)  # an edit does not restart the retention period
     assert not (list_ids(bench) if period == "cancelled_days" else find_intermediate(bench.storage, job))
 
 

@@ -7,7 +7,7 @@ import pytest
 from tests.messages import pattern
 from workers.common.jobfolder.jobfile import spec_from_command
 from workers.common.spec.model import JobSpec
-from workers.common.spec.validation import Draft
+from workers.common.spec.validation import SpecDraft
 
 BASE = {"name": "s", "bundle": "0" * 64}
 
@@ -49,7 +49,7 @@ def test_command_expands_to_spec_fields(command, script, ranks, fields):
     ],
 )
 def test_invalid_command_gives_exactly_one_error(command, fields, problem):
-    (error,) = Draft.of(BASE | {"script": command} | fields).errors
+    (error,) = SpecDraft.of(BASE | {"script": command} | fields).errors
     assert problem in error["problem"]
 
 

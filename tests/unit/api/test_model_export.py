@@ -222,7 +222,7 @@ def test_every_export_can_be_bfloat16(bench, client, base, tmp_path, monkeypatch
 
 
 @pytest.mark.parametrize("chunk_bytes", [8, 1024])
-def test_compact_weights_are_exported_as_float32(bench, client, base, tmp_path, monkeypatch, chunk_bytes):
+def test_weights_with_half_storage_are_exported_as_float32(bench, client, base, tmp_path, monkeypatch, chunk_bytes):
     monkeypatch.setattr("workers.weights.reading.CHUNK_BYTES", chunk_bytes)
     job = create_job(bench, HuggingFace(base, lora_alpha=3))
     narrow = {key: STORED[key].astype(np.float16) for key in ("w", "a0")}

@@ -17,7 +17,7 @@ from api.rest import server as api_server
 from service.clock import utc_now
 from service.controller import process
 from service.errors import Unsupported
-from service.housekeeping.tasks import purge_deleted_jobs, sweep
+from service.housekeeping.tasks import clean_up, purge_deleted_jobs
 from service.install import storage_setup
 from service.install.storage_migration import migrate_storage
 from service.install.storage_setup import StorageOptions, configure_storage
@@ -29,7 +29,7 @@ from tests.messages import pattern
 from tests.s3_server import BUCKET, FaultProxy, run_moto
 from tests.unit.api.bench import SPEC
 from tests.unit.api.ended_jobs import let_pass, select
-from tests.unit.api.test_deletion import delete, end, submit, sweep_after
+from tests.unit.api.test_deletion import clean_up_after, delete, end, submit
 from tests.unit.api.test_uploads import CONTENT, DIGEST, install, put
 from workers.common.errors import StorageUnavailable
 from workers.common.jobfolder import bundle
@@ -97,9 +97,9 @@ def test_a_deleted_job_and_its_inputs_leave_nothing_in_the_bucket(remote):
     assert remote.storage.read(f"jobs/{child}/saves/0000000004-g0/piece") == b"state"
     delete(remote, child)
     purge_deleted_jobs(remote.backend)
-    sweep(remote.backend)
+    clean_up(remote.backend)
     assert [key.partition("/")[0] for key in remote.storage.list("")] == ["bundles", "data"]
-    sweep_after(remote, days=3)
+    clean_up_after(remote, days=3)
     assert remote.storage.list("") == []
 
 
@@ -112,7 +112,7 @@ def test_only_abandoned_uploads_are_removed(remote, server, tmp_path):
         remote.backend.uploads.remove_expired(utc_now() + age)
         assert len(remote.storage.list("uploads")) == remaining
     remote.now = utc_now() + timedelta(days=2)
-    sweep(remote.backend)
+    clean_up(remote.backend)
     assert server.list_uploads(tmp_path.name) == [f"{tmp_path.name}-other/data/x"]
 
 
@@ -146,10 +146,10 @@ def test_an_input_cannot_be_referenced_while_its_deletion_is_in_flight(remote, m
 
     with monkeypatch.context() as patch:
         patch.setattr(S3Storage, "delete", delete_slowly)
-        sweep(remote.backend)
+        clean_up(remote.backend)
     if times_out:
         remote.now += LEASE_DURATION - timedelta(seconds=1)
-        sweep(remote.backend)  # as another API process would
+        clean_up(remote.backend)  # as another API process would
         responses.extend(request_input(remote, kind))
         remote.storage.delete(key)
         remote.now += timedelta(seconds=1)
@@ -157,7 +157,7 @@ def test_an_input_cannot_be_referenced_while_its_deletion_is_in_flight(remote, m
     assert "is being deleted" in responses[0].json()["detail"]
     assert request_input(remote, kind)[1].status_code == 201
     let_pass(remote, hours=1)
-    sweep(remote.backend)
+    clean_up(remote.backend)
     assert remote.storage.size(key)
     assert select(remote.engine, sa.select(tables.cleanup.unused_inputs)) == []
 

@@ -18,7 +18,7 @@ from service.install.restore import RestoreOptions, reconcile, restore_backup
 from service.install.storage_setup import StorageOptions
 from service.settings import Settings
 from service.store import tables as t
-from service.store.audit import AuditFilter
+from service.store.audit_log import AuditLogFilter
 from service.store.backup import back_up
 from service.store.engine import migrate
 from service.store.grants import COLUMNS
@@ -29,7 +29,7 @@ from service.store.webhooks import Webhook, WebhookStore
 from service.webhooks.encryption import Endpoint, encrypt_endpoint
 from tests.s3_server import SECRET_KEY, run_moto, run_seaweedfs
 from tests.unit.api.bench import Bench
-from tests.unit.api.ended_jobs import end, execute, list_ids, save, select, submit, sweep_after
+from tests.unit.api.ended_jobs import clean_up_after, end, execute, list_ids, save, select, submit
 from tests.unit.api.test_sweeps import post as post_sweep
 from workers.common.jobfolder import bundle
 from workers.common.storage.backends import open_storage
@@ -155,7 +155,7 @@ def test_every_kind_of_withdrawal_stays_in_effect(both):
         assert both.user.delete(f"/v1/jobs/{end(both, job)}").is_success
     both.backend.cleanup.drop_tombstone(expired)
     secrets = ReferenceStore(both.engine).list_secrets()
-    entries = both.backend.audit.search(AuditFilter(), 100)
+    entries = both.backend.audit_log.search(AuditLogFilter(), 100)
 
     for restores in (1, 2):
         report = both.restore(archive)
@@ -173,7 +173,7 @@ def test_every_kind_of_withdrawal_stays_in_effect(both):
         assert not both.backend.requests.use_link("nonce", now)
         jobs = select(both.engine, sa.select(t.jobs.c.id, t.jobs.c.desired_run, t.jobs.c.desired_paused))
         assert sorted(jobs) == [(cancelled, "cancel", False), (paused, "run", True), (untouched, "run", False)]
-        assert both.backend.audit.search(AuditFilter(), 100)[restores:] == entries
+        assert both.backend.audit_log.search(AuditLogFilter(), 100)[restores:] == entries
         assert report["deleted jobs"] == [f"{deleted} (job)", f"{expired} (job)"]
         assert (report["disabled users"], "Warning" in report[""]) == (["bob", "late"], False)
         both.now += timedelta(minutes=1)
@@ -276,7 +276,7 @@ def test_files_that_were_copied_back_survive_and_their_job_can_be_undeleted(site
     shutil.copytree(copy, tmp_path / "storage", dirs_exist_ok=True)
     assert site.restore(archive)["folders of unknown jobs"] == [f"jobs/{job}"]
     purge_deleted_jobs(site.backend)
-    sweep_after(site, days=1)
+    clean_up_after(site, days=1)
     with pytest.raises(Unsupported, match="--undelete nope"):
         site.restore(archive, undelete=["nope"])
     assert "agree" in site.restore(archive, undelete=[job])[""]
@@ -306,14 +306,14 @@ def test_both_kinds_of_orphans_are_reported_and_kept_until_the_operator_decides(
     assert report["bundles and uploaded data of unknown jobs"] == inputs
     assert ReferenceStore(both.engine).load().jobs[pruned].checkpoints == {2: 8}
     for _ in range(3):
-        sweep_after(both, days=10)
+        clean_up_after(both, days=10)
     assert all(both.storage.size(key) for key in (*inputs, f"{save_folder(later, 4, 1)}/piece"))
     assert [passed for _, passed, _ in both.diagnose()] == [True, False, False, False, None]
 
     reconcile(both.settings, both.now, forgets_missing=True, deletes_orphans=True)
     assert [passed for _, passed, _ in both.diagnose()] == [True, True]
     for _ in range(2):
-        sweep_after(both, days=10)
+        clean_up_after(both, days=10)
     assert not any(both.storage.size(key) for key in (*inputs, f"{save_folder(later, 4, 1)}/piece"))
     assert both.storage.size(f"{save_folder(lost, 4, 1)}/piece")
 

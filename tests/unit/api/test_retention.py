@@ -15,12 +15,12 @@ from api.client import Client
 from service.control.lifecycle.retention import MAX_INTERVAL, EndedJob, RetentionClock, Rule, decide_retention
 from service.control.state.job import Phase
 from service.housekeeping import retention
-from service.housekeeping.tasks import purge_deleted_jobs, sweep
+from service.housekeeping.tasks import clean_up, purge_deleted_jobs
 from service.store import tables as t
-from service.store.audit import AuditFilter
+from service.store.audit_log import AuditLogFilter
 from tests.builders import NOW
 from tests.unit.api.bench import Bench
-from tests.unit.api.ended_jobs import SHARD, end, execute, let_pass, list_ids, save, submit, sweep_after, write_lines
+from tests.unit.api.ended_jobs import SHARD, clean_up_after, end, execute, let_pass, list_ids, save, submit, write_lines
 from workers.common.storage.lineage import read_lineage, save_folder
 from workers.common.storage.verifying import find
 
@@ -53,8 +53,8 @@ def muster(bench, monkeypatch):
     return run
 
 
-def list_audited(bench):
-    entries = bench.backend.audit.search(AuditFilter(user="retention"), 100)
+def list_logged(bench):
+    entries = bench.backend.audit_log.search(AuditLogFilter(user="retention"), 100)
     return sorted((entry["action"], entry["target"].split()[0], entry["team"]) for entry in entries)
 
 
@@ -94,7 +94,7 @@ def test_rules_delete_old_jobs_with_one_audit_entry_each(both):
     labelled = end(both, submit(both, labels={"keep": "yes"}), "FAILED")
     waiting = submit(both)
     follows, overrides = (end(both, submit(both), team=team) for team in ("follows", "overrides"))
-    sweep_after(both, days=400)
+    clean_up_after(both, days=400)
     assert len(list_ids(both)) == 6, "there is no rule by default"
     young = end(both, submit(both), "FAILED")
     assert both.user.put(RULE, json={"failed_days": 7}).json()["due_count"] == 1
@@ -102,23 +102,23 @@ def test_rules_delete_old_jobs_with_one_audit_entry_each(both):
     due = both.operator.put("/v1/retention", json={"cancelled_days": 1}).json()["due"]
     assert [job["id"] for job in due] == [follows]
     assert follows not in both.user.get("/v1/retention").text
-    sweep_after(both, days=6)
-    sweep(both.backend)
+    clean_up_after(both, days=6)
+    clean_up(both.backend)
     assert list_ids(both) == [cancelled, labelled, waiting, overrides, young]
-    assert list_audited(both) == [("delete job", f"job={old}", "default"), ("delete job", f"job={follows}", "follows")]
+    assert list_logged(both) == [("delete job", f"job={old}", "default"), ("delete job", f"job={follows}", "follows")]
 
 
 @slow
 def test_a_forward_clock_jump_deletes_nothing(both):
     job = end(both, submit(both))
     both.user.put(RULE, json={"cancelled_days": 2})
-    sweep(both.backend)
+    clean_up(both.backend)
     both.now += YEAR
     assert both.user.get(RULE).json()["due"] == []
-    sweep(both.backend)
-    sweep_after(both, days=1)
+    clean_up(both.backend)
+    clean_up_after(both, days=1)
     assert list_ids(both) == [job]
-    sweep_after(both, days=1)
+    clean_up_after(both, days=1)
     assert list_ids(both) == []
 
 
@@ -132,13 +132,13 @@ def test_pruning_keeps_the_final_and_best_checkpoints_and_survives_a_crash(both,
     both.user.put(RULE, json={"checkpoint_days": 3})
     with monkeypatch.context() as patch:
         patch.setattr(retention, "retire", Mock(side_effect=OSError))
-        sweep_after(both, days=3)
-    sweep(both.backend)
+        clean_up_after(both, days=3)
+    clean_up(both.backend)
     assert [entry.step for entry in read_lineage(both.storage, job)] == [4, 8, 10]
     assert [row["step"] for row in both.backend.queries.checkpoints(job) if row["is_deleted"]] == [2, 6]
     assert len(both.storage.list(f"jobs/{job}/saves")) == 2
     assert (find(both.storage, job, "best").step, find(both.storage, child, None).step) == (4, 2)
-    assert (list_audited(both), both.user.get(RULE).json()["due"]) == (
+    assert (list_logged(both), both.user.get(RULE).json()["due"]) == (
         [("prune checkpoints", f"job={job}", "default")],
         [],
     )
@@ -160,7 +160,7 @@ def test_invalid_or_unauthorized_rules_are_rejected(bench):
 def test_rows_are_deleted_with_their_team(both):
     both.add_team("other")
     both.operator.put("/v1/teams/other/retention", json={"failed_days": 1})
-    sweep(both.backend)
+    clean_up(both.backend)
     execute(both, sa.delete(t.teams).where(t.teams.c.name == "other"))
     both.add_team("other")
     assert both.operator.get("/v1/teams/other/retention").json()["source"] == "none"
@@ -225,7 +225,7 @@ def test_storage_usage_counts_shared_files_once_and_caches_ended_jobs(both, monk
     monkeypatch.setattr(both.storage, "scan", Mock(side_effect=AssertionError))
     both.user.delete(f"/v1/jobs/{source}")
     assert measure() == {"default": (shard, code), child: (shard, code)}
-    sweep(both.backend)
+    clean_up(both.backend)
     manifest = both.storage.size(f"jobs/{child}/lineage/00000001.json")
     assert both.backend.cleanup.usage.read_totals()["default"] == shard + code + manifest
 
@@ -270,17 +270,17 @@ def test_audit_entries_deliveries_and_inputs_expire_as_configured(both, monkeypa
     monkeypatch.setattr(both.backend.outbox, "prune", prune)
     both.upload()
     both.operator.put("/v1/retention", json={"input_days": 500})
-    sweep(both.backend)
-    sweep_after(both, days=400)
-    assert (len(both.backend.audit.search(AuditFilter(), 9)), len(both.storage.list("bundles"))) == (2, 1)
+    clean_up(both.backend)
+    clean_up_after(both, days=400)
+    assert (len(both.backend.audit_log.search(AuditLogFilter(), 9)), len(both.storage.list("bundles"))) == (2, 1)
     prune.assert_called_with(both.now - 30 * DAY)
     both.operator.put("/v1/retention", json={"audit_days": 300, "delivery_days": 2})
-    sweep(both.backend)
+    clean_up(both.backend)
     prune.assert_called_with(both.now - 2 * DAY)
     assert both.storage.list("bundles") == []
     both.now += YEAR  # a clock jump
-    sweep(both.backend)
-    assert [entry["action"] for entry in both.backend.audit.search(AuditFilter(), 9)] == ["PUT /v1/retention"]
+    clean_up(both.backend)
+    assert [entry["action"] for entry in both.backend.audit_log.search(AuditLogFilter(), 9)] == ["PUT /v1/retention"]
 
 
 @slow
@@ -288,11 +288,11 @@ def test_logs_count_toward_storage_and_are_deleted_only_with_their_job(both):
     kept, other = (end(both, submit(both, labels=labels)) for labels in ({"keep": "incident"}, {}))
     for job in (kept, other):
         write_lines(both, job, "loss", "损失")
-    sweep_after(both, days=400)
+    clean_up_after(both, days=400)
     usage = both.user.get("/v1/storage").json()
     assert [row["logs"] for row in usage["teams"] + usage["jobs"]] == [24, 12, 12]
     assert usage["teams"][0]["total"] == len(both.data) + 24
     both.user.put(RULE, json={"cancelled_days": 1})
-    sweep(both.backend)
+    clean_up(both.backend)
     purge_deleted_jobs(both.backend)
     assert [both.backend.cleanup.measure_log(job) for job in (kept, other)] == [12, 0]

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from api.cli.render import format_api_error
 from tests.unit.api.bench import SPEC, Bench, Json
 from workers.common.spec.model import JobSpec, Section
-from workers.common.spec.validation import Draft
+from workers.common.spec.validation import SpecDraft
 
 
 def problems(bench: Bench, **changes: Any) -> list[tuple[str, str]]:
@@ -106,7 +106,7 @@ for _ in range(2):  # the depth of backoff.USER.initial; st.recursive spends sec
 @given(st.dictionaries(st.sampled_from(NAMES), VALUES))
 @pytest.mark.slow
 def test_any_input_is_a_spec_or_a_validation_error(changes: Json) -> None:
-    draft = Draft.of(SPEC | {"bundle": "0" * 64} | changes)
+    draft = SpecDraft.of(SPEC | {"bundle": "0" * 64} | changes)
     assert isinstance(draft.fields, JobSpec) == (draft.errors == ())
 
 

@@ -8,7 +8,7 @@ from typer.testing import CliRunner
 from api.cli.__main__ import app
 from api.client import Client, MusterError
 from service.store.secret_key import KEY_FILE
-from service.store.webhook_outbox import Outbox
+from service.store.webhook_outbox import DeliveryOutbox
 from service.store.webhooks import MAX_WEBHOOKS_PER_TEAM
 from service.webhooks.deliverer import Deliverer
 from tests.chat_bots import DingTalk
@@ -108,7 +108,7 @@ def test_invalid_requests_are_refused(bench, client):
 
 @pytest.fixture
 def delivering(bench, client, monkeypatch):
-    deliverer = Deliverer(Outbox(bench.engine), bench.backend.webhooks, bench.backend.home, lambda: bench.now)
+    deliverer = Deliverer(DeliveryOutbox(bench.engine), bench.backend.webhooks, bench.backend.home, lambda: bench.now)
     list_deliveries = client.webhook_deliveries
     monkeypatch.setattr(client, "webhook_deliveries", lambda *filters: deliverer.poll() or list_deliveries(*filters))
     monkeypatch.setattr("api.cli.webhooks.POLL_SECONDS", 0.02)

@@ -15,7 +15,7 @@ from service.store.jobs import RankRow
 from tests.builders import NOW, at, failed, host, live
 from tests.fakes.world import SURVEY
 from workers.common.messages.reason import Reason
-from workers.common.storage.answers import put_answers
+from workers.common.storage.completions import put_completions
 from workers.common.storage.lineage import survey_key
 from workers.common.wire.reports import Best, Record, Result, StepCounts, Verdict
 
@@ -56,4 +56,4 @@ def add_two_jobs(made):
     stores.bulk.take("j1", 1, len(RECORDS), RECORDS, NOW)
     made.storage.put(survey_key("j1"), msgspec.json.encode(SURVEY))
     answers = [{"prompt": "Q", "answer": "A", "is_truncated": False}]
-    put_answers(made.backend.storage, "j1", 0, answers, Reason.of("answers_timeout", seconds=600))
+    put_completions(made.backend.storage, "j1", 0, answers, Reason.of("answers_timeout", seconds=600))

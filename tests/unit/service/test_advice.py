@@ -9,11 +9,13 @@ from service.planning.advice import advice
 from tests.messages import pattern
 
 
-def rank(number: int, seconds: float = 0.1, stage: int = 0, shards: int = 8, **shares: float) -> dict[str, Any]:
+def rank(
+    number: int, seconds: float = 0.1, stage: int = 0, micro_batch_count: int = 8, **shares: float
+) -> dict[str, Any]:
     return {
         "rank": number,
         "first_shard": 0,
-        "end_shard": shards,
+        "end_shard": micro_batch_count,
         "stage": stage,
         "part": 0,
         "shard_seconds": seconds,
@@ -27,12 +29,12 @@ def rank(number: int, seconds: float = 0.1, stage: int = 0, shards: int = 8, **s
     [
         ([rank(0), rank(1, 0.3)], pattern("advise_balance", rank=1, times=3)),
         (
-            [rank(0, shards=2, bubble_share=0.3), rank(1, stage=1, shards=2, bubble_share=0.4)],
+            [rank(0, micro_batch_count=2, bubble_share=0.3), rank(1, stage=1, micro_batch_count=2, bubble_share=0.4)],
             pattern("advise_shards", wanted=8),
         ),
         ([rank(0, reduce_share=0.2), rank(1, reduce_share=0.3)], pattern("advise_batch", share="25%")),
     ],
-    ids=["a slow rank", "too few shards", "small shards"],
+    ids=["a slow rank", "too few micro-batches", "small micro-batches"],
 )
 def test_advice_includes_its_measurements(ranks: list[dict[str, Any]], text: str) -> None:
     [found] = advice(ranks, "even")
@@ -48,7 +50,7 @@ def test_advice_includes_its_measurements(ranks: list[dict[str, Any]], text: str
         [rank(0), rank(1, 0.0)],
         [rank(0, bubble_share=0.3), rank(1, stage=1, bubble_share=0.3)],
     ],
-    ids=["none train", "one rank", "alike", "not measured", "shards enough"],
+    ids=["none train", "one rank", "alike", "not measured", "enough micro-batches"],
 )
 def test_healthy_job_gets_no_advice(ranks: list[dict[str, Any]]) -> None:
     assert advice(ranks, "even") == []

@@ -26,8 +26,8 @@ from workers.common.wire.reports import Exit, Failure, RankReport, Standby
 FOUR: dict[str, Any] = {"layout": "auto", "shards": 6, "steps": 1000, "ranks": {"initial": 4, "max": 4}}
 
 
-def takes(shards: int) -> Survey:
-    return msgspec.structs.replace(SURVEY, shards=shards)
+def takes(micro_batch_count: int) -> Survey:
+    return msgspec.structs.replace(SURVEY, shards=micro_batch_count)
 
 
 SIX = takes(6)
@@ -74,7 +74,7 @@ def test_fastest_layout_is_selected_with_a_reason() -> None:
 
 
 def test_layout_is_kept_without_a_speedup() -> None:
-    assert choice(job(shards=4), seen(survey=takes(4)))[0] is None, "one shard each"
+    assert choice(job(shards=4), seen(survey=takes(4)))[0] is None, "one micro-batch each"
     assert choice(job(steps=100))[0] is None, "nearly done"
     assert choice(job(scaling={"least_gain": 0.3}))[0] is None, "less than is asked for"
     assert choice(job(layout={}))[0] is None, "not left to Muster"
@@ -185,7 +185,7 @@ def test_kept_layout_is_explained_once_per_generation() -> None:
 def test_ranks_prepare_the_chosen_layout_while_they_train() -> None:
     decision = turn(job(), live(hosts=(1, 2, 3, 4)), tuple(host(n) for n in range(1, 5)), seen(), now=LATER)
     assert [item.next_layout.tensor for item in decision.hosts] == [2, 2, 2, 2]
-    assert sorted(item.next_seat or 0 for item in decision.hosts) == [0, 0, 1, 1]
+    assert sorted(item.next_mesh_position or 0 for item in decision.hosts) == [0, 0, 1, 1]
 
 
 def beside(observed: HostSeen, standby: Standby) -> HostSeen:
@@ -205,8 +205,8 @@ def beside(observed: HostSeen, standby: Standby) -> HostSeen:
 def test_a_chosen_layout_that_cannot_start_is_not_tried_again(rank: RankReport, end: Exit | None, why: str) -> None:
     begun = turn(job(), live(hosts=(1, 2, 3, 4)), tuple(host(n) for n in range(1, 5)), seen(), now=LATER)
     observations = seen()
-    seat = begun.hosts[1].next_seat or 0
-    observations[2] = beside(observations[2], Standby(protocol.Layout(tensor=2), seat, rank, end))
+    mesh_position = begun.hosts[1].next_mesh_position or 0
+    observations[2] = beside(observations[2], Standby(protocol.Layout(tensor=2), mesh_position, rank, end))
     refused = again(begun, observations, now=at(2401))
     assert [str(event.text) for event in refused.events] == [Reason.of("layout_refused", why=why)]
     later = again(again(refused, seen(), now=at(2402)), seen(), now=at(2403))
@@ -225,7 +225,7 @@ def test_failed_automatic_handover_causes_no_restart() -> None:
     observations = seen()
     for item in begun.hosts:
         rank = RankReport("ready", address=f"x:{item.number}", numeric_class={"device": "CPU"})
-        standby = Standby(protocol.Layout(tensor=2), item.next_seat or 0, rank)
+        standby = Standby(protocol.Layout(tensor=2), item.next_mesh_position or 0, rank)
         observations[item.number] = beside(observations[item.number], standby)
     planned = again(begun, observations, now=at(2401))
     assert planned.next is not None

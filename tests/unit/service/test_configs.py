@@ -7,7 +7,7 @@ import pytest
 from typer.testing import CliRunner
 
 from api.cli.__main__ import app
-from service.planning.accelerators import Cluster, layer_seconds
+from service.planning.accelerators import ClusterSpec, layer_seconds
 from service.planning.configs import parse_config
 from service.planning.devices import devices
 from service.planning.families import MODEL_TYPES
@@ -16,7 +16,7 @@ from service.planning.spread import Spread, activation_bytes, count_parameters, 
 from tests.unit.service.parameter_counts import FIXTURE
 
 REFERENCES = [json.loads(line) for line in FIXTURE.read_text().splitlines()]
-SPREAD = Spread(tensor=2, stages=1, copies=1, samples=16, shards=1)
+SPREAD = Spread(tensor=2, stages=1, copies=1, samples=16, micro_batch_count=1)
 LLAMA = {"model_type": "llama"}
 CHATGLM = {
     "model_type": "chatglm",
@@ -132,7 +132,7 @@ def test_linear_attention_is_linear_in_the_sequence_length():
 
 
 def measure_layer(model):
-    return layer_seconds(model, SPREAD, "none", Cluster(devices()["A100"], 1e10, REACHED))
+    return layer_seconds(model, SPREAD, "none", ClusterSpec(devices()["A100"], 1e10, REACHED))
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

@@ -92,7 +92,7 @@ def test_a_job_starts_with_fewer_when_there_is_room_for_no_more() -> None:
 def test_a_plan_has_a_rank_on_each_of_two_nodes_to_measure_the_way_between_them() -> None:
     made = job(spec=spec(goal="plan"))
     both = turn(made)
-    assert [(item.node, item.seat) for item in both.hosts] == [("a", 0), ("b", 0)]
+    assert [(item.node, item.mesh_position) for item in both.hosts] == [("a", 0), ("b", 0)]
     assert len(turn(made, offer=Offer(("a", "a"), "one node")).hosts) == 1
     assert fifo_claim(Snapshot(made, None, ()), SOON).apart == 1
 
@@ -416,9 +416,9 @@ def test_hosts_must_be_seen_gone_before_anything_starts_again() -> None:
     draining = job(Phase.DRAINING, generation=1, ending=Phase.WAITING, reason="x")
     ended = live(state=GenerationState.ENDED, ended_at=at(0))
     doomed = tuple(replace(item, state=HostState.DOOMED) for item in two_hosts())
-    unswept = turn(draining, ended, doomed, {1: Dead("ended", False, True), 2: Dead("died", False, False)})
-    assert unswept.job.phase is Phase.DRAINING
-    assert [item.state for item in unswept.hosts] == [HostState.GONE, HostState.DOOMED]
+    unclean = turn(draining, ended, doomed, {1: Dead("ended", False, True), 2: Dead("died", False, False)})
+    assert unclean.job.phase is Phase.DRAINING
+    assert [item.state for item in unclean.hosts] == [HostState.GONE, HostState.DOOMED]
     node_gone = turn(draining, ended, doomed, {1: Dead("ended", False, True), 2: Dead("node", True, False)})
     assert node_gone.job.phase is Phase.WAITING
 

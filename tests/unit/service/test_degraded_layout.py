@@ -92,7 +92,7 @@ def test_degraded_job_grows_to_a_full_replica_during_training() -> None:
     assert fifo_claim(Snapshot(trains.job, trained, trains.hosts), at(1)).own == 4
     assert turn(trains, room(""), new(1, 2, 3)).hosts == trains.hosts
     grows = turn(trains, room("d"), new(1, 2, 3))
-    assert [host.next_seat for host in grows.hosts] == [0, 1, 2, 3]
+    assert [host.next_mesh_position for host in grows.hosts] == [0, 1, 2, 3]
     assert (grows.hosts[-1].is_ahead, grows.hosts[0].next_layout.tensor) == (True, 2)
 
 

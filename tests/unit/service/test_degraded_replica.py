@@ -32,21 +32,23 @@ def running(**changes: Any) -> Job:
     )
 
 
-def hosts(*seats: int) -> tuple[Host, ...]:
+def hosts(*mesh_positions: int) -> tuple[Host, ...]:
     """Build hosts 1, 2, ..., with the given mesh positions."""
-    return tuple(Host(number, 1, "a", seat=seat) for number, seat in enumerate(seats, 1))
+    return tuple(
+        Host(number, 1, "a", mesh_position=mesh_position) for number, mesh_position in enumerate(mesh_positions, 1)
+    )
 
 
 def trains(*numbers: int, **changes: Any) -> dict[int, HostSeen]:
     return {number: of_new(report(number, probe={}, **changes)) for number in numbers}
 
 
-def beside(number: int, layout: protocol.Layout, seat: int = 0, **changes: Any) -> dict[int, HostSeen]:
+def beside(number: int, layout: protocol.Layout, mesh_position: int = 0, **changes: Any) -> dict[int, HostSeen]:
     """Build the report of a host with a ready standby rank."""
     observed = of_new(report(number, "parked", probe={}, lived=1))
     assert isinstance(observed, Reporting)
     rank = RankReport(**{"state": "ready", "address": f"x:{number}", "numeric_class": {"device": "CPU"}} | changes)
-    return {number: Reporting(msgspec.structs.replace(observed.report, standby=Standby(layout, seat, rank)))}
+    return {number: Reporting(msgspec.structs.replace(observed.report, standby=Standby(layout, mesh_position, rank)))}
 
 
 def turn(
@@ -84,7 +86,7 @@ def test_survivor_prepares_a_degraded_replica() -> None:
         (3,),
         "x:3",
     )
-    assert after.shares == (3, 1), "a replica with half the ranks computes fewer shards"
+    assert after.shares == (3, 1), "a replica with half the ranks computes fewer micro-batches"
     plan = plan_of(Snapshot(ready.job, ready.generation, ready.hosts, next=after), after, 1)
     assert (plan.smaller, [giver.host for giver in plan.givers]) == (protocol.Layout(), [1, 2])
 
@@ -107,19 +109,19 @@ def test_survivor_takes_part_in_a_layout_change() -> None:
 def test_survivor_waits_for_a_replacement_if_capacity_is_free() -> None:
     decision = turn(*three_left(), trains(1, 2) | trains(3, state="parked", lived=1), room=1)
     assert [host.next_layout for host in decision.hosts[:3]] == [None] * 3
-    assert (decision.hosts[-1].number, decision.hosts[-1].seat) == (5, 1)
+    assert (decision.hosts[-1].number, decision.hosts[-1].mesh_position) == (5, 1)
 
 
 def test_degraded_replica_returns_to_full_when_capacity_is_free() -> None:
     current, there = mixed()
     decision = turn(current, there, trains(1, 2, 3), room=1)
     alone, new = decision.hosts[2:]
-    assert (alone.next_layout, {alone.next_seat, new.seat}) == (PAIR, {0, 1})
+    assert (alone.next_layout, {alone.next_mesh_position, new.mesh_position}) == (PAIR, {0, 1})
 
 
 def test_survivors_with_the_same_partition_form_one_replica() -> None:
     decision = turn(live(hosts=(1, 2)), hosts(0, 1, 0, 0), trains(1, 2) | trains(3, 4, state="parked", lived=1))
-    assert [(host.next_layout, host.next_seat) for host in decision.hosts[2:]] == [(None, None), (PAIR, 1)]
+    assert [(host.next_layout, host.next_mesh_position) for host in decision.hosts[2:]] == [(None, None), (PAIR, 1)]
 
 
 def test_degraded_replica_checkpoints_if_it_is_the_sole_holder() -> None:
@@ -132,7 +134,7 @@ def test_degraded_replica_checkpoints_if_it_is_the_sole_holder() -> None:
 
 def test_rejected_degraded_layout_is_not_retried() -> None:
     current, there = three_left()
-    there = (*there[:2], replace(there[2], next_layout=ALONE, next_seat=0))
+    there = (*there[:2], replace(there[2], next_layout=ALONE, next_mesh_position=0))
     failure = Failure("user", "it needs two ranks", "", 0)
     refused = beside(3, protocol.Layout(), state="failed", failure=failure)
     decision = turn(current, there, trains(1, 2) | refused)

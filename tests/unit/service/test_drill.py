@@ -61,7 +61,9 @@ def test_last_replica_is_spared_with_a_reason() -> None:
 )
 def test_last_holder_of_a_partition_is_spared(fault: Fault, nodes: str, is_spared: bool) -> None:
     """Mesh positions alternate between 0 and 1, so with `abab` each node holds one partition twice."""
-    hosts = tuple(replace(host(number, node=node), seat=(number - 1) % 2) for number, node in enumerate(nodes, 1))
+    hosts = tuple(
+        replace(host(number, node=node), mesh_position=(number - 1) % 2) for number, node in enumerate(nodes, 1)
+    )
     pairs = replace(TWO, spec=spec(layout={"tensor": 2}, ranks={"initial": len(nodes)}))
     rows = Snapshot(pairs, live(hosts=tuple(each.number for each in hosts)), hosts)
     strike = plan_next_fault(replace(DRILL, faults=(fault,)), rows, 1, at(3), 0.0)

@@ -7,7 +7,7 @@ import pytest
 from typer.testing import CliRunner
 
 from api.cli.__main__ import app
-from service.planning.accelerators import Cluster, layer_seconds, step_seconds, update_seconds
+from service.planning.accelerators import ClusterSpec, layer_seconds, step_seconds, update_seconds
 from service.planning.devices import devices
 from service.planning.host_path import HostPath
 from service.planning.plan import REACHED, plans
@@ -19,7 +19,7 @@ from workers.numerics.one_bit import COMPRESSION_RATIO
 
 GB = 1e9
 HOST = HostPath(pcie=20 * GB, copy=8 * GB, reduce=4 * GB, network=2 * GB)
-CLUSTER = Cluster(devices()["910B"], 100 * GB, REACHED, HOST)
+CLUSTER = ClusterSpec(devices()["910B"], 100 * GB, REACHED, HOST)
 LLAMA = Transformer(32, 4096, 32, 32000, 4096, inner=11008, gated=True, tied=False, flash=True)
 CONFIG = {"model_type": "gpt2", "n_layer": 4, "n_embd": 768, "n_head": 12, "vocab_size": 50257, "n_positions": 1024}
 
@@ -52,8 +52,10 @@ def test_gradients_cross_once_per_step_and_overlap_with_the_last_backward_pass(s
     layers, embedding = (4 * count / GB * (1 / 20 + 1 / 8) for count in (8 * LLAMA.of_layer, LLAMA.table))
     assert (layers > backward) == (samples == 1)
     expected = max(0, layers - backward) + embedding + 4 * weights / GB * (1 / 4 + 1 / 20) + 16 * weights / 1.6e12
-    for shards in (4, 64):
-        assert update_seconds(LLAMA, replace(of, shards=shards), 8, CLUSTER) == pytest.approx(expected, rel=1e-3)
+    for micro_batch_count in (4, 64):
+        assert update_seconds(LLAMA, replace(of, micro_batch_count=micro_batch_count), 8, CLUSTER) == pytest.approx(
+            expected, rel=1e-3
+        )
 
 
 def test_moving_layers_off_the_first_stage_does_not_hide_their_gradients():
@@ -64,9 +66,9 @@ def test_moving_layers_off_the_first_stage_does_not_hide_their_gradients():
     assert best.seconds <= step_seconds(LLAMA, of, even, CLUSTER)
 
 
-@pytest.mark.parametrize(("shards", "messages"), [(2, 2), (7, 5)])
-def test_one_bit_gradients_cross_nodes_once_per_micro_batch(shards, messages):
-    topology = Topology([0, 1], GB, Link(turn=0.0, speed=GB), one_bit_shards=shards)
+@pytest.mark.parametrize(("micro_batch_count", "messages"), [(2, 2), (7, 5)])
+def test_one_bit_gradients_cross_nodes_once_per_micro_batch(micro_batch_count, messages):
+    topology = Topology([0, 1], GB, Link(turn=0.0, speed=GB), one_bit_micro_batches=micro_batch_count)
     assert topology.exchange(1, GB) == pytest.approx(messages / 2 / COMPRESSION_RATIO)
 
 

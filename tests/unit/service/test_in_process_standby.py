@@ -25,7 +25,7 @@ def test_a_degraded_replica_returns_to_a_full_one_by_a_handover(execution, sende
     job = running()
     job = replace(job, spec=job.spec.model_copy(update={"execution": execution}))
     first, second, degraded, joining = hosts(0, 1, 2, 1)
-    rows = (first, second, replace(degraded, next_layout=PAIR, next_seat=0), joining)
+    rows = (first, second, replace(degraded, next_layout=PAIR, next_mesh_position=0), joining)
     after = live(2, (1, 2, 3, 4), layout=PAIR, is_in_place=True)
     plan = plan_of(Snapshot(job, replace(mixed()[0], shares=(3, 1)), rows, next=after), after, 1)
     assert [sender.host for sender in plan.givers] == senders

@@ -38,12 +38,12 @@ def of_new(observed: HostSeen) -> HostSeen:
     return with_feature(observed, Feature.STANDBY)
 
 
-def ready(number: int, seat: int, **changes: Any) -> HostSeen:
+def ready(number: int, mesh_position: int, **changes: Any) -> HostSeen:
     """Build the report of a training host with a ready standby rank."""
     rank = RankReport(**{"state": "ready", "address": f"x:{number}", "numeric_class": {"device": "CPU"}} | changes)
     observed = of_new(report(number))
     assert isinstance(observed, Reporting)
-    return Reporting(msgspec.structs.replace(observed.report, standby=Standby(HALVES, seat, rank)))
+    return Reporting(msgspec.structs.replace(observed.report, standby=Standby(HALVES, mesh_position, rank)))
 
 
 def new(*numbers: int) -> dict[int, HostSeen]:
@@ -86,13 +86,13 @@ def test_standbys_take_over_once_all_are_ready() -> None:
     assert after.generation is not None
     assert (after.generation.number, after.job.spec.layout.tensor) == (2, 2)
     assert after.job.probe == {"result of seat 0": "q"}
-    assert [item.seat for item in after.hosts] == [0, 1]
+    assert [item.mesh_position for item in after.hosts] == [0, 1]
 
 
 def test_additional_hosts_are_launched_in_advance() -> None:
     decision = turn(asked(), live(hosts=(1,)), (host(1),), new(1), offer=ONE)
     ahead = decision.hosts[-1]
-    assert (ahead.node, ahead.seat, ahead.is_ahead) == ("b", 1, True)
+    assert (ahead.node, ahead.mesh_position, ahead.is_ahead) == ("b", 1, True)
     seen = {1: ready(1, 0), 4: report(4, "ready", generation=0, received=0, probe={})}
     taken = again(decision, seen)
     assert taken.next is not None
@@ -170,9 +170,9 @@ def test_withdrawn_request_cancels_the_standbys() -> None:
 def test_layout_change_keeps_the_micro_batch_count() -> None:
     """The default micro-batch count depends on the rank count and the replica size."""
     state = job(spec=spec(shards=None, ranks={}))
-    assert state.in_layout(spec_model.Layout(tensor=2)).spec.shard_count == 1
+    assert state.in_layout(spec_model.Layout(tensor=2)).spec.micro_batch_count == 1
     row = {"spec": state.spec.model_dump(mode="json"), "layout": PAIR.model_dump(), "whole_layout": None}
-    assert JobSpec.model_validate(spec_in_layout(row)).shard_count == 1
+    assert JobSpec.model_validate(spec_in_layout(row)).micro_batch_count == 1
 
 
 def test_current_layout_is_adopted_without_a_change() -> None:
@@ -181,9 +181,9 @@ def test_current_layout_is_adopted_without_a_change() -> None:
     spread = running(
         spec=spec(ranks={"initial": 2}, layout=chosen), probe={"result of seat 0": "p"}, desired_layout=PAIR
     )
-    seats = (host(1), replace(host(2), seat=1))
-    decision = turn(spread, live(layout=chosen), seats, new(1, 2))
-    assert (decision.next, decision.hosts, decision.events) == (None, seats, ())
+    mesh_positions = (host(1), replace(host(2), mesh_position=1))
+    decision = turn(spread, live(layout=chosen), mesh_positions, new(1, 2))
+    assert (decision.next, decision.hosts, decision.events) == (None, mesh_positions, ())
     assert decision.generation is not None
     assert (decision.job.spec.layout, decision.generation.layout) == (PAIR, PAIR)
     assert (decision.job.has_layout_request, decision.job.probe) == (False, spread.probe)
@@ -193,7 +193,7 @@ def test_scale_down_below_a_replica_waits_for_a_new_layout() -> None:
     """A partial replica would hold only part of the state."""
     one = spec_model.Layout()
     spread = running(spec=spec(ranks={"initial": 2}, layout=PAIR), desired_layout=one, desired_ranks=1)
-    decision = turn(spread, live(layout=PAIR), (host(1), replace(host(2), seat=1)), new(1, 2))
+    decision = turn(spread, live(layout=PAIR), (host(1), replace(host(2), mesh_position=1)), new(1, 2))
     assert (decision.next, [item.next_layout for item in decision.hosts]) == (None, [one, None])
 
 

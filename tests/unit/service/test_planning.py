@@ -20,9 +20,9 @@ def cost(share: float = 1.0, blocks: int = 8, sums: int = 0) -> Cost:
     return Cost((cell,) * blocks, 0.03 * blocks * share, 0.008 * share, 3 * weights, round(80 * MB * share), sums)
 
 
-def survey(parts: int = 4, shards: int = 8, copied: float = 1e12, sums: int = 0) -> Survey:
+def survey(parts: int = 4, micro_batch_count: int = 8, copied: float = 1e12, sums: int = 0) -> Survey:
     part = cost(1 / parts, sums=sums) if parts > 1 else None
-    return Survey(cost(), parts, part, 400 * MB, copied, shards)
+    return Survey(cost(), parts, part, 400 * MB, copied, micro_batch_count)
 
 
 def by_layout(found: list[Choice]) -> dict[tuple[int, int, str, int], Choice]:
@@ -30,11 +30,11 @@ def by_layout(found: list[Choice]) -> dict[tuple[int, int, str, int], Choice]:
 
 
 @given(st.integers(1, 6), st.integers(1, 20), st.floats(0.1, 3))
-def test_equal_stages_idle_only_during_fill_and_drain(stages: int, shards: int, forward: float) -> None:
+def test_equal_stages_idle_only_during_fill_and_drain(stages: int, micro_batch_count: int, forward: float) -> None:
     """The last stage fuses the forward and backward passes that the others run separately."""
     costs = [StageCost(forward, 2 * forward)] * (stages - 1) + [StageCost(0, 3 * forward)]
-    found = pipeline_seconds("1f1b", costs, {shards: 1})
-    assert found == pytest.approx(3 * forward * (shards + stages - 1))
+    found = pipeline_seconds("1f1b", costs, {micro_batch_count: 1})
+    assert found == pytest.approx(3 * forward * (micro_batch_count + stages - 1))
 
 
 def test_virtual_stages_shrink_the_bubble() -> None:
@@ -47,17 +47,22 @@ def test_virtual_stages_shrink_the_bubble() -> None:
 
 @given(st.integers(1, 16), st.integers(1, 6), st.integers(1, 16))
 @pytest.mark.slow
-def test_every_layout_uses_all_ranks_and_gives_each_copy_a_micro_batch(ranks: int, parts: int, shards: int) -> None:
-    found = choices(survey(parts, shards), ranks)
+def test_every_layout_uses_all_ranks_and_gives_each_copy_a_micro_batch(
+    ranks: int, parts: int, micro_batch_count: int
+) -> None:
+    found = choices(survey(parts, micro_batch_count), ranks)
     assert all(each.tensor * each.stages * each.copies == ranks for each in found)
-    assert all(each.tensor <= parts and each.copies <= shards and each.copies % each.optimizer == 0 for each in found)
+    assert all(
+        each.tensor <= parts and each.copies <= micro_batch_count and each.copies % each.optimizer == 0
+        for each in found
+    )
     assert found == sorted(found, key=lambda each: (each.seconds, each.memory))
-    assert bool(found) or ranks > shards
+    assert bool(found) or ranks > micro_batch_count
 
 
 def test_slowest_rank_determines_the_step_time() -> None:
     found = by_layout(choices(survey(), 4))
-    assert found[1, 1, "1f1b", 1].seconds == pytest.approx(2 * 0.24 + 0.008, rel=0.01), "two shards each"
+    assert found[1, 1, "1f1b", 1].seconds == pytest.approx(2 * 0.24 + 0.008, rel=0.01), "two micro-batches each"
     assert found[4, 1, "1f1b", 1].seconds == pytest.approx(8 * 0.06 + 0.002, rel=0.01), "a quarter of all eight"
 
 
@@ -81,9 +86,9 @@ def test_slow_link_favors_less_communication() -> None:
 CROWD = ((0.5, 1.0), (1.0, 1.4), (2.0, 2.6))
 
 
-def on_cores(cores: int, pause: float = 0.0, shards: int = 8) -> Survey:
+def on_cores(cores: int, pause: float = 0.0, micro_batch_count: int = 8) -> Survey:
     whole = msgspec.structs.replace(cost(), crowd=CROWD)
-    return Survey(whole, 1, None, 400 * MB, 1e12, shards, cores, pause)
+    return Survey(whole, 1, None, 400 * MB, 1e12, micro_batch_count, cores, pause)
 
 
 def test_cpu_contention_follows_the_measurement() -> None:
@@ -118,12 +123,12 @@ def test_equal_speeds_change_nothing() -> None:
 
 def test_faster_copy_gets_more_micro_batches() -> None:
     found = by_layout(choices(survey(), 2, (3, 1)))
-    assert found[1, 1, "1f1b", 1].seconds == pytest.approx(6 * 0.24 + 3 * 0.008, rel=0.01), "six shards and two"
+    assert found[1, 1, "1f1b", 1].seconds == pytest.approx(6 * 0.24 + 3 * 0.008, rel=0.01), "six micro-batches and two"
 
 
 def test_stragglers_favor_pipelines_when_micro_batches_are_few() -> None:
     """A slow rank can hold a small stage, but cannot compute less than one micro-batch."""
-    two = survey(parts=1, shards=2)
+    two = survey(parts=1, micro_batch_count=2)
     assert (choices(two, 2)[0].copies, choices(two, 2, (3, 1))[0].copies) == (2, 1)
 
 

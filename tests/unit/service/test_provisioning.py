@@ -12,7 +12,7 @@ from service.control.provisioning.plan import plan_workers
 from service.control.provisioning.release import select_releases, track_unneeded
 from service.control.scheduling.claims import Constraint
 from service.control.state.observation import Capacity, Node
-from service.control.state.workers import GROUP_LABEL, Bounds, Provider, WorkerGroup
+from service.control.state.workers import GROUP_LABEL, Provider, WorkerBounds, WorkerGroup
 from tests.builders import at
 from tests.unit.service.scheduling.builders import claim, config, follow, offers_for, team
 from workers.common.messages.reason import Reason, kind_of
@@ -32,7 +32,7 @@ def worker(name, group=SMALL, labels=(), **changes):
 def plan(claims, *nodes, groups=(SMALL,), teams=(), least=None, most=None, past=(), policy="elastic"):
     provider = Provider(groups, sum(group.max_workers for group in groups))
     return plan_workers(
-        claims, Capacity((HEAD, *nodes)), config(*teams, policy=policy), provider, Bounds(least, most), dict(past)
+        claims, Capacity((HEAD, *nodes)), config(*teams, policy=policy), provider, WorkerBounds(least, most), dict(past)
     )
 
 
@@ -45,16 +45,16 @@ def test_only_requested_ranks_count_and_unmanaged_nodes_fill_first():
 def test_a_gang_gets_all_its_workers_or_none_and_an_elastic_job_whole_replicas():
     made = plan([claim("never", 9), claim("first", 6), claim("second", 4), claim("fits", 2)])
     assert made.new == {"small": 4}
-    assert made.verdicts == {"never": "cluster", "first": "workers", "second": "maximum", "fits": "workers"}
+    assert made.bottlenecks == {"never": "cluster", "first": "workers", "second": "maximum", "fits": "workers"}
     assert plan([claim("a", 5, 10, replica=5)]).new == {"small": 3}
 
 
 def test_limits_cut_the_demand_and_quota_goes_first_at_the_maximum():
     capped = [claim("never", 9, team="t"), claim("a", 1, 8, team="t"), claim("b", 3, team="t")]
     made = plan(capped, teams=[team("t", limit=3)])
-    assert (made.new, made.verdicts["b"]) == ({"small": 2}, "limit")
+    assert (made.new, made.bottlenecks["b"]) == ({"small": 2}, "limit")
     made = plan([claim("borrows", 8, priority="urgent"), claim("owns", 2, team="t")], teams=[team("t", quota=2)])
-    assert (made.new, made.verdicts) == ({"small": 1}, {"owns": "workers", "borrows": "maximum"})
+    assert (made.new, made.bottlenecks) == ({"small": 1}, {"owns": "workers", "borrows": "maximum"})
 
 
 def test_a_team_that_borrows_beyond_its_quota_gets_workers_up_to_its_limit():
@@ -71,7 +71,7 @@ def test_the_plan_and_the_scheduler_agree_on_the_next_job_and_the_head_of_the_qu
     for claims in (new, ticketed):
         offers = offers_for(claims, full, config(policy=policy), past)
         made = plan(claims, most=1, past=past, policy=policy)
-        assert [job for job, verdict in made.verdicts.items() if verdict == "workers"] == [
+        assert [job for job, bottleneck in made.bottlenecks.items() if bottleneck == "workers"] == [
             job for job, offer in offers.items() if offer.nodes
         ]
         made = plan(claims, *full.nodes, most=1, past=past, policy=policy)
@@ -89,7 +89,7 @@ def test_a_suspended_job_gets_no_workers_while_a_job_that_it_cannot_suspend_uses
         claim("running", 2, on="aa", team="t", created=1.0, **running),
     ]
     made = plan(claims, worker("a"), teams=[team("t", limit=2)])
-    assert (made.new, made.verdicts) == ({}, {"stopped": "limit"})
+    assert (made.new, made.bottlenecks) == ({}, {"stopped": "limit"})
 
 
 def test_a_job_awaits_workers_until_the_last_one_has_joined():
@@ -131,7 +131,7 @@ def test_a_group_is_tried_until_one_of_its_workers_proves_unsuitable(job):
 
 def test_unschedulable_workers_count_against_the_maximum_until_they_are_gone():
     made = plan([claim("a", 2)], worker("a", closed=Reason("cordoned")), most=1)
-    assert (made.new, made.verdicts) == ({}, {"a": "maximum"})
+    assert (made.new, made.bottlenecks) == ({}, {"a": "maximum"})
 
 
 @pytest.mark.parametrize(("changes", "unneeded"), [({}, 1), ({"is_script": True}, 0), ({"apart": 1}, 0)])
@@ -200,7 +200,7 @@ def test_random_demand_settles_within_the_maximum_with_every_bought_worker_in_us
                 break
         assert (claims, nodes) == before, seed
         assert {node.id for node in nodes} == occupied, seed
-        assert all(job.staying or made.verdicts.get(job.job) != "workers" for job in claims), seed
+        assert all(job.staying or made.bottlenecks.get(job.job) != "workers" for job in claims), seed
 
 
 def load(folder, group=(), **changes):

@@ -18,7 +18,7 @@ from tests.unit.service.scheduling.builders import fifo_claim, offers_for
 from workers.common.spec.model import JobSpec
 
 PAIRS: dict[str, Any] = {"redundancy": 1, "layout": {"tensor": 2}, "ranks": {"initial": 4, "min": 2}}
-FOUR = tuple(Host(number, 1, node, seat=(number - 1) % 2) for number, node in enumerate("aabb", 1))
+FOUR = tuple(Host(number, 1, node, mesh_position=(number - 1) % 2) for number, node in enumerate("aabb", 1))
 
 
 def doubled(**changes: Any) -> JobSpec:
@@ -66,7 +66,7 @@ def test_hot_standby_starts_on_another_node_without_micro_batches() -> None:
     state = job(spec=spec(**PAIRS))
     offer = offers_for([fifo_claim(Snapshot(state, None, ()), at(0))], capacity(a=4, b=2))["j1"]
     decision = decide(Snapshot(state, None, ()), offer, Seen({}), at(0), lambda: "ab" * 32)
-    assert [(item.node, item.seat) for item in decision.hosts] == [("a", 0), ("a", 1), ("b", 0), ("b", 1)]
+    assert [(item.node, item.mesh_position) for item in decision.hosts] == [("a", 0), ("a", 1), ("b", 0), ("b", 1)]
     assert decision.generation is not None
     assert decision.generation.shares == (4, 0)
 
@@ -101,13 +101,13 @@ def test_hot_standby_takes_over_immediately() -> None:
 
 def test_hot_standby_adds_no_throughput() -> None:
     state = running(doubled(shards=8, ranks={"initial": 2, "max": 8}))
-    measured = Timings(step=8.0, shard=1.0, stall=0.1, start=1.0, step_by_ranks={})
+    measured = Timings(step=8.0, micro_batch=1.0, stall=0.1, start=1.0, step_by_ranks={})
     assert [predict_step_time(state, 2, ranks, measured) for ranks in (2, 3, 4, 5)] == [8.0, 4.0, 4.0, 3.0]
 
 
 def test_micro_batches_go_to_active_ranks() -> None:
-    assert spec(**PAIRS, shards=None).shard_count == 2
-    assert doubled(shards=2).shard_count == 2, "two of at most four ranks compute"
+    assert spec(**PAIRS, shards=None).micro_batch_count == 2
+    assert doubled(shards=2).micro_batch_count == 2, "two of at most four ranks compute"
     with pytest.raises(ValidationError, match=r"shards is 1, below ranks\.max 4"):
         doubled(shards=1)
 

@@ -76,19 +76,21 @@ def ready(decision: Decision, **changes: Any) -> dict[int, HostSeen]:
     for number, observed in stages(0.1, 0.3).items():
         assert isinstance(observed, Reporting)
         cut = decision.hosts[number - 1].next_layout
-        seat = decision.hosts[number - 1].next_seat
+        mesh_position = decision.hosts[number - 1].next_mesh_position
         assert cut.speeds == "10-3"
-        assert seat == decision.hosts[number - 1].seat, "the speeds are those of the ranks in these places"
+        assert mesh_position == decision.hosts[number - 1].mesh_position, (
+            "the speeds are those of the ranks in these places"
+        )
         values = {"state": "ready", "address": f"x:{number}", "numeric_class": {"device": "CPU"}}
         rank = RankReport(**values | changes)
-        standby = Standby(Told(stages=2, speeds=(10, 3)), seat or 0, rank)
+        standby = Standby(Told(stages=2, speeds=(10, 3)), mesh_position or 0, rank)
         found[number] = Reporting(msgspec.structs.replace(observed.report, standby=standby))
     return found
 
 
 def begun() -> Decision:
     """Run the reconciliation that assigns the standby ranks."""
-    hosts = (host(1), replace(host(2), seat=1))
+    hosts = (host(1), replace(host(2), mesh_position=1))
     return turn(job(), live(), hosts, stages(0.1, 0.3), now=at(70))
 
 

@@ -13,7 +13,7 @@ from service.control.lifecycle.draft import Decision
 from service.control.scheduling.claims import Offer
 from service.control.state.job import Generation, GenerationState, Host, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Seen
-from service.control.state.replicas import Place, assign_seats, group_replicas
+from service.control.state.replicas import Place, assign_mesh_positions, group_replicas
 from tests.builders import at, job, killed, live, report, spec
 from tests.messages import has_code
 from workers.common.messages.reason import Reason
@@ -21,7 +21,7 @@ from workers.common.spec.model import JobSpec
 from workers.common.wire.reports import Lost
 
 PAIRS = {"layout": {"tensor": 2}, "ranks": {"initial": 4, "min": 2, "max": 4}}
-FOUR = tuple(Host(number, 1, "a", seat=(number - 1) % 2) for number in (1, 2, 3, 4))
+FOUR = tuple(Host(number, 1, "a", mesh_position=(number - 1) % 2) for number in (1, 2, 3, 4))
 
 
 def running() -> Job:
@@ -58,19 +58,19 @@ def lost_the_second() -> Decision:
 
 
 def test_hosts_form_a_replica_regardless_of_their_previous_ones() -> None:
-    seats = {1: 0, 2: 1, 3: 0, 4: 1}
-    assert group_replicas((1, 4), seats, 2) == (1, 4)
-    assert group_replicas((1, 3, 4), seats, 2) == (1, 4)
-    assert group_replicas((1, 3), seats, 2) == ()
+    mesh_positions = {1: 0, 2: 1, 3: 0, 4: 1}
+    assert group_replicas((1, 4), mesh_positions, 2) == (1, 4)
+    assert group_replicas((1, 3, 4), mesh_positions, 2) == (1, 4)
+    assert group_replicas((1, 3), mesh_positions, 2) == ()
 
 
 def test_least_occupied_mesh_positions_are_filled_first() -> None:
-    def seats(taken: str, count: int) -> list[int]:
-        there = [("a", int(seat)) for seat in taken]
-        return [seat for _, seat in assign_seats(("a",) * count, there, 2)]
+    def mesh_positions(taken: str, count: int) -> list[int]:
+        there = [("a", int(mesh_position)) for mesh_position in taken]
+        return [mesh_position for _, mesh_position in assign_mesh_positions(("a",) * count, there, 2)]
 
-    assert seats("010", 1) == [1]
-    assert seats("00", 3) == [1, 1, 0]
+    assert mesh_positions("010", 1) == [1]
+    assert mesh_positions("00", 3) == [1, 1, 0]
 
 
 @pytest.mark.parametrize(
@@ -91,7 +91,7 @@ def test_new_host_gets_a_partition_that_its_node_lacks(nodes: str, there: Sequen
     def place(text: str) -> Place:
         return text[0], int(text[1])
 
-    assert assign_seats(nodes, [place(text) for text in there], 2) == tuple(map(place, placed.split()))
+    assert assign_mesh_positions(nodes, [place(text) for text in there], 2) == tuple(map(place, placed.split()))
 
 
 def test_full_replicas_continue_after_a_rank_is_lost() -> None:
@@ -114,14 +114,14 @@ def test_only_the_lost_rank_is_replaced_and_then_all_train_again() -> None:
     seen: dict[int, HostSeen] = {
         number: report(number, generation=2, received=2, lived=2, entered=7) for number in (1, 4)
     }
-    of_its_seat = {"result of seat 0": "p"}
-    seen[3] = report(3, "parked", lived=1, probe=of_its_seat, lost=Lost((1,), "closed its connection"))
+    of_its_position = {"result of seat 0": "p"}
+    seen[3] = report(3, "parked", lived=1, probe=of_its_position, lost=Lost((1,), "closed its connection"))
     second = turn(first.job, live(hosts=(1, 2, 3, 4)), first.hosts, seen, after=first.next, seconds=2)
     assert second.generation is not None
     assert second.generation.hosts == (1, 4)
     third = turn(second.job, second.generation, second.hosts, seen, room=4, seconds=5)
     fresh = [item for item in third.hosts if item.number > 4]
-    assert [(item.number, item.seat) for item in fresh] == [(5, 1)]
+    assert [(item.number, item.mesh_position) for item in fresh] == [(5, 1)]
     seen[5] = report(5, "ready", generation=0, received=0, probe={"result of seat 1": "q"})
     assert third.generation is not None
     fourth = turn(third.job, third.generation, third.hosts, seen, seconds=9)
@@ -198,7 +198,7 @@ def test_sole_holder_hands_over_its_partition_if_capacity_allows() -> None:
     seen: dict[int, HostSeen] = {1: report(1), 2: report(2)}
     marked = turn(replace(state, desired_leaving=(2,)), current, hosts, seen, room=1)
     joining = turn(marked.job, current, marked.hosts, seen, room=1)
-    assert [(item.number, item.seat) for item in joining.hosts] == [(1, 0), (2, 1), (3, 1)]
+    assert [(item.number, item.mesh_position) for item in joining.hosts] == [(1, 0), (2, 1), (3, 1)]
     seen[3] = report(3, "ready", generation=0, received=0, probe={"result of seat 1": "q"})
     decision = turn(joining.job, current, joining.hosts, seen, seconds=9)
     assert decision.next is not None
@@ -213,7 +213,7 @@ def test_failed_handover_falls_back_to_a_checkpoint(has_layout: bool) -> None:
     layout = state.spec.layout
     current = replace(current, layout=layout if has_layout else None)
     seen: dict[int, HostSeen] = {1: report(1), 2: report(2), 3: report(3, "ready", generation=0, received=0)}
-    hosts = (hosts[0], replace(hosts[1], leaves=Reason("it is told to go")), Host(3, 1, "a", seat=1))
+    hosts = (hosts[0], replace(hosts[1], leaves=Reason("it is told to go")), Host(3, 1, "a", mesh_position=1))
     after = replace(current, number=2, state=GenerationState.PLANNED, hosts=(1, 3), leaving=(2,), layout=layout)
     decision = turn(state, current, hosts, seen, after=after, seconds=999)
     assert decision.next is not None
@@ -242,7 +242,7 @@ def test_ranks_of_a_replica_share_their_micro_batches() -> None:
 def test_startup_places_full_replicas_on_few_nodes() -> None:
     state = job(spec=spec(**PAIRS))
     decision = decide(Snapshot(state, None, ()), Offer(("a", "b", "a", "b"), ""), Seen({}), at(0), lambda: "ab" * 32)
-    assert [(item.node, item.seat) for item in decision.hosts] == [("a", 0), ("a", 1), ("b", 0), ("b", 1)]
+    assert [(item.node, item.mesh_position) for item in decision.hosts] == [("a", 0), ("a", 1), ("b", 0), ("b", 1)]
     decision = decide(Snapshot(state, None, ()), Offer(("a", "b", "a"), ""), Seen({}), at(0), lambda: "ab" * 32)
     assert len(decision.hosts) == 2
 
@@ -265,11 +265,13 @@ def test_partial_replica_rank_counts_are_refused_with_valid_ones(ranks: int, nea
         JobSpec.model_validate(spec().model_dump() | changes)
 
 
-def parked_without_replicas(seats: Sequence[int]):
-    """A parked job that needs two full replicas, with one host per seat; any further ranks are lost."""
+def parked_without_replicas(mesh_positions: Sequence[int]):
+    """A parked job that needs two full replicas, with one host per mesh position; any further ranks are lost."""
     ranks = {"initial": 6, "min": 4, "max": 6}
     state = replace(running(), next_host=7, spec=spec(**PAIRS | {"ranks": ranks, "shards": 6}))
-    hosts = tuple(Host(number, 1, "a", seat=seat) for number, seat in enumerate(seats, 1))
+    hosts = tuple(
+        Host(number, 1, "a", mesh_position=mesh_position) for number, mesh_position in enumerate(mesh_positions, 1)
+    )
     lost = Lost((5,), "closed its connection")
     seen = {host.number: report(host.number, "parked", lost=lost) for host in hosts}
     current = replace(live(hosts=(1, 2, 3, 4, 5, 6)), parked_at=at(0))
@@ -290,4 +292,4 @@ def test_lost_rank_is_replaced_before_an_evicted_one() -> None:
     state, current, hosts, seen = parked_without_replicas((0, 1, 0))
     evicted = replace(hosts[2], leaves=Reason.of("operator_asks"))
     decision = turn(state, current, (*hosts[:2], evicted), seen, room=1, seconds=5)
-    assert [(host.number, host.seat) for host in decision.hosts[3:]] == [(7, 1)]
+    assert [(host.number, host.mesh_position) for host in decision.hosts[3:]] == [(7, 1)]

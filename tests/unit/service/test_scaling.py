@@ -157,10 +157,10 @@ def test_fixed_size_job_does_not_borrow() -> None:
     assert (decision.job.target, decision.next, decision.job.room_since) == (2, None, None)
 
 
-def uneven(shard: tuple[float, float], seconds: float = 70, **changes: Any) -> tuple[Draft, str | None]:
+def uneven(micro_batch: tuple[float, float], seconds: float = 70, **changes: Any) -> tuple[Draft, str | None]:
     state = running(spec=spec(ranks=RANKS, shards=8, steps=1000, balance="measured"), **changes)
     seen: dict[int, HostSeen] = {
-        number: report(number, step_seconds=1.0, shard_seconds=value) for number, value in enumerate(shard, 1)
+        number: report(number, step_seconds=1.0, shard_seconds=value) for number, value in enumerate(micro_batch, 1)
     }
     snapshot = Snapshot(state, live(), (host(1), host(2)), (), None, 1)
     draft = Draft(state, snapshot.generation, snapshot.hosts, Seen(seen), at(seconds), snapshot, [])
@@ -173,12 +173,12 @@ def test_micro_batches_are_rebalanced_around_a_straggler() -> None:
 
 
 @pytest.mark.parametrize(
-    ("shard", "seconds", "step"),
+    ("micro_batch", "seconds", "step"),
     [((0.1, 0.11), 70, 0), ((0.1, 0.0), 70, 0), ((0.1, 0.3), 59, 0), ((0.1, 0.3), 70, 995)],
     ids=["alike", "not measured", "too soon", "nearly done"],
 )
-def test_unprofitable_rebalancing_is_skipped(shard: tuple[float, float], seconds: float, step: int) -> None:
-    assert uneven(shard, seconds, step=step)[1] is None
+def test_unprofitable_rebalancing_is_skipped(micro_batch: tuple[float, float], seconds: float, step: int) -> None:
+    assert uneven(micro_batch, seconds, step=step)[1] is None
 
 
 def test_next_generation_stores_its_assignment() -> None:

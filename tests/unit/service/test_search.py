@@ -11,7 +11,7 @@ UNEVEN = Stages(
     # Three layers on two stages. Without recomputation, the first stage has memory for only one layer.
     np.array([[[np.inf, np.inf], [1, 2], [np.inf, 4], [np.inf, 6]], [[np.inf, np.inf], [1, 2], [2, 4], [3, 6]]]),
     np.zeros(4),
-    shards=8,
+    micro_batch_count=8,
 )
 
 

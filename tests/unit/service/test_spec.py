@@ -24,14 +24,14 @@ def refusal(**changes: Any) -> str:
 
 def test_minimal_spec_gets_defaults() -> None:
     plain = JobSpec(name="a", program="p:build", bundle="0" * 64, shard_batch=4, epochs=2)
-    assert (plain.ranks.initial, plain.ranks.min, plain.ranks.most, plain.shard_count) == (1, 1, 1, 1)
+    assert (plain.ranks.initial, plain.ranks.min, plain.ranks.most, plain.micro_batch_count) == (1, 1, 1, 1)
     assert (plain.threads, plain.checkpoint.keep, plain.budget("RANK_CRASH"), plain.budget("USER")) == (1, 3, 5, 1)
     assert plain.budget("PREEMPTED") is None
 
 
 def test_max_follows_initial_and_shards_follow_max() -> None:
     wide = JobSpec(name="a", program="p:build", bundle="0" * 64, shard_batch=4, steps=2, ranks={"initial": 3})  # type: ignore[arg-type]
-    assert (wide.ranks.most, wide.shard_count) == (3, 3)
+    assert (wide.ranks.most, wide.micro_batch_count) == (3, 3)
 
 
 @pytest.mark.parametrize(

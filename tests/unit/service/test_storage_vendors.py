@@ -170,7 +170,7 @@ def test_expired_keys_are_an_outage_for_every_request(server, tmp_path, status, 
             (storage.size,),
             (storage.list,),
             (storage.delete,),
-            (storage.sweep_staging,),
+            (storage.remove_staging,),
             (storage.put, b""),
             (storage.replace, [b"x"]),
             (storage.copy, "target"),
@@ -222,7 +222,7 @@ def test_a_rank_waits_for_new_keys_and_the_service_uses_them_too(server, tmp_pat
         result = set_keys(tmp_path, "new")
         assert (result.exit_code, has_code(result.stderr, "s3_temporary_keys")) == (0, True)
         assert (waiting.result(), delays[-1], service.put("other", b"")) == (2, "", True)
-        service.sweep_staging("")
+        service.remove_staging("")
 
 
 def test_an_installation_with_a_folder_has_no_keys_to_set(tmp_path):

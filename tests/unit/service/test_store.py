@@ -217,7 +217,7 @@ def test_request_changes_the_etag(bench: Bench) -> None:
     assert bench.queries.job("j1")["etag"] == bench.queries.etag("j1")
 
 
-def test_checkpoint_requests_are_distinct_during_a_replay(bench: Bench) -> None:
+def test_checkpoint_requests_are_distinct_while_steps_are_redone(bench: Bench) -> None:
     before = launched(bench)
     bench.commit(before, replace(before.snapshot.job, phase=Phase.RUNNING, step=70, replaying_from=40))
     for wanted in (70, 71, 72):

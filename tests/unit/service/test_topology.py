@@ -65,6 +65,6 @@ def test_slow_link_favors_layouts_with_little_inter_node_traffic() -> None:
     one, two = (by_layout(choices(KNOWN, 4, nodes=nodes)) for nodes in (1, 2))
     assert one == by_layout(choices(survey(sums=32), 4, nodes=2)), "a way that nobody has measured takes no time"
     assert two[2, 1, "1f1b", 1].seconds > one[2, 1, "1f1b", 1].seconds, "gradients go between nodes"
-    assert two[4, 1, "1f1b", 1].seconds > 1.5 * one[4, 1, "1f1b", 1].seconds, "so does each sum of each shard"
+    assert two[4, 1, "1f1b", 1].seconds > 1.5 * one[4, 1, "1f1b", 1].seconds, "so does each sum of each micro-batch"
     assert fastest(KNOWN, 1).stages == 1
     assert fastest(KNOWN, 2).stages > 1

@@ -19,7 +19,7 @@ from service.store.jobs import JobStore
 from service.store.lease import new_term
 from service.store.requests import RequestStore
 from service.store.tables.webhooks import deliveries, webhooks
-from service.store.webhook_outbox import CLAIM_TIMEOUT, Outbox, Outcome, enqueue_job_end
+from service.store.webhook_outbox import CLAIM_TIMEOUT, DeliveryOutbox, Outcome, enqueue_job_end
 from service.store.webhooks import Webhook, WebhookStore
 from service.webhooks.deliverer import MAX_ATTEMPTS, Deliverer
 from service.webhooks.encryption import Endpoint, encrypt_endpoint
@@ -43,7 +43,7 @@ class Bench(Databases):
         self.home = folder
         self.now = NOW
         self.store = WebhookStore(self.engine)
-        self.outbox = Outbox(self.engine)
+        self.outbox = DeliveryOutbox(self.engine)
         self.jobs = JobStore(self.engine, new_term(self.engine, "test", NOW))
         self.deliverer = self.new_deliverer()
 

@@ -6,7 +6,7 @@ from email.utils import format_datetime
 
 import pytest
 
-from service.store.webhook_outbox import Attempt
+from service.store.webhook_outbox import DeliveryAttempt
 from service.webhooks.chat_text import MAX_TEXT_BYTES, render_event
 from service.webhooks.deliverer import MAX_DELAY, decide_outcome
 from service.webhooks.formats import detect_format
@@ -151,13 +151,13 @@ def test_the_default_format_follows_the_url(url, format):
     ],
 )
 def test_responses_are_classified(status, body, format, kind, code):
-    verdict = classify(status, body, format)
-    assert (verdict.kind, error_code(verdict.reason.parts)) == (kind, code)
+    result = classify(status, body, format)
+    assert (result.kind, error_code(result.reason.parts)) == (kind, code)
 
 
 def test_a_standard_webhook_with_a_bots_url_gets_that_services_reason():
-    verdict = classify(400, b"no_text", url="https://hooks.slack.com/services/T/B/x")
-    assert (verdict.kind, "no_text" in verdict.reason, "--format" in verdict.reason) == ("rejected", True, True)
+    result = classify(400, b"no_text", url="https://hooks.slack.com/services/T/B/x")
+    assert (result.kind, "no_text" in result.reason, "--format" in result.reason) == ("rejected", True, True)
 
 
 def test_a_quoted_error_is_short_and_has_no_credentials():
@@ -182,7 +182,7 @@ def test_a_quoted_error_is_short_and_has_no_credentials():
     ],
 )
 def test_retry_after_extends_the_backoff_and_jitter_never_shortens_it(header, seconds):
-    attempt = Attempt("m1", "w1", "j1", 1, "{}", None, b"", "standard", "en", False)
-    verdict = classify(503, retry_after=header)
-    delays = [decide_outcome(attempt, verdict, NOW, jitter).retry_at - NOW for jitter in (0, 1)]
+    attempt = DeliveryAttempt("m1", "w1", "j1", 1, "{}", None, b"", "standard", "en", False)
+    result = classify(503, retry_after=header)
+    delays = [decide_outcome(attempt, result, NOW, jitter).retry_at - NOW for jitter in (0, 1)]
     assert delays == [timedelta(seconds=seconds), timedelta(seconds=seconds) * 1.2]

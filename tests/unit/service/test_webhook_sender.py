@@ -5,7 +5,7 @@ import time
 import pytest
 
 from service.webhooks.responses import classify_response
-from service.webhooks.sender import MAX_BODY_BYTES, Request, Response, send_request
+from service.webhooks.sender import MAX_BODY_BYTES, Response, WebhookRequest, send_request
 from tests.builders import NOW
 from tests.webhook_receiver import Receiver
 from workers.common.messages.reason import kind_of
@@ -20,12 +20,12 @@ def receiver():
 
 
 def post(url, timeout=10):
-    request = Request(f"{url}/hook?token=hidden", b"{}")
+    request = WebhookRequest(f"{url}/hook?token=hidden", b"{}")
     response = send_request(request, timeout)
-    verdict = isinstance(response, Response) and classify_response(response, "standard", request.url, "", NOW)
-    reason = verdict.reason if verdict else response
+    result = isinstance(response, Response) and classify_response(response, "standard", request.url, "", NOW)
+    reason = result.reason if result else response
     assert "hidden" not in reason
-    return verdict and verdict.kind == "accepted", kind_of(reason)
+    return result and result.kind == "accepted", kind_of(reason)
 
 
 @pytest.mark.parametrize("status", [302, 307])
@@ -52,7 +52,7 @@ def test_the_timeout_covers_a_response_that_trickles(receiver):
 
 def test_only_the_start_of_an_endless_body_is_read(receiver):
     receiver.respond = stream_forever(b"HTTP/1.1 200 OK\r\ncontent-encoding: gzip\r\n\r\n", b"x" * 10_000)
-    assert send_request(Request(receiver.url, b"{}"), 3600) == Response(200, b"x" * MAX_BODY_BYTES)
+    assert send_request(WebhookRequest(receiver.url, b"{}"), 3600) == Response(200, b"x" * MAX_BODY_BYTES)
 
 
 def test_the_status_counts_if_the_body_trickles_or_is_cut_off(receiver):

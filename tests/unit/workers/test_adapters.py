@@ -8,14 +8,14 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
 
-from api.cli.full.answering import _opening_folder
+from api.cli.full.completions import _opening_folder
 from service.settings import ROOT
 from tests.messages import pattern
 from tests.mock_hub import serve_hub
 from tests.tiny_chat_model import VOCABULARY, WIDTH, create_weights, write_adapter, write_model
 from workers.common.errors import ProgramError
 from workers.common.wire.hub_access import read_hub_access
-from workers.inference.codec import Codec
+from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.inference.folder import locate_model
 from workers.inference.prompts import Prompt
 from workers.text.tokenizer import Tokenizer
@@ -150,10 +150,10 @@ def test_new_tokens_get_the_mean_row_and_use_spare_rows_first(tmp_path, spare, r
     assert json.loads((model.folder / "config.json").read_bytes())["vocab_size"] == rows
     assert "lm_head.weight" not in index_weights([model.folder]), "a stale copy of the tied embedding"
     assert model.extension.trained_modules == ("lm_head", "model.embed_tokens")
-    codec = Codec(model.folder, is_raw=True)
+    chat_tokenizer = ChatTokenizer(model.folder, is_raw=True)
     prompt = Prompt([{"role": "user", "content": "你好<call>"}])
-    assert codec.encode(prompt) == [VOCABULARY + 1, VOCABULARY]
-    assert codec.with_vocabulary(base).encode(prompt) == Codec(base, is_raw=True).encode(prompt)
+    assert chat_tokenizer.encode(prompt) == [VOCABULARY + 1, VOCABULARY]
+    assert chat_tokenizer.with_vocabulary(base).encode(prompt) == ChatTokenizer(base, is_raw=True).encode(prompt)
 
 
 def test_a_token_of_the_tokenizer_configuration_keeps_its_id(tmp_path):
@@ -175,7 +175,7 @@ def test_a_hub_adapter_is_downloaded_with_its_base_at_its_revision(tmp_path, mon
         return {path.name: path.read_bytes() for path in folder.iterdir()}
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("api.cli.full.answering.connect", SimpleNamespace)  # a hub id needs no service
+    monkeypatch.setattr("api.cli.full.completions.connect", SimpleNamespace)  # a hub id needs no service
     with serve_hub() as hub:
         commit = hub.push("acme/base", files := read_files(write_model(tmp_path / "base")))
         hub.push("acme/base", files | {"config.json": b"{}"})

@@ -12,7 +12,7 @@ from tests.unit.workers.test_collectives import members, together
 from workers.collectives.group import Outgoing
 from workers.collectives.reduce import create_all_reduce
 from workers.common.errors import PeerLost, StepAborted
-from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Layout
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
 from workers.numerics.mesh import find_groups
@@ -57,11 +57,11 @@ def partial_sum(slot, step, begin, end):
     return rounded(values) if slot.kind == "rounded" else values
 
 
-def expected(step, shards):
+def expected(step, micro_batch_count):
     flat = LAYOUT.empty()
-    divisors = {"rounded": 3 * shards, "gradient": 3 * shards, "mean": 5 * shards}
+    divisors = {"rounded": 3 * micro_batch_count, "gradient": 3 * micro_batch_count, "mean": 5 * micro_batch_count}
     for slot in LAYOUT.slots:
-        values = partial_sum(slot, step, 0, shards) / np.float32(divisors.get(slot.kind, 1))
+        values = partial_sum(slot, step, 0, micro_batch_count) / np.float32(divisors.get(slot.kind, 1))
         slot.cut(flat)[:] = rounded(values) if slot.kind == "rounded" else values
     return flat.tobytes()
 
@@ -69,12 +69,12 @@ def expected(step, shards):
 class Worker:
     """A rank whose first accumulation buffer is also its result."""
 
-    def __init__(self, rank, group, shards, *, overlaps=True):
+    def __init__(self, rank, group, micro_batch_count, *, overlaps=True):
         self.groups = find_groups(rank.plan, rank.rank)
-        self.shards = shards
+        self.micro_batch_count = micro_batch_count
         zeros = group.memory.floats if group.memory else aligned_zeros
         self.reduce = create_all_reduce(rank.plan, group, self.groups, LAYOUT, zeros, overlaps=overlaps)
-        self.mine = {node: LAYOUT.empty(zeros) for node in cover(shards, *self.groups.shards)}
+        self.mine = {node: LAYOUT.empty(zeros) for node in cover(micro_batch_count, *self.groups.micro_batches)}
         self.result = next(iter(self.mine.values()), LAYOUT.empty())
 
     def begin(self, step):
@@ -82,7 +82,7 @@ class Worker:
         for slot in LAYOUT.slots:
             slot.cut(self.result)[:] = np.nan  # as an optimizer may, while a peer is still in the previous step
         self.sums = SimpleNamespace(sums=self.mine, on_ready=lambda name: None)
-        self.reduce.begin((0, step), self.shards, self.result, self.sums)
+        self.reduce.begin((0, step), self.micro_batch_count, self.result, self.sums)
 
     def produce(self, names):
         for name in names:
@@ -92,9 +92,11 @@ class Worker:
                 self.sums.on_ready(name)
 
     def finish(self):
-        records = tuple(ShardRecord(shard, 5, 0.0, 3.0, b"", {}) for node in self.mine for shard in range(*node))
+        records = tuple(
+            MicroBatchRecord(micro_batch, 5, 0.0, 3.0, b"", {}) for node in self.mine for micro_batch in range(*node)
+        )
         header = Header(0, 0, 1, False, b"", records if self.groups.reports_loss else ())
-        self.reduce.finish(self.reduce.collect(header, self.shards, self.mine), self.result)
+        self.reduce.finish(self.reduce.collect(header, self.micro_batch_count, self.mine), self.result)
         return self.result.tobytes()
 
     def run(self, step, names):

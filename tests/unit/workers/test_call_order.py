@@ -8,16 +8,18 @@ from tests.messages import pattern
 from workers.common.errors import ProgramError
 from workers.common.wire.protocol import Layout
 from workers.numerics.mesh import Mesh
-from workers.numerics.placement import Call, ParameterInfo, Trace, choose_stages, order_calls, place_parameters
+from workers.numerics.placement import BlockCall, ParameterInfo, Trace, choose_stages, order_calls, place_parameters
 
 
 def make_trace(*calls, reads=()):
     """Each call is a block, which has the weight of its name, and the calls whose outputs it takes."""
     made = [
-        Call(name, 1.0, frozenset([name]), frozenset((each, 0) for each in sources), (4,), index=index)
+        BlockCall(name, 1.0, frozenset([name]), frozenset((each, 0) for each in sources), (4,), index=index)
         for index, (name, *sources) in enumerate(calls)
     ]
-    made[-1] = Call("<loss>", 1.0, frozenset(), made[-1].sources, (4,), index=len(made) - 1, reads=frozenset(reads))
+    made[-1] = BlockCall(
+        "<loss>", 1.0, frozenset(), made[-1].sources, (4,), index=len(made) - 1, reads=frozenset(reads)
+    )
     parameters = {call.block: ParameterInfo(4, True, False, None, False) for call in made[:-1]}
     return order_calls(Trace(tuple(made), parameters, ()))
 
@@ -44,10 +46,12 @@ def test_dependent_calls_are_refused_with_the_block(calls):
 
 def test_a_stage_holds_a_layer_together_with_the_reference_that_shares_its_weights():
     calls = [
-        Call(f"{model}.{layer}", 1.0, frozenset([layer]), frozenset({(index - 1, 0)} if at else ()), (4,), index=index)
+        BlockCall(
+            f"{model}.{layer}", 1.0, frozenset([layer]), frozenset({(index - 1, 0)} if at else ()), (4,), index=index
+        )
         for index, (model, (at, layer)) in enumerate(product(("reference", "policy"), enumerate("abc")))
     ]
-    loss = Call("<loss>", 1.0, frozenset(), frozenset({(2, 0), (5, 0)}), (4,), index=6)
+    loss = BlockCall("<loss>", 1.0, frozenset(), frozenset({(2, 0), (5, 0)}), (4,), index=6)
     trace = order_calls(Trace((*calls, loss), dict.fromkeys("abc", ParameterInfo(4, False, False, None, False)), ()))
     assert [call.index for call in trace.calls] == [0, 3, 1, 4, 2, 5, 6]
 

@@ -22,14 +22,14 @@ from workers.collectives.memory import SharedMemory
 from workers.collectives.reduce import create_all_reduce
 from workers.collectives.rendezvous import form_group
 from workers.common.errors import PeerLost, StepAborted
-from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Layout, Member, Plan, Restore
 from workers.numerics.flat_buffer import FlatLayout, Floats, aligned_zeros, lay_out
 from workers.numerics.mesh import find_groups
 from workers.numerics.reduction import Subtree, combine, cover
 from workers.numerics.sampling import split_evenly
 
-SHARDS = 5
+MICRO_BATCHES = 5
 LIMIT = timedelta(seconds=10)
 LAYOUT: FlatLayout = lay_out(
     [("w", "gradient", (7, 3)), ("v", "gradient", (40,)), ("m", "mean", (5,)), ("s", "sum", (3,)), ("x", "max", (2, 2))]
@@ -46,7 +46,7 @@ class Rank:
 @contextmanager
 def members(
     count: int,
-    shards: int = SHARDS,
+    micro_batch_count: int = MICRO_BATCHES,
     *,
     near: int = 0,
     nodes: int = 1,
@@ -58,7 +58,7 @@ def members(
     listeners = [
         listen(hosts.format(1 + rank % nodes), SharedMemory() if rank < near else None) for rank in range(count)
     ]
-    shares = split_evenly(shards, count)
+    shares = split_evenly(micro_batch_count, count)
     dealt = tuple(Member(rank, rank, item.address, *shares[rank]) for rank, item in enumerate(listeners))
     plan = Plan("job", 1, 1, dealt, secrets.token_hex(32), Restore(0), layout=layout, is_grid=is_grid)
     try:
@@ -102,16 +102,16 @@ def test_ranks_connect_over_ipv6() -> None:
         assert together(ranks, swap) == [b"from 1", b"from 0"]
 
 
-def leaf(shard: int) -> Floats:
-    draw = np.random.default_rng(shard)
+def leaf(micro_batch: int) -> Floats:
+    draw = np.random.default_rng(micro_batch)
     flat = LAYOUT.empty()
-    flat[:] = draw.standard_normal(LAYOUT.size).astype(np.float32) * np.float32(10.0 ** (shard % 4))
+    flat[:] = draw.standard_normal(LAYOUT.size).astype(np.float32) * np.float32(10.0 ** (micro_batch % 4))
     return flat
 
 
-def sums_of(shards: int, begin: int, end: int) -> dict[Subtree, Floats]:
+def sums_of(micro_batch_count: int, begin: int, end: int) -> dict[Subtree, Floats]:
     found = {}
-    for low, high in cover(shards, begin, end):
+    for low, high in cover(micro_batch_count, begin, end):
         leaves = {(s - low, s - low + 1): leaf(s) for s in range(low, high)}
         total = LAYOUT.empty()
         for section in LAYOUT.sections:
@@ -129,7 +129,10 @@ def reduce_with(count: int, occupied: int, *, near: int = 0, nodes: int = 1, is_
     def act(rank: Rank, group: Group) -> bytes:
         ranges = tuple((member.begin, member.end) for member in rank.plan.members)
         begin, end = ranges[rank.rank]
-        records = tuple(ShardRecord(shard, 3 + shard, 0.5, 2.0, b"", {}) for shard in range(begin, min(end, occupied)))
+        records = tuple(
+            MicroBatchRecord(micro_batch, 3 + micro_batch, 0.5, 2.0, b"", {})
+            for micro_batch in range(begin, min(end, occupied))
+        )
         header = Header(0, 0, 1, False, b"", records)
         zeros = aligned_zeros if group.memory is None else group.memory.floats
         place = find_groups(rank.plan, rank.rank)
@@ -168,17 +171,17 @@ def test_sum_is_independent_of_the_transport(occupied: int, monkeypatch: pytest.
 @pytest.mark.parametrize("near", [0, 2, 4])
 def test_sum_is_independent_of_the_chunk_size(near: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Between nodes, summation overlaps the transfer of later chunks. Some ranks may also share memory."""
-    whole = reduce_with(2, SHARDS)
+    whole = reduce_with(2, MICRO_BATCHES)
     monkeypatch.setattr("workers.collectives.group.MIN_SHARED_BYTES", 1)
     for piece in (1 << 18, 16, 5):
         monkeypatch.setattr("workers.collectives.tree.PIECE", piece)
-        assert {reduce_with(count, SHARDS, near=near, nodes=2) for count in (2, 3, 4)} == {whole}
+        assert {reduce_with(count, MICRO_BATCHES, near=near, nodes=2) for count in (2, 3, 4)} == {whole}
 
 
 @pytest.mark.parametrize("near", [0, 7])
 def test_sum_is_independent_of_the_topology(near: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.collectives.group.MIN_SHARED_BYTES", 1)
-    for occupied in (1, 5, SHARDS):
+    for occupied in (1, 5, MICRO_BATCHES):
         found = {reduce_with(count, occupied, near=near, is_grid=True) for count in (1, 2, 3, 4, 5, 7, 9)}
         assert found == {reduce_with(2, occupied)}
 

@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 
 from workers.common.storage.lineage import Checkpoint, select_kept
-from workers.common.storage.replays import judge_verification
+from workers.common.storage.replays import summarize_verification
 from workers.common.wire.protocol import AnomalyPolicy
 from workers.data.cache import FOLDER_VARIABLE
 from workers.numerics import voting
-from workers.numerics.anomalies import History, Reading, find_anomaly
+from workers.numerics.anomalies import History, StepReading, find_anomaly
 from workers.numerics.digests import CHUNK, NON_FINITE, GradientHasher, add_digests
 from workers.numerics.flat_buffer import lay_out
 from workers.text.dataset import TextOptions, load_dataset
@@ -44,13 +44,13 @@ def test_only_non_finite_gradients_are_flagged(last):
     [(1, 2.9, 4.9, None), (1, 3.1, 1, "loss"), (1, 1, 5.1, "gradient"), (-1, -0.5, 1, None), (0, 0.1, 1, None)],
 )
 def test_spikes_are_relative_to_the_recent_steps(usual, loss, norm, subject):
-    found = find_anomaly(History((usual,) * 10, (1,) * 10), POLICY, Reading(11, loss, norm, True), 100)
+    found = find_anomaly(History((usual,) * 10, (1,) * 10), POLICY, StepReading(11, loss, norm, True), 100)
     assert (found and found.subject) == subject
 
 
 def test_the_budget_ends_the_job_and_a_resumed_job_has_its_own():
     history = History(dropped=((3, 2),))
-    reading = Reading(5, math.nan, None, False)
+    reading = StepReading(5, math.nan, None, False)
     assert [find_anomaly(each, POLICY, reading, 100).action for each in (history, history.start_job(4))] == [
         "fail",
         "skip",
@@ -60,16 +60,16 @@ def test_the_budget_ends_the_job_and_a_resumed_job_has_its_own():
 @pytest.mark.parametrize(
     ("repeats", "disputed", "expected"),
     [
-        ([(1, 4)] * 8, [], voting.Blame((2,), is_permanent=True)),
-        ([(1, 2)] * 8, [(1, 4)], voting.Blame((2,))),
-        ([(1, 2), (1, 4)] * 4, [], voting.Blame((2,))),
-        ([(3, 4)] * 8, [], voting.Blame()),
+        ([(1, 4)] * 8, [], voting.FaultAttribution((2,), is_permanent=True)),
+        ([(1, 2)] * 8, [(1, 4)], voting.FaultAttribution((2,))),
+        ([(1, 2), (1, 4)] * 4, [], voting.FaultAttribution((2,))),
+        ([(3, 4)] * 8, [], voting.FaultAttribution()),
     ],
     ids=["permanent", "once", "coin flip", "other samples"],
 )
 def test_only_a_recurring_error_from_correct_inputs_is_permanent(repeats, disputed, expected):
-    good = voting.Ballot(0, ((1, 2),) * 8)
-    assert voting.assign_blame([good, good, voting.Ballot(0, (*repeats,), (*disputed,))]) == expected
+    good = voting.RecomputeResult(0, ((1, 2),) * 8)
+    assert voting.attribute_fault([good, good, voting.RecomputeResult(0, (*repeats,), (*disputed,))]) == expected
 
 
 def test_retention_keeps_periodic_checkpoints_and_the_last_before_an_audit():
@@ -92,7 +92,7 @@ def test_verifications_combine_into_one_verdict(runs, outcome):
         common | {"start": start, "step": step, "differs_at": at, "outcome": "differs" if at else "confirmed"}
         for start, step, at in runs
     ]
-    assert judge_verification(reports, 9)["outcome"] == outcome
+    assert summarize_verification(reports, 9)["outcome"] == outcome
 
 
 def test_packed_records_keep_their_file_and_line(tmp_path, monkeypatch):

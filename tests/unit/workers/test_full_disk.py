@@ -195,7 +195,7 @@ def test_a_conformance_check_that_the_disk_cut_short_is_repeated(disk, monkeypat
 
     def check(*_):
         (disk / "verdict").write_text("passed")
-        return checker.evidence.make_verdict("layout", "passed", NOTHING)
+        return checker.recordings.make_verdict("layout", "passed", NOTHING)
 
     delays = []
     retrying.DELAYS.handler = lambda why, request: delays.append(why)

@@ -7,7 +7,7 @@ import pytest
 from tests.unit.workers.test_collectives import members, together
 from workers.collectives.footprint import estimate_gradient_memory
 from workers.collectives.reduce import create_all_reduce
-from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.compute.engine.accumulation import GradientAccumulator, Pool
 from workers.numerics.flat_buffer import lay_out
 from workers.numerics.mesh import find_groups
@@ -21,23 +21,25 @@ def allocated_bytes(memory):
     return sum(512 * os.fstat(segment.number).st_blocks for segment in memory._segments if segment.close.alive)
 
 
-def run_step(pool, reduce, reduced, shards, mine):
-    sums = GradientAccumulator(pool, cover(shards, *mine))
-    reduce.begin((0, 0), shards, reduced, sums)
-    for shard in range(*mine):
-        sums.push(shard, "weight", 1.0 + shard)
-    header = Header(0, 0, 1, False, b"", tuple(ShardRecord(shard, 1, 0.0, 1.0, b"", {}) for shard in range(*mine)))
-    reduce.finish(reduce.collect(header, shards, sums.finish()), reduced)
+def run_step(pool, reduce, reduced, micro_batch_count, mine):
+    sums = GradientAccumulator(pool, cover(micro_batch_count, *mine))
+    reduce.begin((0, 0), micro_batch_count, reduced, sums)
+    for micro_batch in range(*mine):
+        sums.push(micro_batch, "weight", 1.0 + micro_batch)
+    header = Header(
+        0, 0, 1, False, b"", tuple(MicroBatchRecord(micro_batch, 1, 0.0, 1.0, b"", {}) for micro_batch in range(*mine))
+    )
+    reduce.finish(reduce.collect(header, micro_batch_count, sums.finish()), reduced)
     pool.release(list(sums.sums.values()))
     reduce.gather_headers(header)
-    assert (reduced == (shards + 1) / 2).all()
+    assert (reduced == (micro_batch_count + 1) / 2).all()
 
 
 @pytest.mark.parametrize(
-    ("count", "shards", "overlaps", "copies"),
+    ("count", "micro_batch_count", "overlaps", "copies"),
     [(1, 2, True, 1), (1, 8, False, 3), (2, 4, False, 1.5), (2, 4, True, 1.125), (2, 6, True, 2.125)],
 )
-def test_gradient_memory_matches_the_estimate_and_can_be_freed(count, shards, overlaps, copies, monkeypatch):
+def test_gradient_memory_matches_the_estimate_and_can_be_freed(count, micro_batch_count, overlaps, copies, monkeypatch):
     for module in ("buckets", "footprint"):
         monkeypatch.setattr(f"workers.collectives.{module}.BUCKET", LAYOUT.size // 4)
 
@@ -47,14 +49,14 @@ def test_gradient_memory_matches_the_estimate_and_can_be_freed(count, shards, ov
         pool = Pool(LAYOUT, lambda: LAYOUT.empty(zeros), reduced := LAYOUT.empty(zeros))
         reduce = create_all_reduce(rank.plan, group, groups, LAYOUT, zeros, overlaps=overlaps)
         for _ in range(2):
-            run_step(pool, reduce, reduced, shards, groups.shards)
+            run_step(pool, reduce, reduced, micro_batch_count, groups.micro_batches)
         used = allocated_bytes(group.memory)
         pool.free_memory()
-        run_step(pool, reduce, reduced, shards, groups.shards)
+        run_step(pool, reduce, reduced, micro_batch_count, groups.micro_batches)
         del reduce
         pool.free_memory()
         estimate = estimate_gradient_memory(BYTES, groups.ranges, rank.rank, overlaps=overlaps)
         return used / BYTES, estimate.owned / BYTES, allocated_bytes(group.memory) / BYTES
 
-    with members(count, shards, near=count) as ranks:
+    with members(count, micro_batch_count, near=count) as ranks:
         assert together(ranks, act) == [pytest.approx((copies, copies, 0), abs=0.03)] * count

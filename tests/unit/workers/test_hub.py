@@ -25,7 +25,7 @@ from workers.rank_hooks import RankHooks
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.metadata import load_metadata, resolve_metadata
 from workers.weights.pretrained.hub import ModelSource
-from workers.weights.pretrained.snapshots import Snapshot
+from workers.weights.pretrained.snapshots import HubSnapshot
 
 pytestmark = pytest.mark.slow
 MODEL = "acme/tiny"
@@ -223,9 +223,9 @@ def test_a_local_run_finds_a_model_in_its_data(hub, source, tmp_path):
 
 def test_a_sharded_model_needs_all_shards_and_no_second_copy():
     shards = [f"model-0000{index}-of-00002.safetensors" for index in (1, 2)]
-    whole = Snapshot("", dict.fromkeys([*shards, "consolidated.safetensors"], 1))
+    whole = HubSnapshot("", dict.fromkeys([*shards, "consolidated.safetensors"], 1))
     assert (whole.weights, whole.has_all_weights) == (shards, True)
-    assert not Snapshot("", {shards[0]: 1}).has_all_weights
+    assert not HubSnapshot("", {shards[0]: 1}).has_all_weights
 
 
 def test_the_operators_setting_overrides_the_environment(hub, tmp_path, monkeypatch):

@@ -10,17 +10,17 @@ import numpy as np
 import pytest
 from tokenizers import Tokenizer, decoders, models
 
-from api.cli.full.answering import Session, check_sampling, print_answers, read_sampling, run_chat
+from api.cli.full.completions import ChatSession, check_sampling, print_completions, read_sampling, run_chat
 from service.settings import ROOT
 from tests.messages import has_code, pattern
 from tests.tiny_chat_model import VOCABULARY, write_model
 from workers.common.errors import ProgramError
 from workers.inference import process
-from workers.inference.codec import Codec
+from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.inference.decoding import Completion, generate_tokens
 from workers.inference.folder import ModelFiles
 from workers.inference.prompts import Prompt, read_evaluation_prompts, read_prompts
-from workers.inference.sampling import Sampling
+from workers.inference.sampling import TokenSampling
 
 USER = {"role": "user", "content": "你好, a"}
 
@@ -50,7 +50,9 @@ def folder(tmp_path):
 
 @pytest.mark.parametrize(("limit", "text", "is_truncated"), [(99, "a你🙂é", False), (6, "a你", True)])
 def test_the_stream_has_only_whole_characters(folder, limit, text, is_truncated):
-    completion = Completion(Scripted(folder, "a你🙂é</s>b"), Codec(folder), Prompt([USER]), Sampling(limit))
+    completion = Completion(
+        Scripted(folder, "a你🙂é</s>b"), ChatTokenizer(folder), Prompt([USER]), TokenSampling(limit)
+    )
     assert (list(completion), completion.is_truncated) == (list(text), is_truncated)
 
 
@@ -59,19 +61,19 @@ def test_the_stream_keeps_the_spaces_and_bytes_of_sentencepiece(tmp_path):
     steps = [decoders.Replace("▁", " "), decoders.ByteFallback(), decoders.Fuse(), decoders.Strip(" ", 1)]
     tokenizer.decoder = decoders.Sequence(steps)
     tokenizer.save(str(tmp_path / "tokenizer.json"))
-    assert list(Codec(tmp_path).stream_text([0], [0, 1, 2, 3, 1, 2, 3, 0])) == [" a", "你", "你", " a"]
+    assert list(ChatTokenizer(tmp_path).stream_text([0], [0, 1, 2, 3, 1, 2, 3, 0])) == [" a", "你", "你", " a"]
 
 
 def test_the_stop_tokens_of_the_export_end_an_answer(folder):
     model = Scripted(folder, "ab!c</s>")
     (folder / "generation_config.json").write_text(json.dumps({"eos_token_id": [model.answer[2]]}))
-    assert "".join(Completion(model, Codec(folder), Prompt([USER]), Sampling(9))) == "ab"
+    assert "".join(Completion(model, ChatTokenizer(folder), Prompt([USER]), TokenSampling(9))) == "ab"
 
 
 def test_each_model_of_a_chat_has_its_own_history(folder, monkeypatch, capsys):
     both = {"model": Scripted(folder, "new</s>"), "base": Scripted(folder, "old</s>")}
     monkeypatch.setattr(sys, "stdin", io.StringIO("a\n\nb\n/clear\nc\n"))
-    run_chat(Session(both, Codec(folder), Sampling(9)), "S")
+    run_chat(ChatSession(both, ChatTokenizer(folder), TokenSampling(9)), "S")
     assert capsys.readouterr().out == "model: new\nbase: old\n" * 3
     assert both["base"].prompts[1:] == [
         "system:\nS</s>user:\na</s>assistant:\nold</s>user:\nb</s>assistant:\n",
@@ -90,17 +92,19 @@ def test_each_model_of_a_chat_has_its_own_history(folder, monkeypatch, capsys):
 def test_sampling_follows_the_filtered_distribution(options, weights):
     rng = np.random.default_rng(0)
     logits = np.log([2, 4, 1, 3])
-    counts = np.bincount([Sampling(1, **options).select_token(logits, [0], rng) for _ in range(3000)])
+    counts = np.bincount([TokenSampling(1, **options).select_token(logits, [0], rng) for _ in range(3000)])
     np.testing.assert_allclose(counts / 3000, np.divide(weights, sum(weights)), atol=0.025)
 
 
 def test_the_seed_decides_the_sample_and_the_context_limits_it(folder):
     model = Scripted(folder, "a")
-    first, again, other = (list(generate_tokens(model, [1] * 190, Sampling(99, 1, seed=seed))) for seed in (1, 1, 2))
+    first, again, other = (
+        list(generate_tokens(model, [1] * 190, TokenSampling(99, 1, seed=seed))) for seed in (1, 1, 2)
+    )
     assert first == again != other
     assert len(first) == 10
     with pytest.raises(ProgramError, match=pattern("generate_context")):
-        next(generate_tokens(model, [1] * 200, Sampling(1)))
+        next(generate_tokens(model, [1] * 200, TokenSampling(1)))
 
 
 @pytest.mark.parametrize(
@@ -122,13 +126,13 @@ def test_a_generation_config_gives_the_probabilities_of_transformers(tmp_path, c
 
 
 def test_options_override_a_generation_config_and_its_other_settings_are_named(tmp_path, capsys):
-    assert read_sampling({}, tmp_path) == Sampling(256)
+    assert read_sampling({}, tmp_path) == TokenSampling(256)
     assert has_code(capsys.readouterr().err, "generate_config_absent")
     config = {"do_sample": True, "top_k": 20, "max_new_tokens": 9, "num_beams": 1, "no_repeat_ngram_size": 3}
     (path := tmp_path / "generation_config.json").write_text(json.dumps(config))
-    assert read_sampling({"top_k": 5, "seed": 2}, tmp_path) == Sampling(9, temperature=1, top_k=5, seed=2)
+    assert read_sampling({"top_k": 5, "seed": 2}, tmp_path) == TokenSampling(9, temperature=1, top_k=5, seed=2)
     assert has_code(capsys.readouterr().err, "generate_config_unapplied", names="no_repeat_ngram_size$")
-    assert read_sampling({"temperature": 0}, tmp_path) == Sampling(9)
+    assert read_sampling({"temperature": 0}, tmp_path) == TokenSampling(9)
     assert has_code(capsys.readouterr().err, "generate_config_unapplied", names="top_k, no_repeat_ngram_size")
     path.write_text(json.dumps(config | {"top_p": "high"}))
     with pytest.raises(ProgramError, match=pattern("generate_config_value", name="top_p")):
@@ -137,7 +141,7 @@ def test_options_override_a_generation_config_and_its_other_settings_are_named(t
 
 def test_the_repetition_penalty_covers_the_answer_so_far():
     model = SimpleNamespace(context=9, compute_logits=lambda ids: np.float32([4, 3, 2.5, 1]))
-    assert list(generate_tokens(model, [0], Sampling(3, repetition_penalty=2))) == [1, 2, 0]
+    assert list(generate_tokens(model, [0], TokenSampling(3, repetition_penalty=2))) == [1, 2, 0]
 
 
 @pytest.mark.parametrize(("thinks", "shown"), [(None, "False"), (True, "True")])
@@ -147,7 +151,9 @@ def test_a_record_sets_template_variables_and_its_other_fields_are_named(folder,
     (path := tmp_path / "prompts.jsonl").write_text(json.dumps(record))
     model = Scripted(folder, "a</s>")
     prompts = [prompt.with_system(None) for prompt in read_prompts(path)]
-    print_answers(Session({"model": model}, Codec(folder, thinks=thinks), Sampling(9)), prompts, as_json=True)
+    print_completions(
+        ChatSession({"model": model}, ChatTokenizer(folder, thinks=thinks), TokenSampling(9)), prompts, as_json=True
+    )
     assert model.prompts == [f"Q {shown}"]
     assert has_code(capsys.readouterr().err, "generate_fields_ignored", fields="options")
 
@@ -155,8 +161,8 @@ def test_a_record_sets_template_variables_and_its_other_fields_are_named(folder,
 @pytest.mark.parametrize(("encoding", "written"), [("utf-8", "你🙂"), ("ascii", r"\u4f60\ud83d\ude42")])
 def test_json_output_has_readable_chinese_but_no_control_characters(folder, monkeypatch, encoding, written):
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(output := io.BytesIO(), encoding))
-    session = Session({"model": Scripted(folder, "你🙂\x9b\u2028</s>")}, Codec(folder), Sampling(99))
-    print_answers(session, [Prompt([USER])], as_json=True)
+    session = ChatSession({"model": Scripted(folder, "你🙂\x9b\u2028</s>")}, ChatTokenizer(folder), TokenSampling(99))
+    print_completions(session, [Prompt([USER])], as_json=True)
     assert rf'"{written}\u009b\u2028"' in output.getvalue().decode()
 
 
@@ -168,9 +174,9 @@ def test_an_adapter_has_its_own_template_and_the_stop_tokens_of_its_base(folder,
     (adapter / "tokenizer_config.json").write_text('{"eos_token": "</s>", "chat_template": "own"}')
     for stops in ({7, 8, 256}, {7, 8, 9, 256}):
         with ModelFiles(folder, adapter).opening_tokenizer() as tokenizer:
-            codec = Codec(tokenizer)
-        assert codec.stop_tokens == stops
-        assert "".join(codec.stream_text([], codec.encode(Prompt([USER])))) == "own"
+            chat_tokenizer = ChatTokenizer(tokenizer)
+        assert chat_tokenizer.stop_tokens == stops
+        assert "".join(chat_tokenizer.stream_text([], chat_tokenizer.encode(Prompt([USER])))) == "own"
         (adapter / "generation_config.json").write_text('{"eos_token_id": 9}')
 
 
@@ -212,6 +218,6 @@ def test_a_failed_process_gives_a_reason_instead_of_an_exception(tmp_path, monke
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "executable", str(python))
     monkeypatch.setattr(process, "MAX_SECONDS", seconds)
-    answers, why = process.generate_answers(process.Request(None, 0, ""), lambda: None)
+    answers, why = process.generate_completions(process.CompletionRequest(None, 0, ""), lambda: None)
     assert not answers
     assert has_code(why, code)

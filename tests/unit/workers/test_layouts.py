@@ -26,7 +26,7 @@ def test_mesh_groups_of_a_two_by_two_by_two_layout() -> None:
     assert place.dp_group == (1, 5)
     assert place.tp_group == (4, 5)
     assert place.after == 7
-    assert place.shards == (1, 2)
+    assert place.micro_batches == (1, 2)
     assert not place.reports_loss
     assert find_groups(plan(2, Layout(tensor=2, stages=2)), 6).reports_loss
 
@@ -38,18 +38,21 @@ def test_default_layout_is_one_data_parallel_group() -> None:
 
 @given(st.integers(1, 5), st.integers(0, 4), st.integers(0, 9), st.sampled_from(["1f1b", "gpipe"]))
 def test_each_micro_batch_runs_forward_once_then_backward_in_order(
-    stages: int, stage: int, shards: int, schedule: Schedule
+    stages: int, stage: int, micro_batch_count: int, schedule: Schedule
 ) -> None:
     stage = min(stage, stages - 1)
-    found = schedule_passes(schedule, stages, stage, range(shards))
-    assert [each.shard for each in found if isinstance(each, Forward)] == list(range(shards))
-    assert [each.shard for each in found if isinstance(each, Backward)] == list(range(shards))
-    assert all(found.index(Forward(shard)) < found.index(Backward(shard)) for shard in range(shards))
+    found = schedule_passes(schedule, stages, stage, range(micro_batch_count))
+    assert [each.micro_batch for each in found if isinstance(each, Forward)] == list(range(micro_batch_count))
+    assert [each.micro_batch for each in found if isinstance(each, Backward)] == list(range(micro_batch_count))
+    assert all(
+        found.index(Forward(micro_batch)) < found.index(Backward(micro_batch))
+        for micro_batch in range(micro_batch_count)
+    )
 
 
 @given(st.integers(2, 12), st.integers(0, 40))
-def test_interleaved_schedule_never_deadlocks(stages: int, shards: int) -> None:
-    orders = [list(schedule_passes("interleaved", stages, stage, range(shards))) for stage in range(stages)]
+def test_interleaved_schedule_never_deadlocks(stages: int, micro_batch_count: int) -> None:
+    orders = [list(schedule_passes("interleaved", stages, stage, range(micro_batch_count))) for stage in range(stages)]
     last = stages * VIRTUAL_STAGES - 1
     done = set[tuple[type[Pass], int, int]]()
     while any(orders):
@@ -57,16 +60,16 @@ def test_interleaved_schedule_never_deadlocks(stages: int, shards: int) -> None:
         assert ready, "all wait"
         for stage in ready:
             each = orders[stage].pop(0)
-            done.add((type(each), each.run * stages + stage, each.shard))
-    assert len(done) == 2 * shards * (last + 1)
+            done.add((type(each), each.run * stages + stage, each.micro_batch))
+    assert len(done) == 2 * micro_batch_count * (last + 1)
 
 
 def _needs(each: Pass, stage: int, stages: int, last: int) -> set[tuple[type[Pass], int, int]]:
     """Return a task's dependency as (kind, stage, micro-batch)."""
     place = each.run * stages + stage
     if isinstance(each, Forward):
-        return {(Forward, place - 1, each.shard)} if place else set()
-    return {(Forward, place, each.shard)} | ({(Backward, place + 1, each.shard)} if place < last else set())
+        return {(Forward, place - 1, each.micro_batch)} if place else set()
+    return {(Forward, place, each.micro_batch)} | ({(Backward, place + 1, each.micro_batch)} if place < last else set())
 
 
 def test_1f1b_keeps_two_micro_batches_per_later_stage() -> None:
@@ -78,9 +81,9 @@ def test_1f1b_keeps_two_micro_batches_per_later_stage() -> None:
     assert most == 5, "and the one that it computes"
 
 
-def seconds(stages: int, shards: int, travel: float) -> float:
+def seconds(stages: int, micro_batch_count: int, travel: float) -> float:
     """Return a pipeline's total time, with 1 s per forward pass, 2 s per backward pass and a transfer latency."""
-    orders = [schedule_passes("1f1b", stages, stage, range(shards)) for stage in range(stages)]
+    orders = [schedule_passes("1f1b", stages, stage, range(micro_batch_count)) for stage in range(stages)]
 
     @cache
     def end(stage: int, each: Pass) -> float:

@@ -40,21 +40,21 @@ def test_errors_that_affect_only_the_service_are_warnings():
 
 
 def test_shards_follow_ranks_as_in_the_service() -> None:
-    assert checked({**FIELDS, "shards": None, "ranks": {"initial": 2, "max": 3}}, 1).shard_count == 3
+    assert checked({**FIELDS, "shards": None, "ranks": {"initial": 2, "max": 3}}, 1).micro_batch_count == 3
 
 
 @pytest.mark.parametrize(
-    ("changes", "shards"),
+    ("changes", "micro_batch_count"),
     [
         ({"redundancy": 1, "ranks": {"initial": 6}}, 3),
         ({"layout": {"tensor": 2}}, 2),
         ({"redundancy": 1, "layout": {"stages": 2}, "ranks": {"initial": 4}}, 2),
     ],
 )
-def test_micro_batches_follow_the_active_ranks(changes: dict[str, Any], shards: int) -> None:
+def test_micro_batches_follow_the_active_ranks(changes: dict[str, Any], micro_batch_count: int) -> None:
     plain = {**FIELDS, "shards": None, **changes}
     service = JobSpec.model_validate({**plain, "name": "a", "bundle": "0" * 64})
-    assert checked(plain, service.layout.ranks).shard_count == service.shard_count == shards
+    assert checked(plain, service.layout.ranks).micro_batch_count == service.micro_batch_count == micro_batch_count
 
 
 @pytest.mark.parametrize(

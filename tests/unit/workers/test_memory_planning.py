@@ -14,7 +14,7 @@ from workers.memory.estimate import BlockProfile, ProcessMemory, estimate_ranks
 from workers.memory.fitting import fit_stages
 from workers.memory.system import count_cores, read_available_memory, read_node_memory
 from workers.numerics.mesh import Mesh
-from workers.numerics.placement import Call, CallCost, ParameterInfo, Trace
+from workers.numerics.placement import BlockCall, CallCost, ParameterInfo, Trace
 
 MB = 10**6
 UNLIMITED = 10**12
@@ -24,7 +24,7 @@ def make_profile(seconds=(3,) * 8, limit=UNLIMITED, **changes):
     """Eight frozen blocks of 100 MB that each keep 1 MB, in a process of 300 MB."""
     cost = replace(CallCost(saved_bytes=MB, peak_bytes=3 * MB, forward_seconds=1), **changes)
     calls = tuple(
-        Call(f"b{i}", each, frozenset({f"w{i}"}), frozenset(), (1000,), cost) for i, each in enumerate(seconds)
+        BlockCall(f"b{i}", each, frozenset({f"w{i}"}), frozenset(), (1000,), cost) for i, each in enumerate(seconds)
     )
     parameters = {f"w{i}": ParameterInfo(100 * MB, False, False, None, False) for i in range(8)}
     return BlockProfile(Trace(calls, parameters, ()), {}, ProcessMemory(300 * MB, 100 * MB), 8, limit)

@@ -5,7 +5,7 @@ from importlib.metadata import version
 import pytest
 
 from api.doctor.report import Report
-from api.doctor.run import Request, run_acceptance
+from api.doctor.run import DoctorRequest, run_acceptance
 from tests.messages import has_code
 from workers.common.mindspore_versions import TESTED, describe_untested
 
@@ -25,6 +25,6 @@ def test_the_doctor_reports_an_untested_release(tmp_path, monkeypatch):
     (tmp_path / "mindspore-2.11.0.dist-info").mkdir()
     (tmp_path / "mindspore-2.11.0.dist-info" / "METADATA").write_text("Name: mindspore\nVersion: 2.11.0\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    run_acceptance(Request("cpu", checks=()), report := Report("cpu"), lambda result: None)
+    run_acceptance(DoctorRequest("cpu", checks=()), report := Report("cpu"), lambda result: None)
     assert report.has_passed
     assert describe_untested("2.11.0")[0] in report.describe_verdict()

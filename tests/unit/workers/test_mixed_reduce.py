@@ -11,7 +11,7 @@ from tests.unit.workers.test_collectives import LAYOUT, Rank, members, reduce_wi
 from workers.collectives.group import Group
 from workers.collectives.reduce import create_all_reduce
 from workers.common.errors import DivergenceError
-from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Layout, Plan
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
 from workers.numerics.mesh import find_groups, list_dp_replicas
@@ -40,9 +40,12 @@ def test_sum_is_independent_of_the_replica_partitions(occupied: int, near: int) 
         plan = mixed(rank.plan)
         mine = lay_out([(slot.name, slot.kind, slot.shape) for slot in LAYOUT.slots if slot.name in HELD[rank.rank]])
         zeros = aligned_zeros if group.memory is None else group.memory.floats
-        begin, end = (place := find_groups(plan, rank.rank)).shards
+        begin, end = (place := find_groups(plan, rank.rank)).micro_batches
         tree = create_all_reduce(plan, group, place, mine, zeros)
-        records = tuple(ShardRecord(shard, 3 + shard, 0.5, 2.0, b"", {}) for shard in range(begin, min(end, occupied)))
+        records = tuple(
+            MicroBatchRecord(micro_batch, 3 + micro_batch, 0.5, 2.0, b"", {})
+            for micro_batch in range(begin, min(end, occupied))
+        )
         header = Header(0, 0, 1, False, b"", records if place.reports_loss else ())
         result = mine.empty()
         for _ in range(2):  # a peer's first message shows whether it uses shared memory

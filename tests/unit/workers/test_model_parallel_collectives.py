@@ -27,20 +27,20 @@ def zeros_of(rank: Rank) -> Any:
 @pytest.mark.parametrize("near", NEAR)
 def test_stage_outputs_arrive_in_any_receive_order(near: int, tmp_path: Path) -> None:
     count = 2 * MAX_UNREAD
-    given = [np.full((2, 5), shard, np.float32) for shard in range(count)]
+    given = [np.full((2, 5), micro_batch, np.float32) for micro_batch in range(count)]
 
     def act(rank: Rank, group: Group) -> list[float]:
         pipe = StageChannel(zeros_of(rank))
         pipe.enter(group, 1 - group.rank, 1 - group.rank, ActivityPage(tmp_path / str(group.rank)))
         if group.rank == 0:
-            for shard, array in enumerate(given):
-                pipe.send(1, ("input", 1, shard), array)
+            for micro_batch, array in enumerate(given):
+                pipe.send(1, ("input", 1, micro_batch), array)
             pipe.drain()
             return []
-        return [float(pipe.receive(0, ("input", 1, shard))[0, 0]) for shard in reversed(range(count))]
+        return [float(pipe.receive(0, ("input", 1, micro_batch))[0, 0]) for micro_batch in reversed(range(count))]
 
     with members(2, near=near, layout=Layout(stages=2)) as ranks:
-        assert together(ranks, act) == [[], [float(shard) for shard in reversed(range(count))]]
+        assert together(ranks, act) == [[], [float(micro_batch) for micro_batch in reversed(range(count))]]
 
 
 def test_fp16_activations_are_sent_as_fp16_and_restored_to_fp32(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from tests.unit.workers.test_collectives import members, together
 from tests.unit.workers.test_mixed_reduce import mixed
 from workers.collectives import one_bit_reduce
 from workers.collectives.reduce import create_all_reduce
-from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Layout
 from workers.numerics.flat_buffer import aligned_zeros, lay_out, merged
 from workers.numerics.mesh import find_groups
@@ -23,7 +23,7 @@ from workers.numerics.rounding import rounded
 HADAMARD = np.array([[(-1) ** (row & column).bit_count() for column in range(256)] for row in range(256)])
 KEY = (7, 3, 1)
 SEED = 7
-SHARDS = 5
+MICRO_BATCHES = 5
 WEIGHT = 3.0
 SLOTS = {
     "bias": ("rounded", (4095,)),
@@ -106,13 +106,13 @@ def test_non_finite_and_zero_blocks_are_preserved(bits):
     assert not np.isfinite(rounded(values)[3]), "small tensors are rounded to bfloat16"
 
 
-def compute_gradient(slot, shard):
-    values = draw(slot.end - slot.begin, (shard, *slot.name.encode())) * np.float32(10.0 ** (shard % 3))
+def compute_gradient(slot, micro_batch):
+    values = draw(slot.end - slot.begin, (micro_batch, *slot.name.encode())) * np.float32(10.0 ** (micro_batch % 3))
     return rounded(values) if slot.kind == "rounded" and slot.name not in QUANTIZED else values
 
 
 def sum_subtree(slot, node):
-    leaves = {(shard, shard + 1): compute_gradient(slot, shard) for shard in range(*node)}
+    leaves = {(micro_batch, micro_batch + 1): compute_gradient(slot, micro_batch) for micro_batch in range(*node)}
     return combine_below(node, leaves, lambda left, right: merged(slot.kind, left, right, None))
 
 
@@ -123,29 +123,35 @@ def compute_mean(name, step, occupied):
         total = sum_subtree(slot, (0, occupied))
         return (total if slot.kind == "max" else rounded(total / np.float32(WEIGHT * occupied))).tobytes()
     total = 0
-    for shard in range(occupied):
-        blocks = to_blocks(compute_gradient(slot, shard))
+    for micro_batch in range(occupied):
+        blocks = to_blocks(compute_gradient(slot, micro_batch))
         identities = identify_blocks(name, slot.end)
-        total += decode_blocks(encode_blocks(blocks, identities, (SEED, step, shard)), identities, (SEED, step, shard))
+        total += decode_blocks(
+            encode_blocks(blocks, identities, (SEED, step, micro_batch)), identities, (SEED, step, micro_batch)
+        )
     return quantize(total / np.float32(WEIGHT * occupied), (SEED, step, MEAN), name)[: slot.end].tobytes()
 
 
 def run_step(reduce, layout, groups, step, occupied):
     """All-reduce one step in place, as training does."""
-    shards = range(groups.shards[0], min(groups.shards[1], occupied))
+    micro_batches = range(groups.micro_batches[0], min(groups.micro_batches[1], occupied))
     mine = {}
     diverted = {}
     sums = SimpleNamespace(divert=lambda names, consume: diverted.update(dict.fromkeys(names, consume)))
     reduce.begin((SEED, step), occupied, None, sums)
-    for node in cover(occupied, *groups.shards):
+    for node in cover(occupied, *groups.micro_batches):
         mine[node] = np.full(layout.size, np.nan, np.float32)
         for slot in layout.slots:
             if slot.name in diverted:
-                for shard in range(*node):
-                    diverted[slot.name](shard, slot.name, compute_gradient(slot, shard).reshape(slot.shape))
+                for micro_batch in range(*node):
+                    diverted[slot.name](micro_batch, slot.name, compute_gradient(slot, micro_batch).reshape(slot.shape))
             else:
                 slot.cut(mine[node])[:] = sum_subtree(slot, node)
-    records = tuple(ShardRecord(shard, 2, 0.5, WEIGHT, bytes(16), {}) for shard in shards if groups.reports_loss)
+    records = tuple(
+        MicroBatchRecord(micro_batch, 2, 0.5, WEIGHT, bytes(16), {})
+        for micro_batch in micro_batches
+        if groups.reports_loss
+    )
     result = next(iter(mine.values()), layout.empty())
     reduce.finish(reduce.collect(Header(step, step, 1, False, b"", records), occupied, mine), result)
     return {slot.name: slot.cut(result).tobytes() for slot in layout.slots}
@@ -180,7 +186,7 @@ SECOND = ("peak", "even", "bias")
 def test_mean_is_independent_of_the_topology(monkeypatch, count, options, change, held):
     monkeypatch.setattr(one_bit_reduce, "CHUNK_BLOCKS", 6 + count)
     held = held or [SLOTS] * count
-    steps = list(enumerate((2, SHARDS)))
+    steps = list(enumerate((2, MICRO_BATCHES)))
 
     def act(rank, group):
         plan = change(rank.plan) if change else rank.plan
@@ -192,7 +198,7 @@ def test_mean_is_independent_of_the_topology(monkeypatch, count, options, change
         reduce.gather_headers(Header(0, 0, 1, False, b"", ()))  # all peers have read the shared buffers
         return results
 
-    with members(count, SHARDS, **options) as ranks:
+    with members(count, MICRO_BATCHES, **options) as ranks:
         found = together(ranks, act)
     wanted = [{name: compute_mean(name, *each) for name in SLOTS} for each in steps]
     assert found == [[{name: means[name] for name in names} for means in wanted] for names in held]

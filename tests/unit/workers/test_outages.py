@@ -22,7 +22,7 @@ from workers.common.errors import StorageUnavailable
 from workers.common.messages.reason import Reason
 from workers.common.storage.checkpoint import Save, Saver, wait_for_pieces
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import read_lineage, seal, sweep_debris
+from workers.common.storage.lineage import read_lineage, remove_debris, seal
 from workers.common.storage.retrying import DELAYS, RetryingStorage, locate_client
 from workers.common.storage.verifying import find
 from workers.rank.host_channel import HostChannel
@@ -123,7 +123,7 @@ def test_a_late_deletion_cannot_hit_a_published_checkpoint(store, monkeypatch, l
         store.delete_tree(prefix)
     monkeypatch.setattr(store, "delete", lambda key: FolderStorage.delete(store, key) or deletions.append(key))
     if leftover == "frozen weight":
-        sweep_debris(store, "j")
+        remove_debris(store, "j")
     elif leftover == "shard":
         store.put(Save("j", 1, 1, 0, 1, {}).get_key(0, "safetensors"), b"stale")
     else:
@@ -134,7 +134,7 @@ def test_a_late_deletion_cannot_hit_a_published_checkpoint(store, monkeypatch, l
     assert_equal(load(store).tensors, make_state())
 
 
-def test_a_delayed_sweep_spares_a_checkpoint_that_is_published_meanwhile(store, monkeypatch):
+def test_a_delayed_cleanup_spares_a_checkpoint_that_is_published_meanwhile(store, monkeypatch):
     list_keys = store.list
 
     def publish_first(prefix):
@@ -143,16 +143,16 @@ def test_a_delayed_sweep_spares_a_checkpoint_that_is_published_meanwhile(store, 
         return list_keys(prefix)
 
     monkeypatch.setattr(store, "list", publish_first)
-    sweep_debris(store, "j")
+    remove_debris(store, "j")
     assert_equal(load(store).tensors, make_state())
 
 
 @pytest.mark.parametrize(("exited", "is_spared"), [(0, True), (1, False)])
-def test_a_deposed_controllers_sweep_spares_a_later_generations_save(store, exited, is_spared):
+def test_a_deposed_controllers_cleanup_spares_a_later_generations_save(store, exited, is_spared):
     seal(store, "j", 1, 0)
     begin(store.client, make_state(), writer=(1, 2)).wait()
     shards = store.list("jobs/j/saves")
-    sweep_debris(store, "j", exited)
+    remove_debris(store, "j", exited)
     assert shards
     assert store.list("jobs/j/saves") == (shards if is_spared else [])
 

@@ -13,7 +13,7 @@ from service.settings import ROOT
 from tests.eventually import eventually
 from tests.service_fixture import has_ended
 from workers.host.environment import MARK, environment
-from workers.host.process import GROUP_FILE, marked, sweep
+from workers.host.process import GROUP_FILE, kill_marked, marked
 
 HOLD = """
 import fcntl, os, sys, time
@@ -48,7 +48,7 @@ def test_orphan_cleanup_releases_the_device(tmp_path: Path) -> None:
     parent.wait()
     assert not can_lock(lock), "the orphan holds it"
     assert len(marked(mark)) == 1
-    assert sweep(mark)
+    assert kill_marked(mark)
     assert can_lock(lock)
     assert marked(mark) == []
 
@@ -59,10 +59,10 @@ def test_another_hosts_tree_is_left_alone() -> None:
     processes = [subprocess.Popen(["sleep", "60"], env=os.environ | {MARK: mark}) for mark in (mine, other)]
     try:
         eventually(lambda: marked(mine) and marked(other))
-        assert sweep(mine)
+        assert kill_marked(mine)
         assert marked(mine) == []
         assert processes[1].poll() is None
-        assert sweep(mine, other)
+        assert kill_marked(mine, other)
     finally:
         for process in processes:
             process.kill()
@@ -97,7 +97,7 @@ def test_unmarked_child_is_killed_and_an_unrelated_shell_is_spared(tmp_path: Pat
         rank.wait()
         assert not has_ended(child)
         assert marked(mark) == []
-        assert sweep(mark, below=tmp_path)
+        assert kill_marked(mark, below=tmp_path)
         assert has_ended(child)
         assert shell.poll() is None
         rank.stdout.close()

@@ -18,7 +18,7 @@ from workers.rank.step_profiler import Profiling
 from workers.rank.trace import Operator
 
 PLAN = Plan("j1", 1, 1, tuple(Member(rank, rank + 1, "", rank, rank + 1) for rank in range(3)), "", None)
-SPENT: Any = SimpleNamespace(__slots__=("whole", "graph", "steps"), whole=0.5, graph=0.25, steps=1)
+SPENT: Any = SimpleNamespace(total=0.5, report_seconds=lambda: {"whole": 0.5, "graph": 0.25})
 
 
 class Operators:

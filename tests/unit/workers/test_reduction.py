@@ -30,9 +30,9 @@ values = st.lists(st.floats(-1e6, 1e6, width=32).map(lambda x: Value(x)), min_si
 
 @given(values, st.integers(1, 8), st.integers(0, 8))
 def test_any_rank_count_uses_the_same_reduction_tree(leaves: list[Value], ranks: int, absent: int) -> None:
-    shards = len(leaves) + absent
+    micro_batch_count = len(leaves) + absent
     parts = {}
-    for begin, end in split_evenly(shards, min(ranks, shards)):
+    for begin, end in split_evenly(micro_batch_count, min(ranks, micro_batch_count)):
         for low, high in cover(len(leaves), begin, end):
             parts[(low, high)] = reference(leaves[low:high])
     total = combine(len(leaves), parts, add)
@@ -43,9 +43,9 @@ def test_any_rank_count_uses_the_same_reduction_tree(leaves: list[Value], ranks:
 def test_stack_of_partial_sums_matches_the_tree(leaves: list[Value]) -> None:
     stack: list[Value] = []
     most = 0
-    for shard, leaf in enumerate(leaves):
+    for micro_batch, leaf in enumerate(leaves):
         stack.append(leaf)
-        for _ in range(merges_after((0, len(leaves)), shard)):
+        for _ in range(merges_after((0, len(leaves)), micro_batch)):
             right = stack.pop()
             stack[-1] = add(stack[-1], right)
         most = max(most, len(stack))

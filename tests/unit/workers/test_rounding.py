@@ -9,13 +9,13 @@ from tests.unit.workers.test_collectives import Rank, members, together
 from workers.collectives.buffers import GradientCodec
 from workers.collectives.group import Group
 from workers.collectives.reduce import create_all_reduce
-from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.numerics.flat_buffer import Floats, aligned_zeros, lay_out, merge
 from workers.numerics.mesh import find_groups
 from workers.numerics.reduction import Subtree, combine, cover
 from workers.numerics.rounding import pack_bf16, round_to_bf16, unpack_bf16
 
-SHARDS = 6
+MICRO_BATCHES = 6
 LAYOUT = lay_out([("w", "rounded", (400,)), ("m", "mean", (5,)), ("x", "max", (2, 2))])
 
 
@@ -39,9 +39,9 @@ def test_ties_round_to_even_and_non_finite_values_are_kept() -> None:
     np.testing.assert_array_equal(values, np.array([1, 1 + 2**-6, np.inf, -np.inf, np.nan], np.float32))
 
 
-def leaf(shard: int) -> Floats:
+def leaf(micro_batch: int) -> Floats:
     flat = LAYOUT.empty()
-    flat[:] = np.random.default_rng(shard).standard_normal(LAYOUT.size)
+    flat[:] = np.random.default_rng(micro_batch).standard_normal(LAYOUT.size)
     round_to_bf16(flat[: LAYOUT.sections[0].end])
     return flat
 
@@ -57,7 +57,7 @@ def sums_of(begin: int, end: int) -> dict[Subtree, Floats]:
 
     return {
         (low, high): combine(high - low, {(s - low, s - low + 1): leaf(s) for s in range(low, high)}, add)
-        for low, high in cover(SHARDS, begin, end)
+        for low, high in cover(MICRO_BATCHES, begin, end)
     }
 
 
@@ -68,12 +68,14 @@ def reduced(count: int, nodes: int, *, is_grid: bool = False) -> bytes:
         place = find_groups(rank.plan, rank.rank)
         result = LAYOUT.empty()
         tree = create_all_reduce(rank.plan, group, place, LAYOUT, aligned_zeros)
-        records = tuple(ShardRecord(shard, 3, 0.5, 3.0, b"", {}) for shard in range(*place.shards))
-        totals = tree.collect(Header(0, 0, 1, False, b"", records), SHARDS, sums_of(*place.shards))
+        records = tuple(
+            MicroBatchRecord(micro_batch, 3, 0.5, 3.0, b"", {}) for micro_batch in range(*place.micro_batches)
+        )
+        totals = tree.collect(Header(0, 0, 1, False, b"", records), MICRO_BATCHES, sums_of(*place.micro_batches))
         tree.finish(totals, result)
         return result.tobytes()
 
-    with members(count, SHARDS, nodes=nodes, is_grid=is_grid) as ranks:
+    with members(count, MICRO_BATCHES, nodes=nodes, is_grid=is_grid) as ranks:
         [result] = set(together(ranks, act))
     assert isinstance(result, bytes), result
     return result

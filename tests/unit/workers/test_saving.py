@@ -10,7 +10,7 @@ from tests.eventually import eventually
 from workers.common.errors import PeerLost
 from workers.common.storage.checkpoint import Save, Saver
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import Checkpoint, counting, read_lineage
+from workers.common.storage.lineage import Checkpoint, read_lineage, select_valid_checkpoints
 from workers.common.wire.activity import Activity, ActivityPage, read_activity
 from workers.common.wire.protocol import Cadence, Member, Plan
 from workers.common.wire.reports import Record
@@ -43,7 +43,7 @@ def begin(saving: SaveScheduler, step: int, within: Plan, writer: int) -> None:
 
 
 def saved(folder: Path) -> list[int]:
-    lineage = counting(read_lineage(FolderStorage(folder), JOB))
+    lineage = select_valid_checkpoints(read_lineage(FolderStorage(folder), JOB))
     return [entry.step for entry in lineage if isinstance(entry, Checkpoint)]
 
 
@@ -164,7 +164,7 @@ def test_save_that_lost_a_writer_is_due_again_immediately(tmp_path: Path) -> Non
     assert not left.is_due()
 
 
-def test_requested_checkpoint_is_saved_once_during_a_replay() -> None:
+def test_requested_checkpoint_is_saved_once_while_steps_are_redone() -> None:
     request = SaveRequest()
     assert (request.is_outstanding(-1, 40, -1), request.is_outstanding(100, 40, 36)) == (False, True)
     assert not any(request.is_outstanding(100, step, 40) for step in range(41, 120))

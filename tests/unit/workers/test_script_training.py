@@ -14,7 +14,7 @@ from tests.messages import pattern
 from tests.unit.workers.test_scripts import among
 from workers.common.errors import StorageError
 from workers.common.storage.folder import FolderStorage
-from workers.common.storage.lineage import Checkpoint, counting, read_lineage
+from workers.common.storage.lineage import Checkpoint, read_lineage, select_valid_checkpoints
 from workers.common.storage.loading import load_newest
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.protocol import Cadence, Member, Plan, Work
@@ -195,7 +195,7 @@ def test_ranks_restore_their_own_state_and_new_ranks_that_of_rank_0(tmp_path: Pa
 
 def test_checkpoints_embed_the_losses_of_a_lost_host(tmp_path: Path) -> None:
     train(tmp_path, 2, 4, [Cells(weight=5), Cells(weight=5)])
-    saved = counting(read_lineage(FolderStorage(tmp_path), "j"))
+    saved = select_valid_checkpoints(read_lineage(FolderStorage(tmp_path), "j"))
     carried = [entry.manifest["head"]["records"] for entry in saved if isinstance(entry, Checkpoint)]
     assert [[(row["name"], row["step"]) for row in rows] for rows in carried] == [
         [("loss", 1), ("loss", 2)],
@@ -248,8 +248,8 @@ def test_a_script_that_makes_no_step_ends(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_requested_checkpoint_is_saved_once_during_a_replay(tmp_path: Path) -> None:
-    """The request names the highest step seen so far, which is far ahead during a replay."""
+def test_requested_checkpoint_is_saved_once_while_steps_are_redone(tmp_path: Path) -> None:
+    """The request names the highest step seen so far, which is far ahead while steps are redone."""
     channel = Channel()
     mine = training(tmp_path, 0, 1, lambda mine: mine[None], Cells(weight=5), channel, every=0)
     enter(mine)
@@ -258,7 +258,7 @@ def test_requested_checkpoint_is_saved_once_during_a_replay(tmp_path: Path) -> N
         time.sleep(0.001)
         end_step(mine, step)
     mine._saver.wait()
-    assert len([*counting(read_lineage(FolderStorage(tmp_path), "j"))]) == 1
+    assert len([*select_valid_checkpoints(read_lineage(FolderStorage(tmp_path), "j"))]) == 1
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])

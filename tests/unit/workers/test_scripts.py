@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from workers.numerics.epochs import Place, convert_place
-from workers.script.agreement import NOTHING, Agreement, Request, agree_on_reason, find_replicated
+from workers.script.agreement import NOTHING, Agreement, RankRequest, agree_on_reason, find_replicated
 from workers.script.log_parsing import Counter, Epochs, Progress, parse_progress
 
 
@@ -112,7 +112,7 @@ def test_all_ranks_see_a_request_at_the_same_step() -> None:
         steps = []
         for step in range(1, 400):
             now += 0.01 * (1 + rank)  # one rank is slower and has a different clock
-            request = Request(save=True) if rank == 1 and step > 200 and not steps else NOTHING
+            request = RankRequest(save=True) if rank == 1 and step > 200 and not steps else NOTHING
             if agreement.exchange(step, request, now).save:
                 steps.append(step)
         return steps

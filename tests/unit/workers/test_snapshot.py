@@ -75,7 +75,7 @@ def track(folder):
 
 
 def append(tracker, path, text):
-    tracker.audit("open", (path, "a", os.O_WRONLY | os.O_APPEND))
+    tracker.observe_event("open", (path, "a", os.O_WRONLY | os.O_APPEND))
     with path.open("a") as file:
         file.write(text)
 
@@ -92,7 +92,7 @@ def test_files_outside_the_working_directory_are_not_rolled_back(tmp_path):
     restarted.restore(versions, [])
     assert [path.read_text() for path in paths] == ["1", "12"]
     for path in paths:
-        restarted.audit("open", (path, "r", os.O_RDONLY))
+        restarted.observe_event("open", (path, "r", os.O_RDONLY))
     assert restarted.stale_read == str(paths[1])
 
 

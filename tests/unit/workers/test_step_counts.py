@@ -11,15 +11,15 @@ from tests.messages import has_code
 from workers.common.wire.protocol import AnomalyPolicy, Monitor
 from workers.common.wire.reports import Best, StepCounts
 from workers.numerics import anomalies
-from workers.numerics.anomalies import History, LossScale, Reading
+from workers.numerics.anomalies import History, LossScaleReading, StepReading
 from workers.numerics.early_stopping import MonitorState, observe
 
 FAIL = AnomalyPolicy()
 SKIP = AnomalyPolicy("skip", budget=100, window=10, loss_factor=2, gradient_factor=5)
 ROLLBACK = msgspec.structs.replace(SKIP, action="rollback", rollback_steps=5)
-FALLING = LossScale(1024, is_dynamic=True, can_fall=True)
-MINIMUM = LossScale(1, is_dynamic=True, can_fall=False)
-STATIC = LossScale(1024, is_dynamic=False, can_fall=False)
+FALLING = LossScaleReading(1024, is_dynamic=True, can_fall=True)
+MINIMUM = LossScaleReading(1, is_dynamic=True, can_fall=False)
+STATIC = LossScaleReading(1024, is_dynamic=False, can_fall=False)
 NAN_COLUMN = frozenset({0})
 STEPS = {
     ".": {},
@@ -32,12 +32,12 @@ STEPS = {
 
 
 def run(steps, policy, scale=FALLING, total=10**6, history=History(), first=1):  # noqa: B008
-    """Judge a string of steps. Return the history, and the decision on each bad step."""
+    """Check a string of steps. Return the history, and the decision on each bad step."""
     found = []
     history = anomalies.add_restore_point(history, policy, first - 1)
     for step, kind in enumerate(steps, first):
         values = {"loss": 1.0, "norm": 1.0, "has_finite_gradients": True} | STEPS[kind]
-        reading = Reading(step, scale=scale, **values)
+        reading = StepReading(step, scale=scale, **values)
         if anomaly := anomalies.find_anomaly(history, policy, reading, total):
             found.append(anomaly)
         if anomaly and anomaly.action == "fail":
@@ -54,7 +54,7 @@ def test_the_counts_equal_those_of_a_list_of_all_steps(policy):
         history, found = run(steps, policy)
         fates = [{".": "applied", "o": "overflowed", "n": "skipped"}[kind] for kind in steps]
         for anomaly in found:
-            for index in range(anomaly.kept, anomaly.step):
+            for index in range(anomaly.restore_step, anomaly.step):
                 fates[index] = "skipped" if steps[index] == "n" else "rolled_back"
         stored = msgspec.json.decode(msgspec.json.encode(history), type=History)
         assert stored.count_steps(40) == StepCounts(*map(fates.count, StepCounts.__struct_fields__)), steps
@@ -96,10 +96,10 @@ def test_non_finite_columns_are_listed(column, compute, loss, is_listed):
     assert anomalies.list_non_finite([np.ones(2), np.array(column)], compute, loss) == (1,) * is_listed
 
 
-@pytest.mark.parametrize(("total", "action", "kept"), [(18, "rollback", 0), (17, "fail", 8)])
-def test_a_rollback_may_discard_half_of_a_job(total, action, kept):
+@pytest.mark.parametrize(("total", "action", "restore_step"), [(18, "rollback", 0), (17, "fail", 8)])
+def test_a_rollback_may_discard_half_of_a_job(total, action, restore_step):
     [anomaly] = run("." * 8 + "n", ROLLBACK, total=total)[1]
-    assert (anomaly.action, anomaly.kept) == (action, kept)
+    assert (anomaly.action, anomaly.restore_step) == (action, restore_step)
     assert has_code(anomaly.describe("", ROLLBACK), "rollback_too_long") == (action == "fail")
 
 
@@ -128,7 +128,7 @@ def test_a_job_must_apply_an_update_of_its_own():
     ("loss", "norm", "subject"), [(8.9, 30, None), (9.1, 1, "loss"), (1, 34, "gradient")], ids=["noise", "loss", "norm"]
 )
 def test_a_short_step_is_judged_as_if_typical_samples_filled_it(loss, norm, subject):
-    reading = Reading(11, loss, norm, True, fill=1 / 8)
+    reading = StepReading(11, loss, norm, True, fill=1 / 8)
     found = anomalies.find_anomaly(History((1,) * 10, (1,) * 10), SKIP, reading, 100)
     assert (found and found.subject) == subject
 

@@ -20,15 +20,15 @@ from workers.common.storage.lineage import (
     Checkpoint,
     Seal,
     branch,
-    counting,
     key,
     number_of,
     publish,
     read_lineage,
+    remove_debris,
     retire,
     save_folder,
     seal,
-    sweep_debris,
+    select_valid_checkpoints,
 )
 from workers.common.storage.loading import load_newest
 from workers.common.storage.verifying import find, why_broken
@@ -74,12 +74,12 @@ def test_what_is_deleted_leaves_no_empty_folder(storage: FolderStorage, tmp_path
     assert list((tmp_path / "s").iterdir()) == []
 
 
-def test_staging_is_never_listed_and_can_be_swept(storage: FolderStorage, tmp_path: Path) -> None:
+def test_staging_is_never_listed_and_can_be_removed(storage: FolderStorage, tmp_path: Path) -> None:
     storage.put("a/b", b"1")
     debris = tmp_path / "s" / "a" / ".c.123.staging"
     debris.write_bytes(b"half")
     assert storage.list("a") == ["a/b"]
-    storage.sweep_staging("a")
+    storage.remove_staging("a")
     assert not debris.exists()
 
 
@@ -102,7 +102,7 @@ def test_old_staging_files_and_unpublished_shards_are_removed(storage: FolderSto
     storage.put(whole, b"whole")
     storage.put(half, b"half")
     (tmp_path / "s" / save_folder(JOB, 20, 1) / ".piece-1.123.staging").write_bytes(b"cut")
-    sweep_debris(storage, JOB)
+    remove_debris(storage, JOB)
     assert storage.list(f"jobs/{JOB}/saves") == [whole]
     assert not (tmp_path / "s" / save_folder(JOB, 20, 1)).exists()
 
@@ -112,7 +112,7 @@ def test_no_shard_is_removed_while_a_manifest_is_unreadable(storage: FolderStora
     piece = f"{save_folder(JOB, 10, 1)}/piece-0-of-1.safetensors"
     storage.put(piece, b"whole")
     (tmp_path / "s" / key(JOB, 1)).write_bytes(b"{")
-    sweep_debris(storage, JOB)
+    remove_debris(storage, JOB)
     assert storage.list(f"jobs/{JOB}/saves") == [piece]
 
 
@@ -121,7 +121,11 @@ def manifest(step: int, generation: int = 1) -> dict[str, Any]:
 
 
 def steps(storage: FolderStorage, below: int | None = None) -> list[int]:
-    return [item.step for item in counting(read_lineage(storage, JOB, below)) if isinstance(item, Checkpoint)]
+    return [
+        item.step
+        for item in select_valid_checkpoints(read_lineage(storage, JOB, below))
+        if isinstance(item, Checkpoint)
+    ]
 
 
 def test_seal_is_idempotent_and_fences_the_lineage(storage: FolderStorage) -> None:
@@ -134,7 +138,9 @@ def test_seal_is_idempotent_and_fences_the_lineage(storage: FolderStorage) -> No
     publish(storage, JOB, manifest(8, generation=2))
     assert steps(storage) == [4, 6, 8]
     assert steps(storage, below=2) == [4]
-    assert [item.number for item in counting(read_lineage(storage, JOB)) if isinstance(item, Checkpoint)] == [1, 3, 5]
+    assert [
+        item.number for item in select_valid_checkpoints(read_lineage(storage, JOB)) if isinstance(item, Checkpoint)
+    ] == [1, 3, 5]
 
 
 def test_a_manifest_before_the_seal_extends_what_was_reported(storage: FolderStorage) -> None:
@@ -163,7 +169,7 @@ def test_a_missing_or_torn_manifest_is_broken_and_a_retired_one_is_not(storage: 
     storage.delete(key(JOB, 2))
     (tmp_path / "s" / key(JOB, 3)).write_text('{"kind": ')
     retire(storage, JOB, 1)
-    found = counting(read_lineage(storage, JOB))
+    found = select_valid_checkpoints(read_lineage(storage, JOB))
     assert [type(item) for item in found] == [Broken, Broken, Checkpoint]
     assert publish(storage, JOB, manifest(10)) == 5
 

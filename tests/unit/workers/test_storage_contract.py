@@ -266,7 +266,7 @@ def test_an_outage_is_never_mistaken_for_a_missing_object(proxy, fault):
     assert [type(error) for error in errors] == [StorageUnavailable] * len(calls)
 
 
-def test_an_interrupted_upload_is_invisible_until_a_sweep_removes_it(proxy):
+def test_an_interrupted_upload_is_invisible_until_a_cleanup_removes_it(proxy):
     storage = connect(proxy, Timeouts(retry=0.2))
     prefix = storage.config.prefix
 
@@ -282,7 +282,7 @@ def test_an_interrupted_upload_is_invisible_until_a_sweep_removes_it(proxy):
         proxy.fault = None
         proxy.responded = []
     assert (storage.list(""), len(proxy.list_uploads(prefix))) == ([], 2)
-    storage.sweep_staging("jobs/a")
+    storage.remove_staging("jobs/a")
     abort_uploads(storage.config, Timeouts(), "", datetime(2001, 1, 1, tzinfo=UTC))
     assert proxy.list_uploads(prefix) == [f"{prefix}/jobs/ab/shard"]
     abort_uploads(storage.config, Timeouts(), "", datetime.now(UTC) + timedelta(minutes=1))

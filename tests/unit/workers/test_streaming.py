@@ -16,7 +16,7 @@ from workers.common.errors import LossNotFinite, StorageError
 from workers.common.storage.checkpoint import Save, Saver
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.index import StoredTensor, TensorSpec
-from workers.common.storage.lineage import abandon, branch, read_lineage, retire, sweep_debris
+from workers.common.storage.lineage import abandon, branch, read_lineage, remove_debris, retire
 from workers.common.storage.loading import load_newest
 from workers.common.storage.verifying import find
 from workers.weights.formats import encode_safetensors
@@ -188,7 +188,7 @@ def test_frozen_weights_are_written_once_and_outlive_retention_and_the_source_jo
             saver.wait()
     retire(storage, "j", 1)
     storage.put("jobs/j/frozen/unused", b"")
-    sweep_debris(storage, "j")
+    remove_debris(storage, "j")
     assert len(storage.list("jobs/j/frozen")) == 2
     branch(storage, find(storage, "j", 3), "k")
     abandon(storage, "j")

@@ -165,7 +165,7 @@ def test_a_migrated_script_keeps_its_files_and_their_rollback(store, start, tmp_
     tracker = FileTracker(workdir, source.place("jobs/j/resume"), 0)
     tracker.call = 0
     write(workdir, {"out/log": "saved"})
-    tracker.audit("open", (workdir / "out/log", "w", os.O_WRONLY))
+    tracker.observe_event("open", (workdir / "out/log", "w", os.O_WRONLY))
     versions = tracker.capture((), is_permanent=False)
     write(workdir, {"out/log": "written after the snapshot"})
     (workdir / "config.py").unlink()
@@ -175,7 +175,7 @@ def test_a_migrated_script_keeps_its_files_and_their_rollback(store, start, tmp_
     node = start("a", 2)
     assert not (node.files / "config.py").exists()
     moved = FileTracker(node.files, node.resume, 0)
-    moved.audit("open", (node.files / "out/log", "r", os.O_RDONLY))
+    moved.observe_event("open", (node.files / "out/log", "r", os.O_RDONLY))
     assert moved.stale_read == "out/log"
     moved.restore(moved.relocate(versions), ())
     assert (node.files / "out/log").read_text() == "saved"
@@ -183,7 +183,7 @@ def test_a_migrated_script_keeps_its_files_and_their_rollback(store, start, tmp_
 
 
 def test_the_last_host_of_a_node_removes_its_copy(tmp_path, monkeypatch):
-    monkeypatch.setattr("workers.host.rank_host.sweep", lambda *_, below: True)
+    monkeypatch.setattr("workers.host.rank_host.kill_marked", lambda *_, below: True)
     hosts = [folder_of(tmp_path, "hjob", number) for number in (1, 2)]
     for folder in (*hosts, workspace := _locate_workspace(hosts[0])):
         write(folder, {"file": ""})

@@ -60,10 +60,10 @@ def resolve_aliases(fields: Json) -> Json:
         raise AliasError(GLOBAL_BATCH, total, Reason.of("batch_needs_micro_batch"))
     if size is None:
         return fields | {"shard_batch": _divide_batch(total, _parse_size("shards", count), "batch_not_shards_multiple")}
-    shards = _divide_batch(total, _parse_size("shard_batch", size), "batch_not_size_multiple")
-    if count is not None and _parse_size("shards", count) != shards:
+    micro_batch_count = _divide_batch(total, _parse_size("shard_batch", size), "batch_not_size_multiple")
+    if count is not None and _parse_size("shards", count) != micro_batch_count:
         raise AliasError(GLOBAL_BATCH, total, Reason.of("batch_shards_conflict", shards=count, size=size))
-    return fields | {"shards": shards}
+    return fields | {"shards": micro_batch_count}
 
 
 def rename_aliases(fields: Json) -> Json:

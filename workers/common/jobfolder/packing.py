@@ -63,13 +63,13 @@ class Selection:
 
 
 @dataclass(frozen=True, slots=True)
-class Rules:
+class IgnoreRules:
     """The patterns of nested ignore files with the same name. The deepest file takes precedence."""
 
     name: str
     files: tuple[tuple[Path, tuple[Pattern, ...]], ...] = ()
 
-    def below(self, folder: Path) -> "Rules":
+    def below(self, folder: Path) -> "IgnoreRules":
         """Return these rules, extended by the ignore file in `folder`."""
         file = folder / self.name
         if not file.is_file():
@@ -78,7 +78,7 @@ class Rules:
             result = parse_patterns(decode_text(file.read_bytes()).splitlines())
         except ValueError as error:
             raise BundleError(f"{file}: {error}") from error
-        return Rules(self.name, ((folder, result), *self.files))
+        return IgnoreRules(self.name, ((folder, result), *self.files))
 
     def ignore(self, path: Path, *, is_folder: bool) -> bool | None:
         """Return whether the path is ignored, or None if no rule matches."""
@@ -98,9 +98,9 @@ class Walk:
         root = folder.resolve()  # on Windows, no relative path leads to another drive
         self._excluded = {folder / os.path.relpath(path, root) for path in excluded if path.drive == root.drive}
         self.left_out: list[str] = []
-        self.files = tuple(self._files(folder, Rules(MUSTERIGNORE), Rules(GITIGNORE)))
+        self.files = tuple(self._files(folder, IgnoreRules(MUSTERIGNORE), IgnoreRules(GITIGNORE)))
 
-    def _files(self, here: Path, ours: Rules, gits: Rules) -> Iterator[Path]:
+    def _files(self, here: Path, ours: IgnoreRules, gits: IgnoreRules) -> Iterator[Path]:
         paths = sorted(path for path in here.iterdir() if path.name not in ALWAYS_EXCLUDED)
         if here != self.folder and any(path.name in ENVIRONMENTS for path in paths):
             return
@@ -115,7 +115,7 @@ class Walk:
             else:
                 yield _require_regular_file(path)
 
-    def _is_ignored(self, path: Path, ours: Rules, gits: Rules, *, is_folder: bool) -> bool:
+    def _is_ignored(self, path: Path, ours: IgnoreRules, gits: IgnoreRules, *, is_folder: bool) -> bool:
         result = ours.ignore(path, is_folder=is_folder)
         if result is not None:
             return result

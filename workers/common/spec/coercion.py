@@ -195,7 +195,7 @@ Epochs = Annotated[
     ),  # the same for requests and responses
 ]
 """An integral value stays an integer, which earlier releases require."""
-Shards = Annotated[int, Field(gt=0, le=1 << 16), BeforeValidator(to_int)]
+BoundedCount = Annotated[int, Field(gt=0, le=1 << 16), BeforeValidator(to_int)]
 """A micro-batch count. The bound also applies to ranks, because each needs a micro-batch."""
 Text = Annotated[str, BeforeValidator(to_str)]
 Name = Annotated[Text, AfterValidator(normalize_name)]

@@ -14,6 +14,7 @@ from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import (
     HIDDEN,
     MAX_NUMBER,
+    BoundedCount,
     Bytes,
     CheckpointStep,
     Count,
@@ -24,7 +25,6 @@ from workers.common.spec.coercion import (
     PositiveInt,
     Script,
     Seconds,
-    Shards,
     Speeds,
     Text,
     Timeout,
@@ -76,11 +76,11 @@ class Section(BaseModel):
 class Ranks(Section):
     """Elastic range of the rank count (world size)."""
 
-    initial: Shards = 1
+    initial: BoundedCount = 1
     """Number of ranks to start with, if capacity allows."""
-    min: Shards = 1
+    min: BoundedCount = 1
     """Minimum number of ranks. The scheduler may shrink the job to this size when other jobs need the capacity."""
-    max: Shards | None = None
+    max: BoundedCount | None = None
     """Maximum number of ranks. Default: ranks.initial."""
 
     @property
@@ -469,7 +469,7 @@ class JobFields(Section):
     """Activation recomputation (gradient checkpointing): `all`, or a list of cell names. Trades step time for memory
     and does not change the result.
     """
-    shards: Shards | None = None
+    shards: BoundedCount | None = None
     """Number of micro-batches per step, fixed for the life of the job. A rank with several uses gradient accumulation.
     The global batch size is shards × shard_batch; you can set `global_batch_size` instead. Default: ranks.max,
     excluding hot standbys.
@@ -605,7 +605,7 @@ class JobFields(Section):
         return self.keep_best is not None or self.early_stopping is not None
 
     @property
-    def shard_count(self) -> int:
+    def micro_batch_count(self) -> int:
         """Number of micro-batches per step. Defaults to the maximum number of ranks that compute."""
         return self.shards if self.shards is not None else self.computing(self.most_ranks)
 
@@ -616,7 +616,7 @@ class JobFields(Section):
     @property
     def busy_ranks(self) -> int:
         """Largest rank count at which every rank computes a micro-batch or is a hot standby."""
-        return max(1, self.shard_count // self.layout.optimizer) * self.layout.ranks * (1 + self.redundancy)
+        return max(1, self.micro_batch_count // self.layout.optimizer) * self.layout.ranks * (1 + self.redundancy)
 
     @property
     def first_ranks(self) -> int:
@@ -649,7 +649,7 @@ class JobSpec(JobFields):
 
     def in_layout(self, layout: Layout) -> Self:
         """Return a copy with another layout and the same number of micro-batches."""
-        return self.model_copy(update={"layout": layout, "shards": self.shard_count})
+        return self.model_copy(update={"layout": layout, "shards": self.micro_batch_count})
 
     def budget(self, kind: str) -> int | None:
         """Return the retry budget for a failure kind, or None if it is unlimited."""
@@ -747,9 +747,9 @@ def find_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reason]]:
             Reason.of("redundancy_one_replica", value=first, least=2 * each),
         )
     if spec.busy_ranks < most:
-        yield ("ranks", "shards"), Reason.of("shards_below_ranks", value=spec.shard_count, most=most)
-    if spec.shard_count * spec.shard_batch >= MAX_NUMBER:
+        yield ("ranks", "shards"), Reason.of("shards_below_ranks", value=spec.micro_batch_count, most=most)
+    if spec.micro_batch_count * spec.shard_batch >= MAX_NUMBER:
         yield (
             ("ranks", "shards", "shard_batch"),
-            Reason.of("batch_too_large", shards=spec.shard_count, size=spec.shard_batch, most=MAX_NUMBER),
+            Reason.of("batch_too_large", shards=spec.micro_batch_count, size=spec.shard_batch, most=MAX_NUMBER),
         )

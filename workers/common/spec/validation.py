@@ -34,7 +34,7 @@ SentSpec = Annotated[
         )
     ),
 ]
-"""A request body that OpenAPI presents as a JobSpec. The route validates it with `Draft.of`, off the event loop."""
+"""A request body that OpenAPI presents as a JobSpec. The route validates it with `SpecDraft.of`, off the event loop."""
 
 
 def convert_error(item: ErrorDetails, known: Collection[str] | None = None) -> Json:
@@ -85,7 +85,7 @@ def check_labels(labels: Collection[str]) -> Iterator[Json]:
 
 
 @dataclass(frozen=True, slots=True)
-class Draft:
+class SpecDraft:
     """A submitted spec that may be invalid.
 
     `fields` is a JobSpec if the spec is valid. Otherwise it holds the valid fields, with defaults and placeholders for

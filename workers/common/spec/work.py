@@ -28,7 +28,7 @@ def build_work(spec: JobFields, job: str, host: int, storage: str, **overrides: 
         goal=spec.goal,
         python=spec.python or "",
         seed=spec.seed,
-        shards=spec.shard_count,
+        shards=spec.micro_batch_count,
         shard_batch=spec.shard_batch,
         steps=spec.steps,
         epochs=math.ceil(spec.epochs) if spec.epochs else None,

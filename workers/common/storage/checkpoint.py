@@ -19,7 +19,7 @@ from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Json, find_published, publish, save_folder
 from workers.common.storage.retrying import RETRY_SECONDS, is_vague, poll_intervals
 from workers.common.storage.shards import FrozenStore, read_sha256, write_file
-from workers.common.storage.staging import LazySnapshot, Snapshot
+from workers.common.storage.staging import LazySnapshot, StagedTensors
 from workers.common.storage.tensors import Array, is_finite, is_float
 
 POLL_SECONDS = 0.02
@@ -81,7 +81,7 @@ def assign(sizes: Mapping[str, int], writers: int) -> list[list[str]]:
     return dealt
 
 
-def write_piece(storage: Storage, save: Save, snapshot: Snapshot, frozen: FrozenStore) -> Json:
+def write_piece(storage: Storage, save: Save, snapshot: StagedTensors, frozen: FrozenStore) -> Json:
     """Durably write this writer's files, and return its completion marker."""
     check = partial(_refuse_not_finite, save)
     shared = frozen.store(save.job, snapshot, save.frozen.intersection(snapshot.specs), check)
@@ -137,7 +137,7 @@ class _Task:
     """A save that the writer thread has yet to complete."""
 
     save: Save
-    snapshot: Snapshot
+    snapshot: StagedTensors
     lost: set[int] = field(default_factory=set)
     marker: Json | None = None
 

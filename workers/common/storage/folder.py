@@ -222,8 +222,8 @@ class FolderStorage:
         with self._deleting(prefix):
             _remove_tree(self._path(parent) / name)
 
-    def sweep_staging(self, prefix: str) -> None:
-        """See Storage.sweep_staging."""
+    def remove_staging(self, prefix: str) -> None:
+        """See Storage.remove_staging."""
         with self._deleting(prefix):
             for path in self._path(prefix).rglob(".*.staging"):
                 path.unlink(missing_ok=True)

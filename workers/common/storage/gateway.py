@@ -25,7 +25,7 @@ REMOTE = "gateway-remote:"
 Size = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 
 
-class Request(msgspec.Struct, frozen=True):
+class GatewayRequest(msgspec.Struct, frozen=True):
     """A call of a Storage method."""
 
     method: str
@@ -86,7 +86,7 @@ class GatewayStorage:
         self.is_remote = root.startswith(REMOTE)
         self._path = Path(root.partition(":")[2])
 
-    def _stream(self, request: Request, chunks: Iterable[Chunk] = ()) -> Generator[bytes, None, Any]:
+    def _stream(self, request: GatewayRequest, chunks: Iterable[Chunk] = ()) -> Generator[bytes, None, Any]:
         try:
             with socket.socket(socket.AF_UNIX) as sock:
                 sock.settimeout(None)  # a program may have set a default
@@ -104,7 +104,7 @@ class GatewayStorage:
 
     def _call(self, method: str, key: str, chunks: Iterable[Chunk] = (), source: str = "") -> Any:
         """Return a call's result. That of `read` arrives in chunks."""
-        stream = self._stream(Request(method, key, source), chunks)
+        stream = self._stream(GatewayRequest(method, key, source), chunks)
         received = list[bytes]()
         try:
             while True:
@@ -140,7 +140,7 @@ class GatewayStorage:
 
     def read_stream(self, key: str, offset: int, size: int) -> Iterator[Chunk]:
         """See Storage.read_stream."""
-        return self._stream(Request("read_stream", key, offset=int(offset), size=int(size)))
+        return self._stream(GatewayRequest("read_stream", key, offset=int(offset), size=int(size)))
 
     def size(self, key: str) -> int | None:
         """See Storage.size."""
@@ -166,6 +166,6 @@ class GatewayStorage:
         """See Storage.delete_tree."""
         self._call("delete_tree", prefix)
 
-    def sweep_staging(self, prefix: str) -> None:
-        """See Storage.sweep_staging."""
+    def remove_staging(self, prefix: str) -> None:
+        """See Storage.remove_staging."""
         self._call("sweep_staging", prefix)

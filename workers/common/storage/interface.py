@@ -89,6 +89,6 @@ class Storage(Protocol):
         """Remove everything below `prefix`, including mutable files. Several processes may do so at once."""
         ...
 
-    def sweep_staging(self, prefix: str) -> None:
+    def remove_staging(self, prefix: str) -> None:
         """Remove what interrupted puts have left below `prefix`. To be called only while nothing is written there."""
         ...

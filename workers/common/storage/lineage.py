@@ -22,9 +22,9 @@ REPLAY = "replay"
 """A rollback has returned to this step, and so will a replay of it."""
 AUDIT = "audit"
 """A failed audit returns to this step, or to the latest checkpoint before it."""
-ANSWERS = "answers"
-"""The evaluation prompts of this step are not answered yet."""
-RESTART_PINS = RESTORE_POINT, BEST, ANSWERS
+COMPLETIONS = "answers"
+"""The completions of this step are not stored yet."""
+RESTART_PINS = RESTORE_POINT, BEST, COMPLETIONS
 """The reasons that also hold for the pins of a pinned checkpoint, since a restart may fall back to it."""
 
 
@@ -136,7 +136,7 @@ def workspace_folder(job: str) -> str:
 
 
 def conformance_folder(job: str) -> str:
-    """Return the key prefix of the conformance check's evidence and verdicts."""
+    """Return the key prefix of the conformance check's recordings and verdicts."""
     return f"{folder(job)}/conformance"
 
 
@@ -188,7 +188,7 @@ def _newest_first(storage: Storage, job: str, numbers: Mapping[int, bool], below
             yield entry
 
 
-def counting(entries: list[Entry]) -> list[Entry]:
+def select_valid_checkpoints(entries: list[Entry]) -> list[Entry]:
     """Return the valid checkpoints and the broken entries, oldest first.
 
     A checkpoint is invalid if a later generation's seal has a lower step.
@@ -265,7 +265,7 @@ def seal(storage: Storage, job: str, generation: int, reported: int, *, is_rewin
         for entry in entries:
             if isinstance(entry, Seal) and entry.generation >= generation:
                 return entry
-        published = [entry.step for entry in counting(entries) if isinstance(entry, Checkpoint)]
+        published = [entry.step for entry in select_valid_checkpoints(entries) if isinstance(entry, Checkpoint)]
         ended = reported if is_rewind else max([reported, *published])
         number = max(numbers, default=0) + 1
         body = {"kind": "seal", "generation": generation, "ended": ended} | ({"is_rewind": True} if is_rewind else {})
@@ -303,7 +303,7 @@ def branch(storage: Storage, start: Checkpoint, job: str) -> None:
     for target, source in (relocate_revisions(storage, start.manifest["job"], job) | files).items():
         storage.copy(source, target)
     # The early stopping state and the evaluations belong to the other job.
-    pins = describe_pins([pin for pin in start.pins if pin.reason not in (BEST, ANSWERS)])
+    pins = describe_pins([pin for pin in start.pins if pin.reason not in (BEST, COMPLETIONS)])
     head = manifest["head"] | pins | {"monitor": {}, "source": start.manifest["job"]}
     publish(storage, job, manifest | {"head": head})
 
@@ -349,13 +349,13 @@ def retire(storage: Storage, job: str, number: int) -> None:
             storage.delete(name)
 
 
-def sweep_debris(storage: Storage, job: str, generation: int | None = None) -> None:
+def remove_debris(storage: Storage, job: str, generation: int | None = None) -> None:
     """Remove the files that no published checkpoint uses. Call only after all of the job's hosts have exited.
 
     `generation` is the one that has exited, or None if the job has ended.
     """
-    storage.sweep_staging(folder(job))
-    # Files are listed before the lineage is read, so that a delayed sweep spares a checkpoint published meanwhile.
+    storage.remove_staging(folder(job))
+    # Files are listed before the lineage is read, so that a delayed cleanup spares a checkpoint published meanwhile.
     shards = storage.list(f"{folder(job)}/saves")
     # The next generation reuses the keys of frozen weights, and an object store may execute a delete request late.
     frozen = [] if storage.is_remote else storage.list(frozen_folder(job))

@@ -19,7 +19,7 @@ from workers.common.storage.index import (
     read_specs,
 )
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Broken, Checkpoint, Json, counting, read_lineage
+from workers.common.storage.lineage import Broken, Checkpoint, Json, read_lineage, select_valid_checkpoints
 from workers.common.storage.tensors import Array
 from workers.common.storage.verifying import reporting_damage, verify_piece, verify_size
 from workers.common.wire.progress import STARTUP
@@ -61,7 +61,7 @@ def load_newest(
     Raises RestoreError if checkpoints exist but all fail verification.
     """
     skipped: list[str] = []
-    for entry in reversed(counting(read_lineage(storage, job, below)) if below > 1 else []):
+    for entry in reversed(select_valid_checkpoints(read_lineage(storage, job, below)) if below > 1 else []):
         if isinstance(entry, Broken):
             skipped.append(entry.why)
         elif isinstance(entry, Checkpoint):

@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import Any
 
 from workers.common.storage.config import S3Config, Timeouts
-from workers.common.storage.s3_errors import Failure, classify_failure
+from workers.common.storage.s3_errors import RequestFailure, classify_failure
 
 MAX_ATTEMPTS = 3
 _SESSIONS: dict[str, Any] = {}
@@ -58,10 +58,10 @@ def connect(config: S3Config, timeouts: Timeouts) -> Iterator[Any]:
     except ClientError as error:
         status = error.response["ResponseMetadata"]["HTTPStatusCode"]
         code = error.response.get("Error", {}).get("Code", "")
-        failure = Failure(f"{error.operation_name}: {status} ({code})", status, code)
+        failure = RequestFailure(f"{error.operation_name}: {status} ({code})", status, code)
         raise classify_failure(config, config.url, failure) from None
     except BotoCoreError as error:
-        raise classify_failure(config, config.url, Failure(str(error))) from None
+        raise classify_failure(config, config.url, RequestFailure(str(error))) from None
 
 
 def _build_client(config: S3Config, timeouts: Timeouts, verify: str | bool) -> Any:

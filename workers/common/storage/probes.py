@@ -57,7 +57,7 @@ def verify_storage(storage: Storage, root: str) -> None:
             storage.delete_tree(folder)
         raise
     storage.delete_tree(folder)
-    storage.sweep_staging(folder)
+    storage.remove_staging(folder)
 
 
 def _probe_put_if_absent(storage: Storage, root: str, key: str) -> None:

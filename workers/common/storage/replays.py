@@ -9,7 +9,7 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Json, folder
-from workers.common.wire.fingerprints import Roster
+from workers.common.wire.fingerprints import FingerprintSchema
 
 
 class ReplayRequest(msgspec.Struct, frozen=True):
@@ -22,7 +22,7 @@ class ReplayRequest(msgspec.Struct, frozen=True):
     """Whether to explain the last step instead of applying it."""
     numeric_class: dict[str, str]
     fingerprints: dict[int, str]
-    roster: Roster | None
+    schema: FingerprintSchema | None = msgspec.field(name="roster")
     """The one in effect at `start`."""
     tensors: dict[str, Json]
     """The index of the checkpoint of `step`, if there is one."""
@@ -59,7 +59,7 @@ def list_reports(storage: Storage, source: str) -> list[Json]:
     return sorted(reports, key=lambda report: (report["created"], report["start"]))
 
 
-def judge_verification(reports: Sequence[Json], step: int) -> Json:
+def summarize_verification(reports: Sequence[Json], step: int) -> Json:
     """Return the verdict of all verifications on the steps up to `step`."""
     reports = [report for report in reports if report["kind"] == "verify"]
     ranges = list[list[int]]()

@@ -37,7 +37,7 @@ CLIENT_VARIABLE = "MUSTER_S3_CLIENT"
 
 
 @dataclass(slots=True, eq=False)
-class Request:
+class PendingCall:
     """A storage call in progress, including its retries."""
 
     progressed_at: float = field(default_factory=time.monotonic)
@@ -55,14 +55,14 @@ class DelayMonitor:
 
     def __init__(self) -> None:
         self.handler: Callable[[str, object], None] = lambda why, request: None
-        self._requests: set[Request] = set()
+        self._requests: set[PendingCall] = set()
         self._lock = threading.Lock()
         self._watchdog: threading.Thread | None = None
 
     @contextmanager
-    def watch(self) -> Iterator[Request]:
+    def watch(self) -> Iterator[PendingCall]:
         """Monitor a request until the context exits."""
-        request = Request()
+        request = PendingCall()
         with self._lock:
             self._requests.add(request)
             if self._watchdog is None:
@@ -76,7 +76,7 @@ class DelayMonitor:
                 if request.why:
                     self.handler("", request)
 
-    def report(self, request: Request, why: str) -> None:
+    def report(self, request: PendingCall, why: str) -> None:
         """Report the delay of a request, unless its cause is known already."""
         with self._lock:
             if request in self._requests and why != request.why and is_vague(request.why):
@@ -233,12 +233,12 @@ class RetryingStorage:
         """See Storage.delete_tree."""
         self._retry(lambda: self._storage.delete_tree(prefix))
 
-    def sweep_staging(self, prefix: str) -> None:
-        """See Storage.sweep_staging."""
-        self._retry(lambda: self._storage.sweep_staging(prefix))
+    def remove_staging(self, prefix: str) -> None:
+        """See Storage.remove_staging."""
+        self._retry(lambda: self._storage.remove_staging(prefix))
 
 
-def _track_progress(request: Request, chunks: Iterable[Chunk]) -> Iterator[Chunk]:
+def _track_progress(request: PendingCall, chunks: Iterable[Chunk]) -> Iterator[Chunk]:
     for chunk in chunks:
         request.progressed_at = time.monotonic()
         yield chunk

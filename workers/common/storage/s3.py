@@ -188,7 +188,7 @@ class S3Storage:
                     chunk_size=PART_BYTES,
                     max_concurrency=CONCURRENT_PARTS,
                 )
-        except FileNotFoundError:  # a sweep has aborted the upload
+        except FileNotFoundError:  # a cleanup has aborted the upload
             why = "404 Not Found (NoSuchUpload)"
             raise StorageUnavailable(Reason.of("s3_failed", url=f"{self.config.url}/{key}", why=why)) from None
 
@@ -283,8 +283,8 @@ class S3Storage:
             with translate_errors(self.config, prefix):
                 obstore.delete(self._client, batch)
 
-    def sweep_staging(self, prefix: str) -> None:
-        """See Storage.sweep_staging."""
+    def remove_staging(self, prefix: str) -> None:
+        """See Storage.remove_staging."""
         abort_uploads(self.config, self._timeouts, prefix)
 
 

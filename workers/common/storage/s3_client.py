@@ -12,7 +12,7 @@ from obstore.exceptions import BaseError
 from obstore.store import S3Store
 
 from workers.common.storage.config import IF_NONE_MATCH, INSTANCE_VARIABLES, PROXY_VARIABLES, S3Config, read_proxies
-from workers.common.storage.s3_errors import Failure, classify_failure
+from workers.common.storage.s3_errors import RequestFailure, classify_failure
 
 CONNECT_SECONDS = 5.0
 MAX_BACKOFF_SECONDS = 4.0
@@ -111,19 +111,19 @@ def translate_errors(config: S3Config, key: str) -> Iterator[None]:
         raise classify_failure(config, url, failure) from None
 
 
-def _parse_failure(text: str) -> Failure:
+def _parse_failure(text: str) -> RequestFailure:
     """Return the status and the error code, or else the innermost cause. Repeated failures give equal texts."""
     message, _, details = text.partition("\n\nDebug source:")
     if undeleted := UNDELETED_KEY.search(message):
-        return Failure(f"a key of a bulk delete failed ({undeleted[1]})", 200, undeleted[1])
+        return RequestFailure(f"a key of a bulk delete failed ({undeleted[1]})", 200, undeleted[1])
     if status := STATUS.search(message):
         code = found[1] if (found := ERROR_CODE.search(message)) else ""
-        return Failure(status[1] + status[2] + (f" ({code})" if code else ""), int(status[1]), code)
+        return RequestFailure(status[1] + status[2] + (f" ({code})" if code else ""), int(status[1]), code)
     if "redirect without LOCATION" in message:  # obstore omits this response's status and body
-        return Failure("a redirect without a location", 301, "PermanentRedirect")
+        return RequestFailure("a redirect without a location", 301, "PermanentRedirect")
     if "non-partial response" in message:
-        return Failure("the response ignores the Range header", 200, "NotImplemented")
-    return Failure(_describe_cause(message, details))
+        return RequestFailure("the response ignores the Range header", 200, "NotImplemented")
+    return RequestFailure(_describe_cause(message, details))
 
 
 def _describe_cause(message: str, details: str) -> str:

@@ -18,7 +18,7 @@ PATH_STYLE_CODES = ("SecondLevelDomainForbidden", "VirtualHostDomainRequired", "
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class RequestFailure:
     """A failed request. `status` is 0 if there was no response, and `code` is empty if the response had none."""
 
     summary: str
@@ -26,7 +26,7 @@ class Failure:
     code: str = ""
 
 
-def classify_failure(config: S3Config, url: str, failure: Failure) -> StorageError:
+def classify_failure(config: S3Config, url: str, failure: RequestFailure) -> StorageError:
     """Return StorageUnavailable if a retry may succeed, and otherwise StorageRefused, with the likely remedy."""
     why = config.redact(failure.summary)
     if failure.code == "NoSuchBucket":
@@ -43,12 +43,12 @@ def classify_failure(config: S3Config, url: str, failure: Failure) -> StorageErr
     return kind(Reason.of("s3_failed", url=url, why=f"{why} ({_describe_route(config)})"))
 
 
-def _has_expired(config: S3Config, failure: Failure) -> bool:
+def _has_expired(config: S3Config, failure: RequestFailure) -> bool:
     # MinIO and Aliyun OSS forget a temporary access key after its expiry.
     return failure.code in EXPIRY_CODES or (failure.code == "InvalidAccessKeyId" and bool(config.session_token))
 
 
-def _is_permanent(failure: Failure) -> bool:
+def _is_permanent(failure: RequestFailure) -> bool:
     if failure.status in TRANSIENT_STATUSES or failure.code in TRANSIENT_CODES:
         return False
     return 300 <= failure.status < 500 or failure.status == 501 or failure.code == "NotImplemented"

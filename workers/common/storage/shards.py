@@ -14,7 +14,7 @@ from workers.common.messages.reason import Reason
 from workers.common.storage.index import build_header, describe_tensor
 from workers.common.storage.interface import Chunk, Storage
 from workers.common.storage.lineage import Json, frozen_folder
-from workers.common.storage.staging import Snapshot
+from workers.common.storage.staging import StagedTensors
 from workers.common.storage.tensors import Array
 from workers.common.storage.verifying import verify_piece
 
@@ -29,7 +29,7 @@ REMOTE_REVERIFY_SECONDS = 6 * 3600.0
 
 
 def write_file(
-    storage: Storage, key: str, snapshot: Snapshot, names: Collection[str], check: Check, *, overwrite: bool
+    storage: Storage, key: str, snapshot: StagedTensors, names: Collection[str], check: Check, *, overwrite: bool
 ) -> Json:
     """Stream tensors into a safetensors file, and return its manifest entry without the SHA-256."""
     header, offsets = build_header({name: snapshot.specs[name] for name in names})
@@ -69,7 +69,7 @@ class FrozenStore:
         self._excluded: set[str] = set()
         """The weights that go into every checkpoint, because they change or their file is unreadable."""
 
-    def store(self, job: str, snapshot: Snapshot, names: Collection[str], check: Check) -> list[Json]:
+    def store(self, job: str, snapshot: StagedTensors, names: Collection[str], check: Check) -> list[Json]:
         """Write the files that are missing, and return the manifest entries of the weights that have a file."""
         large = [name for name in names if snapshot.specs[name].nbytes >= MIN_FROZEN_BYTES]
         sizes = self._list_sizes(job) if large else {}
@@ -119,7 +119,7 @@ class FrozenStore:
         return piece if self._storage.is_remote else piece | {"sha256": self._sha256[key]}
 
 
-def _describe_frozen(job: str, snapshot: Snapshot, name: str) -> Json:
+def _describe_frozen(job: str, snapshot: StagedTensors, name: str) -> Json:
     """Return the manifest entry for a weight's current values, which user code may have changed."""
     spec = snapshot.specs[name]
     checksum = xxhash.xxh3_128()

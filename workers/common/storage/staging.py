@@ -24,7 +24,7 @@ STAGING_BYTES = 64 << 20
 log = logging.getLogger(__name__)
 
 
-class Snapshot(Protocol):
+class StagedTensors(Protocol):
     """The tensors that a writer thread saves."""
 
     @property
@@ -71,7 +71,7 @@ class LazySnapshot:
         self._can_spill = True
 
     def read_chunks(self, name: str) -> Iterator[Array]:
-        """See Snapshot.read_chunks."""
+        """See StagedTensors.read_chunks."""
         size = self.specs[name].nbytes
         for begin in range(0, size, CHUNK_BYTES):
             chunk = self._chunk[: size - begin]
@@ -85,12 +85,12 @@ class LazySnapshot:
             yield chunk.view(dtype)
 
     def mark_written(self, name: str) -> None:
-        """See Snapshot.mark_written."""
+        """See StagedTensors.mark_written."""
         with self._lock:
             self._written.add(name)
 
     def rewind(self) -> bool:
-        """See Snapshot.rewind."""
+        """See StagedTensors.rewind."""
         with self._lock:
             self._written.clear()
             return len(self._flat) == len(self.specs)

@@ -11,7 +11,7 @@ from workers.common.errors import CorruptFile, StorageError, StorageRefused, Sto
 from workers.common.messages.reason import Reason
 from workers.common.storage.index import group_adjacent, is_indexed, locate_tensors, read_run
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Checkpoint, Json, counting, key, read_lineage
+from workers.common.storage.lineage import Checkpoint, Json, key, read_lineage, select_valid_checkpoints
 
 
 def verify_size(storage: Storage, piece: Json) -> None:
@@ -64,7 +64,11 @@ def why_broken(storage: Storage, checkpoint: Checkpoint) -> str | None:
 def find_best_step(storage: Storage, job: str) -> int | None:
     """Return the step of the job's best checkpoint, or None if it keeps none."""
     # The best step never decreases, and a late writer may have published an older one last.
-    steps = (entry.best_step for entry in counting(read_lineage(storage, job)) if isinstance(entry, Checkpoint))
+    steps = (
+        entry.best_step
+        for entry in select_valid_checkpoints(read_lineage(storage, job))
+        if isinstance(entry, Checkpoint)
+    )
     return max(filter(None, steps), default=None)
 
 
@@ -84,7 +88,7 @@ def find(storage: Storage, job: str, step: int | Literal["best"] | None) -> Chec
     """Return the latest valid, verified checkpoint, optionally of a given step or the best one, or None."""
     if step == "best" and (step := find_best_step(storage, job)) is None:
         return None
-    for entry in reversed(counting(read_lineage(storage, job))):
+    for entry in reversed(select_valid_checkpoints(read_lineage(storage, job))):
         if isinstance(entry, Checkpoint) and step in (None, entry.step) and why_broken(storage, entry) is None:
             return entry
     return None

@@ -25,7 +25,7 @@ MAX_INDEX_READS = 100
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class WorkspaceEntry:
     """One path of a workspace."""
 
     kind: Literal["file", "folder", "link", "deleted"]
@@ -38,7 +38,7 @@ class Entry:
     """The storage key of a file's content, or the path that a symbolic link points to."""
 
 
-Index = dict[str, Entry]
+Index = dict[str, WorkspaceEntry]
 """Entries by relative path. The job's unchanged code and data are left out."""
 
 
@@ -48,7 +48,7 @@ def merge_changes(base: Index, changes: Mapping[int, Index]) -> Index:
     New content wins over a deletion. Among new contents the lowest rank's wins, and the others move to CONFLICTS.
     """
 
-    def is_new(name: str, entry: Entry) -> bool:
+    def is_new(name: str, entry: WorkspaceEntry) -> bool:
         return entry.kind != "deleted" and not (entry.digest and name in base and base[name].digest == entry.digest)
 
     merged: Index = {}
@@ -68,7 +68,7 @@ def encode_index(index: Index) -> bytes:
 
 def decode_index(data: bytes) -> Index:
     """Parse a serialized index."""
-    return {name: Entry(**fields) for name, fields in json.loads(data).items()}
+    return {name: WorkspaceEntry(**fields) for name, fields in json.loads(data).items()}
 
 
 class StoredWorkspace:
@@ -126,7 +126,7 @@ class StoredWorkspace:
         """Return the key for a file's content. It is unique to one upload, so a late deletion cannot hit another."""
         return f"{self._blobs}/{generation:08d}.{rank:06d}.{number:08d}.{digest}"
 
-    def read_file(self, name: str, entry: Entry) -> Iterator[Chunk]:
+    def read_file(self, name: str, entry: WorkspaceEntry) -> Iterator[Chunk]:
         """Yield a file's content. Raises CorruptFile at the end if its checksum differs."""
         if entry.target.rpartition("/")[0] != self._blobs:  # the job wrote the index
             raise CorruptFile(Reason.of("workspace_file_corrupt", name=repr(name), key=entry.target))

@@ -23,7 +23,7 @@ class Cost(msgspec.Struct, frozen=True):
 
     cells: tuple[CellCost, ...]
     """A network that cannot be pipelined counts as one cell."""
-    shard: float
+    micro_batch: float = msgspec.field(name="shard")
     """Forward and backward time per micro-batch, in seconds."""
     update: float
     """Optimizer step time in seconds."""
@@ -34,7 +34,7 @@ class Cost(msgspec.Struct, frozen=True):
     sums: int = 0
     """Tensor-parallel all-reduces per micro-batch."""
     loss: float = 0.0
-    """Seconds of `shard` spent in the loss, which only the last stage computes."""
+    """Seconds of `micro_batch` spent in the loss, which only the last stage computes."""
     crowd: tuple[tuple[float, float], ...] = ()
     """CPU contention, as sorted pairs of ranks per core and slowdown factor."""
 

@@ -11,8 +11,8 @@ ITEM = struct.Struct("<I")
 """One entry of a fingerprint's `losses`, `blocks` or `contributions`."""
 
 
-class Share(msgspec.Struct, frozen=True, array_like=True):
-    """What one rank computes: micro-batches [begin, end) of an entry in `Roster.partitions`."""
+class RankAssignment(msgspec.Struct, frozen=True, array_like=True):
+    """What one rank computes: micro-batches [begin, end) of an entry in `FingerprintSchema.partitions`."""
 
     host: int
     begin: int
@@ -20,12 +20,12 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
     partition: int
 
 
-class Roster(msgspec.Struct, frozen=True, array_like=True):
+class FingerprintSchema(msgspec.Struct, frozen=True, array_like=True):
     """The meaning of the entries in a generation's fingerprints."""
 
     generation: int
     blocks: tuple[str, ...]
-    ranks: tuple[Share, ...]
+    ranks: tuple[RankAssignment, ...]
     partitions: tuple[bytes, ...]
     """The packed names of gradient slots."""
     initial_weights: int | None
@@ -33,7 +33,7 @@ class Roster(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Fingerprint(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The digests of one step. Only `contributions` and `roster` depend on the layout."""
+    """The digests of one step. Only `contributions` and `schema` depend on the layout."""
 
     gradients: int
     """63 bits over all reduced gradients."""
@@ -43,7 +43,7 @@ class Fingerprint(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A digest of each block's reduced gradients."""
     contributions: bytes
     """A digest of each rank's input to the all-reduce."""
-    roster: Roster | None = None
+    schema: FingerprintSchema | None = None
     """Present in the first step of each generation."""
 
     def to_text(self) -> str:

@@ -3,10 +3,10 @@
 import msgspec
 
 
-class ShardRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class MicroBatchRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The results of one micro-batch."""
 
-    shard: int
+    micro_batch: int
     samples: int
     loss: float
     """The sum of its losses."""
@@ -45,7 +45,7 @@ class Header(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether it asks for a checkpoint after this step."""
     state: bytes
     """The digest of its state, when a generation begins."""
-    shards: tuple[ShardRecord, ...]
+    records: tuple[MicroBatchRecord, ...]
     saved: int = -1
     """The latest checkpointed step known to the rank."""
     is_summed: bool = False

@@ -143,7 +143,7 @@ class Prepare(msgspec.Struct, frozen=True, tag="prepare"):
     term: int
     layout: Layout | None
     """None stops the standby."""
-    seat: int = 0
+    mesh_position: int = msgspec.field(default=0, name="seat")
 
 
 class Measure(msgspec.Struct, frozen=True, tag="measure"):
@@ -223,11 +223,13 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
 
     `build_work` (workers/common/spec/work.py) copies the fields from the spec, except for those that these owners set:
 
-    - The controller's `work_of`: `team`, `is_newcomer`, `layout`, `seat`, `npu`, `gpu` and `legacy_numerics`.
+    - The controller's `work_of`: `team`, `is_newcomer`, `layout`, `mesh_position`, `npu`, `gpu` and
+      `legacy_numerics`.
     - The reconciler: `nonce`, `peer`, `memory`, `secrets`, `secret_errors`, `log_mib_per_hour` and `profile_events`.
     - The cluster, at launch: `listen`.
-    - The host: `code`, `workspace` and `hub`, and a standby's `is_newcomer`, `layout` and `seat`.
-    - A local run, instead of all these: `code`, `data_paths`, `listen`, `hub`, `layout`, `seat`, `memory`, `secrets`.
+    - The host: `code`, `workspace` and `hub`, and a standby's `is_newcomer`, `layout` and `mesh_position`.
+    - A local run, instead of all these: `code`, `data_paths`, `listen`, `hub`, `layout`, `mesh_position`, `memory` and
+      `secrets`.
 
     A host of an earlier release drops unknown fields. To refuse such a host, add a feature (features.py).
     """
@@ -251,7 +253,9 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     seed: int
     shuffle: bool = True
     shards: int
+    """The spec's field: the number of micro-batches per step."""
     shard_batch: int
+    """The spec's field: the micro-batch size."""
     steps: int | None
     epochs: int | None
     """Rounded up, because hosts of earlier releases cannot decode a fraction."""
@@ -282,7 +286,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     peer: str = ""
     """The address of a running rank, which a joining rank must be able to reach."""
     layout: Layout = Layout()
-    seat: int = 0
+    mesh_position: int = msgspec.field(default=0, name="seat")
     """The rank's index within its replica (workers/numerics/mesh.py)."""
     precision: Precision = Precision()
     recompute: str | list[str] = "none"

@@ -257,7 +257,7 @@ class Standby(msgspec.Struct, frozen=True):
     """The status of a standby for the job's next layout. One within the rank's process has the rank's address."""
 
     layout: Layout
-    seat: int
+    mesh_position: int = msgspec.field(name="seat")
     rank: RankReport = RankReport()
     exit: Exit | None = None
 

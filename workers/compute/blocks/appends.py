@@ -55,7 +55,7 @@ def take_appends(state: PythonState) -> Additions:
     return additions
 
 
-def replay_additions(value: Any, arguments: Any, read_state: Callable[[], PythonState]) -> Any:
+def apply_additions(value: Any, arguments: Any, read_state: Callable[[], PythonState]) -> Any:
     """Add the items of an Extended to the caller's containers, and return the block's own result."""
     if not isinstance(value, Extended):
         return value

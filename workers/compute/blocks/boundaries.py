@@ -31,7 +31,7 @@ from workers.numerics.state import Array
 ALIGNMENT = 64
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True):
+class BoundaryEntry(msgspec.Struct, frozen=True, array_like=True):
     """One tensor in a packed boundary."""
 
     origin: OutputId
@@ -51,7 +51,9 @@ def pack(variables: Mapping[OutputId, Variable], values: Mapping[OutputId, Value
     for origin, item in variables.items():
         offset = size if origin in values else None
         entries.append(
-            Entry(origin, item.array.dtype.name, item.array.shape, item.requires_grad, item.is_compressed, offset)
+            BoundaryEntry(
+                origin, item.array.dtype.name, item.array.shape, item.requires_grad, item.is_compressed, offset
+            )
         )
         if origin in values:
             arrays[size] = to_host(values[origin].astype(np.float16) if item.is_compressed else values[origin])
@@ -68,7 +70,7 @@ def unpack(packed: Array) -> dict[OutputId, Variable]:
     """Return the tensors of a packed boundary, with placeholders for omitted values."""
     variables = {}
     size = int.from_bytes(packed[-8:].tobytes())
-    for entry in msgspec.msgpack.decode(packed[-8 - size : -8].tobytes(), type=list[Entry]):
+    for entry in msgspec.msgpack.decode(packed[-8 - size : -8].tobytes(), type=list[BoundaryEntry]):
         if entry.offset is None:
             array = borrow(get_placeholders().view(entry.shape, entry.dtype))
         else:

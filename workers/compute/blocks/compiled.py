@@ -18,7 +18,7 @@ from workers.compute.blocks.memory import generate_values
 from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.trees import Tree, flatten
-from workers.compute.blocks.widening import WideningBuffers
+from workers.compute.blocks.upcasting import UpcastBuffers
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import Value, digest_arrays, make_tensor, read_tensor, to_device, view_tensor
 from workers.compute.device.runtime import is_cpu_target
@@ -43,14 +43,14 @@ class CompiledBlock:
         tree: Tree,
         inputs: Sequence[Variable],
         known: Mapping[str, Parameter],
-        buffers: WideningBuffers | None = None,
+        buffers: UpcastBuffers | None = None,
     ) -> None:
         # With a Parameter among its arguments, the runtime looks up the addresses of all weights in every run.
         self._marker = Parameter(Tensor([0.0]), "muster_marker", requires_grad=False)
         self._compile(template, tree, inputs, known)
         graph, has_branches = self._inspect(template, known)
         self.has_branches = has_branches
-        self._buffers = buffers or WideningBuffers()
+        self._buffers = buffers or UpcastBuffers()
         self.assigned: Collection[int] = ()
         """The positions of the inputs whose items the block assigns. The graph changes only its own copy."""
         self._parameters = [known[item.name] for item in graph.parameters if item.name in known]

@@ -10,7 +10,7 @@ from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Work
 from workers.compute.blocks.boundaries import find_boundaries
 from workers.compute.blocks.dependencies import DependencyFinder
-from workers.compute.blocks.executor import BlockExecutor, Stage
+from workers.compute.blocks.executor import BlockExecutor, VirtualStage
 from workers.compute.blocks.forward import MAX_WATCHED_SIZE, BlockNetwork
 from workers.compute.blocks.memory import ParameterStore, generate_values
 from workers.compute.blocks.structure import Structure
@@ -23,7 +23,7 @@ from workers.compute.blocks.tracing import (
     substituting_weights,
     trace_network,
 )
-from workers.compute.blocks.widening import list_compactable
+from workers.compute.blocks.upcasting import list_half_storable
 from workers.compute.cells.loss_form import Returned, perturb
 from workers.compute.cells.parameters import buffers, set_trained
 from workers.compute.device.runtime import is_cpu_target
@@ -43,7 +43,7 @@ from workers.numerics.mesh import Mesh
 from workers.numerics.placement import Use, order_calls, place_parameters
 from workers.numerics.stage_partition import StageRanges
 from workers.numerics.state import Array
-from workers.numerics.widening import HALF_TYPES
+from workers.numerics.upcasting import HALF_TYPES
 from workers.program import Program
 
 Table = Mapping[str, Sequence[Use]]
@@ -79,7 +79,7 @@ class BlockProgram:
         self.optimizers = OptimizerSharder(program, unsharded)
         for name, item in store.parameters.items():
             set_trained(item, name in self.optimizers.trained)
-        self._select_compact(self._initial)
+        self._select_half_storage(self._initial)
 
     def trace(self, arrays: Sequence[Array]) -> None:
         """Trace the first micro-batch."""
@@ -131,7 +131,7 @@ class BlockProgram:
         boundaries = [*find_boundaries(blocks, self.traced, ranges, everywhere), None]
         table = self._select_partitions(everywhere, mesh, tp_group)
         stages = [
-            Stage(
+            VirtualStage(
                 range(*ranges[stage]) if len(ranges) > 1 else None,
                 boundaries[stage] or (),
                 boundaries[stage + 1],
@@ -157,16 +157,16 @@ class BlockProgram:
         self.blocks.store.retain({*model.weight_names(), *self._replicated})
         self.optimizers.release_except(model.update)
 
-    def _select_compact(self, initial: InitialWeights) -> None:
+    def _select_half_storage(self, initial: InitialWeights) -> None:
         blocks = self.blocks
         changing = {*blocks.buffers, *(item.name for item in blocks.network.program.extra_state)}
-        for item in list_compactable(blocks.structure):
+        for item in list_half_storable(blocks.structure):
             if item.name not in changing and (dtype := initial.get_file_dtype(item)) in HALF_TYPES:
-                blocks.store.make_compact(item.name, dtype)
+                blocks.store.use_half_storage(item.name, dtype)
         for cell in blocks.structure.cells:
-            if isinstance(cell, TablePartition) and cell.weight.name in blocks.store.compact:
+            if isinstance(cell, TablePartition) and cell.weight.name in blocks.store.half_stored:
                 # A graph would need the whole table in float32.
-                cell.is_compact = True
+                cell.has_half_storage = True
                 cell.muster_eager = True
 
     def _add_dependencies(self, batch: MicroBatch, examples: Sequence[Example]) -> None:

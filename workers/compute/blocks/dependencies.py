@@ -1,6 +1,6 @@
 """Data-flow analysis of the code between the blocks: what each call needs from earlier calls and from parameters.
 
-The code is replayed on the trace's example outputs under a FlowTracker. What escapes is needed by all later calls.
+The code is rerun on the trace's example outputs under a FlowTracker. What escapes is needed by all later calls.
 """
 
 import inspect
@@ -26,7 +26,7 @@ from workers.compute.device.arrays import is_floating
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.internals.autograd import pausing_gradients
 from workers.compute.rng.eager_checks import read_generators
-from workers.numerics.placement import Call, OutputId, Trace
+from workers.numerics.placement import BlockCall, OutputId, Trace
 
 log = logging.getLogger(__name__)
 
@@ -70,7 +70,7 @@ class FollowedPass(ForwardPass):
 
 
 @dataclass(frozen=True, slots=True)
-class Needs:
+class CallNeeds:
     """What one call depends on."""
 
     block: str
@@ -88,30 +88,30 @@ class DependencyFinder:
         self.blocks = blocks
         self.names = {item.name for item in blocks.network.list_parameters()}
         self.captured = dict[Hashable, Origins]()
-        """For each kind of block that runs as Python, see Needs.captured."""
+        """For each kind of block that runs as Python, see CallNeeds.captured."""
         self.saves_buffers = bool(blocks.network.program.buffers)
         """Whether a backward pass of uncompiled code may read a buffer."""
 
     def amend(self, traced: Traced, batch: MicroBatch, examples: Sequence[Example]) -> Trace:
         """Return the trace with the dependencies of a batch added. `examples` are from that batch's own trace."""
         trace = traced.trace
-        replay = DependencyPass(self, batch, examples)
+        rerun = DependencyPass(self, batch, examples)
         try:
-            replay.follow(traced.weights)
+            rerun.follow(traced.weights)
         except Exception:  # user code may raise anything on generated values; its own errors appeared in the trace
             log.debug("the code between the blocks does not run on generated values", exc_info=True)
-        self.saves_buffers |= not replay.flow.saved.isdisjoint(self.blocks.buffers)
-        found = dict(enumerate(replay.needs))
+        self.saves_buffers |= not rerun.flow.saved.isdisjoint(self.blocks.buffers)
+        found = dict(enumerate(rerun.needs))
         if others := [call for call in trace.calls if call.index not in found or found[call.index].block != call.block]:
             obstacle = Reason.of("blocks_other_calls", block=others[0].block)
             return replace(trace, pipeline_obstacle=trace.pipeline_obstacle or obstacle)
-        calls = (self._amend_call(call, found[call.index], replay.flow.may_branch) for call in trace.calls)
+        calls = (self._amend_call(call, found[call.index], rerun.flow.may_branch) for call in trace.calls)
         # A cache outlives a layout, so no rank may fill one from placeholders.
-        cached = {name: info for name, info in trace.parameters.items() if name in replay.stored}
+        cached = {name: info for name, info in trace.parameters.items() if name in rerun.stored}
         frozen = {name: replace(x, is_global=True) for name, x in cached.items() if not (x.is_trained or x.is_buffer)}
         return replace(trace, calls=tuple(calls), parameters={**trace.parameters, **frozen})
 
-    def _amend_call(self, call: Call, needs: Needs, may_branch: bool) -> Call:
+    def _amend_call(self, call: BlockCall, needs: CallNeeds, may_branch: bool) -> BlockCall:
         names = {item for item in needs.required | needs.captured if isinstance(item, str)}
         parameters = call.parameters | {name for name in self.blocks.buffers if name in needs.captured}
         return replace(
@@ -132,7 +132,7 @@ class DependencyPass(FollowedPass):
         super().__init__(replace(finder.blocks, compiles=False), batch, TensorParallelGroup(), tape)
         self._finder = finder
         self._examples = examples
-        self.needs = list[Needs]()
+        self.needs = list[CallNeeds]()
         self.stored: Origins = frozenset()
         """The origins of the tensors that the pass left in Python state."""
         self._live: Origins = frozenset()
@@ -150,7 +150,7 @@ class DependencyPass(FollowedPass):
         """See ForwardPass.call_block."""
         self.flow.may_branch |= read_generators() != self._generators
         required = self.flow.find_origins([*tensors, *self._list_assigned(index, block, tree)]) | self.flow.escaped
-        self.needs.append(Needs(block.path, required, self._find_captured(index, block, tensors, tree), self._live))
+        self.needs.append(CallNeeds(block.path, required, self._find_captured(index, block, tensors, tree), self._live))
         if index + 1 == len(self._examples):
             raise StageEnd
         live = list_held_tensors(list_live_values(inspect.currentframe(), ForwardPass.run.__code__))

@@ -22,7 +22,7 @@ from workers.compute.blocks.dependencies import FollowedPass, MarkingTape, Stage
 from workers.compute.blocks.differentiation import clear_shape_cache, copying_saved
 from workers.compute.blocks.forward import BlockNetwork, Outputs
 from workers.compute.blocks.structure import Block
-from workers.compute.blocks.tape import Record, Variable, add
+from workers.compute.blocks.tape import CallRecord, Variable, add
 from workers.compute.blocks.tracing import Example, Traced, run_trace
 from workers.compute.blocks.trees import Tree
 from workers.compute.device.arrays import Value, are_equal, make_zeros, view_tensor
@@ -38,7 +38,7 @@ _executors = count()
 
 
 @dataclass(frozen=True, slots=True)
-class Stage:
+class VirtualStage:
     """One virtual stage of this rank."""
 
     calls: range | None
@@ -63,7 +63,7 @@ class BlockExecutor:
         model: Model,
         blocks: BlockNetwork,
         traced: Traced,
-        stages: Sequence[Stage],
+        stages: Sequence[VirtualStage],
         tp_group: TensorParallelGroup,
         saves_buffers: bool,
     ) -> None:
@@ -143,7 +143,7 @@ def _describe_batch(batch: MicroBatch) -> Hashable:
 class StagePass(FollowedPass):
     """The forward and backward passes of one micro-batch through one stage."""
 
-    def __init__(self, executor: BlockExecutor, stage: Stage, batch: MicroBatch, received: Array | None) -> None:
+    def __init__(self, executor: BlockExecutor, stage: VirtualStage, batch: MicroBatch, received: Array | None) -> None:
         self.flow = FlowTracker(stage.remote, executor.label)
         outputs = {} if received is None else unpack(received)
         self._outputs = outputs
@@ -335,7 +335,7 @@ class StagePass(FollowedPass):
                     slot, restore_scale(totals.pop(slot), divisor) if slot in totals else make_zeros(shape, np.float32)
                 )
 
-    def _find_slot(self, record: Record, name: str) -> str:
+    def _find_slot(self, record: CallRecord, name: str) -> str:
         """Return the slot of a use. One that the trace has not seen shares the first."""
         slots = self._stage.slots[name]
         return slots.get(record.block) or next(iter(slots.values()))

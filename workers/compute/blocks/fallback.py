@@ -51,7 +51,7 @@ ATTENTION_FLAGS = ".k_is_v", ".q_is_k"
 
 
 @dataclass(slots=True)
-class Trial:
+class PythonRun:
     """What a block does when it runs as Python."""
 
     reason: Reason = NOTHING
@@ -64,10 +64,10 @@ class Trial:
 
 def try_as_python(
     block: Block, call: Callable[..., Any], inputs: Sequence[Variable], tree: Tree, written: Sequence[Parameter]
-) -> Trial:
+) -> PythonRun:
     """Run a block without effects on its inputs, on `written` or on Python state."""
     state = block.capture_state(MAX_COPIED_SIZE)
-    trial = Trial()
+    trial = PythonRun()
     given = [make_input(item.array.copy()) for item in inputs]
     arguments = unflatten(tree, given)
     args, kwargs = arguments
@@ -93,7 +93,7 @@ def sample_outputs(tensors: Iterable[Tensor]) -> list[Array]:
     return [array.flat[:: array.size // SAMPLED_ELEMENTS | 1].astype(np.complex128) for array in arrays]
 
 
-def compare_outputs(trial: Trial, compiled: Sequence[Array]) -> Reason:
+def compare_outputs(trial: PythonRun, compiled: Sequence[Array]) -> Reason:
     """Return the reason if a graph does not compute what Python did. It ignores rounding errors."""
     limit = MAX_HALF_DIFFERENCE if autograd.is_autocasting() else MAX_DIFFERENCE
     if trial.outputs is None or len(trial.outputs) != len(compiled):  # graphs return only built-in containers
@@ -156,7 +156,7 @@ def _is_side_effect(change: Change) -> bool:
 
 
 @contextmanager
-def _noting_assignments(trial: Trial, inputs: Sequence[Tensor]) -> Iterator[None]:
+def _noting_assignments(trial: PythonRun, inputs: Sequence[Tensor]) -> Iterator[None]:
     """Note item assignments. The compiler updates only the name that is assigned, and not a tensor's other names."""
     assign = Tensor.__setitem__
 

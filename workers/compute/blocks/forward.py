@@ -18,11 +18,11 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.activity import Activity
 from workers.common.wire.protocol import Precision
-from workers.compute.blocks.appends import ArgumentWatcher, Extended, replay_additions, take_appends
+from workers.compute.blocks.appends import ArgumentWatcher, Extended, apply_additions, take_appends
 from workers.compute.blocks.compiled import CompiledBlock
 from workers.compute.blocks.differentiation import make_input, running_eagerly
 from workers.compute.blocks.fallback import (
-    Trial,
+    PythonRun,
     compare_outputs,
     describe_compile_error,
     find_written_state,
@@ -34,11 +34,11 @@ from workers.compute.blocks.memory import ParameterStore
 from workers.compute.blocks.partitions import run_partitions
 from workers.compute.blocks.python_state import Change, join_names
 from workers.compute.blocks.structure import LOSS, Block, Structure, restoring_modes
-from workers.compute.blocks.tape import Record, Tape, Variable
+from workers.compute.blocks.tape import CallRecord, Tape, Variable
 from workers.compute.blocks.trees import Tree, flatten, unflatten
-from workers.compute.blocks.widening import WideningBuffers, call_widened
+from workers.compute.blocks.upcasting import UpcastBuffers, call_upcast
 from workers.compute.cells.chain import is_chain
-from workers.compute.cells.compact import is_compact
+from workers.compute.cells.half_storage import has_half_storage
 from workers.compute.cells.loss_reader import weigh_loss
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.cells.precision import COMPUTE_DTYPES
@@ -79,7 +79,7 @@ class BlockNetwork:
     """For each kind of call, its graph or the reason why it runs as Python."""
     fallbacks: dict[str, Reason] = field(default_factory=dict)
     """The blocks that have run as Python in blocks mode, each with the first reason."""
-    widening: WideningBuffers = field(default_factory=WideningBuffers)
+    upcast_buffers: UpcastBuffers = field(default_factory=UpcastBuffers)
 
 
 class ForwardPass:
@@ -169,8 +169,8 @@ class ForwardPass:
 
     def _call_cell(self, cell: nn.Cell, /, *args: Any, **kwargs: Any) -> Any:
         call = partial(CALL_CELL, cell, *args, **kwargs)
-        if self.blocks.store.compact:
-            call = partial(call_widened, cell, call)
+        if self.blocks.store.half_stored:
+            call = partial(call_upcast, cell, call)
         if not (self._compiles and has_backward_hook(cell)):
             return call()
         with self._interpreting():
@@ -192,13 +192,13 @@ class ForwardPass:
         if len(self._position) > 1:
             outputs, tree = self._execute(block, self.tape.cut(tensors), tree)
         else:
-            self.tape.records.append(Record(block.path))
+            self.tape.records.append(CallRecord(block.path))
             outputs, tree = self.call_block(self._position[0], block, tensors, tree)
             self.results = outputs
         self._refuse_stale_inputs(tensors)
         self._position[-1] += 1
         self._reseed()
-        return replay_additions(unflatten(tree, map(self.tape.expose, outputs)), (args, kwargs), read_state)
+        return apply_additions(unflatten(tree, map(self.tape.expose, outputs)), (args, kwargs), read_state)
 
     def _refuse_stale_inputs(self, tensors: Sequence[Tensor]) -> None:
         """Raise ProgramError if the caller may read a tensor again whose items the block has assigned in its copy."""
@@ -286,18 +286,18 @@ class ForwardPass:
             self.batch.report(Activity.COMPUTE)
         return self.blocks.graphs[key]
 
-    def _try(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> Trial:
+    def _try(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> PythonRun:
         if isinstance(block.function, TablePartition):  # Muster's own code, and the most expensive block of an LLM
-            return Trial()
+            return PythonRun()
         store = self.blocks.store
         written = [store.parameters[name] for name in (*self.blocks.buffers, *self.blocks.keys) if name in store.arrays]
         with self._interpreting(), autograd.replacing_recompute(lambda _: None):
             trial, draws = find_draws(partial(try_as_python, block, self._get_function(block), inputs, tree, written))
-        return Trial(trial.reason or Reason.of("python_random")) if draws else trial
+        return PythonRun(trial.reason or Reason.of("python_random")) if draws else trial
 
     def _compile(self, block: Block, inputs: Sequence[Variable], tree: Tree, records: bool) -> CompiledBlock | Reason:
         seed_sample(self.blocks.seed)
-        create = partial(CompiledBlock, block, tree, inputs, self.blocks.store.parameters, self.blocks.widening)
+        create = partial(CompiledBlock, block, tree, inputs, self.blocks.store.parameters, self.blocks.upcast_buffers)
         before = read_generators()
         try:
             with autograd.recording(records):
@@ -336,13 +336,13 @@ class ForwardPass:
 
     def watch(self, parameters: Sequence[Parameter]) -> None:
         """Have `check_side_effects` verify that these parameters keep their values, unless they are buffers."""
-        for name in (item.name for item in parameters if not is_compact(item)):  # widening.py checks those
+        for name in (item.name for item in parameters if not has_half_storage(item)):  # upcasting.py checks those
             if not (name in self._watched or name in self.blocks.buffers or name in self.blocks.keys):
                 self._watched[name] = take_snapshot(self.blocks.store.arrays[name])
 
     def _watch_assigned(self, target: Tensor) -> None:
         """An assignment that changed nothing during the trace may do so for later samples."""
-        if is_compact(target):
+        if has_half_storage(target):
             refuse_undeclared([target.name])
         if isinstance(target, Parameter) and target.name in self.blocks.store.arrays:
             self.watch([target])

@@ -14,7 +14,7 @@ import xxhash
 from mindspore import Parameter, Tensor, nn, ops
 
 from workers.compute.blocks.trees import PLAIN
-from workers.compute.cells.compact import is_compact
+from workers.compute.cells.half_storage import has_half_storage
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.internals.cells import CONTENTS, HOOKS
 from workers.compute.rng.dropout import Hashing
@@ -37,7 +37,7 @@ class Signature:
             return type(value), repr(value)
         if isinstance(value, Parameter):
             position = self._positions.get(id(value), id(value))
-            return position, value.shape, value.dtype, needs_gradient(value), is_compact(value)
+            return position, value.shape, value.dtype, needs_gradient(value), has_half_storage(value)
         if isinstance(value, Tensor | np.ndarray):
             array = value if isinstance(value, np.ndarray) else value.asnumpy()
             return type(value), array.shape, array.dtype, xxhash.xxh3_128_digest(array.tobytes())

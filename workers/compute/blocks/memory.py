@@ -16,14 +16,14 @@ from typing import Any
 import numpy as np
 from mindspore import Parameter
 
-from workers.compute.cells.compact import attach_storage, get_storage
+from workers.compute.cells.half_storage import attach_storage, get_storage
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import LINK, BorrowedArray, Value, borrow, make_tensor, to_numpy_type, view_tensor
 from workers.compute.internals import autograd
 from workers.compute.internals.linking import LIBC
 from workers.compute.optimizers.memory import allocate_like
 from workers.numerics.state import Array
-from workers.numerics.widening import narrow
+from workers.numerics.upcasting import narrow
 
 TILE_BYTES = 257 * mmap.PAGESIZE
 """A prime number of pages, so that the rows of a matrix do not repeat early."""
@@ -115,7 +115,7 @@ def generate_values(shape: tuple[int, ...], dtype: Any, number: int = 0) -> Arra
 
 
 def generate_weight(like: Array, number: int) -> Array:
-    """Return pseudo-random values for a float32 or compact weight. They take no memory in either type."""
+    """Return pseudo-random values for a float32 or half-stored weight. They take no memory in either type."""
     return get_noise(like.dtype.name).view(like.shape, like.dtype, 64 * (number % 4096))
 
 
@@ -125,8 +125,8 @@ class ParameterStore:
     def __init__(self, parameters: Mapping[str, Parameter]) -> None:
         self.parameters = parameters
         self.arrays = dict[str, Value]()
-        self.compact = dict[str, str]()
-        """The stored type of each compact weight. Its array has that type, and the parameter stays a placeholder."""
+        self.half_stored = dict[str, str]()
+        """The stored type of each half-stored weight. Its array has that type; the parameter stays a placeholder."""
         self._addresses = dict[str, int]()
         for name, item in parameters.items():
             # Otherwise MindSpore would initialize it on first use.
@@ -134,16 +134,16 @@ class ParameterStore:
             item.init_mode = None
             self._bind(name, borrow(self.make_placeholder(name)))
 
-    def make_compact(self, name: str, dtype: str) -> None:
+    def use_half_storage(self, name: str, dtype: str) -> None:
         """Store a parameter, which has no memory yet, in a 16-bit type."""
-        self.compact[name] = dtype
+        self.half_stored[name] = dtype
         attach_storage(self.parameters[name])
         self._bind(name, borrow(self.make_placeholder(name)))
 
     def make_placeholder(self, name: str) -> Array:
         """Return NaNs with a parameter's shape and stored type."""
         item = self.parameters[name]
-        return get_placeholders().view(item.shape, self.compact.get(name) or to_numpy_type(item.dtype))
+        return get_placeholders().view(item.shape, self.half_stored.get(name) or to_numpy_type(item.dtype))
 
     def allocate(self, names: Collection[str]) -> None:
         """Give these parameters memory, unless they have it. Host memory is not resident until it is written."""

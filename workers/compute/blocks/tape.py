@@ -73,7 +73,7 @@ Source: TypeAlias = Variable | Parameter
 
 
 @dataclass(slots=True)
-class Record:
+class CallRecord:
     """The segments of one call of a block, and what they read."""
 
     block: str
@@ -89,7 +89,7 @@ class Tape:
     def __init__(self, parameters: Mapping[str, Parameter], *, tracks_all: bool = False) -> None:
         self._parameters = parameters
         self._tracks_all = tracks_all
-        self.records = list[Record]()
+        self.records = list[CallRecord]()
         self.partition: Partition | None = None
         self.gradients = dict[str, Value]()
         """Parameter gradients from the segments that have run."""

@@ -34,7 +34,7 @@ from workers.compute.blocks.reachable import MAX_COPIED_SIZE
 from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.trees import Tree
-from workers.compute.cells.compact import get_storage, is_compact
+from workers.compute.cells.half_storage import get_storage, has_half_storage
 from workers.compute.cells.loss_form import Returned, describe_returned
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import Value, borrow, digest_arrays, is_floating, make_tensor, to_device, to_host
@@ -43,7 +43,7 @@ from workers.compute.engine.executor import MicroBatch
 from workers.compute.internals import autograd
 from workers.compute.internals.memory_pool import USED, read_pool
 from workers.compute.tensor_parallel.sums import Sum
-from workers.numerics.placement import Call, CallCost, ParameterInfo, Partition, Trace
+from workers.numerics.placement import BlockCall, CallCost, ParameterInfo, Partition, Trace
 from workers.numerics.state import Array
 
 PASSES = 3
@@ -60,7 +60,7 @@ class Example:
 
 @dataclass(frozen=True, slots=True)
 class Traced:
-    """A trace, and what is needed to replay the code between the blocks."""
+    """A trace, and what is needed to rerun the code between the blocks."""
 
     trace: Trace
     batch: MicroBatch
@@ -277,7 +277,7 @@ def trace_network(blocks: BlockNetwork, batch: MicroBatch, weights: Mapping[str,
     else:
         raise ProgramError(Reason.of("refused_gradients"))
     _check_recomputation(blocks, tracing)
-    _check_compact_reads(blocks, tracing, weights)
+    _check_half_storage_reads(blocks, tracing, weights)
     return Traced(_summarize(blocks, tracing), batch, tuple(tracing.examples), weights, digest, logs)
 
 
@@ -290,18 +290,18 @@ def _check_recomputation(blocks: BlockNetwork, tracing: TracingPass) -> None:
             raise ProgramError(Reason.of("blocks_assigned_attribute", name=join_names(stale[:1])))
 
 
-def _check_compact_reads(blocks: BlockNetwork, tracing: TracingPass, weights: Mapping[str, Array]) -> None:
-    """Raise ProgramError if the loss is NaN because a compact weight is read while its cell is not running."""
-    compact = [blocks.store.parameters[name] for name in blocks.store.compact]
+def _check_half_storage_reads(blocks: BlockNetwork, tracing: TracingPass, weights: Mapping[str, Array]) -> None:
+    """Raise ProgramError if the loss is NaN because a half-stored weight is read while its cell is not running."""
+    half_stored = [blocks.store.parameters[name] for name in blocks.store.half_stored]
 
     def is_finite_with(count: int) -> bool:
-        values = (make_tensor(borrow(generate_values(item.shape, np.float32))) for item in compact[:count])
-        with autograd.rebinding(compact[:count], values):
+        values = (make_tensor(borrow(generate_values(item.shape, np.float32))) for item in half_stored[:count])
+        with autograd.rebinding(half_stored[:count], values):
             return isfinite(run_trace(blocks, tracing.batch, weights).results[0].array.item())
 
-    if compact and not isfinite(tracing.results[0].array.item()) and is_finite_with(len(compact)):
-        needed = bisect_left(range(len(compact)), True, key=is_finite_with)
-        raise ProgramError(Reason.of("compact_foreign_read", name=compact[needed - 1].name))
+    if half_stored and not isfinite(tracing.results[0].array.item()) and is_finite_with(len(half_stored)):
+        needed = bisect_left(range(len(half_stored)), True, key=is_finite_with)
+        raise ProgramError(Reason.of("compact_foreign_read", name=half_stored[needed - 1].name))
 
 
 def _select_fallbacks(blocks: BlockNetwork, changes: Sequence[Change], written: Collection[Hashable]) -> None:
@@ -402,7 +402,7 @@ def run_trace(blocks: BlockNetwork, batch: MicroBatch, weights: Mapping[str, Arr
     tracing = TracingPass(blocks, batch)
     with substituting_weights(blocks, weights), nullcontext() if tracing.is_training else blocks.network.evaluating():
         for name, item in blocks.store.parameters.items():
-            autograd.track(item, item.is_floating_point() and name not in blocks.buffers and not is_compact(item))
+            autograd.track(item, item.is_floating_point() and name not in blocks.buffers and not has_half_storage(item))
         tracing.run()
         tracing.check_side_effects()
         changed = [
@@ -424,7 +424,7 @@ def substituting_weights(blocks: BlockNetwork, weights: Mapping[str, Array]) -> 
         with blocks.structure.state.restoring(), blocks.store.substituting(arrays):
             yield
     finally:
-        for dtype in {"float32", *blocks.store.compact.values()}:
+        for dtype in {"float32", *blocks.store.half_stored.values()}:
             get_noise(dtype).reset()
 
 
@@ -460,7 +460,7 @@ def _summarize(blocks: BlockNetwork, tracing: TracingPass) -> Trace:
         for name, item in own.items()
     }
     calls = tuple(
-        Call(
+        BlockCall(
             record.block,
             seconds,
             frozenset(name for name, _ in record.uses if name in own),

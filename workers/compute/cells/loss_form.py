@@ -84,7 +84,7 @@ def settle_form(reader: LossReader, measure: Measure, sampling: Sampling) -> Los
         return LossForm(is_weighted=False)
     subject, _, name = reader.who.partition(" ")
     who = Reason.of(subject, name=name)
-    batches = [sampling.ids(0, shard) for shard in range(min(MAX_BATCHES, sampling.occupied(0)))]
+    batches = [sampling.ids(0, micro_batch) for micro_batch in range(min(MAX_BATCHES, sampling.occupied(0)))]
     form = _try(partial(decide_form, measure, batches, who))
     form = form or _try(partial(decide_fixed_form, measure, batches[0], who))
     if form is None:

@@ -25,7 +25,7 @@ from workers.numerics.state import Array, State
 from workers.program import Program
 
 log = logging.getLogger(__name__)
-MAX_SHARDS_CHECKED = 4
+MAX_MICRO_BATCHES_CHECKED = 4
 SUM = Reason.of("heard_note_sum")
 
 
@@ -139,8 +139,8 @@ def _note_of_lengths(step: Step) -> str:
     sampling = step.sampling
     whole = [
         ids
-        for shard in range(min(MAX_SHARDS_CHECKED, sampling.shards))
-        if len(ids := sampling.ids(0, shard)) == sampling.shard_batch
+        for micro_batch in range(min(MAX_MICRO_BATCHES_CHECKED, sampling.shards))
+        if len(ids := sampling.ids(0, micro_batch)) == sampling.shard_batch
     ]
     batches = [step.feed.fetch(ids, 0).arrays for ids in whole]
     shapes = {tuple(array.shape for array in batch) for batch in batches}

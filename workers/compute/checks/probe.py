@@ -45,13 +45,13 @@ def probe(step: Step, state: State, page: ActivityPage) -> tuple[dict[str, str],
     if changed := _changed(model, before):
         raise ProgramError(Reason.of("refused_evaluation_changes", names=", ".join(changed)))
     # The first run compiles and may relocate parameters. The next two must be bitwise identical.
-    _one_shard(step, page)
+    _digest_micro_batch(step, page)
     executor.check_shared_generators()
     refuse_undeclared(_changed(model, before))
     _compile_tail(step, page)
     state.write(before)
-    first = _one_shard(step, page)
-    gradient = _one_shard(step, page)
+    first = _digest_micro_batch(step, page)
+    gradient = _digest_micro_batch(step, page)
     if gradient != first:
         raise ProgramError(Reason.of("refused_gradients"))
     if model.scaler is not None:  # an overflow would skip the update and its compilation
@@ -106,18 +106,18 @@ def _compile_tail(step: Step, page: ActivityPage) -> None:
     """Run an epoch's last, smaller batch once, or its compilation would delay all ranks for seconds in training."""
     sampling = step.sampling
     last = sampling.steps_per_epoch - 1
-    shard = sampling.occupied(last) - 1
-    if len(sampling.ids(last, shard)) != len(sampling.ids(0, 0)):
-        step.release(list(step.compute(last, (shard, shard + 1), page, lambda: None).sums.values()))
+    micro_batch = sampling.occupied(last) - 1
+    if len(sampling.ids(last, micro_batch)) != len(sampling.ids(0, 0)):
+        step.release(list(step.compute(last, (micro_batch, micro_batch + 1), page, lambda: None).sums.values()))
 
 
-def _one_shard(step: Step, page: ActivityPage) -> str:
+def _digest_micro_batch(step: Step, page: ActivityPage) -> str:
     computed = step.compute(0, (0, 1), page, lambda: None)
     total = hashlib.sha256()
-    shards = step.sampling.occupied(0)
+    micro_batch_count = step.sampling.occupied(0)
     for node, flat in computed.sums.items():
         np.copyto(step.model.reduced, flat)
-        total.update(repr((node, shards)).encode() + flat.tobytes())
+        total.update(repr((node, micro_batch_count)).encode() + flat.tobytes())
     step.release(list(computed.sums.values()))
     record = computed.records[0]
     # Until the loss's form is settled, the weight may be a negative logit, which would flip the padding's zeros.

@@ -46,7 +46,7 @@ _not_equal = ops.NotEqual()
 
 
 @dataclass(slots=True)
-class Link:
+class DeviceLink:
     """This process's transfer mode, and the total bytes that it has copied in each direction."""
 
     is_copying: bool = False
@@ -54,7 +54,7 @@ class Link:
     downloaded: int = 0
 
 
-LINK = Link()
+LINK = DeviceLink()
 
 
 class DeviceArray:

@@ -77,28 +77,28 @@ class GradientAccumulator:
         self._diverted = dict.fromkeys(names, consume)
         self._depths = {name: depth for name, depth in self._depths.items() if name not in names}
 
-    def push(self, shard: int, name: str, value: Value) -> None:
+    def push(self, micro_batch: int, name: str, value: Value) -> None:
         """Accumulate a slot's next micro-batch."""
         if name in self._diverted:
-            self._diverted[name](shard, name, array := to_host(value))
+            self._diverted[name](micro_batch, name, array := to_host(value))
             if name in self.digested:
-                self.digests[name] ^= digest_array(array.astype(np.float32, copy=False), f"{name} {shard}")
+                self.digests[name] ^= digest_array(array.astype(np.float32, copy=False), f"{name} {micro_batch}")
             return
-        self._merge(shard, name, to_host(value))
-        if shard == self._nodes[-1][1] - 1:
+        self._merge(micro_batch, name, to_host(value))
+        if micro_batch == self._nodes[-1][1] - 1:
             self.on_ready(name)
 
-    def _merge(self, shard: int, name: str, value: Array) -> None:
+    def _merge(self, micro_batch: int, name: str, value: Array) -> None:
         """Push a slot's next micro-batch on its stack. If a merge is due, add it directly to the top."""
         slot = self._pool.slots[name]
         depth = self._depths[name]
-        merges = merges_after(node := next(node for node in self._nodes if shard < node[1]), shard)
+        merges = merges_after(node := next(node for node in self._nodes if micro_batch < node[1]), micro_batch)
         self._depths[name] = depth + 1 - merges
         if merges == 0 and depth == len(self._stack):
             self._stack.append(self._pool.take())
         write = _add_down if merges else _copy_to
         tops = [slot.view(flat) for flat in self._stack[depth - merges : depth + (not merges)]]
-        if shard < node[1] - 1 or name not in self.digested:
+        if micro_batch < node[1] - 1 or name not in self.digested:
             write(slot.kind, tops, value)
             return
         # A subtree's sum is hashed piece by piece as it forms, because reading it from memory again takes longer.
@@ -132,19 +132,19 @@ class DeviceAccumulator(GradientAccumulator):
         self._partial_sums = {name: list[DeviceArray]() for name, slot in pool.slots.items() if slot.kind in kinds}
         self._downloads = Downloads(stream)
 
-    def push(self, shard: int, name: str, value: Value) -> None:
+    def push(self, micro_batch: int, name: str, value: Value) -> None:
         """See GradientAccumulator.push. The value is kept, and must not change afterwards."""
         if name in self._diverted or name not in self._partial_sums:
-            super().push(shard, name, value)
+            super().push(micro_batch, name, value)
             return
         assert isinstance(value, DeviceArray)
         slot = self._pool.slots[name]
         stack = self._partial_sums[name]
-        node = next(node for node in self._nodes if shard < node[1])
+        node = next(node for node in self._nodes if micro_batch < node[1])
         total = _round(slot.kind, value.astype(np.float32, copy=False))
-        for _ in range(merges_after(node, shard)):
+        for _ in range(merges_after(node, micro_batch)):
             total = _round(slot.kind, stack.pop() + total)
-        if shard == node[1] - 1:
+        if micro_batch == node[1] - 1:
             self._downloads.request(total, slot.view(self.sums[node]), partial(self._count_subtree, name, node))
         else:
             stack.append(total)

@@ -1,6 +1,6 @@
 """Distributed evaluation with results that are independent of the number of ranks.
 
-Fixed-size batches are assigned to a fixed number of logical workers (`shards`), whose float64 sums are combined in tree
+Fixed-size batches are assigned to a fixed number of logical workers, whose float64 sums are combined in tree
 order.
 """
 
@@ -12,7 +12,7 @@ import numpy as np
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.common.wire.headers import ShardRecord
+from workers.common.wire.headers import MicroBatchRecord
 from workers.compute.engine.step import Step
 from workers.data.feed import Feed
 from workers.numerics.sampling import Ids, split_evenly
@@ -42,26 +42,26 @@ def batches_of_each_size(program: Program, batch: int) -> Iterator[Sequence[Arra
             yield feed.fetch(_fill(ids, batch) if _needs_filling(program, feed, ids, batch) else ids, 0).arrays
 
 
-def evaluate(step: Step, shards: int, batch: int, mine: tuple[int, int]) -> tuple[ShardRecord, ...]:
-    """Evaluate this rank's evaluation shards; each record's metrics are (sum, weight) by name."""
+def evaluate(step: Step, micro_batch_count: int, batch: int, mine: tuple[int, int]) -> tuple[MicroBatchRecord, ...]:
+    """Evaluate this rank's logical workers; each record's metrics are (sum, weight) by name."""
     wanted = step.model.program.evaluate
     if wanted is None:
         return ()
     feed = Feed(wanted.dataset, step.model.program, 0, training=False)
-    assigned = split_evenly(_count_batches(feed, batch), shards)
+    assigned = split_evenly(_count_batches(feed, batch), micro_batch_count)
     records = []
-    for shard in range(*mine):
+    for micro_batch in range(*mine):
         sums = [0.0] * _count_sums(wanted)
         samples = 0
-        for number in range(*assigned[shard]):
+        for number in range(*assigned[micro_batch]):
             values, used = _one_batch(step, wanted, feed, number, batch)
             sums = [total + value for total, value in zip(sums, values, strict=True)]
             samples += used
         if samples:
             weight = sums.pop() if wanted.sums is None else float(samples)
             metrics = {name: (value, weight) for name, value in zip(wanted.names, sums, strict=True)}
-            digest = hashlib.sha256(f"evaluation|{shard}".encode()).digest()
-            records.append(ShardRecord(shard, samples, 0.0, 0.0, digest, metrics))
+            digest = hashlib.sha256(f"evaluation|{micro_batch}".encode()).digest()
+            records.append(MicroBatchRecord(micro_batch, samples, 0.0, 0.0, digest, metrics))
     return tuple(records)
 
 

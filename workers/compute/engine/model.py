@@ -8,9 +8,9 @@ from mindspore import Parameter
 
 from workers.collectives.tied import TiedWeight
 from workers.common.messages.reason import Reason
-from workers.common.wire.headers import ShardRecord
+from workers.common.wire.headers import MicroBatchRecord
 from workers.common.wire.protocol import Precision
-from workers.compute.cells.compact import get_storage, is_compact
+from workers.compute.cells.half_storage import get_storage, has_half_storage
 from workers.compute.cells.loss_scale import LOSS_SCALE_KEY, LossScale, make_scaling
 from workers.compute.cells.parameters import buffers
 from workers.compute.device.arrays import LINK, Value, wait_for
@@ -104,7 +104,7 @@ class Model:
         """The parameters of the training state, by their keys in it."""
         self._lazy_rows = LazyRows(self.optimizer, network.sparse_tables, self.parameters)
         self.notes += tuple(self._lazy_rows.notes)
-        self.compact = frozenset(name for name, item in self._held.items() if is_compact(item))
+        self.half_stored = frozenset(name for name, item in self._held.items() if has_half_storage(item))
         stored = {name: get_storage(item) for name, item in self.parameters.items()}
         self.transfer = create_transfer(stored, [cell.key for cell in network.generators])
         self.views = self.transfer.views
@@ -124,7 +124,7 @@ class Model:
         """Return what `loss_scale` is divided by during the backward pass of a micro-batch with this loss weight."""
         return find_divisor(weight) if self.scales_mean else 1.0
 
-    def set_min_scale(self, records: Sequence[ShardRecord]) -> None:
+    def set_min_scale(self, records: Sequence[MicroBatchRecord]) -> None:
         """Set how far a dynamic scale may fall in the step with these micro-batches."""
         self._min_scale = find_min_scale(max(record.weight for record in records))
 
@@ -163,9 +163,9 @@ class Model:
         """Return the names of the parameters of the network and its loss, dropout keys left out."""
         return tuple(sorted(self._held))
 
-    def reseed(self, seed: int, step: int, shard: int) -> None:
+    def reseed(self, seed: int, step: int, micro_batch: int) -> None:
         """Derive the RNG keys of the next pass from (seed, step, micro-batch)."""
-        self.transfer.draw(keys(seed, step, shard, self.network.generators))
+        self.transfer.draw(keys(seed, step, micro_batch, self.network.generators))
 
     def apply(self, factor: np.float32 = ONE) -> None:
         """Apply the gradients in `reduced`, multiplied by `factor`."""

@@ -21,7 +21,7 @@ from workers.collectives.tied import sum_tied_gradients
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.activity import Activity, ActivityPage
-from workers.common.wire.headers import ShardRecord
+from workers.common.wire.headers import MicroBatchRecord
 from workers.compute.device.arrays import LINK
 from workers.compute.device.downloads import open_copy_stream
 from workers.compute.engine.accumulation import DeviceAccumulator, GradientAccumulator, Pool
@@ -30,8 +30,8 @@ from workers.data.feed import Feed
 from workers.data.prefetch.loader import Loader
 from workers.numerics.anomalies import list_non_finite
 from workers.numerics.clipping import compute_clip_factor, compute_norm, overflows, square_sum
-from workers.numerics.digests import NON_FINITE
-from workers.numerics.flat_buffer import Floats
+from workers.numerics.digests import NON_FINITE, GradientHasher
+from workers.numerics.flat_buffer import FlatLayout, Floats
 from workers.numerics.mesh import RankGroups
 from workers.numerics.one_bit import select_quantized
 from workers.numerics.reduction import Subtree, count_partial_sums, cover
@@ -43,6 +43,9 @@ from workers.rank_hooks import RankHooks
 EVALUATION = -1
 """The micro-batch index of evaluation batches in transfers between stages."""
 DATA_CHECK_STEPS = 100
+COUNTS = ("steps", "micro_batch_count", "transferred")
+"""The fields of Clock that are counts rather than seconds."""
+REPORTED_NAMES = {"tp_all_reduce": "row", "total": "whole"}
 Fetch = Callable[[int, int], Sequence[Array]]
 """Returns the sample columns of a step's micro-batch."""
 
@@ -52,7 +55,7 @@ class Computed:
     """A rank's partial gradient sums and micro-batch records for one step."""
 
     sums: Mapping[Subtree, Floats]
-    records: tuple[ShardRecord, ...]
+    records: tuple[MicroBatchRecord, ...]
     digests: Mapping[str, int]
     """The digests of the sums by slot, if the rank has peers."""
 
@@ -88,22 +91,26 @@ class Clock:
     """Summation within the all-reduce."""
     apply: float = 0.0
     """The optimizer's graph."""
-    row: float = 0.0
+    tp_all_reduce: float = 0.0
     """The part of `graph` spent in tensor-parallel all-reduces."""
     bubble: float = 0.0
     """The pipeline bubble: waiting for adjacent stages."""
-    whole: float = 0.0
+    total: float = 0.0
     """Total step time."""
     steps: int = 0
-    shards: int = 0
+    micro_batch_count: int = 0
     transferred: int = 0
     """Bytes copied between host and device, in both directions."""
 
     @property
-    def over(self) -> float:
-        """The remainder of `whole`, including trainer overhead and data loading."""
+    def overhead(self) -> float:
+        """The remainder of `total`, including trainer overhead and data loading."""
         parts = self.graph + self.paced + self.sum + self.exchange + self.add + self.apply
-        return self.whole - parts
+        return self.total - parts
+
+    def report_seconds(self) -> dict[str, float]:
+        """Return the seconds of each phase, under the names that results and profiles have."""
+        return {REPORTED_NAMES.get(name, name): getattr(self, name) for name in self.__slots__ if name not in COUNTS}
 
     def since(self, before: "Clock") -> "Clock":
         """Return what was spent since `before`, an earlier copy."""
@@ -146,7 +153,7 @@ class Step:
     def compute(
         self,
         step: int,
-        shards: tuple[int, int],
+        micro_batches: tuple[int, int],
         page: ActivityPage,
         poll: Callable[[], None],
         on_begin: Callable[[GradientAccumulator], None] = lambda sums: None,
@@ -155,45 +162,45 @@ class Step:
 
         This overwrites `model.reduced`. `on_begin` receives the accumulator before the first micro-batch.
         """
-        self.loader.begin_step(range(*shards))
+        self.loader.begin_step(range(*micro_batches))
         if (step + 1) % DATA_CHECK_STEPS == 0 or step + 1 == self._hooks.steps:
             page.enter(Activity.FETCH, step)
-            self.feed.verify_first_batch()
-        sums = self._create_accumulator(step, shards)
+            self.verify_data()
+        sums = self._create_accumulator(step, micro_batches)
         on_begin(sums)
-        return self._accumulate(step, shards, sums, partial(self._load, step, sums, page, self._fetch), poll)
+        return self._accumulate(step, micro_batches, sums, partial(self._load, step, sums, page, self._fetch), poll)
 
     def recompute(
         self,
         step: int,
-        shards: tuple[int, int],
+        micro_batches: tuple[int, int],
         page: ActivityPage,
         poll: Callable[[], None],
         arrays: Sequence[Array] | None = None,
     ) -> Computed:
         """Compute any micro-batches as `compute` does, but release the sums. `arrays` replaces their samples."""
 
-        def fetch(step: int, shard: int) -> Sequence[Array]:
-            return arrays or self.feed.fetch(self.sampling.ids(step, shard), self.sampling.epoch_of(step)).arrays
+        def fetch(step: int, micro_batch: int) -> Sequence[Array]:
+            return arrays or self.feed.fetch(self.sampling.ids(step, micro_batch), self.sampling.epoch_of(step)).arrays
 
-        sums = self._create_accumulator(step, shards)
+        sums = self._create_accumulator(step, micro_batches)
         if self.model.precision.is_one_bit:
             sums.divert(select_quantized(self.model.layout), lambda *_: None)
-        computed = self._accumulate(step, shards, sums, partial(self._load, step, sums, page, fetch), poll)
+        computed = self._accumulate(step, micro_batches, sums, partial(self._load, step, sums, page, fetch), poll)
         self.release(list(computed.sums.values()))
         return computed
 
     def _accumulate(
         self,
         step: int,
-        shards: tuple[int, int],
+        micro_batches: tuple[int, int],
         sums: GradientAccumulator,
         load: Callable[[int, int], MicroBatch],
         poll: Callable[[], None],
     ) -> Computed:
-        end = min(shards[1], self.sampling.occupied(step))
+        end = min(micro_batches[1], self.sampling.occupied(step))
         try:
-            records = tuple(self._run_schedule(range(shards[0], end), load, poll))
+            records = tuple(self._run_schedule(range(micro_batches[0], end), load, poll))
             self.end_exchanges()
             self._time_accumulation(sums.finish)
         except BaseException:
@@ -201,7 +208,7 @@ class Step:
             self.executor.discard()
             raise
         finally:
-            self.clock.row = self.tp_group.seconds
+            self.clock.tp_all_reduce = self.tp_group.seconds
         return Computed(sums.sums, records, sums.digests)
 
     def evaluate(self, arrays: Sequence[Array], number: int) -> tuple[float, ...] | None:
@@ -226,11 +233,30 @@ class Step:
         """This rank's fraction of its data-parallel replica's compute."""
         return self.tp_group.load * self.executor.load
 
+    @property
+    def gradient_layout(self) -> FlatLayout:
+        """The layout of this rank's flat gradient buffer."""
+        return self.model.layout
+
+    @property
+    def allocator(self) -> Callable[[int], Floats]:
+        """The function that allocates zeroed buffers for communication."""
+        return self.tp_group.zeros
+
+    def reset_hasher(self) -> GradientHasher:
+        """Return the hasher of the reduced gradients, without the digests that an interrupted all-reduce has left."""
+        self.model.hasher.known.clear()
+        return self.model.hasher
+
+    def verify_data(self) -> None:
+        """See Feed.verify_first_batch."""
+        self.feed.verify_first_batch()
+
     def enter(self, group: Group, groups: RankGroups, page: ActivityPage) -> None:
         """Attach model-parallel communication to a generation's process group."""
         self.tp_group.enter(group, groups.tp_group, page)
         self._pipe.enter(group, groups.before, groups.after, page)
-        self._pool.trim(count_partial_sums(self.sampling.shards, *groups.shards))
+        self._pool.trim(count_partial_sums(self.sampling.shards, *groups.micro_batches))
 
     def end_exchanges(self) -> None:
         """Complete model-parallel communication and raise any deferred error."""
@@ -320,8 +346,8 @@ class Step:
         model.update_loss_scale(overflows=False)
         return by
 
-    def _create_accumulator(self, step: int, shards: tuple[int, int]) -> GradientAccumulator:
-        nodes = cover(self.sampling.occupied(step), *shards)
+    def _create_accumulator(self, step: int, micro_batches: tuple[int, int]) -> GradientAccumulator:
+        nodes = cover(self.sampling.occupied(step), *micro_batches)
         if self._copy_stream is None:
             sums = GradientAccumulator(self._pool, nodes)
         else:
@@ -330,49 +356,53 @@ class Step:
         return sums
 
     def _run_schedule(
-        self, shards: range, load: Callable[[int, int], MicroBatch], poll: Callable[[], None]
-    ) -> Iterator[ShardRecord]:
+        self, micro_batches: range, load: Callable[[int, int], MicroBatch], poll: Callable[[], None]
+    ) -> Iterator[MicroBatchRecord]:
         """Run the pipeline schedule, and yield one record per micro-batch. Only the last stage's have the loss."""
         mesh = self.model.mesh
         in_flight = dict[tuple[int, int], MicroBatch]()
         schedule = mesh.layout.schedule if mesh.layout.stages > 1 else "1f1b"
-        for each in schedule_passes(schedule, mesh.layout.stages, mesh.stage, shards):
+        for each in schedule_passes(schedule, mesh.layout.stages, mesh.stage, micro_batches):
             is_last = self._stages[each.run] == self._last_stage
             match each:
-                case Forward(shard, run) if not is_last:
+                case Forward(micro_batch, run) if not is_last:
                     poll()
-                    in_flight[shard, run] = self._forward(load(shard, run), run, FORWARD)
+                    in_flight[micro_batch, run] = self._forward(load(micro_batch, run), run, FORWARD)
                     self.drop_metrics()  # the last stage reads the same samples
-                case Backward(shard, run):
+                case Backward(micro_batch, run):
                     poll()
-                    batch = self._forward(load(shard, run), run, 0.0) if is_last else in_flight.pop((shard, run))
+                    batch = (
+                        self._forward(load(micro_batch, run), run, 0.0)
+                        if is_last
+                        else in_flight.pop((micro_batch, run))
+                    )
                     result = self._backward(batch, run, 1.0 if is_last else 1 - FORWARD)
                     if run == len(self._stages) - 1:
-                        self.clock.shards += 1
+                        self.clock.micro_batch_count += 1
                         yield self._make_record(batch, result)
 
-    def _fetch(self, step: int, shard: int) -> Sequence[Array]:
-        fed = self.loader.fetch(step, shard)
-        ids = self.sampling.ids(step, shard)
+    def _fetch(self, step: int, micro_batch: int) -> Sequence[Array]:
+        fed = self.loader.fetch(step, micro_batch)
+        ids = self.sampling.ids(step, micro_batch)
         if fed.ids.tobytes() != ids.tobytes():
             raise ValueError(Reason.of("sample_order_mismatch", found=str(fed.ids[:4]), wanted=str(ids[:4])))
         return fed.arrays
 
     def _load(
-        self, step: int, sums: GradientAccumulator, page: ActivityPage, fetch: Fetch, shard: int, run: int
+        self, step: int, sums: GradientAccumulator, page: ActivityPage, fetch: Fetch, micro_batch: int, run: int
     ) -> MicroBatch:
         page.enter(Activity.FETCH, step)
         began = time.perf_counter()
-        ids = self.sampling.ids(step, shard)
+        ids = self.sampling.ids(step, micro_batch)
         self.last_batch = ()
         if self.executor.needs_samples(run):
-            self.last_batch = fetch(step, shard)
+            self.last_batch = fetch(step, micro_batch)
         self.clock.fetch += time.perf_counter() - began
         return MicroBatch(
-            (self.sampling.seed, step, shard),
+            (self.sampling.seed, step, micro_batch),
             len(ids),
             self.last_batch,
-            partial(self._time_accumulation, sums.push, shard),
+            partial(self._time_accumulation, sums.push, micro_batch),
             lambda activity: page.enter(activity, step),
             partial(self._time_accumulation, sums.advance),
         )
@@ -384,38 +414,38 @@ class Step:
 
     def _forward(self, batch: MicroBatch, run: int, pace: float) -> MicroBatch:
         stage = self._stages[run]
-        shard = batch.key[-1]
-        received = self._receive_input(stage, shard)
+        micro_batch = batch.key[-1]
+        received = self._receive_input(stage, micro_batch)
         with self._timed(pace):
             output = self.executor.forward(batch, run, received)
-        self._send_output(stage, shard, output)
+        self._send_output(stage, micro_batch, output)
         return batch
 
     def _backward(self, batch: MicroBatch, run: int, pace: float) -> BackwardResult:
         stage = self._stages[run]
-        shard = batch.key[-1]
+        micro_batch = batch.key[-1]
         pipe = self._pipe
         received = None
         if pipe.is_open and stage < self._last_stage:
-            received = pipe.receive(pipe.after, ("gradient", stage, shard))
+            received = pipe.receive(pipe.after, ("gradient", stage, micro_batch))
             if self.model.scales_mean:
-                batch = replace(batch, divisor=pipe.receive(pipe.after, ("divisor", stage, shard)).item())
+                batch = replace(batch, divisor=pipe.receive(pipe.after, ("divisor", stage, micro_batch)).item())
         with self._timed(pace):
             result = self.executor.backward(batch, run, received)
         if pipe.is_open and result.boundary is not None:
-            pipe.send(pipe.before, ("gradient", stage - 1, shard), result.boundary)
+            pipe.send(pipe.before, ("gradient", stage - 1, micro_batch), result.boundary)
             if self.model.scales_mean:
                 divisor = self.model.find_divisor(result.weight) if stage == self._last_stage else batch.divisor
-                pipe.send(pipe.before, ("divisor", stage - 1, shard), np.array([divisor], np.float64))
+                pipe.send(pipe.before, ("divisor", stage - 1, micro_batch), np.array([divisor], np.float64))
         return result
 
-    def _receive_input(self, stage: int, shard: int) -> Array | None:
+    def _receive_input(self, stage: int, micro_batch: int) -> Array | None:
         pipe = self._pipe
-        return pipe.receive(pipe.before, ("input", stage, shard)) if pipe.is_open and stage > 0 else None
+        return pipe.receive(pipe.before, ("input", stage, micro_batch)) if pipe.is_open and stage > 0 else None
 
-    def _send_output(self, stage: int, shard: int, output: Array | None) -> None:
+    def _send_output(self, stage: int, micro_batch: int, output: Array | None) -> None:
         if self._pipe.is_open and output is not None:
-            self._pipe.send(self._pipe.after, ("input", stage + 1, shard), output)
+            self._pipe.send(self._pipe.after, ("input", stage + 1, micro_batch), output)
 
     @contextmanager
     def _timed(self, pace: float) -> Iterator[None]:
@@ -429,14 +459,14 @@ class Step:
             time.sleep(self._pace * pace)
             self.clock.paced += time.perf_counter() - ended
 
-    def _make_record(self, batch: MicroBatch, result: BackwardResult) -> ShardRecord:
-        _, step, shard = batch.key
-        ids = ids_digest(self.sampling.ids(step, shard))
+    def _make_record(self, batch: MicroBatch, result: BackwardResult) -> MicroBatchRecord:
+        _, step, micro_batch = batch.key
+        ids = ids_digest(self.sampling.ids(step, micro_batch))
         tokens = self._count_tokens(batch)
-        metrics = self._hooks.take_metrics(is_first=(step, shard) == (0, 0))
+        metrics = self._hooks.take_metrics(is_first=(step, micro_batch) == (0, 0))
         is_scaled = self.model.scaler is not None
         columns = list_non_finite(batch.arrays, self.model.precision.compute, result.loss) if is_scaled else ()
-        return ShardRecord(shard, batch.samples, result.loss, result.weight, ids, metrics, tokens, columns)
+        return MicroBatchRecord(micro_batch, batch.samples, result.loss, result.weight, ids, metrics, tokens, columns)
 
     def _count_tokens(self, batch: MicroBatch) -> int | None:
         count_tokens = self.model.program.count_tokens

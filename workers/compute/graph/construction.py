@@ -36,7 +36,7 @@ def plan_stages(work: Work, program: Program, feed: Feed, sampling: Sampling) ->
     layout = work.layout
     if layout.stages == 1:
         return (WHOLE,)
-    mesh = Mesh(layout, work.seat)
+    mesh = Mesh(layout, work.mesh_position)
     # Cell costs depend on the tensor-parallel degree.
     key_fields = ("cut-into", mesh.stage_count, layout.tensor, *layout.speeds)
     key = f"{folder(work.job)}/{'-'.join(map(str, key_fields))}.json"

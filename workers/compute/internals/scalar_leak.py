@@ -13,7 +13,7 @@ import mindspore as ms
 
 from workers.compute.internals.linking import open_loaded, rebind_import
 
-AUDITED_VERSION = "2.10.0"
+VERIFIED_VERSION = "2.10.0"
 """In this release, LIBRARIES call SET_PERSISTENT only on new addresses, so no custom deleter is overwritten."""
 LIBRARIES = ("libmindspore_ops_cpu.so", "libmindspore_pyboost.so")
 SET_PERSISTENT = b"_ZN9mindspore6device13DeviceAddress23set_from_persistent_memEb"
@@ -23,7 +23,7 @@ SET_DELETER = "_ZN9mindspore6device13DeviceAddress19SetDevicePtrDeleterEv"
 @cache
 def patch_scalar_leak() -> bool:
     """Make operators free their scalar arguments, and return whether that succeeded. Results are unaffected."""
-    if ms.__version__ != AUDITED_VERSION:
+    if ms.__version__ != VERIFIED_VERSION:
         return False
     try:
         core = open_loaded(Path(ms.__file__).parent / "lib" / "libmindspore_core.so")

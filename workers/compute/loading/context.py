@@ -14,7 +14,7 @@ from workers.common.errors import ProgramError, StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.protocol import Work
-from workers.compute.cells.compact import request_compact
+from workers.compute.cells.half_storage import request_half_storage
 from workers.compute.device.transfer import configure_transfer
 from workers.compute.internals.transforms import seed_transforms
 from workers.compute.loading.user_modules import apply_python_path, prioritize_user_modules
@@ -80,7 +80,7 @@ def call_build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Pr
         vocabulary=vocabulary,
         text_loader=loader,
         make_grouped_linear=GroupedLinear,
-        request_compact=request_compact,
+        request_half_storage=request_half_storage,
         extend_model=partial(extend_model, models, cached_folder),
     )
     configure_transfer()

@@ -7,13 +7,13 @@ from typing import Any
 from mindspore import Tensor
 
 from workers.common.wire.protocol import MemoryBudget
-from workers.compute.optimizers.eager.fingerprint import Fingerprint
+from workers.compute.optimizers.eager.value_hasher import ValueHasher
 from workers.data.prefetch.loader import Safeguards
 from workers.memory.system import read_counters, read_node_memory
 from workers.program import Program
 
 
-class StateFingerprint(Fingerprint):
+class StateHasher(ValueHasher):
     """Hashes tensors by identity, since the worker cannot read them."""
 
     def _describe(self, value: Any, path: str) -> object:
@@ -25,7 +25,7 @@ def create_safeguards(program: Program, optimizer: Any, budget: MemoryBudget) ->
     if not program.prefetch:
         return None
     model = (program.network, program.loss, program.on_gradients, optimizer)
-    return Safeguards(partial(_has_memory_to_fork, budget), lambda: StateFingerprint(()).add(model))
+    return Safeguards(partial(_has_memory_to_fork, budget), lambda: StateHasher(()).add(model))
 
 
 def _has_memory_to_fork(budget: MemoryBudget) -> bool:

@@ -18,7 +18,7 @@ from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.multimodal import COPIED_PREFIXES, find_copied_tensors
 from workers.weights.pretrained.binding import get_binding
 from workers.weights.pretrained.files import index_weights
-from workers.weights.pretrained.tensors import STORAGE_TYPES, StoredTensor
+from workers.weights.pretrained.tensors import STORAGE_TYPES, FileTensor
 
 MAX_NAMED = 5
 DERIVED_SUFFIXES = ("inv_freq", "lm_head.weight")
@@ -29,7 +29,7 @@ DERIVED_SUFFIXES = ("inv_freq", "lm_head.weight")
 class FileSource:
     """The slice of a stored tensor that initializes a parameter."""
 
-    tensor: StoredTensor
+    tensor: FileTensor
     axis: int = 0
     offset: int = 0
 
@@ -51,7 +51,7 @@ def list_weight_paths(program: Program) -> list[Path]:
     return [Path(str(path)).expanduser() for path in paths]
 
 
-def find_file_sources(program: Program, replaced: Mapping[str, StoredTensor] | None = None) -> dict[int, FileSource]:
+def find_file_sources(program: Program, replaced: Mapping[str, FileTensor] | None = None) -> dict[int, FileSource]:
     """Return the source of each pretrained parameter by id. Raises ProgramError unless the files match the program.
 
     The tensors in `replaced` take precedence over those in the files.
@@ -119,7 +119,7 @@ def _drop_new_parameters(candidates: dict[int, list[str]], patterns: str | Seque
     return {key: names for key, names in candidates.items() if key not in new}
 
 
-def _refuse_missing(names: Sequence[str], tensors: Mapping[str, StoredTensor]) -> None:
+def _refuse_missing(names: Sequence[str], tensors: Mapping[str, FileTensor]) -> None:
     if not (missing := [name for name in names if name not in tensors]):
         return
     similar = get_close_matches(missing[0], tensors.keys() - names or tensors.keys(), cutoff=0)
@@ -131,7 +131,7 @@ def _format_names(names: Sequence[str]) -> str:
     return Reason.of("and_more", names=listed, count=len(names) - MAX_NAMED) if len(names) > MAX_NAMED else listed
 
 
-def _match_tensor(parameter: Parameter, name: str, tensor: StoredTensor) -> FileSource:
+def _match_tensor(parameter: Parameter, name: str, tensor: FileTensor) -> FileSource:
     info = bound.slice if (bound := get_binding(parameter)) else None
     shape = info.shape if info else tuple(parameter.shape)
     dtype = str(parameter.dtype).lower()

@@ -10,7 +10,7 @@ from mindspore import Parameter, Tensor, ops
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.compute.cells.compact import is_compact, read_rows
+from workers.compute.cells.half_storage import has_half_storage, read_rows
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import LINK, allocate_tensor, make_tensor, read_tensor
 from workers.compute.internals.cells import get_own_parameters
@@ -46,7 +46,7 @@ class GroupedLinear(TiledOperator):
 
 
 class FrozenProduct(TiledOperator):
-    """Keeps neither its input nor a widened weight for the backward pass."""
+    """Keeps neither its input nor an upcast weight for the backward pass."""
 
     def construct(self, x: Tensor, weights: Weights, sizes: Sizes) -> Tensor:
         """Return x Wᵀ for each group."""
@@ -75,7 +75,7 @@ def _check_sizes(shape: Sequence[int], sizes: Any, weights: Sequence[Parameter])
 
 
 def _multiply_groups(product: ops.MatMul, x: Tensor, weights: Weights, sizes: Sizes) -> Tensor:
-    matrices = (read_rows(item, slice(None)) if is_compact(item) else convert(item) for item in weights)
+    matrices = (read_rows(item, slice(None)) if has_half_storage(item) else convert(item) for item in weights)
     parts = (multiply(product, *pair) for pair in zip(_split_rows(x, sizes), matrices, strict=True))
     return _join_rows(parts, sizes, (x.shape[0], weights[0].shape[product is AB]))
 

@@ -10,7 +10,7 @@ import mindspore as ms
 import numpy as np
 from mindspore import Parameter, Tensor, ops
 
-from workers.compute.cells.compact import read_rows
+from workers.compute.cells.half_storage import read_rows
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import read_tensor
 from workers.compute.device.runtime import is_cpu_target

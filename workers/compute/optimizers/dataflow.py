@@ -23,9 +23,9 @@ from workers.compute.optimizers.expressions import (
 )
 from workers.compute.optimizers.mindir import (
     MONAD,
-    Buffer,
     Integer,
     UntraceableGraph,
+    ValueMemory,
     find_tail,
     get_target,
     parse_constant,
@@ -70,10 +70,10 @@ def trace_update(
     """Return the value after the update of each parameter that the graph uses. Raises UntraceableGraph."""
     model = ModelProto.FromString(mindir)
     parameters = model.graph.parameter
-    buffers = {item.name: Buffer(make_variable(item.ref_key, tuple(item.dims))) for item in parameters}
+    buffers = {item.name: ValueMemory(make_variable(item.ref_key, tuple(item.dims))) for item in parameters}
     interpreter = Interpreter(model, buffers)
     try:
-        interpreter.call(Closure(model.graph), [Buffer(item) for item in gradients])
+        interpreter.call(Closure(model.graph), [ValueMemory(item) for item in gradients])
     except RecursionError as error:
         raise UntraceableGraph(Reason.of("heard_optimizer_nesting")) from error
     return {item.ref_key: interpreter.read(buffers[item.name]) for item in parameters}
@@ -82,14 +82,14 @@ def trace_update(
 class Interpreter:
     """Executes a graph on expressions. A value is a buffer, a tuple of values, a closure, a branch or MONAD."""
 
-    def __init__(self, model: Any, parameters: Mapping[str, Buffer]) -> None:
+    def __init__(self, model: Any, parameters: Mapping[str, ValueMemory]) -> None:
         self._primitives = {item.name: parse_primitive(item) for item in model.primitives}
         self._globals: dict[str, Any] = {**parameters, **{item.name: Closure(item) for item in model.functions}}
         nodes = [node for graph in (model.graph, *model.functions) for node in graph.node]
         for node in nodes:
             if node.op_type == "Constant":  # it is stored in one subgraph only, but any can use it
                 self._globals[node.output[0]] = parse_constant(node.attribute[0])
-        self._memory = ChainMap[Buffer, Expression]()
+        self._memory = ChainMap[ValueMemory, Expression]()
         self._order = sort_subgraphs(model)
         self._budget = MAX_VISITS_PER_NODE * len(nodes)
 
@@ -97,7 +97,7 @@ class Interpreter:
         """Return the current contents of a buffer, or of a tuple of buffers."""
         if isinstance(value, tuple):
             return apply_operator(Operator("MakeTuple"), [self.read(item) for item in value])
-        if not isinstance(value, Buffer):
+        if not isinstance(value, ValueMemory):
             raise UntraceableGraph(Reason.of("heard_optimizer_dispatch"))
         contents = self._memory.get(value, value.initial)
         changed = [now for alias, before in value.aliases if (now := self.read(alias)).digest != before.digest]
@@ -148,7 +148,7 @@ class Interpreter:
             case (("UpdateState" | "Depend"), [first, *_]):
                 result = first
             case (("Load" | "TensorMove"), [first, *_]):
-                result = Buffer(self.read(first))
+                result = ValueMemory(self.read(first))
             case (("MakeTuple" | "make_list"), _):
                 result = tuple(inputs)
             case (("TupleGetItem" | "list_getitem"), [tuple(items), Integer(value=index)]):
@@ -166,18 +166,18 @@ class Interpreter:
         contents = [self.read(item) for item in inputs]
         result = apply_operator(replace(operator, name=operator.name.removesuffix("View")), contents)
         if is_view or operator.name == "TupleGetItem":
-            return Buffer(result, ((inputs[0], contents[0]),))
+            return ValueMemory(result, ((inputs[0], contents[0]),))
         written = get_written_inputs(operator.name, len(inputs)) if has_side_effects else ()
         for position in written:
             output = Operator("TupleGetItem", digest_of(position), shape=contents[position].shape)
             self._write(inputs[position], apply_operator(output, [result]))
-        return inputs[0] if len(written) == 1 else Buffer(result)
+        return inputs[0] if len(written) == 1 else ValueMemory(result)
 
     def _write(self, target: Any, contents: Expression) -> None:
         aliases = target if isinstance(target, tuple) else [alias for alias, _ in target.aliases]
         for alias in aliases:
             self._write(alias, _mix(self.read(alias), contents))
-        if isinstance(target, Buffer):
+        if isinstance(target, ValueMemory):
             self._memory[target] = contents
 
     def _call_both(self, branch: Branch, arguments: tuple[Any, ...]) -> Any:
@@ -218,7 +218,7 @@ class Interpreter:
             return tuple(self._select(condition, *pair) for pair in zip(first, second, strict=True))
         one = self.read(first)
         other = self.read(second)
-        return Buffer(merge_branches(condition, one, other), ((first, one), (second, other)))
+        return ValueMemory(merge_branches(condition, one, other), ((first, one), (second, other)))
 
 
 def _mix(contents: Expression, *others: Expression) -> Expression:

@@ -23,7 +23,7 @@ from workers.numerics.slices import SliceInfo
 
 
 @dataclass(frozen=True, slots=True)
-class Origin:
+class UnshardedTensor:
     """The tensor of the unsharded optimizer that a local tensor corresponds to."""
 
     name: str
@@ -80,7 +80,7 @@ class Reference:
         origins = {name: self._find_origin(name, slices) for name in (*held, *state)}
         updates = {} if mindir is None else _trace(optimizer, mindir, origins)
         for name in {**origins, **updates}:
-            origin = origins.get(name, Origin(name))
+            origin = origins.get(name, UnshardedTensor(name))
             unchanged = origin.make_leaf("value")
             actual = updates.get(name, unchanged)
             expected = self._updates.get(origin.name, unchanged)
@@ -104,17 +104,17 @@ class Reference:
                     if variable in self._network:
                         yield variable
 
-    def _find_origin(self, name: str, slices: Mapping[str, SliceInfo]) -> Origin:
+    def _find_origin(self, name: str, slices: Mapping[str, SliceInfo]) -> UnshardedTensor:
         """Find the slice whose name a tensor's name contains: `moment1.fc.weight.8` belongs to `moment1.fc.weight`."""
         for offset in re.finditer(r"\.\d+", name):
             whole = name[: offset.start()] + name[offset.end() :]
             if whole in self._state or whole in self._network:
                 for begin in range(offset.start()):
                     if (candidate := name[begin : offset.end()]) in slices:
-                        return Origin(whole, frozenset({candidate}), slices[candidate])
-        return Origin(name)
+                        return UnshardedTensor(whole, frozenset({candidate}), slices[candidate])
+        return UnshardedTensor(name)
 
-    def _starts_equal(self, local: Parameter, origin: Origin) -> bool:
+    def _starts_equal(self, local: Parameter, origin: UnshardedTensor) -> bool:
         if origin.name not in self._state:
             return False
         if hasattr(local, "initial_value"):
@@ -128,9 +128,9 @@ class Reference:
         return np.array_equal(actual, expected) or np.array_equal(actual, expected, equal_nan=True)
 
 
-def _trace(optimizer: nn.Optimizer, mindir: bytes, origins: Mapping[str, Origin]) -> dict[str, Expression]:
+def _trace(optimizer: nn.Optimizer, mindir: bytes, origins: Mapping[str, UnshardedTensor]) -> dict[str, Expression]:
     def make_leaf(name: str, shape: Shape, kind: str = "value") -> Expression:
-        return origins.get(name, Origin(name)).make_leaf(kind, shape)
+        return origins.get(name, UnshardedTensor(name)).make_leaf(kind, shape)
 
     gradients = [make_leaf(item.name, tuple(item.shape), "gradient") for item in optimizer.parameters]
     return trace_update(mindir, gradients, make_leaf)

@@ -9,8 +9,8 @@ from mindspore import Parameter, Tensor, nn
 from workers.compute.device.runtime import is_graph_mode
 from workers.compute.device.transfer import Transfer
 from workers.compute.internals.optimizers import is_constant_rate, is_rate_list
-from workers.compute.optimizers.eager.fingerprint import Fingerprint
 from workers.compute.optimizers.eager.update import without_jit
+from workers.compute.optimizers.eager.value_hasher import ValueHasher
 from workers.compute.optimizers.restriction import get_user_name
 from workers.compute.optimizers.sharding import RankOptimizer
 from workers.numerics.state import Array
@@ -65,9 +65,9 @@ class _Schedule:
     def evaluate(self, step: Array) -> float | None:
         try:
             if self._is_callable is None:
-                fingerprint = Fingerprint(self._known)
-                fingerprint.add(self._cell)
-                self._is_callable = not fingerprint.parameters
+                hasher = ValueHasher(self._known)
+                hasher.add(self._cell)
+                self._is_callable = not hasher.parameters
             with nullcontext() if is_graph_mode() else without_jit():
                 return float(self._cell(Tensor(step)).asnumpy().item()) if self._is_callable else None
         except Exception:  # a custom optimizer may call its schedule differently, and a metric must not fail the job

@@ -21,16 +21,16 @@ class UntraceableGraph(WorkerError):
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Buffer:
+class ValueMemory:
     """The memory of a value, which in-place operators may overwrite."""
 
     initial: Expression
-    aliases: tuple[tuple["Buffer", Expression], ...] = ()
+    aliases: tuple[tuple["ValueMemory", Expression], ...] = ()
     """The buffers that it may share memory with, and their contents when it was created."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Integer(Buffer):
+class Integer(ValueMemory):
     """An integer constant, which can index a tuple."""
 
     value: int = 0
@@ -60,8 +60,8 @@ def parse_constant(constant: Any) -> Any:
     if constant.type == AttributeProto.INT64:
         return Integer(Expression(digest_of(constant.i)), value=constant.i)
     if constant.type == AttributeProto.TENSORS and constant.tensors[0].raw_data:
-        return Buffer(_parse_tensor(constant.tensors[0]))
-    return Buffer(Expression(digest_of(constant.SerializeToString())))
+        return ValueMemory(_parse_tensor(constant.tensors[0]))
+    return ValueMemory(Expression(digest_of(constant.SerializeToString())))
 
 
 def _parse_tensor(tensor: Any) -> Expression:

@@ -116,10 +116,10 @@ class HashNormal(HashUniform):
         return length * ops.cos(2.0 * math.pi * super().construct(shape))
 
 
-def keys(seed: int, step: int, shard: int, layers: Sequence[Hashing]) -> list[np.int32]:
-    """Return one 32-bit key per layer for (seed, step, shard)."""
+def keys(seed: int, step: int, micro_batch: int, layers: Sequence[Hashing]) -> list[np.int32]:
+    """Return one 32-bit key per layer for (seed, step, micro-batch)."""
     drawn: list[np.int32] = []
     for layer in layers:
-        text = f"dropout|{seed}|{step}|{shard}|{layer.layer}".encode()
+        text = f"dropout|{seed}|{step}|{micro_batch}|{layer.layer}".encode()
         drawn.append(np.frombuffer(hashlib.blake2b(text, digest_size=4).digest(), dtype=np.int32)[0])
     return drawn

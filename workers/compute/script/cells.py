@@ -102,7 +102,7 @@ def _is_optimizer(cell: nn.Cell) -> bool:
 
 
 def to_array(item: ms.Tensor) -> Array:
-    """Return a tensor's value, with bfloat16 widened to float32."""
+    """Return a tensor's value, with bfloat16 upcast to float32."""
     found: Array = (item.to(ms.float32) if item.dtype == ms.bfloat16 else item).asnumpy()
     return found
 

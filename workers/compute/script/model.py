@@ -14,7 +14,7 @@ from mindspore import nn
 from workers.compute.device.runtime import is_graph_mode
 from workers.compute.internals import training_loop
 from workers.compute.script.cells import loss_of
-from workers.compute.script.pipeline import Pipeline, Remainder, read_shard, replay, seek
+from workers.compute.script.pipeline import Pipeline, Remainder, read_shard, seek, skip_batches
 from workers.compute.script.rng import RandomOperators
 from workers.compute.script.state import CallState, changed_rngs, read_rngs
 from workers.numerics.epochs import Place
@@ -31,7 +31,7 @@ class Training(Protocol):
     def enter(self, call: Call) -> Resumption | None:
         """Start a call; return where it resumes, or None to run it as the script asked."""
 
-    def report_replay(self, batches: int) -> None:
+    def report_skipped_batches(self, batches: int) -> None:
         """Report that consumed batches are being read again."""
 
     def begin_step(self) -> None:
@@ -121,8 +121,8 @@ class Loop:
         is_epoch_over = self._fast_forward(resumption)
         modes = _read_modes(training_loop.get_train_network(self._model))
         step_number = self._params.cur_step_num + resumption.steps
-        # A generator that the pipeline draws from is ahead by the prefetched batches, and the replay has restored it.
-        is_prefetching = resumption.replays and not place.is_over
+        # A generator that the pipeline draws from is ahead by the prefetched batches, and skipping has restored it.
+        is_prefetching = resumption.rereads and not place.is_over
         resumption.restore(self._pipeline_rngs | changed_rngs(self._rngs) if is_prefetching else ())
         if not resumption.is_exact:
             self._params.cur_step_num = step_number
@@ -152,8 +152,8 @@ class Loop:
         """Move the iterator to the checkpoint; return whether it is already past the end of that epoch."""
         place = resumption.place
         is_epoch_over = place.step >= place.batches
-        if resumption.replays:
-            replay(self._batches, resumption.steps, self._epochs, self._training.report_replay)
+        if resumption.rereads:
+            skip_batches(self._batches, resumption.steps, self._epochs, self._training.report_skipped_batches)
             if place.is_over and is_epoch_over:
                 next(iter(self._batches), None)  # lets a generator run its code after the last sample
             return False

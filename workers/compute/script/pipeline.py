@@ -90,7 +90,7 @@ def read_shard(data: Any) -> tuple[int, int]:
     return next((shard for shard in shards if shard[1] > 1), (0, 1))
 
 
-def replay(batches: Iterable[Any], steps: int, epochs: int, report: Callable[[int], None]) -> None:
+def skip_batches(batches: Iterable[Any], steps: int, epochs: int, report: Callable[[int], None]) -> None:
     """Read and discard `steps` batches, over at most `epochs` epochs."""
     stream = (batch for _ in range(epochs) for batch in batches)
     for count, _ in zip(range(steps), stream, strict=False):

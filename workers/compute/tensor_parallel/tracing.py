@@ -55,7 +55,7 @@ class DependencyTracer:
     def changed(self, changes: Mapping[str, Change], differ: Comparison = np.not_equal) -> dict[str, Array]:
         """Return a mask of the changed input features of each affected layer. The key "" is the network output.
 
-        `changes` perturbs the outputs of some layers. All other layers replay their baseline outputs.
+        `changes` perturbs the outputs of some layers. All other layers return their baseline outputs.
         """
         usual = self.usual
         now = self._run(lambda path, call, _: changes.get(path, _same)(usual.outputs[path][call]))

@@ -15,7 +15,7 @@ from mindspore.common.initializer import initializer
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.compute.cells.compact import read_rows
+from workers.compute.cells.half_storage import read_rows
 from workers.compute.device.runtime import is_cpu_target
 from workers.compute.operators.attention import BlockwiseAttention
 from workers.compute.operators.grouped import GroupedLinear
@@ -42,7 +42,7 @@ class TablePartition(nn.Cell):  # type: ignore[misc]
         self.begin = sum(sizes[:index])
         self.size = sizes[index]
         self.vocab_size = sum(sizes)
-        self.is_compact = False
+        self.has_half_storage = False
         """Set by the block executor, which then runs the cell as Python."""
 
     def locate(self, ids: Tensor) -> tuple[Tensor, Tensor]:
@@ -64,7 +64,7 @@ class EmbeddingPartition(TablePartition):
         rows, factor = self.locate(_cast(ids, ms.int32).reshape(-1, 1))
         width = self.weight.shape[1]
         flat = rows.reshape(-1)
-        found = read_rows(self.weight, flat) if self.is_compact else ops.gather(self.weight, flat, 0)
+        found = read_rows(self.weight, flat) if self.has_half_storage else ops.gather(self.weight, flat, 0)
         found = found * ops.tile(factor, (1, width))
         if self.padding_idx is not None:
             is_padding = ops.tile(rows + self.begin == self.padding_idx, (1, width))

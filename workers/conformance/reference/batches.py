@@ -1,6 +1,6 @@
 """The user's samples and batches by the documented rules, and their comparison with the job's micro-batches.
 
-The job's seeds are replayed, so a dataset with an index must give the job's values exactly.
+The job's seeds are reused, so a dataset with an index must give the job's values exactly.
 """
 
 import copy
@@ -14,7 +14,7 @@ import numpy as np
 from workers.common.messages.reason import Reason
 from workers.conformance.generators import digest_global_generators
 from workers.conformance.reference.building import is_pipeline
-from workers.conformance.samples import Batch, list_values, unpack_columns
+from workers.conformance.samples import FedBatch, list_values, unpack_columns
 from workers.data.seeding import seed_sample
 from workers.numerics.state import Array
 from workers.program import Program
@@ -32,7 +32,7 @@ class PlainBatch:
     columns: Sequence[Array]
     names: Names
     is_random: bool
-    """Whether `transform` or `collate` drew random numbers that cannot be replayed."""
+    """Whether `transform` or `collate` drew random numbers that cannot be reproduced."""
 
 
 class Indexed:
@@ -54,7 +54,7 @@ class Indexed:
         return values if isinstance(self._dataset, tuple | list) else values[0]
 
 
-class Source:
+class ProgramData:
     """The training or the evaluation data of a program."""
 
     def __init__(self, program: Program, seed: int, *, is_training: bool) -> None:
@@ -70,7 +70,7 @@ class Source:
         self._is_inherited = evaluation is not None and evaluation.collate is None and program.collate is not None
         self._unmixes: bool | None = None
 
-    def read(self, job: Batch) -> PlainBatch:
+    def read(self, job: FedBatch) -> PlainBatch:
         """Return the batch that the program makes of the samples of a micro-batch. Read the first one first."""
         items = []
         is_random = False
@@ -126,7 +126,7 @@ class Source:
         return [batch[name] for name in names], tuple(names)
 
 
-def compare_batch(source: Source, job: Batch, plain: PlainBatch) -> Reason | None:
+def compare_batch(source: ProgramData, job: FedBatch, plain: PlainBatch) -> Reason | None:
     """Return the difference between a micro-batch of the job and the program's own, if there is one."""
     columns = unpack_columns(job.columns)
     if len(columns) != len(plain.columns):

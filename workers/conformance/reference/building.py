@@ -13,7 +13,7 @@ from workers.compute.device.runtime import choose_device, reset_modes, set_mode
 from workers.compute.internals.thread_pools import run_kernels_inline
 from workers.compute.loading.context import call_build
 from workers.compute.loading.initialization import defer_initialization
-from workers.conformance.evidence import Request
+from workers.conformance.recordings import ReferenceRequest
 from workers.program import Program
 from workers.rank_hooks import RankHooks
 
@@ -40,7 +40,7 @@ class PlainSum(nn.Cell):  # type: ignore[misc]
         return total
 
 
-def build_program(request: Request) -> tuple[Program, RankHooks]:
+def build_program(request: ReferenceRequest) -> tuple[Program, RankHooks]:
     """Configure MindSpore for the rest of the process, and call `build`."""
     mode = _configure_mindspore(is_graph=request.method == "graph")
     # The job's own initialization, because `build` may derive constants and samples from the global generators.

@@ -1,4 +1,4 @@
-"""Replay of a job's random numbers in plain MindSpore, so that dropout stays on during the comparison.
+"""Reproduction of a job's random numbers in plain MindSpore, so that dropout stays on during the comparison.
 
 The job recorded the key of each draw, and the seed of each stretch that used NumPy's or Python's global generator.
 The values are computed here in NumPy, from their definition in workers/compute/rng/dropout.py.
@@ -15,18 +15,18 @@ from mindspore import Tensor, nn, ops
 from mindspore.ops.operations.math_ops import Bernoulli
 
 from workers.compute.rng.dropout import GOLDEN, MIX_1, MIX_2, HashDropout
-from workers.conformance.evidence import DROPOUT, NORMAL, SHARED_GENERATORS, UNIFORM, Draws, Segment
 from workers.conformance.generators import MASK, advance_key, digest_global_generators, seed_global_generators
+from workers.conformance.recordings import DROPOUT, NORMAL, SHARED_GENERATORS, UNIFORM, Draws, GeneratorSegment
 from workers.numerics.state import Array
 
 
-class Replay:
+class RecordedDraws:
     """Serves the random numbers of one pass at a time. `cells` are the program's cells, by index."""
 
     def __init__(self, cells: Sequence[nn.Cell]) -> None:
         self._dropouts = {cell: index for index, cell in reversed([*enumerate(cells)]) if isinstance(cell, nn.Dropout)}
         self._keys = dict[int, deque[int]]()
-        self._segments = deque[Segment]()
+        self._segments = deque[GeneratorSegment]()
         self._start = 0
         self._is_guessing = False
         self._unrecorded_draws = 0
@@ -53,13 +53,13 @@ class Replay:
         Bernoulli.__call__ = lambda op, x, p: (Tensor(self._draw_uniform(UNIFORM, x.shape)) < p).to(x.dtype)
 
     def install_in_graph_mode(self) -> None:
-        """Give each dropout layer a compilable generator. Functions such as `ops.dropout` are not replayed."""
+        """Give each dropout layer a compilable generator. Functions such as `ops.dropout` are not reproduced."""
         for cell, index in self._dropouts.items():
-            cell.replayed = HashDropout(_get_rate(cell), index).set_train(cell.training)
-            cell.replayed.key.name = f"dropout_key_{index}"
+            cell.recorded_dropout = HashDropout(_get_rate(cell), index).set_train(cell.training)
+            cell.recorded_dropout.key.name = f"dropout_key_{index}"
         nn.Dropout.construct = _drop_in_graph
 
-    def begin(self, draws: Iterable[Draws], segments: Iterable[Segment]) -> None:
+    def begin(self, draws: Iterable[Draws], segments: Iterable[GeneratorSegment]) -> None:
         """Queue the random numbers of a pass."""
         self._keys = defaultdict(deque)
         self._unrecorded_draws = 0
@@ -69,8 +69,8 @@ class Replay:
                 self._keys[item.generator].append(key)
                 key = advance_key(key)
         for cell, index in self._dropouts.items():
-            if index in self._keys and hasattr(cell, "replayed"):
-                cell.replayed.key.set_data(Tensor(np.array([self._keys[index][0]], np.uint32).view(np.int32)))
+            if index in self._keys and hasattr(cell, "recorded_dropout"):
+                cell.recorded_dropout.key.set_data(Tensor(np.array([self._keys[index][0]], np.uint32).view(np.int32)))
         self._segments = deque(segments)
         seed_global_generators(self._segments[0].seed if self._segments else 0)
         self._start = digest_global_generators()
@@ -129,4 +129,4 @@ def _get_rate(cell: nn.Dropout) -> float:
 
 
 def _drop_in_graph(self: Any, x: Tensor) -> Tensor:
-    return self.replayed(x)
+    return self.recorded_dropout(x)

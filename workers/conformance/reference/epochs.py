@@ -11,10 +11,10 @@ import mindspore.dataset as ds
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Work
 from workers.conformance.reference import invariants, pipelines
-from workers.conformance.reference.batches import Indexed, Source
+from workers.conformance.reference.batches import Indexed, ProgramData
 from workers.conformance.reference.findings import Finding
 from workers.conformance.reference.invariants import Epoch, Run
-from workers.conformance.samples import Epochs, Row, Survey, digest_row, unpack_columns
+from workers.conformance.samples import DataSurvey, Epochs, Row, digest_row, unpack_columns
 from workers.data.seeding import seed_sample
 from workers.numerics.state import Array
 
@@ -30,7 +30,7 @@ SAMPLE_ROWS = 50_000
 class Reading:
     """A dataset as the job and as plain MindSpore read it."""
 
-    source: Source
+    source: ProgramData
     job: Epochs
     runs: Sequence[Run]
     """The runs of a pipeline, or one epoch of another dataset."""
@@ -44,7 +44,7 @@ class Reading:
         return self.job.rows if self.source.indexed is None else self.runs[0]
 
 
-def compare_epochs(work: Work, sources: Sequence[Source], survey: Survey, *, drops_remainder: bool) -> Finding:
+def compare_epochs(work: Work, sources: Sequence[ProgramData], survey: DataSurvey, *, drops_remainder: bool) -> Finding:
     """Compare the training set, the evaluation set if `sources` has one, and their overlap."""
     readings = [_read(sources[0], survey.training, work.seed, epochs=2, needs_rows=len(sources) > 1)]
     if survey.evaluation is not None:
@@ -132,7 +132,7 @@ def _describe_extent(reading: Reading) -> Reason:
     return Reason.of("conformance_data_sampled", dataset=name, count=count, total=job.length)
 
 
-def _read(source: Source, job: Epochs, seed: int, *, epochs: int, needs_rows: bool) -> Reading:
+def _read(source: ProgramData, job: Epochs, seed: int, *, epochs: int, needs_rows: bool) -> Reading:
     if source.indexed is not None:
         length = len(source.indexed)
         rows = _sample(_index_rows(source.indexed)) if needs_rows else []

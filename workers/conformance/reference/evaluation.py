@@ -6,11 +6,11 @@ import numpy as np
 
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Work
-from workers.conformance.evidence import EvaluationRecord, Unchecked
+from workers.conformance.recordings import EvaluationRecord, Unchecked
 from workers.conformance.reference.batches import Names
 from workers.conformance.reference.findings import PERTURBATIONS, SPREAD_FACTOR, Finding, perturb, select_tolerance
 from workers.conformance.reference.modes import evaluating
-from workers.conformance.reference.passes import BUFFER_KINDS, Change, JobPass, Replayer
+from workers.conformance.reference.passes import BUFFER_KINDS, Change, JobPass, ReferenceRunner
 from workers.conformance.samples import unpack_columns
 from workers.numerics.state import Array
 from workers.program import Evaluation
@@ -23,27 +23,27 @@ class EvaluationComparison:
     """The job's evaluation on the weights of the pass `first`, and the same in plain MindSpore."""
 
     def __init__(
-        self, replayer: Replayer, first: JobPass, job: EvaluationRecord, wanted: Evaluation, names: Names
+        self, runner: ReferenceRunner, first: JobPass, job: EvaluationRecord, wanted: Evaluation, names: Names
     ) -> None:
-        self._replayer = replayer
+        self._runner = runner
         self._first = first
         self._job = job
         self._wanted = wanted
         self._names = names
-        self._batches = [replayer.survey.evaluation_batches[number] for number in job.samples]
+        self._batches = [runner.survey.evaluation_batches[number] for number in job.samples]
         self._samples = sum(len(batch.ids) for batch in self._batches)
 
     def compare(self, work: Work, total: int) -> Finding:
         """Compare the metrics. `total` is the size of the evaluation set. Raises Unchecked."""
-        self._replayer.network.forget_loss_form()
+        self._runner.network.forget_loss_form()
         plain = self._evaluate()
         if not np.isfinite(plain).all():
             raise Unchecked(Reason.of("conformance_not_finite"))
         job = np.array([self._job.metrics[name] for name in self._wanted.names])
-        tolerance = select_tolerance(work, is_half=self._replayer.network.is_half)
+        tolerance = select_tolerance(work, is_half=self._runner.network.is_half)
         allowed = tolerance.loss * np.abs(plain) + self._allow_for_counts(job, plain)
         if not (np.abs(job - plain) <= allowed).all():
-            if self._replayer.network.replay.has_unrecorded_draws():
+            if self._runner.network.draws.has_unrecorded_draws():
                 raise Unchecked(Reason.of("conformance_random"))
             if not np.isfinite(job).all() and work.precision.compute != "fp32":
                 raise Unchecked(Reason.of("conformance_evaluation_overflow"))
@@ -65,11 +65,11 @@ class EvaluationComparison:
 
     def _evaluate(self, change: Change | None = None) -> Array:
         """Return the metrics: the loss's sum over its weight, or each of the user's sums over the number of samples."""
-        replayer = self._replayer
+        runner = self._runner
         sums = self._wanted.sums
-        network = replayer.network
-        replayer.load_weights(self._first, change)
-        network.replay.begin((), ())
+        network = runner.network
+        runner.load_weights(self._first, change)
+        network.draws.begin((), ())
         indices = (index for kind, index in self._first.values if kind in BUFFER_KINDS)
         buffers = {index: network.get_values(index).copy() for index in indices}
         totals = []
@@ -84,7 +84,7 @@ class EvaluationComparison:
                     totals.append([*network.compute_sums(sums, columns, self._names), len(batch.ids)])
                 for index, before in buffers.items():
                     network.get_values(index)[...] = before
-            if replayer.decide_loss_form(is_weighted_in_job=self._is_weighted_in_job(totals)):
+            if runner.decide_loss_form(is_weighted_in_job=self._is_weighted_in_job(totals)):
                 return self._evaluate(change)
         *values, weight = np.sum(totals, axis=0)
         with np.errstate(all="ignore"):

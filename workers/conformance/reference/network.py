@@ -15,9 +15,9 @@ from workers.compute.device.arrays import to_numpy_type
 from workers.compute.internals.cells import has_custom_gradient
 from workers.compute.loading.initialization import InitialWeights, defer_initialization
 from workers.compute.loading.pretrained import list_parameters
-from workers.conformance.evidence import Request, Unchecked, list_cells
+from workers.conformance.recordings import ReferenceRequest, Unchecked, list_cells
 from workers.conformance.reference.batches import Names
-from workers.conformance.reference.draws import Replay
+from workers.conformance.reference.draws import RecordedDraws
 from workers.conformance.reference.loss import (
     NO_SCALAR,
     Returned,
@@ -37,7 +37,7 @@ HALF_TYPES = ms.float16, ms.bfloat16
 class PlainNetwork:
     """A built program on the CPU. It changes MindSpore for the rest of the process."""
 
-    def __init__(self, request: Request, program: Program) -> None:
+    def __init__(self, request: ReferenceRequest, program: Program) -> None:
         self.program = program
         self._method = request.method
         self.parameters = list_parameters(program)
@@ -53,7 +53,7 @@ class PlainNetwork:
         self.has_returned_pair = False
         self.sparse_tables = {id(cell.embedding_table) for _, cell in self.cells if _is_sparse_lookup(cell)}
         """The ids of the parameters whose gradients are sparse in graph mode."""
-        self.replay = Replay([cell for _, cell in self.cells])
+        self.draws = RecordedDraws([cell for _, cell in self.cells])
         self.is_half = any(item.dtype in HALF_TYPES for item in self.parameters)
         """Whether the program itself computes in 16 bits."""
         self.on_output: Callable[[nn.Cell, Any], None] = lambda cell, output: None
@@ -108,7 +108,7 @@ class PlainNetwork:
         half = [column[: max(1, len(column) // 2)] for column in columns]
         doubled = [np.concatenate([column, column]) for column in half]
         noisy = [cell for _, cell in self.cells if isinstance(cell, nn.Dropout) or hasattr(cell, "moving_mean")]
-        self.replay.begin((), ())
+        self.draws.begin((), ())
         try:
             with evaluating(noisy):
                 once, _ = self._compute_loss(half, names, (), is_weighted=True)
@@ -117,7 +117,7 @@ class PlainNetwork:
                 twice, _ = self._compute_loss(doubled, names, (), is_weighted=True)
         except (RuntimeError, TypeError, ValueError, IndexError):  # the network takes only one batch size
             return None
-        is_unclear = twice.kind != NO_SCALAR and (once.first == 0 or self.replay.has_unrecorded_draws())
+        is_unclear = twice.kind != NO_SCALAR and (once.first == 0 or self.draws.has_unrecorded_draws())
         return None if is_unclear else is_weighted_sum(once, twice)
 
     def _compute_loss(
@@ -128,7 +128,7 @@ class PlainNetwork:
             is_graph = self._method == "graph"
             inputs = len(columns) - (self.program.loss is not None)
             forward = bind_network(self.program.network, names, inputs, is_graph=is_graph)
-            before_loss = None if is_graph else self.replay.synchronize
+            before_loss = None if is_graph else self.draws.synchronize
             function = create_loss_function(self.program, forward, before_loss, is_weighted=is_weighted)
             weights = [self.parameters[index] for index in trained]
             function = ms.value_and_grad(function, None, weights, has_aux=True) if trained else function
@@ -160,16 +160,16 @@ class PlainNetwork:
     def _install_observers(self) -> None:
         """Watch the calls of cells and the registration of hooks, without changing what they compute."""
         if self._method == "graph":
-            self.replay.install_in_graph_mode()
+            self.draws.install_in_graph_mode()
             return
-        self.replay.install_in_pynative_mode()
+        self.draws.install_in_pynative_mode()
         call = nn.Cell.__call__
         register = Tensor.register_hook
 
         def observe_call(cell: nn.Cell, /, *args: Any, **kwargs: Any) -> Any:
-            self.replay.synchronize()
+            self.draws.synchronize()
             output = call(cell, *args, **kwargs)
-            self.replay.synchronize()
+            self.draws.synchronize()
             self.is_half |= isinstance(output, Tensor) and output.dtype in HALF_TYPES
             self.on_output(cell, output)
             return output

@@ -1,4 +1,4 @@
-"""Replay of recorded passes: joins the ranks' evidence, and computes the same quantities in plain MindSpore."""
+"""Rerun of recorded passes: joins the ranks' records, and computes the same quantities in plain MindSpore."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -7,21 +7,21 @@ import numpy as np
 
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Storage
-from workers.conformance.evidence import (
+from workers.conformance.recordings import (
     Draws,
-    Evidence,
-    Output,
+    GeneratorSegment,
+    OutputSketch,
     Pass,
     Piece,
-    Request,
-    Segment,
+    RankRecording,
+    ReferenceRequest,
     Unchecked,
+    digest_elements,
     sketch,
-    take_fingerprint,
 )
 from workers.conformance.reference.batches import Names
 from workers.conformance.reference.network import PlainNetwork
-from workers.conformance.samples import Survey, unpack_columns
+from workers.conformance.samples import DataSurvey, unpack_columns
 from workers.numerics.state import Array
 
 Quantity = tuple[str, int]
@@ -44,11 +44,11 @@ class JobPass:
     """The pieces of each parameter, each with the part that holds it."""
     values: Values
     draws: Sequence[Draws]
-    segments: Sequence[Segment]
-    outputs: Sequence[Output]
+    segments: Sequence[GeneratorSegment]
+    outputs: Sequence[OutputSketch]
 
 
-def join_passes(parts: Sequence[Evidence]) -> Iterator[JobPass]:
+def join_passes(parts: Sequence[RankRecording]) -> Iterator[JobPass]:
     """Yield the passes of the steps that every rank has recorded."""
     pieces = dict[int, list[tuple[int, Piece]]]()
     for records in zip(*(part.steps for part in parts), strict=False):
@@ -81,10 +81,12 @@ def _join(step: int, pieces: Mapping[int, Sequence[tuple[int, Piece]]], passes: 
     )
 
 
-class Replayer:
+class ReferenceRunner:
     """Runs recorded passes on a plain network."""
 
-    def __init__(self, network: PlainNetwork, request: Request, storage: Storage, survey: Survey, names: Names) -> None:
+    def __init__(
+        self, network: PlainNetwork, request: ReferenceRequest, storage: Storage, survey: DataSurvey, names: Names
+    ) -> None:
         self.network = network
         self.survey = survey
         self._storage = storage
@@ -94,7 +96,7 @@ class Replayer:
         self._loaded = dict[int, object]()
         """The pieces that each parameter holds at present."""
 
-    def replay(self, job: JobPass, change: Change | None = None, *, has_gradients: bool = True) -> Values:
+    def run_pass(self, job: JobPass, change: Change | None = None, *, has_gradients: bool = True) -> Values:
         """Return the pass's quantities, computed on the job's weights and samples after an optional change."""
         network = self.network
         columns = unpack_columns(self.survey.batches[job.step, job.micro_batch].columns)
@@ -103,10 +105,10 @@ class Replayer:
             change(index, array)  # type: ignore[misc]
         buffers = {key: network.get_values(key[1]).copy() for key in job.values if key[0] in BUFFER_KINDS}
         trained = [index for kind, index in job.values if kind == "gradient" and has_gradients and self._has_gradients]
-        network.replay.begin(job.draws, job.segments)
+        network.draws.begin(job.draws, job.segments)
         loss, weight, gradients = network.run(columns, self._names, trained)
         if self.decide_loss_form(is_weighted_in_job=_is_weighted_in_job(job, loss, len(columns[0]))):
-            return self.replay(job, change, has_gradients=has_gradients)
+            return self.run_pass(job, change, has_gradients=has_gradients)
         values = {LOSS: np.array([loss]), WEIGHT: np.array([weight])}
         for (kind, index), before in buffers.items():
             after = network.get_values(index)
@@ -163,7 +165,7 @@ class Replayer:
         target = cut_piece(self.network.get_values(piece.parameter), piece)
         if piece.start is not None:
             self.read_into(target, part, piece.start)
-        if take_fingerprint(target) != piece.fingerprint:
+        if digest_elements(target) != piece.digest:
             raise Unchecked(Reason.of("conformance_other_weights", name=self.network.names[piece.parameter]))
 
 

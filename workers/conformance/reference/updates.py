@@ -20,7 +20,7 @@ from mindspore.nn.learning_rate_schedule import LearningRateSchedule
 
 from workers.common.messages.reason import Reason
 from workers.compute.device.runtime import is_graph_mode, set_graph_mode
-from workers.conformance.evidence import Evidence, Piece, Request, Unchecked, Update, sketch
+from workers.conformance.recordings import OptimizerUpdate, Piece, RankRecording, ReferenceRequest, Unchecked, sketch
 from workers.conformance.reference.findings import (
     PERTURBATIONS,
     SPREAD_FACTOR,
@@ -31,7 +31,7 @@ from workers.conformance.reference.findings import (
     select_tolerance,
 )
 from workers.conformance.reference.network import Compiled
-from workers.conformance.reference.passes import Change, JobPass, Replayer, cut_piece
+from workers.conformance.reference.passes import Change, JobPass, ReferenceRunner, cut_piece
 from workers.numerics.state import Array
 
 Semantics = Literal["pynative", "in_place", "graph"]
@@ -56,9 +56,11 @@ class WeightChange:
 class UpdateComparison:
     """The job's first updates, and the same in plain MindSpore. `first` is the pass on whose weights they begin."""
 
-    def __init__(self, replayer: Replayer, first: JobPass, parts: Sequence[Evidence], request: Request) -> None:
-        self._replayer = replayer
-        self._network = replayer.network
+    def __init__(
+        self, runner: ReferenceRunner, first: JobPass, parts: Sequence[RankRecording], request: ReferenceRequest
+    ) -> None:
+        self._runner = runner
+        self._network = runner.network
         self._first = first
         self._parts = parts
         self._request = request
@@ -68,8 +70,8 @@ class UpdateComparison:
 
     def compare(self) -> Finding:
         """Compare in the semantics of the job's execution mode. Raises Unchecked."""
-        if obstacle := next((part.update_obstacle for part in self._parts if part.update_obstacle), None):
-            raise Unchecked(Reason(*obstacle))
+        if skip_reason := next((part.update_skip_reason for part in self._parts if part.update_skip_reason), None):
+            raise Unchecked(Reason(*skip_reason))
         if not self._updates:
             raise Unchecked(Reason.of("conformance_no_update"))
         agreement = Reason.of("conformance_updates_agree", count=len(self._updates))
@@ -99,7 +101,7 @@ class UpdateComparison:
         allowed = [self._tolerance.tensor * norm(item.plain) + item.rounding for item in changes]
         if _find_excess(changes, allowed) is None:
             return None
-        if self._network.replay.has_unrecorded_draws():
+        if self._network.draws.has_unrecorded_draws():
             raise Unchecked(Reason.of("conformance_random"))
         for seed, sign in PERTURBATIONS:
             trial = self._run(semantics, partial(perturb, seed, sign * self._tolerance.perturbation))
@@ -113,15 +115,15 @@ class UpdateComparison:
     def _run(self, semantics: Semantics, change: Change | None = None) -> list[WeightChange]:
         """Apply all updates with a new optimizer, after an optional change of weights and gradients."""
         network = self._network
-        self._replayer.load_weights(self._first, change)
-        self._replayer.forget_weights()
+        self._runner.load_weights(self._first, change)
+        self._runner.forget_weights()
         self._trials += 1
         ms.set_seed(self._trials)  # a random initial state then counts as spread
         changes = list[WeightChange]()
         with _selecting_mode(is_graph=semantics == "graph"):
             optimizer = network.program.optimizer(list(network.trainable)).set_train()
             self._load_state(optimizer)
-            network.replay.begin((), ())
+            network.draws.begin((), ())
             apply = PlainUpdate(network.program.on_gradients, optimizer, semantics, network.sparse_tables)
             for updates in self._updates:
                 gradients = self._read_gradients(updates, optimizer.parameters, change)
@@ -144,11 +146,11 @@ class UpdateComparison:
         for item in state:
             part, tensor = stored[item.name]
             values = item.asnumpy().copy()
-            self._replayer.read_into(values, part, tensor.start)
+            self._runner.read_into(values, part, tensor.start)
             item.set_data(Tensor(values))
 
     def _read_gradients(
-        self, updates: Sequence[Update], weights: Sequence[Parameter], change: Change | None
+        self, updates: Sequence[OptimizerUpdate], weights: Sequence[Parameter], change: Change | None
     ) -> dict[int, Array]:
         """Return the whole gradients in the optimizer's order, by parameter index."""
         indices = {id(item): index for index, item in enumerate(self._network.parameters)}
@@ -157,14 +159,14 @@ class UpdateComparison:
         if others := gradients.keys() ^ {piece.parameter for _, piece in pieces}:
             raise Unchecked(Reason.of("conformance_other_trained", name=self._network.names[min(others)]))
         for part, piece in pieces:
-            self._replayer.read_into(cut_piece(gradients[piece.parameter], piece), part, piece.start or 0)
+            self._runner.read_into(cut_piece(gradients[piece.parameter], piece), part, piece.start or 0)
         if not all(np.isfinite(array).all() for array in gradients.values()):
             raise Unchecked(Reason.of("conformance_gradient_not_finite"))
         for index, array in gradients.items() if change is not None else ():
             change(index + len(indices), array)  # type: ignore[misc]
         return gradients
 
-    def _list_changes(self, updates: Sequence[Update], before: Mapping[int, Array]) -> Iterator[WeightChange]:
+    def _list_changes(self, updates: Sequence[OptimizerUpdate], before: Mapping[int, Array]) -> Iterator[WeightChange]:
         for piece, values in (item for update in updates for item in update.changes):
             yield self._measure_change(updates[0].step, piece, np.frombuffer(values, np.float32), before)
 

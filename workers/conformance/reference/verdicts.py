@@ -9,18 +9,26 @@ from typing import Any
 from workers.common.messages.reason import Reason
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.reports import Verdict
-from workers.conformance.evidence import Evidence, Request, Unchecked, get_layout, make_verdict, read_recording, skip
 from workers.conformance.process import describe_error
-from workers.conformance.reference.batches import Names, Source, compare_batch
+from workers.conformance.recordings import (
+    RankRecording,
+    ReferenceRequest,
+    Unchecked,
+    get_layout,
+    make_verdict,
+    read_recording,
+    skip,
+)
+from workers.conformance.reference.batches import Names, ProgramData, compare_batch
 from workers.conformance.reference.building import build_program
+from workers.conformance.reference.comparison import PassComparison, find_missing_parameter
 from workers.conformance.reference.epochs import compare_epochs
 from workers.conformance.reference.evaluation import EvaluationComparison
 from workers.conformance.reference.findings import Finding
-from workers.conformance.reference.judge import Comparison, find_missing_parameter
 from workers.conformance.reference.network import PlainNetwork
-from workers.conformance.reference.passes import JobPass, Replayer, join_passes
+from workers.conformance.reference.passes import JobPass, ReferenceRunner, join_passes
 from workers.conformance.reference.updates import UpdateComparison
-from workers.conformance.samples import Batch, Survey
+from workers.conformance.samples import DataSurvey, FedBatch
 
 CPU_SECONDS = 60
 """No further pass is begun after this much time in passes."""
@@ -35,7 +43,7 @@ Part = tuple[Reason, Callable[[], Finding]]
 """What a comparison is about, and the function that makes it."""
 
 
-def list_verdicts(request: Request, survey: Survey) -> Iterator[Verdict]:
+def list_verdicts(request: ReferenceRequest, survey: DataSurvey) -> Iterator[Verdict]:
     """Yield a verdict after each comparison; the last one is final. Raises whatever `build` or a dataset raises."""
     return Check(request, survey).list_verdicts()
 
@@ -43,21 +51,21 @@ def list_verdicts(request: Request, survey: Survey) -> Iterator[Verdict]:
 class Check:
     """The comparisons of one recording."""
 
-    def __init__(self, request: Request, survey: Survey) -> None:
+    def __init__(self, request: ReferenceRequest, survey: DataSurvey) -> None:
         self._request = request
         self._survey = survey
         self._layout = get_layout(request.recording)
         self._storage = open_job_storage(request.work.storage)
-        self._evidence: Sequence[Evidence] = read_recording(self._storage, request.recording)
-        self._passes = list(join_passes(self._evidence))
+        self._parts: Sequence[RankRecording] = read_recording(self._storage, request.recording)
+        self._passes = list(join_passes(self._parts))
         self._program, hooks = build_program(request)
         hooks.steps = survey.steps
-        self._sources = [Source(self._program, request.work.seed, is_training=True)]
+        self._sources = [ProgramData(self._program, request.work.seed, is_training=True)]
         if self._program.evaluate is not None:
-            self._sources.append(Source(self._program, request.work.seed, is_training=False))
+            self._sources.append(ProgramData(self._program, request.work.seed, is_training=False))
         self._names = list[Names]()
         """The names of each source's columns."""
-        self._replayer: Replayer | None = None
+        self._runner: ReferenceRunner | None = None
 
     def list_verdicts(self) -> Iterator[Verdict]:
         """See the module's function. The data is compared even if the network cannot run here."""
@@ -69,12 +77,12 @@ class Check:
                 yield verdict
         except Exception as error:  # noqa: BLE001 - user code may raise anything
             verdict = skip(self._layout, self._explain(error))
-            self._replayer = None
+            self._runner = None
         if verdict.outcome != "failed":
             yield from self._compare_parts(verdict, self._list_parts())
 
     def _compare_batches(self) -> Reason | None:
-        all_batches: Sequence[Mapping[Any, Batch]] = self._survey.batches, self._survey.evaluation_batches
+        all_batches: Sequence[Mapping[Any, FedBatch]] = self._survey.batches, self._survey.evaluation_batches
         for source, batches in zip(self._sources, all_batches, strict=False):
             for job in (item for item in batches.values() if item.ids):
                 plain = source.read(job)
@@ -96,24 +104,24 @@ class Check:
     def _compare_passes(self) -> Iterator[Verdict]:
         request = self._request
         network = PlainNetwork(request, self._program)
-        if [tuple(item.shape) for item in network.parameters] != self._evidence[0].shapes:
+        if [tuple(item.shape) for item in network.parameters] != self._parts[0].shapes:
             raise Unchecked(Reason.of("conformance_other_network"))
-        replayer = Replayer(network, request, self._storage, self._survey, self._names[0])
-        self._replayer = replayer
-        if missing := find_missing_parameter(replayer, self._passes[0]):
+        runner = ReferenceRunner(network, request, self._storage, self._survey, self._names[0])
+        self._runner = runner
+        if missing := find_missing_parameter(runner, self._passes[0]):
             yield make_verdict(self._layout, "failed", missing)
             return
-        replayer.load_weights(self._passes[0])
+        runner.load_weights(self._passes[0])
         if request.method != "streamed":
             network.create_optimizer()
-        yield from _compare_passes(request, replayer, self._passes)
+        yield from _compare_passes(request, runner, self._passes)
 
     def _list_parts(self) -> list[Part]:
         parts = list[Part]()
-        if (replayer := self._replayer) is not None:
+        if (runner := self._runner) is not None:
             if self._program.evaluate is not None:
-                parts.append((Reason.of("conformance_part_evaluation"), partial(self._compare_evaluation, replayer)))
-            parts.append((Reason.of("conformance_part_update"), partial(self._compare_updates, replayer)))
+                parts.append((Reason.of("conformance_part_evaluation"), partial(self._compare_evaluation, runner)))
+            parts.append((Reason.of("conformance_part_update"), partial(self._compare_updates, runner)))
         return [*parts, (Reason.of("conformance_part_epochs"), self._compare_epochs)]
 
     def _compare_parts(self, passes: Verdict, parts: Sequence[Part]) -> Iterator[Verdict]:
@@ -132,20 +140,20 @@ class Check:
             notes += [] if finding.note is None else [finding.note]
         yield make_verdict(self._layout, passes.outcome, Reason.all(notes))
 
-    def _compare_evaluation(self, replayer: Replayer) -> Finding:
-        job = self._evidence[0].evaluation
+    def _compare_evaluation(self, runner: ReferenceRunner) -> Finding:
+        job = self._parts[0].evaluation
         wanted = self._program.evaluate
         surveyed = self._survey.evaluation
         if job is None or wanted is None or surveyed is None:
-            is_parallel = len(self._evidence) > 1
+            is_parallel = len(self._parts) > 1
             raise Unchecked(Reason.of("conformance_model_parallel" if is_parallel else "conformance_no_evidence"))
-        comparison = EvaluationComparison(replayer, self._passes[0], job, wanted, self._names[1])
+        comparison = EvaluationComparison(runner, self._passes[0], job, wanted, self._names[1])
         return comparison.compare(self._request.work, surveyed.length)
 
-    def _compare_updates(self, replayer: Replayer) -> Finding:
+    def _compare_updates(self, runner: ReferenceRunner) -> Finding:
         if self._request.method == "streamed":
             raise Unchecked(Reason.of("conformance_update_too_large"))
-        return UpdateComparison(replayer, self._passes[0], self._evidence, self._request).compare()
+        return UpdateComparison(runner, self._passes[0], self._parts, self._request).compare()
 
     def _compare_epochs(self) -> Finding:
         signal.alarm(ITERATION_SECONDS)
@@ -160,16 +168,16 @@ def _note_omission(what: Reason, why: Reason) -> Reason:
     return Reason.of("conformance_part_skipped", what=what, why=why)
 
 
-def _compare_passes(request: Request, replayer: Replayer, passes: Sequence[JobPass]) -> Iterator[Verdict]:
+def _compare_passes(request: ReferenceRequest, runner: ReferenceRunner, passes: Sequence[JobPass]) -> Iterator[Verdict]:
     layout = get_layout(request.recording)
     began = time.process_time()
     compared = list[JobPass]()
     note = None
     for job in passes:
-        comparison = Comparison(replayer, job, request.work)
+        comparison = PassComparison(runner, job, request.work)
         finding = Finding()
         if comparison.suspects:
-            _require_equal_random_numbers(request, replayer, job)
+            _require_equal_random_numbers(request, runner, job)
             yield skip(layout, Reason.of("conformance_unresolved", step=job.step + 1))
             finding = comparison.investigate()
         if finding.difference is not None:
@@ -182,15 +190,15 @@ def _compare_passes(request: Request, replayer: Replayer, passes: Sequence[JobPa
             return
 
 
-def _require_equal_random_numbers(request: Request, replayer: Replayer, job: JobPass) -> None:
+def _require_equal_random_numbers(request: ReferenceRequest, runner: ReferenceRunner, job: JobPass) -> None:
     is_constant = request.work.execution == "graph" and request.method != "graph"
-    if is_constant and replayer.network.replay.has_used_global_generators():
+    if is_constant and runner.network.draws.has_used_global_generators():
         raise Unchecked(Reason.of("conformance_constant_noise"))
-    if not replayer.network.replay.is_exact(job.draws, is_graph=request.method == "graph"):
+    if not runner.network.draws.is_exact(job.draws, is_graph=request.method == "graph"):
         raise Unchecked(Reason.of("conformance_not_replayable"))
 
 
-def _describe_success(request: Request, passes: Sequence[JobPass], note: Reason | None) -> Verdict:
+def _describe_success(request: ReferenceRequest, passes: Sequence[JobPass], note: Reason | None) -> Verdict:
     layout = get_layout(request.recording)
     if not passes:
         return skip(layout, Reason.of("conformance_overflow"))

@@ -38,24 +38,24 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class StepTime:
+class ReadTime:
     """The seconds that one step took, and spent reading samples."""
 
     total: float
     reading: float
 
 
-def summarize_steps(steps: Sequence[StepTime]) -> StepTime:
+def summarize_steps(steps: Sequence[ReadTime]) -> ReadTime:
     """Return the medians, which ignore compilations and evaluations."""
-    return StepTime(median(step.total for step in steps), median(step.reading for step in steps))
+    return ReadTime(median(step.total for step in steps), median(step.reading for step in steps))
 
 
-def is_input_bound(step: StepTime, batches: int) -> bool:
+def is_input_bound(step: ReadTime, batches: int) -> bool:
     """Return whether reading is slow enough to try a worker."""
     return batches > 0 and step.reading >= max(MIN_BATCH_SECONDS * batches, MIN_READ_SHARE * step.total)
 
 
-def is_slower(trial: StepTime, baseline: StepTime) -> bool:
+def is_slower(trial: ReadTime, baseline: ReadTime) -> bool:
     """Return whether the worker slows training down, as it can on a node without a free core."""
     return trial.total > MAX_SLOWDOWN * baseline.total
 
@@ -87,28 +87,28 @@ class Loader:
         self._hooks = hooks
         self._safeguards = safeguards
         self._worker: Worker | None = None
-        self._shards = range(0)
+        self._micro_batches = range(0)
         self._latest = -1
         self._received = 0
-        self._window = list[StepTime]()
+        self._window = list[ReadTime]()
         self._window_scale = 1
         self._window_began = 0.0
         self._step_began = 0.0
         self._reading = 0.0
-        self._baseline: StepTime | None = None
+        self._baseline: ReadTime | None = None
         """The step time without the worker, while it is on trial."""
         self._is_model_unchanged: Callable[[], bool] = lambda: False
         """Whether the model's Python state in this process is the one at the fork."""
 
-    def begin_step(self, shards: range) -> None:
+    def begin_step(self, micro_batches: range) -> None:
         """Set this rank's micro-batches, and start or stop the worker according to the recent step times."""
         if self._safeguards is None:
             return
         now = time.perf_counter()
-        self._window.append(StepTime(now - self._step_began, self._reading))
+        self._window.append(ReadTime(now - self._step_began, self._reading))
         length = min(len(self._window) / WINDOW_STEPS, (now - self._window_began) / WINDOW_SECONDS)
-        if shards != self._shards:
-            self._shards = shards
+        if micro_batches != self._micro_batches:
+            self._micro_batches = micro_batches
             self._baseline = None
             self._window = []
             self._window_began = now
@@ -120,13 +120,13 @@ class Loader:
         self._reading = 0.0
         self._latest = -1
 
-    def _adapt(self, measured: StepTime, safeguards: Safeguards) -> None:
+    def _adapt(self, measured: ReadTime, safeguards: Safeguards) -> None:
         baseline = self._baseline
         self._baseline = None
         if self._worker is not None:
             if baseline is not None and is_slower(measured, baseline):
                 self._back_off("steps were faster without it")
-        elif is_input_bound(measured, len(self._shards)) and safeguards.can_fork():
+        elif is_input_bound(measured, len(self._micro_batches)) and safeguards.can_fork():
             self._baseline = measured
             timeout = max(MIN_TIMEOUT_SECONDS, TIMEOUT_STEPS * measured.total)
             model_state = safeguards.hash_model()
@@ -151,14 +151,14 @@ class Loader:
         self.stop()
         self._window_scale *= BACKOFF
 
-    def fetch(self, step: int, shard: int) -> LoadedBatch:
+    def fetch(self, step: int, micro_batch: int) -> LoadedBatch:
         """Return a micro-batch of the current step."""
         began = time.perf_counter()
-        key = (step, shard)
+        key = (step, micro_batch)
         # An interleaved pipeline reads each micro-batch once per virtual stage. Only the first read is prefetched.
-        found = self._receive(self._worker, key) if self._worker is not None and shard > self._latest else None
+        found = self._receive(self._worker, key) if self._worker is not None and micro_batch > self._latest else None
         batch = self._read(key) if found is None else self._adopt(found, key)
-        self._latest = max(self._latest, shard)
+        self._latest = max(self._latest, micro_batch)
         self._reading += time.perf_counter() - began
         return batch
 
@@ -168,8 +168,10 @@ class Loader:
     def _receive(self, worker: Worker, key: Key) -> Prefetched | None:
         horizon = key[0] + DEPTH + 1
         steps = range(key[0], horizon if self._hooks.steps is None else min(horizon, self._hooks.steps))
-        keys = ((step, shard) for step in steps for shard in self._shards if (step, shard) > key)
-        upcoming = ((step, shard) for step, shard in keys if shard < self._sampling.occupied(step))
+        keys = (
+            (step, micro_batch) for step in steps for micro_batch in self._micro_batches if (step, micro_batch) > key
+        )
+        upcoming = ((step, micro_batch) for step, micro_batch in keys if micro_batch < self._sampling.occupied(step))
         try:
             for each in islice(upcoming, DEPTH):
                 worker.request(each)

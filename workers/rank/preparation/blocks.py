@@ -40,7 +40,7 @@ from workers.rank.preparation.memory import MemoryPlanner
 def prepare_blocks(work: Work, zeros: Callable[[int], Floats]) -> Prepared:
     """Build, trace and place the program."""
     partitioner = BlockPartitioner(work, zeros)
-    mesh = Mesh(work.layout, work.seat)
+    mesh = Mesh(work.layout, work.mesh_position)
     if work.device != "cpu":  # `layout: auto` may be requested at any time, and no other process can use the device
         partitioner.admit(mesh)  # a layout that cannot fit is refused without waiting for the profile
         with STARTUP.track("checking"), partitioner.loaded.hooks.aside():

@@ -35,7 +35,7 @@ from workers.rank.preparation.loading import Prepared, assemble, explaining_pass
 
 def prepare_graph(work: Work, zeros: Callable[[int], Floats], *, for_planning: bool) -> Prepared:
     """Build and partition the program. Its graphs are compiled by the probe."""
-    mesh = Mesh(work.layout, work.seat)
+    mesh = Mesh(work.layout, work.mesh_position)
     tp_group = TensorParallelGroup(work.layout.tensor, mesh.tensor_rank, zeros, mesh.get_speeds(mesh.stage))
     loaded = load_program(work, tp_group)
     program = loaded.program

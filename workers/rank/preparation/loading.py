@@ -38,7 +38,7 @@ from workers.compute.optimizers.factory import compare_rate, compare_schedule
 from workers.compute.tensor_parallel.origins import find_origins, record_loss_names
 from workers.compute.tensor_parallel.sums import Sum
 from workers.compute.tensor_parallel.vocabulary import refuse_uncompilable_cells
-from workers.conformance.recorder import Inventory
+from workers.conformance.recorder import ProgramInventory
 from workers.data.arrangement import arrange_data, list_data_notes, may_differ_from_release
 from workers.data.digests import code_digest
 from workers.data.feed import Feed
@@ -69,7 +69,7 @@ class LoadedProgram:
     loss_names: Mapping[int, str]
     notes: list[str]
     export: PendingMetadata | None
-    inventory: Inventory
+    inventory: ProgramInventory
 
     def read_numeric_class(self) -> dict[str, str]:
         """Return the properties that determine bitwise results. This reads samples."""
@@ -96,7 +96,7 @@ class Prepared:
     notes: list[str]
     """Warnings for the program's author."""
     origins: Origins
-    inventory: Inventory
+    inventory: ProgramInventory
     run_probe: Callable[["Prepared", ActivityPage], dict[str, str]]
     sharding_obstacle: str = ""
     """With `for_planning`: why the program supports data parallelism only, if so."""
@@ -122,7 +122,7 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     with nullcontext() if work.execution == "graph" else defer_initialization():
         program, hooks = build(work, partial(Sum, tp_group=tp_group))
     program = arrange_data(program, shuffle=work.shuffle, batch=work.shard_batch)
-    inventory = Inventory(program)
+    inventory = ProgramInventory(program)
     get_device(work.device).require_selected()
     if work.execution == "graph":
         refuse_uncompilable_cells(program)
@@ -173,10 +173,10 @@ def assemble(
         others=model.others,
         unsharded_optimizer=model.unsharded_optimizer,
         settings=model.settings,
-        compact=model.compact,
+        half_stored=model.half_stored,
     )
     origins = find_origins(model.program, model.views, loaded.loss_names)
-    origins = {key: replace(origin, is_compact=key in model.compact) for key, origin in origins.items()}
+    origins = {key: replace(origin, is_compact=key in model.half_stored) for key, origin in origins.items()}
     return Prepared(
         step, state, numerics, [*notes, *model.notes], origins, loaded.inventory, probe, export=loaded.export
     )

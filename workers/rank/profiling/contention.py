@@ -30,7 +30,7 @@ ROUNDS = 4
 Others = Sequence[Connection]
 
 
-def shard_of(step: Step) -> Callable[[], object]:
+def create_micro_batch_runner(step: Step) -> Callable[[], object]:
     """Return a function that computes one micro-batch as in training."""
     page = ActivityPage(Path(f"phase-{os.getpid()}"))
     return lambda: step.release([*step.compute(0, (0, 1), page, lambda: None).sums.values()])
@@ -112,7 +112,7 @@ def _compute(number: int, pipes: Sequence[tuple[Connection, Connection]]) -> Non
 
 def _prepare_load(work: Work) -> Callable[[], object]:
     if work.execution == "graph":
-        return shard_of(prepare(work).step)
+        return create_micro_batch_runner(prepare(work).step)
     from workers.compute.blocks.tracing import run_trace  # older versions of MindSpore cannot import them
     from workers.rank.preparation.blocks import BlockPartitioner
 

@@ -41,7 +41,12 @@ from workers.rank.host_channel import HostChannel
 from workers.rank.preparation import prepare
 from workers.rank.preparation.loading import explaining_errors
 from workers.rank.preparation.machine_costs import Slowdown, complete_profile, time_fastest
-from workers.rank.profiling.contention import Others, measure_contention, shard_of, start_load_generators
+from workers.rank.profiling.contention import (
+    Others,
+    create_micro_batch_runner,
+    measure_contention,
+    start_load_generators,
+)
 from workers.rank.profiling.interleaved_timing import time_interleaved
 
 TIMING_SECONDS = 3.0
@@ -64,7 +69,7 @@ def survey(work: Work, others: Others = ()) -> Survey:
     `others` are load generators for measuring CPU contention on an otherwise idle machine.
     """
     # Artificial delays are modelled separately, because sleeping ranks do not compete for cores.
-    first = msgspec.structs.replace(work, layout=Layout(), seat=0, pace_seconds=0.0)
+    first = msgspec.structs.replace(work, layout=Layout(), mesh_position=0, pace_seconds=0.0)
     profile = (_profile_graphs if work.execution == "graph" else _profile_blocks)(first, others)
     return complete_profile(profile, work, len(os.sched_getaffinity(0)) if others else 0)
 
@@ -133,7 +138,7 @@ def _compile(step: Step, work: Work) -> Variant:
     """Compile everything that will be timed, and measure the activation memory."""
     batch = step.feed.fetch(step.sampling.ids(0, 0), 0).arrays
     growth = _measure_rss_growth(lambda: step.compute_loss(batch))
-    shard_of(step)()
+    create_micro_batch_runner(step)()
     activation_bytes = _measure_activations(step, batch, growth)
     step.apply()
     return Variant(step, work, batch, activation_bytes)
@@ -141,23 +146,23 @@ def _compile(step: Step, work: Work) -> Variant:
 
 def _measure_costs(variants: Sequence[Variant], others: Others) -> list[Cost]:
     """Time the variants together: the choice of a layout depends on the ratio of their times."""
-    runs = [shard_of(variant.step) for variant in variants]
+    runs = [create_micro_batch_runner(variant.step) for variant in variants]
     contention = (measure_contention(others, variant.work, run) for variant, run in zip(variants, runs, strict=True))
     means, slowdowns = zip(*contention, strict=True)
     if not slowdowns[0]:
-        shards = time_interleaved(runs, TIMING_SECONDS)
+        micro_batch_seconds = time_interleaved(runs, TIMING_SECONDS)
     else:  # The machine is otherwise idle, so the mean predicts a step better than the minimum.
         ratios = time_interleaved(runs, TIMING_SECONDS) if len(runs) > 1 else [1.0]
-        shards = [means[0] * ratio / ratios[0] for ratio in ratios]
+        micro_batch_seconds = [means[0] * ratio / ratios[0] for ratio in ratios]
     updates = time_interleaved([variant.step.apply for variant in variants], 0.0)
-    return [_build_cost(*each) for each in zip(variants, shards, updates, slowdowns, strict=True)]
+    return [_build_cost(*each) for each in zip(variants, micro_batch_seconds, updates, slowdowns, strict=True)]
 
 
-def _build_cost(variant: Variant, shard: float, update: float, slowdown: Slowdown) -> Cost:
+def _build_cost(variant: Variant, micro_batch: float, update: float, slowdown: Slowdown) -> Cost:
     step = variant.step
     state = sum(view.nbytes for view in step.model.views.values())
-    cells, loss = _cells(step, variant.batch, shard)
-    return Cost(cells, shard, update, state, variant.activation_bytes, next(step.tp_group.sums), loss, slowdown)
+    cells, loss = _cells(step, variant.batch, micro_batch)
+    return Cost(cells, micro_batch, update, state, variant.activation_bytes, next(step.tp_group.sums), loss, slowdown)
 
 
 def _measure_activations(step: Step, arrays: Sequence[Array], first: int) -> int:
@@ -172,11 +177,11 @@ def _measure_activations(step: Step, arrays: Sequence[Array], first: int) -> int
         return first
 
 
-def _cells(step: Step, arrays: Sequence[Array], shard: float) -> tuple[tuple[CellCost, ...], float]:
+def _cells(step: Step, arrays: Sequence[Array], micro_batch: float) -> tuple[tuple[CellCost, ...], float]:
     """Return each cell's cost, and the seconds spent in the loss."""
     program = step.model.program
     if not is_chain(program.network) or program.loss is None or program.on_gradients is not None:
-        return (CellCost(shard, sum(item.nbytes for item in step.model.weights), 0),), 0.0
+        return (CellCost(micro_batch, sum(item.nbytes for item in step.model.weights), 0),), 0.0
     cells = list(chain_of(program, "layout.stages").values())
     forms, seconds = profile_cells(cells, [arrays])  # in training mode, since dropout takes time
     borders = forms[len(arrays[0])]
@@ -191,7 +196,7 @@ def _cells(step: Step, arrays: Sequence[Array], shard: float) -> tuple[tuple[Cel
     if len(cells) > 1 and weights[-1]:
         run = make_last_stage_runner(program, step.model.weights, (make_dummy_tensor({0: borders[-2]}, 0), *arrays[1:]))
         share = seconds[-1] / sum(seconds)
-        loss = max(0.0, time_fastest(run) - share * shard) / (1 - share)
+        loss = max(0.0, time_fastest(run) - share * micro_batch) / (1 - share)
     return tuple(CellCost(*each) for each in zip(seconds, weights, gives, frozen, strict=True)), loss
 
 

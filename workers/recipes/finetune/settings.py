@@ -23,7 +23,7 @@ LOSS_CHUNK_SIZE = 2048
 MAX_WHOLE_LENGTH = 256
 MAX_WHOLE_LOGITS = 1 << 25
 """A short sequence's logits are chunked too if it exceeds both."""
-MAX_WIDENED_HEAD = 1 << 24
+MAX_UPCAST_HEAD = 1 << 24
 """With LoRA, so are those of a frozen head with more elements, which can then stay in 16 bits."""
 POSITIVE = (lambda value: value > 0, "a positive number")
 RENAMES = (
@@ -380,7 +380,7 @@ def create_loss(
     """Return the output head and its cross-entropy, for sequences that are padded to `lengths`."""
     is_large = max(lengths) > max(MAX_WHOLE_LENGTH, MAX_WHOLE_LOGITS // sum(part.shape[0] for part in head))
     is_frozen = params.uses_lora and not params.lora_head and not params.add_tokens
-    is_large |= is_frozen and sum(part.size for part in head) > MAX_WIDENED_HEAD
+    is_large |= is_frozen and sum(part.size for part in head) > MAX_UPCAST_HEAD
     chunk_size = LOSS_CHUNK_SIZE if is_large or is_long_context(params, lengths) else None
     return ctx.VocabCrossEntropy(head, reduction=reduction, chunk_size=chunk_size)
 

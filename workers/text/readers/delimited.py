@@ -16,7 +16,7 @@ HEADER_SEARCH_LINES = 30
 
 
 @dataclass(frozen=True, slots=True)
-class Header:
+class HeaderRow:
     """A table's header row. With `is_padded`, a space follows each delimiter."""
 
     line: int
@@ -47,10 +47,10 @@ def read_table(path: Path, known: Collection[str]) -> Iterator[Record]:
         yield Record({name: cell for name, cell in zip(names, cells, strict=False) if name}, path.name, line)
 
 
-def _find_header(path: Path, known: Collection[str]) -> Header | None:
+def _find_header(path: Path, known: Collection[str]) -> HeaderRow | None:
     """Return the first row with a known name, so that titles are skipped. The default is the first row."""
 
-    def count_known(header: Header) -> int:
+    def count_known(header: HeaderRow) -> int:
         return sum(name.lower() in known for name in header.names)
 
     delimiters = "\t" + DELIMITERS if ".tsv" in path.name.lower() else DELIMITERS
@@ -70,21 +70,21 @@ def _find_header(path: Path, known: Collection[str]) -> Header | None:
     return rows[0] if rows else None
 
 
-def _is_title(row: Header, header: Header) -> bool:
+def _is_title(row: HeaderRow, header: HeaderRow) -> bool:
     width = sum(map(bool, row.names))
     return width < max(2, len(header.names)) or row.names[0].startswith("#") or row.delimiter != header.delimiter
 
 
-def _parse_header(number: int, line: str, delimiter: str) -> Header:
+def _parse_header(number: int, line: str, delimiter: str) -> HeaderRow:
     names = _strip_cells(next(csv.reader([line], delimiter=delimiter, skipinitialspace=True)))
-    return Header(number, delimiter, names, 0 < line.count(delimiter) == line.count(f"{delimiter} "))
+    return HeaderRow(number, delimiter, names, 0 < line.count(delimiter) == line.count(f"{delimiter} "))
 
 
 def _strip_cells(cells: list[str]) -> list[str]:
     return [cell.strip().strip("\ufeff\u200b\x1a") for cell in cells]
 
 
-def _read_rows(path: Path, header: Header) -> Iterator[tuple[int, list[str]]]:
+def _read_rows(path: Path, header: HeaderRow) -> Iterator[tuple[int, list[str]]]:
     """Yield each row with its first line."""
     reader = csv.reader(
         islice(read_lines(path), header.line, None),
@@ -102,7 +102,7 @@ def _read_rows(path: Path, header: Header) -> Iterator[tuple[int, list[str]]]:
         raise ProgramError(Reason.of("text_csv", where=locate(path.name, line), why=error)) from None
 
 
-def _has_literal_quotes(path: Path, header: Header) -> bool:
+def _has_literal_quotes(path: Path, header: HeaderRow) -> bool:
     """Return whether a TSV file was written without quoting, as `"\\t".join(cells)` does.
 
     The first cell with a quote inside decides: a quoting writer encloses that cell and doubles the quote.

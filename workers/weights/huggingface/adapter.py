@@ -19,7 +19,7 @@ from workers.weights.huggingface.lora import FACTORS
 from workers.weights.huggingface.multimodal import COPIED_PREFIXES, LANGUAGE_MODEL, is_multimodal
 from workers.weights.pretrained.files import index_weights
 from workers.weights.pretrained.snapshots import ADAPTER_WEIGHTS
-from workers.weights.pretrained.tensors import STORAGE_TYPES, StoredTensor
+from workers.weights.pretrained.tensors import STORAGE_TYPES, FileTensor
 from workers.weights.pretrained.tying import HEAD, are_equal, find_embedding, is_head_tied
 
 PREFIX = "base_model.model."
@@ -43,7 +43,7 @@ class Adapter:
     config: AdapterConfig
     updates: dict[str, Update]
     """By module."""
-    weights: dict[str, StoredTensor]
+    weights: dict[str, FileTensor]
     """The whole weights that replace the base's, or give it an output head of its own."""
     trained_modules: tuple[str, ...]
     """The modules that peft trains in full."""
@@ -73,7 +73,7 @@ def read_adapter(folder: Path, base: Path) -> Adapter:
 class _Reader:
     """Takes the tensors that the settings call for, until none may be left."""
 
-    def __init__(self, config: AdapterConfig, tensors: dict[str, StoredTensor], base: dict[str, StoredTensor]) -> None:
+    def __init__(self, config: AdapterConfig, tensors: dict[str, FileTensor], base: dict[str, FileTensor]) -> None:
         self._config = config
         self._tensors = tensors
         self._base = {name: tensor for name, tensor in base.items() if not name.startswith(PREDICTION_HEAD)}
@@ -100,7 +100,7 @@ class _Reader:
             weights[HEAD] = head
         return Adapter(self._config, updates, weights, tuple(sorted({*saved.values()})), head.shape[0], is_tied)
 
-    def _take_tables(self, is_base_tied: bool) -> tuple[StoredTensor, StoredTensor]:
+    def _take_tables(self, is_base_tied: bool) -> tuple[FileTensor, FileTensor]:
         """Return the embedding and the output head. peft trains a copy of each that is in `modules_to_save`."""
         names = self._embedding, HEAD
         originals = [self._take_original(name) for name in names]
@@ -118,7 +118,7 @@ class _Reader:
             raise ProgramError(Reason.of("generate_adapter", name=self._get_key(name)))
         return embedding, head
 
-    def _take_original(self, name: str) -> StoredTensor | None:
+    def _take_original(self, name: str) -> FileTensor | None:
         """Return the base's table, which peft saves too if it was resized or has LoRA factors."""
         module = name.removesuffix(".weight")
         if self._find_saved_module(name):
@@ -127,7 +127,7 @@ class _Reader:
             return self._take_table(f"{module}.base_layer.weight")
         return self._take_table(name) or self._take_table(f"{module}.original_module.weight")
 
-    def _take_copy(self, name: str) -> StoredTensor | None:
+    def _take_copy(self, name: str) -> FileTensor | None:
         """Return the trained copy of a table. Beside an original, peft stores it under a second name too."""
         key = self._get_key(name.replace(".weight", ".modules_to_save.weight"))
         copy = self._take_table(name) if self._find_saved_module(name) else None
@@ -137,7 +137,7 @@ class _Reader:
             del self._tensors[key]
         return copy
 
-    def _select_tied_copy(self, embedding: StoredTensor | None, head: StoredTensor | None) -> StoredTensor:
+    def _select_tied_copy(self, embedding: FileTensor | None, head: FileTensor | None) -> FileTensor:
         """Return the one table that `ensure_weight_tying` trains, and stores under both names."""
         if embedding is None:
             raise ProgramError(Reason.of("generate_adapter", name=self._get_key(self._embedding)))
@@ -147,7 +147,7 @@ class _Reader:
             self._take_table(f"lm_head.{inner}.weight")
         return embedding
 
-    def _take_table(self, name: str) -> StoredTensor | None:
+    def _take_table(self, name: str) -> FileTensor | None:
         """Return a table with any number of rows, if the adapter has it."""
         tensor = self._tensors.get(self._get_key(name))
         return tensor and self._take(name, (*(tensor.shape[:1] or [1]), self._base[self._embedding].shape[1]))
@@ -200,7 +200,7 @@ class _Reader:
             self._take(f"{module}.{name}", factor.shape).read_into(factor)
         return factors
 
-    def _take(self, name: str, shape: tuple[int, ...]) -> StoredTensor:
+    def _take(self, name: str, shape: tuple[int, ...]) -> FileTensor:
         key = self._get_key(name)
         if (tensor := self._tensors.pop(key, None)) is None:
             raise ProgramError(Reason.of("generate_adapter", name=key))

@@ -29,7 +29,7 @@ from workers.weights.huggingface.tokens import list_model_files, write_tokenizer
 from workers.weights.pretrained.files import index_weights
 from workers.weights.pretrained.hub import ModelSource, PretrainedModel
 from workers.weights.pretrained.snapshots import ADAPTER_CONFIG, ADAPTER_WEIGHTS
-from workers.weights.pretrained.tensors import StoredTensor
+from workers.weights.pretrained.tensors import FileTensor
 from workers.weights.pretrained.tying import HEAD, find_embedding, is_head_tied
 from workers.weights.reading import write_files
 
@@ -175,7 +175,7 @@ def _summarize(adapter: Adapter | None, weights: list[str], *, has_new_tokens: b
     return Extension(ranks, alphas, adapter.config.lora_dropout, *modules)
 
 
-def _add_rows(table: StoredTensor, new_ids: range) -> LazyTensor:
+def _add_rows(table: FileTensor, new_ids: range) -> LazyTensor:
     """Return a table in which each new token has the mean of the old tokens' rows, as in transformers.
 
     Some models have spare rows, which were never trained. New tokens take those first.
@@ -184,7 +184,7 @@ def _add_rows(table: StoredTensor, new_ids: range) -> LazyTensor:
     return cast_tensor(LazyTensor(TensorSpec("float32", shape), partial(_encode_rows, table, new_ids)), table.dtype)
 
 
-def _encode_rows(table: StoredTensor, new_ids: range) -> Iterator[Chunk]:
+def _encode_rows(table: FileTensor, new_ids: range) -> Iterator[Chunk]:
     count = min(table.shape[0], new_ids.start)
     total = np.zeros(table.shape[1], np.float64)
     for rows in _read_rows(table, 0, count):
@@ -195,14 +195,14 @@ def _encode_rows(table: StoredTensor, new_ids: range) -> Iterator[Chunk]:
     yield from (rows.tobytes() for rows in _read_rows(table, new_ids.stop, table.shape[0]))
 
 
-def _read_rows(table: StoredTensor, begin: int, end: int) -> Iterator[Array]:
+def _read_rows(table: FileTensor, begin: int, end: int) -> Iterator[Array]:
     for start in range(begin, end, CHUNK_ROWS):
         rows = np.empty((min(CHUNK_ROWS, end - start), table.shape[1]), np.float32)
         table.read_into(rows, offset=start)
         yield rows
 
 
-def _open_stored(tensor: StoredTensor) -> LazyTensor:
+def _open_stored(tensor: FileTensor) -> LazyTensor:
     return LazyTensor(TensorSpec(tensor.dtype, tensor.shape), tensor.read_chunks)
 
 

@@ -8,7 +8,7 @@ from workers.common.redaction import redact_spec
 from workers.common.storage.index import TensorSpec
 from workers.common.storage.interface import Chunk, Storage
 from workers.common.storage.lineage import Checkpoint, Json
-from workers.common.storage.replays import judge_verification, list_reports
+from workers.common.storage.replays import list_reports, summarize_verification
 from workers.weights.dtypes import ExportDtype, cast_weights
 from workers.weights.formats import LazyTensor, encode_safetensors
 from workers.weights.huggingface.lora import Tensors, extract_adapter, merge_adapter
@@ -76,7 +76,7 @@ def _encode_record(
     storage: Storage, checkpoint: Checkpoint, spec: Json, metadata: ModelMetadata, warnings: Sequence[str]
 ) -> Iterator[Chunk]:
     """Yield the record lazily, because its hash reads all weights, which would delay the start of a download."""
-    verdict = judge_verification(list_reports(storage, checkpoint.manifest["job"]), checkpoint.step)
+    verification = summarize_verification(list_reports(storage, checkpoint.manifest["job"]), checkpoint.step)
     record = {
         "job": checkpoint.manifest["job"],
         "step": checkpoint.step,
@@ -84,7 +84,7 @@ def _encode_record(
         "base": {"name": metadata.base, "revision": metadata.revision},
         "data_digest": metadata.data_digest,
         "weights_sha256": hash_weights(storage, checkpoint),
-        "verification": {name: verdict[name] for name in ("outcome", "ranges")},  # its text may name nodes
+        "verification": {name: verification[name] for name in ("outcome", "ranges")},  # its text may name nodes
         "warnings": list(warnings),
         "spec": redact_spec(spec),
     }

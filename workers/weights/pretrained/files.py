@@ -9,7 +9,7 @@ import msgspec
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.weights.pretrained.formats import index_file, refuse_lfs_pointer
-from workers.weights.pretrained.tensors import StoredTensor
+from workers.weights.pretrained.tensors import FileTensor
 
 FOLDER_PATTERNS = (
     "model.safetensors",
@@ -30,9 +30,9 @@ class ShardIndex(msgspec.Struct):
     weight_map: dict[str, str]
 
 
-def index_weights(paths: Iterable[Path]) -> dict[str, StoredTensor]:
+def index_weights(paths: Iterable[Path]) -> dict[str, FileTensor]:
     """Return all tensors by name. Raises ProgramError for an unreadable file or a name that occurs twice."""
-    tensors: dict[str, StoredTensor] = {}
+    tensors: dict[str, FileTensor] = {}
     try:
         for name, tensor in (item for path in paths for item in _list_tensors(path)):
             if tensors.setdefault(name, tensor) != tensor:
@@ -44,7 +44,7 @@ def index_weights(paths: Iterable[Path]) -> dict[str, StoredTensor]:
     return tensors
 
 
-def _list_tensors(path: Path) -> Iterator[tuple[str, StoredTensor]]:
+def _list_tensors(path: Path) -> Iterator[tuple[str, FileTensor]]:
     for file in _select_files(path) if path.is_dir() else [path]:
         if file.suffix.lower() != ".json":
             yield from index_file(file).items()

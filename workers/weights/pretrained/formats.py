@@ -10,7 +10,7 @@ import msgspec
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.weights.pretrained.tensors import STORAGE_TYPES, StoredTensor, make_truncation_error
+from workers.weights.pretrained.tensors import STORAGE_TYPES, FileTensor, make_truncation_error
 
 MAX_HEADER_BYTES = 100_000_000
 """The limit of the safetensors format."""
@@ -43,7 +43,7 @@ class HeaderEntry(msgspec.Struct):
     data_offsets: tuple[Size, Size]
 
 
-def index_file(path: Path) -> dict[str, StoredTensor]:
+def index_file(path: Path) -> dict[str, FileTensor]:
     """Return a file's tensors by name. The content decides the format. Raises ProgramError for an invalid file."""
     with path.open("rb") as file:
         head = file.read(64)
@@ -70,14 +70,14 @@ def refuse_lfs_pointer(path: Path, head: bytes) -> None:
         raise ProgramError(Reason.of("weights_lfs_pointer", path=path))
 
 
-def _check_sizes(tensors: dict[str, StoredTensor]) -> None:
+def _check_sizes(tensors: dict[str, FileTensor]) -> None:
     for name, tensor in tensors.items():
         size = sum(length for _, length in tensor.extents)
         if tensor.dtype in STORAGE_TYPES and size != prod(tensor.shape) * STORAGE_TYPES[tensor.dtype].itemsize:
             raise ValueError(f"{name} has {size} bytes for {tensor.dtype} of shape {tensor.shape}")
 
 
-def _index_safetensors(path: Path, file: BinaryIO, size: int) -> dict[str, StoredTensor]:
+def _index_safetensors(path: Path, file: BinaryIO, size: int) -> dict[str, FileTensor]:
     file.seek(0)
     start = 8 + int.from_bytes(file.read(8), "little")
     if start > size:
@@ -89,7 +89,7 @@ def _index_safetensors(path: Path, file: BinaryIO, size: int) -> dict[str, Store
     for name, entry in msgspec.convert(header, dict[str, HeaderEntry]).items():
         begin, end = entry.data_offsets
         dtype = SAFETENSORS_TYPES.get(entry.dtype, entry.dtype)
-        tensors[name] = StoredTensor(path, dtype, entry.shape, ((start + begin, end - begin),))
+        tensors[name] = FileTensor(path, dtype, entry.shape, ((start + begin, end - begin),))
         expected = max(expected, start + end)
     if expected > size:
         raise make_truncation_error(path, expected)
@@ -98,12 +98,12 @@ def _index_safetensors(path: Path, file: BinaryIO, size: int) -> dict[str, Store
     return tensors
 
 
-def _index_ckpt(path: Path, file: BinaryIO, size: int) -> dict[str, StoredTensor]:
+def _index_ckpt(path: Path, file: BinaryIO, size: int) -> dict[str, FileTensor]:
     file.seek(max(0, size - CRC_BYTES))
     if file.read(len(CRC_MARK)) == CRC_MARK:
         size -= CRC_BYTES
     file.seek(0)
-    tensors: dict[str, StoredTensor] = {}
+    tensors: dict[str, FileTensor] = {}
     for _, record_bytes in _walk_fields(path, file, size):
         name = ""
         for key, length in _walk_fields(path, file, record_bytes):
@@ -116,7 +116,7 @@ def _index_ckpt(path: Path, file: BinaryIO, size: int) -> dict[str, StoredTensor
     return tensors
 
 
-def _index_record(path: Path, file: BinaryIO, length: int) -> StoredTensor:
+def _index_record(path: Path, file: BinaryIO, length: int) -> FileTensor:
     shape = []
     dtype = ""
     extent = (0, 0)
@@ -128,7 +128,7 @@ def _index_record(path: Path, file: BinaryIO, length: int) -> StoredTensor:
         elif key == CONTENT:
             extent = (file.tell(), value)
     is_scalar = shape == [0] and extent[1] > 0
-    return StoredTensor(path, dtype, () if is_scalar else tuple(shape), (extent,))
+    return FileTensor(path, dtype, () if is_scalar else tuple(shape), (extent,))
 
 
 def _walk_fields(path: Path, file: BinaryIO, length: int) -> Iterator[tuple[int, int]]:

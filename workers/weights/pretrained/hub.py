@@ -16,7 +16,7 @@ from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import revisions_folder
 from workers.common.wire.hub_access import HubAccess
 from workers.weights.pretrained.files import index_weights
-from workers.weights.pretrained.snapshots import ADAPTER_CONFIG, Repository, Snapshot, check_model_files
+from workers.weights.pretrained.snapshots import ADAPTER_CONFIG, HubSnapshot, Repository, check_model_files
 
 HUB_ID = re.compile(r"(?!.*(--|\.\.))(\w[\w.-]{0,95}/)?\w([\w.-]{0,94}\w)?", re.ASCII)
 REVISION = re.compile(r"(?!.*\.\.)\w[\w./+-]{0,199}")
@@ -80,7 +80,7 @@ class ModelSource:
             repository.download_licenses(snapshot)
         return PretrainedModel(folder, repository.name, snapshot.commit)
 
-    def _pin(self, repository: Repository, revision: str) -> Snapshot:
+    def _pin(self, repository: Repository, revision: str) -> HubSnapshot:
         """Return the job's snapshot. If ranks race to resolve a moving branch, the first write wins."""
         if self.storage is None:
             return repository.resolve(revision)
@@ -88,7 +88,7 @@ class ModelSource:
         key = f"{revisions_folder(self.job)}/{digest}.json"
         while (pinned := self.storage.read(key)) is None:
             self.storage.put(key, msgspec.json.encode(repository.resolve(revision)))
-        return msgspec.json.decode(pinned, type=Snapshot)
+        return msgspec.json.decode(pinned, type=HubSnapshot)
 
 
 def _refuse_adapter(model: str, names: Collection[str], accepts_adapter: bool) -> None:

@@ -42,7 +42,7 @@ ABANDONED_SECONDS = 3600
 log = logging.getLogger(__name__)
 
 
-class Snapshot(msgspec.Struct, frozen=True):
+class HubSnapshot(msgspec.Struct, frozen=True):
     """One commit of a repository, with its file sizes in bytes."""
 
     commit: str
@@ -89,12 +89,12 @@ class Repository:
     def _root(self) -> Path:
         return self.access.cache / f"models--{self.name.replace('/', '--')}"
 
-    def resolve(self, revision: str) -> Snapshot:
+    def resolve(self, revision: str) -> HubSnapshot:
         """Look a revision up on the hub, or in the cache if the hub is disabled or unavailable."""
         if self.access.is_offline and (cached := self._find_cached(revision)):
             return cached
         try:
-            snapshot = msgspec.convert(self._request(revision), Snapshot)
+            snapshot = msgspec.convert(self._request(revision), HubSnapshot)
         except HubUnavailable:
             if cached := self._find_cached(revision):
                 return cached
@@ -107,7 +107,7 @@ class Repository:
         self._record_reference(revision, snapshot.commit)
         return snapshot
 
-    def download(self, snapshot: Snapshot, names: Sequence[str]) -> Path:
+    def download(self, snapshot: HubSnapshot, names: Sequence[str]) -> Path:
         """Download those of the named files that are not cached, and return the snapshot's folder."""
         folder = self._root / "snapshots" / snapshot.commit
         if not (missing := self._list_missing(snapshot, names)):
@@ -126,7 +126,7 @@ class Repository:
             self._request(snapshot.commit, missing, report_progress)
         return folder
 
-    def download_licenses(self, snapshot: Snapshot) -> None:
+    def download_licenses(self, snapshot: HubSnapshot) -> None:
         """Download the license files for exports. A failure is only a warning, so a cached model needs no hub."""
         if not (missing := self._list_missing(snapshot, match_files(snapshot.files, *LICENSE_PATTERNS))):
             return
@@ -141,16 +141,16 @@ class Repository:
         except (HubUnavailable, ProgramError) as error:
             log.warning(Reason.of("hub_no_license", files=", ".join(missing), model=self.name, why=error))
 
-    def _list_missing(self, snapshot: Snapshot, names: Sequence[str]) -> list[str]:
+    def _list_missing(self, snapshot: HubSnapshot, names: Sequence[str]) -> list[str]:
         return [name for name in names if not (self._root / "snapshots" / snapshot.commit / name).is_file()]
 
-    def _find_cached(self, revision: str) -> Snapshot | None:
+    def _find_cached(self, revision: str) -> HubSnapshot | None:
         try:
             commit = revision if COMMIT.fullmatch(revision) else (self._root / "refs" / revision).read_text().strip()
             paths = [path for path in (self._root / "snapshots" / commit).iterdir() if path.is_file()]
         except OSError:
             return None
-        snapshot = Snapshot(commit, {path.name: path.stat().st_size for path in paths})
+        snapshot = HubSnapshot(commit, {path.name: path.stat().st_size for path in paths})
         return snapshot if snapshot.has_all_weights else None
 
     def _record_reference(self, revision: str, commit: str) -> None:

@@ -27,7 +27,7 @@ STORAGE_TYPES: dict[str, np.dtype[Any]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class StoredTensor:
+class FileTensor:
     """The location of a row-major tensor in a file."""
 
     path: Path

@@ -12,7 +12,7 @@ import numpy as np
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.weights.pretrained.files import index_weights
-from workers.weights.pretrained.tensors import STORAGE_TYPES, StoredTensor
+from workers.weights.pretrained.tensors import STORAGE_TYPES, FileTensor
 
 HEAD = "lm_head.weight"
 EMBEDDINGS = ("model.embed_tokens.weight", "model.language_model.embed_tokens.weight")
@@ -41,7 +41,7 @@ def is_head_tied(folder: Path, config: Mapping[str, Any]) -> bool:
     return is_declared and (HEAD not in tensors or are_equal(tensors[HEAD], tensors[find_embedding(tensors)]))
 
 
-def find_embedding(tensors: Mapping[str, StoredTensor]) -> str:
+def find_embedding(tensors: Mapping[str, FileTensor]) -> str:
     """Return the name of a language model's embedding. Raises ProgramError if there is none."""
     if (name := next((name for name in EMBEDDINGS if name in tensors), None)) is None:
         path = next((tensor.path.parent for tensor in tensors.values()), "")
@@ -53,7 +53,7 @@ def _declares_tying(config: Mapping[str, Any]) -> bool:
     return bool(config.get("tie_word_embeddings", config.get("model_type") in TIED_BY_DEFAULT))
 
 
-def are_equal(first: StoredTensor, second: StoredTensor) -> bool:
+def are_equal(first: FileTensor, second: FileTensor) -> bool:
     """Return whether two stored matrices have the same values."""
     if first.shape != second.shape or not {first.dtype, second.dtype} <= STORAGE_TYPES.keys():
         return False

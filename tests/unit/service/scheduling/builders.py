@@ -5,7 +5,7 @@ from dataclasses import replace
 from service.control.scheduling.allocate import allocate
 from service.control.scheduling.claims import Claim, Curve, claim_of
 from service.control.scheduling.placement import needs_of
-from service.control.scheduling.speedup import Batch, predict_sizes
+from service.control.scheduling.speedup import StepDivision, predict_sizes
 from service.control.state.teams import SchedulerConfig, Team
 from workers.common.spec.model import PRIORITIES, Resources
 
@@ -33,7 +33,7 @@ def claim(job, least=1, own=None, most=None, *, on="", resources=None, priority=
 def sized(claim, *times, steps=100_000.0, is_settled=True, **hysteresis):
     """Hand a job to the elastic policy, with one micro-batch per rank at its maximum size."""
     have = len(claim.staying) - len(claim.staying) % claim.replica
-    batch = Batch(claim.most // claim.replica, claim.replica, claim.replica, 0)
+    batch = StepDivision(claim.most // claim.replica, claim.replica, claim.replica, 0)
     is_settled = is_settled and bool(times) and not claim.is_waiting
     most = claim.most if is_settled else max(claim.own, have)
     curve = Curve(predict_sizes(batch, claim.least, most, have, times), bool(times), steps, 30.0, 0.05, is_settled)

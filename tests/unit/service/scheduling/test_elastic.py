@@ -7,7 +7,7 @@ import pytest
 
 from service.control.scheduling.allocate import allocate
 from service.control.scheduling.claims import Constraint, claim_of
-from service.control.scheduling.speedup import Batch, add_measurement, predict_sizes
+from service.control.scheduling.speedup import StepDivision, add_measurement, predict_sizes
 from service.control.state.job import Phase, Snapshot, StepTime
 from service.control.state.observation import Capacity, Node
 from tests.builders import at, capacity, host, job, live, spec
@@ -15,7 +15,7 @@ from tests.messages import has_code
 from tests.unit.service.scheduling.builders import ELASTIC, claim, config, offers_for, sized, team
 
 LINEAR = StepTime(1, 1, 8.0, 1.0)
-TWO_SHARDS = StepTime(1, 1, 2.0, 1.0)
+TWO_MICRO_BATCHES = StepTime(1, 1, 2.0, 1.0)
 
 
 def assign(claims, cluster, settings=ELASTIC):
@@ -24,12 +24,12 @@ def assign(claims, cluster, settings=ELASTIC):
 
 def test_only_sizes_that_shorten_a_step_are_predicted():
     known = (StepTime(2, 1, 3.5, 1.0), StepTime(2, 2, 5.0, 1.0))
-    sizes = predict_sizes(Batch(6, 1, 1, 0), 1, 6, 2, known)
+    sizes = predict_sizes(StepDivision(6, 1, 1, 0), 1, 6, 2, known)
     assert sizes == ((1, 6.0, 6.0), (2, 3.5, 5.0), (3, 2.5, 4.0), (6, 1.5, 3.0))
 
 
 def test_one_node_has_no_advantage_until_a_job_has_run_across_nodes():
-    sizes = predict_sizes(Batch(8, 4, 4, 0), 4, 8, 8, (StepTime(8, 1, 0.2, 0.025),))
+    sizes = predict_sizes(StepDivision(8, 4, 4, 0), 4, 8, 8, (StepTime(8, 1, 0.2, 0.025),))
     assert sizes == ((4, 0.2, 0.2), (8, 0.2, 0.2))
 
 
@@ -53,7 +53,9 @@ def test_a_small_difference_in_remaining_work_moves_no_rank():
     def assign_with(steps):
         holder = claim("holder", 1, 2, on="aa")
         other = claim("other", 1, 2, on="a")
-        return assign([sized(holder, TWO_SHARDS, steps=steps), sized(other, TWO_SHARDS, steps=1e4)], capacity(a=3))
+        return assign(
+            [sized(holder, TWO_MICRO_BATCHES, steps=steps), sized(other, TWO_MICRO_BATCHES, steps=1e4)], capacity(a=3)
+        )
 
     assert assign_with(1.1e4) == {"holder": 2, "other": 1}
     assert assign_with(1e5) == {"holder": 1, "other": 2}

@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.scheduling.product import Muster
-from benchmarks.scheduling.replay import replay
+from benchmarks.scheduling.simulation import simulate
 from benchmarks.scheduling.workloads import Submission
 from service.control.scheduling.claims import claim_of
 from service.control.state.job import Phase, Snapshot, StepTime
@@ -74,5 +74,5 @@ def test_a_long_job_does_not_absorb_every_arrival_and_departure():
         return Submission(name, time, ranks, ranks, steps, {size: (1.0, -(-ranks // size[1])) for size in sizes})
 
     shorts = [submit(f"short-{number}", 150.0 * number, 4, 30) for number in range(1, 17)]
-    long, *_ = replay([submit("long", 0.0, 64, 2400), *shorts], Muster("elastic"))
+    long, *_ = simulate([submit("long", 0.0, 64, 2400), *shorts], Muster("elastic"))
     assert 20 <= long.rescales <= 30

@@ -7,10 +7,10 @@ from random import Random
 import pytest
 
 from service.control.scheduling.allocate import allocate
-from service.control.scheduling.damping import History, count_losses, damp_cycles, note_offers
+from service.control.scheduling.damping import DampingHistory, count_losses, damp_cycles, note_offers
 from service.control.scheduling.granting import Approval
 from service.control.scheduling.lookahead import approve_suspensions
-from service.control.scheduling.preparation import Problem
+from service.control.scheduling.preparation import AllocationProblem
 from service.control.state.job import StepTime
 from service.control.state.observation import Capacity, Node
 from service.control.state.teams import Team
@@ -92,7 +92,7 @@ def settle(claims, curves, cluster, now, is_deferred):
     """Run passes until nothing changes. A deferred review follows its pass, as on a large cluster."""
     capacity, settings, past, _ = cluster
     approval = Approval() if is_deferred else None
-    history = History()
+    history = DampingHistory()
     for number in range(MAX_PASSES):
         if settings.policy == "elastic":
             claims = [
@@ -105,7 +105,7 @@ def settle(claims, curves, cluster, now, is_deferred):
         used = approval
         history = note_offers(history, claims, offers)
         if is_deferred:
-            approval = approve_suspensions(Problem(*inputs))
+            approval = approve_suspensions(AllocationProblem(*inputs))
         after = [follow(item, offers[item.job], now + number) for item in claims]
         check_bounds(after, capacity, settings)
         if after == claims and approval == used:

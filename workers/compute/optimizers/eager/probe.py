@@ -83,7 +83,7 @@ def _prepare_update(
     search = sharder.search
     update = sharder.make_update(optimizer, checks_stock=checks_stock)
     extra = {id(item): item.asnumpy() for item in sharder.program.extra_state}
-    used = {*map(id, (*optimizer.parameters, *update.take_fingerprint().parameters)), *extra}
+    used = {*map(id, (*optimizer.parameters, *update.hash_variables().parameters)), *extra}
     external = [item for key, item in search.external.items() if key in used]
     state = search.list_state(optimizer)
 
@@ -96,7 +96,7 @@ def _prepare_update(
     def run() -> str:
         scratch = Scratch()
         with restoring_bindings([*external, *state]):
-            with search.replaying_generators():
+            with search.rewinding_generators():
                 for parameters, fill in ((external, fill_external), (state, initialize)):
                     for item in parameters:
                         bind(item, scratch.get(item, fill))

@@ -81,7 +81,7 @@ class DeferredSearch(OptimizerSearch):
         return result if isinstance(result, str) else ""
 
     @contextmanager
-    def replaying_generators(self) -> Iterator[None]:
+    def rewinding_generators(self) -> Iterator[None]:
         """Give every call of the factory or an initializer the same random numbers, whenever it happens."""
         current = random.getstate(), np.random.get_state()
         _set_generators(*self._generators)
@@ -104,7 +104,7 @@ class DeferredSearch(OptimizerSearch):
 
     def _make(self, parameters: Sequence[Parameter]) -> nn.Optimizer:
         weights = self._network.parameters.values()
-        with self.replaying_generators(), deferring_state(weights) if self._defers else nullcontext():
+        with self.rewinding_generators(), deferring_state(weights) if self._defers else nullcontext():
             optimizer = super()._make(parameters)
         for item in self.list_state(optimizer):
             record_initial_value(item)

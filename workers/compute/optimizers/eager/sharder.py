@@ -98,7 +98,7 @@ class OptimizerSharder:
         # A cached optimizer keeps its memory, because a failed layout change may return to it.
         own = [item for item in self.search.list_state(optimizer) if id(item) in self._allocated] if old else []
         kept = {item.name: self._allocated[id(item)][1] for item in (*own, *old)}
-        with self.search.replaying_generators():
+        with self.search.rewinding_generators():
             for item in self.search.list_state(optimizer):
                 fill = partial(initialize, item) if previous is None else None
                 array = kept[item.name] if item.name in kept else allocate_like(item, fill)

@@ -13,7 +13,7 @@ from mindspore import nn
 from workers.compute.internals.cells import has_forward_hooks
 from workers.compute.optimizers.adamw import AdamW
 from workers.compute.optimizers.deferred import start_equal
-from workers.compute.optimizers.eager.fingerprint import Fingerprint, is_builtin, list_members
+from workers.compute.optimizers.eager.value_hasher import ValueHasher, is_builtin, list_members
 
 _NAMES = """
     ASGD AdaFactor AdaMax Adadelta Adagrad Adam AdamOffload AdamWeightDecay FTRL LazyAdam Momentum ProximalAdagrad
@@ -32,23 +32,23 @@ def is_stock(optimizer: nn.Cell, known: Collection[int]) -> bool:
     methods = [(name, item) for base in kind.mro() for name, item in vars(base).items() if type(item) is FunctionType]
     if any(name in vars(optimizer) or not is_builtin(item) for name, item in methods):
         return False
-    schedules = Fingerprint(known)
+    schedules = ValueHasher(known)
     schedules.add(find_user_code(optimizer, known))
     return not schedules.parameters
 
 
 def find_user_code(optimizer: nn.Cell, known: Collection[int]) -> list[Any]:
     """Return the user-defined cells and functions within an optimizer."""
-    fingerprint = Fingerprint(known)
-    fingerprint.add(optimizer)
-    return fingerprint.user_code
+    hasher = ValueHasher(known)
+    hasher.add(optimizer)
+    return hasher.user_code
 
 
 def is_restriction(local: nn.Optimizer, whole: nn.Optimizer, known: Collection[int]) -> bool:
     """Return whether `local` has the settings and the initial state that `whole` has for the same parameters."""
     position = {id(item): index for index, item in enumerate(whole.parameters)}
     indices = [position[id(item)] for item in local.parameters]
-    fingerprint = Fingerprint(known)
+    hasher = ValueHasher(known)
     members = dict(list_members(whole))
     if whole.is_group and whole.exec_weight_decay:
         members["exec_weight_decay"] = any(local.decay_flags)
@@ -57,7 +57,7 @@ def is_restriction(local: nn.Optimizer, whole: nn.Optimizer, known: Collection[i
         expected = members.get(name)
         if isinstance(expected, tuple | list | nn.CellList) and len(expected) == len(position):
             expected = [expected[index] for index in indices]
-        return name in SUMMARIES or fingerprint.add(actual) == fingerprint.add(expected)
+        return name in SUMMARIES or hasher.add(actual) == hasher.add(expected)
 
     state = {item.name: item for item in whole.get_parameters()}
     own = [item for item in local.get_parameters() if hasattr(item, "initial_value")]

@@ -16,7 +16,7 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.cells.graphs import Apply
 from workers.compute.internals.runtime import share_memory
-from workers.compute.optimizers.eager.fingerprint import Fingerprint
+from workers.compute.optimizers.eager.value_hasher import ValueHasher
 from workers.compute.rng.eager_checks import read_generators, refusing_random_operators
 
 METHODS = ("add_", "sub_", "mul_", "div_", "exp_", "floor_divide_", "remainder_")
@@ -45,23 +45,23 @@ class EagerUpdate(nn.Cell):  # type: ignore[misc]
         with without_jit(), _writing_in_place(self._constants), self._checking() if self._user_code else nullcontext():
             return self._update(gradients)
 
-    def take_fingerprint(self) -> Fingerprint:
+    def hash_variables(self) -> ValueHasher:
         """Hash the values that the user code can reach."""
-        fingerprint = Fingerprint(self._known)
+        hasher = ValueHasher(self._known)
         for name, value in self._user_code.items():
-            fingerprint.add(value, name)
-        return fingerprint
+            hasher.add(value, name)
+        return hasher
 
     @contextmanager
     def _checking(self) -> Iterator[None]:
-        before = self.take_fingerprint()
+        before = self.hash_variables()
         generators = read_generators()
         memories = [(item, share_memory(item)) for item in before.parameters if id(item) in self._known]
         with refusing_random_operators(Reason.of("who_update")):
             yield
         if read_generators() != generators:
             raise ProgramError(Reason.of("refused_update"))
-        for path, value in self.take_fingerprint().variables.items():
+        for path, value in self.hash_variables().variables.items():
             if before.variables.get(path) != value:
                 raise ProgramError(Reason.of("optimizer_hidden_state", name=path.replace(".__class__", "")))
         if moved := [item.name for item, memory in memories if item.data_ptr() != memory.data_ptr()]:

@@ -1,4 +1,4 @@
-"""Trains tests/programs/compact in one process. Reads spec fields from each line, and prints the outcome as JSON."""
+"""Trains tests/programs/half_storage in one process. Reads spec fields by line, and prints JSON outcomes."""
 
 import json
 import sys
@@ -13,7 +13,7 @@ from workers.compute.engine.executor import MicroBatch
 from workers.compute.internals.memory_pool import USED, read_pool
 from workers.rank.preparation import prepare
 
-PROGRAM = Path(__file__).parents[1] / "programs" / "compact"
+PROGRAM = Path(__file__).parents[1] / "programs" / "half_storage"
 
 
 def train(fields, page):

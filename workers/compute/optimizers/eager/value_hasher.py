@@ -29,7 +29,7 @@ GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
 ITERATORS: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(range(0))))
 
 
-class Fingerprint:
+class ValueHasher:
     """Hashes values. Parameters whose ids are in `known` are hashed by name, and other tensors by value."""
 
     def __init__(self, known: Collection[int]) -> None:

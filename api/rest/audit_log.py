@@ -10,7 +10,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from service.backend import Backend
 from service.errors import StoreUnavailable
-from service.store.audit import AuditEntry
+from service.store.audit_log import AuditLogEntry
 
 log = structlog.get_logger()
 READ_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -20,17 +20,17 @@ MAX_NAME = 63
 MAX_TEXT = 255
 
 
-def annotate_audit(request: Request, **fields: str) -> None:
+def annotate_audit_log(request: Request, **fields: str) -> None:
     """Set the `user`, `action`, `target` or `team` of the request's entry. With `action`, any request is recorded."""
-    request.state.audit = getattr(request.state, "audit", {}) | fields
+    request.state.audit_log = getattr(request.state, "audit_log", {}) | fields
 
 
-def skip_audit(request: Request) -> None:
+def skip_audit_log(request: Request) -> None:
     """Leave out a request that changes nothing, or that is one of many in a single operation."""
-    request.state.skips_audit = True
+    request.state.skips_audit_log = True
 
 
-class AuditMiddleware:
+class AuditLogMiddleware:
     """Records a request before its response starts, so that a client that has the response finds the entry."""
 
     def __init__(self, app: ASGIApp, backend: Backend) -> None:
@@ -60,22 +60,22 @@ class AuditMiddleware:
             raise
 
     async def _record(self, request: Request, status: int) -> None:
-        if not _is_audited(request):
+        if not _is_logged(request):
             return
-        entry = AuditEntry(self._backend.now(), status=status, **_describe_request(request))
+        entry = AuditLogEntry(self._backend.now(), status=status, **_describe_request(request))
         if status == 503:  # a second wait for an unavailable database would only delay the response
             log.warning("audit entry not stored", why="service unavailable", **asdict(entry))
             return
         try:
-            await run_in_threadpool(self._backend.audit.record, entry)
+            await run_in_threadpool(self._backend.audit_log.record, entry)
         except StoreUnavailable as error:  # the request has taken effect, so the client must get its response
             log.warning("audit entry not stored", why=str(error), **asdict(entry))
 
 
-def _is_audited(request: Request) -> bool:
+def _is_logged(request: Request) -> bool:
     state = request.scope.get("state", {})
     is_change = request.method not in READ_METHODS and "caller" in state
-    return (is_change or "action" in state.get("audit", ())) and "skips_audit" not in state
+    return (is_change or "action" in state.get("audit_log", ())) and "skips_audit_log" not in state
 
 
 def _describe_request(request: Request) -> dict[str, str]:
@@ -86,7 +86,7 @@ def _describe_request(request: Request) -> dict[str, str]:
         "action": f"{request.method} {request.scope['path'] if route is None else route.path}",
         "target": "/".join(map(str, request.path_params.values())),
         "team": request.path_params.get("team", ""),
-    } | getattr(request.state, "audit", {})
+    } | getattr(request.state, "audit_log", {})
     return {name: _clean(text)[: MAX_NAME if name in ("user", "team") else MAX_TEXT] for name, text in fields.items()}
 
 

@@ -11,7 +11,7 @@ from api.rest.problems import Problem
 from api.rest.schemas import derive_model
 from api.rest.times import parse_time
 from api.sdk import users as responses
-from service.store.audit import AuditFilter, Outcome
+from service.store.audit_log import AuditLogFilter, Outcome
 from workers.common.messages.reason import Reason
 
 router = APIRouter()
@@ -45,8 +45,8 @@ def search_audit_log(
 ) -> AuditPage:
     """List state-changing requests and sign-ins. Operators see all entries, and team admins those of their teams."""
     start = None if since is None else parse_time("since", since, back.now(), INVALID_TIME)
-    wanted = AuditFilter(_select_teams(caller, team), user, action, target, outcome, start, before)
-    rows = back.audit.search(wanted, limit + 1)
+    wanted = AuditLogFilter(_select_teams(caller, team), user, action, target, outcome, start, before)
+    rows = back.audit_log.search(wanted, limit + 1)
     following = rows[limit - 1]["id"] if len(rows) > limit else None
     return AuditPage(items=[AuditView(**row) for row in rows[:limit]], next=following)
 

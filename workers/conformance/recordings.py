@@ -22,7 +22,7 @@ from workers.numerics.state import Array
 
 SKETCH_SIZE = 251
 """A prime, so that the rows of a matrix do not align with it. A smaller tensor is recorded exactly."""
-FINGERPRINT_ELEMENTS = 256
+DIGEST_ELEMENTS = 256
 SHARED_GENERATORS = -3, -2, -1
 DROPOUT, UNIFORM, NORMAL = SHARED_GENERATORS
 """The ids of the generators behind functions such as `ops.dropout`. That of an `nn.Dropout` is its index."""
@@ -39,7 +39,7 @@ class Piece(msgspec.Struct, frozen=True):
     shape: tuple[int, ...]
     axis: int
     offset: int
-    fingerprint: int
+    digest: int = msgspec.field(name="fingerprint")
     start: int | None
     """The position of the values in the rank's weights file, or None if they are the initial ones."""
 
@@ -64,7 +64,7 @@ class Draws(msgspec.Struct, frozen=True):
     count: int
 
 
-class Segment(msgspec.Struct, frozen=True):
+class GeneratorSegment(msgspec.Struct, frozen=True):
     """A stretch of a pass that drew from the global generators of NumPy or Python."""
 
     position: tuple[int, ...]
@@ -73,7 +73,7 @@ class Segment(msgspec.Struct, frozen=True):
     """A digest of the generators' states after it."""
 
 
-class Output(msgspec.Struct, frozen=True):
+class OutputSketch(msgspec.Struct, frozen=True):
     """The sketch of a block's first floating-point output."""
 
     call: int
@@ -91,8 +91,8 @@ class Pass(msgspec.Struct):
     """The sum and the weight."""
     sketches: list[Sketch] = []
     draws: list[Draws] = []
-    segments: list[Segment] = []
-    outputs: list[Output] = []
+    segments: list[GeneratorSegment] = []
+    outputs: list[OutputSketch] = []
 
 
 class StepRecord(msgspec.Struct, frozen=True):
@@ -103,7 +103,7 @@ class StepRecord(msgspec.Struct, frozen=True):
     passes: list[Pass]
 
 
-class Update(msgspec.Struct, frozen=True):
+class OptimizerUpdate(msgspec.Struct, frozen=True):
     """One call of the optimizer."""
 
     step: int
@@ -128,29 +128,29 @@ class EvaluationRecord(msgspec.Struct, frozen=True):
     metrics: dict[str, float]
 
 
-class Evidence(msgspec.Struct, frozen=True):
+class RankRecording(msgspec.Struct, frozen=True):
     """The records of one model-parallel rank."""
 
     shapes: list[tuple[int, ...]]
     """The shapes of all parameters of the program."""
     steps: list[StepRecord]
-    obstacle: tuple[str, Json | None] | None = None
+    skip_reason: tuple[str, Json | None] | None = msgspec.field(default=None, name="obstacle")
     """The message that says why there are no steps."""
-    updates: list[Update] = []
+    updates: list[OptimizerUpdate] = []
     """Consecutive updates, beginning on the weights of the first recorded step."""
     optimizer_state: dict[str, StateTensor] = {}
     """The state before them by name, unless it is the initial one."""
-    update_obstacle: tuple[str, Json | None] | None = None
+    update_skip_reason: tuple[str, Json | None] | None = msgspec.field(default=None, name="update_obstacle")
     """The message that says why there are no updates."""
     evaluation: EvaluationRecord | None = None
 
 
-class Request(msgspec.Struct, frozen=True):
+class ReferenceRequest(msgspec.Struct, frozen=True):
     """The input of a reference process."""
 
     work: Work
     recording: str
-    """The key prefix of the evidence."""
+    """The key prefix of the recording."""
     method: Literal["pynative", "streamed", "graph"]
     """`streamed` runs only the forward pass, in PyNative mode, on weights in a memory-mapped file."""
 
@@ -178,10 +178,10 @@ def expand_sketch(values: Array, shape: tuple[int, ...]) -> Array:
     return flat.reshape(shape)
 
 
-def take_fingerprint(array: Array, *, is_compact: bool = False) -> int:
-    """Return a digest of evenly spaced elements. The reference holds a compact weight in float32."""
-    sample = array.flat[:: array.size // FINGERPRINT_ELEMENTS + 1]
-    return xxhash.xxh3_64_intdigest((sample.astype(np.float32) if is_compact else sample).tobytes())
+def digest_elements(array: Array, *, has_half_storage: bool = False) -> int:
+    """Return a digest of evenly spaced elements. The reference holds a half-stored weight in float32."""
+    sample = array.flat[:: array.size // DIGEST_ELEMENTS + 1]
+    return xxhash.xxh3_64_intdigest((sample.astype(np.float32) if has_half_storage else sample).tobytes())
 
 
 def digest_samples(arrays: Sequence[Array]) -> int:
@@ -208,12 +208,12 @@ def name_layout(layout: Layout) -> str:
 
 
 def locate_recordings(job: str, layout: str = "") -> str:
-    """Return the key prefix of a job's evidence, or of that for one layout."""
+    """Return the key prefix of a job's recordings, or of those for one layout."""
     return f"{conformance_folder(job)}/evidence/{layout}".rstrip("/")
 
 
 def locate_recording(job: str, layout: Layout, generation: int) -> str:
-    """Return the key prefix of one generation's evidence. It ends with the number of ranks that contribute."""
+    """Return the key prefix of one generation's recording. It ends with the number of ranks that contribute."""
     return f"{locate_recordings(job, name_layout(layout))}/{generation}-{layout.network}"
 
 
@@ -227,10 +227,12 @@ def count_parts(recording: str) -> int:
     return int(recording.rpartition("-")[2])
 
 
-def put_evidence(storage: Storage, recording: str, part: int, evidence: Evidence, weights: Sequence[bytes]) -> None:
+def put_rank_recording(
+    storage: Storage, recording: str, part: int, recorded: RankRecording, weights: Sequence[bytes]
+) -> None:
     """Store a rank's part of a recording."""
     storage.put_stream(f"{recording}/{part}.weights", weights)
-    storage.put(f"{recording}/{part}.msgpack", msgspec.msgpack.encode(evidence))
+    storage.put(f"{recording}/{part}.msgpack", msgspec.msgpack.encode(recorded))
 
 
 def list_recordings(storage: Storage, job: str) -> list[str]:
@@ -241,10 +243,10 @@ def list_recordings(storage: Storage, job: str) -> list[str]:
     return [recording for recording, count in parts.items() if count == count_parts(recording)]
 
 
-def read_recording(storage: Storage, recording: str) -> list[Evidence]:
-    """Return the evidence of each part. Raises msgspec.DecodeError if one is missing or damaged."""
+def read_recording(storage: Storage, recording: str) -> list[RankRecording]:
+    """Return the records of each rank. Raises msgspec.DecodeError if one is missing or damaged."""
     keys = (f"{recording}/{part}.msgpack" for part in range(count_parts(recording)))
-    return [msgspec.msgpack.decode(storage.read(key) or b"", type=Evidence) for key in keys]
+    return [msgspec.msgpack.decode(storage.read(key) or b"", type=RankRecording) for key in keys]
 
 
 def make_verdict(layout: str, outcome: str, text: Reason) -> Verdict:
@@ -258,7 +260,7 @@ def skip(layout: str, why: str) -> Verdict:
 
 
 def put_verdict(storage: Storage, job: str, verdict: Verdict) -> None:
-    """Store a layout's verdict, unless it has one, and delete its evidence."""
+    """Store a layout's verdict, unless it has one, and delete its recordings."""
     storage.put(f"{conformance_folder(job)}/verdicts/{verdict.layout}.json", msgspec.json.encode(verdict))
     if verdict.layout:
         storage.delete_tree(locate_recordings(job, verdict.layout))

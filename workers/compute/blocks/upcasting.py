@@ -1,6 +1,6 @@
-"""Selection of the compact weights (cells/compact.py), and their widening for the duration of a call.
+"""Selection of the half-stored weights (cells/half_storage.py), and their upcast for the duration of a call.
 
-No float32 copy lives from the forward to the backward pass, which widens the weights again.
+No float32 copy lives from the forward to the backward pass, which upcasts the weights again.
 """
 
 from collections import Counter
@@ -14,7 +14,13 @@ from mindspore import Parameter, Tensor, nn
 
 from workers.compute.blocks.differentiation import replacing_saved
 from workers.compute.blocks.structure import Structure
-from workers.compute.cells.compact import get_storage, is_compact, wants_compact, widen_into, widen_to_tensor
+from workers.compute.cells.half_storage import (
+    get_storage,
+    has_half_storage,
+    upcast_into,
+    upcast_to_tensor,
+    wants_half_storage,
+)
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import Value, make_tensor, may_share_memory, view_tensor
 from workers.compute.engine.side_effects import has_changed, refuse_undeclared, take_snapshot
@@ -25,24 +31,24 @@ from workers.compute.optimizers.memory import allocate_like
 from workers.compute.tensor_parallel.vocabulary import TablePartition, VocabCrossEntropy
 
 
-def list_compactable(structure: Structure) -> list[Parameter]:
-    """Return the frozen parameters that the program has marked, and that can be widened per call."""
+def list_half_storable(structure: Structure) -> list[Parameter]:
+    """Return the frozen parameters that the program has marked, and that can be upcast per call."""
     kept = {id(item) for cell in structure.outer.values() for item in get_own_parameters(cell).values()}
     for cell in structure.cells:
         # `bprop` runs after the call. An unchunked loss would need its whole table in both types.
         if cell.has_bprop or (isinstance(cell, VocabCrossEntropy) and not cell.is_chunked):
             kept.update(map(id, structure.blocks[id(cell)].parameters))
     own = {id(item): item for cell in structure.cells for item in get_own_parameters(cell).values()}
-    marked = (item for key, item in own.items() if wants_compact(item) and key not in kept)
+    marked = (item for key, item in own.items() if wants_half_storage(item) and key not in kept)
     return [item for item in marked if item.dtype == ms.float32 and not needs_gradient(item)]
 
 
-def call_widened(cell: nn.Cell, call: Callable[[], Any]) -> Any:
-    """Run a cell as Python, with values in its own compact weights. Some layers widen only what they read."""
-    weights = [item for item in get_own_parameters(cell).values() if is_compact(item)]
+def call_upcast(cell: nn.Cell, call: Callable[[], Any]) -> Any:
+    """Run a cell as Python, with values in its own half-stored weights. Some layers upcast only what they read."""
+    weights = [item for item in get_own_parameters(cell).values() if has_half_storage(item)]
     if not weights or isinstance(cell, TablePartition | GroupedLinear):
         return call()
-    copies = [*map(_widen, weights)]
+    copies = [*map(_upcast, weights)]
     by_address = dict(zip(map(autograd.get_address, copies), weights, strict=True))
     with autograd.rebinding(weights, copies), replacing_saved(partial(_pack_weight, by_address)):
         before = [*map(_identify_values, weights)]
@@ -51,8 +57,8 @@ def call_widened(cell: nn.Cell, call: Callable[[], Any]) -> Any:
     return result
 
 
-def _widen(weight: Parameter) -> Tensor:
-    return widen_to_tensor(view_tensor(get_storage(weight)))
+def _upcast(weight: Parameter) -> Tensor:
+    return upcast_to_tensor(view_tensor(get_storage(weight)))
 
 
 def _identify_values(weight: Parameter) -> tuple[int, int]:
@@ -60,35 +66,35 @@ def _identify_values(weight: Parameter) -> tuple[int, int]:
 
 
 def _pack_weight(weights: dict[int, Parameter], saved: Tensor) -> Callable[[], Tensor] | None:
-    """Return a function that recreates a saved tensor, if that is a widened weight or a view of one."""
+    """Return a function that recreates a saved tensor, if that is an upcast weight or a view of one."""
     if (weight := weights.get(autograd.get_address(saved))) is None:
         return None
     if saved.shape == weight.shape and saved.is_contiguous():
-        return partial(_widen, weight)
+        return partial(_upcast, weight)
     layout = saved.shape, saved.stride(), saved.storage_offset()
-    return lambda: autograd.view_strided(_widen(weight), *layout)
+    return lambda: autograd.view_strided(_upcast(weight), *layout)
 
 
-class WideningBuffers:
-    """The float32 memory of compact weights in graphs. All graphs share it, because each keeps its last operands."""
+class UpcastBuffers:
+    """The float32 memory of half-stored weights in graphs. All graphs share it, as each keeps its last operands."""
 
     def __init__(self) -> None:
         self._buffers = dict[tuple[tuple[int, ...], int], Value]()
 
     @contextmanager
     def binding(self, parameters: Sequence[Parameter], written: Sequence[bool]) -> Iterator[None]:
-        """Widen a graph's compact weights, always to the same addresses. It must not change those flagged `written`."""
-        weights = [*filter(is_compact, parameters)]
+        """Upcast a graph's half-stored weights to fixed addresses. Those flagged `written` must not change."""
+        weights = [*filter(has_half_storage, parameters)]
         counts = Counter[tuple[int, ...]]()
         memories = []
         for item in weights:
             counts[item.shape] += 1
             if (key := (item.shape, counts[item.shape])) not in self._buffers:
                 self._buffers[key] = allocate_like(item)
-            widen_into(view_tensor(get_storage(item)), self._buffers[key])
+            upcast_into(view_tensor(get_storage(item)), self._buffers[key])
             memories.append(make_tensor(self._buffers[key]))
         with autograd.rebinding(weights, memories):
-            watched = (item for item, flag in zip(parameters, written, strict=True) if flag and is_compact(item))
+            watched = (item for item, flag in zip(parameters, written, strict=True) if flag and has_half_storage(item))
             snapshots = [(item, take_snapshot(view_tensor(item))) for item in watched]
             yield
             refuse_undeclared([item.name for item, old in snapshots if has_changed(view_tensor(item), old)])

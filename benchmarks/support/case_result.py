@@ -12,7 +12,7 @@ rank count, or fails with an error that Muster did not diagnose.
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class CaseResult:
     """One row of the compatibility matrix."""
 
     name: str

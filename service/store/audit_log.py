@@ -13,17 +13,17 @@ from sqlalchemy import Connection, Engine
 from service.errors import StoreUnwritable
 from service.store.engine import writing_in_turn
 from service.store.repository import Repository
-from service.store.tables.identity import audit
+from service.store.tables.identity import audit_log
 
 Outcome = Literal["ok", "denied", "failed"]
 REPEAT_WINDOW = timedelta(minutes=1)
 """Identical unsuccessful requests within this time share one entry, so that a retry loop cannot flood the log."""
 MAX_DEFERRED_ENTRIES = 10_000
-OUTCOME = sa.case((audit.c.status < 400, "ok"), (audit.c.status.in_((401, 403, 404)), "denied"), else_="failed")
+OUTCOME = sa.case((audit_log.c.status < 400, "ok"), (audit_log.c.status.in_((401, 403, 404)), "denied"), else_="failed")
 
 
 @dataclass(frozen=True, slots=True)
-class AuditEntry:
+class AuditLogEntry:
     """One request. `user` is empty for a failed sign-in, and `status` is the HTTP status."""
 
     at: datetime
@@ -35,7 +35,7 @@ class AuditEntry:
 
 
 @dataclass(frozen=True, slots=True)
-class AuditFilter:
+class AuditLogFilter:
     """Parameters of an audit log query. An entry must match all that are not None."""
 
     teams: Collection[str] | None = None
@@ -50,15 +50,15 @@ class AuditFilter:
     """Matches entries with a lower id."""
 
 
-class AuditStore(Repository):
+class AuditLogStore(Repository):
     """Appends to and queries the audit log."""
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine)
-        self._deferred: deque[AuditEntry] = deque()
+        self._deferred: deque[AuditLogEntry] = deque()
         self._flushing = Lock()
 
-    def record(self, entry: AuditEntry) -> None:
+    def record(self, entry: AuditLogEntry) -> None:
         """Append an entry. While the disk refuses it, keep it for `flush`: a deletion succeeds even then."""
         try:
             self._append(entry)
@@ -74,29 +74,33 @@ class AuditStore(Repository):
                 self._append(self._deferred[0])
                 self._deferred.popleft()
 
-    def _append(self, entry: AuditEntry) -> None:
+    def _append(self, entry: AuditLogEntry) -> None:
         with writing_in_turn(self._engine) as connection:
             if entry.status >= 400 and _count_repeat(connection, entry):
                 return
-            connection.execute(sa.insert(audit), asdict(entry))
+            connection.execute(sa.insert(audit_log), asdict(entry))
 
-    def search(self, wanted: AuditFilter, limit: int) -> list[dict[str, Any]]:
+    def search(self, wanted: AuditLogFilter, limit: int) -> list[dict[str, Any]]:
         """Return matching entries, newest first."""
         conditions = [
-            None if wanted.teams is None else audit.c.team.in_(sorted(wanted.teams)),
-            None if wanted.user is None else audit.c.user == wanted.user,
-            None if wanted.action is None else audit.c.action.icontains(wanted.action, autoescape=True),
-            None if wanted.target is None else audit.c.target.icontains(wanted.target, autoescape=True),
+            None if wanted.teams is None else audit_log.c.team.in_(sorted(wanted.teams)),
+            None if wanted.user is None else audit_log.c.user == wanted.user,
+            None if wanted.action is None else audit_log.c.action.icontains(wanted.action, autoescape=True),
+            None if wanted.target is None else audit_log.c.target.icontains(wanted.target, autoescape=True),
             None if wanted.outcome is None else OUTCOME.in_([wanted.outcome]),
-            None if wanted.since is None else audit.c.at >= wanted.since,
-            None if wanted.before is None else audit.c.id < wanted.before,
+            None if wanted.since is None else audit_log.c.at >= wanted.since,
+            None if wanted.before is None else audit_log.c.id < wanted.before,
         ]
-        query = sa.select(audit, OUTCOME.label("outcome")).where(*[item for item in conditions if item is not None])
-        return self._read_rows(query.order_by(audit.c.id.desc()).limit(limit))
+        query = sa.select(audit_log, OUTCOME.label("outcome")).where(*[item for item in conditions if item is not None])
+        return self._read_rows(query.order_by(audit_log.c.id.desc()).limit(limit))
 
 
-def _count_repeat(connection: Connection, entry: AuditEntry) -> bool:
+def _count_repeat(connection: Connection, entry: AuditLogEntry) -> bool:
     """Increment the count of a recent identical entry. Returns False if there is none."""
-    same = [audit.c[name] == value for name, value in asdict(entry).items() if name != "at"]
-    update = sa.update(audit).where(*same, audit.c.at > entry.at - REPEAT_WINDOW).values(count=audit.c["count"] + 1)
+    same = [audit_log.c[name] == value for name, value in asdict(entry).items() if name != "at"]
+    update = (
+        sa.update(audit_log)
+        .where(*same, audit_log.c.at > entry.at - REPEAT_WINDOW)
+        .values(count=audit_log.c["count"] + 1)
+    )
     return connection.execute(update).rowcount > 0

@@ -1,4 +1,4 @@
-"""Exactly-once audit: the expected sample ledger, a hash chain of consumed sample ids.
+"""Exactly-once check: the expected sample ledger, a hash chain of consumed sample ids.
 
 It is computed from the sampler alone, independently of ranks, datasets and logs.
 """
@@ -9,18 +9,18 @@ from functools import lru_cache
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import EMPTY, State, ids_digest
 
-MAX_SHARDS_AUDITED = 5_000_000
-"""Maximum number of micro-batches to audit. This many take about ten seconds."""
+MAX_MICRO_BATCHES = 5_000_000
+"""Maximum number of micro-batches to check. This many take about ten seconds."""
 STEPS_PER_CHUNK = 500
-"""Cache granularity in steps. A running job is audited repeatedly."""
+"""Cache granularity in steps. A running job is checked repeatedly."""
 
 
 def expected_ledger(sampling: Sampling, steps: int, dropped: Iterable[Sequence[int]] = ()) -> str | None:
     """Return the expected ledger after `steps` steps, or None if it is too expensive. See History.dropped."""
-    if steps * sampling.shards > MAX_SHARDS_AUDITED:
+    if steps * sampling.shards > MAX_MICRO_BATCHES:
         return None
     ledger = EMPTY
-    pairs = tuple((step, kept) for step, kept in dropped)
+    pairs = tuple((step, restore_step) for step, restore_step in dropped)
     for begin in range(0, steps, STEPS_PER_CHUNK):
         ledger = _fed(sampling, ledger, begin, min(begin + STEPS_PER_CHUNK, steps), pairs)
     return ledger.hex()
@@ -30,8 +30,12 @@ def expected_ledger(sampling: Sampling, steps: int, dropped: Iterable[Sequence[i
 def _fed(sampling: Sampling, ledger: bytes, begin: int, end: int, dropped: tuple[tuple[int, int], ...]) -> bytes:
     """Return the ledger after the steps from `begin` up to `end`, given the ledger before them."""
     state = State({}, (), ledger=ledger)
-    kept = dict(dropped)
+    restore_step = dict(dropped)
     for step in range(begin, end):
-        shards = range(sampling.occupied(step))
-        state.feed(tuple((shard, ids_digest(sampling.ids(step, shard))) for shard in shards), False, kept.get(step + 1))
+        micro_batches = range(sampling.occupied(step))
+        state.feed(
+            tuple((micro_batch, ids_digest(sampling.ids(step, micro_batch))) for micro_batch in micro_batches),
+            False,
+            restore_step.get(step + 1),
+        )
     return state.ledger

@@ -1,4 +1,4 @@
-name: compact
+name: half-storage
 program: program:build
 execution: blocks
 shards: 2

@@ -22,7 +22,7 @@ from workers.numerics.state import sha256_of
 from workers.weights.pretrained.files import index_weights
 
 pytestmark = pytest.mark.mindspore
-PROGRAM = ROOT / "tests" / "programs" / "compact"
+PROGRAM = ROOT / "tests" / "programs" / "half_storage"
 WIDTH = 259
 SHAPES = {f"layers.{index}.weight": (WIDTH, WIDTH) for index in range(4)}
 SHAPES |= {"table": (75, WIDTH), "trained.weight": (WIDTH, WIDTH), "trained.bias": (WIDTH,)}
@@ -39,12 +39,12 @@ def write_weights(folder, dtype):
 
 @contextmanager
 def open_trainer(folder, **environment):
-    command = [sys.executable, "-m", "tests.numerics.compact_check", folder / "phase"]
+    command = [sys.executable, "-m", "tests.numerics.half_storage_check", folder / "phase"]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen(command, cwd=ROOT, env=os.environ | environment, **pipes) as process:
 
-        def run(case, dtype, fields, compact=True):
-            params = {"case": case, "weights": write_weights(folder, dtype), "compact": compact}
+        def run(case, dtype, fields, half_stored=True):
+            params = {"case": case, "weights": write_weights(folder, dtype), "half_storage": half_stored}
             print(json.dumps(fields | {"params": params}), file=process.stdin, flush=True)
             return json.loads(process.stdout.readline())
 
@@ -53,13 +53,13 @@ def open_trainer(folder, **environment):
 
 @pytest.fixture(scope="module")
 def trainer(tmp_path_factory):
-    with open_trainer(tmp_path_factory.mktemp("compact")) as run:
+    with open_trainer(tmp_path_factory.mktemp("half_storage")) as run:
         yield run
 
 
 def compare_storage(trainer, case, dtype, fields):
     found = trainer(case, dtype, fields)
-    assert found["result"] == trainer(case, dtype, fields, compact=False)["result"]
+    assert found["result"] == trainer(case, dtype, fields, half_stored=False)["result"]
     assert np.isfinite(found["result"][1:]).all()
     assert found["dtypes"] == {name: "float32" if "trained" in name else dtype for name in found["dtypes"]}
     return found
@@ -81,7 +81,7 @@ def compare_storage(trainer, case, dtype, fields):
 def test_results_equal_those_of_float32_storage(trainer, execution, case, dtype, fields):
     found = compare_storage(trainer, case, dtype, fields | {"execution": execution})
     if case == "plain":
-        assert 0 < found["saved_bytes"] < 4 * WIDTH * WIDTH, "the tape keeps no widened weight"
+        assert 0 < found["saved_bytes"] < 4 * WIDTH * WIDTH, "the tape keeps no upcast weight"
 
 
 def test_the_tape_keeps_no_tensor_that_a_custom_gradient_ignores(trainer):
@@ -121,15 +121,15 @@ def resume(scratch, ranks, **fields):
 
 
 def test_checkpoints_resume_in_either_type(tmp_path):
-    compact = {"weights": write_weights(tmp_path, "bfloat16")}
-    wide = compact | {"compact": False}
+    half_stored = {"weights": write_weights(tmp_path, "bfloat16")}
+    wide = half_stored | {"half_storage": False}
     expected = train(
-        PROGRAM, 1, tmp_path / "whole", params=compact, steps=4, execution="eager", conformance="on"
+        PROGRAM, 1, tmp_path / "whole", params=half_stored, steps=4, execution="eager", conformance="on"
     ).result
     assert [verdict.outcome for verdict in expected.conformance] == ["passed"]
     train(PROGRAM, 1, tmp_path, params=wide, steps=1, execution="eager")
-    resume(tmp_path, 1, params=compact, steps=2)
-    digest = resume(tmp_path, 2, params=compact, steps=3, layout={"stages": 2})
+    resume(tmp_path, 1, params=half_stored, steps=2)
+    digest = resume(tmp_path, 2, params=half_stored, steps=3, layout={"stages": 2})
     assert list_stored_types(tmp_path)["layers.3.weight"] == "bfloat16"
     assert sha256_of(export(tmp_path, raw=True)) == digest
     assert resume(tmp_path, 1, params=wide, steps=4) == expected.weights_sha256

@@ -3,8 +3,8 @@
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
+from benchmarks.support.case_result import CaseResult
 from benchmarks.support.trial import Make, TrialResult, attempt, train_reference
-from benchmarks.support.verdict import Verdict
 from workers.common.errors import ProgramError
 
 Result = TypeVar("Result")
@@ -14,7 +14,7 @@ FRAMES = ("- ", "Exception thrown from dataset pipeline")
 
 def judge(
     name: str, make: Make, plain: Make | None = None, compared: Callable[[str], bool] = lambda name: True
-) -> Verdict:
+) -> CaseResult:
     """Run a trial and classify it; see `attempt`."""
     result = outcome(lambda: attempt(make, plain or make, compared))
     if isinstance(result, Exception):
@@ -30,26 +30,26 @@ def outcome(compute: Callable[[], Result]) -> Result | Exception:
         return error
 
 
-def classify(name: str, result: TrialResult) -> Verdict:
+def classify(name: str, result: TrialResult) -> CaseResult:
     """Classify a completed trial."""
     if result.by_rank:
-        return Verdict(name, "wrong", f"other bits for another number of ranks: {', '.join(result.by_rank[:3])}")
+        return CaseResult(name, "wrong", f"other bits for another number of ranks: {', '.join(result.by_rank[:3])}")
     if result.apart:
         first, difference = next(iter(result.apart.items()))
-        return Verdict(name, "wrong", f"{first} is {difference}")
+        return CaseResult(name, "wrong", f"{first} is {difference}")
     if not result.moved:
-        return Verdict(name, "wrong", "nothing was trained")
+        return CaseResult(name, "wrong", "nothing was trained")
     # Drop the layer's path in the test network, which is meaningless to readers.
     notes = [note.partition(": ")[2] if note.startswith("layers.") else note for note in result.notes]
-    return Verdict(name, "noted", "; ".join(notes)) if notes else Verdict(name, "works")
+    return CaseResult(name, "noted", "; ".join(notes)) if notes else CaseResult(name, "works")
 
 
-def failed(name: str, error: Exception, run_reference: Callable[[], Any]) -> Verdict:
+def failed(name: str, error: Exception, run_reference: Callable[[], Any]) -> CaseResult:
     """Classify a failure, attributing it to MindSpore if it also occurs without Muster."""
     reference = outcome(run_reference)
     if isinstance(reference, Exception):
-        return Verdict(name, "cannot", summarize_error(reference))
-    return Verdict(name, "refused" if isinstance(error, ProgramError) else "wrong", summarize_error(error))
+        return CaseResult(name, "cannot", summarize_error(reference))
+    return CaseResult(name, "refused" if isinstance(error, ProgramError) else "wrong", summarize_error(error))
 
 
 def summarize_error(error: Exception) -> str:
@@ -61,7 +61,7 @@ def summarize_error(error: Exception) -> str:
 
 def judge_layers(
     layers: Mapping[str, Any], program: Callable[[Sequence[Any], bool], Make], draws: Callable[[Any], bool]
-) -> list[Verdict]:
+) -> list[CaseResult]:
     """Test many layers in one graph, which compiles ten times faster, and bisect on failure."""
     names = list(layers)
     cells = list(layers.values())
@@ -76,7 +76,7 @@ def judge_layers(
     if isinstance(result, Exception):
         half = len(names) // 2
         parts = (dict(list(layers.items())[:half]), dict(list(layers.items())[half:]))
-        return [verdict for part in parts for verdict in judge_layers(part, program, draws)]
+        return [case_result for part in parts for case_result in judge_layers(part, program, draws)]
     return [classify(name, _select_layer(result, f"layers.{number}.")) for number, name in enumerate(names)]
 
 

@@ -1,4 +1,4 @@
-"""The work of `muster chat` and `muster generate`: loading of the models, and streaming of their answers."""
+"""The work of `muster chat` and `muster generate`: loading of the models, and streaming of their completions."""
 
 import json
 import math
@@ -19,11 +19,11 @@ from api.cli.shell import connect, err, find_jobs, read_hub_variables
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.hub_access import read_hub_access
-from workers.inference.codec import Codec
-from workers.inference.decoding import Completion, Model
+from workers.inference.chat_tokenizer import ChatTokenizer
+from workers.inference.decoding import CausalModel, Completion
 from workers.inference.folder import is_model_folder, locate_base, locate_model
 from workers.inference.prompts import VARIABLES_FIELD, Prompt
-from workers.inference.sampling import Sampling, read_generation_config
+from workers.inference.sampling import TokenSampling, read_generation_config
 from workers.weights.huggingface.adapter_config import read_json
 from workers.weights.huggingface.tokens import GENERATION_CONFIG
 from workers.weights.pretrained.hub import HUB_ID, ModelSource
@@ -34,19 +34,21 @@ UNSAFE_CHARACTERS = re.compile("[\x7f-\x9f\u2028\u2029\ud800-\udfff]")
 
 
 @dataclass(frozen=True, slots=True)
-class Session:
+class ChatSession:
     """The loaded models by label. All get the same chat template, stop tokens and random numbers."""
 
-    models: dict[str, Model]
-    codec: Codec
-    sampling: Sampling
-    base_codec: Codec | None = None
-    """Replaces `codec` for the base model, whose vocabulary may be smaller."""
+    models: dict[str, CausalModel]
+    chat_tokenizer: ChatTokenizer
+    sampling: TokenSampling
+    base_chat_tokenizer: ChatTokenizer | None = None
+    """Replaces `chat_tokenizer` for the base model, whose vocabulary may be smaller."""
 
-    def answer(self, label: str, prompt: Prompt, number: int, *, is_streamed: bool = True) -> Completion:
-        """Generate an answer, and print it as it grows."""
-        codec = self.base_codec if label == "base" and self.base_codec else self.codec
-        completion = Completion(self.models[label], codec, prompt, self.sampling, number)
+    def complete(self, label: str, prompt: Prompt, number: int, *, is_streamed: bool = True) -> Completion:
+        """Generate a completion, and print it as it grows."""
+        chat_tokenizer = (
+            self.base_chat_tokenizer if label == "base" and self.base_chat_tokenizer else self.chat_tokenizer
+        )
+        completion = Completion(self.models[label], chat_tokenizer, prompt, self.sampling, number)
         prefix = f"{label}: "
         with _deferring_interrupt() as interrupted:
             for piece in completion:
@@ -60,9 +62,9 @@ class Session:
         return completion
 
 
-def run_chat(session: Session, system: str | None) -> None:
+def run_chat(session: ChatSession, system: str | None) -> None:
     """Answer each line of the input. In a terminal, an error or Ctrl-C discards only the last message."""
-    if session.codec.is_raw:
+    if session.chat_tokenizer.is_raw:
         raise ProgramError(Reason.of("generate_needs_template"))
     histories: dict[str, list[Any]] = {}
     for number, line in enumerate(_read_lines()):
@@ -74,10 +76,10 @@ def run_chat(session: Session, system: str | None) -> None:
             err.print(sanitize(f"\n{error if error.args else 'interrupted'}; the message was discarded"))
 
 
-def print_answers(session: Session, prompts: list[Prompt], as_json: bool) -> None:
-    """Print each model's answer to each prompt."""
+def print_completions(session: ChatSession, prompts: list[Prompt], as_json: bool) -> None:
+    """Print each model's completion of each prompt."""
     ignored = [name for prompt in prompts for name in prompt.ignored]
-    if session.codec.is_raw and any(prompt.variables for prompt in prompts):
+    if session.chat_tokenizer.is_raw and any(prompt.variables for prompt in prompts):
         ignored.append(VARIABLES_FIELD)
     if ignored:
         _print_note(Reason.of("generate_fields_ignored", fields=", ".join(map(str, dict.fromkeys(ignored)))))
@@ -85,7 +87,7 @@ def print_answers(session: Session, prompts: list[Prompt], as_json: bool) -> Non
         if not as_json:
             print("\n" * bool(number) + f"user: {sanitize(prompt.text)}", flush=True)
         for label in session.models:
-            done = session.answer(label, prompt, number, is_streamed=not as_json)
+            done = session.complete(label, prompt, number, is_streamed=not as_json)
             if as_json:
                 fields = {"prompt": prompt.text, "answer": done.text, "is_truncated": done.is_truncated}
                 print(_encode_line(fields | {"is_base": label == "base"}), flush=True)
@@ -103,7 +105,7 @@ def check_sampling(options: dict[str, Any]) -> dict[str, Any]:
     return given
 
 
-def read_sampling(given: dict[str, Any], config_folder: Path | None = None) -> Sampling:
+def read_sampling(given: dict[str, Any], config_folder: Path | None = None) -> TokenSampling:
     """Return the options over the settings of a model's folder. Raises ValueError for one that would be ignored."""
     defaults: dict[str, Any] = {}
     if config_folder and (config_folder / GENERATION_CONFIG).is_file():
@@ -113,7 +115,7 @@ def read_sampling(given: dict[str, Any], config_folder: Path | None = None) -> S
             _print_note(Reason.of("generate_config_unapplied", names=", ".join(others)))
     elif config_folder:
         _print_note(Reason.of("generate_config_absent"))
-    sampling = Sampling(**{"max_new_tokens": MAX_NEW_TOKENS, **defaults, **given})
+    sampling = TokenSampling(**{"max_new_tokens": MAX_NEW_TOKENS, **defaults, **given})
     if not sampling.temperature and (unused := given.keys() & {"top_k", "top_p", "seed"}):
         raise ValueError(f"--{min(unused).replace('_', '-')} has no effect on greedy decoding; add --temperature 0.7")
     return sampling
@@ -126,22 +128,24 @@ def open_session(
     threads: int,
     options: dict[str, Any],
     uses_config: bool,
-    **codec_options: Any,
-) -> Session:
+    **tokenizer_options: Any,
+) -> ChatSession:
     """Load the model of a job, a folder or a hub id, and optionally its base model. `options` select the sampling."""
     given = check_sampling(options)
     hub = ModelSource(read_hub_access(os.environ | read_hub_variables()), Path.cwd())
     with _opening_folder(source, checkpoint, hub) as folder:
         files = {"model": locate_model(folder, hub)} | ({"base": locate_base(folder, hub)} if has_base else {})
         with files["model"].opening_tokenizer() as tokenizer:
-            codec = Codec(tokenizer, **codec_options)
+            chat_tokenizer = ChatTokenizer(tokenizer, **tokenizer_options)
             sampling = read_sampling(given, tokenizer if uses_config else None)
-        base_codec = codec.with_vocabulary(files["base"].weights) if has_base else None
+        base_chat_tokenizer = chat_tokenizer.with_vocabulary(files["base"].weights) if has_base else None
         os.environ.setdefault("GLOG_v", "3")  # MindSpore's warnings would interrupt the answers
         from workers.inference.model import LanguageModel, start_runtime  # deferred, because it loads MindSpore
 
         start_runtime(threads)
-        return Session({label: LanguageModel(each) for label, each in files.items()}, codec, sampling, base_codec)
+        return ChatSession(
+            {label: LanguageModel(each) for label, each in files.items()}, chat_tokenizer, sampling, base_chat_tokenizer
+        )
 
 
 @contextmanager
@@ -176,12 +180,12 @@ def _print_note(note: str) -> None:
 
 
 def _take_turn(
-    session: Session, histories: dict[str, list[Any]], line: str, system: str | None, number: int
+    session: ChatSession, histories: dict[str, list[Any]], line: str, system: str | None, number: int
 ) -> dict[str, list[Any]]:
     """Return each model's own conversation after its answer."""
     extended = {label: [*histories.get(label, ()), {"role": "user", "content": line}] for label in session.models}
     for label, messages in extended.items():
-        done = session.answer(label, Prompt(messages).with_system(system), number)
+        done = session.complete(label, Prompt(messages).with_system(system), number)
         messages.append({"role": "assistant", "content": done.text})
     return extended
 
@@ -191,7 +195,7 @@ def _read_lines() -> Iterator[str]:
     if is_terminal := sys.stdin.isatty():
         with suppress(ImportError):  # some builds of Python lack it
             import readline  # noqa: F401 - gives `input` line editing, also of wide characters
-        err.print("/clear starts a new conversation, Ctrl-C interrupts an answer, and Ctrl-D exits")
+        err.print("/clear starts a new conversation, Ctrl-C interrupts a completion, and Ctrl-D exits")
     with suppress(EOFError):
         while True:
             if line := input("user: " * is_terminal).strip():

@@ -9,12 +9,12 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.inference.prompts import Prompt
 from workers.text.readers.record import SURROGATE
-from workers.text.sandbox import GENERATION_END, GENERATION_START, Sandbox
+from workers.text.sandbox import GENERATION_END, GENERATION_START, TemplateSandbox
 from workers.text.templates import select_template
 from workers.text.tokenizer import Tokenizer, read_eos_ids, unmask
 
 
-class Codec:
+class ChatTokenizer:
     """The tokenizer, chat template and stop tokens of a folder."""
 
     def __init__(self, folder: Path, *, is_raw: bool = False, thinks: bool | None = None) -> None:
@@ -33,12 +33,12 @@ class Codec:
         eos = tokenizer.added_tokens.get(tokenizer.special_tokens.get("eos_token", ""))
         self.stop_tokens = read_eos_ids(folder) | (set() if eos is None else {eos})
 
-    def with_vocabulary(self, folder: Path) -> "Codec":
+    def with_vocabulary(self, folder: Path) -> "ChatTokenizer":
         """Return this template and these stop tokens with the tokenizer of a base model, which lacks added tokens."""
-        codec = copy(self)
+        chat_tokenizer = copy(self)
         if (folder / "tokenizer.json").is_file():
-            codec._tokenizer = Tokenizer(folder)
-        return codec
+            chat_tokenizer._tokenizer = Tokenizer(folder)
+        return chat_tokenizer
 
     def encode(self, prompt: Prompt) -> list[int]:
         """Return the tokens that precede the answer."""
@@ -76,6 +76,6 @@ class Codec:
     def _render(self, prompt: Prompt) -> str:
         source = select_template(None, self._templates, bool(prompt.tools), adds_bos=False)
         conversation = {"messages": prompt.messages, "tools": prompt.tools}
-        with closing(Sandbox(source, self._variables)) as sandbox:
+        with closing(TemplateSandbox(source, self._variables)) as sandbox:
             [text] = sandbox.render(prompt.variables | self._options | conversation)
         return text.replace(GENERATION_START, "").replace(GENERATION_END, "")

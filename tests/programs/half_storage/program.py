@@ -71,7 +71,7 @@ def build(ctx):
         part.requires_grad = False
     ctx.bind_weight("table", table)
     network = Network(ctx.VocabEmbedding(table, padding_idx=3), ctx.params.get("case"))
-    if ctx.params.get("compact", True):
+    if ctx.params.get("half_storage", True):
         ctx.keep_stored_dtype(list(network.get_parameters()))
     ids = np.arange(3, VOCABULARY, 6, dtype=np.int32)
     return ctx.Program(

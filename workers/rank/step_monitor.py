@@ -1,27 +1,37 @@
-"""A rank's account of the step in progress: its fingerprint, and whether it is applied. Nothing here communicates."""
+"""Monitoring of the step in progress: its fingerprint, and whether it is applied. Nothing here communicates."""
 
 import math
 from collections import Counter
 from collections.abc import Mapping
+from statistics import median
 
 import numpy as np
 from msgspec.structs import replace
 
 from workers.common.messages.reason import Reason
-from workers.common.wire.fingerprints import Fingerprint, Roster, Share, pack_digests, pack_names
-from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.fingerprints import Fingerprint, FingerprintSchema, RankAssignment, pack_digests, pack_names
+from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import AnomalyPolicy, Plan
+from workers.common.wire.reports import StepCounts
 from workers.compute.engine.model import Model
 from workers.compute.engine.step import UpdateStats
-from workers.numerics.anomalies import Anomaly, History, LossScale, Reading, add_step, find_anomaly
+from workers.numerics.anomalies import (
+    Anomaly,
+    History,
+    LossScaleReading,
+    StepReading,
+    add_restore_point,
+    add_step,
+    find_anomaly,
+)
 from workers.numerics.clipping import compute_norm, overflows
 from workers.numerics.digests import NON_FINITE, add_digests, digest_array, find_block
 from workers.numerics.metrics import aggregate_metrics
 from workers.numerics.state import State
 
 
-class Journal:
-    """Outlives generations, because the next one may have to complete the step."""
+class StepMonitor:
+    """Checks each step for anomalies. It outlives generations, because the next one may have to complete the step."""
 
     def __init__(self, policy: AnomalyPolicy, steps_total: int, full_step: int) -> None:
         """`full_step` is the number of samples in each step but the last of an epoch."""
@@ -35,9 +45,9 @@ class Journal:
         self.is_shared = False
         """Whether all members run a release that has fingerprints."""
         self._initial_weights = dict[str, int]()
-        self._reading: Reading | None = None
+        self._reading: StepReading | None = None
         self._headers = tuple[Header, ...]()
-        self._records = tuple[ShardRecord, ...]()
+        self._records = tuple[MicroBatchRecord, ...]()
         self._plan: Plan | None = None
 
     def note_initial_weights(self, state: State) -> None:
@@ -50,7 +60,7 @@ class Journal:
         weights = {} if header.step else self._initial_weights
         return replace(header, contribution=add_digests(digests.values()), slots=slots, weights=weights)
 
-    def begin(self, plan: Plan, headers: tuple[Header, ...], records: tuple[ShardRecord, ...]) -> None:
+    def begin(self, plan: Plan, headers: tuple[Header, ...], records: tuple[MicroBatchRecord, ...]) -> None:
         """Take the headers of a step's all-reduce."""
         self._plan = plan
         self._headers = headers
@@ -58,12 +68,12 @@ class Journal:
         self.samples = ""
         self.is_shared = all(header.contribution is not None for header in headers)
 
-    def judge(self, step: int, stats: UpdateStats, model: Model) -> Anomaly | None:
+    def check(self, step: int, stats: UpdateStats, model: Model) -> Anomaly | None:
         """Decide whether the step is a bad one. An overflow that the loss scale handles is not."""
         model.set_min_scale(self._records)
         norm = compute_norm(stats.squares, model.loss_scale) if stats.squares else math.nan
         has_finite_gradients = stats.is_finite and (model.scaler is None or not overflows(stats.squares))
-        self._reading = Reading(
+        self._reading = StepReading(
             step,
             aggregate_metrics(self._records)["loss"],
             norm if math.isfinite(norm) else None,
@@ -77,17 +87,49 @@ class Journal:
         return self.anomaly
 
     def describe_anomaly(self) -> Reason:
-        """Return the event of the judged step."""
+        """Return the event of the checked step."""
         assert self.anomaly is not None
         return self.anomaly.describe(self.samples or Reason.of("anomaly_samples_unknown"), self.policy)
 
     def end(self) -> dict[str, float]:
-        """Add the judged step to the history. Return the counts of unapplied steps that it changes, as metrics."""
-        assert self._reading is not None, "the step has been judged"
+        """Add the checked step to the history. Return the counts of unapplied steps that it changes, as metrics."""
+        assert self._reading is not None, "the step has been checked"
         before = self.history.count_steps(self._reading.step - 1).metrics
         self.history = add_step(self.history, self.policy, self._reading, self.anomaly)
         after = self.history.count_steps(self._reading.step).metrics
         return {name: count for name, count in after.items() if count != before[name]}
+
+    def count_steps(self, step: int) -> StepCounts:
+        """Return how many of the steps up to `step` were applied, and why the others were not."""
+        return self.history.count_steps(step)
+
+    def get_audited_step(self) -> int:
+        """Return the latest step that has passed an audit."""
+        return self.history.audited
+
+    def mark_audited(self, step: int) -> None:
+        """Note that a step has passed its audit."""
+        self.history = replace(self.history, audited=step)
+
+    def schedule_restore_point(self, step: int) -> None:
+        """Make a step a restore point if one is due."""
+        self.history = add_restore_point(self.history, self.policy, step)
+
+    def is_restore_point(self, step: int) -> bool:
+        """Return whether a rollback may return to a step."""
+        return step in self.history.restore_points
+
+    def is_recovering(self, step: int) -> bool:
+        """See History.is_recovering."""
+        return self.history.is_recovering(step)
+
+    def compute_median_loss(self) -> float:
+        """Return the median of the recent losses, or 0."""
+        return median(self.history.losses or [0.0])
+
+    def get_masked_columns(self) -> set[int]:
+        """Return the sample columns whose non-finite values have done no harm."""
+        return set(self.history.masked_columns)
 
     def report_counts(self, step: int) -> dict[str, float]:
         """Return the nonzero counts of unapplied steps, as metrics."""
@@ -102,24 +144,24 @@ class Journal:
         with np.errstate(over="ignore"):
             losses = np.array([record.loss / (record.weight or 1) for record in self._records], "<f4").tobytes()
         contributions = pack_digests(header.contribution or 0 for header in self._headers)
-        roster = self._build_roster(tuple(names)) if self._headers[0].slots else None
+        schema = self._build_schema(tuple(names)) if self._headers[0].slots else None
         digests = [blocks[name] for name in names]
-        return Fingerprint(add_digests(digests), losses, pack_digests(digests), contributions, roster)
+        return Fingerprint(add_digests(digests), losses, pack_digests(digests), contributions, schema)
 
-    def _build_roster(self, blocks: tuple[str, ...]) -> Roster:
+    def _build_schema(self, blocks: tuple[str, ...]) -> FingerprintSchema:
         assert self._plan is not None, "the step has begun"
         partitions = tuple(dict.fromkeys(header.slots for header in self._headers))
         members = zip(self._plan.members, self._headers, strict=True)
         ranks = tuple(
-            Share(each.host, each.begin, each.end, partitions.index(header.slots)) for each, header in members
+            RankAssignment(each.host, each.begin, each.end, partitions.index(header.slots)) for each, header in members
         )
         weights = {name: digest for header in self._headers for name, digest in header.weights.items()}
         is_complete = bool(weights) and self._plan.restore is not None
         initial = add_digests(weights.values()) if is_complete else None
-        return Roster(self._plan.generation, blocks, ranks, partitions, initial)
+        return FingerprintSchema(self._plan.generation, blocks, ranks, partitions, initial)
 
 
-def _read_scale(model: Model) -> LossScale | None:
+def _read_scale(model: Model) -> LossScaleReading | None:
     if model.scaler is None:
         return None
-    return LossScale(model.metrics()["loss_scale"], model.scaler.follows, model.may_overflow())
+    return LossScaleReading(model.metrics()["loss_scale"], model.scaler.follows, model.may_overflow())

@@ -73,7 +73,7 @@ class Cluster:
             job.nodes[job.next_host] = node
             job.ready_at[job.next_host] = self.now + STARTUP_SECONDS
             job.next_host += 1
-        assert len(job.nodes) <= job.submission.shards, "every rank needs a micro-batch"
+        assert len(job.nodes) <= job.submission.micro_batch_count, "every rank needs a micro-batch"
         job.version += 1
 
     def release(self, job: SimulatedJob, hosts: Collection[int]) -> None:
@@ -136,7 +136,7 @@ class Policy(Protocol):
         """Launch and release ranks."""
 
 
-def replay(workload: Sequence[Submission], policy: Policy) -> list[SimulatedJob]:
+def simulate(workload: Sequence[Submission], policy: Policy) -> list[SimulatedJob]:
     """Run a workload to its end."""
     cluster = Cluster()
     jobs = [SimulatedJob(submission) for submission in workload]
@@ -155,11 +155,11 @@ def replay(workload: Sequence[Submission], policy: Policy) -> list[SimulatedJob]
     return jobs
 
 
-def summarize(replays: Sequence[Sequence[SimulatedJob]]) -> dict[str, float]:
+def summarize(simulations: Sequence[Sequence[SimulatedJob]]) -> dict[str, float]:
     """Return the figures over the jobs of all replays."""
-    jobs = [job for jobs in replays for job in jobs]
+    jobs = [job for jobs in simulations for job in jobs]
     seconds = [job.ended_at - job.submission.time for job in jobs]
-    fairness = [value for jobs in replays for value in _compute_fairness(jobs)]
+    fairness = [value for jobs in simulations for value in _compute_fairness(jobs)]
     return {
         "mean_seconds": fmean(seconds),
         "p99_hours": _p99(seconds) / 3600,
@@ -197,7 +197,7 @@ def _compute_private_rate(submission: Submission, devices: float) -> float:
     """Return the best steps per second on up to this many devices, interpolated between integers."""
 
     def best(most: int) -> float:
-        sizes = range(1, min(most, submission.shards) + 1)
+        sizes = range(1, min(most, submission.micro_batch_count) + 1)
         return max((1 / submission.get_packed_step_time(ranks) for ranks in sizes), default=0.0)
 
     low = int(devices)

@@ -13,7 +13,7 @@ from mindspore import Tensor
 
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Work
-from workers.conformance.evidence import Unchecked, expand_sketch, sketch
+from workers.conformance.recordings import Unchecked, expand_sketch, sketch
 from workers.conformance.reference.findings import (
     FP32,
     PERTURBATIONS,
@@ -24,7 +24,7 @@ from workers.conformance.reference.findings import (
     perturb,
     select_tolerance,
 )
-from workers.conformance.reference.passes import LOSS, WEIGHT, JobPass, Quantity, Replayer
+from workers.conformance.reference.passes import LOSS, WEIGHT, JobPass, Quantity, ReferenceRunner
 from workers.numerics.state import Array
 
 STEP_SIZES = (1e-2, 1e-3, 1e-4)
@@ -33,20 +33,20 @@ LOSS_ERROR = 1e-6
 """The relative rounding error of a float32 loss."""
 
 
-def find_missing_parameter(replayer: Replayer, job: JobPass) -> Reason | None:
+def find_missing_parameter(runner: ReferenceRunner, job: JobPass) -> Reason | None:
     """Return a difference if no rank holds one of the network's parameters."""
-    missing = [name for index, name in enumerate(replayer.network.names) if index not in job.pieces]
+    missing = [name for index, name in enumerate(runner.network.names) if index not in job.pieces]
     return Reason.of("conformance_missing_parameter", name=missing[0]) if missing else None
 
 
-class Comparison:
+class PassComparison:
     """One pass of the job, and the same in plain MindSpore."""
 
-    def __init__(self, replayer: Replayer, job: JobPass, work: Work) -> None:
-        self._replayer = replayer
+    def __init__(self, runner: ReferenceRunner, job: JobPass, work: Work) -> None:
+        self._runner = runner
         self._job = job
-        self._plain = replayer.replay(job)
-        self._tolerance = select_tolerance(work, is_half=replayer.network.is_half)
+        self._plain = runner.run_pass(job)
+        self._tolerance = select_tolerance(work, is_half=runner.network.is_half)
         if not np.isfinite(self._plain[LOSS]).all():
             raise Unchecked(Reason.of("conformance_not_finite"))
         compared = [key for key, values in self._plain.items() if np.isfinite(values).all()]
@@ -68,7 +68,7 @@ class Comparison:
         first = min(different, key=lambda key: (key[0] == "gradient", -key[1] if key[0] == "gradient" else key[1]))
         if first[0] != "gradient":
             return Finding(self._describe(first, self._find_first_block(), different))
-        if self._replayer.network.alters_gradients:
+        if self._runner.network.alters_gradients:
             return Finding(self._describe(first))
         match self._arbitrate(different):
             case "job":
@@ -89,7 +89,7 @@ class Comparison:
             elif key[0] == "gradient":
                 allowed[key] = tolerance.tensor * size + tolerance.floor * largest
             else:
-                update = norm(self._plain[key] - self._replayer.sketch_unchanged(self._job, key))
+                update = norm(self._plain[key] - self._runner.sketch_unchanged(self._job, key))
                 allowed[key] = tolerance.tensor * update + 1e-5 * size
         return allowed
 
@@ -99,8 +99,8 @@ class Comparison:
     def _measure_spread(self) -> dict[Quantity, float]:
         """Return how far rounding errors can move each quantity."""
         changes = (partial(perturb, seed, sign * self._tolerance.perturbation) for seed, sign in PERTURBATIONS)
-        trials = [self._replayer.replay(self._job, change) for change in changes]
-        again = self._replayer.replay(self._job)
+        trials = [self._runner.run_pass(self._job, change) for change in changes]
+        again = self._runner.run_pass(self._job)
         if any(not norm(again[key] - self._plain[key]) <= limit for key, limit in self._allowed.items()):
             return dict.fromkeys(self._allowed, 0.0)  # the network has hidden state, which the trials have advanced
         errors = {key: [norm(trial[key] - self._plain[key]) for trial in trials] for key in self._allowed}
@@ -112,7 +112,7 @@ class Comparison:
         The answer is also plain if they are precise enough and confirm neither, as with `stop_gradient`.
         """
         job = self._job.values
-        network = self._replayer.network
+        network = self._runner.network
         if not all(np.isfinite(job[key]).all() for key in disputed):
             return "plain"
         directions = dict[int, Array]()
@@ -136,15 +136,15 @@ class Comparison:
             if index in directions:
                 array += expand_sketch((size * directions[index]).astype(np.float32), array.shape).astype(array.dtype)
 
-        return float(self._replayer.replay(self._job, move, has_gradients=False)[LOSS][0])
+        return float(self._runner.run_pass(self._job, move, has_gradients=False)[LOSS][0])
 
     def _find_first_block(self) -> Reason | None:
         """Describe the job's first block output that no call of that cell returns in plain MindSpore."""
-        network = self._replayer.network
+        network = self._runner.network
         found = dict[str, list[Array]]()
         paths = {cell: path for path, cell in reversed(network.cells)}
         network.on_output = lambda cell, output: found.setdefault(paths.get(cell, ""), []).extend(_sketch_all(output))
-        self._replayer.replay(self._job, has_gradients=False)
+        self._runner.run_pass(self._job, has_gradients=False)
         for output in (item for item in self._job.outputs if found.get(item.block) and item.block != "<loss>"):
             own = np.frombuffer(output.values, np.float32)
             plain = min(found[output.block], key=lambda values: norm(values - own))
@@ -167,8 +167,8 @@ class Comparison:
         return Reason.of("conformance_difference", what=[what, block] if block else [what], **place)
 
     def _describe_parameter(self, key: Quantity) -> Reason:
-        name = self._replayer.network.names[key[1]]
-        unchanged = self._replayer.sketch_unchanged(self._job, key)
+        name = self._runner.network.names[key[1]]
+        unchanged = self._runner.sketch_unchanged(self._job, key)
         what = Reason.of("conformance_gradient" if key[0] == "gradient" else "conformance_buffer", name=name)
         count = float(self._plain[WEIGHT][0]) or 1.0
         return describe_tensor(what, *((each[key] - unchanged) / count for each in (self._job.values, self._plain)))

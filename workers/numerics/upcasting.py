@@ -13,7 +13,7 @@ HALF_TYPES = "bfloat16", "float16"
 CHUNK_ELEMENTS = 1 << 18
 
 
-def widen(values: NDArray[Any], dtype: str, out: NDArray[np.float32] | None = None) -> NDArray[np.float32]:
+def upcast(values: NDArray[Any], dtype: str, out: NDArray[np.float32] | None = None) -> NDArray[np.float32]:
     """Return the float32 values of an array whose elements have the bits of `dtype`."""
     out = np.empty(values.shape, np.float32) if out is None else out
     if dtype == "bfloat16":  # MindSpore's conversions on CPUs are over ten times slower
@@ -23,15 +23,15 @@ def widen(values: NDArray[Any], dtype: str, out: NDArray[np.float32] | None = No
     return out
 
 
-def widen_chunks(values: NDArray[Any], dtype: str) -> Iterator[NDArray[np.float32]]:
-    """Yield the flattened result of `widen` in small pieces."""
+def upcast_chunks(values: NDArray[Any], dtype: str) -> Iterator[NDArray[np.float32]]:
+    """Yield the flattened result of `upcast` in small pieces."""
     flat = values.reshape(-1)
     for begin in range(0, flat.size, CHUNK_ELEMENTS):
-        yield widen(flat[begin : begin + CHUNK_ELEMENTS], dtype)
+        yield upcast(flat[begin : begin + CHUNK_ELEMENTS], dtype)
 
 
 def narrow(values: NDArray[np.float32], dtype: str) -> NDArray[Any]:
-    """Return the bits of float32 values in `dtype`, as unsigned integers. It inverts `widen`, and may truncate."""
+    """Return the bits of float32 values in `dtype`, as unsigned integers. It inverts `upcast`, and may truncate."""
     if dtype == "bfloat16":
         return (values.view(np.uint32) >> 16).astype(np.uint16)
     with np.errstate(over="ignore"):
