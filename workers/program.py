@@ -324,6 +324,7 @@ class Context:
         pairs: bool = False,
         mask_empty_think: bool = False,
         validation_files: Files = (),
+        rename_columns: Mapping[str, str] | None = None,
         ignore_columns: Sequence[str] = (),
         skip_bad_records: bool = False,
     ) -> Any:
@@ -345,6 +346,7 @@ class Context:
             dict(columns or {}),
             pairs,
             mask_empty_think,
+            dict(rename_columns or {}),
             _list_names(ignore_columns),
             skip_bad_records,
         )
@@ -358,7 +360,7 @@ class Context:
         files: Files,
         fields: Sequence[str] = (),
         *,
-        columns: Mapping[str, str] | None = None,
+        rename_columns: Mapping[str, str] | None = None,
         ignore_columns: Sequence[str] = (),
         skip_bad_records: bool = False,
     ) -> Iterator[Any]:
@@ -369,7 +371,7 @@ class Context:
         loader = self._hooks.text_loader
         options = loader.TextOptions(
             length=1,  # nothing is tokenized
-            columns=dict(columns or {}),
+            rename_columns=dict(rename_columns or {}),
             ignore_columns=_list_names(ignore_columns),
             skip_bad_records=skip_bad_records,
         )

@@ -13,7 +13,7 @@ OPTIONAL_FIELDS = ("system", "system_prompt", "input", "context", "history", "to
 
 
 class ColumnMap:
-    """Applies the options `columns` and `ignore_columns`. Like the standard names, theirs match in any case."""
+    """Applies `rename_columns` and `ignore_columns`. Like the standard names, theirs match in any case."""
 
     def __init__(self, renames: Mapping[str, str], ignored: Iterable[str], standard: Collection[str]) -> None:
         self._standard = standard

@@ -29,9 +29,9 @@ from workers.text.tokenizer import Tokenizer, Tokens, list_tokenizer_files, read
 
 CACHE_VERSION = 7
 """Increment when the same input would give different cache files."""
-RECORD_OPTIONS = ("columns", "ignore_columns", "skip_bad_records")
+RECORD_OPTIONS = ("rename_columns", "ignore_columns", "skip_bad_records")
 """The options that decide which records and fields are read."""
-TOKENIZATION_OPTIONS = ("length", "template", "vocab_size", "strict", "pairs", "mask_empty_think", *RECORD_OPTIONS)
+TOKENIZATION_OPTIONS = ("length", "template", "vocab_size", "strict", "columns", "pairs", "mask_empty_think")
 SHRINK_MULTIPLE = 8
 LOCATION = struct.Struct("<3q")
 """A document's file, its line or row, and whether that is a row."""
@@ -154,7 +154,7 @@ def load_dataset(
 
     files = [*paths, *held_out, *(list_tokenizer_files(tokenizer) if tokenizer else ())]
     key = {"version": CACHE_VERSION, "names": [path.name for path in files], "held_out": len(held_out)}
-    tokens_key = key | {name: getattr(options, name) for name in TOKENIZATION_OPTIONS}
+    tokens_key = key | {name: getattr(options, name) for name in TOKENIZATION_OPTIONS + RECORD_OPTIONS}
     tokens = cached_folder("tokens", files, tokens_key, tokenize)
     index = cached_folder("samples", files, key | asdict(options), lambda folder: _write_index(folder, tokens, options))
     digest = digest_files(paths)
@@ -165,7 +165,7 @@ def load_dataset(
 
 def digest_record_options(options: TextOptions) -> str:
     """Return a digest of the `RECORD_OPTIONS`, or an empty string if none is set."""
-    values = sorted(options.columns.items()), sorted(options.ignore_columns), bool(options.skip_bad_records)
+    values = sorted(options.rename_columns.items()), sorted(options.ignore_columns), bool(options.skip_bad_records)
     return hashlib.sha256(msgspec.json.encode(values)).hexdigest()[:16] if any(values) else ""
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import pairwise, repeat
+from itertools import chain, pairwise, repeat
 from pathlib import Path
 from typing import Any
 
@@ -62,15 +62,18 @@ class TextOptions:
     group_duplicates: bool = False
     strict: bool = False
     columns: dict[str, str] = field(default_factory=dict)
+    """Required fields that are also read under a standard name. Programs of 0.3.0 rely on both names being read."""
     pairs: bool = False
     mask_empty_think: bool = False
+    rename_columns: dict[str, str] = field(default_factory=dict)
     ignore_columns: tuple[str, ...] = ()
     skip_bad_records: bool = False
 
     def map_columns(self) -> ColumnMap:
         """Return the mapping of a record's columns to the fields of the schemas."""
         standard = PREFERENCE_FIELDS if self.pairs else FIELDS
-        return ColumnMap(self.columns, self.ignore_columns, standard | {"reasoning"} if self.columns else standard)
+        renames = self.rename_columns
+        return ColumnMap(renames, self.ignore_columns, standard | {"reasoning"} if renames else standard)
 
     def __post_init__(self) -> None:
         """Validate the values, which usually come from a job's untyped `params`."""
@@ -80,7 +83,7 @@ class TextOptions:
             "pairs": (not (self.pairs and self.pack), "false, or pack=False"),
             "min_packed_samples": (type(self.min_packed_samples) is int, "0, 1, 2, ..."),
             "validation": (type(self.validation) in (int, float) and 0 <= self.validation < 1, "0 <= validation < 1"),
-            "columns": (_are_names([*self.columns, *self.columns.values()]), '{"old name": "new name", ...}'),
+            "rename_columns": (_are_names(chain(*self.rename_columns.items())), '{"old name": "new name", ...}'),
             "ignore_columns": (_are_names(self.ignore_columns), '["name", ...]'),
             "skip_bad_records": (self.skip_bad_records in (True, False), "true | false"),
         }
@@ -267,6 +270,7 @@ class DocumentEncoder(ExitStack):
         if record.error:
             raise record.error
         self._columns.apply(record)
+        record.update({standard: record.require(name) for name, standard in self._options.columns.items()})
         if self._options.pairs:
             return self._prepare_pair(record)
         if record.get("input_ids") not in (None, ""):

@@ -36,7 +36,7 @@ def read_records(
     paths: Sequence[Path], fields: Sequence[str], options: TextOptions, notes: list[str]
 ) -> Iterator[Record]:
     """Yield the records that have all `fields`. When the iteration ends, describe the skipped ones in `notes`."""
-    columns = ColumnMap(options.columns, options.ignore_columns, fields)
+    columns = ColumnMap(options.rename_columns, options.ignore_columns, fields)
     skipped = SkippedRecords()
     total = 0
     try:

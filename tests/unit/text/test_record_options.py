@@ -29,11 +29,15 @@ def skip(path, **options):
 @pytest.mark.parametrize(
     ("record", "options", "notes"),
     [
-        ({" Title": "a", "BODY": "b"}, {"columns": {"title": "Prompt", "Body": "completion"}}, []),
-        ({"prompt": "b", "completion": "a"}, {"columns": {"prompt": "completion", "completion": "prompt"}}, []),
-        ({"prompt": "a", "output": "x", "new": "b"}, {"columns": {"new": "completion"}}, ["text_fields_ignored"]),
-        ({"prompt": "a", "output": "x", "new": "b"}, {"columns": {"new": "output"}}, ["text_fields_ignored"]),
-        ({"prompt": "a", "output": "b", "role": None}, {"columns": {"role": "system"}}, []),
+        ({" Title": "a", "BODY": "b"}, {"rename_columns": {"title": "Prompt", "Body": "completion"}}, []),
+        ({"prompt": "b", "completion": "a"}, {"rename_columns": {"prompt": "completion", "completion": "prompt"}}, []),
+        (
+            {"prompt": "a", "output": "x", "new": "b"},
+            {"rename_columns": {"new": "completion"}},
+            ["text_fields_ignored"],
+        ),
+        ({"prompt": "a", "output": "x", "new": "b"}, {"rename_columns": {"new": "output"}}, ["text_fields_ignored"]),
+        ({"prompt": "a", "output": "b", "role": None}, {"rename_columns": {"role": "system"}}, []),
         ({"prompt": "a", "context": "x", "output": "b", "Weight": 70}, {"ignore_columns": ("context", "weight")}, []),
         (chat("a", [{"text": "b", "seen": False}]), {"ignore_columns": ("messages[1].content[0].seen",)}, []),
         (chat("a", "b"), {"ignore_columns": ("wieght",)}, ["text_columns_absent"]),
@@ -51,9 +55,28 @@ def test_a_name_that_is_only_about_training_is_refused(model, name):
         render(model, chat("a", "b") | {name: 0.5})
 
 
+@pytest.mark.parametrize(
+    ("record", "columns"),
+    [
+        (chat("a", "b") | {"title": "a"}, {"title": "prompt"}),
+        ({"prompt": "a", "response": "b", "edited": ""}, {"edited": "completion"}),
+    ],
+)
+def test_columns_gives_the_samples_of_release_0_3_0(model, record, columns):
+    assert render(model, record, columns=columns)[0] == "<s><user>a<end>\n<assistant>«b<end>»\n"
+
+
+def test_columns_keeps_the_old_name_and_the_digests_of_release_0_3_0(ctx, tmp_path):
+    path = write_records(tmp_path, json.loads(GOOD) | {"labels": [-100, 2]}, {"input_ids": [3, 4], "labels": [3, -100]})
+    plain = ctx.text_dataset(path, length=2)
+    copied = ctx.text_dataset(path, length=2, columns={"input_ids": "labels"})
+    assert [data.counts.trained_tokens for data in (plain, copied)] == [1, 2]
+    assert (copied.digest, ctx._hooks.data_marks) == (plain.digest, set())
+
+
 def test_an_empty_renamed_answer_is_not_replaced_by_another_field(model):
     records = ({"question": "a", "answer": "4", "steps": steps} for steps in ("", "b"))
-    text, notes = render(model, *records, columns={"steps": "completion"})
+    text, notes = render(model, *records, rename_columns={"steps": "completion"})
     assert ("«b<end>»" in text, notes[0]) == (True, "text_dropped_empty")
 
 
@@ -69,12 +92,12 @@ def test_an_empty_renamed_answer_is_not_replaced_by_another_field(model):
 )
 def test_a_rename_that_has_no_effect_is_refused_although_bad_records_are_skipped(model, record, columns, code):
     with pytest.raises(ProgramError, match=f"^{pattern(code)}"):
-        render(model, record, columns=columns, skip_bad_records=True)
+        render(model, record, rename_columns=columns, skip_bad_records=True)
 
 
 def test_renamed_columns_identify_the_header_below_a_title(ctx, tmp_path):
     (tmp_path / "a.csv").write_text("评论\n\n内容,标签,备注\n好,1,x\n差\n", "gb18030")
-    options = {"columns": {"内容": "text", "标签": "label"}, "ignore_columns": "备注", "skip_bad_records": True}
+    options = {"rename_columns": {"内容": "text", "标签": "label"}, "ignore_columns": "备注", "skip_bad_records": True}
     assert list(ctx.records("a.csv", ["text", "label"], **options)) == [{"text": "好", "label": "1"}]
     assert has_code(ctx._hooks.notes[0], "text_skipped", count=1, total=2, places=pattern("text_lines", numbers=5))
 
@@ -147,7 +170,7 @@ def test_a_record_that_the_template_rejects_is_skipped_but_a_timeout_is_not(mode
 def test_each_option_changes_the_cache_entry_and_the_digests(ctx, tmp_path):
     path = write_records(tmp_path, json.loads(GOOD) | {"labels": [1, 2], "other": [3, 4]})
     variants = [{}, {"ignore_columns": ["labels"]}, {"skip_bad_records": True}, {"ignore_columns": ["other"]}]
-    variants.append({"ignore_columns": ["labels"], "columns": {"other": "input_ids"}})
+    variants.append({"ignore_columns": ["labels"], "rename_columns": {"other": "input_ids"}})
     results = [ctx.text_dataset(path, length=2, **options) for options in variants]
     assert [data.train[0][0].tolist() for data in results] == [[1, 2]] * 4 + [[3, 4]]
     assert (len({data.digest for data in results}), len(ctx._hooks.data_marks)) == (5, 4)

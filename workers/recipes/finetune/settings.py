@@ -390,7 +390,7 @@ def select_data_options(params: Params, vocab_size: int) -> dict[str, Any]:
     options: dict[str, Any] = {"length": params.length, "validation": params.validation, "template": params.template}
     options["mask_empty_think"] = params.mask_empty_think
     if params.rename_columns or params.ignore_columns or params.skip_bad_records:  # nodes of 0.3.0 refuse these
-        options["columns"] = _parse_renames(params.rename_columns)
+        options["rename_columns"] = _parse_renames(params.rename_columns)
         options["ignore_columns"] = tuple(params.ignore_columns)
         options["skip_bad_records"] = params.skip_bad_records
     return {**options, "vocab_size": vocab_size, "shrink": True, "group_duplicates": True, "strict": True}
