@@ -1,18 +1,33 @@
 """The features that a job requires of its hosts. A host of an earlier release ignores fields that it does not know."""
 
+import re
 from collections.abc import Iterator
 
 from service.control.state.job import Job
 from service.control.state.observation import Seen
 from workers.common.messages.reason import Reason
 from workers.common.wire.features import Feature
+from workers.common.wire.reports import HostReport
+
+UNKNOWN_ARGUMENT = re.compile(
+    r"\b(?:Context\.\w+|Evaluation\.__init__)\(\) got an unexpected keyword argument "
+    r"'(adapter|add_tokens|rename_columns|ignore_columns|skip_bad_records|collate)'"
+)
 
 
 def find_missing_support(job: Job, seen: Seen, number: int) -> Reason | None:
     """Return why a host's release is too old for a job, also after its rank has exited, which that may explain."""
     if (report := seen.report(number)) is None:
         return None
-    return next((why for feature, why in _list_required(job, seen) if feature not in report.features), None)
+    required = (*_list_required(job, seen), *_list_required_by_program(report))
+    return next((why for feature, why in required if feature not in report.features), None)
+
+
+def _list_required_by_program(report: HostReport) -> Iterator[tuple[Feature, Reason]]:
+    """Yield the feature that a rank's failure names. `params` cannot show it: each program defines their meaning."""
+    failure = report.rank.failure
+    if failure and (match := UNKNOWN_ARGUMENT.search(failure.summary)):
+        yield Feature.CONTEXT_ARGUMENTS, Reason.of("argument_node_too_old", name=match[1])
 
 
 def _list_required(job: Job, seen: Seen) -> Iterator[tuple[Feature, Reason]]:

@@ -61,6 +61,31 @@ def test_a_host_of_release_0_2_0_is_refused_for_later_fields(fields, code):
     assert kind_of(find_missing_support(job(spec=spec(**fields)), observe("bac0e278"), 1)) == code
 
 
+@pytest.mark.parametrize(
+    ("function", "name", "is_new"),
+    [
+        ("Context.pretrained", "adapter", True),
+        ("Context.text_dataset", "rename_columns", True),
+        ("Context.records", "skip_bad_records", True),
+        ("Evaluation.__init__", "collate", True),
+        ("Context.text_dataset", "lenght", False),
+        ("load_model", "adapter", False),
+    ],
+)
+def test_a_host_of_release_0_3_0_is_named_if_its_ctx_lacks_an_argument(function, name, is_new):
+    error = f"{function}() got an unexpected keyword argument '{name}'"
+    failure = Failure("user", Reason.of("refused_raised", entry="program:build", type="TypeError", why=error), "", 0)
+    state = job(spec=spec(params={name: "x"}))
+    old = set(Feature) - {Feature.CONTEXT_ARGUMENTS}
+
+    def explain(**changes):
+        return find_missing_support(state, Seen({1: report(1, **changes)}), 1)
+
+    expected = Reason.of("argument_node_too_old", name=name) if is_new else None
+    assert explain(features=old, failure=failure) == expected
+    assert (explain(features=old), explain(failure=failure)) == (None, None)
+
+
 def test_a_script_does_not_run_without_its_data():
     script = JobSpec.model_validate({"name": "s", "bundle": spec().bundle, "script": ["train.py"], **DATA})
     assert kind_of(find_missing_support(job(spec=script), observe("6bc8056"), 1)) == "node_too_old"

@@ -38,6 +38,8 @@ class Feature(StrEnum):
     RUNGS = "rungs"
     DATASET_ORDER = "dataset_order"
     """`shuffle: false`."""
+    CONTEXT_ARGUMENTS = "context_arguments"
+    """The arguments of `ctx` for adapters, new tokens, columns, bad records and an evaluation's `collate`."""
 
 
 LEGACY_FLAGS = {
