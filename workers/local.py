@@ -35,7 +35,7 @@ from workers.common.local_spec import (
     validate,
     work_of,
 )
-from workers.common.messages.reason import Reason, kind_of
+from workers.common.messages.reason import Reason, kind_of, parts_of
 from workers.common.spec.model import JobFields
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import Checkpoint, read_lineage, retire, select_kept
@@ -291,9 +291,9 @@ def _raise_failures(ranks: Sequence[LocalRank], folder: Path) -> None:
     for number, rank in enumerate(ranks):
         if (failure := rank.report.failure) is not None:
             why = f"{own_line(failure, folder)}{failure.summary}"
-            if failure.kind == "corruption":  # every rank reports it, with the last trusted step
-                raise LocalFailed(why)
-            raise LocalFailed(f"rank {number} failed at step {failure.step}: {why}\n{failure.traceback}")
+            if failure.kind != "corruption":  # every rank reports a corruption, with the last trusted step
+                why = f"rank {number} failed at step {failure.step}: {why}\n{failure.traceback}"
+            raise LocalFailed(Reason(why, parts_of(failure.summary)))
         if rank.exit is not None and rank.report.state not in ("finished", "stopped"):
             how = f"by signal {rank.exit.signal}" if rank.exit.signal else f"with exit code {rank.exit.code}"
             raise LocalFailed(f"rank {number} ended {how} without a result\n{rank.exit.tail}")

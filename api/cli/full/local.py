@@ -3,7 +3,7 @@
 import os
 import signal
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Any
@@ -17,6 +17,7 @@ from api.cli.shell import JOB_FAILED, AsJson, Changes, command, err, fail, out, 
 from api.client import Client
 from service.clock import utc_now
 from workers.common.local_spec import LocalFailed, LocalRefused
+from workers.common.messages.reason import Json, Reason
 
 
 @command
@@ -34,7 +35,7 @@ def local(
     from workers.local import train  # deferred to keep CLI startup fast
 
     os.environ.update(read_hub_variables())
-    with _reporting_failure():
+    with _reporting_failure(_describe_failed_job if as_json else None):
         ended = train(folder, ranks, changes or (), scratch)
     if as_json:
         print_json(ended)
@@ -52,7 +53,7 @@ def check(
     from workers import local  # deferred to keep CLI startup fast
 
     os.environ.update(read_hub_variables())
-    with _reporting_failure(prints_verdict=as_json):
+    with _reporting_failure(_describe_failed_check if as_json else None):
         verdict = local.check(folder, changes or ())
     if as_json:
         print(msgspec.json.format(msgspec.json.encode(verdict)).decode())
@@ -79,8 +80,16 @@ def replay_locally(client: Client, job: str, step: int, progress: Progress, *, d
         return replay_archive(archive, show, debugs=debugs)
 
 
+def _describe_failed_job(why: Reason) -> Json:
+    return {"phase": "FAILED", "reason": why, "reason_parts": why.parts}
+
+
+def _describe_failed_check(why: Reason) -> Json:
+    return {"layout": "", "outcome": "failed", "text": why, "text_parts": why.parts}
+
+
 @contextmanager
-def _reporting_failure(*, prints_verdict: bool = False) -> Iterator[None]:
+def _reporting_failure(describe_as_json: Callable[[Reason], Json] | None = None) -> Iterator[None]:
     from workers.local import told
 
     try:
@@ -89,8 +98,8 @@ def _reporting_failure(*, prints_verdict: bool = False) -> Iterator[None]:
         fail(f"error: {error}")
     except LocalFailed as error:
         err.print(sanitize(f"failed: {told(error)}"))
-        if prints_verdict:
-            print_json({"layout": "", "outcome": "failed", "text": told(error), "text_parts": None})
+        if describe_as_json:
+            print_json(describe_as_json(Reason.from_error(error).with_text(told(error))))
         raise typer.Exit(JOB_FAILED) from error
 
 

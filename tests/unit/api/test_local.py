@@ -13,8 +13,9 @@ from typer.testing import CliRunner
 import api.cli.__main__  # noqa: F401 - its commands belong to the app
 from api.cli.shell import app
 from workers.common.local_spec import LocalFailed
-from workers.common.wire.reports import RankReport, Result
-from workers.local import LocalResult, Progress
+from workers.common.messages.reason import Reason
+from workers.common.wire.reports import Failure, RankReport, Result
+from workers.local import LocalResult, Progress, _raise_failures
 
 JOB = "name: x\nprogram: program:build\nshard_batch: 4\nsteps: 3\n"
 LEFT = Result(3, 12, {"eval_accuracy": 0.97}, "ab" * 32, "", 1)
@@ -56,6 +57,16 @@ def test_failure_is_printed_once_and_differs_from_a_refusal(tmp_path: Path, monk
         3,
         ["error: --set steps: it must be KEY=VALUE, for example steps=100"],
     )
+
+
+def test_failure_is_printed_as_json_with_its_code(tmp_path, monkeypatch):
+    why = Reason.of("refused_raised", entry="program:build", type="ValueError", why="a bug")
+    rank = SimpleNamespace(report=RankReport(failure=Failure("user", why, "Traceback", 0)))
+    with pytest.raises(LocalFailed) as caught:
+        _raise_failures([rank], tmp_path)
+    failed = local(tmp_path, monkeypatch, caught.value, "--json")
+    expected = {"phase": "FAILED", "reason": f"rank 0 failed at step 0: {why}", "reason_parts": why.parts}
+    assert (failed.exit_code, json.loads(failed.stdout)) == (1, expected)
 
 
 def test_unchanged_progress_is_printed_once(monkeypatch, capsys):
