@@ -24,7 +24,7 @@ from workers.text.columns import INDEX, ColumnMap
 from workers.text.loss_flags import collect_unused_fields, is_likely_flag
 from workers.text.preferences import PREFERENCE_FIELDS, parse_preference
 from workers.text.readers.decoding import read_chunks
-from workers.text.readers.files import detect_format, reading, scan_file
+from workers.text.readers.files import detect_format, has_tabbed_rows, reading, scan_file
 from workers.text.readers.record import Record, find_field
 from workers.text.sandbox import TemplateSandbox
 from workers.text.schemas import (
@@ -248,8 +248,11 @@ class DocumentEncoder(ExitStack):
                 yield from self._read_array(path)
             case "text" if not self._options.pairs:
                 with reading(path):
+                    record = Record({}, path.name, 1)
+                    if has_tabbed_rows(path):
+                        record.warnings.append("text_table_as_text")
                     windows = self._cut_windows(self.tokenizer.encode_text(read_chunks(path), self._pool))
-                    yield from zip(repeat(Record({}, path.name, 1)), windows)
+                    yield from zip(repeat(record), windows)
             case _:
                 yield from self._pool.chain(self._read_tasks(path))
 

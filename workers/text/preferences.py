@@ -7,7 +7,7 @@ from os.path import commonprefix
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.text.readers.record import Record, find_field
+from workers.text.readers.record import Record, find_field, is_missing
 from workers.text.schemas import (
     CALL_ROLES,
     CONVERSATION_FIELDS,
@@ -89,7 +89,10 @@ def _find_answer_start(record: Record, field: str, messages: list[Message]) -> i
 def _select_fields(record: Record) -> list[str]:
     """Return the fields of the chosen and the rejected side. ms-swift adds the latter to a supervised record."""
     chosen, rejected = (find_field(record, names) for names in PAIR_FIELDS)
-    if not chosen and (added := find_field(record, ("rejected_response", "rejected_messages"))):
+    names = ("rejected_response", "rejected_messages")
+    # A null field is selected too, so that the error names it instead of `chosen`.
+    null = next((name for name in names if name in record and is_missing(record[name])), None)
+    if not chosen and (added := find_field(record, names) or null):
         chosen = find_field(record, ("response", *CONVERSATION_FIELDS))
         rejected = added
     return [chosen or "chosen", rejected or "rejected"]

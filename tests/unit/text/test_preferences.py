@@ -84,3 +84,9 @@ def test_a_pair_is_kept_or_dropped_as_a_whole(model, tmp_path):
     ids, _, labels = data.train[0]
     assert (ids.shape, (labels >= 0).sum(1).tolist()) == ((2, 32), [5, 12])
     assert [text for text, is_trained in preview([path], model, options).spans if is_trained] == ["good<end>", "b" * 12]
+
+
+@pytest.mark.parametrize("field", ["rejected_response", "rejected_messages"])
+def test_a_null_rejected_answer_is_named(field):
+    with pytest.raises(ProgramError, match=pattern("text_missing", field=field)):
+        parse(chat("a", "b") | {field: None})

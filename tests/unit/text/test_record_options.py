@@ -102,6 +102,15 @@ def test_renamed_columns_identify_the_header_below_a_title(ctx, tmp_path):
     assert has_code(ctx._hooks.notes[0], "text_skipped", count=1, total=2, places=pattern("text_lines", numbers=5))
 
 
+@pytest.mark.parametrize(
+    ("text", "notes"),
+    [("Frage\tAntwort\na\tb\n", ["text_table_as_text"]), ("\tOne.\n\tTwo.\n", []), ("a\tb\nc\n", []), ("a\tb", [])],
+)
+def test_a_spreadsheet_that_is_read_as_plain_text_gets_a_note(model, tmp_path, text, notes):
+    (path := tmp_path / "a.txt").write_text(text, "utf-16", newline="\r\n")
+    assert list_codes(preview([path], model, TextOptions(64)).notes) == notes
+
+
 def test_bad_records_are_skipped_with_their_lines_and_causes(ctx, tmp_path):
     bad = [
         '{"input_ids": [1, 2',

@@ -39,6 +39,7 @@ JSON_START = re.compile(r"""\s*(\[\s*)?\{\s*["']""")
 """Printed Python dicts match too, so that they are reported as invalid JSON instead of being read as prose."""
 MARKDOWN_TABLE = re.compile(r".*\n[ |:]*-[ |:-]*\n")
 PARQUET_BATCH_ROWS = 128
+TABLE_PROBE_LINES = 3
 
 
 @contextmanager
@@ -75,6 +76,13 @@ def detect_format(path: Path, known: Collection[str] = ()) -> str:
     if suffix not in SUFFIXES:
         raise ProgramError(Reason.of("text_format", file=path.name, format=repr(suffix)))
     return "text"
+
+
+def has_tabbed_rows(path: Path) -> bool:
+    """Return whether a text file starts with lines that have equally many tabs, and none as indentation."""
+    lines = next(read_chunks(path, is_probe=True), "").splitlines()[:TABLE_PROBE_LINES]
+    counts = {0 if line.startswith("\t") else line.count("\t") for line in lines}
+    return len(lines) > 1 and len(counts) == 1 and 0 not in counts
 
 
 def read_file(path: Path, fields: Collection[str]) -> Iterator[Record]:
