@@ -20,7 +20,11 @@ def private_cache(tmp_path, monkeypatch):
 
 @pytest.fixture
 def model(tmp_path):
-    """A tokenizer that adds BOS, trims offsets, and has padding and truncation stored, as published ones do."""
+    return write_tokenizer(tmp_path / "model")
+
+
+def write_tokenizer(folder):
+    """Write a tokenizer that adds BOS, trims offsets, and has padding and truncation stored, as published ones do."""
     tokens = [*sorted(pre_tokenizers.ByteLevel.alphabet()), "Ġy"]
     tokenizer = Tokenizer(models.BPE({token: index for index, token in enumerate(tokens)}, [("Ġ", "y")]))
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
@@ -30,7 +34,7 @@ def model(tmp_path):
     tokenizer.post_processor = processors.Sequence([processors.ByteLevel(trim_offsets=True), adds_bos])
     tokenizer.enable_truncation(8)
     tokenizer.enable_padding(length=300)
-    (folder := tmp_path / "model").mkdir()
+    folder.mkdir()
     tokenizer.save(str(folder / "tokenizer.json"))
     config = {"bos_token": {"content": "<s>"}, "eos_token": "</s>", "chat_template": TEMPLATE + GENERATION_PROMPT}
     (folder / "tokenizer_config.json").write_text(json.dumps(config))
