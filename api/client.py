@@ -198,8 +198,8 @@ __all__ = [
 
 Json = dict[str, Any]
 MAX_OUTAGE_SECONDS = 120.0
+"""How long `watch` tolerates an unavailable API."""
 RETRY_SECONDS = 0.5
-"""How long `watch` tolerates an unavailable API, and its retry interval."""
 LARGE_UPLOAD_BYTES = 32 << 20
 """Above this data size, `finetune` has the model and the options checked before it uploads."""
 
@@ -246,8 +246,8 @@ class Client(
         """Upload a code folder as a bundle and return its SHA-256. Raises BundleError if it cannot be packed."""
         return self._upload(select_files(folder))
 
-    def _upload(self, choice: Selection) -> str:
-        digest, data = choice.pack()
+    def _upload(self, selection: Selection) -> str:
+        digest, data = selection.pack()
         self._call("PUT", f"/v1/bundles/{digest}", content=data, headers={"Content-Type": "application/zip"})
         return digest
 
@@ -292,19 +292,23 @@ class Client(
     ) -> Any:
         paths, digests = parse_data_field(spec.get("data"), code or Path())
         sources = open_sources(paths)
-        warnings = list[str]()
-        spec = {name: value for name, value in spec.items() if name != "data"} | ({"data": digests} if digests else {})
+        warnings: list[str] = []
+        spec = {name: value for name, value in spec.items() if name != "data"}
+        if digests:
+            spec["data"] = digests
         if code is not None:
             replaced = [code.resolve() / name for name in paths]
-            choice, overflow = split_folder(code, [*paths.values(), *replaced], [code / str(spec.get("python"))])
-            spec["bundle"] = self._upload(choice)
+            selection, overflow = split_folder(code, [*paths.values(), *replaced], [code / str(spec.get("python"))])
+            spec["bundle"] = self._upload(selection)
             sources = overflow | sources
-            warnings = choice.warnings()
+            warnings = selection.warnings()
         if sources and not dry_run:
             self._call("POST", path, json=wrap(spec), params={"dry_run": True})  # fail before a long upload
             spec["data"] = digests | self._upload_sources(sources, progress)
-        done = self._post_idempotent(path, json=wrap(spec), params={"dry_run": dry_run})
-        return done | {"warnings": [*warnings, *done["warnings"]]} if warnings else done
+        submission = self._post_idempotent(path, json=wrap(spec), params={"dry_run": dry_run})
+        if not warnings:
+            return submission
+        return submission | {"warnings": [*warnings, *submission["warnings"]]}
 
     def run(self, script: Path, *arguments: str, ranks: int = 1, code: Path | None = None, **fields: Any) -> Submission:
         """Submit an unmodified MindSpore script. Uploads `code` or the script's folder; `fields` are spec fields."""
@@ -327,8 +331,10 @@ class Client(
         paths, names = name_inputs(data, options)
         body = options | names | locate_models(model, options.get("adapter"))
         if sum(path.stat().st_size for path in paths.values()) > LARGE_UPLOAD_BYTES:
-            unread = {"data": list(map(str, paths.values())), **{key: str(paths[name]) for key, name in names.items()}}
-            self._call("POST", "/v1/finetune", json=body | unread, params={"dry_run": True})
+            # A dry run with the local paths checks the model and the options before a long upload.
+            local_paths: Json = {"data": list(map(str, paths.values()))}
+            local_paths |= {option: str(paths[name]) for option, name in names.items()}
+            self._call("POST", "/v1/finetune", json=body | local_paths, params={"dry_run": True})
         body["data"] = self.upload_data(paths, progress)
         return self._post_idempotent("/v1/finetune", json=body, params={"dry_run": dry_run})
 
@@ -368,7 +374,7 @@ class Client(
         while cursor is not None and len(matches) < limit:
             query = filters | {"limit": min(1000, limit - len(matches)), "cursor": cursor}
             page = self._call("GET", "/v1/jobs", params=query)
-            matches = matches + page["jobs"]
+            matches += page["jobs"]
             cursor = page["next"]
         return matches
 
@@ -387,26 +393,28 @@ class Client(
         outages of up to two minutes are tolerated.
         """
         etag = ""
-        until = math.inf if limit is None else time.monotonic() + limit
-        heard = -math.inf
+        deadline = math.inf if limit is None else time.monotonic() + limit
+        responded_at = -math.inf
         while True:
-            left = until - time.monotonic()
-            if left <= 0:
+            seconds_left = deadline - time.monotonic()
+            if seconds_left <= 0:
                 raise TimeoutError(f"job {job} did not end within {limit:g} s")
-            wait = min(LONG_POLL_SECONDS, left, every)
-            known = {"If-None-Match": f'"{etag}"'}
+            wait = min(LONG_POLL_SECONDS, seconds_left, every)
+            headers = {"If-None-Match": f'"{etag}"'}
             try:
-                answer = self._send("GET", _job_path(job), params={"wait": wait}, headers=known)
+                response = self._send("GET", _job_path(job), params={"wait": wait}, headers=headers)
             except (NotReachable, MusterError) as error:
-                if not is_transient(error) or time.monotonic() - heard > MAX_OUTAGE_SECONDS:
+                is_outage_too_long = time.monotonic() - responded_at > MAX_OUTAGE_SECONDS
+                if is_outage_too_long or not is_transient(error):
                     raise
                 time.sleep(RETRY_SECONDS)
                 continue
-            heard = time.monotonic()
-            if answer.status_code == 304:
-                etag = etag if every == math.inf else ""
+            responded_at = time.monotonic()
+            if response.status_code == 304:
+                if every != math.inf:
+                    etag = ""  # the next request then returns the unchanged job
                 continue
-            status: Job = answer.json()
+            status: Job = response.json()
             yield status
             if status["phase"] in TERMINAL_PHASES:
                 return
@@ -563,11 +571,13 @@ class Client(
 def locate_models(model: str | Path, adapter: str | Path | None) -> dict[str, str]:
     """Return the `model` and `adapter` of a request. An adapter's folder in place of the model stands for both."""
     folder = Path(locate_model(model))
-    if not adapter and folder.is_absolute() and not (folder / "config.json").exists():
+    if adapter:
+        return {"model": locate_model(model), "adapter": locate_model(adapter)}
+    if folder.is_absolute() and not (folder / "config.json").exists():
         with suppress(OSError, ValueError, LookupError, TypeError):  # the checks of the model then name the cause
             if base := json.loads((folder / "adapter_config.json").read_bytes())["base_model_name_or_path"]:
                 return {"model": locate_model(str(base)), "adapter": str(folder)}
-    return {"model": locate_model(model)} | ({"adapter": locate_model(adapter)} if adapter else {})
+    return {"model": locate_model(model)}
 
 
 def locate_model(model: str | Path) -> str:

@@ -67,9 +67,9 @@ class TlsFailed(NotReachable):
 
 def is_transient(error: Exception) -> bool:
     """Return whether the error indicates a temporary outage."""
-    if isinstance(error, TlsFailed):
-        return False
-    return isinstance(error, NotReachable) or (isinstance(error, MusterError) and error.status in TRANSIENT_STATUSES)
+    if isinstance(error, NotReachable):
+        return not isinstance(error, TlsFailed)
+    return isinstance(error, MusterError) and error.status in TRANSIENT_STATUSES
 
 
 class Connection:
@@ -102,11 +102,13 @@ class Connection:
         self._http.close()
 
     def _call(self, method: str, path: str, **options: Any) -> Any:
-        answer = self._send(method, path, **options)
+        response = self._send(method, path, **options)
         try:
-            return answer.json()
+            return response.json()
         except ValueError as error:
-            raise NotReachable(f"{self._http.base_url}: not a Muster API; it returned {answer.text[:80]!r}") from error
+            raise NotReachable(
+                f"{self._http.base_url}: not a Muster API; it returned {response.text[:80]!r}"
+            ) from error
 
     def _find_only_team(self) -> str:
         teams: list[str] = sorted(self._call("GET", "/v1/whoami")["teams"])
@@ -126,20 +128,20 @@ class Connection:
 
     def _send(self, method: str, path: str, **options: Any) -> httpx.Response:
         with self._translating_errors():
-            answer = self._http.request(method, path, **options)
-        self._check_status(answer)
-        return answer
+            response = self._http.request(method, path, **options)
+        self._check_status(response)
+        return response
 
     def _download(self, path: str, target: Path, **query: Any) -> httpx.Headers:
         """Stream a response into a file. Parameters that are None are omitted."""
         query = drop_none(**query)
-        with self._translating_errors(), self._http.stream("GET", path, params=query, timeout=None) as answer:
-            self._check_status(answer)
+        with self._translating_errors(), self._http.stream("GET", path, params=query, timeout=None) as response:
+            self._check_status(response)
             with _replacing(target) as staging, staging.open("wb") as file:
-                file.writelines(_read_download(answer))
-        for text in answer.headers.get_list(WARNING_HEADER):
+                file.writelines(_read_download(response))
+        for text in response.headers.get_list(WARNING_HEADER):
             warnings.warn(text, stacklevel=3)
-        return answer.headers
+        return response.headers
 
     @contextmanager
     def _translating_errors(self) -> Iterator[None]:
@@ -147,22 +149,24 @@ class Connection:
             yield
         except httpx.ConnectError as error:
             url = str(self._http.base_url)
-            if (tls := find_tls_error(error)) is not None:
-                raise TlsFailed(f"cannot connect to {url}: {explain_tls_error(tls, CA_REMEDY)}") from error
+            tls_error = find_tls_error(error)
+            if tls_error is not None:
+                raise TlsFailed(f"cannot connect to {url}: {explain_tls_error(tls_error, CA_REMEDY)}") from error
             if is_local_url(url) and "[SSL" not in str(error):  # after a TLS error, a server is running
                 raise NotReachable(f"Muster is not running at {url}; start it with `muster up`") from error
             raise NotReachable(f"cannot connect to {url}: {error}; check the URL and your network") from error
         except httpx.HTTPError as error:
             is_dropped = isinstance(error, httpx.ReadError) or "without sending a response" in str(error)
-            hint = " (if it serves TLS, use https://)" if is_dropped and self._http.base_url.scheme == "http" else ""
+            may_need_tls = is_dropped and self._http.base_url.scheme == "http"
+            hint = " (if it serves TLS, use https://)" if may_need_tls else ""
             raise NotReachable(f"{self._http.base_url} did not respond: {error}{hint}") from error
 
-    def _check_status(self, answer: httpx.Response) -> None:
-        if answer.has_redirect_location:
-            raise NotReachable(f"{self._http.base_url} redirects to {answer.headers['location']}; use that address")
-        if answer.status_code >= 400:
-            answer.read()
-            raise _parse_error(answer)
+    def _check_status(self, response: httpx.Response) -> None:
+        if response.has_redirect_location:
+            raise NotReachable(f"{self._http.base_url} redirects to {response.headers['location']}; use that address")
+        if response.status_code >= 400:
+            response.read()
+            raise _parse_error(response)
 
 
 def _select_trust(ca: str | Path | ssl.SSLContext | None) -> ssl.SSLContext | bool:
@@ -182,12 +186,20 @@ def quote_segment(text: str) -> str:
     return quote(text, safe="").replace(".", "%2E")
 
 
+def _is_replaceable(target: Path) -> bool:
+    """Return whether a rename can replace the file. It cannot replace /dev/stdout, for example."""
+    if target.is_symlink():
+        return False
+    is_special = target.exists() and not target.is_file()
+    return not is_special and os.access(target.parent, os.W_OK)
+
+
 @contextmanager
 def _replacing(target: Path) -> Iterator[Path]:
     """Yield the path to write, so that a failed download leaves `target` unchanged, or at worst empty."""
-    if target.is_symlink() or (target.exists() and not target.is_file()) or not os.access(target.parent, os.W_OK):
+    if not _is_replaceable(target):
         try:
-            yield target  # it cannot be replaced, such as /dev/stdout
+            yield target
         except BaseException:
             if target.is_file() and os.access(target, os.W_OK):
                 os.truncate(target, 0)
@@ -201,28 +213,28 @@ def _replacing(target: Path) -> Iterator[Path]:
         staging.unlink(missing_ok=True)
 
 
-def _read_download(answer: httpx.Response) -> Iterator[bytes]:
+def _read_download(response: httpx.Response) -> Iterator[bytes]:
     """Yield a response's body. If it ends early, raise the cause that the API has sent, or else NotReachable."""
     tail = b""
     try:
-        for chunk in answer.iter_bytes():
+        for chunk in response.iter_bytes():
             tail = tail[-MAX_ABORT_BYTES:] + chunk
             yield chunk
     except httpx.HTTPError as error:
         with suppress(ValueError, IndexError):  # the cause has not arrived
             problem = json.loads(tail.rsplit(ABORT_MARKER, 1)[1])
             raise _convert_problem(problem["status"], problem) from error
-        text = f"the download was interrupted after {answer.num_bytes_downloaded} bytes: {error}"
+        text = f"the download was interrupted after {response.num_bytes_downloaded} bytes: {error}"
         raise NotReachable(f"{text}; try again, and check the logs of the API and of any proxy") from error
 
 
-def _parse_error(answer: httpx.Response) -> MusterError:
+def _parse_error(response: httpx.Response) -> MusterError:
     try:
-        return _convert_problem(answer.status_code, answer.json())
+        return _convert_problem(response.status_code, response.json())
     except (ValueError, KeyError, TypeError):
-        title = re.search(r"<title>([^<]+)</title>", answer.text)  # of a proxy's error page
-        text = title[1].strip() if title else answer.text
-        return MusterError(answer.status_code, PROXY_REMEDIES.get(answer.status_code, text[:300]), [])
+        title = re.search(r"<title>([^<]+)</title>", response.text)  # of a proxy's error page
+        text = title[1].strip() if title else response.text
+        return MusterError(response.status_code, PROXY_REMEDIES.get(response.status_code, text[:300]), [])
 
 
 def _convert_problem(status: int, problem: dict[str, Any]) -> MusterError:

@@ -46,7 +46,9 @@ def load_login(environment: Mapping[str, str]) -> Credentials | None:
         url = str(stored["url"])
         token = str(stored["token"])
         ca = stored.get("ca")
-        return (url, token, trust_ca(ca)) if ca and not environment.get(CA_VARIABLE) else (url, token)
+        if ca and not environment.get(CA_VARIABLE):
+            return url, token, trust_ca(ca)
+        return url, token
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (ValueError, KeyError, TypeError, ssl.SSLError) as error:

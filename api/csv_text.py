@@ -23,6 +23,7 @@ def _format_row(row: Iterable[object]) -> str:
 
 def _escape_formula(cell: object) -> object:
     """Prefix an apostrophe to text that a spreadsheet would evaluate."""
-    if isinstance(cell, str) and cell.lstrip().startswith(FORMULA_STARTS) and not NEGATIVE_NUMBER.fullmatch(cell):
-        return f"'{cell}"
-    return cell
+    if not isinstance(cell, str):
+        return cell
+    is_formula = cell.lstrip().startswith(FORMULA_STARTS) and not NEGATIVE_NUMBER.fullmatch(cell)
+    return f"'{cell}" if is_formula else cell

@@ -162,7 +162,7 @@ def format_default(option: Option) -> str:
 
 def format_help(option: Option) -> str:
     """Return the English help with the default."""
-    default = option.default is not False and format_default(option)
+    default = "" if option.default is False else format_default(option)
     return f"{option.help[0]} (default: {default})" if default else option.help[0]
 
 
@@ -177,13 +177,15 @@ def name_inputs(data: Any, options: dict[str, Any]) -> tuple[dict[str, Path], di
     return paths, names
 
 
-def _complete(option: Option, spec: dict[str, Any]) -> Option:
-    """Add what only the registry and job.yaml know."""
-    english, chinese = (text.replace("{objectives}", _join([*OBJECTIVES], at)) for at, text in enumerate(option.help))
+def _complete_option(option: Option, spec: dict[str, Any]) -> Option:
+    """Fill in the registered objectives in the help, and the default from job.yaml."""
+    english, chinese = (
+        text.replace("{objectives}", _join(list(OBJECTIVES), language)) for language, text in enumerate(option.help)
+    )
     return replace(option, help=(english, chinese), default=spec.get(option.name, option.default))
 
 
 SPEC_DEFAULTS = read_spec(FOLDER)[0]
-PROGRAM_OPTIONS = [_complete(option, SPEC_DEFAULTS["params"]) for option in list_options(Params)]
+PROGRAM_OPTIONS = [_complete_option(option, SPEC_DEFAULTS["params"]) for option in list_options(Params)]
 FILE_OPTIONS = [option.name for option in PROGRAM_OPTIONS if option.is_file]
-OPTIONS = PROGRAM_OPTIONS + [_complete(option, SPEC_DEFAULTS) for option in list_options(JobOptions)]
+OPTIONS = PROGRAM_OPTIONS + [_complete_option(option, SPEC_DEFAULTS) for option in list_options(JobOptions)]

@@ -30,16 +30,17 @@ class Uploader(Connection):
         return digests | self._upload_sources(open_sources(paths), progress)
 
     def _upload_sources(self, sources: Mapping[str, DataSource], progress: UploadProgress | None) -> dict[str, str]:
-        return {name: self._upload_source(name, item, progress or (lambda *_: None)) for name, item in sources.items()}
+        report = progress or (lambda *_: None)
+        return {name: self._upload_source(name, source, report) for name, source in sources.items()}
 
     def _upload_source(self, name: str, source: DataSource, progress: UploadProgress) -> str:
-        total = hashlib.sha256()
+        hasher = hashlib.sha256()
         size = 0
         for _, chunk in _read_chunks(source, 0):
-            total.update(chunk)
+            hasher.update(chunk)
             size += len(chunk)
             progress(name, "hashing", min(size, source.size), source.size)
-        path = f"/v1/data/{total.hexdigest()}"
+        path = f"/v1/data/{hasher.hexdigest()}"
         status = self._call("GET", path)
         while not status["is_complete"]:
             for offset, chunk in _read_chunks(source, min(status["received"], size)):
@@ -50,20 +51,21 @@ class Uploader(Connection):
                 if status["is_complete"] or status["received"] != offset + len(chunk):
                     break  # done, or another client is sending the same data
         progress(name, "uploading", size, size)
-        return total.hexdigest()
+        return hasher.hexdigest()
 
     def _send_chunk(self, path: str, size: int, offset: int, chunk: bytes) -> Any:
         query = {"size": size, "offset": offset}
-        headers = {"Content-Type": "application/octet-stream"}
-        timeout = 120 + (size / MIN_VERIFY_RATE if offset + len(chunk) == size else 0)
+        headers = {"Content-Type": "application/octet-stream", "Content-Length": str(len(chunk))}
+        is_last = offset + len(chunk) == size
+        timeout = 120 + (size / MIN_VERIFY_RATE if is_last else 0)
         delays = iter(RETRY_DELAYS)
         while True:
             try:
                 # httpx keeps a request in a reference cycle, and with it a body that is given as bytes.
-                sized = headers | {"Content-Length": str(len(chunk))}
-                return self._call("PUT", path, params=query, headers=sized, content=iter([chunk]), timeout=timeout)
+                return self._call("PUT", path, params=query, headers=headers, content=iter([chunk]), timeout=timeout)
             except (NotReachable, MusterError) as error:
-                if not is_transient(error) or (delay := next(delays, None)) is None:
+                delay = next(delays, None)
+                if delay is None or not is_transient(error):
                     raise
                 time.sleep(delay)
 

@@ -142,8 +142,8 @@ class Context:
         """
         if per_batch < 1 or warmup < 0:
             raise ProgramError(Reason.of("refused_rate", batch=per_batch, warmup=warmup))
-        full = base * self.batch / per_batch
-        return [full * min(1.0, (step + 1) / max(1, warmup)) for step in range(self.steps)]
+        peak = base * self.batch / per_batch
+        return [peak * min(1.0, (step + 1) / max(1, warmup)) for step in range(self.steps)]
 
     def lr_schedule(self, peak: float, warmup: float = 0, decay: str = "cosine", floor: float = 0.0) -> list[float]:
         """Return per-step learning rates that rise linearly from 0 to `peak` and then decay towards `floor`.
@@ -298,9 +298,11 @@ class Context:
     def asset(self, name: str) -> Asset:
         """Return the path of a file or folder in the job's code or `data`. Raise ProgramError if there is none."""
         wanted = Path(os.path.normpath(name))
-        for prefix in (item for item in (wanted, *wanted.parents) if str(item) in self._hooks.data_paths):
-            if (path := self._hooks.data_paths[str(prefix)] / wanted.relative_to(prefix)).exists():
-                return Asset(path)
+        for prefix in (wanted, *wanted.parents):
+            if str(prefix) in self._hooks.data_paths:
+                path = self._hooks.data_paths[str(prefix)] / wanted.relative_to(prefix)
+                if path.exists():
+                    return Asset(path)
         path = (self._code / name).resolve()
         if not path.is_relative_to(self._code.resolve()) or not path.exists():
             raise ProgramError(Reason.of("refused_asset", name=repr(name)))

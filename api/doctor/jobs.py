@@ -47,14 +47,16 @@ class Trial:
     def wait_for(self, condition: Callable[[Job], bool], what: str) -> Job:
         """Poll the job until `condition` holds. `what` names the condition in a failure."""
         deadline = time.monotonic() + self._timeout_seconds
-        while not condition(job := self.client.job(self.id)):
+        while True:
+            job = self.client.job(self.id)
+            if condition(job):
+                return job
             if job["phase"] in TERMINAL_PHASES:
                 ending = "the job ended" if job["phase"] == "SUCCEEDED" else job["reason"]
                 raise CheckFailed(f"{ending} (while waiting for {what})")
             if time.monotonic() > deadline:
                 raise CheckFailed(f"timed out after {self._timeout_seconds:g} s waiting for {what}: {job['reason']}")
             time.sleep(POLL_SECONDS)
-        return job
 
     def wait_training(self, ranks: int, after: int = 0, **layout: int) -> Job:
         """Wait until a generation later than `after` has completed a step with these ranks and layout fields."""
@@ -115,9 +117,11 @@ class Launcher:
         """Run a job within the context, and add its evidence to a CheckFailed. A held job is slow until `finish`."""
         hold = self.scratch / f"{name}.hold"
         spec: Json = {"name": name.replace("_", "-"), "budgets": BUDGETS, "resources": self._request_device(fields)}
-        spec |= {"python": self.python} if self.python else {}
+        if self.python:
+            spec["python"] = self.python
         spec["ranks"] = {"initial": ranks, "min": ranks, "max": ranks} if isinstance(ranks, int) else ranks
-        spec |= {} if "script" in fields else PROGRAM
+        if "script" not in fields:
+            spec |= PROGRAM
         if is_held:
             hold.touch()
             spec["params"] = {"hold": str(hold)}
@@ -134,4 +138,5 @@ class Launcher:
 
     def _request_device(self, fields: Json) -> Json:
         """Return a rank's resources. Two ranks of a program share a single device; HCCL and NCCL forbid that."""
-        return {self.device: 0.5 if self.device_count == 1 and "script" not in fields else 1}
+        is_shared = self.device_count == 1 and "script" not in fields
+        return {self.device: 0.5 if is_shared else 1}

@@ -45,11 +45,14 @@ class Report:
     def describe_verdict(self) -> str:
         """Return the verdict, the counts and the limits of the run."""
         failed = [result.name for result in self.results if result.passed is False]
-        passed, skipped = (sum(result.passed is state for result in self.results) for state in (True, None))
-        verdict = "PASSED" if self.has_passed else "FAILED" if self.is_complete else "INCOMPLETE"
+        passed = sum(result.passed is True for result in self.results)
+        skipped = sum(result.passed is None for result in self.results)
+        outcome = "PASSED" if self.has_passed else "FAILED"
+        verdict = outcome if self.is_complete else "INCOMPLETE"
         names = f" ({', '.join(failed)})" if failed else ""
         sentences = [f"{verdict}: {passed} passed, {len(failed)} failed{names}, {skipped} skipped."]
-        if missing := [name for name in self.planned if all(result.name != name for result in self.results)]:
+        finished = {result.name for result in self.results}
+        if missing := [name for name in self.planned if name not in finished]:
             sentences.append(f"Not finished: {', '.join(missing)}.")
         return " ".join([*sentences, *self.limits])
 
@@ -61,10 +64,12 @@ class Report:
         for result in self.results:
             seconds = "" if result.seconds is None else f"{result.seconds:.1f}"
             cells = (STATES[result.passed], result.name, seconds, result.text)
-            lines.append("| " + " | ".join(" ".join(cell.split()).replace("|", "\\|") for cell in cells) + " |")
+            escaped = [" ".join(cell.split()).replace("|", "\\|") for cell in cells]
+            lines.append(f"| {' | '.join(escaped)} |")
         for result in self.results:
-            if log := self.mask(result.log)[-MAX_LOG_CHARACTERS:].strip():
-                fence = "```" + max(re.findall("`+", log), key=len, default="")
+            log = self.mask(result.log)[-MAX_LOG_CHARACTERS:].strip()
+            if log:
+                fence = "```" + max(re.findall("`+", log), key=len, default="")  # longer than any fence in the log
                 lines += ["", f"## Log: {result.name}", "", f"{fence}text", log, fence]
         return self.mask("\n".join(lines)) + "\n"
 

@@ -85,12 +85,13 @@ class AcceptanceRun:
         if not self._check("python", self._check_python) or not self._check("devices", self._check_devices):
             self._skip(names, "it needs a working Python environment and a free device")
             return
-        for step in [name for name in names if name not in training.CHECKS]:
-            names.remove(step)
-            self._check(step, partial(self._collect_findings, step))
+        training_checks = [name for name in names if name in training.CHECKS]
+        for name in names:
+            if name not in training.CHECKS:
+                self._check(name, partial(self._collect_findings, name))
         try:
-            if names:
-                self._run_training_checks(names)
+            if training_checks:
+                self._run_training_checks(training_checks)
         finally:
             if self._service is not None:
                 self._check("shutdown", partial(_stop_service, self._service))
@@ -205,7 +206,8 @@ class AcceptanceRun:
         self._service = PrivateService(settings, self._env)
         self._report.secrets += self._service.tokens
         self._service.wait_ready()
-        if (found := self._service.client.nodes()[0]["total"].get(kind, 0)) < len(self._free) and kind != "CPU":
+        found = self._service.client.nodes()[0]["total"].get(kind, 0)
+        if kind != "CPU" and found < len(self._free):
             raise CheckFailed(f"Ray finds {found:g} of {len(self._free)} {kind}s", self._service.read_logs())
         return "started a private service"
 

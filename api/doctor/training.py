@@ -60,7 +60,7 @@ class TrainingChecks:
         baseline = self._ensure_baseline()
         with self._launcher.launch("kill", ELASTIC, is_held=True) as trial:
             generation = trial.wait_training(2)["generation"]
-            (survivor, victim) = trial.list_pids()
+            survivor, victim = trial.list_pids()
             began = time.monotonic()
             os.kill(victim, signal.SIGKILL)
             trial.wait_training(2, generation)
@@ -114,14 +114,14 @@ class TrainingChecks:
 
     def check_throughput(self) -> str:
         """Measure a wider network on one device, and on all of them up to one per micro-batch. Any speed passes."""
-        most = min(self._launcher.device_count, THROUGHPUT_MICRO_BATCHES)
+        max_ranks = min(self._launcher.device_count, THROUGHPUT_MICRO_BATCHES)
         width = THROUGHPUT_WIDTHS["cpu" if self._target == "CPU" else self._launcher.device]
         batch = THROUGHPUT_MICRO_BATCHES * width
         fields: Json = {"shards": THROUGHPUT_MICRO_BATCHES, "shard_batch": width, "steps": 1_000_000}
         fields |= {"params": {"width": width, "samples": 16 * batch}}
         texts = [f"width {width}, global batch {batch}"]
-        with self._launcher.launch("throughput", {"initial": 1, "min": 1, "max": most}, **fields) as trial:
-            for ranks in sorted({1, most}):
+        with self._launcher.launch("throughput", {"initial": 1, "min": 1, "max": max_ranks}, **fields) as trial:
+            for ranks in sorted({1, max_ranks}):
                 trial.client.scale(trial.id, ranks)
                 seconds = _measure_step(trial, ranks)
                 share = mean(rank["reduce_share"] for rank in trial.client.rows(trial.id, "ranks"))
@@ -132,7 +132,8 @@ class TrainingChecks:
         """Return the result on one rank, and train it first if its own check was not selected."""
         if (execution, precision) not in self._baselines:
             self.check_one_rank(execution, precision)
-        if (baseline := self._baselines[execution, precision]) is None:
+        baseline = self._baselines[execution, precision]
+        if baseline is None:
             raise CheckSkipped(f"training on one rank in {execution} mode failed")
         return baseline
 
@@ -155,7 +156,7 @@ def compare_losses(found: Sequence[float], expected: Sequence[float], tolerance:
     """Return the largest relative deviation. Raises CheckFailed if it exceeds `tolerance`."""
     if len(found) != len(expected):
         raise CheckFailed(f"the job reported {len(found)} losses instead of {len(expected)}")
-    deviations = [abs(mine / theirs - 1) for mine, theirs in zip(found, expected, strict=True)]
+    deviations = [abs(loss / reference_loss - 1) for loss, reference_loss in zip(found, expected, strict=True)]
     for number, deviation in enumerate(deviations):
         if not deviation <= tolerance:  # also true for NaN
             raise CheckFailed(f"loss {number + 1} is {found[number]:.6g}, but {expected[number]:.6g} in NumPy")
@@ -167,9 +168,9 @@ def compare_results(found: Result, baseline: Result) -> None:
     if found["ledger"] != baseline["ledger"]:
         raise CheckFailed("the job consumed other samples than on one rank")
     if found["weights_sha256"] != baseline["weights_sha256"]:
-        mine = found["weights_sha256"][:12]
-        theirs = baseline["weights_sha256"][:12]
-        raise CheckFailed(f"the weights are {mine}, but {theirs} on one rank")
+        found_hash = found["weights_sha256"][:12]
+        baseline_hash = baseline["weights_sha256"][:12]
+        raise CheckFailed(f"the weights are {found_hash}, but {baseline_hash} on one rank")
 
 
 def _build_fields(execution: str, precision: str) -> Json:

@@ -32,14 +32,17 @@ class Principal:
     @property
     def visible_teams(self) -> frozenset[str] | None:
         """The teams whose data the caller may read, or None for all."""
-        return None if self.is_operator or self.name == READER else frozenset(self.teams)
+        sees_all = self.is_operator or self.name == READER
+        return None if sees_all else frozenset(self.teams)
 
     @property
     def managed_teams(self) -> frozenset[str] | None:
         """The teams whose members and audit log the caller manages, or None for all. The shared user token has none."""
         if self.is_operator:
             return None
-        return frozenset(team for team, role in self.teams.items() if role == "admin" and self.token_id is not None)
+        if self.token_id is None:
+            return frozenset()
+        return frozenset(team for team, role in self.teams.items() if role == "admin")
 
     def can_see(self, team: str) -> bool:
         """Return whether the caller may read the team's jobs."""
@@ -51,7 +54,8 @@ class Principal:
 
     def can_change(self, owner: str, team: str) -> bool:
         """Return whether the caller may change a job with this owner and team."""
-        return self.is_admin(team) or (team in self.teams and owner == self.name)
+        is_owner = team in self.teams and owner == self.name
+        return is_owner or self.is_admin(team)
 
     def require_member(self, team: str) -> None:
         """Respond with 404 unless the caller belongs to the team or is an operator."""

@@ -80,7 +80,7 @@ RESOURCES = (
 )
 """The route modules, each with a `router`."""
 PAGE_ROUTERS = pages.files, login.files
-"""They contain no job data."""
+"""The routers of the web UI, whose pages contain no job data."""
 
 
 def list_first_segments() -> set[str]:

@@ -75,7 +75,8 @@ class AuditLogMiddleware:
 def _is_logged(request: Request) -> bool:
     state = request.scope.get("state", {})
     is_change = request.method not in READ_METHODS and "caller" in state
-    return (is_change or "action" in state.get("audit_log", ())) and "skips_audit_log" not in state
+    has_action = "action" in state.get("audit_log", ())
+    return (is_change or has_action) and "skips_audit_log" not in state
 
 
 def _describe_request(request: Request) -> dict[str, str]:
@@ -87,7 +88,8 @@ def _describe_request(request: Request) -> dict[str, str]:
         "target": "/".join(map(str, request.path_params.values())),
         "team": request.path_params.get("team", ""),
     } | getattr(request.state, "audit_log", {})
-    return {name: _clean(text)[: MAX_NAME if name in ("user", "team") else MAX_TEXT] for name, text in fields.items()}
+    limits = {"user": MAX_NAME, "team": MAX_NAME}
+    return {name: _clean(text)[: limits.get(name, MAX_TEXT)] for name, text in fields.items()}
 
 
 def _clean(text: str) -> str:

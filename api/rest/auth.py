@@ -78,7 +78,9 @@ class AuthConfig:
         subject = parts["subject"]
         signature = parts["base64"] or base64_encode(bytes.fromhex(parts["hex"]))
         is_authentic = self._signer(subject).verify_signature(f"{purpose}|{parts['body']}", signature)
-        return (subject, parts["nonce"]) if is_authentic and int(parts["expiry"]) > self.now().timestamp() else None
+        if not is_authentic or int(parts["expiry"]) <= self.now().timestamp():
+            return None
+        return subject, parts["nonce"]
 
     def _signer(self, subject: str) -> Signer:
         # The operator token signs personal sessions: all API replicas have it, and no backup does.
@@ -112,22 +114,29 @@ class Authenticator:
 
     async def identify_subject(self, subject: str) -> Principal | None:
         """Return the caller for the subject of a verified link or cookie."""
-        return await (self._identify_role(Role(subject)) if subject in list(Role) else self._identify_user(subject))
+        if subject in list(Role):
+            return await self._identify_role(Role(subject))
+        return await self._identify_user(subject)
 
     def clear_cache(self) -> None:
         """Make the next request check whether the shared user token is disabled."""
         self._shared_user_enabled_until = 0.0
 
     async def _identify_role(self, role: Role) -> Principal | None:
-        if role is Role.USER and (now := time.monotonic()) >= self._shared_user_enabled_until:
+        now = time.monotonic()
+        if role is Role.USER and now >= self._shared_user_enabled_until:
             if await run_in_threadpool(self._identity.is_disabled, role.value):
                 return None
             self._shared_user_enabled_until = now + SHARED_USER_CACHE_SECONDS
-        return Principal(role.value, {} if role is Role.READER else {DEFAULT_TEAM: "admin"}, role is Role.OPERATOR)
+        if role is Role.READER:
+            return Principal(role.value, {})
+        return Principal(role.value, {DEFAULT_TEAM: "admin"}, is_operator=role is Role.OPERATOR)
 
     async def _identify_user(self, token_id: str, token: str | None = None) -> Principal | None:
         grant = await self._grants.get(token_id)
-        if grant is None or grant.expires <= self.config.now() or (token is not None and not grant.matches(token)):
+        if grant is None or grant.expires <= self.config.now():
+            return None
+        if token is not None and not grant.matches(token):
             return None
         return Principal(grant.user, grant.teams, grant.is_operator, token_id)
 
@@ -153,7 +162,8 @@ async def reauthorize(request: Request) -> None:
 
 def session_cookie_name(request: Request) -> str:
     """Return the cookie name. It includes the port and the sub-path, because a host's services share its cookies."""
-    return f"muster-{request.headers.get('host', '').rpartition(':')[2]}{get_root(request).replace('/', '-')}"
+    port = request.headers.get("host", "").rpartition(":")[2]
+    return f"muster-{port}{get_root(request).replace('/', '-')}"
 
 
 async def _require_operator(request: Request) -> None:

@@ -30,21 +30,23 @@ class AuthMiddleware:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Forward or reject the request."""
         try:
-            refused = await self._authorize(Request(scope)) if scope["type"] == "http" else None
+            refusal = await self._authorize(Request(scope)) if scope["type"] == "http" else None
         except (Problem, StoreUnavailable) as error:  # the application's error handlers are further in
-            refused = await handle_error(Request(scope), error)
-        await (refused or self._app)(scope, receive, send)
+            refusal = await handle_error(Request(scope), error)
+        responder = refusal or self._app
+        await responder(scope, receive, send)
 
     async def _authorize(self, request: Request) -> Response | None:
         """Record the caller, and return a response that refuses the request, or None. Raises Problem."""
         path = request.scope["path"]
-        if refused := _check_site(request, self._authenticator.config):
-            return refused
+        if refusal := _check_site(request, self._authenticator.config):
+            return refusal
         if path in OPEN_PATHS or path.startswith(STATIC):
             return None
         check_url(request)
         if path != JOIN_PATH:
-            if (caller := await self._authenticator.identify(request)) is None:
+            caller = await self._authenticator.identify(request)
+            if caller is None:
                 return _ask_for_credentials(request)
             request.state.caller = caller
             _check_metrics_access(caller, path)
@@ -60,8 +62,9 @@ def _check_site(request: Request, config: AuthConfig) -> Response | None:
     if host not in hosts and host not in map(strip_port, hosts):
         text = Reason.of("origin_host_refused", address=host, hosts=", ".join(sorted(hosts)))
         return _refuse_site(request, config, host, text)
-    # The OIDC callback is cross-site by design; its `state` parameter protects it.
-    if origin is not None and origin.partition("://")[2] not in hosts and request.scope["path"] != OIDC_CALLBACK_PATH:
+    if request.scope["path"] == OIDC_CALLBACK_PATH:  # it is cross-site by design; its `state` parameter protects it
+        return None
+    if origin is not None and origin.partition("://")[2] not in hosts:
         return _refuse_site(request, config, origin, Reason.of("origin_refused", address=origin))
     return None
 
@@ -84,5 +87,6 @@ def _ask_for_credentials(request: Request) -> Response:
 def _check_metrics_access(caller: Principal, path: str) -> None:
     if caller.name == Role.READER and path != METRICS_PATH:
         raise Problem(403, Reason.of("token_reader_only"))
-    if path == METRICS_PATH and caller.token_id is not None and not caller.is_operator:
+    is_personal = caller.token_id is not None and not caller.is_operator
+    if path == METRICS_PATH and is_personal:
         raise Problem(403, Reason.of("token_reader_required"))

@@ -26,18 +26,18 @@ class BatchedLookup(Generic[T]):
             task = loop.create_task(self._run_queries(loop))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
-        answer = self._pending[loop].setdefault(key, loop.create_future())
-        return await asyncio.shield(answer)  # a disconnect must not cancel the shared future
+        future = self._pending[loop].setdefault(key, loop.create_future())
+        return await asyncio.shield(future)  # a disconnect must not cancel the shared future
 
     async def _run_queries(self, loop: asyncio.AbstractEventLoop) -> None:
         try:
             while batch := self._pending[loop]:
                 self._pending[loop] = {}
                 (values,) = await asyncio.gather(run_in_threadpool(self._query, list(batch)), return_exceptions=True)
-                for key, answer in batch.items():
+                for key, future in batch.items():
                     if isinstance(values, BaseException):
-                        answer.set_exception(values)
+                        future.set_exception(values)
                     else:
-                        answer.set_result(values.get(key))
+                        future.set_result(values.get(key))
         finally:
             del self._pending[loop]

@@ -26,7 +26,7 @@ MAX_DEPTH = 100
 MAX_FIELD_VALUES = 10_000
 MAX_KEY_CHARACTERS = 1024
 MAX_STRING_CHARACTERS = 1 << 16
-"""Limits outside of `params`, whose values are stored without being interpreted."""
+"""This and the two limits above apply outside of `params`, whose values are stored without being interpreted."""
 STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 SURROGATE = re.compile("[\ud800-\udfff]")
 
@@ -83,17 +83,21 @@ def check_body(body: bytes) -> None:
         raise BodyRefused(422, Reason.of("body_too_deep", most=MAX_NESTING)) from error
     except json.JSONDecodeError:
         return
-    if found := next(_find_excesses(fields), None):
-        raise BodyRefused(422, describe_errors([found]), found)
+    if excess := next(_find_excesses(fields), None):
+        raise BodyRefused(422, describe_errors([excess]), excess)
 
 
 def _check_unparsed(text: str) -> None:
     """Count the values without parsing, because the parser holds the GIL until it has built all of them."""
-    bare = STRING.sub("0", text, 2 * MAX_VALUES + 1)  # a value and its key are at most two strings
-    if bare.count(",") + bare.count("[") + bare.count("{") - bare.count("[]") - bare.count("{}") < MAX_VALUES:
+    structure = STRING.sub("0", text, 2 * MAX_VALUES + 1)  # a value and its key are at most two strings
+    containers = structure.count("[") + structure.count("{")
+    empty_containers = structure.count("[]") + structure.count("{}")
+    # Each value follows a comma or the opening bracket of its container.
+    if structure.count(",") + containers - empty_containers < MAX_VALUES:
         return
-    start = bare[:MAX_VALUES]
-    if start.count("[") + start.count("{") - start.count("]") - start.count("}") > MAX_DEPTH:
+    start = structure[:MAX_VALUES]
+    depth = start.count("[") + start.count("{") - start.count("]") - start.count("}")
+    if depth > MAX_DEPTH:
         raise BodyRefused(422, Reason.of("body_too_deep", most=MAX_NESTING))
     raise BodyRefused(413, Reason.of("body_too_many_values", most=MAX_VALUES, labels=MAX_LABELS))
 
@@ -118,7 +122,8 @@ def _find_excesses(body: Any) -> Iterator[Json]:
         if name != "params":
             counts[name] = sum(map(len, levels))
             yield from _check_texts(name, [item for level in levels for item in level])
-    if (total := sum(counts.values())) > MAX_FIELD_VALUES:
+    total = sum(counts.values())
+    if total > MAX_FIELD_VALUES:
         problem = Reason.of("field_too_many_values", count=total, most=MAX_FIELD_VALUES, labels=MAX_LABELS)
         yield field_error(max(counts, key=counts.__getitem__), None, problem)
 
@@ -129,7 +134,9 @@ def _check_texts(field: str, values: list[Any]) -> Iterator[Json]:
         if isinstance(value, str) and len(value) > MAX_STRING_CHARACTERS:
             problem = Reason.of("field_long_string", size=len(value), most=MAX_STRING_CHARACTERS)
             yield field_error(field, None, problem)
-        elif isinstance(value, dict) and (size := max(map(len, value), default=0)) > MAX_KEY_CHARACTERS:
-            yield field_error(field, None, Reason.of("field_long_key", size=size, most=MAX_KEY_CHARACTERS))
-        elif isinstance(value, dict) and any(map(SURROGATE.search, value)):  # pydantic cannot name such a field
-            yield field_error(field, None, Reason.of("field_key_encoding"))
+        elif isinstance(value, dict):
+            longest_key = max(map(len, value), default=0)
+            if longest_key > MAX_KEY_CHARACTERS:
+                yield field_error(field, None, Reason.of("field_long_key", size=longest_key, most=MAX_KEY_CHARACTERS))
+            elif any(map(SURROGATE.search, value)):  # pydantic cannot name such a field
+                yield field_error(field, None, Reason.of("field_key_encoding"))

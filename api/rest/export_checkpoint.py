@@ -14,9 +14,9 @@ from workers.common.storage.verifying import find_best_step, reporting_damage, v
 
 def require_checkpoint(back: Backend, shown: dict[str, Any], choice: str | None) -> Checkpoint:
     """Return the chosen checkpoint of a job that must have saved one."""
-    if (entry := select_checkpoint(back, shown, choice)) is None:
-        job = shown["id"]
-        raise Problem(404, Reason.of("export_no_checkpoint", job=job))
+    entry = select_checkpoint(back, shown, choice)
+    if entry is None:
+        raise Problem(404, Reason.of("export_no_checkpoint", job=shown["id"]))
     return entry
 
 
@@ -34,8 +34,10 @@ def select_checkpoint(back: Backend, shown: dict[str, Any], choice: str | None) 
         expected = {*recorded, (shown["result"] or {}).get("checkpoint", 0)}
         lost = expected - {entry.number for entry in entries if isinstance(entry, Checkpoint)}
         lost |= {entry.number for entry in entries if isinstance(entry, Broken)}
-        if (newest := max(lost, default=0)) > (valid[-1].number if valid else 0):
-            raise _describe_loss(job, Reason.of("manifest_unreadable", key=key(job, newest)))
+        newest_lost = max(lost, default=0)
+        newest_valid = valid[-1].number if valid else 0
+        if newest_lost > newest_valid:
+            raise _describe_loss(job, Reason.of("manifest_unreadable", key=key(job, newest_lost)))
         step = None if choice == "latest" else find_best_step(back.storage, job)
     if choice == "best" and step is None:
         raise Problem(404, Reason.of("export_no_best", job=job))
@@ -53,7 +55,8 @@ def _check_files(storage: Storage, job: str, entry: Checkpoint) -> Checkpoint:
     try:
         for piece in entry.manifest["pieces"]:
             with reporting_damage(storage, entry, piece):
-                (verify_size if is_indexed(piece) else verify_piece)(storage, piece)
+                verify = verify_size if is_indexed(piece) else verify_piece
+                verify(storage, piece)
     except CorruptFile as error:
         if storage.size(key(job, entry.number)) is None:
             raise Problem(503, Reason.of("export_checkpoint_deleted", step=entry.step)) from error

@@ -24,9 +24,9 @@ class NotModifiedMiddleware:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Respond with 304 or forward the request."""
         job = _polled_job(scope)
-        known = Headers(scope=scope).get("if-none-match", "") if job else ""
-        if known and await self._find_etag(scope, job) == known.strip('"'):
-            await Response(status_code=304, headers={"ETag": known})(scope, receive, send)
+        client_etag = Headers(scope=scope).get("if-none-match", "") if job else ""
+        if client_etag and await self._find_etag(scope, job) == client_etag.strip('"'):
+            await Response(status_code=304, headers={"ETag": client_etag})(scope, receive, send)
         else:
             await self._app(scope, receive, send)
 
@@ -36,13 +36,17 @@ class NotModifiedMiddleware:
             head = await self._heads.get(job)
         except StoreUnavailable:
             return None
-        return head.etag if head is not None and scope["state"]["caller"].can_see(head.team) else None
+        if head is None or not scope["state"]["caller"].can_see(head.team):
+            return None
+        return head.etag
 
 
 def _polled_job(scope: Scope) -> str:
     """Return the job id of a poll without query parameters, or ""."""
-    if scope["type"] != "http" or scope["method"] != "GET" or scope["query_string"]:
+    is_get = scope["type"] == "http" and scope["method"] == "GET"
+    if not is_get or scope["query_string"]:
         return ""
     path: str = scope["path"]
     name = path.removeprefix(JOBS)
-    return name if path.startswith(JOBS) and "/" not in name else ""
+    is_job_path = path.startswith(JOBS) and "/" not in name
+    return name if is_job_path else ""

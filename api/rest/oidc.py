@@ -137,26 +137,34 @@ class Provider:
                 flow["redirect_uri"], code=code, code_verifier=flow["code_verifier"]
             )
             claims = await self._client.parse_id_token(token, flow["nonce"], required)
-            if claims is None or not isinstance(claims["sub"], str) or not re.fullmatch(r"[ -~]{1,255}", claims["sub"]):
+            if claims is None or not _is_valid_subject(claims["sub"]):
                 raise SignInRejected("the response has no ID token with a valid subject")
             if "userinfo_endpoint" in self._client.server_metadata and _lacks_claims(config, claims):
                 userinfo = await self._client.userinfo(token=token | {"userinfo": claims})
                 # An address and its verification must come from the same source.
                 email = {name: userinfo.get(name) for name in ("email", "email_verified")}
-                return {**userinfo, **claims, **({} if "email_verified" in claims or not email["email"] else email)}
+                uses_email = "email_verified" not in claims and email["email"]
+                return {**userinfo, **claims, **(email if uses_email else {})}
         return dict(claims)
+
+
+def _is_valid_subject(subject: object) -> bool:
+    return isinstance(subject, str) and re.fullmatch(r"[ -~]{1,255}", subject) is not None
 
 
 def choose_scope(config: OidcConfig, offered: object) -> str:
     """Return the scopes to request. Dex sends groups only with the scope `groups`, which other providers reject."""
-    needs_groups = config.uses_groups and isinstance(offered, list) and "groups" in offered
-    return config.scope or (f"{DEFAULT_SCOPE} groups" if needs_groups else DEFAULT_SCOPE)
+    if config.scope:
+        return config.scope
+    offers_groups = isinstance(offered, list) and "groups" in offered
+    return f"{DEFAULT_SCOPE} groups" if config.uses_groups and offers_groups else DEFAULT_SCOPE
 
 
 def _lacks_claims(config: OidcConfig, claims: Claims) -> bool:
     """Return whether the ID token lacks a claim that the UserInfo endpoint may have."""
     lacks_domain = bool(config.allowed_domains) and not claims.keys() & {"hd", "email_verified"}
-    return lacks_domain or (config.uses_groups and config.groups_claim not in claims)
+    lacks_groups = config.uses_groups and config.groups_claim not in claims
+    return lacks_domain or lacks_groups
 
 
 @contextmanager

@@ -19,12 +19,15 @@ def read_groups(config: OidcConfig, claims: Claims) -> list[str]:
     """Return the account's groups. Raises GroupsOmitted if they matter and are unknown, which differs from none."""
     claim = claims.get(config.groups_claim)
     references = claims.get("_claim_names")
-    if config.uses_groups and claim is None and isinstance(references, dict) and config.groups_claim in references:
+    is_referenced = isinstance(references, dict) and config.groups_claim in references
+    is_omitted = claim is None and is_referenced
+    if config.uses_groups and is_omitted:
         raise GroupsOmitted(
             f"the provider omitted the claim {config.groups_claim!r} of subject {claims['sub']!r} (_claim_names); "
             "configure it to send only the groups that are assigned to the application"
         )
-    return [group for group in (claim if isinstance(claim, list) else [claim]) if isinstance(group, str)]
+    values = claim if isinstance(claim, list) else [claim]
+    return [group for group in values if isinstance(group, str)]
 
 
 def _is_member(group: str, groups: list[str]) -> bool:
@@ -46,7 +49,8 @@ def read_domain(issuer: str, claims: Claims) -> str | None:
     domain = claims.get("hd")
     email = claims.get("email")
     is_verified = str(claims.get("email_verified")).lower() == "true"  # some providers send a string
-    if domain is None and issuer.rstrip("/") != GOOGLE and is_verified and isinstance(email, str):
+    uses_email = domain is None and is_verified and issuer.rstrip("/") != GOOGLE
+    if uses_email and isinstance(email, str):
         domain = email.partition("@")[2]
     return domain.lower() if isinstance(domain, str) and domain.isascii() else None
 
@@ -54,13 +58,14 @@ def read_domain(issuer: str, claims: Claims) -> str | None:
 def may_create_user(config: OidcConfig, groups: list[str], domain: str | None) -> bool:
     """Return whether an unknown account with these groups and this domain becomes a user."""
     is_in_group = any(_is_member(group, groups) for group in config.allowed_groups) or bool(map_groups(config, groups))
-    return config.create_users and (config.allow_everyone or is_in_group or domain in config.allowed_domains)
+    is_admitted = config.allow_everyone or is_in_group or domain in config.allowed_domains
+    return config.create_users and is_admitted
 
 
 def propose_names(issuer: str, claims: Claims) -> list[str]:
     """Return valid names for a new user, best first. The last depends only on the issuer and the subject."""
     suffix = hashlib.sha256(f"{issuer} {claims['sub']}".encode()).hexdigest()
-    given = [name for key in ("preferred_username", "email") if isinstance(name := claims.get(key), str)]
+    given = [claims[key] for key in ("preferred_username", "email") if isinstance(claims.get(key), str)]
     names = []
     for name in (*given, *(f"{name}-{suffix[:6]}" for name in given), f"oidc-{suffix[:16]}"):
         with suppress(ValueError):  # try the next name

@@ -106,8 +106,8 @@ def _shorten_arguments(parts: dict[str, Any] | None) -> Any:
 def _body_fields(request: Request, place: Sequence[str]) -> Collection[str] | None:
     """Return the field names at an error's place in the route's request body, or None for a job spec."""
     body = getattr(request.scope.get("route"), "body_field", None)
-    taken = None if body is None else body.field_info.annotation
-    fields = _find_fields(taken)
+    body_type = None if body is None else body.field_info.annotation
+    fields = _find_fields(body_type)
     for name in place[:-1]:
         if fields and name in fields:
             fields = _find_fields(fields[name].annotation) or fields
@@ -116,9 +116,11 @@ def _body_fields(request: Request, place: Sequence[str]) -> Collection[str] | No
 
 def _find_fields(annotation: Any) -> dict[str, Any] | None:
     """Return the fields of a model, which may be optional or a list's item."""
-    return next(
-        (each.model_fields for each in (annotation, *get_args(annotation)) if hasattr(each, "model_fields")), None
-    )
+    for candidate in (annotation, *get_args(annotation)):
+        if hasattr(candidate, "model_fields"):
+            fields: dict[str, Any] = candidate.model_fields
+            return fields
+    return None
 
 
 def install_error_handlers(app: FastAPI) -> None:

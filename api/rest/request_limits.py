@@ -23,18 +23,19 @@ def check_url(request: Request) -> None:
 
 def check_request(request: Request) -> None:
     """Raise Problem for a wrong media type or an oversized body."""
-    length = request.headers.get("content-length")
+    length = request.headers.get("content-length", "0")
     is_chunked = "transfer-encoding" in request.headers
-    if request.method not in BODY_METHODS or (length in (None, "0") and not is_chunked):
+    has_body = is_chunked or length != "0"
+    if request.method not in BODY_METHODS or not has_body:
         return
-    binary = next((kind for prefix, kind in BINARY_ROUTES.items() if request.url.path.startswith(prefix)), None)
-    media = read_media_type(request.headers)
-    wanted = binary or "application/json"
-    if media != wanted:
-        raise Problem(415, Reason.of("body_media_type", value=media, wanted=wanted))
-    if binary:  # the route enforces the size limit while streaming
+    binary_type = next((kind for prefix, kind in BINARY_ROUTES.items() if request.url.path.startswith(prefix)), None)
+    media_type = read_media_type(request.headers)
+    wanted = binary_type or "application/json"
+    if media_type != wanted:
+        raise Problem(415, Reason.of("body_media_type", value=media_type, wanted=wanted))
+    if binary_type:  # the route enforces the size limit while streaming
         return
-    if is_chunked or length is None or not length.isdecimal():
+    if is_chunked or not length.isdecimal():
         raise Problem(411, Reason.of("body_length_required"))
     if int(length) > MAX_JSON_BYTES:
         raise Problem(413, Reason.of("body_too_large", size=length, most=MAX_JSON_BYTES))

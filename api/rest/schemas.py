@@ -39,9 +39,12 @@ def _convert_type(hint: Any) -> Any:
         return dict[str, Any]
     if origin is list:
         return origin[_convert_type(arguments[0])]
-    if arguments[1:] in ((type(None),), (responses.OrNone,)):
+    is_optional = arguments[1:] in ((type(None),), (responses.OrNone,))
+    if is_optional:
         return _convert_type(arguments[0]) | None
-    return datetime if hint == responses.Timestamp else str if origin is Literal else hint
+    if hint == responses.Timestamp:
+        return datetime
+    return str if origin is Literal else hint
 
 
 class RequestBody(BaseModel):
@@ -116,7 +119,8 @@ class JobEdit(RequestBody):
     def _check_names(cls, labels: dict[str, str | None]) -> dict[str, str | None]:
         """Refuse new names that a label filter cannot express."""
         for name, value in labels.items():
-            if value is not None and (not name or "=" in name or '"' in name):
+            is_expressible = name and "=" not in name and '"' not in name
+            if value is not None and not is_expressible:
                 raise ValueError(Reason.of("label_name_invalid", name=name))
         return labels
 

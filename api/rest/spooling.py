@@ -40,7 +40,7 @@ class Spool:
     def __init__(self) -> None:
         self._file = tempfile.TemporaryFile()  # noqa: SIM115
         self.size = 0
-        self.outcome = Future[None]()
+        self.outcome: Future[None] = Future()
 
     def write(self, data: Chunk, /) -> int:
         """Append bytes."""
@@ -71,16 +71,19 @@ class Spool:
         while True:
             if self.outcome.done():
                 self.outcome.result()
-                if (end := self.size) == sent:
+                end = self.size
+                if end == sent:
                     return
-            elif (end := self.size - RESERVE_BYTES) <= sent and monotonic() - sent_at >= HEARTBEAT_SECONDS:
-                end = min(sent + 1, self.size - TAIL_BYTES)
+            else:
+                end = self.size - RESERVE_BYTES
+                if end <= sent and monotonic() - sent_at >= HEARTBEAT_SECONDS:
+                    end = min(sent + 1, self.size - TAIL_BYTES)
             if end <= sent:
                 wait([self.outcome], POLL_SECONDS)
                 yield b""  # lets the server notice that the client has left
                 continue
             data = os.pread(self._file.fileno(), min(end - sent, SEND_BYTES), sent)
-            sent = sent + len(data)
+            sent += len(data)
             sent_at = monotonic()
             yield data
 
@@ -122,7 +125,8 @@ def start_download(
             raise
     if not wait([spool.outcome], GRACE_SECONDS).done:
         return SpooledResponse(spool, media_type, headers)
-    if (failure := spool.outcome.exception()) is not None:
+    failure = spool.outcome.exception()
+    if failure is not None:
         spool.close()
         raise failure
     return SpooledResponse(spool, media_type, headers | {"Content-Length": str(spool.size)})
@@ -135,7 +139,12 @@ async def _relay(spool: Spool) -> AsyncIterator[bytes]:
             if data:
                 yield data
     except Exception as error:
-        status = error.status if isinstance(error, Problem) else 404 if isinstance(error, NotFound) else 500
+        if isinstance(error, Problem):
+            status = error.status
+        elif isinstance(error, NotFound):
+            status = 404
+        else:
+            status = 500
         detail = Reason.of("export_failed") if status == 500 else Reason.from_error(error)
         yield ABORT_MARKER + problem_response(status, detail).body
         raise RuntimeError(f"a download was aborted: {detail}") from error

@@ -11,7 +11,8 @@ from workers.common.spec.errors import field_error
 def parse_time(field: str, text: str, now: datetime, problem: Reason) -> datetime:
     """Return the time, which is UTC unless it has a zone. Responds with 422 and `problem` if it is invalid."""
     try:
-        if isinstance(seconds := parse_duration(text), float):
+        seconds = parse_duration(text)
+        if isinstance(seconds, float):
             return now - timedelta(seconds=seconds)
         time = datetime.fromisoformat(text)
         return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)

@@ -90,7 +90,8 @@ class CertificateReloader:
         self.context.sni_callback = self._select_context  # OpenSSL also calls it for a handshake without a name
 
     def _select_context(self, connection: ssl.SSLSocket | ssl.SSLObject, *_: object) -> None:
-        if (version := self._read_version()) != self._version:
+        version = self._read_version()
+        if version != self._version:
             self._version = version
             try:
                 self._current = load_server_context(*self._files)

@@ -116,9 +116,8 @@ class DiagnosisMethods(Connection):
         self, job: str, first: int | None = None, last: int | None = None, layout: dict[str, Any] | None = None
     ) -> list[Replay]:
         """Submit low-priority jobs that recompute an ended job, or its steps from `first` to `last`."""
-        return self._call("POST", _locate(job, "verify"), json=drop_none(first=first, last=last, layout=layout))[
-            "items"
-        ]
+        body = drop_none(first=first, last=last, layout=layout)
+        return self._call("POST", _locate(job, "verify"), json=body)["items"]
 
     def replays(self, job: str) -> Replays:
         """Return the reports of `replay` and `verify`. Each is complete once the job with its `id` has ended."""

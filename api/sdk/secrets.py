@@ -44,4 +44,6 @@ class SecretsMethods(Connection):
         self._send("DELETE", f"{self._locate_secrets(team)}/{name}")
 
     def _locate_secrets(self, team: str | None) -> str:
-        return f"/v1/teams/{quote_segment(self._find_only_team() if team is None else team)}/secrets"
+        if team is None:
+            team = self._find_only_team()
+        return f"/v1/teams/{quote_segment(team)}/secrets"

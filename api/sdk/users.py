@@ -145,9 +145,8 @@ class UsersMethods(Connection):
         entries: list[AuditRecord] = []
         query = drop_none(**filters)
         while len(entries) < limit:
-            page = self._call(
-                "GET", "/v1/audit", params=query | {"limit": min(MAX_AUDIT_LOG_PAGE, limit - len(entries))}
-            )
+            page_size = min(MAX_AUDIT_LOG_PAGE, limit - len(entries))
+            page = self._call("GET", "/v1/audit", params=query | {"limit": page_size})
             entries += page["items"]
             if page["next"] is None:
                 break

@@ -14,13 +14,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 LIBC = ctypes.CDLL(None, use_errno=True)
+# Landlock's system calls have the same numbers on x86-64 and aarch64.
 CREATE_RULESET = 444
 ADD_RULE = 445
 RESTRICT_SELF = 446
-"""Landlock's system calls, which have the same numbers on x86-64 and aarch64."""
 PR_SET_NO_NEW_PRIVS = 38
+CAPABILITY_VERSION_3 = 0x20080522
 READ = 0b1101
+"""Landlock's rights EXECUTE, READ_FILE and READ_DIR."""
 FILE_RIGHTS = 0b111 | 1 << 14
+"""The rights that a rule may grant on a single file: EXECUTE, WRITE_FILE, READ_FILE and TRUNCATE."""
 SCOPE_SOCKETS_AND_SIGNALS = 0b11
 
 
@@ -32,17 +35,21 @@ def find_landlock_version() -> int:
 
 def _check(result: int) -> int:
     if result < 0:
-        raise OSError(code := ctypes.get_errno(), os.strerror(code))
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
     return result
 
 
 def _apply_landlock(version: int, readable: Sequence[str], writable: Sequence[str]) -> None:
-    rights = (1 << (15 if version >= 3 else 14)) - 1
-    attributes = struct.pack("QQQ", rights, 0, SCOPE_SOCKETS_AND_SIGNALS if version >= 6 else 0)
+    right_count = 15 if version >= 3 else 14  # ABI 3 adds TRUNCATE
+    all_rights = (1 << right_count) - 1
+    scopes = SCOPE_SOCKETS_AND_SIGNALS if version >= 6 else 0
+    attributes = struct.pack("QQQ", all_rights, 0, scopes)
     rules = _check(LIBC.syscall(CREATE_RULESET, attributes, ctypes.c_size_t(len(attributes)), 0))
-    for paths, access in ((readable, READ), (writable, rights)):
+    for paths, rights in ((readable, READ), (writable, all_rights)):
         for path in filter(os.path.exists, paths):
-            rule = struct.pack("=Qi", access if os.path.isdir(path) else access & FILE_RIGHTS, os.open(path, os.O_PATH))
+            granted = rights if os.path.isdir(path) else rights & FILE_RIGHTS
+            rule = struct.pack("=Qi", granted, os.open(path, os.O_PATH))
             _check(LIBC.syscall(ADD_RULE, rules, 1, rule, 0))
     _check(LIBC.syscall(RESTRICT_SELF, rules, 0))
 
@@ -61,7 +68,7 @@ def _drop_privileges(uid: int, gid: int, groups: Sequence[int]) -> None:
     os.setresgid(gid, gid, gid)
     os.setresuid(uid, uid, uid)
     # With some securebits, capabilities survive a change of the uid.
-    _check(LIBC.capset(struct.pack("Ii", 0x20080522, 0), bytes(24)))
+    _check(LIBC.capset(struct.pack("Ii", CAPABILITY_VERSION_3, 0), bytes(24)))
     _check(LIBC.prctl(PR_SET_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0))))
 
 

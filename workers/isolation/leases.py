@@ -10,13 +10,14 @@ from pathlib import Path
 
 from workers.data.cache import locked
 from workers.isolation.config import NodeIsolation
-from workers.isolation.processes import kill_processes, list_processes, measure_memory
+from workers.isolation.processes import TeamProcess, kill_processes, list_processes, measure_memory
 from workers.isolation.sandbox import NAME_FILE, Sandbox, list_sandboxes
 
 DEVICES = Path("/dev")
 ACL = "system.posix_acl_access"
 ACL_ENTRY = struct.Struct("<HHI")
 NO_ID = 0xFFFFFFFF
+# The kinds of ACL entries.
 OWNER = 1
 USER = 2
 GROUP = 4
@@ -51,7 +52,7 @@ def add_lease(box: Sandbox, mark: str, devices: Collection[str]) -> None:
 
 def end_lease(box: Sandbox, mark: str) -> bool:
     """Kill a rank's processes, and release its files and devices. Return whether no process is left."""
-    if not kill_processes(box, mark.__eq__):
+    if not kill_processes(box, lambda other: other == mark):
         return False
     job, _, host = mark.rpartition("-")
     box.remove(f"scratch/{job}/{host}")
@@ -82,14 +83,24 @@ def kill_unassigned(node: NodeIsolation) -> Iterator[str]:
     for box in list_sandboxes(node):
         if leases := list_leases(box):
             os.utime(box.folder / NAME_FILE, follow_symlinks=False)
-        found = [each for each in list_processes(box) if each.mark not in leases]
-        if found and (
-            time.time() - (box.folder / NAME_FILE).lstat().st_mtime > IDLE_SECONDS
-            or sum(each.threads for each in found) > node.options.rank_tasks
-            or measure_memory(found, MAX_UNASSIGNED_BYTES) > MAX_UNASSIGNED_BYTES
-        ):
-            kill_processes(box, ({each.mark for each in found} - list_leases(box).keys()).__contains__)
+        unassigned = [process for process in list_processes(box) if process.mark not in leases]
+        if unassigned and _exceeds_allowance(box, unassigned):
+            marks = {process.mark for process in unassigned} - list_leases(box).keys()  # a rank may have started
+            kill_processes(box, marks.__contains__)
             yield box.team
+
+
+def _exceeds_allowance(box: Sandbox, unassigned: Collection[TeamProcess]) -> bool:
+    """Return whether processes without a rank have outlived their team's activity, or use too much."""
+    idle_seconds = time.time() - (box.folder / NAME_FILE).lstat().st_mtime
+    tasks = sum(process.threads for process in unassigned)
+    if idle_seconds > IDLE_SECONDS or tasks > box.node.options.rank_tasks:
+        return True
+    return measure_memory(unassigned, MAX_UNASSIGNED_BYTES) > MAX_UNASSIGNED_BYTES
+
+
+def _holds_device(box: Sandbox, file: Path) -> bool:
+    return any(str(file) in devices for devices in list_leases(box).values())
 
 
 def _assign_devices(node: NodeIsolation) -> None:
@@ -97,7 +108,7 @@ def _assign_devices(node: NodeIsolation) -> None:
     with lock_folder(Path(node.folder)):
         boxes = list_sandboxes(node)
         for file in files:
-            users = {box.uid for box in boxes if any(str(file) in each for each in list_leases(box).values())}
+            users = {box.uid for box in boxes if _holds_device(box, file)}
             _set_access(file, {box.uid: 0o6 if box.uid in users else 0 for box in boxes})
 
 

@@ -22,7 +22,8 @@ CONTROLLERS = "memory", "pids"
 def enable_controllers(cgroup: Path) -> None:
     """Prepare a delegated cgroup for one child per rank. Raises CannotIsolate."""
     try:
-        if missing := {*CONTROLLERS} - {*(cgroup / "cgroup.controllers").read_text().split()}:
+        available = (cgroup / "cgroup.controllers").read_text().split()
+        if missing := set(CONTROLLERS) - set(available):
             raise CannotIsolate(Reason.of("isolation_cgroup", folder=cgroup, why=", ".join(sorted(missing))))
         (cgroup / "cgroup.subtree_control").write_text(" ".join(f"+{name}" for name in CONTROLLERS))
     except OSError as error:
@@ -38,7 +39,7 @@ class RankLimits:
         self._memory = memory
         self._options = box.node.options
         self._cgroup = Path(self._options.cgroup, mark) if self._options.cgroup else None
-        self._moved = set[int]()
+        self._moved: set[int] = set()
         if self._cgroup is not None:
             self._cgroup.mkdir(exist_ok=True)
             (self._cgroup / "memory.max").write_text(str(memory or "max"))
@@ -53,17 +54,18 @@ class RankLimits:
         limit = self._memory or self._find_memory_share()
         if measure_memory(processes, limit) <= limit:
             return None
-        # In Kubernetes, all processes of a pod may have the highest score.
-        helpers = [*filter(is_expendable, processes)]
-        send_signal(helpers := helpers if len(helpers) < len(processes) else [])
-        if measure_memory({*processes} - {*helpers}, limit) <= limit:
+        helpers = list(filter(is_expendable, processes))
+        if len(helpers) == len(processes):  # in Kubernetes, all processes of a pod may have the highest OOM score
+            helpers = []
+        send_signal(helpers)
+        if measure_memory(set(processes) - set(helpers), limit) <= limit:
             return None
         return Reason.of("limit_memory" if self._memory else "limit_memory_share", limit=int(limit) >> 20)
 
     def check_scratch(self) -> Reason | None:
         """Return the limit that the rank's files exceed, if any."""
         box = self._box
-        (job, _, host) = self._mark.rpartition("-")
+        job, _, host = self._mark.rpartition("-")
         used = box.measure(f"scratch/{job}/{host}") + box.measure(f"scratch/workspaces/jobs/{job}")
         if used > self._options.rank_scratch:
             return Reason.of("limit_scratch", limit=self._options.rank_scratch >> 20)
@@ -82,18 +84,23 @@ class RankLimits:
     def _find_memory_share(self) -> float:
         if read_available_memory() >= LOW_MEMORY_BYTES:
             return math.inf
-        return read_node_memory() / max(1, sum(len(list_leases(box)) for box in list_sandboxes(self._box.node)))
+        ranks = sum(len(list_leases(box)) for box in list_sandboxes(self._box.node))
+        return read_node_memory() / max(1, ranks)
 
     def _move_to_cgroup(self, processes: Collection[TeamProcess]) -> None:
-        """Ranks are forked by the team's server, so they do not start in the cgroup."""
-        moved = self._moved
+        """Move new processes to the cgroup. Ranks are forked by the team's server, so they do not start in it."""
+        moved_before = self._moved
         self._moved = {each.pid for each in processes}
         if self._cgroup is not None:
-            for pid in self._moved - moved:
+            for pid in self._moved - moved_before:
                 with suppress(ProcessLookupError), (self._cgroup / "cgroup.procs").open("a") as file:
                     file.write(f"{pid}\n")
 
     def _count_events(self, controller: str, name: str) -> int:
-        if self._cgroup is None or not (file := self._cgroup / f"{controller}.events").exists():
+        if self._cgroup is None:
             return 0
-        return int(dict(line.split() for line in file.read_text().splitlines()).get(name, 0))
+        file = self._cgroup / f"{controller}.events"
+        if not file.exists():
+            return 0
+        counts = dict(line.split() for line in file.read_text().splitlines())
+        return int(counts.get(name, 0))

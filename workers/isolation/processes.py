@@ -1,7 +1,7 @@
 """Accounting and termination of a team's processes.
 
-A job can change its environment, and thereby leave its rank's account. It cannot leave the team's, where such processes
-share one allowance with the fork servers.
+A process can change its environment, and then no longer counts towards its rank. It cannot leave the team's group, so
+it shares one allowance with the team's fork servers instead.
 """
 
 import os
@@ -47,13 +47,17 @@ def list_processes(box: Sandbox) -> list[TeamProcess]:
 def _read_process(pid: int, tag: int) -> TeamProcess | None:
     try:
         with open(f"/proc/{pid}/status", "rb", buffering=0) as file:
-            if b"%d" % tag not in (text := file.read()):
-                return None
+            text = file.read()
+        if b"%d" % tag not in text:  # most processes are ruled out without parsing
+            return None
         fields = {name: values for name, *values in map(bytes.split, text.strip().split(b"\n"))}
         threads = int(fields[b"Threads:"][0])
-        if b"%d" % tag not in fields[b"Groups:"] or (fields[b"State:"][0] == b"Z" and threads == 1):
+        is_zombie = fields[b"State:"][0] == b"Z" and threads == 1
+        if is_zombie or b"%d" % tag not in fields[b"Groups:"]:
             return None
-        thread = Path(f"/proc/{pid}/task", os.listdir(f"/proc/{pid}/task")[-1] if b"VmRSS:" not in fields else str(pid))
+        # Once the main thread has exited, only the other threads show the memory and the environment.
+        thread_id = str(pid) if b"VmRSS:" in fields else os.listdir(f"/proc/{pid}/task")[-1]
+        thread = Path(f"/proc/{pid}/task", thread_id)
         sizes = read_counters(thread / "status")
         marked = MARKED.search(_read_private(thread / "environ"))
         memory = sum(sizes.get(name, 0) for name in ("RssAnon", "RssShmem", "VmSwap"))
@@ -68,7 +72,7 @@ def _read_private(path: Path) -> bytes:
     with suppress(PermissionError):
         return path.read_bytes()
     owner = path.parent.stat()
-    # These affect only this thread.
+    # These ids change only for this thread.
     gid = LIBC.setfsgid(owner.st_gid)
     uid = LIBC.setfsuid(owner.st_uid)
     try:
@@ -82,16 +86,19 @@ def _read_private(path: Path) -> bytes:
 
 def measure_memory(processes: Collection[TeamProcess], limit: float) -> int:
     """Return the bytes that the kernel cannot reclaim. Shared pages are divided, which is slow, only above `limit`."""
-    if (total := sum(each.memory for each in processes)) <= limit:
+    total = sum(process.memory for process in processes)
+    if total <= limit:
         return total
     for process in processes:
         try:
             sizes = parse_counters(_read_private(Path(f"/proc/{process.pid}/smaps_rollup")))
             total += sizes["Pss"] - sizes.get("Pss_File", 0) + sizes["SwapPss"] - process.memory
-        except KeyError:  # it forbids inspection, so the upper bound stands
+        except KeyError:  # the process forbids inspection, so the upper bound stands
             continue
-        except OSError:  # it has exited, or only its main thread has
-            total -= 0 if len([*Path(f"/proc/{process.pid}/task").glob("*")]) > 1 else process.memory
+        except OSError:  # the process has exited, or only its main thread has
+            threads = list(Path(f"/proc/{process.pid}/task").glob("*"))
+            if len(threads) <= 1:
+                total -= process.memory
     return total
 
 
@@ -112,8 +119,10 @@ def send_signal(processes: Iterable[TeamProcess], number: int = signal.SIGKILL) 
 def kill_processes(box: Sandbox, is_selected: Callable[[str], bool]) -> bool:
     """Kill the team's processes whose marks are selected. Return whether none is left."""
     deadline = time.monotonic() + KILL_SECONDS
-    while (left := [each for each in list_processes(box) if is_selected(each.mark)]) and time.monotonic() < deadline:
-        send_signal(left, signal.SIGSTOP)  # so that none takes the process ids that others free
-        send_signal(left)
+    while True:
+        remaining = [process for process in list_processes(box) if is_selected(process.mark)]
+        if not remaining or time.monotonic() >= deadline:
+            return not remaining
+        send_signal(remaining, signal.SIGSTOP)  # so that none takes the process ids that others free
+        send_signal(remaining)
         time.sleep(0.01)
-    return not left

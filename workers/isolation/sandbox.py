@@ -114,7 +114,8 @@ class Sandbox:
 def find_sandbox(node: NodeIsolation, team: str) -> Sandbox:
     """Return a team's ids. They derive from its name, so that no registry is needed. Raises CannotIsolate."""
     account = node.options.accounts.get(team, "")
-    tag = IDS[int.from_bytes(hashlib.sha256(f"{node.folder} {team} {account}".encode()).digest()) % len(IDS)]
+    digest = hashlib.sha256(f"{node.folder} {team} {account}".encode()).digest()
+    tag = IDS[int.from_bytes(digest) % len(IDS)]
     groups = [tag]
     with suppress(KeyError):  # no Ascend driver is installed
         groups.append(grp.getgrnam(DRIVER_GROUP).gr_gid)
@@ -141,7 +142,8 @@ def open_sandbox(node: NodeIsolation, team: str) -> Sandbox:
     name = box.folder / NAME_FILE
     with suppress(FileExistsError):
         name.symlink_to(team)  # atomic, unlike a write
-    if (owner := os.readlink(name)) != team:
+    owner = os.readlink(name)
+    if owner != team:
         raise CannotIsolate(Reason.of("isolation_same_uid", team=team, other=owner))
     os.utime(name, follow_symlinks=False)
     return box
@@ -161,6 +163,7 @@ def list_sandboxes(node: NodeIsolation) -> list[Sandbox]:
 def claim_folder(path: Path, mode: int = 0o700) -> None:
     """Create a folder that belongs to root, in a place where others may have been first. Raises CannotIsolate."""
     path.mkdir(mode, parents=True, exist_ok=True)
-    if (status := path.lstat()).st_uid or not stat.S_ISDIR(status.st_mode):
+    status = path.lstat()
+    if status.st_uid != 0 or not stat.S_ISDIR(status.st_mode):
         raise CannotIsolate(Reason.of("isolation_foreign_folder", folder=path))
     path.chmod(mode)

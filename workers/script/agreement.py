@@ -17,7 +17,7 @@ Gather = Callable[[Array], Array]
 """All-gathers an array as float32, stacked in rank order."""
 POLL_INTERVAL_SECONDS = 0.5
 MAX_REASON_BYTES = 512
-WHOLE = 24
+FLOAT32_INTEGER_BITS = 24
 """The number of integer bits that float32 represents exactly."""
 
 
@@ -37,22 +37,22 @@ class Agreement:
 
     def __init__(self, gather: Gather, now: float) -> None:
         self._gather = gather
-        self._next = 1
-        self._asked_at = now
-        self._asked_in = 0
+        self._next_step = 1
+        self._exchanged_at = now
+        self._exchanged_step = 0
 
     def exchange(self, step: int, request: RankRequest, now: float) -> RankRequest:
         """Return all ranks' combined requests after `step` (from 1), or NOTHING if no exchange is due."""
-        if step < self._next:
+        if step < self._next_step:
             return NOTHING
-        seconds = (now - self._asked_at) / (step - self._asked_in)
+        seconds = (now - self._exchanged_at) / (step - self._exchanged_step)
         save, stop, slowest = self._gather(np.array([request.save, request.stop, seconds], np.float32)).max(axis=0)
         # All ranks derive the next exchange from the same gathered time. The interval grows gradually, because early
         # steps may be faster than later ones.
-        between = min(int(POLL_INTERVAL_SECONDS / max(float(slowest), 1e-6)), 2 * (step - self._asked_in))
-        self._next = step + max(1, between)
-        self._asked_at = now
-        self._asked_in = step
+        interval = min(int(POLL_INTERVAL_SECONDS / max(float(slowest), 1e-6)), 2 * (step - self._exchanged_step))
+        self._next_step = step + max(1, interval)
+        self._exchanged_at = now
+        self._exchanged_step = step
         return RankRequest(bool(save), bool(stop))
 
 
@@ -61,13 +61,13 @@ def find_replicated(arrays: Mapping[str, Array], gather: Gather) -> frozenset[st
     names = sorted(arrays)
     if not are_equal([(name, arrays[name].shape, arrays[name].dtype.name) for name in names], gather):
         return frozenset()
-    digests = [_parts(xxhash.xxh3_64_digest(np.ascontiguousarray(arrays[name]).tobytes())) for name in names]
+    digests = [_split_digest(xxhash.xxh3_64_digest(np.ascontiguousarray(arrays[name]).tobytes())) for name in names]
     return frozenset(name for name, is_same in zip(names, _are_same(digests, gather), strict=True) if is_same)
 
 
 def are_equal(value: object, gather: Gather) -> bool:
     """Return whether all ranks pass a value with the same `repr`."""
-    return bool(_are_same([_parts(hashlib.sha256(repr(value).encode()).digest())], gather).all())
+    return bool(_are_same([_split_digest(hashlib.sha256(repr(value).encode()).digest())], gather).all())
 
 
 def agree_on_reason(reason: str, gather: Gather) -> str:
@@ -77,10 +77,10 @@ def agree_on_reason(reason: str, gather: Gather) -> str:
     return next((row.tobytes().rstrip(b"\0").decode(errors="ignore") for row in rows if row.any()), "")
 
 
-def _parts(digest: bytes) -> list[int]:
+def _split_digest(digest: bytes) -> list[int]:
     """Encode the first 48 bits of a digest as two integers that are exact in float32."""
     bits = int.from_bytes(digest[:6], "big")
-    return [bits >> WHOLE, bits & ((1 << WHOLE) - 1)]
+    return [bits >> FLOAT32_INTEGER_BITS, bits & ((1 << FLOAT32_INTEGER_BITS) - 1)]
 
 
 def _are_same(digests: Sequence[Sequence[int]], gather: Gather) -> NDArray[np.bool_]:

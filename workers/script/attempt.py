@@ -61,8 +61,8 @@ class Attempt:
     """The step from which this attempt started."""
     has_hooks: bool = False
     """Whether progress comes from training hooks rather than from parsed output."""
-    _times: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_TIMES))
-    _since: float | None = None
+    _step_times: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_TIMES))
+    _reported_at: float | None = None
     """The time of the last step report. The first step includes compilation and is not timed."""
     _unsaved: deque[Record] = field(default_factory=lambda: deque(maxlen=MAX_CARRIED_RECORDS))
     """Records since the last save. Checkpoints embed them, so they survive the loss of a host's outbox."""
@@ -81,7 +81,8 @@ class Attempt:
     @property
     def is_inherited(self) -> bool:
         """Whether the job continues a checkpoint of another job or an earlier release, which a rerun would discard."""
-        return self.start.number > 0 and (not self.saved_resume.job or self.saved_resume.is_inherited)
+        is_foreign = not self.saved_resume.job or self.saved_resume.is_inherited
+        return self.start.number > 0 and is_foreign
 
     @property
     def is_forced(self) -> bool:
@@ -169,10 +170,10 @@ class Attempt:
     def report_step(self, step: int, epoch: int, metrics: Mapping[str, float]) -> None:
         """Report progress. Metrics differ between ranks, so only rank 0 records them."""
         now = time.monotonic()
-        if step > self.step and self._since is not None:
-            self._times.append((now - self._since) / (step - self.step))
+        if step > self.step and self._reported_at is not None:
+            self._step_times.append((now - self._reported_at) / (step - self.step))
         self.step = max(self.step, step)
-        self._since = now
+        self._reported_at = now
         generation = self.plan.generation
         if self.rank == 0:
             records = [Record("reading", generation, step, name, value) for name, value in metrics.items()]
@@ -183,6 +184,6 @@ class Attempt:
             step=self.step,
             applied=self.step,
             epoch=epoch,
-            step_seconds=median(self._times or [0.0]),
+            step_seconds=median(self._step_times or [0.0]),
             metrics=self.channel.report.metrics | dict(metrics),
         )

@@ -52,16 +52,19 @@ def wait_for_markers(attempt: Attempt, kind: str) -> None:
 def wait_for_key(storage: Storage, key: str, interval: float, deadline: float = math.inf) -> bytes | None:
     """Poll until a key exists, and return its value, or None at the monotonic time `deadline`."""
     intervals = poll_intervals(storage, interval)
-    while (data := storage.read(key)) is None and time.monotonic() < deadline:
+    while True:
+        data = storage.read(key)
+        if data is not None or time.monotonic() >= deadline:
+            return data
         time.sleep(next(intervals))
-    return data
 
 
 def _collect_outputs(attempt: Attempt) -> Index:
     """Return the nodes' merged files without the versions that only a restart would need, and log the conflicts."""
     merged = StoredWorkspace(attempt.storage, attempt.work.job).read_index()
     index = {name: entry for name, entry in merged.items() if not name.startswith(RESUME)}
-    if names := sorted({name.split("/", 2)[2] for name in index if name.startswith(CONFLICTS)}):
+    names = sorted({name.split("/", 2)[2] for name in index if name.startswith(CONFLICTS)})
+    if names:
         shown = ", ".join(map(repr, names[:MAX_CONFLICTS_SHOWN]))
         sys.stderr.write(f"Muster: {Reason.of('workspace_conflicts', count=len(names), names=shown)}\n")
     return index

@@ -36,9 +36,9 @@ def resume(*cells: Any) -> int:
 def step(epoch: int = 0, **metrics: Any) -> None:
     """Report a completed step and its metrics, as in `script.step(loss=loss)`."""
     if _listener is not None:
-        _listener.note(epoch, {name: _number(value) for name, value in metrics.items()})
+        _listener.note(epoch, {name: _to_float(value) for name, value in metrics.items()})
 
 
-def _number(value: Any) -> float:
+def _to_float(value: Any) -> float:
     """Convert a number, or the mean of a tensor, to float."""
     return float(value.asnumpy().mean()) if hasattr(value, "asnumpy") else float(value)

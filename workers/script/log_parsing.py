@@ -7,7 +7,7 @@ NUMBER = r"[-+]?(?:\d+\.?\d*(?:e[-+]?\d+)?|\.\d+|nan|inf)"
 COUNT = r"\W{0,9}(\d+)(?:\s*/\s*(\d+))?"
 EPOCH = re.compile(rf"\bepoch{COUNT}", re.IGNORECASE)
 STEP = re.compile(rf"\b(?:step|batch|iter(?:ation)?){COUNT}", re.IGNORECASE)
-ELSE = re.compile(r"\b(?:test|val|valid|validation|eval|evaluate)\b", re.IGNORECASE)
+EVALUATION_PREFIX = re.compile(r"\b(?:test|val|valid|validation|eval|evaluate)\b", re.IGNORECASE)
 """Marks a following loss as an evaluation loss."""
 LOSS = re.compile(rf"\b(?:train_)?loss(?:\s+is)?[^\w+.-]{{0,4}}({NUMBER})", re.IGNORECASE)
 BAR = re.compile(r"\d{1,3}%\|[^|]*\|\s*(?:(?P<done>\d+)/(?P<total>\d+)(?![\w.]))?")
@@ -47,7 +47,10 @@ def parse_progress(line: str) -> Progress | None:
     loss = LOSS.search(line)
     epoch = EPOCH.search(line)
     step = STEP.search(line)
-    if loss is None or (epoch is None and step is None) or ELSE.search(line, 0, loss.start()):
+    has_position = epoch is not None or step is not None
+    if loss is None or not has_position:
+        return None
+    if EVALUATION_PREFIX.search(line, 0, loss.start()):
         return None
     batches = int(step[2] or 0) if step is not None else 0
     return Progress(float(loss[1]), epoch and int(epoch[1]), step and int(step[1]), batches)
@@ -79,7 +82,9 @@ class ProgressReader:
             progress = None if self._has_named_steps else self._read_bar(int(bar["done"]), int(bar["total"]), label)
         elif self._total:
             return None  # An epoch summary: the bar has counted these steps.
-        if progress is None or (bar is not None and self._is_redrawn(progress)):
+        if progress is None:
+            return None
+        if bar is not None and self._is_redrawn(progress):
             return None
         self._last = progress
         return progress
@@ -91,10 +96,11 @@ class ProgressReader:
         loss = LOSS.search(label)
         epoch = EPOCH.search(label)
         prefix = label if loss is None else label[: loss.start()]
-        if self._total not in (0, total) or ELSE.search(prefix) or EVALUATION.search(prefix):
+        is_other_bar = self._total not in (0, total)
+        if is_other_bar or _names_evaluation(prefix):
             return None
         if done < self._position:
-            self._restarts = self._restarts + 1
+            self._restarts += 1
             self._position = 0
         if loss is None or done in (0, self._position):
             return None
@@ -105,6 +111,10 @@ class ProgressReader:
         return Progress(float(loss[1]), int(epoch[1]) if epoch else self._restarts, done, batches)
 
 
+def _names_evaluation(label: str) -> bool:
+    return bool(EVALUATION_PREFIX.search(label) or EVALUATION.search(label))
+
+
 class Counter:
     """Converts per-epoch step numbers in log lines to a global step count.
 
@@ -112,10 +122,11 @@ class Counter:
     """
 
     def __init__(self, known: Epochs | None = None, ranks: int = 0) -> None:
-        self.epochs = known if known is None or known.ranks in (0, ranks) else None
+        is_valid = known is not None and known.ranks in (0, ranks)
+        self.epochs = known if is_valid else None
         self._known = known
         self._ranks = ranks
-        self._from = Epochs(0, 0)
+        self._unmeasured = Epochs(0, 0)
         """The first epoch of unknown length, and the steps before it."""
         self._is_from_zero = False
         self._last = 0
@@ -126,28 +137,35 @@ class Counter:
     def count(self, progress: Progress) -> int:
         """Return the number of steps made by the time of a line."""
         self._is_from_zero |= progress.step == 0
-        done = 1 if progress.step is None else progress.step + self._is_from_zero
+        offset = 1 if self._is_from_zero else 0
+        done = 1 if progress.step is None else progress.step + offset
         epoch = progress.epoch or 0
         if self._epoch is None:
             known = self._known
-            self._from = Epochs(min(epoch, 1), 0) if known is None else Epochs(epoch, 0, known.begin(epoch))
-        if progress.batches and (self.epochs is None or self.epochs.steps != progress.batches):
-            self._find(progress.batches)
-        elif self._epoch is not None and epoch > self._epoch and self._is_open(done):
+            self._unmeasured = Epochs(min(epoch, 1), 0) if known is None else Epochs(epoch, 0, known.begin(epoch))
+        has_other_length = self.epochs is None or self.epochs.steps != progress.batches
+        is_new_epoch = self._epoch is not None and epoch > self._epoch
+        if progress.batches and has_other_length:
+            self._set_epoch_length(progress.batches)
+        elif is_new_epoch and self._needs_epoch_length(done):
             if self._known is None:
-                self._from = Epochs(self._epoch, 0)
+                self._unmeasured = Epochs(self._epoch or 0, 0)
             # Global step numbers need no offset. Otherwise estimate the epoch's remaining steps from the logging
             # interval.
-            self._find(0 if done > self._last else self._last + self._stride - 1)
+            are_steps_global = done > self._last
+            self._set_epoch_length(0 if are_steps_global else self._last + self._stride - 1)
         if epoch == self._epoch:
             self._stride = max(1, done - self._last)
         self._epoch = epoch
         self._last = done
-        return done + (self._from if self.epochs is None else self.epochs).begin(epoch)
+        epochs = self._unmeasured if self.epochs is None else self.epochs
+        return epochs.begin(epoch) + done
 
-    def _is_open(self, done: int) -> bool:
+    def _needs_epoch_length(self, done: int) -> bool:
         """Return whether the epoch length is unknown, or step numbers assumed to be global have reset."""
-        return self.epochs is None or (self.epochs.steps == 0 and done < self._last)
+        if self.epochs is None:
+            return True
+        return self.epochs.steps == 0 and done < self._last
 
-    def _find(self, steps: int) -> None:
-        self.epochs = replace(self._from, steps=steps, ranks=self._ranks)
+    def _set_epoch_length(self, steps: int) -> None:
+        self.epochs = replace(self._unmeasured, steps=steps, ranks=self._ranks)

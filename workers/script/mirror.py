@@ -115,11 +115,13 @@ class Mirror:
     def upload(self) -> None:
         """Make all changes so far durable. After a StorageError, it may be called again."""
         with self._lock():
-            if (state := self._load_state()) is None:  # a later generation has taken over the directory
+            state = self._load_state()
+            if state is None:  # a later generation has taken over the directory
                 return
             self._staging.mkdir(exist_ok=True)
             try:
-                if (changes := self._stage_changes(state)) != state.changes:
+                changes = self._stage_changes(state)
+                if changes != state.changes:
                     self._publish(state, changes)
             finally:
                 shutil.rmtree(self._staging)
@@ -138,10 +140,13 @@ class Mirror:
             time.sleep(CLOCK_TICK_SECONDS)
             digests = {stamp: entry.digest for stamp, entry in changes.values()}  # hard links have equal stamps
             for name in pending:
-                if (change := self._stage(name, changed[name], digests)) is not None:
+                change = self._stage(name, changed[name], digests)
+                if change is not None:
                     changes[name] = change
-                    digests[change[0]] = change[1].digest
-        return changes | dict.fromkeys(self._restored.keys() - found.keys(), (Stamp(0), WorkspaceEntry("deleted")))
+                    staged_stamp, entry = change
+                    digests[staged_stamp] = entry.digest
+        deleted = self._restored.keys() - found.keys()
+        return changes | dict.fromkeys(deleted, (Stamp(0), WorkspaceEntry("deleted")))
 
     def _stage(self, name: str, stamp: Stamp, digests: dict[Stamp, str]) -> tuple[Stamp, WorkspaceEntry] | None:
         """Copy a file to the staging folder. Return None if it was removed or overwritten meanwhile."""
@@ -198,7 +203,10 @@ class Mirror:
     def _load_state(self) -> UploadState | None:
         """Return the upload state, or None if the directory does not belong to this generation."""
         path = self._root / "uploaded.json"
-        if not path.exists() or (fields := json.loads(path.read_text()))["generation"] != self._generation:
+        if not path.exists():
+            return None
+        fields = json.loads(path.read_text())
+        if fields["generation"] != self._generation:
             return None
         changes = {name: (Stamp(*stamp), WorkspaceEntry(**entry)) for name, (stamp, entry) in fields["changes"].items()}
         return UploadState(**fields | {"changes": changes})

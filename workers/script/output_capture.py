@@ -50,16 +50,21 @@ class OutputParser:
     def report_progress(self, text: str) -> None:
         """Report the step and loss in a line, or in one frame of a progress bar."""
         attempt = self._attempt
-        if attempt is None or attempt.has_hooks or (progress := self._reader.read(text)) is None:
+        if attempt is None or attempt.has_hooks:
+            return
+        progress = self._reader.read(text)
+        if progress is None:
             return
         known = self._counter.epochs
         step = self._counter.count(progress)
         if not self._has_progress:
             attempt.enter(step - 1)
         self._has_progress = True
-        self._first_epoch = min(self._first_epoch, 1 if progress.epoch is None else progress.epoch)
+        if progress.epoch is not None:
+            self._first_epoch = min(self._first_epoch, progress.epoch)
         attempt.report_step(step, max(0, (progress.epoch or 0) - self._first_epoch), {"loss": progress.loss})
-        if (found := self._counter.epochs) is not None and found != known:
+        found = self._counter.epochs
+        if found is not None and found != known:
             if not attempt.storage.is_remote:
                 _write_epochs(attempt, found)
             elif not self._has_stored_epochs:  # in a thread, so that an outage does not block the script's print()
@@ -70,17 +75,20 @@ class OutputParser:
 def _write_epochs(attempt: Attempt, epochs: Epochs) -> None:
     """Store an epoch length. Only an attempt's first one is kept."""
     with contextlib.suppress(StorageError):  # affects only the step numbering of later attempts
-        key = f"{_folder(attempt)}/{attempt.plan.generation:08d}.json"
+        key = f"{_epochs_folder(attempt)}/{attempt.plan.generation:08d}.json"
         attempt.storage.put(key, json.dumps(asdict(epochs)).encode())
 
 
-def _folder(attempt: Attempt) -> str:
+def _epochs_folder(attempt: Attempt) -> str:
     return f"{folder(attempt.work.job)}/epochs"
 
 
 def _read_epochs(attempt: Attempt) -> list[Epochs]:
     """Return the epoch lengths that earlier attempts found, oldest first."""
-    keys = [f"{_folder(attempt)}.json", *attempt.storage.list(_folder(attempt))]  # Older releases wrote one file.
+    keys = [
+        f"{_epochs_folder(attempt)}.json",
+        *attempt.storage.list(_epochs_folder(attempt)),
+    ]  # Older releases wrote one file.
     return [Epochs(**json.loads(data)) for key in keys if (data := attempt.storage.read(key)) is not None]
 
 
@@ -93,8 +101,9 @@ class CapturedStream(DiskFullTolerantStream):
     def write(self, text: str) -> int:
         """See TextIOBase.write."""
         *lines, rest = (self._rest + text).split("\n")
-        # Without what a progress bar has overwritten; a "\r" at the end may belong to the end of the line.
-        self._rest = rest[rest.rfind("\r", 0, -1) + 1 :][-MAX_UNENDED_CHARACTERS:]
+        # Drop what a progress bar has overwritten. A "\r" at the end may belong to the line ending, so it stays.
+        frame_start = rest.rfind("\r", 0, -1) + 1
+        self._rest = rest[frame_start:][-MAX_UNENDED_CHARACTERS:]
         for line in lines:
             self._report_frames(line)
             self.parser.add_line(shown(line))
@@ -110,6 +119,6 @@ class CapturedStream(DiskFullTolerantStream):
 
 def capture_stream(stream: Any, parser: OutputParser) -> CapturedStream:
     """Replace a stream with an intercepting one."""
-    made = CapturedStream(stream.detach(), "utf-8", "replace", write_through=True)
-    made.parser = parser
-    return made
+    captured = CapturedStream(stream.detach(), "utf-8", "replace", write_through=True)
+    captured.parser = parser
+    return captured

@@ -32,7 +32,8 @@ class RankPlacement:
 
 def find_placement_problem(kind: DeviceKind, ranks: Sequence[RankPlacement]) -> Reason | None:
     """Return why these ranks, in rank order, cannot form a process group, or None."""
-    if (shared := _find_shared_device(ranks)) is not None or kind != "npu":
+    shared = _find_shared_device(ranks)
+    if shared is not None or kind != "npu":
         return shared
     devices: dict[str, list[str]] = {}
     for node, group in groupby(ranks, lambda rank: rank.node):
@@ -46,17 +47,20 @@ def find_placement_problem(kind: DeviceKind, ranks: Sequence[RankPlacement]) -> 
 def _find_shared_device(ranks: Sequence[RankPlacement]) -> Reason | None:
     owners: dict[tuple[str, str], int] = {}
     for number, rank in enumerate(ranks):
-        if rank.device and (first := owners.setdefault((rank.node, rank.device), number)) != number:
+        if not rank.device:
+            continue
+        first = owners.setdefault((rank.node, rank.device), number)
+        if first != number:
             return Reason.of("script_device_shared", first=first, second=number, device=rank.device, node=rank.node)
     return None
 
 
 def _check_910a(devices: Mapping[str, Sequence[str]]) -> Reason | None:
-    counts = [len(own) for own in devices.values()]
+    counts = [len(node_devices) for node_devices in devices.values()]
     if len(set(counts)) > 1 or counts[0] not in RANKS_PER_910A_NODE:
         return Reason.of("script_910a_counts", counts=" + ".join(map(str, counts)))
-    for node, own in devices.items():
-        rings = {int(device) // NPUS_PER_RING for device in own if device.isdecimal()}
-        if len(own) <= NPUS_PER_RING and len(rings) > 1:
-            return Reason.of("script_910a_rings", node=node, devices=", ".join(sorted(own)))
+    for node, node_devices in devices.items():
+        rings = {int(device) // NPUS_PER_RING for device in node_devices if device.isdecimal()}
+        if len(node_devices) <= NPUS_PER_RING and len(rings) > 1:
+            return Reason.of("script_910a_rings", node=node, devices=", ".join(sorted(node_devices)))
     return None

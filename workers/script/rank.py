@@ -86,8 +86,8 @@ def main(channel_number: int) -> int:
     DELAYS.handler = channel.report_storage_delay
     SECRET_REFERENCES.register(work.secrets)
     preemption = PreemptionNotice(channel)
-    with _reserved(work.listen) as place:
-        host, port = place.getsockname()[:2]
+    with _reserve_port(work.listen) as reservation:
+        host, port = reservation.getsockname()[:2]
         channel.update_report(state="ready", pid=os.getpid(), address=f"{host}:{port}", notes=describe_mindspore())
         plan = channel.wait_plan(0)
         try:
@@ -100,12 +100,12 @@ def main(channel_number: int) -> int:
             return _fail(channel, rank_main.failure_of(kind, summary, text, -1))
 
 
-def _reserved(host: str) -> socket.socket:
+def _reserve_port(host: str) -> socket.socket:
     """Reserve a rendezvous port. Another socket with SO_REUSEADDR can still listen on it."""
-    made = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
-    made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    made.bind((host, 0))
-    return made
+    reservation = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reservation.bind((host, 0))
+    return reservation
 
 
 def _join_generation(
@@ -129,7 +129,7 @@ def _join_generation(
     rendezvous = _prepare_process_group(attempt)
     if member.rank == 0:
         output.listen(attempt)
-    _set_up(folder, has_path="PATH" in work.environment)
+    _set_up_script(folder, has_path="PATH" in work.environment)
     attempt.begin()
     channel.interrupt_by(lambda newer: _handle_plan(newer, attempt, training))
     seed_generators(work.job, member.rank, is_resumable=training.wants_state)
@@ -155,7 +155,7 @@ def _abort(attempt: Attempt, reason: Reason) -> NoReturn:
     os._exit(_fail(attempt.channel, rank_main.failure_of("rendezvous", reason, "", attempt.step)))
 
 
-def _set_up(folder: Path, *, has_path: bool) -> None:
+def _set_up_script(folder: Path, *, has_path: bool) -> None:
     """Bind `muster.script` to this rank, and set up the script's environment."""
     import muster
 
@@ -166,7 +166,9 @@ def _set_up(folder: Path, *, has_path: bool) -> None:
 
 def _handle_plan(newer: Plan, attempt: Attempt, training: Training) -> None:
     """Exit on a stop request if no training hook would handle it. Files that the script saved are kept."""
-    if newer.generation <= attempt.plan.generation or training.is_under_way or attempt.handles_notice():
+    if newer.generation <= attempt.plan.generation:
+        return
+    if training.is_under_way or attempt.handles_notice():
         return
     if not attempt.storage.is_remote:
         _exit_stopped(newer, attempt)
@@ -227,13 +229,12 @@ def _run_script(attempt: Attempt, folder: Path, output: OutputParser) -> Failure
             if isinstance(error.code, str):
                 sys.stderr.write(f"{error.code}\n")
             code = error.code if isinstance(error.code, int) else 1
-            return _failure(
-                attempt, Reason.of("script_exit", script=running.entry_name(argv), code=code), "\n".join(output.last)
-            )
+            summary = Reason.of("script_exit", script=running.entry_name(argv), code=code)
+            return _describe_failure(attempt, summary, "\n".join(output.last))
     except (Stopped, WorkerError):  # raised by Muster, not by the script
         raise
     except BaseException as error:
-        return _failure(attempt, running.summarize_error(error), log_error(error, folder, is_script=True))
+        return _describe_failure(attempt, running.summarize_error(error), log_error(error, folder, is_script=True))
     return None
 
 
@@ -246,8 +247,8 @@ def _finalize_script() -> None:
                 item.flush()
 
 
-def _failure(attempt: Attempt, summary: str, text: str) -> Failure:
-    """Return why a script failed. Before its first step that is its own fault; later it may be the machine's."""
+def _describe_failure(attempt: Attempt, summary: str, text: str) -> Failure:
+    """Return a script's failure. Before the first step it counts as a user error; later, the node may be the cause."""
     kind = "step" if attempt.step > attempt.entered else "user"
     return rank_main.failure_of(kind, summary, text, attempt.step)
 

@@ -44,14 +44,18 @@ class Rendezvous:
 
     def join(self, native_init: Callable[[], None]) -> None:
         """Form the process group, in place of `native_init`."""
-        is_requested = self._environment.get(RENDEZVOUS_VARIABLE) == "scheduler"
-        if self._attempt.work.device == "cpu" and supports_store() and not is_requested:
+        is_cpu = self._attempt.work.device == "cpu"
+        wants_scheduler = self._environment.get(RENDEZVOUS_VARIABLE) == "scheduler"
+        can_use_store = is_cpu and supports_store()
+        if can_use_store and not wants_scheduler:
             join_through_store(self._host, self._port, self._attempt.rank, self._ranks, self._timeout)
             return
-        if self._attempt.work.device != "cpu" and (table := os.environ.get("RANK_TABLE_FILE")):
+        table = os.environ.get("RANK_TABLE_FILE")
+        if table and not is_cpu:
             raise ProgramError(Reason.of("script_rank_table", path=table))
         self._wait_for_all()
-        with self._scheduler.guard_native_call() if self._scheduler else contextlib.nullcontext():
+        guard = self._scheduler.guard_native_call() if self._scheduler else contextlib.nullcontext()
+        with guard:
             try:
                 native_init()
             except RuntimeError as error:
@@ -72,7 +76,8 @@ class Rendezvous:
         if attempt.rank == 0:
             self._scheduler = self._scheduler or self._start_scheduler()
             others = self._wait_for_ranks(range(1, self._ranks), deadline)
-            if (problem := find_placement_problem(attempt.work.device, [own, *others])) is not None:
+            problem = find_placement_problem(attempt.work.device, [own, *others])
+            if problem is not None:
                 raise RendezvousFailed(problem)
             self._scheduler.wait_until_listening(deadline)
         attempt.storage.put(self._key(attempt.rank), msgspec.json.encode(own))
@@ -101,7 +106,8 @@ class Rendezvous:
     def _wait_for_ranks(self, ranks: Iterable[int], deadline: float) -> list[RankPlacement]:
         placements = []
         for rank in ranks:
-            if (data := wait_for_key(self._attempt.storage, self._key(rank), POLL_SECONDS, deadline)) is None:
+            data = wait_for_key(self._attempt.storage, self._key(rank), POLL_SECONDS, deadline)
+            if data is None:
                 raise RendezvousFailed(self._explain_timeout())
             placements.append(msgspec.json.decode(data, type=RankPlacement))
         return placements

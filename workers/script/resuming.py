@@ -42,7 +42,7 @@ class Resumer:
         self._state: PythonState | None = None
         self._inputs = ""
         self._generation = 0
-        """That of the last restored snapshot. Older snapshots of later calls belong to an abandoned run."""
+        """The generation of the last restored snapshot. Older snapshots of later calls belong to an abandoned run."""
         self._is_restoring = attempt.work.resume != "script"
         self.problem = "" if self._is_restoring else compact("heard_resume_requested")
         """Why the rest of this attempt cannot be restored exactly."""
@@ -54,7 +54,9 @@ class Resumer:
     @property
     def wants_state(self) -> bool:
         """Whether a restarted script could use the snapshots of this attempt."""
-        return not self.is_left_alone and (self._attempt.is_forced or not self.problem)
+        if self.is_left_alone:
+            return False
+        return self._attempt.is_forced or not self.problem
 
     @property
     def is_seekable(self) -> bool:
@@ -74,7 +76,7 @@ class Resumer:
         if self.wants_state:
             self._inspect(call)
         self.problem = agree_on_reason(self.problem, self._gather)
-        resumption = self._choose(index, call) if self._is_restoring else None
+        resumption = self._choose_resumption(index, call) if self._is_restoring else None
         self._is_restoring = resumption is not None and resumption.place.is_over
         return resumption
 
@@ -85,8 +87,8 @@ class Resumer:
         except Exception as error:  # noqa: BLE001 - arbitrary user objects must not fail the script
             self.problem = _describe_error(error)
 
-    def _choose(self, index: int, call: Call) -> Resumption | None:
-        stored = self._find(index)
+    def _choose_resumption(self, index: int, call: Call) -> Resumption | None:
+        stored = self._find_agreed_snapshot(index)
         if why := agree_on_reason(self._detect_own_resume(call, stored), self._gather):
             self.problem = why
             self.is_left_alone = True
@@ -97,16 +99,17 @@ class Resumer:
             return self._resume_snapshot(call, stored)
         elif index < len(self._earlier):
             saved = self._attempt.saved_resume
-            if self._attempt.is_forced and not self.is_left_alone and not saved.reruns:
+            must_resume = self._attempt.is_forced and not self.is_left_alone
+            if must_resume and not saved.reruns:
                 return self._resume_weights(call, self._earlier[index])
             self._report_rerun(self.problem or saved.problem or compact("heard_resume_no_snapshot"))
         return None
 
-    def _find(self, index: int) -> Stored | None:
+    def _find_agreed_snapshot(self, index: int) -> Stored | None:
         """Return the newest snapshot of a call, if all ranks find the same one."""
         stored = find_newest(self._attempt, index)
         if stored is None or stored.snapshot.job != self._attempt.work.job:
-            are_equal(None, self._gather)
+            are_equal(None, self._gather)  # ranks that have a snapshot wait in this all-gather
             return None
         is_agreed = are_equal((stored.snapshot.generation, stored.snapshot.place.is_over), self._gather)
         return stored if is_agreed and stored.snapshot.generation >= self._generation else None
@@ -119,15 +122,16 @@ class Resumer:
             return ""
         before = stored.snapshot
         has_moved = (before.start.epoch, before.start.step) != (call.start.epoch, call.start.step)
-        differs = before.epochs != call.epochs or (has_moved and not is_overridden)
-        return compact("heard_resume_other_request") if differs else ""
+        has_other_start = has_moved and not is_overridden
+        return compact("heard_resume_other_request") if before.epochs != call.epochs or has_other_start else ""
 
     def _resume_snapshot(self, call: Call, stored: Stored) -> Resumption | None:
         snapshot = stored.snapshot
         is_forced = self._attempt.is_forced
-        apply, failure = self._prepare(snapshot)
+        apply, failure = self._prepare_restore(snapshot)
         failure = agree_on_reason(failure, self._gather)
-        why = agree_on_reason(snapshot.problem or self._find_mismatch(call, snapshot) or failure, self._gather)
+        own_problem = snapshot.problem or self._find_mismatch(call, snapshot) or failure
+        why = agree_on_reason(own_problem, self._gather)
         if why and not is_forced:
             if why.startswith((compact("heard_resume_other_inputs"), compact("heard_resume_other_output"))):
                 self.problem = why  # the next restart would differ in the same way
@@ -139,17 +143,17 @@ class Resumer:
         if place is None:
             return None
         if why or snapshot.ranks != self._ranks:
-            self._attempt.announce(
-                compact("heard_resume_inexact", why or compact("heard_resume_rescaled")), reruns=False
-            )
+            text = compact("heard_resume_inexact", why or compact("heard_resume_rescaled"))
+            self._attempt.announce(text, reruns=False)
         self._generation = snapshot.generation
         self.job_step = snapshot.job_step
 
         def restore(skipped_rngs: Collection[str]) -> None:
             self._write_parameters(stored.tensors, snapshot.ranks, place)
-            if apply is not None and self._state is not None and not failure:
+            restore_python = None if failure else apply
+            if restore_python is not None and self._state is not None:
                 self._files.restore(self._own_files(snapshot), self._state.streams())
-                apply(skipped_rngs)
+                restore_python(skipped_rngs)
             are_equal(None, self._gather)  # a barrier: no rank may write to a file that another still rolls back
 
         steps = snapshot.steps if is_exact else place.steps - call.start.steps
@@ -159,7 +163,7 @@ class Resumer:
     def _own_files(self, snapshot: Snapshot) -> tuple[Version, ...]:
         return self._files.relocate(snapshot.files) if self._attempt.rank < snapshot.ranks else ()
 
-    def _prepare(self, snapshot: Snapshot) -> tuple[Restore | None, str]:
+    def _prepare_restore(self, snapshot: Snapshot) -> tuple[Restore | None, str]:
         """Return the function that restores the Python state, or why there is none."""
         if self._state is None:
             return None, self.problem
@@ -201,7 +205,9 @@ class Resumer:
         """Return whether the checkpoint belongs to a custom loop that starts after this number of training calls."""
         attempt = self._attempt
         is_here = len(self._earlier) == completed_calls and KEY not in attempt.start.tensors
-        return attempt.start.number > 0 and not attempt.reruns and (is_here or not attempt.saved_resume.job)
+        if attempt.start.number <= 0 or attempt.reruns:
+            return False
+        return is_here or not attempt.saved_resume.job
 
     def restore_checkpoint(self, place: Place) -> None:
         """Set the parameters to those of the checkpoint."""

@@ -81,8 +81,10 @@ def write_completed(attempt: Attempt, snapshot: Snapshot, tensors: Mapping[str, 
 def find_newest(attempt: Attempt, call: int) -> Stored | None:
     """Return the newest intact snapshot of a call."""
     running = _decode(checkpoint_tensors(attempt))
-    candidates = [_read_completed(attempt, call), running if running and running.snapshot.call == call else None]
-    return max(filter(None, candidates), key=lambda stored: stored.snapshot.generation, default=None)
+    if running is not None and running.snapshot.call != call:
+        running = None
+    candidates = filter(None, [_read_completed(attempt, call), running])
+    return max(candidates, key=lambda stored: stored.snapshot.generation, default=None)
 
 
 def _read_completed(attempt: Attempt, call: int) -> Stored | None:
@@ -92,7 +94,7 @@ def _read_completed(attempt: Attempt, call: int) -> Stored | None:
         if first is None or any(f"{stem}-{rank}" not in keys for rank in range(first.snapshot.ranks)):
             continue
         own = _read(attempt, f"{stem}-{attempt.rank}") if 0 < attempt.rank < first.snapshot.ranks else first
-        return own and Stored(own.snapshot, {**first.tensors, **own.tensors})
+        return None if own is None else Stored(own.snapshot, {**first.tensors, **own.tensors})
     return None
 
 

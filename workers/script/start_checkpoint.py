@@ -36,12 +36,13 @@ def load_start(storage: Storage, job: str, generation: int, below: int, rank: in
 
 
 def _allocate_share(rank: int, ranks: int, checkpoint: Checkpoint) -> dict[str, Array]:
-    """Return arrays for the common tensors and this rank's. Those of removed ranks are verified by the remaining."""
-    return {
-        name: np.empty(spec.shape, spec.dtype)
-        for name, spec in read_specs(checkpoint).items()
-        if (owner := RANK_PREFIX.match(name)) is None or int(owner[1]) % ranks == rank
-    }
+    """Return arrays for the common tensors and this rank's. The remaining ranks verify those of removed ranks."""
+    arrays = {}
+    for name, spec in read_specs(checkpoint).items():
+        owner = RANK_PREFIX.match(name)
+        if owner is None or int(owner[1]) % ranks == rank:
+            arrays[name] = np.empty(spec.shape, spec.dtype)
+    return arrays
 
 
 def _is_agreed(storage: Storage, prefix: str, rank: int, ranks: int, number: int) -> bool:

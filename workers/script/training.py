@@ -66,7 +66,7 @@ class Training:
         self._is_skipped = False
         self._is_compiled = False
         self._last_save: Save | None = None
-        self._saved = attempt.step
+        self._saved_step = attempt.step
         self._saved_at = time.monotonic()
         self._save_request = SaveRequest()
         self.is_under_way = False
@@ -117,7 +117,7 @@ class Training:
         """Report the step from which this attempt really continues, which may not be the checkpoint's."""
         if not self._reports:
             self._attempt.enter(self._job_step)
-            self._saved = min(self._saved, self._job_step)
+            self._saved_step = min(self._saved_step, self._job_step)
 
     def resume(self, *cells: Any) -> int:
         """Start a custom loop: restore the cells, and return the number of steps made so far."""
@@ -162,23 +162,28 @@ class Training:
         attempt = self._attempt
         now = time.monotonic()
         attempt.has_hooks = True
-        self._reports = self._reports + 1
-        self._job_step = self._job_step + count
+        self._reports += 1
+        self._job_step += count
         attempt.report_step(self._job_step, epoch, metrics)
         if not self.is_under_way:
             return
         cadence = attempt.work.checkpoint
-        is_late = self._is_save_owed or 0 < cadence.every_seconds <= now - self._saved_at
-        is_late |= self._save_request.is_outstanding(attempt.channel.wanted_save, attempt.step, self._saved)
-        is_closing = attempt.channel.newest_plan() > attempt.plan.generation
-        agreed = self._agreement.exchange(self._reports, RankRequest(is_late, is_closing), now)
-        is_due = agreed.save or agreed.stop or (cadence.every_steps and attempt.step % cadence.every_steps < count)
-        if is_due and not agreed.stop and self._is_any_saving():
-            self._is_save_owed = True
-        elif is_due and self._save() and agreed.stop:
-            self._wait_for_checkpoint()
-            attempt.report_stopped()
-            raise Stopped
+        wants_save = self._is_save_owed or 0 < cadence.every_seconds <= now - self._saved_at
+        wants_save |= self._save_request.is_outstanding(attempt.channel.wanted_save, attempt.step, self._saved_step)
+        wants_stop = attempt.channel.newest_plan() > attempt.plan.generation
+        agreed = self._agreement.exchange(self._reports, RankRequest(wants_save, wants_stop), now)
+        # One report may cover `count` steps, any of which may be a multiple of `every_steps`.
+        is_step_due = cadence.every_steps and attempt.step % cadence.every_steps < count
+        if agreed.stop:
+            if self._save():
+                self._wait_for_checkpoint()
+                attempt.report_stopped()
+                raise Stopped
+        elif agreed.save or is_step_due:
+            if self._is_any_saving():
+                self._is_save_owed = True
+            else:
+                self._save()
         attempt.page.enter(Activity.EVALUATE, attempt.step)  # the script may evaluate before its next step
 
     def _is_any_saving(self) -> bool:
@@ -196,7 +201,7 @@ class Training:
             self._resumer.problem = self._resumer.problem or compact("heard_resume_no_snapshot")
         elif call is not None:
             self._places[-1] = msgspec.structs.replace(self._places[-1], is_over=True)
-            if self.wants_state and self._writes:
+            if self.wants_state and self._is_writer:
                 self._save_completed(call)
         self._resumer.release()
         self._attempt.page.enter(Activity.EVALUATE, self._attempt.step)
@@ -209,7 +214,8 @@ class Training:
         self._completed_bytes += sum(value.nbytes for value in arrays.values())
         if self._is_skipped:
             return
-        if len(self._places) > 1 and self._completed_bytes > MAX_COMPLETED_GIB << 30 and not attempt.is_forced:
+        is_over_budget = len(self._places) > 1 and self._completed_bytes > MAX_COMPLETED_GIB << 30
+        if is_over_budget and not attempt.is_forced:
             resumer.problem = compact("heard_resume_too_many_calls", MAX_COMPLETED_GIB)
         shared = self._find_shared(arrays)
         attempt.page.enter(Activity.SAVE, attempt.step)
@@ -225,16 +231,19 @@ class Training:
 
     def finish(self) -> tuple[str, int]:
         """Save the final state; return the hash of the main network and the checkpoint's number."""
-        if not (arrays := self._cells.read(initialize=True)):
+        arrays = self._cells.read(initialize=True)
+        if not arrays:
             return "", 0
         self._report_start()
-        number = self._wait_for_checkpoint() if self._job_step and self._save(is_final=True) else 0
+        number = 0
+        if self._job_step and self._save(is_final=True):
+            number = self._wait_for_checkpoint()
         networks, main = self._cells.networks()
         keys = networks[main] if len(networks) > 1 else {key: key for key in arrays if "/" not in key}
         return sha256_of({name: arrays[key] for name, key in keys.items()}), number
 
     @property
-    def _writes(self) -> bool:
+    def _is_writer(self) -> bool:
         """Whether this rank takes part in saves. Without a process group, only rank 0 does."""
         return self._attempt.rank == 0 or self._joined() > 1
 
@@ -255,10 +264,10 @@ class Training:
         """Start writing a checkpoint; return False if the state must not be saved."""
         attempt = self._attempt
         ranks = self._joined()
-        self._saved = attempt.step
+        self._saved_step = attempt.step
         self._saved_at = time.monotonic()
         self._is_save_owed = False
-        if not self._writes:
+        if not self._is_writer:
             return True
         if self._call is not None and self._is_handling_notice():
             return False
@@ -276,11 +285,14 @@ class Training:
         if not is_final:
             self._announce(problem)
         writer = attempt.rank if ranks > 1 else 0
-        own = {name: arrays[name] for name in assign({name: arrays[name].nbytes for name in shared}, ranks)[writer]}
+        assigned = assign({name: arrays[name].nbytes for name in shared}, ranks)[writer]
+        own = {name: arrays[name] for name in assigned}
         prefix = f"rank-{writer}/" if writer else ""
         own |= {prefix + name: value for name, value in arrays.items() if name not in shared}
         # A generation publishes a step only once, but the script may change the weights after its last step.
-        generation = attempt.plan.generation + (self._last_save is not None and self._last_save.step == attempt.step)
+        generation = attempt.plan.generation
+        if self._last_save is not None and self._last_save.step == attempt.step:
+            generation += 1
         head = self._make_head(problem, is_apart)
         self._last_save = Save(attempt.work.job, attempt.step, generation, writer, ranks, head, share=(0, 1))
         self._saver.begin(self._last_save, own)
@@ -302,14 +314,17 @@ class Training:
         }
 
     def _reruns(self, problem: str) -> bool:
-        return self._resumer.is_left_alone or (bool(problem) and not self._attempt.is_forced)
+        if self._resumer.is_left_alone:
+            return True
+        return bool(problem) and not self._attempt.is_forced
 
     def _announce(self, problem: str) -> None:
         """Report how a restart from the state just saved would resume."""
         is_seekable = self._resumer.is_seekable
+        seeks_inexactly = self._attempt.is_forced and not is_seekable
         if self._reruns(problem):
             text = compact("heard_resume_left_alone" if self._resumer.is_left_alone else "heard_resume_reruns", problem)
-        elif problem or (self._attempt.is_forced and not is_seekable):
+        elif problem or seeks_inexactly:
             text = compact("heard_resume_inexact", problem or compact("heard_resume_seeks"))
         elif not self._places:
             text = compact("heard_resume_custom_loop")

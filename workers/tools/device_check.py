@@ -66,7 +66,9 @@ def find_obstacles(
     """Return why each visible accelerator cannot be used, by id; "" for one that is healthy and free."""
     by_index = {status.index: status for status in statuses}
     devices = list_visible(kind, outer, files)
-    if kind == "gpu" and VISIBLE_VARIABLES[kind] not in outer and (listed := by_index.keys() - {None}):
+    listed = by_index.keys() - {None}
+    sees_all_gpus = kind == "gpu" and VISIBLE_VARIABLES[kind] not in outer
+    if sees_all_gpus and listed:
         # Device files also exist for GPUs that a cgroup hides, and WSL has none.
         devices = sorted(map(str, listed), key=int)
     indices = resolve_device_ids(kind, devices)
@@ -78,10 +80,14 @@ def _find_obstacle(device: str, status: DeviceStatus, files: Path) -> str:
     if status.health == "failed":
         return f"faulty: {status.detail}"
     used = None if device.startswith("MIG-") else status.memory_used  # the tool reports the whole GPU's memory
-    users = find_users(list_device_files(device, files, status.kind)) if status.kind == "npu" or used is None else ()
-    if (user := next(iter(users), None)) is not None:
-        return f"in use by process {user}"
-    return f"in use: {used >> 20} MiB allocated" if used is not None and used > _get_idle_bytes(status) else ""
+    if status.kind == "npu" or used is None:
+        users = find_users(list_device_files(device, files, status.kind))
+        user = next(iter(users), None)
+        if user is not None:
+            return f"in use by process {user}"
+    if used is not None and used > _get_idle_bytes(status):
+        return f"in use: {used >> 20} MiB allocated"
+    return ""
 
 
 def _get_idle_bytes(status: DeviceStatus) -> float:

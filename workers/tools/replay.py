@@ -41,12 +41,12 @@ def replay_archive(archive: Path, told: Told, *, debugs: bool) -> Json:
     )
     outer = os.environ | assign_device(work.device, 0, work.device_share, os.environ)
     env = environment(outer | {FOLDER_VARIABLE: str(find_cache_root())}, work.environment, "replay", work.device)
-    mine, theirs = socket.socketpair()
-    command = [local_python(spec, code, scratch), "-m", "workers.rank.rank_main", str(theirs.fileno())]
+    host_end, rank_end = socket.socketpair()
+    command = [local_python(spec, code, scratch), "-m", "workers.rank.rank_main", str(rank_end.fileno())]
     # The rank exits when its channel closes. Its output must not mix with a JSON report.
-    with subprocess.Popen(command, cwd=scratch, env=env, pass_fds=[theirs.fileno()], stdout=sys.stderr), mine:
-        theirs.close()
-        report = _drive(mine, work, len(read_lineage(storage, work.job)) + 1, told)
+    with subprocess.Popen(command, cwd=scratch, env=env, pass_fds=[rank_end.fileno()], stdout=sys.stderr), host_end:
+        rank_end.close()
+        report = _drive(host_end, work, len(read_lineage(storage, work.job)) + 1, told)
     if report.result is None:
         raise LocalFailed(report.failure.summary if report.failure else "the rank ended without a result")
     return list_reports(storage, str(spec.replay_of))[0]
@@ -57,11 +57,13 @@ def _drive(channel: socket.socket, work: Work, below: int, told: Told) -> RankRe
     frames.send_frame(channel, encode(work))
     report = RankReport()
     while (frame := frames.read_frame(channel)) is not None:
-        if isinstance(message := frames.unpack(frame), RankReport):
-            if message.state == "ready" != report.state:
-                member = Member(0, 0, message.address, 0, work.shards)
-                frames.send_frame(
-                    channel, encode(Plan(work.job, 1, 1, (member,), secrets.token_hex(32), Restore(below)))
-                )
-            told(report := message)
+        message = frames.unpack(frame)
+        if not isinstance(message, RankReport):
+            continue
+        if message.state == "ready" and report.state != "ready":
+            member = Member(0, 0, message.address, 0, work.shards)
+            plan = Plan(work.job, 1, 1, (member,), secrets.token_hex(32), Restore(below))
+            frames.send_frame(channel, encode(plan))
+        report = message
+        told(report)
     return report

@@ -32,7 +32,7 @@ def run_and_exit(channel_number: int) -> NoReturn:
             case b"N":
                 host.pass_notice()
             case _:
-                with suppress(OSError):  # likewise
+                with suppress(OSError):  # the rank has exited
                     host.strike(frame[1:].decode(), [])
     os._exit(0)
 

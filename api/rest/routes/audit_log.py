@@ -47,8 +47,8 @@ def search_audit_log(
     start = None if since is None else parse_time("since", since, back.now(), INVALID_TIME)
     wanted = AuditLogFilter(_select_teams(caller, team), user, action, target, outcome, start, before)
     rows = back.audit_log.search(wanted, limit + 1)
-    following = rows[limit - 1]["id"] if len(rows) > limit else None
-    return AuditPage(items=[AuditView(**row) for row in rows[:limit]], next=following)
+    next_page = rows[limit - 1]["id"] if len(rows) > limit else None
+    return AuditPage(items=[AuditView(**row) for row in rows[:limit]], next=next_page)
 
 
 def _select_teams(caller: Principal, team: str | None) -> frozenset[str] | None:

@@ -35,10 +35,10 @@ class BoundChanges(RequestBody):
 @router.get("/v1/autoscaling")
 def get_autoscaling(back: Back) -> AutoscalingView:
     """Get the minimum and maximum number of workers, and the ready, pending and draining ones."""
-    found, problem = back.autoscaling.load_status()
-    status = found or DISABLED
+    stored, problem = back.autoscaling.load_status()
+    status = stored or DISABLED
     provider = status.provider
-    (least, most) = back.autoscaling.load_bounds().clamp(status.provider)
+    min_workers, max_workers = back.autoscaling.load_bounds().clamp(provider)
     groups = [
         {
             "name": group.name,
@@ -50,9 +50,9 @@ def get_autoscaling(back: Back) -> AutoscalingView:
         for group in provider.groups
     ]
     return AutoscalingView(
-        is_enabled=found is not None,
-        min_workers=least,
-        max_workers=most,
+        is_enabled=stored is not None,
+        min_workers=min_workers,
+        max_workers=max_workers,
         idle_timeout=provider.idle_timeout,
         provider_min_workers=provider.min_workers,
         provider_max_workers=provider.max_workers,
@@ -67,9 +67,10 @@ def get_autoscaling(back: Back) -> AutoscalingView:
 def configure_autoscaling(body: BoundChanges, back: Back, request: Request) -> AutoscalingView:
     """Change the minimum or maximum number of workers. Workers beyond a lowered maximum are drained at once."""
     if changes := body.model_dump(exclude_unset=True):
-        shown = (f"{name}={'default' if value is None else value}" for name, value in changes.items())
-        annotate_audit_log(request, target=" ".join(shown))
-        if (status := back.autoscaling.load_status()[0]) is None:
+        described = (f"{name}={'default' if value is None else value}" for name, value in changes.items())
+        annotate_audit_log(request, target=" ".join(described))
+        status, _ = back.autoscaling.load_status()
+        if status is None:
             raise Conflict(Reason.of("autoscaling_off"))
         back.autoscaling.update_bounds(lambda bounds: _apply_changes(bounds, changes, status.provider))
     return get_autoscaling(back)
@@ -81,7 +82,8 @@ def _apply_changes(bounds: WorkerBounds, changes: Mapping[str, int | None], prov
         raise InvalidFields(*errors)
     least = bounds.min_workers
     most = bounds.max_workers
-    if least is not None and most is not None and least > most:
+    is_ordered = least is None or most is None or least <= most
+    if not is_ordered:
         if "min_workers" in changes:
             raise InvalidFields(field_error("min_workers", least, Reason.of("workers_min_above_max", most=most)))
         raise InvalidFields(field_error("max_workers", most, Reason.of("workers_max_below_min", least=least)))

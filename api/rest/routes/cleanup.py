@@ -91,8 +91,10 @@ def delete_job(job: str, back: Back) -> DeletedJob:
 def refuse_read_only_disks(back: Backend) -> None:
     """Respond with 503 if a deletion could remove either a job's rows or its files, but not both."""
     for purpose, folder in back.disks.folders.items():
-        if back.disks.holds_jobs(purpose) and kind_of(why := probe_disk(folder)) == READ_ONLY:
-            raise Problem(503, Reason.of("deletion_refused", why=why))
+        if back.disks.holds_jobs(purpose):
+            problem = probe_disk(folder)
+            if kind_of(problem) == READ_ONLY:
+                raise Problem(503, Reason.of("deletion_refused", why=problem))
 
 
 @router.get("/v1/disks")
@@ -167,12 +169,8 @@ def _load_rules(back: Backend, team: str | None) -> RetentionRules:
     """Return all rules. Responds with 404 if `team` does not exist."""
     rules = back.cleanup.retention.load_rules()
     if team is not None and team not in rules.teams:
-        raise Problem(
-            404,
-            Reason.of("team_not_found", team=team).with_text(
-                f"there is no team {team!r}; `muster whoami` lists your teams"
-            ),
-        )
+        text = f"there is no team {team!r}; `muster whoami` lists your teams"
+        raise Problem(404, Reason.of("team_not_found", team=team).with_text(text))
     return rules
 
 
@@ -189,23 +187,33 @@ def _change_rule(request: Request, back: Backend, team: str | None, rule: Rule |
 
 def _list_covered(rules: RetentionRules, team: str | None) -> list[str]:
     """Return the teams to which a team's rule, or the default for None, applies."""
-    return [name for name, own in rules.teams.items() if own is None] if team is None else [team]
+    if team is not None:
+        return [team]
+    return [name for name, own_rule in rules.teams.items() if own_rule is None]
 
 
 def _list_due(back: Backend, rules: RetentionRules, teams: Collection[str]) -> list[sdk.DueJob]:
     due = find_due(back, rules, teams, back.cleanup.retention.read_clock(back.now()))
     return [
-        sdk.DueJob(id=job.id, name=job.name, team=job.team, phase=job.phase, action=it.action, reason=it.reason)
-        for job, it in due
+        sdk.DueJob(
+            id=job.id, name=job.name, team=job.team, phase=job.phase, action=decision.action, reason=decision.reason
+        )
+        for job, decision in due
     ]
 
 
 def _describe_rule(rules: RetentionRules, team: str | None, due: Sequence[sdk.DueJob]) -> Retention:
     teams = set(_list_covered(rules, team))
     covered = [job for job in due if job["team"] in teams]
-    source = "team" if rules.teams.get(team or "") else "cluster" if rules.default else "none"
-    # Clients send a changed copy of the rule back, so a team's must not have the cluster's own fields.
-    rule = {field.name: getattr(rules.resolve(team), field.name) for field in fields(Rule if team else ClusterRule)}
+    if rules.teams.get(team or ""):
+        source = "team"
+    elif rules.default:
+        source = "cluster"
+    else:
+        source = "none"
+    # Clients send a changed copy of the rule back, so a team's rule must not have the cluster's own fields.
+    rule_fields = fields(Rule if team else ClusterRule)
+    rule = {field.name: getattr(rules.resolve(team), field.name) for field in rule_fields}
     limits = asdict(rules.resolve_limits(team))
     listed = covered[:MAX_LISTED]
     return Retention(team=team, source=source, rule=rule, limits=limits, due=listed, due_count=len(covered))

@@ -83,9 +83,9 @@ def fingerprints(
     replays.require_reproducible(back.queries.load(job))
     rows = []
     for step, text in back.fingerprints.list_texts(job, after, MAX_NUMBER - 1, limit).items():
-        found = Fingerprint.from_text(text)
-        losses = [loss if math.isfinite(loss) else str(loss) for loss in found.list_losses()]
-        rows.append({"step": step, "gradients": f"{found.gradients:016x}", "losses": losses})
+        fingerprint = Fingerprint.from_text(text)
+        losses = [loss if math.isfinite(loss) else str(loss) for loss in fingerprint.list_losses()]
+        rows.append({"step": step, "gradients": f"{fingerprint.gradients:016x}", "losses": losses})
     return FingerprintList(items=rows)
 
 
@@ -117,10 +117,10 @@ def list_replays(job: str, back: Back) -> ReplayList:
     """List the job's replays and verifications with their findings."""
     step = back.queries.load(job).step
     reports = list_reports(back.storage, job)
-    items = [
-        ReplayView(**report | (_read_status(back, report["id"]) if report["outcome"] == "pending" else {}))
-        for report in reports
-    ]
+    items = []
+    for report in reports:
+        status = _read_status(back, report["id"]) if report["outcome"] == "pending" else {}
+        items.append(ReplayView(**(report | status)))
     return ReplayList(items=items, verification=summarize_verification(reports, step))
 
 
@@ -143,21 +143,20 @@ def _write_archive(back: Backend, files: replays.Files, target: Spool) -> None:
         for name, content in files.items():
             if isinstance(content, bytes):
                 add_stream(archive, name, [content], len(content))
-            elif (size := back.storage.size(content)) is None:
+                continue
+            size = back.storage.size(content)
+            if size is None:
                 raise StorageError(Reason.of("because", what=content, why=Reason.of("missing_piece")))
-            else:
-                add_stream(archive, name, back.storage.read_stream(content, 0, size), size, zlib.Z_NO_COMPRESSION)
+            add_stream(archive, name, back.storage.read_stream(content, 0, size), size, zlib.Z_NO_COMPRESSION)
 
 
 def _read_status(back: Backend, job: str) -> Json:
     """Explain a report that has no findings yet."""
     if not back.queries.heads([job]):
         return {"outcome": "failed", **describe(Reason.of("job_not_found", job=job))}
-    found = back.queries.load(job)
-    return {
-        "outcome": "failed" if found.phase in TERMINAL and not found.result else "pending",
-        **describe(found.reason),
-    }
+    replay_job = back.queries.load(job)
+    has_failed = replay_job.phase in TERMINAL and not replay_job.result
+    return {"outcome": "failed" if has_failed else "pending", **describe(replay_job.reason)}
 
 
 def _submit(
@@ -168,18 +167,19 @@ def _submit(
     layout: Layout | None,
 ) -> ReplayList:
     team = source.job.team
-    made = []
+    submitted = []
     for segment in segments:
         draft = SpecDraft.of(replays.build_spec(source, segment, layout))
         errors = [*check_submission(draft, caller.can_see, back)[1], *check_team(draft, team, back)]
         if errors or not isinstance(draft.fields, JobSpec):
             raise InvalidFields(*errors)
         spec, node_class = replays.choose_nodes(source, segment, draft.fields, back.capacity())
-        made.append(job := back.new_id())
+        job = back.new_id()
+        submitted.append(job)
         _store_files(back, source, segment, job)
         back.requests.submit(job, spec, back.now(), owner=caller.name, team=team, node_class=node_class)
     listed = list_replays(source.job.id, back)
-    return listed.model_copy(update={"items": [item for item in listed.items if item.id in made]})
+    return listed.model_copy(update={"items": [item for item in listed.items if item.id in submitted]})
 
 
 def _store_files(back: Backend, source: replays.ReplaySource, segment: replays.Segment, job: str) -> None:

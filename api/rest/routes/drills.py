@@ -78,17 +78,18 @@ def _submit_baseline(row: Json, back: Backend, by: Submitter) -> str | None:
 
 
 def _require_second_node(faults: Iterable[str], back: Backend) -> None:
-    wrong = sorted(NODE_FAULTS.intersection(faults))
-    if wrong and sum(node.is_schedulable for node in back.capacity().nodes) < 2:
-        problem = Reason.of("drill_needs_node", faults=", ".join(wrong))
-        raise Problem(422, problem.with_text(f"faults: {problem}"), [field_error("faults", wrong, problem)])
+    node_faults = sorted(NODE_FAULTS.intersection(faults))
+    if node_faults and sum(node.is_schedulable for node in back.capacity().nodes) < 2:
+        problem = Reason.of("drill_needs_node", faults=", ".join(node_faults))
+        raise Problem(422, problem.with_text(f"faults: {problem}"), [field_error("faults", node_faults, problem)])
 
 
 def _build_report(item: Drill, generations: Sequence[Generation], row: Json, back: Backend) -> DrillView:
     results = outcomes(item, generations)
     is_exact = None if item.ended is None else _verify_samples(item, row, back)
-    has_twin = item.twin is not None and back.queries.heads([item.twin])  # it may have been deleted
-    is_equal = same_weights(row, back.queries.job(item.twin)) if item.twin and has_twin else None
+    is_equal = None
+    if item.twin and back.queries.heads([item.twin]):  # the baseline may have been deleted
+        is_equal = same_weights(row, back.queries.job(item.twin))
     proofs = (is_exact,) if item.twin is None else (is_exact, is_equal)
     return DrillView(
         id=item.id,
@@ -114,7 +115,10 @@ def holds(results: Iterable[FaultOutcome], phase: Phase, proofs: Sequence[bool |
 def _verify_samples(item: Drill, row: Json, back: Backend) -> bool | None:
     """Return whether each sample was used once per epoch, or None if no checkpoint follows the last fault."""
     rows = back.queries.checkpoints(row["id"])
-    if not rows or (row["phase"] not in TERMINAL and any(rows[-1]["at"] <= strike.at for strike in item.strikes)):
+    if not rows:
+        return None
+    may_save_again = row["phase"] not in TERMINAL
+    if may_save_again and any(rows[-1]["at"] <= strike.at for strike in item.strikes):
         return None
     entries = select_valid_checkpoints(read_lineage(back.storage, row["id"]))
     saved = [entry for entry in entries if isinstance(entry, Checkpoint)]
@@ -129,6 +133,7 @@ def _verify_samples(item: Drill, row: Json, back: Backend) -> bool | None:
 def same_weights(row: Json, twin: Json) -> bool | None:
     """Return whether the final weights match, or None if a job is unfinished or cancelled, or the baseline has none."""
     actual, expected = ((job["result"] or {}).get("weights_sha256") for job in (row, twin))
-    if row["phase"] not in TERMINAL or row["phase"] == Phase.CANCELLED or not expected:
+    has_outcome = row["phase"] in TERMINAL and row["phase"] != Phase.CANCELLED
+    if not has_outcome or not expected:
         return None
     return bool(actual == expected)

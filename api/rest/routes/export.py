@@ -76,27 +76,29 @@ def export(
     The header `Muster-Weights` is `none` if the archive has no weights. `Muster-Warning` reports that `dtype` removes
     much of what a fine-tuning job has learned.
     """
-    shown = jsonable_encoder(back.queries.job(job))
+    status = jsonable_encoder(back.queries.job(job))
     if format and (ckpt or raw):
         raise Problem(409, Reason.of("export_format_conflict", value=format))
-    if not weights and (format or ckpt or raw or checkpoint):
+    has_weight_options = format or ckpt or raw or checkpoint
+    if has_weight_options and not weights:
         raise Problem(409, Reason.of("export_weights_conflict"))
-    if dtype and (raw or not weights):
+    can_round = weights and not raw
+    if dtype and not can_round:
         raise Problem(409, Reason.of("export_dtype_conflict", value=dtype))
     with ExitStack() as lock:
         lock.enter_context(export_lock(back, job))
         if format is None:
-            entry = select_checkpoint(back, shown, checkpoint) if weights else None
+            entry = select_checkpoint(back, status, checkpoint) if weights else None
             warnings = check_rounding(back.storage, entry, None) if entry and dtype else []
             tensors = _encode_weights(read_weights(back.storage, entry, raw=raw), dtype, has_ckpt=ckpt) if entry else {}
-            outputs = _find_output_files(back, shown) if files else ()
-            write = partial(_write_archive, back, shown, tensors, measure_weights(entry) if entry else 0, outputs)
+            outputs = _find_output_files(back, status) if files else ()
+            write = partial(_write_archive, back, status, tensors, measure_weights(entry) if entry else 0, outputs)
         else:
-            entry = require_checkpoint(back, shown, checkpoint)
+            entry = require_checkpoint(back, status, checkpoint)
             warnings = check_rounding(back.storage, entry, format) if dtype else []
-            folder = encode_folder(back.storage, entry, shown["spec"], format, dtype, warnings)
+            folder = encode_folder(back.storage, entry, status["spec"], format, dtype, warnings)
             write = partial(_write_folder, folder, measure_folder(back.storage, entry))
-        name = "-".join(filter(None, (shown["name"], job, format, dtype))) + ".zip"
+        name = "-".join(filter(None, (status["name"], job, format, dtype))) + ".zip"
         parameter = f'filename="{name}"' if quote(name) == name else f"filename*=utf-8''{quote(name)}"
         headers = {"Content-Disposition": f"attachment; {parameter}", "Muster-Weights": "included" if entry else "none"}
         return start_download(write, lock.pop_all(), "application/zip", headers | _describe_warnings(warnings))
@@ -129,17 +131,18 @@ def weights(
     dtype: Dtype = None,
 ) -> Response:
     """Download the weights of the job's best or latest checkpoint, as safetensors by default."""
-    shown = back.queries.job(job)
+    status = back.queries.job(job)
     with ExitStack() as lock:
         lock.enter_context(export_lock(back, job))
-        entry = require_checkpoint(back, shown, checkpoint)
+        entry = require_checkpoint(back, status, checkpoint)
         exported = read_weights(back.storage, entry)
         count = len(exported.index.networks)
         if network is not None and network >= count:
             raise Problem(404, Reason.of("export_no_network", value=network, job=job, most=count - 1))
-        origins = exported.index.networks[exported.index.main if network is None else network]
+        chosen = exported.index.main if network is None else network
+        origins = exported.index.networks[chosen]
         write = partial(_write_chunks, exported.encode(origins, ckpt=ckpt, dtype=dtype))
-        name = quote(f"{shown['name']}-{job}.{'ckpt' if ckpt else 'safetensors'}")
+        name = quote(f"{status['name']}-{job}.{'ckpt' if ckpt else 'safetensors'}")
         headers = {"Content-Disposition": f"attachment; filename*=utf-8''{name}"}
         headers |= _describe_warnings(check_rounding(back.storage, entry, None) if dtype else [])
         return start_download(write, lock.pop_all(), BINARY, headers)
@@ -163,9 +166,8 @@ def export_lock(back: Backend, job: str) -> Iterator[None]:
     except StorageError as error:
         if isinstance(error.__cause__, CorruptFile):
             raise Problem(409, Reason.of("export_weights_damaged", job=job, why=error.__cause__)) from error
-        raise Problem(
-            503, Reason.of("export_interrupted", why=error)
-        ) from error  # for example, retention has replaced the checkpoint
+        # For example, retention has deleted the checkpoint.
+        raise Problem(503, Reason.of("export_interrupted", why=error)) from error
     finally:
         back.exporting.release()
         back.queries.etag(job)  # raises if a deletion, which removes the rows before any file, has begun
@@ -177,14 +179,15 @@ def _write_chunks(chunks: Iterable[Chunk], target: Spool) -> None:
 
 
 def _write_archive(
-    back: Backend, shown: Any, tensors: Files, weight_bytes: int, outputs: Iterable[OutputFile], target: Spool
+    back: Backend, status: Any, tensors: Files, weight_bytes: int, outputs: Iterable[OutputFile], target: Spool
 ) -> None:
-    job = shown["id"]
+    job = status["id"]
     with zipfile.ZipFile(target, "w") as archive:
         for part in ("job", "generations", "events", "epochs", "checkpoints"):
-            data = json.dumps(shown if part == "job" else jsonable_encoder(_rows(back, job, part)), indent=2).encode()
+            content = status if part == "job" else jsonable_encoder(_load_rows(back, job, part))
+            data = json.dumps(content, indent=2).encode()
             add_stream(archive, f"{part}.json", [data], len(data))
-        verification = summarize_verification(list_reports(back.storage, job), shown["step"])
+        verification = summarize_verification(list_reports(back.storage, job), status["step"])
         if verification["outcome"] != "unverified":
             add_stream(archive, "verification.json", [json.dumps(verification, indent=2).encode()], 0)
         series = back.queries.metrics(job, Series(buckets=1))
@@ -200,9 +203,8 @@ def _write_archive(
 def _write_folder(files: Files, weight_bytes: int, target: Spool) -> None:
     with zipfile.ZipFile(target, "w") as archive:
         for name, chunks in files.items():
-            add_stream(
-                archive, name, chunks, weight_bytes if name.endswith(".safetensors") else 0, zlib.Z_NO_COMPRESSION
-            )
+            expected_bytes = weight_bytes if name.endswith(".safetensors") else 0
+            add_stream(archive, name, chunks, expected_bytes, zlib.Z_NO_COMPRESSION)
 
 
 def add_stream(
@@ -234,25 +236,29 @@ def add_stream(
         file.writelines(chunks)
 
 
-def _find_output_files(back: Backend, shown: dict[str, Any]) -> Iterable[OutputFile]:
-    job = shown["id"]
-    spec = shown["spec"]
+def _find_output_files(back: Backend, status: dict[str, Any]) -> Iterable[OutputFile]:
+    job = status["id"]
+    spec = status["spec"]
     if not spec.get("script"):
         return ()
     # A running script replaces its files, and one that never started has none.
-    has_run = shown["phase"] == "SUCCEEDED" or bool(back.queries.checkpoints(job))
-    if shown["phase"] in TERMINAL_PHASES and (lost := find_lost_output(back.storage, job, has_run=has_run)):
-        raise Problem(409, Reason.of("export_file_lost", job=job, file=lost))
+    has_run = status["phase"] == "SUCCEEDED" or bool(back.queries.checkpoints(job))
+    if status["phase"] in TERMINAL_PHASES:
+        lost = find_lost_output(back.storage, job, has_run=has_run)
+        if lost:
+            raise Problem(409, Reason.of("export_file_lost", job=job, file=lost))
     return list_output_files(back.storage, job, spec["bundle"])
 
 
-def _rows(back: Backend, job: str, part: str) -> list[dict[str, Any]]:
+def _load_rows(back: Backend, job: str, part: str) -> list[dict[str, Any]]:
     if part != "events":
         items: list[dict[str, Any]] = getattr(back.queries, part)(job)
         return items
     rows: list[dict[str, Any]] = []
-    while page := back.queries.events(job, rows[-1]["id"] if rows else 0, PAGE):
+    after = 0
+    while page := back.queries.events(job, after, PAGE):
         rows += page
+        after = page[-1]["id"]
     return rows
 
 
@@ -284,7 +290,7 @@ def _encode_weights(exported: Weights, dtype: ExportDtype | None, *, has_ckpt: b
     suffixes = ("safetensors", "ckpt") if has_ckpt else ("safetensors",)
     cells = exported.list_files().items()
     return {
-        f"{name}.{end}": exported.encode(origins, ckpt=end == "ckpt", dtype=dtype)
+        f"{name}.{suffix}": exported.encode(origins, ckpt=suffix == "ckpt", dtype=dtype)
         for name, origins in cells
-        for end in suffixes
+        for suffix in suffixes
     }

@@ -12,7 +12,14 @@ from api.rest.access import Principal, resolve_team
 from api.rest.audit_log import skip_audit_log
 from api.rest.backend import Back
 from api.rest.problems import Problem
-from api.rest.routes.submit import NO_NEW_JOB, IdempotencyKey, Submitting, store_bundle, submit_draft
+from api.rest.routes.submit import (
+    NO_NEW_JOB,
+    IdempotencyKey,
+    Submitting,
+    find_first_attempt,
+    store_bundle,
+    submit_draft,
+)
 from api.rest.schemas import Submitted
 from service.backend import Backend
 from workers.common.errors import CannotIsolate
@@ -61,18 +68,18 @@ def finetune(
     digest, bundle = packing.pack(FOLDER)
     store_bundle(back, digest, bundle)
     draft = SpecDraft.of(fields | {"bundle": digest})
-    is_retry = (
-        not dry_run and idempotency_key is not None and back.requests.submitted_with(idempotency_key, by.caller.name)
-    )
-    report = Report() if is_retry else _check_job(submit_draft(draft, back, by, dry_run=True).spec, back, by.caller)
-    done = submit_draft(draft, back, by, dry_run, idempotency_key)
+    if find_first_attempt(back, by, idempotency_key, dry_run):
+        report = Report()
+    else:
+        report = _check_job(submit_draft(draft, back, by, dry_run=True).spec, back, by.caller)
+    submitted = submit_draft(draft, back, by, dry_run, idempotency_key)
     unchecked = [] if report.sample else report.notes
     return FinetuneSubmitted(
-        id=done.id,
-        spec=done.spec,
+        id=submitted.id,
+        spec=submitted.spec,
         preview=report,
-        warnings=[*done.warnings, *(note.text for note in unchecked)],
-        warnings_parts=[*done.warnings_parts, *(note.parts for note in unchecked)],
+        warnings=[*submitted.warnings, *(note.text for note in unchecked)],
+        warnings_parts=[*submitted.warnings_parts, *(note.parts for note in unchecked)],
     )
 
 
@@ -82,7 +89,8 @@ def _check_job(spec: JobSpec, back: Backend, caller: Principal) -> Report:
         for name, digest in spec.data.items():
             if name.endswith("/"):
                 continue
-            if (path := back.uploads.fetch(digest, Path(folder), MAX_DOWNLOAD_BYTES)) is None:
+            path = back.uploads.fetch(digest, Path(folder), MAX_DOWNLOAD_BYTES)
+            if path is None:
                 return report_skipped(Reason.of("s3_not_downloaded", name=name, limit=MAX_DOWNLOAD_BYTES >> 20))
             files[name] = path
         return _check_files(spec, files, back, resolve_team(caller, spec.team))
@@ -97,7 +105,8 @@ def _check_files(spec: JobSpec, files: dict[str, Path], back: Backend, team: str
     except Refusal as error:
         kinds = kinds_in(error.reason)
         needs_secret = "HF_TOKEN" in spec.secrets and kinds & TOKEN_DEPENDENT
-        if needs_secret or (not back.is_one_machine and kinds & NODE_DEPENDENT):
+        depends_on_node = not back.is_one_machine and kinds & NODE_DEPENDENT
+        if needs_secret or depends_on_node:
             return report_skipped(error.reason)
         raise _create_problem(error.field, error.reason) from error
 

@@ -47,11 +47,11 @@ async def healthz() -> Status:
 def readyz(back: Back) -> Status:
     """Readiness check: the database responds and a controller has sent a recent heartbeat."""
     term = back.queries.term()
-    beat = back.queries.heartbeat()
+    heartbeat = back.queries.heartbeat()
     if term["term"] == 0:
         raise Problem(503, Reason.of("controller_not_started"))
-    if beat is None or back.now() - beat > HEARTBEAT_TIMEOUT:
-        raise Problem(503, Reason.of("controller_inactive", then=beat or "never"))
+    if heartbeat is None or back.now() - heartbeat > HEARTBEAT_TIMEOUT:
+        raise Problem(503, Reason.of("controller_inactive", then=heartbeat or "never"))
     return Status(status="ready", term=term["term"])
 
 
@@ -100,14 +100,16 @@ def jobs(
     listing = replace(listing, sweep=sweep, groups_sweeps=group == "sweep")
     _check_columns(listing)
     try:
-        rows, following = back.queries.jobs(listing)
+        rows, next_cursor = back.queries.jobs(listing)
     except ValueError as error:
         raise InvalidFields(field_error("cursor", cursor, Reason.from_error(error))) from error
     suggested = suggest_columns(rows)
     for row in rows:
         row["spec"].pop("params", None)
     sweeps = {row["trial"]["sweep"]: SweepGroup(**row["group"]) for row in rows if "group" in row}
-    return JobList(jobs=[ListedJob(**row) for row in rows], next=following, suggested_columns=suggested, sweeps=sweeps)
+    return JobList(
+        jobs=[ListedJob(**row) for row in rows], next=next_cursor, suggested_columns=suggested, sweeps=sweeps
+    )
 
 
 @router.get("/v1/jobs/{job}", response_model=JobView, responses={304: {"description": "Nothing changed"}})
@@ -122,20 +124,22 @@ async def job(
     ] = None,
 ) -> Response | JobView:
     """Get a job. Returns 304 if If-None-Match is current; `wait` long-polls for up to that many seconds."""
-    known = "" if until is not None else request.headers.get("if-none-match", "").strip('"')
+    seen_etag = "" if until is not None else request.headers.get("if-none-match", "").strip('"')
     deadline = time.monotonic() + wait
     while True:
         etag = await run_in_threadpool(back.queries.etag, job)
-        is_late = time.monotonic() >= deadline or await request.is_disconnected()
-        if etag != known or (is_late and until is not None):
-            shown = JobView(**await run_in_threadpool(back.queries.job, job))
-            if is_late or until in (None, shown.phase) or Phase(shown.phase).is_terminal:
+        is_wait_over = time.monotonic() >= deadline or await request.is_disconnected()
+        must_respond = is_wait_over and until is not None  # `until` never gets a 304
+        if etag != seen_etag or must_respond:
+            view = JobView(**await run_in_threadpool(back.queries.job, job))
+            has_reached = until in (None, view.phase) or Phase(view.phase).is_terminal
+            if is_wait_over or has_reached:
                 if wait:
                     await reauthorize(request)
-                headers = {"ETag": f'"{shown.etag}"'}
-                return Response(shown.model_dump_json(), media_type="application/json", headers=headers)
-            known = etag
-        elif is_late:
+                headers = {"ETag": f'"{view.etag}"'}
+                return Response(view.model_dump_json(), media_type="application/json", headers=headers)
+            seen_etag = etag
+        elif is_wait_over:
             return Response(status_code=304, headers={"ETag": f'"{etag}"'})
         await asyncio.sleep(JOB_POLL_SECONDS)
 
@@ -162,8 +166,8 @@ def scale(job: str, body: Scale, back: Back) -> JobView:
 @router.post("/v1/jobs/{job}/layout", status_code=202, dependencies=OPERATORS)
 def layout(job: str, body: Layout, back: Back) -> JobView:
     """Change a running job's parallelism. Omitted degrees are 1. The final weights are unaffected."""
-    shown = JobView(**back.queries.job(job))
-    if problem := check_layout_request(job, _effective_spec(shown), body, shown.desired_ranks):
+    view = JobView(**back.queries.job(job))
+    if problem := check_layout_request(job, _effective_spec(view), body, view.desired_ranks):
         raise InvalidFields(field_error("layout", body.model_dump(exclude_defaults=True), problem))
     back.requests.set_layout(job, body, back.now())
     return JobView(**back.queries.job(job))
@@ -227,12 +231,13 @@ def _parse_label(text: str) -> tuple[str, str | None]:
     return name, value if separator else None
 
 
-def _effective_spec(shown: JobView) -> JobSpec:
+def _effective_spec(view: JobView) -> JobSpec:
     """Return the spec with the requested or current layout. An automatic layout is reset to its defaults."""
-    layout = shown.desired_layout or shown.spec.get("layout") or {}
-    wished = {"layout": {"choice": "auto"} if layout.get("choice") == "auto" else layout}
+    layout = view.desired_layout or view.spec.get("layout") or {}
+    if layout.get("choice") == "auto":
+        layout = {"choice": "auto"}
     try:
-        return JobSpec.model_validate(shown.spec | wished)
+        return JobSpec.model_validate(view.spec | {"layout": layout})
     except ValidationError as error:
         text = format_errors(map(convert_error, error.errors()))
         raise Problem(409, Reason.of("job_spec_outdated", why=text)) from error

@@ -87,16 +87,18 @@ def _authenticate_node(request: Request, back: Back) -> None:
     annotate_audit_log(request, action="join node", target=_get_address(request))
     scheme, _, token = request.headers.get("authorization", "").partition(" ")
     token = token.strip() if scheme.lower() == "bearer" else ""
-    standing = read_optional(back.home / JOIN_TOKEN)
-    if is_token(standing) and hmac.compare_digest(standing.encode(), token.encode()):
+    file_token = read_optional(back.home / JOIN_TOKEN)
+    if is_token(file_token) and hmac.compare_digest(file_token.encode(), token.encode()):
         annotate_audit_log(request, user="join/file")
         return
     if "msj_" in token and not TOKEN_PATTERN.fullmatch(token):
         raise Problem(401, Reason.of("join_token_malformed"))
-    if (row := back.identity.join_tokens.find(token)) is None:
+    row = back.identity.join_tokens.find(token)
+    if row is None:
         raise Problem(401, Reason.of("join_token_unknown"))
     annotate_audit_log(request, user=f"join/{row['id']}")
-    if (state := add_state(row, back.now())["state"]) != "active":
+    state = add_state(row, back.now())["state"]
+    if state != "active":
         raise Problem(401, Reason.of("join_token_inactive", name=row["id"], state=state))
 
 

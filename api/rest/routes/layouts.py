@@ -44,15 +44,15 @@ def layouts(
     except ValueError as error:
         raise InvalidFields(field_error("memory", memory, Reason.from_error(error))) from error
     count = ranks or status["ranks"] or _initial_ranks(status["spec"])
-    return Rows(
-        items=listed(choices(survey, count, nodes=_count_nodes(back, status["spec"], count), limit=limit), limit)
-    )
+    nodes = _count_nodes(back, status["spec"], count)
+    return Rows(items=listed(choices(survey, count, nodes=nodes, limit=limit), limit))
 
 
 def _count_nodes(back: Backend, spec: dict[str, Any], ranks: int) -> int:
     """Return the number of nodes that `ranks` ranks would span on an idle cluster."""
     needs = Resources.model_validate(spec.get("resources", {}))
-    return max(1, len({*pack_ranks(FreeCapacity(back.capacity()), needs_of(needs), ranks, ())}))
+    nodes = pack_ranks(FreeCapacity(back.capacity()), needs_of(needs), ranks, ())
+    return max(1, len(set(nodes)))
 
 
 def _initial_ranks(spec: dict[str, Any]) -> int:

@@ -63,9 +63,9 @@ async def login(request: Request, auth: Auth, back: Back) -> Response:
     size = request.headers.get("content-length", "")
     if not size.isdecimal() or int(size) > MAX_FORM_BYTES:
         raise Problem(413, Reason.of("login_form_too_large", most=MAX_FORM_BYTES))
-    sent = parse_qs((await request.body()).decode("ascii", "replace"))
-    to = sent.get("to", ["/"])[0]
-    caller = await auth.identify_token(sent.get("token", [""])[0].strip())
+    form = parse_qs((await request.body()).decode("ascii", "replace"))
+    to = form.get("to", ["/"])[0]
+    caller = await auth.identify_token(form.get("token", [""])[0].strip())
     if caller is None or caller.name == Role.READER:
         return await render_login(request, back, to, 403, "login_refused")
     return _start_session(request, auth, caller, RedirectResponse(restrict_to_site(to), 303))
@@ -77,9 +77,9 @@ def logout(request: Request, caller: Caller, back: Back) -> Response:
     annotate_audit_log(request, action="sign out")
     if caller.token_id is not None:
         back.identity.tokens.end_session(caller.token_id)
-    answer = RedirectResponse("/login", 303)
-    answer.delete_cookie(session_cookie_name(request), get_root(request) or "/")
-    return answer
+    response = RedirectResponse("/login", 303)
+    response.delete_cookie(session_cookie_name(request), get_root(request) or "/")
+    return response
 
 
 async def render_login(request: Request, back: Backend, to: str, status: int = 200, error: str = "") -> Response:
@@ -99,12 +99,12 @@ def enter_from_other_site(request: Request, auth: Authenticator, caller: Princip
     return _start_session(request, auth, caller, render_page(request, "entered", to=restrict_to_site(to)))
 
 
-def _start_session(request: Request, auth: Authenticator, caller: Principal, answer: Response) -> Response:
+def _start_session(request: Request, auth: Authenticator, caller: Principal, response: Response) -> Response:
     """Set the session cookie on a response."""
     annotate_audit_log(request, user=caller.name, target=caller.token_id or "")
     cookie = auth.config.sign("session", caller, SESSION_LIFETIME)
     seconds = int(SESSION_LIFETIME.total_seconds())
-    answer.set_cookie(
+    response.set_cookie(
         session_cookie_name(request),
         cookie,
         seconds,
@@ -113,4 +113,4 @@ def _start_session(request: Request, auth: Authenticator, caller: Principal, ans
         samesite="strict",
         secure=request.url.scheme == "https",
     )
-    return answer
+    return response

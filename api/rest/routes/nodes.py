@@ -24,8 +24,8 @@ def nodes(back: Back, caller: Caller) -> Rows:
 def drain(node: Node, body: NodeWish, back: Back, caller: Caller) -> Rows:
     """Move all ranks off a node and cordon it. A job with no capacity elsewhere saves a checkpoint and waits."""
     now = back.now()
-    by = None if body.deadline is None else now + timedelta(seconds=body.deadline)
-    back.cordons.close(node, body.reason, now, by, is_left=True)
+    leaves_by = None if body.deadline is None else now + timedelta(seconds=body.deadline)
+    back.cordons.close(node, body.reason, now, leaves_by, is_left=True)
     return nodes(back, caller)
 
 

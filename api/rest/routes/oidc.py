@@ -104,10 +104,10 @@ async def begin_sign_in(request: Request, auth: Auth, back: Back, to: Destinatio
     expiry = (back.now() + FLOW_LIFETIME).timestamp()
     to = to if len(to) <= MAX_DESTINATION_CHARACTERS else "/"
     cookie = _create_serializer(auth.config).dumps(flow | {"to": to, "expiry": expiry})
-    answer = RedirectResponse(url, 303)
+    response = RedirectResponse(url, 303)
     is_secure = flow["redirect_uri"].startswith("https:")
     # Lax, because the browser withholds a Strict cookie when the provider redirects back.
-    answer.set_cookie(
+    response.set_cookie(
         _name_flow_cookie(request),
         cookie,
         int(FLOW_LIFETIME.total_seconds()),
@@ -116,7 +116,7 @@ async def begin_sign_in(request: Request, auth: Auth, back: Back, to: Destinatio
         samesite="lax",
         secure=is_secure,
     )
-    return answer
+    return response
 
 
 @flow_router.get(OIDC_CALLBACK_PATH)
@@ -135,11 +135,11 @@ async def finish_sign_in(request: Request, auth: Auth, back: Back, code: str = "
     except (ProviderUnavailable, SignInRejected) as error:
         return await _report_failure(request, back, error)
     if caller is None:
-        answer = await render_login(request, back, flow["to"], 403, "login_oidc_unknown")
+        response = await render_login(request, back, flow["to"], 403, "login_oidc_unknown")
     else:
-        answer = enter_from_other_site(request, auth, caller, flow["to"])
-    answer.delete_cookie(_name_flow_cookie(request), get_root(request) + OIDC_PATH)
-    return answer
+        response = enter_from_other_site(request, auth, caller, flow["to"])
+    response.delete_cookie(_name_flow_cookie(request), get_root(request) + OIDC_PATH)
+    return response
 
 
 def _admit_user(request: Request, back: Backend, config: OidcConfig, claims: Claims) -> Principal | None:
@@ -167,14 +167,18 @@ def _admit_user(request: Request, back: Backend, config: OidcConfig, claims: Cla
 
 def _decide_openness(body: OidcConfig, stored: dict[str, Any] | None) -> bool:
     """Return whether a configuration that creates users admits everyone. Responds with 422 if that is unclear."""
-    if body.allow_everyone and (body.allowed_groups or body.allowed_domains):
+    has_allowlist = body.allowed_groups or body.allowed_domains
+    if body.allow_everyone and has_allowlist:
         problem = Reason.of("oidc_everyone_conflict")
         raise InvalidFields(field_error("allow_everyone", body.allow_everyone, problem))
-    if body.allow_everyone or body.uses_groups or body.allowed_domains:
+    names_audience = body.allow_everyone or body.uses_groups or body.allowed_domains
+    if names_audience:
         return body.allow_everyone
     # A deployment script from before this field existed may repeat its request.
     is_repeated = stored is not None and stored["issuer"] == body.issuer
-    if is_repeated and is_oidc_open(stored) and "allow_everyone" not in body.model_fields_set:
+    omits_field = "allow_everyone" not in body.model_fields_set
+    was_open = is_repeated and is_oidc_open(stored)
+    if was_open and omits_field:
         return True
     problem = Reason.of("oidc_audience_required")
     raise InvalidFields(field_error("create_users", body.create_users, problem))
@@ -199,7 +203,8 @@ def _open_provider(back: Backend) -> tuple[OidcConfig, Provider]:
         raise Problem(404, Reason.of("oidc_off"))
     try:
         path = back.home / OIDC_SECRET
-        return config, Provider(config, (read_optional(path) if is_mounted(path) else path.read_text().strip()) or None)
+        secret = read_optional(path) if is_mounted(path) else path.read_text().strip()
+        return config, Provider(config, secret or None)
     except OSError as error:
         raise ProviderUnavailable(f"cannot read the client secret ({error}); run `muster oidc set` again") from error
 
@@ -219,13 +224,17 @@ async def _report_failure(request: Request, back: Backend, error: Exception) -> 
     log.warning("OIDC sign-in failed", why=str(error))
     if isinstance(error, GroupsOmitted):
         return await render_login(request, back, "/", 403, "login_oidc_groups")
-    status, text = (403, "login_oidc_failed") if isinstance(error, SignInRejected) else (502, "login_oidc_unavailable")
-    return await render_login(request, back, "/", status, text)
+    if isinstance(error, SignInRejected):
+        return await render_login(request, back, "/", 403, "login_oidc_failed")
+    return await render_login(request, back, "/", 502, "login_oidc_unavailable")
 
 
 def _build_redirect_uri(request: Request, config: OidcConfig | None) -> str:
-    base: str = (config and config.base_url) or request.app.state.authenticator.config.public_url
-    return (base or f"{request.url.scheme}://{request.headers['host']}").rstrip("/") + OIDC_CALLBACK_PATH
+    configured = config.base_url if config else None
+    base: str = configured or request.app.state.authenticator.config.public_url
+    if not base:
+        base = f"{request.url.scheme}://{request.headers['host']}"
+    return base.rstrip("/") + OIDC_CALLBACK_PATH
 
 
 def _name_flow_cookie(request: Request) -> str:

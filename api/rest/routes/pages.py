@@ -49,19 +49,21 @@ def _load_translations() -> dict[str, list[str]]:
     translations: dict[str, list[str]] = {}
     for path in sorted((WEB / "words").glob("*.json")):
         texts = json.loads(path.read_text(encoding="utf-8"))
-        if twice := translations.keys() & texts.keys():
-            raise ValueError(f"{path.name} redefines the keys {sorted(twice)}")
+        if duplicates := translations.keys() & texts.keys():
+            raise ValueError(f"{path.name} redefines the keys {sorted(duplicates)}")
         translations |= texts
     return translations
 
 
 def render_page(request: Request, name: str, status: int = 200, **values: Any) -> HTMLResponse:
     """Render a template in the browser's language. Templates get the `caller`, or None before sign-in."""
-    asked = request.cookies.get("lang") or request.headers.get("accept-language", "")[:2]
-    language_index = LANGUAGES.index(asked) if asked in LANGUAGES else 0
+    language = request.cookies.get("lang") or request.headers.get("accept-language", "")[:2]
+    language_index = LANGUAGES.index(language) if language in LANGUAGES else 0
     strings = {key: texts[language_index] for key, texts in _load_translations().items()}
     caller = getattr(request.state, "caller", None)
-    role = None if caller is None else "operator" if caller.is_operator else "user"
+    role = None
+    if caller is not None:
+        role = "operator" if caller.is_operator else "user"
     context = {"t": strings, "lang": LANGUAGES[language_index], "role": role, "caller": caller, "page": name, **values}
     context["root"] = get_root(request)
     return templates.TemplateResponse(request, f"{name}.html", context, status, HEADERS)
@@ -109,10 +111,10 @@ def static(name: str) -> FileResponse:
     if name == "plotly.min.js":
         path = Path(str(importlib.resources.files("plotly") / "package_data" / name))
         return FileResponse(path, headers={"Cache-Control": "max-age=86400"})
-    there = {path.name: path for path in (WEB / "static").iterdir()}
-    if name not in there:
+    paths = {path.name: path for path in (WEB / "static").iterdir()}
+    if name not in paths:
         raise Problem(404, Reason.of("file_not_found", file=name[:80]))
-    return FileResponse(there[name], headers={"Cache-Control": "no-cache"})
+    return FileResponse(paths[name], headers={"Cache-Control": "no-cache"})
 
 
 async def nowhere(request: Request, error: Exception) -> Response:

@@ -24,8 +24,8 @@ DESCRIBED: dict[int | str, dict[str, Any]] = {
 def profile(job: str, body: ProfileWish, back: Back) -> ProfileView:
     """Profile the next steps of a running job on all ranks. The training result is unaffected."""
     back.queries.etag(job)
-    made = back.profiles.begin(job, body.steps, back.now())
-    return next(item for item in profiles(job, back).items if item.id == made)
+    number = back.profiles.begin(job, body.steps, back.now())
+    return next(item for item in profiles(job, back).items if item.id == number)
 
 
 @router.get("/v1/jobs/{job}/profiles")
@@ -47,15 +47,16 @@ def trace(
     back.queries.etag(job)
     parts = parts_of(back.storage, job, number, has_operators=operators)
     if not parts:
-        raise Problem(
-            404, Reason.of("profile_no_data", number=number, job=job, why=_why_empty(number, back.profiles.of(job)))
-        )
-    name = f'attachment; filename="{job}-{number}.trace.json"'
-    return StreamingResponse(timeline(back.storage, parts), media_type=JSON, headers={"Content-Disposition": name})
+        why = _explain_empty(number, back.profiles.of(job))
+        raise Problem(404, Reason.of("profile_no_data", number=number, job=job, why=why))
+    headers = {"Content-Disposition": f'attachment; filename="{job}-{number}.trace.json"'}
+    return StreamingResponse(timeline(back.storage, parts), media_type=JSON, headers=headers)
 
 
-def _why_empty(number: int, known: tuple[Profile, ...]) -> str:
+def _explain_empty(number: int, known: tuple[Profile, ...]) -> str:
     for item in known:
         if item.id == number:
-            return Reason.of("profile_recording") if item.ended is None else item.said or Reason.of("profile_empty")
+            if item.ended is None:
+                return Reason.of("profile_recording")
+            return item.said or Reason.of("profile_empty")
     return Reason.of("profile_absent")

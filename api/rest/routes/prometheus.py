@@ -87,18 +87,14 @@ def _collect_usage(back: Backend, visible: Collection[str] | None) -> Iterator[M
     yield counter
 
 
+def _label_device(node: Mapping[str, Any], device: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the values of DEVICE_LABELS."""
+    index = "" if device["index"] is None else str(device["index"])
+    return node["name"], node["id"][:12], device["kind"], index, device["model"]
+
+
 def _collect_devices(back: Backend) -> Iterator[Metric]:
-    devices = {
-        (
-            node["name"],
-            node["id"][:12],
-            each["kind"],
-            "" if each["index"] is None else str(each["index"]),
-            each["model"],
-        ): each
-        for node in back.queries.nodes()
-        for each in node["devices"]
-    }
+    devices = {_label_device(node, device): device for node in back.queries.nodes() for device in node["devices"]}
     for field, (name, description) in DEVICE_GAUGES.items():
         values = {labels: device[field] for labels, device in devices.items() if device[field] is not None}
         yield _build_gauge(name, description, DEVICE_LABELS, values)

@@ -47,15 +47,16 @@ def list_queue(
         caller.require_member(team)
         teams = frozenset({back.teams.get(team).name})
     rows = back.queue.list_waiting()
-    shown = [QueuedJobView(**row) for row in rows if teams is None or row["team"] in teams]
-    return QueueView(items=shown, total=len(rows))
+    visible = [QueuedJobView(**row) for row in rows if teams is None or row["team"] in teams]
+    return QueueView(items=visible, total=len(rows))
 
 
 @router.post("/v1/jobs/{job}/priority", status_code=202)
 def set_priority(job: str, body: PriorityChange, back: Back, caller: Caller) -> JobView:
     """Change a job's priority. Only an operator can exceed the team's `max_priority`."""
     team = back.teams.get(back.queries.job(job)["team"])
-    if not caller.is_operator and (errors := check_priority(body.priority, team)):
+    errors = None if caller.is_operator else check_priority(body.priority, team)
+    if errors:
         raise InvalidFields(*errors)
     back.requests.set_priority(job, body.priority, caller.name, back.now())
     return JobView(**back.queries.job(job))

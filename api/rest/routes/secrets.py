@@ -71,7 +71,8 @@ def _parse_value(body: bytes) -> str:
         fields = json.loads(body)
     except (ValueError, RecursionError):
         raise Problem(400, Reason.of("secret_body_not_json")) from None
-    if not isinstance(fields, dict) or fields.keys() != {"value"} or not isinstance(fields["value"], str):
+    has_only_value = isinstance(fields, dict) and fields.keys() == {"value"}
+    if not has_only_value or not isinstance(fields["value"], str):
         raise InvalidFields(field_error("value", None, Reason.of("secret_body_invalid")))
     value: str = fields["value"]
     if problem := _find_value_problem(value):

@@ -53,8 +53,8 @@ class Cursor:
 def parse_cursor(text: str | None) -> Cursor:
     """Parse a Last-Event-ID. An invalid one restarts from the beginning."""
     event, _, line = (text or "").partition(".")
-    is_ours = event.isdecimal() and line.isdecimal() and max(int(event), int(line)) < MAX_ROW_ID
-    return Cursor(int(event), int(line)) if is_ours else Cursor()
+    is_valid = event.isdecimal() and line.isdecimal() and max(int(event), int(line)) < MAX_ROW_ID
+    return Cursor(int(event), int(line)) if is_valid else Cursor()
 
 
 @router.get("/v1/jobs/{job}/stream", response_class=StreamingResponse, responses=DESCRIBED)
@@ -73,42 +73,43 @@ async def stream(
 
 async def _stop_without_access(request: Request, messages: AsyncIterator[str]) -> AsyncIterator[str]:
     """Forward messages until the caller loses access or the job is deleted. A reconnecting client gets the reason."""
-    checked = time.monotonic()
+    checked_at = time.monotonic()
     with suppress(Problem, NotFound):
         async for text in messages:
-            if time.monotonic() - checked >= REAUTHORIZE_SECONDS:
+            if time.monotonic() - checked_at >= REAUTHORIZE_SECONDS:
                 await reauthorize(request)
-                checked = time.monotonic()
+                checked_at = time.monotonic()
             if text:
                 yield text
 
 
-async def _generate_events(back: Backend, job: str, place: Cursor, *, has_lines: bool) -> AsyncIterator[str]:
+async def _generate_events(back: Backend, job: str, cursor: Cursor, *, has_lines: bool) -> AsyncIterator[str]:
     etag = ""
-    quiet = 0.0
-    is_over = False
+    idle_seconds = 0.0
+    has_ended = False
     while True:
-        now = await run_in_threadpool(back.queries.etag, job)
+        current_etag = await run_in_threadpool(back.queries.etag, job)
         messages = []
-        for row in await run_in_threadpool(back.queries.events, job, place.event, 1000):
-            place = replace(place, event=row["id"])
-            messages.append(_message("event", row, place))
-        for row in await run_in_threadpool(_lines, back, job, place.line) if has_lines else ():
-            place = replace(place, line=row["id"])
-            messages.append(_message("line", row, place))
-        if is_over and not messages:  # the backlog has been sent
-            yield _message("end", {}, place)
+        for row in await run_in_threadpool(back.queries.events, job, cursor.event, 1000):
+            cursor = replace(cursor, event=row["id"])
+            messages.append(_format_event("event", row, cursor))
+        lines = await run_in_threadpool(_lines, back, job, cursor.line) if has_lines else []
+        for row in lines:
+            cursor = replace(cursor, line=row["id"])
+            messages.append(_format_event("line", row, cursor))
+        if has_ended and not messages:  # the backlog has been sent
+            yield _format_event("end", {}, cursor)
             return
-        if now != etag:
-            shown = JobView(**await run_in_threadpool(back.queries.job, job))
-            etag = now
-            is_over = Phase(shown.phase).is_terminal
-            messages.append(_message("job", shown, place))
+        if current_etag != etag:
+            view = JobView(**await run_in_threadpool(back.queries.job, job))
+            etag = current_etag
+            has_ended = Phase(view.phase).is_terminal
+            messages.append(_format_event("job", view, cursor))
         for text in messages or [""]:  # an idle stream also needs its access checks
             yield text
-        quiet = 0.0 if messages else quiet + STREAM_POLL_SECONDS
-        if quiet >= KEEPALIVE_SECONDS:
-            quiet = 0.0
+        idle_seconds = 0.0 if messages else idle_seconds + STREAM_POLL_SECONDS
+        if idle_seconds >= KEEPALIVE_SECONDS:
+            idle_seconds = 0.0
             yield ": still there\n\n"
         await asyncio.sleep(STREAM_POLL_SECONDS)
 
@@ -117,5 +118,5 @@ def _lines(back: Backend, job: str, after: int) -> list[dict[str, Any]]:
     return back.queries.lines(job, Wanted(after=after), None, None)
 
 
-def _message(kind: str, body: Any, place: Cursor) -> str:
-    return f"id: {place}\nevent: {kind}\ndata: {json.dumps(jsonable_encoder(body), allow_nan=False)}\n\n"
+def _format_event(kind: str, body: Any, cursor: Cursor) -> str:
+    return f"id: {cursor}\nevent: {kind}\ndata: {json.dumps(jsonable_encoder(body), allow_nan=False)}\n\n"

@@ -83,9 +83,8 @@ def translate(text: Written, request: Request) -> Written:
         fields = text.spec if text.spec is not None else parse_job_file(text.yaml or "", MAX_YAML_NODES)
         check_storable(fields)
     except ValueError as error:
-        raise Problem(
-            422, Reason.of("yaml_invalid", field="yaml" if text.spec is None else "spec", why=error)
-        ) from error
+        field = "yaml" if text.spec is None else "spec"
+        raise Problem(422, Reason.of("yaml_invalid", field=field, why=error)) from error
     if text.spec is None:
         with suppress(AliasError):  # reported on submission; the web form has inputs for canonical names only
             fields = resolve_aliases(fields)
@@ -148,9 +147,10 @@ def clone(
         skip_audit_log(by.request)
     source = back.queries.job(job)
     stored = {name: value for name, value in source["spec"].items() if name not in ("start_from", "replay_of")}
-    if idempotency_key and not dry_run and (known := back.requests.submitted_with(idempotency_key, by.caller.name)):
+    first_attempt = find_first_attempt(back, by, idempotency_key, dry_run)
+    if first_attempt:
         # The source's labels may have been edited since the first attempt.
-        stored["labels"] = back.queries.job(known)["spec"].get("labels", {})
+        stored["labels"] = back.queries.job(first_attempt)["spec"].get("labels", {})
     merged = drop_derived_batch_field(override_fields(stored, changes), changes)
     wanted = {name: value for name, value in merged.items() if value is not None}
     team = None if "team" in changes else source["team"]
@@ -167,11 +167,10 @@ def submit_draft(
 ) -> Submitted:
     """Run the admission checks and create the job. `default_team` applies if the spec names no team."""
     spec = draft.fields
-    owner = by.caller.name
-    # A retry of an accepted submission skips the admission checks.
-    if isinstance(spec, JobSpec) and key and not dry_run and (known := back.requests.submitted_with(key, owner, spec)):
-        return _describe_job(known, spec, back, by, 200)
     if isinstance(spec, JobSpec):
+        first_attempt = find_first_attempt(back, by, key, dry_run, spec)
+        if first_attempt:  # a retry of an accepted submission skips the admission checks
+            return _describe_job(first_attempt, spec, back, by, 200)
         back.cleanup.inputs.keep([spec.bundle, *spec.data.values()], back.now())
     team, team_errors = _choose_team(draft, by.caller, back, default_team)
     start, errors = check_submission(draft, by.caller.can_see, back)
@@ -181,14 +180,24 @@ def submit_draft(
         errors += [*_check_finetune_options(draft, start, back)] or check_steps_remain(draft, start)
     if team is not None:
         annotate_audit_log(by.request, team=team)
-    if errors or team_errors or team is None or not isinstance(spec, JobSpec):
-        raise InvalidFields(*errors, *team_errors)
+    errors += team_errors
+    if errors or team is None or not isinstance(spec, JobSpec):
+        raise InvalidFields(*errors)
     if dry_run:
         by.response.status_code = 200
         return _report_submission(None, spec, back)
     for digest in set(spec.data.values()):
         back.uploads.retain(digest)
     return _create_job(spec, back, by, key, start, team)
+
+
+def find_first_attempt(
+    back: Backend, by: Submitter, key: str | None, dry_run: bool, spec: JobSpec | None = None
+) -> str | None:
+    """Return the job that the caller has already created with this idempotency key, if any."""
+    if dry_run or not key:
+        return None
+    return back.requests.submitted_with(key, by.caller.name, spec)
 
 
 def _choose_team(
@@ -207,12 +216,14 @@ def _choose_team(
 
 
 def _check_finetune_options(draft: SpecDraft, start: Checkpoint, back: Backend) -> Iterator[Json]:
-    if draft.knows("bundle", "params", "data") and (code := read_bundle(draft.fields.bundle, back)):
-        job = start.manifest["job"]
-        spec = draft.fields.model_dump(include={"params", "data"})
-        text = Reason.of("resume_option_changed", job=job)
-        for name in list_changed_options(back.queries.job(job)["spec"], spec, code):
-            yield field_error(f"params.{name}", None, text)
+    code = read_bundle(draft.fields.bundle, back) if draft.knows("bundle", "params", "data") else None
+    if not code:
+        return
+    job = start.manifest["job"]
+    spec = draft.fields.model_dump(include={"params", "data"})
+    text = Reason.of("resume_option_changed", job=job)
+    for name in list_changed_options(back.queries.job(job)["spec"], spec, code):
+        yield field_error(f"params.{name}", None, text)
 
 
 def _create_job(
@@ -220,19 +231,19 @@ def _create_job(
 ) -> Submitted:
     """Create the job, or return the existing job for this idempotency key."""
     job = back.new_id()
-    made = ""
+    stored_job = ""
     try:
         if start is not None:
             # Branch before inserting the row, or the controller could start the job from step 0.
             branch(back.storage, start, job)
-        made = back.requests.submit(job, spec, back.now(), key, owner=by.caller.name, team=team)
+        stored_job = back.requests.submit(job, spec, back.now(), key, owner=by.caller.name, team=team)
     except StoreUnavailable:
-        made = job  # the insert may have committed, so keep the checkpoint
+        stored_job = job  # the insert may have committed, so keep the checkpoint
         raise
     finally:
-        if start is not None and made != job:
+        if start is not None and stored_job != job:
             abandon(back.storage, job)
-    return _describe_job(made, spec, back, by, 201 if made == job else 200)
+    return _describe_job(stored_job, spec, back, by, 201 if stored_job == job else 200)
 
 
 def _describe_job(job: str, spec: JobSpec, back: Backend, by: Submitter, status: int) -> Submitted:
@@ -253,40 +264,40 @@ def format_warnings(warnings: list[Reason]) -> dict[str, Any]:
 
 def _collect_warnings(spec: JobSpec, back: Backend) -> list[Reason]:
     """Return likely errors in the spec, and reasons why the job may stay queued."""
-    asked = spec.resources.memory
-    small = [Reason.of("warning_memory_unit", size=asked)] if 0 < asked < MIN_MEMORY_BYTES else []
-    return [
-        *islice(find_param_warnings(spec.params), MAX_ERRORS),
-        *small,
-        *(
-            Reason.of("warning_device_untested", name=kind.upper(), kind=kind)
-            for kind in {spec.resources.device} - {"cpu"}
-        ),
-        *_capacity_warnings(spec, back),
-    ]
+    warnings = list(islice(find_param_warnings(spec.params), MAX_ERRORS))
+    memory = spec.resources.memory
+    if 0 < memory < MIN_MEMORY_BYTES:
+        warnings.append(Reason.of("warning_memory_unit", size=memory))
+    device = spec.resources.device
+    if device != "cpu":
+        warnings.append(Reason.of("warning_device_untested", name=device.upper(), kind=device))
+    return warnings + _capacity_warnings(spec, back)
 
 
 def _capacity_warnings(spec: JobSpec, back: Backend) -> list[Reason]:
     """Warn if the job exceeds the cluster's total capacity. This is not an error, because the cluster may grow."""
-    known = back.capacity()
-    if (status := back.autoscaling.load_status()[0]) is not None:
-        return _check_maximum_size(spec, known, status.provider, back.autoscaling.load_bounds())
-    matching = Capacity(tuple(node for node in known.nodes if matches_placement(constraint_of(spec), node)))
-    if known.nodes and not matching.nodes:
+    capacity = back.capacity()
+    status, _ = back.autoscaling.load_status()
+    if status is not None:
+        return _check_maximum_size(spec, capacity, status.provider, back.autoscaling.load_bounds())
+    matching = Capacity(tuple(node for node in capacity.nodes if matches_placement(constraint_of(spec), node)))
+    if capacity.nodes and not matching.nodes:
         return [Reason.of("warning_no_matching_node")]
-    most = count_fitting_ranks(spec.resources, spec.least_ranks, matching)
-    if not known.nodes or most >= spec.least_ranks:
+    fitting = count_fitting_ranks(spec.resources, spec.least_ranks, matching)
+    if not capacity.nodes or fitting >= spec.least_ranks:
         return []
-    return [Reason.of("warning_cluster_too_small", why=_describe_shortage(spec, most))]
+    return [Reason.of("warning_cluster_too_small", why=_describe_shortage(spec, fitting))]
 
 
 def _check_maximum_size(spec: JobSpec, capacity: Capacity, provider: Provider, bounds: WorkerBounds) -> list[Reason]:
     """Warn if the job exceeds the largest cluster that node autoscaling may build."""
     ranks = spec.least_ranks
     claim = Claim("", needs_of(spec.resources), ranks, ranks, ranks, is_waiting=True, constraint=constraint_of(spec))
-    if (most := count_fitting_at_maximum(claim, capacity, provider, bounds)) >= ranks:
+    fitting = count_fitting_at_maximum(claim, capacity, provider, bounds)
+    if fitting >= ranks:
         return []
-    return [Reason.of("warning_workers_too_few", why=_describe_shortage(spec, most), most=bounds.clamp(provider)[1])]
+    _, max_workers = bounds.clamp(provider)
+    return [Reason.of("warning_workers_too_few", why=_describe_shortage(spec, fitting), most=max_workers)]
 
 
 def _describe_shortage(spec: JobSpec, fitting: int) -> Reason:
@@ -296,7 +307,8 @@ def _describe_shortage(spec: JobSpec, fitting: int) -> Reason:
 
 def store_bundle(back: Backend, digest: str, data: bytes) -> None:
     """Verify and store a zipped code folder."""
-    if (actual := bundle.digest_of(data)) != digest:
+    actual = bundle.digest_of(data)
+    if actual != digest:
         raise Problem(422, Reason.of("bundle_digest_mismatch", value=actual, wanted=digest))
     bundle.check_archive(data)
     back.cleanup.inputs.keep([digest], back.now())

@@ -116,7 +116,8 @@ def describe_teams(back: Backend, names: Collection[str] | None) -> list[TeamVie
     """Return the named teams that exist, or all teams for None."""
     teams = back.teams.load_config().teams
     capacity = back.capacity()
-    if (status := back.autoscaling.load_status()[0]) is not None:
+    status, _ = back.autoscaling.load_status()
+    if status is not None:
         capacity = estimate_largest_capacity(capacity, status.provider, back.autoscaling.load_bounds())
     allocated = back.usage.load_allocated(back.now())
     waiting = back.queue.count_waiting()

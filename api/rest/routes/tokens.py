@@ -99,4 +99,6 @@ def _resolve_user(caller: Principal, user: str | None) -> str | None:
 
 def add_state(row: dict[str, Any], now: datetime) -> dict[str, Any]:
     """Return a token's row with its `state`."""
-    return row | {"state": "revoked" if row["revoked"] else "expired" if row["expires"] <= now else "active"}
+    if row["revoked"]:
+        return row | {"state": "revoked"}
+    return row | {"state": "expired" if row["expires"] <= now else "active"}

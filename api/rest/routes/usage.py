@@ -110,9 +110,8 @@ def _parse_period(since: str | None, until: str | None, now: datetime) -> tuple[
     start = None if since is None else parse_time("since", since, now, INVALID_TIME)
     end = now if until is None else parse_time("until", until, now, INVALID_TIME)
     if start is not None and start >= end:
-        problem = Reason.of(
-            "time_not_before", field="now" if until is None else "until", then=f"{end:%Y-%m-%d %H:%M:%S}"
-        )
+        end_name = "now" if until is None else "until"
+        problem = Reason.of("time_not_before", field=end_name, then=f"{end:%Y-%m-%d %H:%M:%S}")
         raise InvalidFields(field_error("since", since, problem))
     return start, end
 
@@ -139,6 +138,8 @@ def _write_csv(report: UsageView) -> bytes:
     custom = sorted({name for row in report.items for name in row.custom_hours})
     lines = [[*keys, *HOURS, *(f"custom_{name}_hours" for name in custom)]]
     for row in report.items:
-        hours = [*(getattr(row, column) for column in HOURS), *(row.custom_hours.get(name, 0.0) for name in custom)]
-        lines.append([*(getattr(row, key) for key in keys), *(f"{each:.6f}" for each in hours)])
+        names = [getattr(row, key) for key in keys]
+        hours = [getattr(row, column) for column in HOURS]
+        hours += [row.custom_hours.get(name, 0.0) for name in custom]
+        lines.append(names + [f"{value:.6f}" for value in hours])
     return format_csv(lines).encode("utf-8-sig")

@@ -94,8 +94,11 @@ def update_user(user: Name, body: UserChanges, request: Request, back: Back, aut
     """Disable or enable a user, or change its operator role or OIDC subject. `user` is the shared user token."""
     flags = body.model_dump(exclude_none=True, exclude={"subject"})
     changes = [f"{name}={str(value).lower()}" for name, value in flags.items()]
-    annotate_audit_log(request, target=" ".join([user, *changes, *([] if body.subject is None else ["subject"])]))
-    if user == SHARED_USER and (body.is_operator or body.subject):
+    if body.subject is not None:
+        changes.append("subject")
+    annotate_audit_log(request, target=" ".join([user, *changes]))
+    needs_personal_user = body.is_operator or body.subject
+    if user == SHARED_USER and needs_personal_user:
         raise Problem(422, Reason.of("user_shared_fixed"))
     row = back.identity.update_user(user, **flags, **_resolve_subject(body.subject, back))
     auth.clear_cache()
@@ -142,4 +145,6 @@ def _resolve_subject(subject: str | None, back: Backend) -> dict[str, str | None
 
 
 def _describe_user(row: dict[str, Any]) -> UserView:
-    return UserView(**row | ({"teams": {DEFAULT_TEAM: "admin"}} if row["name"] == SHARED_USER else {}))
+    if row["name"] == SHARED_USER:
+        row = row | {"teams": {DEFAULT_TEAM: "admin"}}
+    return UserView(**row)
