@@ -62,20 +62,22 @@ def submit_sweep(
     sweep, code = _read_sweep(client, path, team)
     sweep |= drop_none(method=method, trials=trials, metric=metric, mode=mode, repeats=repeats, parallel=parallel)
     sweep |= drop_none(rungs=rungs, factor=factor, seed=seed)
-    sweep["space"] |= dict(text.partition("=")[::2] for text in space or ())
+    for text in space or ():
+        name, _, values = text.partition("=")
+        sweep["space"][name] = values
     sweep["job"] = changed(sweep["job"], changes or ()) | drop_none(team=team)
     with upload_bar() as progress:
-        done = client.submit_sweep(sweep, code, dry_run, progress)
-    _print_warnings(done["warnings"])
+        submission = client.submit_sweep(sweep, code, dry_run, progress)
+    _print_warnings(submission["warnings"])
     if as_json:
-        print_json(done)
+        print_json(submission)
         return
-    rows = [{"trial": number, **as_text(values)} for number, values in enumerate(done["trials"])]
-    if done["id"]:
-        out.print(done["id"])
+    rows = [{"trial": number, **as_text(values)} for number, values in enumerate(submission["trials"])]
+    if submission["id"]:
+        out.print(submission["id"])
     else:
         _print_rows(rows)
-    totals = {"steps": done["steps"], "epochs": done["epochs"]}
+    totals = {"steps": submission["steps"], "epochs": submission["epochs"]}
     err.print(", ".join([f"{len(rows)} trials", *(f"{size:,} {unit} in all" for unit, size in totals.items() if size)]))
 
 
@@ -108,7 +110,8 @@ def _read_sweep(client: Client, path: Path, team: str | None) -> tuple[Json, Pat
             options: Json = {str(name): value for name, value in rest.items()}
             files = [folder / str(each) for each in ([data] if isinstance(data, str) else data)]
             options |= {name: folder / options[name] for name in FILE_OPTIONS if name in options} | drop_none(team=team)
-            if isinstance(adapter := options.get("adapter"), str) and (folder / adapter).is_dir():
+            adapter = options.get("adapter")
+            if isinstance(adapter, str) and (folder / adapter).is_dir():
                 options["adapter"] = str((folder / adapter).absolute())
             source = folder / model if (folder / model).is_dir() else model
             return sweep | {"job": client.finetune(source, files, dry_run=True, **options)["spec"]}, None
@@ -144,12 +147,13 @@ def show_sweep(
 
 
 def _print_leaderboard(sweep: Sweep) -> None:
-    rows = list[Json]()
+    rows: list[Json] = []
     metric = sweep["options"]["metric"]
     for trial in sweep["trials"]:
         row = {"trial": trial["number"], "state": trial["state"], "job": trial["jobs"][0], **as_text(trial["values"])}
-        step = trial.get("checkpoint_step") or [None, *trial["steps"]][-1]
-        rows.append(row | {"step": step, metric: [None, *trial["scores"]][-1]})
+        last_step = trial["steps"][-1] if trial["steps"] else None
+        last_score = trial["scores"][-1] if trial["scores"] else None
+        rows.append(row | {"step": trial.get("checkpoint_step") or last_step, metric: last_score})
     out.print(sanitize(f"{sweep['id']}  {sweep['name']}  {sweep['phase']}"))
     _print_rows(rows)
     _print_causes(sweep["trials"])
@@ -160,7 +164,7 @@ def _print_leaderboard(sweep: Sweep) -> None:
 
 def _print_causes(trials: list[Trial]) -> None:
     """Print why trials failed or wait, once for each cause."""
-    numbers = defaultdict[str, list[str]](list)
+    numbers: defaultdict[str, list[str]] = defaultdict(list)
     for trial in trials:
         if trial.get("reason") and trial["state"] != "stopped":
             numbers[trial["reason"]].append(str(trial["number"]))
@@ -219,11 +223,13 @@ def _find_sweeps(client: Client, reference: str) -> list[str]:
 
 def resolve_winner(client: Client, reference: str) -> str:
     """Return the winning job if `reference` denotes a sweep and no job, and otherwise `reference`."""
-    if not (sweeps := _find_sweeps(client, reference)):
+    sweeps = _find_sweeps(client, reference)
+    if not sweeps:
         return reference
     if not SWEEP_ID.fullmatch(reference) and match_jobs(reference):
         _print_warnings([f"{reference!r} selects a job; for the winner of the sweep of that name, use {sweeps[0]}"])
         return reference
-    if (winner := client.sweep(_select_sweep(reference, sweeps))["winner"]) is None:
+    winner = client.sweep(_select_sweep(reference, sweeps))["winner"]
+    if winner is None:
         raise ValueError(f"{reference} has no winner; see `muster sweep status {reference}`")
     return winner

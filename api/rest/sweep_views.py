@@ -40,24 +40,26 @@ def build_leaderboard(sweep: Json, rows: Sequence[Json]) -> list[Json]:
     schedule = read_schedule(sweep)
     runs = [*map(read_run, rows)]
     states = classify_trials(schedule, runs, sweep["desired"])
-    by_trial = defaultdict[int, list[Json]](list)
+    by_trial: defaultdict[int, list[Json]] = defaultdict(list)
     for row in rows:
         by_trial[row["number"]].append(row)
     trials = []
-    for each in rank_trials(schedule, runs):
-        own = by_trial[each.trial]
-        scores = read_run(own[0]).scores[: len(each.scores)]
-        is_scored = bool(scores) and each.scores[-1] is not None
+    for result in rank_trials(schedule, runs):
+        trial_rows = by_trial[result.trial]
+        scores = read_run(trial_rows[0]).scores[: len(result.scores)]
+        is_scored = bool(scores) and result.scores[-1] is not None
         trial = {
-            "number": each.trial,
-            "values": own[0]["settings"],
-            "state": states[each.trial],
-            "jobs": [row["job"] for row in own],
-            "scores": each.scores,
+            "number": result.trial,
+            "values": trial_rows[0]["settings"],
+            "state": states[result.trial],
+            "jobs": [row["job"] for row in trial_rows],
+            "scores": result.scores,
             "steps": [score.step for score in scores],
             "checkpoint_step": (scores[-1].checkpoint_step or scores[-1].step) if is_scored else None,
         }
-        trials.append(trial | columns_of("reason", _explain_trial(states[each.trial], own, sweep["options"]["metric"])))
+        trials.append(
+            trial | columns_of("reason", _explain_trial(states[result.trial], trial_rows, sweep["options"]["metric"]))
+        )
     return trials
 
 

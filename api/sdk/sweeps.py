@@ -91,11 +91,13 @@ class SweepsMethods(Connection):
     def wait_sweep(self, sweep: str, limit: float = 3600) -> Sweep:
         """Return a sweep once it has ended. Raises TimeoutError after `limit` seconds."""
         deadline = time.monotonic() + limit
-        while (found := self.sweep(sweep))["phase"] in ("RUNNING", "PAUSED"):
+        while True:
+            status = self.sweep(sweep)
+            if status["phase"] not in ("RUNNING", "PAUSED"):
+                return status
             if time.monotonic() > deadline:
                 raise TimeoutError(f"{sweep} has not ended after {limit:g} s")
             time.sleep(POLL_SECONDS)
-        return found
 
     def control_sweep(self, sweep: str, action: Literal["pause", "resume", "cancel"]) -> Sweep:
         """Pause, resume or cancel a sweep with all of its jobs."""

@@ -22,7 +22,7 @@ from workers.common.spec.validation import SpecDraft
 
 MAX_JOBS = 500
 MAX_CHARACTERS = 2_000_000
-"""Limits on a sweep's jobs, and on the total size of their specs."""
+"""Limit on the total size of the specs of a sweep's jobs."""
 MAX_SPACE_CHARACTERS = 10_000
 MAX_VALUES = 5000
 RANGE = re.compile(r"\s*(\w+)\((.*)\)\s*")
@@ -62,10 +62,9 @@ class SweepSpec(BaseModel):
 
     @property
     def schedule(self) -> HalvingSchedule:
-        """What the controller needs."""
-        return HalvingSchedule(
-            self.rungs if self.method == "halving" else 1, self.factor, self.mode or "min", self.parallel
-        )
+        """The settings that the controller needs to schedule the trials."""
+        rungs = self.rungs if self.method == "halving" else 1
+        return HalvingSchedule(rungs, self.factor, self.mode or "min", self.parallel)
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,24 +90,31 @@ def _refuse(field: str, value: Any, code: str, **arguments: object) -> InvalidFi
 
 def _parse_dimension(name: str, given: Any) -> list[Any] | Range:
     try:
-        if isinstance(given, str) and (match := RANGE.fullmatch(given)):
-            return _parse_range(match[1], *map(float, match[2].split(",")))
         if isinstance(given, str):
-            given = changed({}, [f"list={given if given.lstrip().startswith('[') else f'[{given}]'}"])["list"]
+            if match := RANGE.fullmatch(given):
+                return _parse_range(match[1], *map(float, match[2].split(",")))
+            bracketed = given if given.lstrip().startswith("[") else f"[{given}]"
+            given = changed({}, [f"list={bracketed}"])["list"]
         check_storable(given)
     except (ValueError, TypeError) as error:
         raise _refuse(f"space.{name}", given, "sweep_dimension") from error
-    if not isinstance(given, list) or not given or any(RANGE_START.match(str(item)) for item in given):
+    has_values = isinstance(given, list) and given
+    if not has_values or any(RANGE_START.match(str(item)) for item in given):
         raise _refuse(f"space.{name}", given, "sweep_dimension")
-    return given
+    return list(given)
 
 
 def _parse_range(scale: str, low: float, high: float, count: float | None = None) -> list[Any] | Range:
-    fits = {"linear": True, "log": low > 0, "int": low.is_integer() and high.is_integer()}.get(scale)
-    if not (fits and low < high and math.isfinite(high - low) and count in (None, *range(2, MAX_JOBS + 1))):
+    fits_scale = {"linear": True, "log": low > 0, "int": low.is_integer() and high.is_integer()}.get(scale)
+    has_valid_bounds = fits_scale and low < high and math.isfinite(high - low)
+    has_valid_count = count is None or count in range(2, MAX_JOBS + 1)
+    if not (has_valid_bounds and has_valid_count):
         raise ValueError(scale)
-    found = Range(scale, low, high)
-    return [*dict.fromkeys(found.interpolate(at / (count - 1)) for at in range(int(count)))] if count else found
+    span = Range(scale, low, high)
+    if count is None:
+        return span
+    points = (span.interpolate(index / (count - 1)) for index in range(int(count)))
+    return list(dict.fromkeys(points))
 
 
 def list_trials(sweep: SweepSpec) -> list[Json]:
@@ -118,8 +124,9 @@ def list_trials(sweep: SweepSpec) -> list[Json]:
     grid = [] if sweep.trials else [_list_points(name, values) for name, values in space.items()]
     count = sweep.trials or math.prod(map(len, grid))
     size = len(json.dumps([sweep.job, sweep.space]))
-    if count * sweep.repeats > (most := min(MAX_JOBS, MAX_CHARACTERS // size, MAX_VALUES // len(space))):
-        raise _refuse("space", None, "sweep_too_large", count=count * sweep.repeats, most=most)
+    max_jobs = min(MAX_JOBS, MAX_CHARACTERS // size, MAX_VALUES // len(space))
+    if count * sweep.repeats > max_jobs:
+        raise _refuse("space", None, "sweep_too_large", count=count * sweep.repeats, most=max_jobs)
     if grid:
         return [dict(zip(space, values, strict=True)) for values in product(*grid)]
     return [{name: _draw(space[name], f"{sweep.seed} {number} {name}") for name in space} for number in range(count)]
@@ -129,7 +136,9 @@ def find_space_warnings(trials: Sequence[Json]) -> Iterator[Reason]:
     """Yield the likely mistakes in a valid space."""
     if repeated := len(trials) - len({json.dumps(values) for values in trials}):
         yield Reason.of("sweep_repeats_trials", count=repeated)
-    for name in (name for name in trials[0] if name.startswith("params.")):
+    for name in trials[0]:
+        if not name.startswith("params."):
+            continue
         texts = (values[name] for values in trials if isinstance(values[name], str))
         if text := next(filter(NUMBER_LIKE.fullmatch, texts), None):
             yield Reason.of("sweep_text_value", field=name, value=text)
@@ -138,14 +147,17 @@ def find_space_warnings(trials: Sequence[Json]) -> Iterator[Reason]:
 def _check_options(sweep: SweepSpec) -> None:
     if len(json.dumps(sweep.space)) > MAX_SPACE_CHARACTERS:
         raise _refuse("space", None, "sweep_space_too_long", most=MAX_SPACE_CHARACTERS)
-    if sweep.method != "halving" and (sweep.trials is None) == (sweep.method == "random"):
-        raise _refuse("trials", sweep.trials, "sweep_trials")
-    for name in {"rungs", "factor"} & sweep.model_fields_set if sweep.method != "halving" else ():
-        raise _refuse(name, getattr(sweep, name), "sweep_halving_only")
+    if sweep.method != "halving":
+        needs_trials = sweep.method == "random"
+        if needs_trials != (sweep.trials is not None):
+            raise _refuse("trials", sweep.trials, "sweep_trials")
+        for name in {"rungs", "factor"} & sweep.model_fields_set:
+            raise _refuse(name, getattr(sweep, name), "sweep_halving_only")
     if sweep.mode is None and not sweep.metric.lower().endswith("loss"):
         raise _refuse("mode", None, "sweep_mode", name=sweep.metric)
     for name in sweep.space:
-        if name in FIXED_FIELDS or "=" in name or (name.startswith("-") and not sweep.job.get("script")):
+        is_option_without_script = name.startswith("-") and not sweep.job.get("script")
+        if name in FIXED_FIELDS or "=" in name or is_option_without_script:
             raise _refuse(f"space.{name}", None, "sweep_field")
 
 
@@ -164,18 +176,22 @@ def _draw(values: list[Any] | Range, key: str) -> Any:
 
 def build_jobs(sweep: SweepSpec, base: JobSpec, number: int, values: Json) -> Iterator[JobSpec]:
     """Yield a trial's job for each seed. Raises InvalidFields, or ValueError for a field that cannot be set."""
-    fields = changed(sweep.job, [f"{name}={json.dumps(item)}" for name, item in values.items() if name[:1] != "-"])
-    if options := [word for name, item in values.items() if name[:1] == "-" for word in _format_option(name, item)]:
+    changes = [f"{name}={json.dumps(value)}" for name, value in values.items() if not name.startswith("-")]
+    fields = changed(sweep.job, changes)
+    options = [word for name, value in values.items() if name.startswith("-") for word in _format_option(name, value)]
+    if options:
         fields = fields | {"script": [*base.script, *options]}
-    _check_job(sweep, base, spec := _validate(fields))
+    spec = _validate(fields)
+    _check_job(sweep, base, spec)
     fields = spec.model_dump(mode="json")
     # A trial that ran out of retries would change the ranking.
     fields["budgets"] = {"RANK_CRASH": None, "NODE_LOST": None} | fields["budgets"]
-    if spec.ranks.max is None and not spec.script and spec.layout.ranks == 1 and not spec.redundancy:
+    is_data_parallel = not spec.script and spec.layout.ranks == 1 and not spec.redundancy
+    if spec.ranks.max is None and is_data_parallel:
         fields["ranks"]["max"] = max(spec.micro_batch_count, spec.ranks.initial)
         fields["scaling"]["patience"] = min(spec.scaling.patience, GROWTH_SECONDS)
     for repeat in range(sweep.repeats):
-        suffix = f"-{number}" + f"-seed{repeat}" * (sweep.repeats > 1)
+        suffix = f"-{number}-seed{repeat}" if sweep.repeats > 1 else f"-{number}"
         name = base.name.encode()[: MAX_NAME_BYTES - len(suffix)].decode(errors="ignore")[: 63 - len(suffix)]
         yield _validate(fields | {"name": name + suffix, "seed": spec.seed + repeat})
 
@@ -187,18 +203,24 @@ def _format_option(name: str, value: Any) -> list[str]:
 
 
 def _validate(fields: Json) -> JobSpec:
-    if not isinstance((draft := SpecDraft.of(fields)).fields, JobSpec):
+    draft = SpecDraft.of(fields)
+    if not isinstance(draft.fields, JobSpec):
         raise InvalidFields(*draft.errors)
     return draft.fields
 
 
 def _check_job(sweep: SweepSpec, base: JobSpec, spec: JobSpec) -> None:
-    for name in (name for name in UNSUPPORTED_FIELDS if getattr(spec, name) is not None):
-        raise _refuse(name, None, "sweep_unsupported")
-    if spec.resources.device != base.resources.device or spec.goal != "train":
-        raise _refuse("goal" if spec.goal != "train" else "resources", None, "sweep_field")
-    if spec.script and (sweep.method == "halving" or sweep.repeats > 1):
-        raise _refuse("method" if sweep.method == "halving" else "repeats", None, "sweep_script")
+    for name in UNSUPPORTED_FIELDS:
+        if getattr(spec, name) is not None:
+            raise _refuse(name, None, "sweep_unsupported")
+    if spec.goal != "train":
+        raise _refuse("goal", None, "sweep_field")
+    if spec.resources.device != base.resources.device:
+        raise _refuse("resources", None, "sweep_field")
+    if spec.script and sweep.method == "halving":
+        raise _refuse("method", None, "sweep_script")
+    if spec.script and sweep.repeats > 1:
+        raise _refuse("repeats", None, "sweep_script")
 
 
 def estimate_fraction(schedule: HalvingSchedule, trials: int) -> float:
@@ -207,7 +229,8 @@ def estimate_fraction(schedule: HalvingSchedule, trials: int) -> float:
     done = 0.0
     alive = trials
     for rung in range(schedule.rungs):
-        total += alive * ((reached := 1 / schedule.get_divisor(rung)) - done)
+        reached = 1 / schedule.get_divisor(rung)
+        total += alive * (reached - done)
         done = reached
         alive = math.ceil(alive / schedule.factor)
     return total / trials

@@ -82,13 +82,16 @@ class TrialResult:
 def rank_trials(schedule: HalvingSchedule, runs: Sequence[Run], rungs: int | None = None) -> list[TrialResult]:
     """Rank the trials by their first rungs: the farthest first, then by score and number. Diverged ones are last."""
 
-    def order(each: TrialResult) -> tuple[bool, int, float, int]:
-        last = (each.scores and each.scores[-1]) or 0.0
-        return None in each.scores, -len(each.scores), last if schedule.mode == "min" else -last, each.trial
+    def order(result: TrialResult) -> tuple[bool, int, float, int]:
+        has_diverged = None in result.scores
+        last = (result.scores[-1] or 0.0) if result.scores else 0.0
+        return has_diverged, -len(result.scores), last if schedule.mode == "min" else -last, result.trial
 
-    trials = groupby(runs, lambda run: run.trial)
-    by_rung = ((trial, zip(*(run.scores[:rungs] for run in own), strict=False)) for trial, own in trials)
-    return sorted((TrialResult(trial, tuple(map(_average, scores))) for trial, scores in by_rung), key=order)
+    results = []
+    for trial, seeds in groupby(runs, lambda run: run.trial):
+        by_rung = zip(*(run.scores[:rungs] for run in seeds), strict=False)
+        results.append(TrialResult(trial, tuple(map(_average, by_rung))))
+    return sorted(results, key=order)
 
 
 def _average(scores: Sequence[Score]) -> float | None:
@@ -100,18 +103,20 @@ def find_rung(schedule: HalvingSchedule, runs: Sequence[Run]) -> tuple[int, set[
     """Return the rung in progress and its trials. After the last one, there are none."""
     alive = {run.trial for run in runs}
     for rung in range(schedule.rungs):
-        own = [run for run in runs if run.trial in alive]
-        if any(len(run.scores) <= rung for run in own):
+        alive_runs = [run for run in runs if run.trial in alive]
+        if any(len(run.scores) <= rung for run in alive_runs):
             return rung, alive
-        best = rank_trials(schedule, own, rung + 1)[: math.ceil(len(alive) / schedule.factor)]
-        alive = {each.trial for each in best if None not in each.scores}
+        best = rank_trials(schedule, alive_runs, rung + 1)[: math.ceil(len(alive) / schedule.factor)]
+        alive = {result.trial for result in best if None not in result.scores}
     return schedule.rungs, set()
 
 
 def find_winner(schedule: HalvingSchedule, runs: Sequence[Run]) -> str | None:
     """Return the first job of the best trial, once the sweep is decided and if that trial has finished."""
     best = rank_trials(schedule, runs)[0]
-    if find_rung(schedule, runs)[1] or len(best.scores) < schedule.rungs or None in best.scores:
+    _, alive = find_rung(schedule, runs)
+    has_finished = len(best.scores) >= schedule.rungs and None not in best.scores
+    if alive or not has_finished:
         return None
     return next(run.job for run in runs if run.trial == best.trial)
 
@@ -201,20 +206,24 @@ def reconcile_trials(schedule: HalvingSchedule, runs: Sequence[Run], desired: st
     node_class = find_node_class(runs)
     # One job starts alone, and its node decides the numeric class of all.
     limit = schedule.parallel if node_class or any(run.step for run in runs) else 1
-    free = limit - sum(not (run.is_paused or run.phase.is_terminal) and len(run.scores) <= rung for run in runs)
+    training = [run for run in runs if not run.is_paused and not run.phase.is_terminal]
+    free = limit - sum(len(run.scores) <= rung for run in training)
     for run in runs:
-        is_deferred = run.job in deferred and (run.phase is Phase.WAITING or run.has_evaluated_without_metric)
+        can_yield = run.phase is Phase.WAITING or run.has_evaluated_without_metric
+        is_deferred = run.job in deferred and can_yield
+        must_wait = desired == "pause" or len(run.scores) > rung or is_deferred
+        is_startable = run.is_paused and run.phase is Phase.WAITING
         if run.phase.is_terminal:
             yield run
         elif abort:
             yield _stop(run, abort)
         elif run.trial not in alive:
             yield _prune(run)
-        elif desired == "pause" or len(run.scores) > rung or is_deferred:
+        elif must_wait:
             yield replace(run, is_paused=True)
         elif run.divisor != schedule.get_divisor(rung) and not run.is_paused:
             yield replace(run, is_paused=True)  # only new ranks learn of the next rung
-        elif run.is_paused and run.phase is Phase.WAITING and free > 0:
+        elif is_startable and free > 0:
             free -= 1
             yield replace(run, is_paused=False, divisor=schedule.get_divisor(rung), node_class=node_class)
         else:
@@ -253,16 +262,16 @@ def classify_trials(schedule: HalvingSchedule, runs: Sequence[Run], desired: str
     is_aborted = desired == "cancel" or bool(find_missing_metric(runs))
     active = {run.trial for run in runs if not run.is_paused and run.has_started}
 
-    def classify(each: TrialResult) -> TrialState:
-        if None in each.scores:
+    def classify(result: TrialResult) -> TrialState:
+        if None in result.scores:
             return "failed"
-        if len(each.scores) == schedule.rungs:
+        if len(result.scores) == schedule.rungs:
             return "finished"
-        if each.trial not in alive or is_aborted:
+        if result.trial not in alive or is_aborted:
             return "stopped"
-        return "running" if each.trial in active else "pending"
+        return "running" if result.trial in active else "pending"
 
-    return {each.trial: classify(each) for each in rank_trials(schedule, runs)}
+    return {result.trial: classify(result) for result in rank_trials(schedule, runs)}
 
 
 def measure_progress(schedule: HalvingSchedule, runs: Sequence[Run]) -> float:

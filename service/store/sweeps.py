@@ -125,7 +125,8 @@ class SweepStore(Repository):
 
     def get(self, sweep: str) -> Json:
         """Return a sweep. Raises NotFound."""
-        if not (rows := self._read_rows(sa.select(sweeps).filter_by(id=sweep))):
+        rows = self._read_rows(sa.select(sweeps).filter_by(id=sweep))
+        if not rows:
             raise NotFound(Reason.of("sweep_not_found", name=sweep))
         return rows[0]
 
@@ -144,7 +145,7 @@ class SweepStore(Repository):
 
     def group_runs(self, ids: Collection[str]) -> dict[str, list[Run]]:
         """Return the runs of several sweeps, by sweep."""
-        by_sweep = defaultdict[str, list[Run]](list)
+        by_sweep: defaultdict[str, list[Run]] = defaultdict(list)
         for row in self._read_rows(RUNS.where(trials.c.sweep.in_(ids))):
             by_sweep[row["sweep"]].append(read_run(row))
         return dict(by_sweep)
@@ -153,13 +154,15 @@ class SweepStore(Repository):
         """Return the signs of a misspelled parameter or metric, which make a ranking meaningless."""
         notes = self._read_rows(sa.select(t.events).filter_by(job=runs[0].job, kind="NOTE").order_by(t.events.c.id))
         reasons = dict.fromkeys(Reason(row["text"], row["text_parts"]) for row in notes)
-        found = [each for each in reasons if kinds_in(each) & UNUSED_PARAMETER]
+        warnings = [each for each in reasons if kinds_in(each) & UNUSED_PARAMETER]
         scored = [run for run in runs if run.scores and run.phase is not Phase.FAILED]
-        if scored and all(run.scores[0].value is None for run in scored) and not find_missing_metric(runs):
+        lacks_values = scored and all(run.scores[0].value is None for run in scored)
+        if lacks_values and not find_missing_metric(runs):
             with reading(self._bulk) as connection:
-                if (names := find_names(connection, scored[0].job)) and metric not in names:
-                    found.append(Reason.of("sweep_metric_missing", name=metric, names=", ".join(names)))
-        return found
+                names = find_names(connection, scored[0].job)
+                if names and metric not in names:
+                    warnings.append(Reason.of("sweep_metric_missing", name=metric, names=", ".join(names)))
+        return warnings
 
     @spending_reserve
     def request(self, sweep: str, desired: str) -> None:
@@ -168,7 +171,11 @@ class SweepStore(Repository):
         update = sa.update(sweeps).filter_by(id=sweep).values(desired=desired)
         with writing_in_turn(self._engine) as connection:
             has_changed = connection.execute(update.where(is_open)).rowcount
-        if not has_changed and not desired == self.get(sweep)["desired"] == "cancel":
+        if has_changed:
+            return
+        stored = self.get(sweep)["desired"]
+        repeats_cancellation = desired == "cancel" and stored == "cancel"
+        if not repeats_cancellation:
             raise Conflict(Reason.of("sweep_ended", name=sweep))
 
     @spending_reserve
@@ -219,7 +226,10 @@ class SweepStore(Repository):
             return runs
         unscored = (run.job for run in runs if not run.scores and not run.phase.is_terminal)
         jobs = {job for job in unscored if _has_trained_and_evaluated(reported[job])}
-        if not jobs or self._read_rows(sa.select(t.jobs.c.spec).filter_by(id=min(jobs)))[0]["spec"].get("script"):
+        if not jobs:
+            return runs
+        first = self._read_rows(sa.select(t.jobs.c.spec).filter_by(id=min(jobs)))[0]
+        if first["spec"].get("script"):
             return runs
         return [replace(run, has_evaluated_without_metric=run.job in jobs) for run in runs]
 

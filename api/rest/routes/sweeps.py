@@ -65,7 +65,8 @@ class SweepList(Items[SweepSummary]):
 
 def _load_sweep(sweep: str, back: Back, caller: Caller, request: Request) -> Json:
     """Return the sweep in the path, under the rules for jobs."""
-    annotate_audit_log(request, team=(row := back.sweeps.get(sweep))["team"])
+    row = back.sweeps.get(sweep)
+    annotate_audit_log(request, team=row["team"])
     if not caller.can_see(row["team"]):
         raise NotFound(Reason.of("sweep_not_found", name=sweep))
     if request.method not in READ_METHODS and not caller.can_change(row["owner"], row["team"]):
@@ -83,7 +84,8 @@ def submit_sweep(
     """Validate all trials of a sweep, and create it. With `dry_run`, only list them."""
     if dry_run:
         skip_audit_log(by.request)
-    sweep.job = sweep.job if isinstance(sweep.job, dict) else _read_spec(ascii(sweep.job)[:60].strip("'"), back, by)
+    if not isinstance(sweep.job, dict):
+        sweep.job = _read_spec(ascii(sweep.job)[:60].strip("'"), back, by)
     trials = list_trials(sweep)
     base = submit_draft(SpecDraft.of(sweep.job), back, by, dry_run=True)
     # A retry derives the same id, and thus creates nothing.
@@ -101,7 +103,8 @@ def submit_sweep(
 
 
 def _read_spec(job: str, back: Backend, by: Submitter) -> Json:
-    if not by.caller.can_see((source := back.queries.job(job))["team"]):
+    source = back.queries.job(job)
+    if not by.caller.can_see(source["team"]):
         raise NotFound(Reason.of("job_not_found", job=job))
     return {name: value for name, value in source["spec"].items() if value is not None} | {"team": source["team"]}
 
@@ -115,12 +118,13 @@ def _admit_runs(
 ) -> tuple[list[NewRun], list[Reason]]:
     """Return the jobs to create, and the warnings that apply only to some trials, such as one that fits no node."""
     is_finetune = base.spec.bundle == packing.pack(FOLDER)[0]
-    admitted = set[tuple[str, int]]()
-    runs = list[NewRun]()
-    first_trials = dict[Reason, int]()
+    admitted: set[tuple[str, int]] = set()
+    runs: list[NewRun] = []
+    first_trials: dict[Reason, int] = {}
     for number, values in enumerate(trials):
         jobs = _build_trial(sweep, base.spec, number, values, is_finetune=is_finetune)
-        if (key := (jobs[0].model_dump_json(include=ADMITTED_FIELDS), jobs[0].least_ranks)) not in admitted:
+        key = jobs[0].model_dump_json(include=ADMITTED_FIELDS), jobs[0].least_ranks
+        if key not in admitted:
             for warning in _read_warnings(submit_draft(SpecDraft(jobs[0]), back, by, dry_run=True)):
                 first_trials.setdefault(warning, number)
             admitted.add(key)
@@ -138,7 +142,8 @@ def _build_trial(sweep: SweepSpec, base: JobSpec, number: int, values: Json, *, 
         if is_finetune:
             read_params(jobs[0].params)
     except OptionError as error:
-        why = Reason.of("finetune_option", **dict(zip(("name", "value", "expected"), error.args, strict=True)))
+        name, value, expected = error.args
+        why = Reason.of("finetune_option", name=name, value=value, expected=expected)
         raise InvalidFields(field_error("space", values, why)) from error
     except ValueError as error:
         raise InvalidFields(field_error("space", values, Reason.from_error(error))) from error
@@ -176,7 +181,8 @@ def get_sweep(row: Stored, back: Back) -> SweepView:
 
 def _list_runs(row: Json, back: Backend) -> list[Json]:
     """Return the rows of a sweep's jobs. Raises NotFound if it was deleted meanwhile."""
-    if not (rows := back.sweeps.list_runs(row["id"])):
+    rows = back.sweeps.list_runs(row["id"])
+    if not rows:
         raise NotFound(Reason.of("sweep_not_found", name=row["id"]))
     return rows
 
