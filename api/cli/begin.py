@@ -22,8 +22,8 @@ def example(
 ) -> None:
     """Copy a bundled example into a new folder."""
     if name not in EXAMPLES:
-        there = f"{did_you_mean(name, EXAMPLES)}choose from {', '.join(EXAMPLES)}"
-        raise ValueError(f"unknown example {name!r}; {there}")
+        remedy = f"{did_you_mean(name, EXAMPLES)}choose from {', '.join(EXAMPLES)}"
+        raise ValueError(f"unknown example {name!r}; {remedy}")
     source = EXAMPLES[name]
     folder = target or Path(name)
     if folder.exists():

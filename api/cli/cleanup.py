@@ -115,7 +115,8 @@ def set_retention(
     given = {option: text for option, text in zip(fields, texts, strict=True) if text is not None}
     if not given:
         raise typer.BadParameter(f"give at least one of --{', --'.join(fields)}")
-    if not cluster and (misplaced := sorted(given.keys() & CLUSTER_LIMITS.keys())):
+    misplaced = sorted(given.keys() & CLUSTER_LIMITS.keys())
+    if misplaced and not cluster:
         raise typer.BadParameter(f"--{misplaced[0]} applies to all teams; add --cluster")
     changes = {fields[option]: _parse_value(option, fields[option], text) for option, text in given.items()}
     client = connect()
@@ -170,23 +171,27 @@ def _change_rule(send: Callable[[bool], Retention], dry_run: bool, yes: bool) ->
 
 
 def _print_rules(rules: list[Retention]) -> None:
-    rows = [
-        {"team": rule["team"] or "(cluster)", "source": rule["source"], "due": rule["due_count"]}
-        | {column: f"{days}d" if (days := rule["rule"].get(field)) else "never" for column, field in PERIODS.items()}
-        for rule in rules
-    ]
-    show(rows, f"team source {' '.join(PERIODS)} due")
+    show([_format_periods(rule) for rule in rules], f"team source {' '.join(PERIODS)} due")
     if "limits" in dict(rules[0]):  # older servers report none
         out.print()
         show([_format_limits(rule) for rule in rules], f"team {' '.join(LIMITS | CLUSTER_LIMITS)}")
 
 
+def _format_periods(rule: Retention) -> dict[str, object]:
+    row: dict[str, object] = {"team": rule["team"] or "(cluster)", "source": rule["source"], "due": rule["due_count"]}
+    for column, field in PERIODS.items():
+        days = rule["rule"].get(field)
+        row[column] = f"{days}d" if days else "never"
+    return row
+
+
 def _format_limits(rule: Retention) -> dict[str, str]:
     limits = cast(dict[str, int | None], rule["limits"])
-    return {"team": rule["team"] or "(cluster)"} | {
-        column: f"{limits[field]}{UNITS.get(field, DAYS)[0]}" if limits[field] else "never"
-        for column, field in (LIMITS | CLUSTER_LIMITS).items()
-    }
+    row = {"team": rule["team"] or "(cluster)"}
+    for column, field in (LIMITS | CLUSTER_LIMITS).items():
+        suffix, _ = UNITS.get(field, DAYS)
+        row[column] = f"{limits[field]}{suffix}" if limits[field] else "never"
+    return row
 
 
 def _print_due(rules: list[Retention]) -> None:
@@ -223,5 +228,6 @@ def _format_sizes(row: Any) -> dict[str, Any]:
 
 
 def _format_bytes(size: int) -> str:
-    power = min(max(size.bit_length() - 1, 0) // 10, 5)
-    return f"{size / 1024**power:.1f}{'KMGTP'[power - 1]}iB" if power else f"{size}B"
+    units = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
+    power = max((power for power in range(len(units)) if size >= 1024**power), default=0)
+    return f"{size / 1024**power:.1f}{units[power]}" if power else f"{size}B"

@@ -32,8 +32,10 @@ def replay(
 
     Exits with 1 if the replay fails, or if a step differs from the job's.
     """
-    if (pdb and not local) or (layout and local):
-        raise typer.BadParameter("--pdb needs --local" if not local else "--local uses one rank; remove --layout")
+    if pdb and not local:
+        raise typer.BadParameter("--pdb needs --local")
+    if layout and local:
+        raise typer.BadParameter("--local uses one rank; remove --layout")
     client = connect()
     if local:
         require_full_installation("`muster replay --local`", "remove --local to replay on the service")
@@ -68,15 +70,19 @@ def verify(
         reports = [item for item in client.replays(job)["items"] if item["kind"] == "verify"]
     else:
         reports = _await_reports(client, job, client.verify(job, first, last, _parse_layout(layout)))
-    verdict = client.replays(job)["verification"]
+    verification = client.replays(job)["verification"]
     if as_json:
-        print_json({"items": reports, "verification": verdict})
+        print_json({"items": reports, "verification": verification})
     else:
         for report in reports:
             out.print(sanitize(f"{report['id']}  {report['outcome']}: {report['text']}"))
-        if all(verdict["text"] != report["text"] for report in reports):
-            out.print(sanitize(f"{verdict['outcome']}: {verdict['text']}"))
-    if verdict["outcome"] != "verified" if status else any(report["outcome"] != "confirmed" for report in reports):
+        if all(verification["text"] != report["text"] for report in reports):
+            out.print(sanitize(f"{verification['outcome']}: {verification['text']}"))
+    if status:
+        has_passed = verification["outcome"] == "verified"
+    else:
+        has_passed = all(report["outcome"] == "confirmed" for report in reports)
+    if not has_passed:
         raise typer.Exit(JOB_FAILED)
 
 
@@ -85,11 +91,11 @@ def diff(first: Job, second: Job, as_json: AsJson = False) -> None:
     """Show the first step at which two jobs differ, and why."""
     client = connect()
     jobs = find_jobs(client, (first, second))
-    found = client.diff(jobs[0]["id"], jobs[-1]["id"])
+    difference = client.diff(jobs[0]["id"], jobs[-1]["id"])
     if as_json:
-        print_json(found)
+        print_json(difference)
     else:
-        out.print(sanitize("\n".join([found["text"], *(f"- {cause['text']}" for cause in found["causes"])])))
+        out.print(sanitize("\n".join([difference["text"], *(f"- {cause['text']}" for cause in difference["causes"])])))
 
 
 def create_bar() -> Progress:
@@ -109,12 +115,14 @@ def _await_reports(client: Client, job: str, replays: Sequence[Replay]) -> list[
         bar = progress.add_task("", total=sum(item["step"] - item["start"] for item in replays))
         while True:
             jobs = [client.job(item["id"]) for item in replays]
-            if not (active := [each for each in jobs if each["phase"] not in TERMINAL_PHASES]):
+            active = [each for each in jobs if each["phase"] not in TERMINAL_PHASES]
+            if not active:
                 break
             done = sum(max(0, each["step"] - item["start"]) for each, item in zip(jobs, replays, strict=True))
             progress.update(bar, completed=done, description=sanitize(active[0]["reason"]))
             time.sleep(POLL_SECONDS)
-    return [item for item in client.replays(job)["items"] if item["id"] in {each["id"] for each in replays}]
+    ids = {item["id"] for item in replays}
+    return [item for item in client.replays(job)["items"] if item["id"] in ids]
 
 
 def _show_replay(report: Replay) -> None:

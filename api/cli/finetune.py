@@ -30,8 +30,12 @@ def _create_parameter(option: Option) -> Parameter:
         flag += f"/--no-{flag[2:]}"
     checks: Json = {"exists": True, "dir_okay": False} if option.is_file else {}
     declared = typer.Option(flag, *option.aliases, help=format_help(option), rich_help_panel=option.group, **checks)
-    kind: Any = (Path if option.is_file else list[str] if option.kind is list else option.kind) | None
-    return Parameter(option.name, Parameter.KEYWORD_ONLY, default=None, annotation=Annotated[kind, declared])
+    kind: Any = option.kind
+    if option.is_file:
+        kind = Path
+    elif option.kind is list:
+        kind = list[str]
+    return Parameter(option.name, Parameter.KEYWORD_ONLY, default=None, annotation=Annotated[kind | None, declared])
 
 
 def _declare_options(function: Callable[..., None]) -> Callable[..., None]:
@@ -78,15 +82,16 @@ def finetune(
         return
     with connect() as client:
         with upload_bar() as progress:
-            done = client.finetune(**options, progress=progress)
-        report_submission(client, done, as_json, not detach)
+            submission = client.finetune(**options, progress=progress)
+        report_submission(client, submission, as_json, not detach)
     if not detach:
-        err.print(f"export the model with: muster export {done['id']} my-model --format hf", soft_wrap=True)
+        err.print(f"export the model with: muster export {submission['id']} my-model --format hf", soft_wrap=True)
 
 
 def _read_template(template: str) -> str:
     """Return the contents of a template file. A built-in name or Jinja source is returned unchanged."""
-    if not template.endswith((".jinja", ".jinja2", ".j2")) or "{{" in template or "{%" in template:
+    is_source = "{{" in template or "{%" in template
+    if is_source or not template.endswith((".jinja", ".jinja2", ".j2")):
         return template
     try:
         source = decode_text(Path(template).read_bytes())
@@ -104,9 +109,9 @@ def _create_preview(options: Json) -> tuple[Json, Json]:
 
         return preview_locally(options)
     with connect() as client, upload_bar() as progress:
-        done = client.finetune(**options, dry_run=True, progress=progress)
-    spec = {name: value for name, value in done["spec"].items() if name != "bundle"}
-    return spec, done["preview"]
+        dry_run = client.finetune(**options, dry_run=True, progress=progress)
+    spec = {name: value for name, value in dry_run["spec"].items() if name != "bundle"}
+    return spec, dry_run["preview"]
 
 
 def _show_preview(spec: Json, preview: Json, as_json: bool) -> None:

@@ -64,8 +64,9 @@ def follow(client: Client, job: str, console: Console, *, is_script: bool = Fals
         for status in client.watch(job, every=OUTPUT_REFRESH_SECONDS if is_script else REFRESH_SECONDS):
             with _tolerate_outage(status):
                 # Logs come first, so that the final event follows the last line of output.
-                for page in feed.output() if is_script else ():
-                    progress.console.out(page, highlight=False)
+                if is_script:
+                    for page in feed.output():
+                        progress.console.out(page, highlight=False)
                 for line in feed.news(status):
                     progress.console.print(line, soft_wrap=True)
                 _update_bar(progress, bar, status, client, job)
@@ -114,7 +115,8 @@ class JobFeed:
         for event in events:
             self._after = event["id"]
             # Prefer the job's reason, which also names the jobs that hold the capacity.
-            text = reason if event["kind"] == "WAITING" and reason.startswith(event["text"]) else event["text"]
+            prefers_reason = event["kind"] == "WAITING" and reason.startswith(event["text"])
+            text = reason if prefers_reason else event["text"]
             self._printed |= {text, event["text"]}
             if failure and failure in text:
                 continue  # the final summary reports the failure
@@ -122,13 +124,14 @@ class JobFeed:
         if status["phase"] == "WAITING" and reason not in self._printed:
             self._printed.add(reason)
             yield _format_event(status["as_of"], display_phase(status), reason)
-        if (progress := _get_startup_progress(status)) and time.monotonic() >= self._next_progress:
+        progress = _get_startup_progress(status)
+        if progress and time.monotonic() >= self._next_progress:
             self._next_progress = time.monotonic() + PROGRESS_LINE_SECONDS
             yield _format_event(status["as_of"], display_phase(status), progress)
-        age = stale_warning(status)
-        if age is not None and not self._is_stale:
-            yield age
-        self._is_stale = age is not None
+        warning = stale_warning(status)
+        if warning is not None and not self._is_stale:
+            yield warning
+        self._is_stale = warning is not None
 
     def output(self) -> Iterator[str]:
         """Yield the new log lines of rank 0 in pages, because each print redraws the progress bar."""
@@ -139,7 +142,8 @@ class JobFeed:
 
 def _format_event(at: str, kind: str, text: str) -> str:
     """Format the first line of an event. Tracebacks are left to the final summary."""
-    return sanitize(f"{to_local_time(at):%H:%M:%S}  {kind:<12} {text.partition(chr(10))[0]}")
+    first_line = text.partition("\n")[0]
+    return sanitize(f"{to_local_time(at):%H:%M:%S}  {kind:<12} {first_line}")
 
 
 def _get_startup_progress(job: Json) -> str:
@@ -152,15 +156,16 @@ def progress_items(job: Json, states: Sequence[str] = ()) -> list[str]:
     """Return the progress bar's items by priority. `states` are the states of starting or joining ranks."""
     if progress := _get_startup_progress(job):
         return [progress]
-    shown = [step] if (step := format_step(job)) else []
+    step = format_step(job)
+    items = [step] if step else []
     if job["ranks"]:
-        shown.append(f"ranks {job['ranks']}")
-    joins = "" if job["phase"] == "LAUNCHING" else "joining: "
-    shown += [f"{joins}{state}" for state in sorted(set(states))]
+        items.append(f"ranks {job['ranks']}")
+    prefix = "" if job["phase"] == "LAUNCHING" else "joining: "
+    items += [f"{prefix}{state}" for state in sorted(set(states))]
     if job.get("seconds_left") is not None and job["phase"] not in TERMINAL_PHASES:
-        shown.append(f"{format_duration(job.get('seconds_left'))} left")
+        items.append(f"{format_duration(job.get('seconds_left'))} left")
     metrics = sorted(decode_latest_metrics(job).items(), key=lambda item: (METRIC_PRIORITY.get(item[0], 0), item[0]))
-    return shown + [f"{name} {format_cell(value)}" for name, value in metrics[:3]]
+    return items + [f"{name} {format_cell(value)}" for name, value in metrics[:3]]
 
 
 def join_to_width(parts: Sequence[str], width: int) -> str:
@@ -206,7 +211,7 @@ def _await_checkpoint(client: Client, job: str, drill: int) -> None:
         client.checkpoint(job, drill)
     except MusterError:
         return  # the job has just ended with a final checkpoint
-    for now in client.watch(job):
+    for current in client.watch(job):
         saved = max((row["step"] for row in client.rows(job, "checkpoints")), default=-1)
-        if saved >= status["step"] or now["phase"] in TERMINAL_PHASES:
+        if saved >= status["step"] or current["phase"] in TERMINAL_PHASES:
             return

@@ -68,14 +68,14 @@ def submit(
         raise ValueError("--graphs only compiles the program, so it requires --dry-run")
     if graphs:
         require_full_installation("--graphs", "omit it")
-    body, beside = read_spec(spec)
+    body, spec_folder = read_spec(spec)
     _note_new_params(body, changes or ())
     fields = changed(body, changes or ()) | drop_none(team=team, priority=priority, max_runtime=max_runtime)
-    folder = code or beside
+    folder = code or spec_folder
     client = connect()
     with upload_bar() as progress:
-        done = client.submit(fields, folder, dry_run, progress)
-    report_submission(client, done, as_json, follow_it)
+        submission = client.submit(fields, folder, dry_run, progress)
+    report_submission(client, submission, as_json, follow_it)
     if graphs:
         from api.cli.full.local import write_graphs
 
@@ -101,20 +101,21 @@ def run(
     as_json: AsJson = False,
 ) -> None:
     """Run an unmodified MindSpore script, as msrun does, and follow it. Put Muster's options before the script."""
-    ours = {"--ranks", "--code", "--detach", "--set", "--team", "--priority", "--max-runtime"}
-    if behind := sorted(ours & {word.partition("=")[0] for word in arguments or ()}):
-        err.print(f"note: {', '.join(behind)} goes to the script; for Muster, write it before {script}")
+    own_options = {"--ranks", "--code", "--detach", "--set", "--team", "--priority", "--max-runtime"}
+    if misplaced := sorted(own_options & {word.partition("=")[0] for word in arguments or ()}):
+        err.print(f"note: {', '.join(misplaced)} goes to the script; for Muster, write it before {script}")
     try:
-        spec, folder = spec_from_command([*(["-m"] if is_module else []), script, *(arguments or ())], ranks, code)
+        words = ["-m", script] if is_module else [script]
+        spec, folder = spec_from_command([*words, *(arguments or ())], ranks, code)
     except FileNotFoundError as error:
         raise typer.BadParameter(f"file {str(error.filename)!r} does not exist", param_hint="SCRIPT") from error
     client = connect()
-    if lost := find_unbundled_paths(spec["script"][1:], folder):
-        err.print(f"note: {', '.join(lost)} {LEFT_BEHIND.format(folder=folder)}")
+    if unbundled := find_unbundled_paths(spec["script"][1:], folder):
+        err.print(f"note: {', '.join(unbundled)} {LEFT_BEHIND.format(folder=folder)}")
     fields = changed(spec, changes or ()) | drop_none(team=team, priority=priority, max_runtime=max_runtime)
     with upload_bar() as progress:
-        done = client.submit(fields, folder, progress=progress)
-    report_submission(client, done, as_json, not detach)
+        submission = client.submit(fields, folder, progress=progress)
+    report_submission(client, submission, as_json, not detach)
 
 
 @command
@@ -140,8 +141,8 @@ def clone(
     if is_resumed:
         fields = {"start_from": {"job": job}} | fields
     with upload_bar() as progress:
-        done = client.clone(job, fields, dry_run, progress)
-    report_submission(client, done, as_json, follow_it)
+        submission = client.clone(job, fields, dry_run, progress)
+    report_submission(client, submission, as_json, follow_it)
 
 
 def _note_new_params(spec: dict[str, Any], changes: Iterable[str]) -> None:
@@ -150,8 +151,8 @@ def _note_new_params(spec: dict[str, Any], changes: Iterable[str]) -> None:
     names = [change.partition("=")[0].removeprefix("params.") for change in changes if change.startswith("params.")]
     for name in names:
         if name.partition(".")[0] not in known:
-            meant = did_you_mean(name, known)
-            err.print(f"note: params.{name} is new; {meant}existing params: {', '.join(known) or 'none'}")
+            hint = did_you_mean(name, known)
+            err.print(f"note: params.{name} is new; {hint}existing params: {', '.join(known) or 'none'}")
 
 
 def report_submission(client: Client, done: Any, as_json: bool, is_followed: bool) -> None:
@@ -180,7 +181,8 @@ def _confirm_request(job: Any, request: str, as_json: bool) -> str:
     if job["phase"] == "CANCELLED":
         return f"{list_jobs([job])}: cancelled"
     is_overruled = request == "resume" and job.get("is_suspended")
-    return f"{list_jobs([job])}: {RESUMES_AUTOMATICALLY if is_overruled else f'{request} requested'}"
+    outcome = RESUMES_AUTOMATICALLY if is_overruled else f"{request} requested"
+    return f"{list_jobs([job])}: {outcome}"
 
 
 @command
@@ -314,8 +316,8 @@ def drill(
     Ctrl-C only detaches. The drill continues until its last fault or the end of the job.
     """
     client = connect()
-    mine = client.drill(job, cast(Any, faults.split(",")), count=count, seed=seed, twin=twin)["id"]
-    outcome = follow_drill(client, job, mine, err)
+    number = client.drill(job, cast(Any, faults.split(",")), count=count, seed=seed, twin=twin)["id"]
+    outcome = follow_drill(client, job, number, err)
     print(json.dumps(outcome, indent=2) if as_json else drill_text(outcome))
     if not outcome["holds"]:
         raise typer.Exit(JOB_FAILED)

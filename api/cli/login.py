@@ -39,7 +39,8 @@ def login(
         err.print("warning: http:// sends the token unencrypted; use https:// or an SSH tunnel")
     certificates = "" if ca is None else "".join(read_certificates(ca))
     token = read_secret("Token")
-    with Client(url, token) if ca is None else Client(url, token, ca) as client:
+    client = Client(url, token) if ca is None else Client(url, token, ca)
+    with client:
         try:
             name = client.whoami()["name"]
         except MusterError as error:
@@ -59,9 +60,11 @@ def logout(revoke: Annotated[bool, typer.Option("--revoke", help="also revoke th
     if not path.exists():
         out.print("not logged in")
         return
-    if revoke and (stored := load_login(os.environ)) is not None:
+    stored = load_login(os.environ) if revoke else None
+    if stored is not None:
         with Client(*stored) as client:
-            if (token_id := client.whoami()["token_id"]) is None:
+            token_id = client.whoami()["token_id"]
+            if token_id is None:
                 raise ValueError("a shared token cannot be revoked; run `muster logout` without --revoke")
             client.revoke_token(token_id)
     path.unlink()
@@ -72,8 +75,8 @@ def logout(revoke: Annotated[bool, typer.Option("--revoke", help="also revoke th
 def whoami(as_json: AsJson = False) -> None:
     """Show your user name and teams, and which service and credentials commands use."""
     identity = connect().whoami()
-    found = find_credentials(os.environ)
-    service = str(home()) if found is None else found[0]
+    credentials = find_credentials(os.environ)
+    service = str(home()) if credentials is None else credentials[0]
     source = find_credentials_source()
     if as_json:
         print_json({**identity, "service": service, "source": source})
@@ -129,6 +132,7 @@ def read_secret(label: str) -> str:
         text = getpass(f"{label}: ").strip()
     else:  # in UTF-16, the line ends in the middle of its newline
         text = decode_text(sys.stdin.buffer.readline(MAX_SECRET_BYTES).removesuffix(b"\n")).strip()
-    if not (text and text.isascii() and text.isprintable()):
+    is_printable_ascii = text.isascii() and text.isprintable()
+    if not text or not is_printable_ascii:
         raise ValueError(f"the {label.lower()} is empty or not printable ASCII; paste it, or pipe it to stdin")
     return text

@@ -63,6 +63,8 @@ def _send_node_request(node: str, what: NodeWish, reason: str, deadline: float |
 def _show_nodes(nodes: list[Any], as_json: bool) -> None:
     """Print nodes as a table or as JSON."""
     show(nodes, NODE_COLUMNS, as_json, node_row)
-    if not as_json and (devices := [row for node in nodes for row in device_rows(node)]):
+    if as_json:
+        return
+    if devices := [row for node in nodes for row in device_rows(node)]:
         out.print()
         show(devices, DEVICE_COLUMNS)

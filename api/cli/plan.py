@@ -1,5 +1,6 @@
 """The `muster plan` command: compares parallel layouts for a program, a profiled job or a model config."""
 
+import math
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import replace
@@ -108,11 +109,12 @@ def plan(
     _show_plan(candidates, limit, note, as_json)
 
 
-def _reject_options(context: typer.Context, idle: Collection[str], where: str) -> None:
-    """Raise ValueError if one of the `idle` options, which have no effect in this mode, was given."""
+def _reject_options(context: typer.Context, unused: Collection[str], where: str) -> None:
+    """Raise ValueError if one of the `unused` options, which have no effect in this mode, was given."""
     for option in context.command.params:
         source = context.get_parameter_source(option.name or "")
-        if option.name in idle and source is not None and source.name == "COMMANDLINE":
+        is_given = source is not None and source.name == "COMMANDLINE"
+        if is_given and option.name in unused:
             raise ValueError(f"{option.opts[0]} has no effect {where}; remove it")
 
 
@@ -134,9 +136,10 @@ def _layout_row(choice: Json, limit: int) -> Json:
     layout = {name: choice[name] for name, value in DEFAULTS.items() if choice.get(name, value) != value}
     if "samples" in choice:
         layout |= {"shard_batch": choice["samples"], "recompute": _format_stages(choice["recompute"])}
-        layout |= {"layers": _format_stages(choice["layers"])} if len(set(choice["layers"])) > 1 else {}
+        if len(set(choice["layers"])) > 1:
+            layout["layers"] = _format_stages(choice["layers"])
     written = ",".join(f"{name}={value}" for name, value in layout.items())
-    lacks = -(-(choice["memory"] - limit) >> 20)
+    excess_mib = math.ceil((choice["memory"] - limit) / (1 << 20))
     return {
         "layout": written or None,
         "copies": choice["copies"],
@@ -144,7 +147,7 @@ def _layout_row(choice: Json, limit: int) -> Json:
         "host_step_s": choice.get("host_seconds"),
         "direct_step_s": choice["seconds"],
         "memory_MiB": choice["memory"] >> 20,
-        "fits": "yes" if choice["fits"] else f"{lacks} MiB over",
+        "fits": "yes" if choice["fits"] else f"{excess_mib} MiB over",
     }
 
 

@@ -27,17 +27,16 @@ def profile(
     """Profile a running job's next steps on all ranks, and write a trace for ui.perfetto.dev or chrome://tracing."""
     path = output or Path(f"{job}.trace.json")
     client = connect()
-    made = client.profile(job, steps)
-    while made["ended"] is None:
+    run = client.profile(job, steps)
+    while run["ended"] is None:
         time.sleep(PROFILE_POLL_SECONDS)
-        made = next(item for item in client.profiles(job) if item["id"] == made["id"])
-    client.trace(job, made["id"], path)
-    if made["said"]:
-        err.print(f"note: {made['said']}")
+        run = next(item for item in client.profiles(job) if item["id"] == run["id"])
+    client.trace(job, run["id"], path)
+    if run["said"]:
+        err.print(f"note: {run['said']}")
     rows = summarize_trace(json.loads(path.read_bytes())["traceEvents"])
-    names = DEFAULT_COLUMNS + sorted(
-        {name for row in rows for name, value in row.items() if value} - {*DEFAULT_COLUMNS, "rank", "steps"}
-    )
+    nonzero = {name for row in rows for name, value in row.items() if value}
+    names = DEFAULT_COLUMNS + sorted(nonzero - {*DEFAULT_COLUMNS, "rank", "steps"})
     show(rows, " ".join(("rank", "steps", *names)), as_json)
     if not as_json:
         out.print(f"medians in milliseconds; open the trace {path} in ui.perfetto.dev")

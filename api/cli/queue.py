@@ -27,8 +27,9 @@ def queue(
         return
     if jobs:
         show([_build_row(job, now) for job in jobs], COLUMNS)
-    for job in jobs if reasons else ():
-        out.print(sanitize(f"{job['position']}. {job['name']}: {job['reason']}"))
+    if reasons:
+        for job in jobs:
+            out.print(sanitize(f"{job['position']}. {job['name']}: {job['reason']}"))
     if others := waiting["total"] - len(jobs):
         out.print(f"{others} {'job of another team waits' if others == 1 else 'jobs of other teams wait'}")
     elif not jobs:
@@ -44,11 +45,17 @@ def priority(job: Job, level: Annotated[Priority, typer.Argument(help="the new p
 
 def _build_row(job: QueuedJob, now: datetime) -> dict[str, Any]:
     waited = format_duration(max(0.0, (now - to_local_time(job["waiting_since"])).total_seconds()))
-    left = None if job["starts_at"] is None else (to_local_time(job["starts_at"]) - now).total_seconds()
     return {
         **job,
         "#": job["position"],
         "ranks": job["ranks"] if job["min_ranks"] >= job["ranks"] else f"{job['min_ranks']}-{job['ranks']}",
         "waiting": f"{waited} (suspended)" if job["is_suspended"] else waited,
-        "starts_in": None if left is None else "soon" if left < 1 else f"~{format_duration(left)}",
+        "starts_in": _format_start(job["starts_at"], now),
     }
+
+
+def _format_start(starts_at: str | None, now: datetime) -> str | None:
+    if starts_at is None:
+        return None
+    seconds = (to_local_time(starts_at) - now).total_seconds()
+    return "soon" if seconds < 1 else f"~{format_duration(seconds)}"

@@ -47,8 +47,10 @@ MAX_LINES = 10_000
 """The API's maximum page size."""
 TOP_REFRESH_SECONDS = 1.0
 POINTS = 40
+"""Maximum width of a sparkline."""
 RESERVED_COLUMNS = 56
-"""Maximum width of a sparkline, and the width of the other columns."""
+"""Width of the columns beside a sparkline."""
+CSV_PAGE_POINTS = 50_000
 
 
 @subcommand(app, "ls", hidden=True)
@@ -84,14 +86,15 @@ def jobs(
     count = sys.maxsize if derived else limit
     client = connect()
     owner = client.whoami()["name"] if mine else owner
-    chosen = list(dict.fromkeys([*(column or ()), *([sort.removeprefix("-")] if "." in sort else ())]))
+    sort_columns = [sort.removeprefix("-")] if "." in sort else []
+    chosen = list(dict.fromkeys([*(column or ()), *sort_columns]))
     query: dict[str, Any] = {"sort": sort, "column": [name for name in chosen if name not in ("labels", "note")]}
     matches = client.jobs(limit=count, team=team, owner=owner, phase=wanted, label=label or [], text=text, **query)
     if derived:
         matches = [job for job in matches if job["phase"] in phases or display_phase(job) in derived][:limit]
     columns = JOB_COLUMNS.format(ownership=" ".join(select_ownership_columns(matches)))
-    for name in query["column"] if matches else ():
-        if all(job.get("columns", {}).get(name) is None for job in matches):
+    for name in query["column"]:
+        if matches and all(job.get("columns", {}).get(name) is None for job in matches):
             err.print(f"note: no listed job has {sanitize(name)}; `muster status JOB --json` shows a job's names")
     show(matches, [*columns.split(), *(chosen or ["loss", "age", "reason"])], as_json, job_row)
 
@@ -103,20 +106,21 @@ def status(job: Job, as_json: AsJson = False) -> None:
     current = client.job(job)
     ranks = client.rows(job, "ranks")
     parts = {part: client.rows(job, part) for part in ("generations", "newcomers")} | {"ranks": ranks}
-    advised = client.rows(job, "advice")
+    hints = client.rows(job, "advice")
     if as_json:
-        print_json(current | {"parts": parts | {"advice": advised}})
+        print_json(current | {"parts": parts | {"advice": hints}})
         return
     out.print(job_text(current))
-    for event in read_events(client, job) if current.get("desired_run") == "cancel" else ():
-        if event["kind"] == "CANCEL":
-            out.print(f"{sanitize(event['text'])} at {format_cell(event['at'])}")
+    if current.get("desired_run") == "cancel":
+        for event in read_events(client, job):
+            if event["kind"] == "CANCEL":
+                out.print(f"{sanitize(event['text'])} at {format_cell(event['at'])}")
     show(parts["generations"], "number state hosts from_step ended_step outcome why", format_row=generation_row)
-    coming = [row | {"rank": "joining"} for row in parts["newcomers"]]
+    joining = [row | {"rank": "joining"} for row in parts["newcomers"]]
     is_partitioned = any(row["stage"] or row["part"] for row in ranks)
-    held = " stage part reduce_share bubble_share" if is_partitioned else ""
-    show([rank_row(row) for row in (*ranks, *coming)], f"rank{held} micro_batches memory pid node state")
-    for advice in advised:
+    partition_columns = " stage part reduce_share bubble_share" if is_partitioned else ""
+    show([rank_row(row) for row in (*ranks, *joining)], f"rank{partition_columns} micro_batches memory pid node state")
+    for advice in hints:
         out.print(f"performance hint: {advice['text']}")
 
 
@@ -142,8 +146,9 @@ def events(
 def read_events(client: Client, job: str, after: int = 0) -> list[Any]:
     """Return all of a job's events after the given id."""
     rows: list[Any] = []
-    while page := client.rows(job, "events", after=rows[-1]["id"] if rows else after):
+    while page := client.rows(job, "events", after=after):
         rows += page
+        after = page[-1]["id"]
     return rows
 
 
@@ -223,13 +228,13 @@ def metrics(
 def _print_csv(client: Client, job: str, wanted: dict[str, str]) -> None:
     sys.stdout.write(format_csv([CSV_COLUMNS], "\n"))
     after = -1
-    while rows := client.rows(job, "metrics", after=after, limit=50_000, **wanted):
+    while rows := client.rows(job, "metrics", after=after, limit=CSV_PAGE_POINTS, **wanted):
         # A full page may end in the middle of a step. That step is read again with the next page.
         last = rows[-1]["step"]
-        whole = [row for row in rows if row["step"] < last] if len(rows) == 50_000 else rows
-        cells = ([row.get(column) for column in CSV_COLUMNS] for row in map(decode_floats, whole))
+        complete = [row for row in rows if row["step"] < last] if len(rows) == CSV_PAGE_POINTS else rows
+        cells = ([row.get(column) for column in CSV_COLUMNS] for row in map(decode_floats, complete))
         sys.stdout.write(format_csv(cells, "\n"))
-        after = whole[-1]["step"]
+        after = complete[-1]["step"]
 
 
 @command
@@ -266,12 +271,14 @@ def export(
     """
     if format and (ckpt or raw):
         raise ValueError(f"--format {format} cannot be combined with --ckpt or --raw; remove one")
-    if no_weights and (format or ckpt or raw or checkpoint):
+    has_weight_options = format or ckpt or raw or checkpoint
+    if no_weights and has_weight_options:
         raise ValueError("--no-weights cannot be combined with --format, --ckpt, --raw or --checkpoint; remove one")
     if dtype and (raw or no_weights):
         raise ValueError(f"--dtype {dtype} cannot be combined with --raw or --no-weights; remove one")
     path = target or Path(f"{job}-{format}" if format else f"{job}.zip")
-    job = resolve_winner(client := connect(), job)
+    client = connect()
+    job = resolve_winner(client, job)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", UserWarning)
         if format:
@@ -304,8 +311,8 @@ def top() -> None:
     with Live(console=out, screen=out.is_terminal, auto_refresh=False) as live:
         while True:
             rows = [job_row(job) for job in client.jobs(phase=ACTIVE_PHASES)]
-            there = [node_row(node) for node in client.nodes()]
-            shown = table(there, ["name", "is_alive", "closed", "total", "ranks"])
-            live.update(Group(shown, table(rows, TOP_COLUMNS.split())))
+            nodes = [node_row(node) for node in client.nodes()]
+            node_table = table(nodes, ["name", "is_alive", "closed", "total", "ranks"])
+            live.update(Group(node_table, table(rows, TOP_COLUMNS.split())))
             live.refresh()
             time.sleep(TOP_REFRESH_SECONDS)

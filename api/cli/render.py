@@ -22,12 +22,14 @@ PAUSED = "PAUSED"
 SUSPENDED = "SUSPENDED"
 OWNERSHIP = ("owner", "team", "priority")
 """Job fields that older servers omit."""
-TYPE_LABELS, CLASS_LABELS = ([f"{kind}-{name}" for kind in ("cpu", "npu", "gpu")] for name in ("type", "class"))
-"""The node labels that Muster detects."""
+# The node labels that Muster detects.
+TYPE_LABELS = ["cpu-type", "npu-type", "gpu-type"]
+CLASS_LABELS = ["cpu-class", "npu-class", "gpu-class"]
 MAX_JOBS_NAMED = 5
 UNTRUNCATED_WIDTH = 24
+"""Width up to which a cell is never truncated, in characters."""
 MIN_WRAP_WIDTH = 12
-"""Width up to which a cell is never truncated, and minimum width of a wrapped column, in characters."""
+"""Minimum width of a wrapped column, in characters."""
 WRAPPED_COLUMNS = frozenset(
     {"closed", "reason", "text", "why", "total", "seconds", "types", "labels", "health", "samples", "note"}
 )
@@ -72,16 +74,16 @@ TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z")
 
 def table(rows: list[Json], columns: list[str]) -> Table:
     """Return a table of the named columns."""
-    shown = Table(box=None, header_style="bold", pad_edge=False)
+    result = Table(box=None, header_style="bold", pad_edge=False)
     cells = [[format_cell(row.get(column)) for column in columns] for row in rows]
-    for place, column in enumerate(columns):
+    for index, column in enumerate(columns):
         header = HEADERS.get(column, column)
-        widest = max([len(header), *(len(each[place]) for each in cells)])
-        least = min(widest, MIN_WRAP_WIDTH if column in WRAPPED_COLUMNS else UNTRUNCATED_WIDTH)
-        shown.add_column(header, overflow="fold", no_wrap=column not in WRAPPED_COLUMNS, min_width=least)
-    for each in cells:
-        shown.add_row(*map(Text, each))
-    return shown
+        widest = max([len(header), *(len(row_cells[index]) for row_cells in cells)])
+        min_width = min(widest, MIN_WRAP_WIDTH if column in WRAPPED_COLUMNS else UNTRUNCATED_WIDTH)
+        result.add_column(header, overflow="fold", no_wrap=column not in WRAPPED_COLUMNS, min_width=min_width)
+    for row_cells in cells:
+        result.add_row(*map(Text, row_cells))
+    return result
 
 
 def node_row(node: Json) -> Json:
@@ -92,10 +94,13 @@ def node_row(node: Json) -> Json:
     labels = node.get("labels", {})  # older servers omit them
     types, classes = ([labels[key] for key in keys if key in labels] for keys in (TYPE_LABELS, CLASS_LABELS))
     own = {key: value for key, value in labels.items() if key not in TYPE_LABELS + CLASS_LABELS}
-    shown = {"types": ", ".join(types), "class": ",".join(map(_abbreviate_class, classes)), "labels": own}
-    return (
-        node | {"total": total} | {name: value or None for name, value in (shown | {"closed": node["closed"]}).items()}
-    )
+    cells = {
+        "types": ", ".join(types),
+        "class": ",".join(map(_abbreviate_class, classes)),
+        "labels": own,
+        "closed": node["closed"],
+    }
+    return node | {"total": total} | {name: value or None for name, value in cells.items()}
 
 
 def _abbreviate_class(label: str) -> str:
@@ -105,9 +110,10 @@ def _abbreviate_class(label: str) -> str:
 def device_rows(node: Json) -> Iterator[Json]:
     """Format a node's accelerators as table rows."""
     for device in node.get("devices", ()):
-        used, total, busy, degrees = (
-            device[key] for key in ("memory_used", "memory_total", "utilization", "temperature")
-        )
+        used = device["memory_used"]
+        total = device["memory_total"]
+        busy = device["utilization"]
+        degrees = device["temperature"]
         yield {
             "node": node["name"],
             "device": f"{device['kind']}{'' if device['index'] is None else device['index']}",
@@ -122,7 +128,9 @@ def device_rows(node: Json) -> Iterator[Json]:
 def rank_row(rank: Json) -> Json:
     """Format a rank as a table row, with all-reduce and pipeline bubble time as percentages of a step."""
     memory = f"{rank['memory'] / (1 << 30):.2g}GiB" if rank["memory"] else None
-    count = None if rank["first_shard"] is None else rank["end_shard"] - rank["first_shard"] or "standby"
+    count = None
+    if rank["first_shard"] is not None:
+        count = (rank["end_shard"] - rank["first_shard"]) or "standby"
     shares = {name: f"{rank[name]:.0%}" for name in ("reduce_share", "bubble_share")}
     return rank | shares | {"memory": memory, "node": rank["node_name"] or rank["node"], "micro_batches": count}
 
@@ -136,17 +144,18 @@ def generation_row(generation: Json) -> Json:
 def with_code(text: str, parts: Json) -> str:
     """Append a message's error code, if it has one, to its first line."""
     first, newline, rest = text.partition("\n")
-    return f"{first} [{code}]{newline}{rest}" if (code := error_code(parts)) else text
+    code = error_code(parts)
+    return f"{first} [{code}]{newline}{rest}" if code else text
 
 
 def event_lines(rows: list[Json]) -> Iterator[str]:
     """Format an event history. Continuation lines are indented and not wrapped."""
-    kinds = max([len(row["kind"]) for row in rows], default=0)
-    columns = f"{{:>5}}  {{:<19}}  {{:>10}}  {{:<{kinds}}}  {{}}"
-    yield columns.format("id", "time", "generation", "kind", "message")
+    kind_width = max([len(row["kind"]) for row in rows], default=0)
+    template = f"{{:>5}}  {{:<19}}  {{:>10}}  {{:<{kind_width}}}  {{}}"
+    yield template.format("id", "time", "generation", "kind", "message")
     for row in rows:
         first, *rest = sanitize(row["text"]).splitlines() or [""]
-        yield columns.format(
+        yield template.format(
             row["id"],
             format_cell(row["at"]),
             format_cell(row["generation"]),
@@ -249,11 +258,19 @@ NON_FINITE_MARKS = {"inf": "↑", "-inf": "↓", "nan": "×"}  # noqa: RUF001
 
 def sparkline(values: list[float | None]) -> str:
     """Render values as block characters, with gaps for None and marks for non-finite values."""
-    known = [value for value in values if value is not None and math.isfinite(value)]
-    low = min(known, default=0.0)
-    high = max(known, default=0.0)
-    blocks = {value: BLOCKS[round((value - low) / (high - low or 1) * (len(BLOCKS) - 1))] for value in known}
-    return "".join(" " if value is None else blocks.get(value) or NON_FINITE_MARKS[str(value)] for value in values)
+    finite = [value for value in values if value is not None and math.isfinite(value)]
+    low = min(finite, default=0.0)
+    high = max(finite, default=0.0)
+    span = (high - low) or 1
+
+    def draw(value: float | None) -> str:
+        if value is None:
+            return " "
+        if not math.isfinite(value):
+            return NON_FINITE_MARKS[str(value)]
+        return BLOCKS[round((value - low) / span * (len(BLOCKS) - 1))]
+
+    return "".join(map(draw, values))
 
 
 def log_line(row: Json) -> str:
@@ -266,7 +283,9 @@ def display_phase(job: Json) -> str:
     """Return the phase to display. The API reports paused and suspended jobs as WAITING."""
     if job["phase"] != "WAITING":
         return str(job["phase"])
-    return PAUSED if job.get("desired_paused") else SUSPENDED if job.get("is_suspended") else "WAITING"
+    if job.get("desired_paused"):
+        return PAUSED
+    return SUSPENDED if job.get("is_suspended") else "WAITING"
 
 
 def select_ownership_columns(jobs: list[Json]) -> list[str]:
@@ -321,10 +340,9 @@ def describe_interrupted_jobs(jobs: list[Json] | None) -> str:
     """Describe the unfinished jobs after `muster down`. `jobs` is None if the API did not respond."""
     if jobs is None:
         return "the API did not respond; run `muster jobs` after the next `muster up` to see unfinished jobs"
-    paused, active = (
-        [job for job in jobs if job["desired_paused"] is is_paused and job["desired_run"] != "cancel"]
-        for is_paused in (True, False)
-    )
+    unfinished = [job for job in jobs if job["desired_run"] != "cancel"]
+    paused = [job for job in unfinished if job["desired_paused"]]
+    active = [job for job in unfinished if not job["desired_paused"]]
     lines = []
     if active:
         count, each = ("1 job waits", "") if len(active) == 1 else (f"{len(active)} jobs wait", "each ")
@@ -347,7 +365,8 @@ def stale_warning(job: Json) -> str | None:
     if job["phase"] in TERMINAL_PHASES or age <= STALE_SECONDS:
         return None
     is_disk = (job.get("reason_parts") or {}).get("kind") == "disk_status"  # the reason then has the remedy
-    return f"as of {format_duration(age)} ago: no controller update since then{'' if is_disk else '; see `muster up`'}"
+    remedy = "" if is_disk else "; see `muster up`"
+    return f"as of {format_duration(age)} ago: no controller update since then{remedy}"
 
 
 def format_api_error(status: int, detail: str, mistakes: list[Json]) -> str:
@@ -365,14 +384,14 @@ def _format_fault_counts(job: Json) -> str:
 
 def end_text(job: Json) -> str:
     """Format a finished job. For a failure, show the innermost user frame instead of the full traceback."""
-    seen = (job["failure"] or {}).get("traceback") or ""
+    traceback = (job["failure"] or {}).get("traceback") or ""
     lines = [job_text(job | {"failure": None})]
-    if frames := USER_FRAME.findall(sanitize(seen)):
+    if frames := USER_FRAME.findall(sanitize(traceback)):
         file, line, code = frames[-1]
         lines += [f"In your code: {file}, line {line}", f"    {code}"]
-    elif "Traceback" not in seen:
-        lines += [seen] if seen else []
-    if "Traceback" in seen:
+    elif traceback and "Traceback" not in traceback:
+        lines.append(traceback)
+    if "Traceback" in traceback:
         lines.append(f"`muster status {job['id']}` shows the full traceback")
     return sanitize("\n".join(lines))
 
@@ -386,18 +405,18 @@ def format_annotations(job: Json) -> list[str]:
 def job_text(job: Json) -> str:
     """Format a job's status summary."""
     is_met = job["phase"] in TERMINAL_PHASES or job["desired_ranks"] in (None, job["ranks"])
-    asked = "" if is_met else f" (requested: {job['desired_ranks']})"
+    requested = "" if is_met else f" (requested: {job['desired_ranks']})"
     step = format_step(job)
     progress = f"step {step}  epoch {format_epoch(job)}  samples {job['samples']}  " if step else ""
     lines = [
         f"{job['name']} ({job['id']}): {display_phase(job)} — {with_code(job['reason'], job.get('reason_parts'))}",
-        f"{progress}ranks {job['ranks']}{asked}  generation {job['generation']}",
+        f"{progress}ranks {job['ranks']}{requested}  generation {job['generation']}",
     ]
     if ownership := "  ".join(f"{name} {job[name]}" for name in OWNERSHIP if job.get(name)):
         lines.append(ownership)
     lines += format_annotations(job)
-    if age := stale_warning(job):
-        lines.append(age)
+    if warning := stale_warning(job):
+        lines.append(warning)
     elif job.get("seconds_left") is not None:
         lines.append(f"{job['steps_per_second']:.3g} steps/s  {format_duration(job.get('seconds_left'))} left")
     if job["goodput"] is not None and job["generation"] > 1:
@@ -406,7 +425,8 @@ def job_text(job: Json) -> str:
         )
     if metrics := decode_latest_metrics(job):
         lines.append("  ".join(f"{name} {format_cell(value)}" for name, value in sorted(metrics.items())))
-    if job.get("conformance") and job["phase"] != "FAILED" and "conformance" not in (job["result"] or ()):
+    has_final_conformance = job["phase"] == "FAILED" or "conformance" in (job["result"] or ())
+    if job.get("conformance") and not has_final_conformance:
         lines.append(f"conformance: {job['conformance']}")
     if job["result"] and job["spec"].get("goal") == "plan":
         ranks = (job["spec"].get("ranks") or {}).get("initial") or 1
@@ -436,9 +456,9 @@ def _format_result(result: Json) -> list[str]:
 
 def format_epoch(job: Json) -> str:
     """Format the epoch, counted from 1, with the total if the spec sets one."""
-    whole = job.get("spec", {}).get("epochs")
-    now = job["epoch"] + 1
-    return f"{min(now, whole)}/{whole}" if whole else f"{now}"
+    total = job.get("spec", {}).get("epochs")
+    current = job["epoch"] + 1
+    return f"{min(current, total)}/{total}" if total else f"{current}"
 
 
 def result_text(done: Json) -> str:
@@ -455,7 +475,7 @@ def summarize_trace(events: list[Json]) -> list[Json]:
     ranks = {event["pid"]: event["args"]["sort_index"] for event in events if event["name"] == "process_sort_index"}
     rows = []
     for host, rank in sorted(ranks.items(), key=lambda item: item[1]):
-        made = [event["args"] for event in events if event.get("cat") == "step" and event["pid"] == host]
-        parts = {name: median(step[name] for step in made) for name in made[0]} if made else {}
-        rows.append({"rank": rank, "steps": len(made), **parts})
+        steps = [event["args"] for event in events if event.get("cat") == "step" and event["pid"] == host]
+        parts = {name: median(step[name] for step in steps) for name in steps[0]} if steps else {}
+        rows.append({"rank": rank, "steps": len(steps), **parts})
     return rows

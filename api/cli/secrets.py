@@ -69,4 +69,5 @@ def _read_stream(stream: BinaryIO) -> str:
         text = data.decode("utf-8-sig")
     except UnicodeDecodeError:
         raise ValueError("the value is not UTF-8 text; encode binary data as base64") from None
-    return line[1] if (line := re.fullmatch(r"([^\r\n]*)[\r\n]*", text)) else text
+    single_line = re.fullmatch(r"([^\r\n]*)[\r\n]*", text)
+    return single_line[1] if single_line else text

@@ -89,9 +89,9 @@ def read_hub_variables() -> dict[str, str]:
 
 def connect() -> Client:
     """Connect with the configured credentials, or else to the service of the home directory, until the command ends."""
-    found = find_credentials(os.environ)
-    if found is not None:
-        return _clients.enter_context(Client(*found))
+    credentials = find_credentials(os.environ)
+    if credentials is not None:
+        return _clients.enter_context(Client(*credentials))
     if not IS_FULL and not (home() / "settings.json").exists():
         raise NotReachable("no service is configured; run `muster login URL`, or set MUSTER_URL and MUSTER_TOKEN")
     return _clients.enter_context(Client.of_home(home()))
@@ -127,7 +127,10 @@ def _call_with_job_id(function: Command, options: dict[str, Any]) -> None:
     try:
         function(**options)
     except MusterError as error:
-        if error.status != 404 or "job" not in options or (job := _resolve_job(options["job"])) == options["job"]:
+        if error.status != 404 or "job" not in options:
+            raise
+        job = _resolve_job(options["job"])
+        if job == options["job"]:
             raise
         function(**options | {"job": job})
 
@@ -150,7 +153,8 @@ def _resolve_job(reference: str) -> str:
 
 def find_jobs(client: Client, references: Iterable[str]) -> list[responses.Job]:
     """Return the distinct jobs with these ids, names or id prefixes. Raises an error if any reference matches none."""
-    return list({job["id"]: job for job in (_find_job(client, reference) for reference in references)}.values())
+    jobs = [_find_job(client, reference) for reference in references]
+    return list({job["id"]: job for job in jobs}.values())
 
 
 def _find_job(client: Client, reference: str) -> responses.Job:
@@ -191,7 +195,8 @@ def _handle_errors(function: Command) -> Command:
         except OSError as error:
             fail(f"error: {error.filename}: {error.strerror}" if error.filename else f"error: {error}")
         except EOFError as error:  # Click would print only "Aborted."
-            fail(f"error: the input ended unexpectedly{f': {error}' if error.args else ''}")
+            detail = f": {error}" if error.args else ""
+            fail(f"error: the input ended unexpectedly{detail}")
         except (BadZipFile, ServiceError, TarError, ValueError, WorkerError, zlib.error) as error:
             fail(f"error: {error}")
         except NotReachable as error:
@@ -218,8 +223,8 @@ def show(
     if as_json:
         print_json(rows)
     else:
-        made = table([format_row(row) for row in rows], columns.split() if isinstance(columns, str) else columns)
+        rendered = table([format_row(row) for row in rows], columns.split() if isinstance(columns, str) else columns)
         # In a narrow terminal, wrap lines instead of truncating numbers.
-        least = Measurement.get(out, out.options.update(max_width=MAX_TABLE_WIDTH), made).minimum
-        made.width = least if least > out.width else None
-        out.print(made, crop=False)
+        min_width = Measurement.get(out, out.options.update(max_width=MAX_TABLE_WIDTH), rendered).minimum
+        rendered.width = min_width if min_width > out.width else None
+        out.print(rendered, crop=False)

@@ -37,8 +37,9 @@ def create_team(
     as_json: AsJson = False,
 ) -> None:
     """Create a team. Requires the operator role."""
-    amounts = _parse_amounts("--quota", quota), _parse_amounts("--limit", limit)
-    team = connect().create_team(name, quota=amounts[0], limits=amounts[1], weight=weight, max_priority=max_priority)
+    quotas = _parse_amounts("--quota", quota)
+    limits = _parse_amounts("--limit", limit)
+    team = connect().create_team(name, quota=quotas, limits=limits, weight=weight, max_priority=max_priority)
     _show_teams([team], team if as_json else None)
 
 
@@ -57,8 +58,9 @@ def set_team(
     """
     if (quota, limit, weight, max_priority) == (None, None, None, None):
         raise typer.BadParameter("nothing to change; give --quota, --limit, --weight or --max-priority")
-    amounts = _parse_amounts("--quota", quota), _parse_amounts("--limit", limit)
-    team = connect().update_team(name, quota=amounts[0], limits=amounts[1], weight=weight, max_priority=max_priority)
+    quotas = _parse_amounts("--quota", quota)
+    limits = _parse_amounts("--limit", limit)
+    team = connect().update_team(name, quota=quotas, limits=limits, weight=weight, max_priority=max_priority)
     _show_teams([team], team if as_json else None)
 
 

@@ -54,7 +54,9 @@ def _show_report(report: UsageReport) -> None:
     total = items[-1]
     # Muster trains on NPUs and CPUs, so other columns appear only when they are used.
     hours = [name for name in HOUR_COLUMNS if total[name] or name in ("npu_hours", "cpu_hours")]
-    columns = [KEY_COLUMNS[report["by"]], *hours, *(["custom_hours"] if total["custom_hours"] else [])]
+    columns = [KEY_COLUMNS[report["by"]], *hours]
+    if total["custom_hours"]:
+        columns.append("custom_hours")
     show([_format_row(item) for item in items], " ".join(columns))
     out.print(f"usage{period}")
 

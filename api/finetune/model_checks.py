@@ -73,10 +73,10 @@ def _read_table_sizes(folder: Path, is_tied: bool, params: Params) -> dict[str, 
     tensors = index_weights([folder])
     if not params.config:
         return {}
-    sizes: dict[str, Any] = dict(
-        zip(("vocab_size", "hidden_size"), tensors[find_embedding(tensors)].shape, strict=False)
-    )
-    if not is_tied and HEAD not in tensors and "tie_word_embeddings" in params.config:
+    shape = tensors[find_embedding(tensors)].shape
+    sizes: dict[str, Any] = dict(zip(("vocab_size", "hidden_size"), shape, strict=False))
+    lacks_head = not is_tied and HEAD not in tensors
+    if lacks_head and "tie_word_embeddings" in params.config:
         raise ValueError(Reason.of("finetune_shape_override", name="tie_word_embeddings", value=False, stored=True))
     return sizes
 

@@ -46,9 +46,8 @@ def _check_data(
     if {*params.data, *held_out} - files.keys() or is_template_file(params.template or ""):
         return Report(revision=model.revision, notes=[Message.of(Reason.of("finetune_data_unchecked"))])
     with _refusing("data"):
-        options = select_objective(params).select_text_options(
-            model.vocab_size, spec.micro_batch_count * spec.shard_batch
-        )
+        batch = spec.micro_batch_count * spec.shard_batch
+        options = select_objective(params).select_text_options(model.vocab_size, batch)
         training, validation = ([files[name] for name in names] for names in (params.data, held_out))
         found = preview(training, model.tokenizer, TextOptions(**options), max_records, validation)
         if found.is_complete:
@@ -85,7 +84,8 @@ def _read_params(spec: JobFields) -> Params:
 
 
 def _require_validation(spec: JobFields, amount: float) -> None:
-    if not amount and (spec.early_stopping or spec.keep_best):
+    needs_validation = spec.early_stopping or spec.keep_best
+    if needs_validation and not amount:
         raise ValueError(Reason.of("finetune_no_validation"))
 
 

@@ -49,7 +49,8 @@ class FinetuneRequest(Options):
     @field_validator("overrides")
     @classmethod
     def _check_override_size(cls, value: list[str]) -> list[str]:
-        if (size := sum(map(len, value))) > MAX_OVERRIDE_CHARACTERS:
+        size = sum(map(len, value))
+        if size > MAX_OVERRIDE_CHARACTERS:
             raise ValueError(Reason.of("overrides_too_long", size=size, most=MAX_OVERRIDE_CHARACTERS))
         return value
 
@@ -85,7 +86,8 @@ def _derive_name(request: FinetuneRequest) -> str:
 def _select_uploads(request: FinetuneRequest, others: list[str]) -> dict[str, str] | None:
     uploads = request.data if isinstance(request.data, dict) else None
     for name in (*request.data, *others):
-        if name.endswith("/") or not (name in (uploads or ()) or name.startswith("/")):
+        is_available = name in (uploads or ()) or name.startswith("/")
+        if name.endswith("/") or not is_available:
             raise ValueError(Reason.of("finetune_data_name", name=repr(name)))
     return uploads
 

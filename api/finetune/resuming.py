@@ -15,12 +15,14 @@ def list_changed_options(source: Json, resumed: Json, code: bytes) -> list[str]:
     if not all(any(bundle.has_file(code, name) for name in names) for names in PROGRAM_FILES):
         return []
     try:
-        theirs = _read_options(source)
-        mine = _read_options(resumed)
+        source_options = _read_options(source)
+        resumed_options = _read_options(resumed)
     except ValueError:  # an edited program, or an invalid option that the program reports
         return []
-    changed = [name for name in FIXED if theirs[name] != mine[name]]
-    return [name for name in changed if name != "lora_targets" or "lora" not in changed]  # lora: 0 has no targets
+    changed = [name for name in FIXED if source_options[name] != resumed_options[name]]
+    if "lora" in changed:  # `lora: 0` has no targets, so they would differ too
+        return [name for name in changed if name != "lora_targets"]
+    return changed
 
 
 def _read_options(spec: Json) -> Json:

@@ -27,11 +27,13 @@ def parse_public_url(text: str) -> str:
     from api.rest.app import list_first_segments  # importing the routes is too slow for every command
 
     # Such a sub-path would be ambiguous behind a proxy that removes it.
-    if (first := url["path"][1:].partition("/")[0]) and first in list_first_segments():
+    first = url["path"][1:].partition("/")[0]
+    if first and first in list_first_segments():
         raise typer.BadParameter(f"Muster itself uses the path /{first}; choose another sub-path, such as /muster")
     scheme = url["scheme"].lower()
     port = int(url["port"] or DEFAULT_PORTS[scheme])
-    return f"{scheme}://{url['host'].lower()}{'' if port == DEFAULT_PORTS[scheme] else f':{port}'}{url['path']}"
+    port_suffix = "" if port == DEFAULT_PORTS[scheme] else f":{port}"
+    return f"{scheme}://{url['host'].lower()}{port_suffix}{url['path']}"
 
 
 def apply_tls_options(settings: Settings, cert: str | None, key: Path | None) -> Settings:

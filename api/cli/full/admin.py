@@ -65,7 +65,8 @@ def up(
     """Start Muster on this machine. Omitted options keep their previous values."""
     folder = home()
     if lifetime.pid_of(folder) is not None:
-        if isolating.apply(known := load_settings(folder).isolation) != known:
+        isolation = load_settings(folder).isolation
+        if isolating.apply(isolation) != isolation:
             raise ValueError("Muster is running with other isolation settings; run `muster down` first")
         out.print(f"already up: {load_settings(folder).url}; to change options, run `muster down` first")
         return
@@ -97,11 +98,11 @@ def up(
 def _note_other_service(settings: Settings) -> None:
     """Tell the user if MUSTER_URL or a stored login directs other commands away from the local service."""
     with suppress(ValueError):  # the next command that connects reports the incomplete credentials
-        if (found := find_credentials(os.environ)) and found[0].rstrip("/") not in (settings.url, settings.public_url):
-            remedy = (
-                f"unset {URL}" if os.environ.get(URL) else f"set MUSTER_HOME={settings.home} or run `muster logout`"
-            )
-            err.print(f"note: other commands use {found[0]}; to use this service, {remedy}")
+        credentials = find_credentials(os.environ)
+        if not credentials or credentials[0].rstrip("/") in (settings.url, settings.public_url):
+            return
+        remedy = f"unset {URL}" if os.environ.get(URL) else f"set MUSTER_HOME={settings.home} or run `muster logout`"
+        err.print(f"note: other commands use {credentials[0]}; to use this service, {remedy}")
 
 
 @command
@@ -156,9 +157,9 @@ def configure(
 ) -> None:
     """Prepare the home directory of a multi-node cluster's control plane. Then run `muster serve`."""
     wanted = _merge_settings(flags, isolating, ray_address=ray, database=database, local=local)
-    known = _load_stored_settings()
-    changed = ", ".join(_list_changes(known, wanted, s3.options))
-    is_running = lifetime.pid_of(wanted.home) is not None or lifetime.is_serving(known)
+    stored = _load_stored_settings()
+    changed = ", ".join(_list_changes(stored, wanted, s3.options))
+    is_running = lifetime.pid_of(wanted.home) is not None or lifetime.is_serving(stored)
     if changed and is_running and not force:
         raise ValueError(
             f"Muster is running in {wanted.home}, and this would change its settings: {changed}. "
@@ -182,14 +183,15 @@ def serve(
     label: Labels = None,
 ) -> None:
     """Run service components in the foreground, with the settings from `muster configure`."""
-    there = get_args(Part)
-    wrong = [part for part in parts if part not in there]
-    if wrong:
-        meant = did_you_mean(wrong[0], there)
-        raise ValueError(f"{', '.join(wrong)}: unknown component; {meant}choose from {', '.join(there)}")
-    if "controller" in parts and not {"ray", "node"} & set(parts):
+    components = get_args(Part)
+    unknown = [part for part in parts if part not in components]
+    if unknown:
+        hint = did_you_mean(unknown[0], components)
+        raise ValueError(f"{', '.join(unknown)}: unknown component; {hint}choose from {', '.join(components)}")
+    runs_ray = "ray" in parts or "node" in parts
+    if "controller" in parts and not runs_ray:
         raise ValueError("a controller needs Ray on its machine; add node, with --cpus 0 to keep ranks off it")
-    if label and not {"ray", "node"} & set(parts):
+    if label and not runs_ray:
         raise ValueError(f"--label {label[0]}: only the components ray and node have labels; add one, or omit --label")
     check_cpus(cpus)
     if not (home() / "settings.json").exists():
@@ -201,10 +203,11 @@ def serve(
     check_secrets(home(), parts)
     if "node" in parts:
         check_ray_is_reachable(settings)
-    if {"ray", "node", "api"} & set(parts):
-        check_isolation(settings, runs_ranks=cpus != 0 and bool({"ray", "node"} & set(parts)))
+    if runs_ray or "api" in parts:
+        check_isolation(settings, runs_ranks=runs_ray and cpus != 0)
         show_isolation(settings)
-    lifetime.exec_supervisor(home(), "--parts", *parts, *([] if cpus is None else ["--cpus", f"{cpus:g}"]))
+    cpu_arguments = [] if cpus is None else ["--cpus", f"{cpus:g}"]
+    lifetime.exec_supervisor(home(), "--parts", *parts, *cpu_arguments)
 
 
 def _prepare_home(wanted: Settings, s3: StorageOptions) -> Settings:
@@ -220,24 +223,26 @@ def _list_changes(known: Settings, wanted: Settings, s3: StorageOptions) -> list
     names = [name for name, value in wanted if value != getattr(known, name)]
     with report_as_unsupported():
         stored = load_config(wanted.home / CONFIG_FILE)
-        return [*names, "storage"] if s3.url and build_config(s3, os.environ, stored) != stored else names
+        if s3.url and build_config(s3, os.environ, stored) != stored:
+            names.append("storage")
+    return names
 
 
 def _merge_settings(flags: ServiceFlags, isolating: IsolationFlags, **given: Any) -> Settings:
     """Return the stored settings with the given options applied."""
-    known = _load_stored_settings()
+    stored = _load_stored_settings()
     changes = drop_none(**given, api_port=flags.port, listen=flags.listen, names=flags.name)
     changes |= drop_none(public_url=flags.public_url, mlflow=flags.mlflow, hub=flags.hub, ray_tls=flags.ray_tls)
-    changes["isolation"] = isolating.apply(known.isolation, is_new=not (home() / "settings.json").exists())
+    changes["isolation"] = isolating.apply(stored.isolation, is_new=not (home() / "settings.json").exists())
     if flags.autoscaler in ("", "off"):
         changes["autoscaler"] = None
     elif flags.autoscaler is not None:
         load_provider_config(Path(flags.autoscaler))
         changes["autoscaler"] = Path(flags.autoscaler).absolute()
     # Validation converts the command line's lists to tuples.
-    settled = Settings.model_validate(known.model_dump() | changes | {"home": home()})
-    check_cpus(settled.cpus)
-    return apply_tls_options(settled, flags.tls_cert, flags.tls_key)
+    merged = Settings.model_validate(stored.model_dump() | changes | {"home": home()})
+    check_cpus(merged.cpus)
+    return apply_tls_options(merged, flags.tls_cert, flags.tls_key)
 
 
 def _load_stored_settings() -> Settings:
@@ -254,10 +259,10 @@ def _choose_port(wanted: int | None, listen: str | None) -> int | None:
 
     The result is valid only on the machine that runs the API.
     """
-    known = _load_stored_settings()
-    address = listen or known.listen
+    stored = _load_stored_settings()
+    address = listen or stored.listen
     if wanted is None:
-        return None if is_free(known.api_port, address) else 0
+        return None if is_free(stored.api_port, address) else 0
     if wanted and not is_free(wanted, address):
         raise ValueError(f"port {wanted} is in use; choose another, or omit --port to pick a free one")
     return wanted

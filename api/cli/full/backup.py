@@ -35,7 +35,8 @@ def backup(
     """Back up jobs, events and metrics while the service runs. Checkpoints are not included."""
     from service.store.backup import back_up
 
-    if (target := target or Path()).is_dir():
+    target = target or Path()
+    if target.is_dir():
         target /= f"muster-{utc_now():%Y%m%d-%H%M%S}.tar.gz"
     with report_as_unsupported():
         back_up(load_home_settings(), target)
@@ -60,9 +61,12 @@ def restore(
 
     now = utc_now()
     report = restore_backup(home(), source, RestoreOptions(database, s3.options, undelete or (), os.environ), now)
-    out.print(short := _render(report, MAX_NAMES))
-    if (full := _render(report, None)) != short:
-        write_private(path := home() / f"restore-{now:%Y%m%d-%H%M%S}.txt", f"{full}\n")
+    summary = _render(report, MAX_NAMES)
+    out.print(summary)
+    full_text = _render(report, None)
+    if full_text != summary:
+        path = home() / f"restore-{now:%Y%m%d-%H%M%S}.txt"
+        write_private(path, f"{full_text}\n")
         out.print(f"\nAll names are in {path}.")
 
 
@@ -78,7 +82,8 @@ def reconcile_storage(
     """Update the database from the storage, and list missing and orphaned files. Muster must be stopped."""
     from service.install.restore import reconcile, require_stopped
 
-    require_stopped(settings := load_home_settings())
+    settings = load_home_settings()
+    require_stopped(settings)
     report = reconcile(settings, utc_now(), forgets_missing=forget_missing, deletes_orphans=delete_orphans)
     out.print(_render(report, None))
 

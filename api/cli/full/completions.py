@@ -45,9 +45,9 @@ class ChatSession:
 
     def complete(self, label: str, prompt: Prompt, number: int, *, is_streamed: bool = True) -> Completion:
         """Generate a completion, and print it as it grows."""
-        chat_tokenizer = (
-            self.base_chat_tokenizer if label == "base" and self.base_chat_tokenizer else self.chat_tokenizer
-        )
+        chat_tokenizer = self.chat_tokenizer
+        if label == "base" and self.base_chat_tokenizer:
+            chat_tokenizer = self.base_chat_tokenizer
         completion = Completion(self.models[label], chat_tokenizer, prompt, self.sampling, number)
         prefix = f"{label}: "
         with _deferring_interrupt() as interrupted:
@@ -58,7 +58,8 @@ class ChatSession:
                 if interrupted.is_set():
                     break
         if is_streamed:
-            print(prefix + f" [truncated at {completion.tokens} tokens]" * completion.is_truncated, flush=True)
+            note = f" [truncated at {completion.tokens} tokens]" if completion.is_truncated else ""
+            print(prefix + note, flush=True)
         return completion
 
 
@@ -85,11 +86,12 @@ def print_completions(session: ChatSession, prompts: list[Prompt], as_json: bool
         _print_note(Reason.of("generate_fields_ignored", fields=", ".join(map(str, dict.fromkeys(ignored)))))
     for number, prompt in enumerate(prompts):
         if not as_json:
-            print("\n" * bool(number) + f"user: {sanitize(prompt.text)}", flush=True)
+            separator = "\n" if number else ""
+            print(f"{separator}user: {sanitize(prompt.text)}", flush=True)
         for label in session.models:
-            done = session.complete(label, prompt, number, is_streamed=not as_json)
+            completion = session.complete(label, prompt, number, is_streamed=not as_json)
             if as_json:
-                fields = {"prompt": prompt.text, "answer": done.text, "is_truncated": done.is_truncated}
+                fields = {"prompt": prompt.text, "answer": completion.text, "is_truncated": completion.is_truncated}
                 print(_encode_line(fields | {"is_base": label == "base"}), flush=True)
 
 
@@ -116,7 +118,8 @@ def read_sampling(given: dict[str, Any], config_folder: Path | None = None) -> T
     elif config_folder:
         _print_note(Reason.of("generate_config_absent"))
     sampling = TokenSampling(**{"max_new_tokens": MAX_NEW_TOKENS, **defaults, **given})
-    if not sampling.temperature and (unused := given.keys() & {"top_k", "top_p", "seed"}):
+    unused = given.keys() & {"top_k", "top_p", "seed"}
+    if unused and not sampling.temperature:
         raise ValueError(f"--{min(unused).replace('_', '-')} has no effect on greedy decoding; add --temperature 0.7")
     return sampling
 
@@ -134,7 +137,9 @@ def open_session(
     given = check_sampling(options)
     hub = ModelSource(read_hub_access(os.environ | read_hub_variables()), Path.cwd())
     with _opening_folder(source, checkpoint, hub) as folder:
-        files = {"model": locate_model(folder, hub)} | ({"base": locate_base(folder, hub)} if has_base else {})
+        files = {"model": locate_model(folder, hub)}
+        if has_base:
+            files["base"] = locate_base(folder, hub)
         with files["model"].opening_tokenizer() as tokenizer:
             chat_tokenizer = ChatTokenizer(tokenizer, **tokenizer_options)
             sampling = read_sampling(given, tokenizer if uses_config else None)
@@ -143,9 +148,8 @@ def open_session(
         from workers.inference.model import LanguageModel, start_runtime  # deferred, because it loads MindSpore
 
         start_runtime(threads)
-        return ChatSession(
-            {label: LanguageModel(each) for label, each in files.items()}, chat_tokenizer, sampling, base_chat_tokenizer
-        )
+        models: dict[str, CausalModel] = {label: LanguageModel(model_files) for label, model_files in files.items()}
+        return ChatSession(models, chat_tokenizer, sampling, base_chat_tokenizer)
 
 
 @contextmanager
@@ -185,20 +189,21 @@ def _take_turn(
     """Return each model's own conversation after its answer."""
     extended = {label: [*histories.get(label, ()), {"role": "user", "content": line}] for label in session.models}
     for label, messages in extended.items():
-        done = session.complete(label, Prompt(messages).with_system(system), number)
-        messages.append({"role": "assistant", "content": done.text})
+        completion = session.complete(label, Prompt(messages).with_system(system), number)
+        messages.append({"role": "assistant", "content": completion.text})
     return extended
 
 
 def _read_lines() -> Iterator[str]:
     """Yield the messages until the input ends."""
-    if is_terminal := sys.stdin.isatty():
+    is_terminal = sys.stdin.isatty()
+    if is_terminal:
         with suppress(ImportError):  # some builds of Python lack it
             import readline  # noqa: F401 - gives `input` line editing, also of wide characters
         err.print("/clear starts a new conversation, Ctrl-C interrupts a completion, and Ctrl-D exits")
     with suppress(EOFError):
         while True:
-            if line := input("user: " * is_terminal).strip():
+            if line := input("user: " if is_terminal else "").strip():
                 yield line
 
 

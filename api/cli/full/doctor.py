@@ -47,10 +47,10 @@ def doctor(
 def _diagnose_installation() -> bool:
     settings = load_home_settings()
     argv = [sys.executable, "-P", "-m", "service", "doctor", "--home", str(settings.home)]
-    ended = subprocess.run(argv, env=service_environment(settings), capture_output=True, text=True, check=False)
-    results = [Result(*json.loads(line)) for line in ended.stdout.splitlines()]
-    if ended.returncode and all(result.passed is not False for result in results):
-        results.append(Result("doctor", False, f"exited with code {ended.returncode}: {ended.stderr[-300:]}"))
+    process = subprocess.run(argv, env=service_environment(settings), capture_output=True, text=True, check=False)
+    results = [Result(*json.loads(line)) for line in process.stdout.splitlines()]
+    if process.returncode and all(result.passed is not False for result in results):
+        results.append(Result("doctor", False, f"exited with code {process.returncode}: {process.stderr[-300:]}"))
     show([_format_row(result) | {"text": sanitize(result.text)} for result in results], "state check text")
     return all(result.passed is not False for result in results)
 
@@ -62,7 +62,9 @@ def _test_device(device: str, python: str, operators: Sequence[str], checks: Seq
 
     _check_choices("--device", [device], get_args(DeviceKind))
     _check_choices("--check", checks, CHECKS)
-    selected = [*checks, *(["operators"] if operators else [])] if checks else CHECKS
+    selected = list(checks or CHECKS)
+    if checks and operators:
+        selected.append("operators")
     report = Report(device)
 
     def save(result: Result | None = None) -> None:

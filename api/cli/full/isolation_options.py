@@ -50,7 +50,9 @@ class IsolationFlags:
     def apply(self, known: Isolation | None, *, is_new: bool = False) -> Isolation | None:
         """Return the settings with these options applied. Raises ValueError."""
         changes = self._parse()
-        if self.isolation == "teams" or (self.isolation == "auto" and is_new) or (known and self.isolation != "off"):
+        turns_on = self.isolation == "teams" or (self.isolation == "auto" and is_new)
+        stays_on = known is not None and self.isolation != "off"
+        if turns_on or stays_on:
             return replace(known or Isolation(), **changes)
         if changes:
             given = next(name for name, value in vars(self).items() if value is not None and name != "isolation")
@@ -80,6 +82,7 @@ def show_isolation(settings: Settings) -> None:
 
 
 def _parse_account(text: str) -> tuple[str, str]:
-    if not (match := re.fullmatch(r"([^\s=,]+)=([^\s=,]+)", text)):
+    match = re.fullmatch(r"([^\s=,]+)=([^\s=,]+)", text)
+    if not match:
         raise ValueError(f"--team-account {text!r}: must be TEAM=USER, such as vision=svc-vision; repeat it per team")
     return match[1], match[2]

@@ -80,19 +80,21 @@ def join(
     """Add this machine to a cluster, and run its node. A restart needs no valid token."""
     url = _check_url(url)
     check_cpus(cpus)
-    known = _load_node_settings()
-    if lifetime.pid_of(known.home) is not None:
-        if not (detach and known.joined == url):
-            raise ValueError(f"a node of {known.joined} is already running in {known.home}; `muster down` stops it")
+    stored = _load_node_settings()
+    if lifetime.pid_of(stored.home) is not None:
+        if not (detach and stored.joined == url):
+            raise ValueError(f"a node of {stored.joined} is already running in {stored.home}; `muster down` stops it")
         out.print("already up; to change options, run `muster down` first")
         return
-    labels = export_labels(label, load_labels(known.home))
-    has_joined = known.joined == url
-    changes = {"joined": url, "cpus": known.cpus if cpus is None else cpus}
-    settings = known.model_copy(update=changes | ({} if local is None else {"local": local.absolute()}))
+    labels = export_labels(label, load_labels(stored.home))
+    has_joined = stored.joined == url
+    changes: dict[str, object] = {"joined": url, "cpus": stored.cpus if cpus is None else cpus}
+    if local is not None:
+        changes["local"] = local.absolute()
+    settings = stored.model_copy(update=changes)
     secret = _read_token(token, token_file, is_required=not has_joined)
     config = _refresh_config(url, secret, ca) if has_joined else _fetch_config(url, secret, ca, timeout)
-    settings = settings.model_copy(update={"isolation": _choose_isolation(isolating, known, config)})
+    settings = settings.model_copy(update={"isolation": _choose_isolation(isolating, stored, config)})
     check_isolation(settings)
     if config is None:
         settings.save()
@@ -113,7 +115,8 @@ def _choose_isolation(flags: IsolationFlags, known: Settings, config: NodeConfig
     """Return the node's isolation, which begins with the cluster's options and then keeps its own."""
     if config is None:
         return flags.apply(known.isolation)
-    chosen = flags.apply(config.isolation and (known.isolation or config.isolation))
+    current = None if config.isolation is None else known.isolation or config.isolation
+    chosen = flags.apply(current)
     if (chosen is None) != (config.isolation is None):
         mode = "off" if config.isolation is None else "teams"
         raise ValueError(f"--isolation {flags.isolation}: the cluster has --isolation {mode}; change it there first")
@@ -141,7 +144,8 @@ def _load_node_settings() -> Settings:
     folder = home()
     if not (folder / "settings.json").exists():
         return Settings(home=folder, local=Path(tempfile.gettempdir()))
-    if not (settings := load_settings(folder)).joined:
+    settings = load_settings(folder)
+    if not settings.joined:
         raise ValueError(
             f"{folder} is the home directory of an installation; set MUSTER_HOME to a new directory for this node, "
             "or run `muster serve node` if the cluster shares this one"
@@ -182,8 +186,7 @@ def _refresh_config(url: str, token: str, ca: Path | None) -> NodeConfig | None:
 def _fetch_config(url: str, token: str, ca: Path | None, timeout: float) -> NodeConfig:
     """Request the configuration, and retry for `timeout` seconds while the API is unavailable."""
     if url.startswith("http://") and not is_local_url(url):
-        text = "warning: without TLS, the join token, Ray's token and the storage keys travel in clear text"
-        err.print(text)
+        err.print("warning: without TLS, the join token, Ray's token and the storage keys travel in clear text")
     deadline = time.monotonic() + timeout
     is_first = True
     with JoinClient(url, token, ca) as client:

@@ -36,11 +36,11 @@ def local(
 
     os.environ.update(read_hub_variables())
     with _reporting_failure(_describe_failed_job if as_json else None):
-        ended = train(folder, ranks, changes or (), scratch)
+        result = train(folder, ranks, changes or (), scratch)
     if as_json:
-        print_json(ended)
+        print_json(result)
     else:
-        out.print(result_text(ended))
+        out.print(result_text(result))
 
 
 @command
@@ -76,7 +76,8 @@ def replay_locally(client: Client, job: str, step: int, progress: Progress, *, d
     os.environ.update(read_hub_variables())
     with _reporting_failure(), tempfile.TemporaryDirectory(prefix="muster-replay-") as scratch, progress:
         bar = progress.add_task("downloading", total=step)
-        client.replay_inputs(job, step, archive := Path(scratch, "inputs.zip"))
+        archive = Path(scratch, "inputs.zip")
+        client.replay_inputs(job, step, archive)
         return replay_archive(archive, show, debugs=debugs)
 
 

@@ -37,7 +37,8 @@ def load_labels(home: Path) -> str:
 
 def check_ray_is_reachable(settings: Settings) -> None:
     """Raise ValueError if the Ray head accepts no node from another machine."""
-    if settings.is_one_machine and not (settings.joined and is_local_url(settings.joined)):
+    joined_locally = settings.joined and is_local_url(settings.joined)
+    if settings.is_one_machine and not joined_locally:
         raise ValueError(
             f"Ray listens only on {settings.ray_address}, so no node can join; "
             "run `muster configure --ray HOST:PORT` with an address that other machines can reach"
@@ -46,7 +47,9 @@ def check_ray_is_reachable(settings: Settings) -> None:
 
 def check_cpus(cpus: float | None) -> None:
     """Raise ValueError unless Ray accepts the value as a node's CPU count."""
-    if cpus is not None and (cpus < 0 or cpus != int(cpus)):
+    if cpus is None:
+        return
+    if cpus < 0 or cpus != int(cpus):
         raise ValueError(
             f"--cpus {cpus:g}: must be a non-negative integer; only a job's resources.cpu may be fractional"
         )

@@ -21,10 +21,10 @@ def plan_on_cpus(
     folder: Path, changes: Sequence[str], ranks: int, limit: int, cores: int, speeds: str
 ) -> tuple[list[dict[str, Any]], int, str]:
     """Return the candidate layouts, the memory limit per rank in bytes, and a note on excluded layouts."""
-    each = _parse_speeds(speeds, ranks)
+    rank_speeds = _parse_speeds(speeds, ranks)
     survey = _profile_program(folder, changes, cores)
     limit = limit or survey.limit
-    return listed(choices(survey, ranks, each, limit=limit), limit), limit, _describe_obstacle(survey)
+    return listed(choices(survey, ranks, rank_speeds, limit=limit), limit), limit, _describe_obstacle(survey)
 
 
 def _describe_obstacle(survey: Survey) -> str:
@@ -36,16 +36,19 @@ def _describe_obstacle(survey: Survey) -> str:
 
 def _parse_speeds(text: str, ranks: int) -> tuple[int, ...]:
     """Return each rank's relative speed, or () for equal speeds."""
-    speeds = tuple(map(int, parse_option(normalize_speeds, "--speeds", text).split("-"))) if text else ()
-    if text and len(speeds) != ranks:
+    if not text:
+        return ()
+    speeds = tuple(map(int, parse_option(normalize_speeds, "--speeds", text).split("-")))
+    if len(speeds) != ranks:
         raise ValueError(f"--speeds has {len(speeds)} numbers; give one for each of the {ranks} ranks")
     return speeds
 
 
 def _profile_program(folder: Path, changes: Sequence[str], cores: int) -> Survey:
     """Profile a program's cells on this machine. A nonzero `cores` overrides the measured core count."""
-    if fixed := next((change for change in changes if change.startswith(("layout", *LAYOUT_ALIASES))), None):
-        raise ValueError(f"--set {fixed} has no effect, because all layouts are listed; remove it")
+    for change in changes:
+        if change.startswith(("layout", *LAYOUT_ALIASES)):
+            raise ValueError(f"--set {change} has no effect, because all layouts are listed; remove it")
     arguments = [str(folder), *(f"--set={change}" for change in changes)]
     survey = measure(sys.executable, arguments, os.environ | {"PYTHONPATH": str(ROOT)})
     if isinstance(survey, str):

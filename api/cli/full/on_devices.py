@@ -87,12 +87,12 @@ def parse_host_path(text: str) -> HostPath:
 def load_cluster(device: str, network: float, memory: int, host: HostPath) -> ClusterSpec:
     """Build a cluster from a device name or file. A nonzero `memory` overrides the device memory, in bytes."""
     if device.endswith(FILES):
-        known = _read_device(Path(device))
+        spec = _read_device(Path(device))
     elif device.upper() in devices():
-        known = devices()[device.upper()]
+        spec = devices()[device.upper()]
     else:
         raise ValueError(f"--device is {device!r}; choose from {', '.join(devices())}, or pass a .yaml file")
-    return ClusterSpec(replace(known, memory=memory) if memory else known, network * GBIT, REACHED, host)
+    return ClusterSpec(replace(spec, memory=memory) if memory else spec, network * GBIT, REACHED, host)
 
 
 def usable_memory(cluster: ClusterSpec) -> int:
@@ -115,9 +115,9 @@ def plan_on_devices(
     """Return all candidate layouts as output rows, optimized and ordered for `transport`."""
     _check_choice("--transport", transport, TRANSPORTS)
     _check_choice("--search", search, SEARCHES)
-    ways = RECOMPUTE if recompute == "" else tuple(way for way in RECOMPUTE if way == recompute)
-    if not ways:
+    if recompute:
         _check_choice("--recompute", recompute, dict.fromkeys(RECOMPUTE))
+    ways = tuple(way for way in RECOMPUTE if recompute in ("", way))
     direct = replace(cluster, host=None)
     candidates = plans(model, cluster if transport == "host" else direct, count, batch, SEARCHES[search], ways)
     if not candidates:
@@ -134,14 +134,13 @@ def _check_choice(option: str, value: str, known: Mapping[str, object]) -> None:
 
 def _plan_row(plan: ParallelismPlan, model: Transformer, host: ClusterSpec, direct: ClusterSpec) -> Json:
     seconds, host_seconds = (step_seconds(model, plan.spread, plan.cut, cluster) for cluster in (direct, host))
-    return (
-        {"shards" if name == "micro_batch_count" else name: value for name, value in asdict(plan.spread).items()}
-        | asdict(plan.cut)
-        | {
-            "seconds": seconds,
-            "host_seconds": host_seconds,
-            "memory": plan.needs.total,
-            "needs": asdict(plan.needs),
-            "fits": plan.fits,
-        }
-    )
+    spread = {"shards" if name == "micro_batch_count" else name: value for name, value in asdict(plan.spread).items()}
+    return {
+        **spread,
+        **asdict(plan.cut),
+        "seconds": seconds,
+        "host_seconds": host_seconds,
+        "memory": plan.needs.total,
+        "needs": asdict(plan.needs),
+        "fits": plan.fits,
+    }

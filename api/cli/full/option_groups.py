@@ -16,7 +16,7 @@ from service.install.storage_setup import StorageOptions
 
 def expand_groups(function: Command) -> Command:
     """Replace each keyword-only dataclass parameter with its fields in the signature that Typer reads."""
-    parameters = list[Parameter]()
+    parameters: list[Parameter] = []
     groups = {}
     for parameter in signature(function).parameters.values():
         group: Any = parameter.annotation

@@ -18,10 +18,9 @@ DRY_RUN_RECORDS = 20_000
 def preview_locally(options: Json) -> tuple[Json, Json]:
     """Return the job spec and the preflight report. Raises ValueError for an invalid option, model or data."""
     files, names = name_inputs(options["data"], options)
+    data = {name: str(path) for name, path in files.items()}
     try:
-        spec = build_spec(
-            FinetuneRequest(**options | names | {"data": {name: str(path) for name, path in files.items()}})
-        )
+        spec = build_spec(FinetuneRequest(**(options | names | {"data": data})))
     except ValidationError as error:
         raise ValueError(format_errors(map(convert_error, error.errors()))) from error
     draft = SpecDraft.of(spec | {"bundle": PLACEHOLDERS["bundle"], "data": None})

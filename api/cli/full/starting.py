@@ -66,8 +66,10 @@ def _watch_startup(settings: Settings, since: int, is_ready: Callable[[], bool])
 
     if not lifetime.wait_until(is_decided, MAX_START_SECONDS):
         why = f"not ready after {MAX_START_SECONDS:g} s; still starting (`muster down` stops it)"
-    elif why and (pid := lifetime.pid_of(settings.home)) is not None:
-        lifetime.stop(pid)  # the supervisor would restart the failing component forever
+    elif why:
+        pid = lifetime.pid_of(settings.home)
+        if pid is not None:
+            lifetime.stop(pid)  # the supervisor would restart the failing component forever
     if why:
         problem = probe_disk(settings.home) or probe_disk(settings.ray_folder)  # the logs may then be empty
         raise NotReachable("\n".join(filter(None, (why, problem, f"logs: {settings.logs}"))))
@@ -79,13 +81,13 @@ def progress(settings: Settings, console: Console) -> Iterator[Callable[[], None
     if not console.is_terminal:
         yield lambda: None
         return
-    places = {"Ray": settings.ray_endpoint, "API": (settings.near, settings.api_port)}
+    endpoints = {"Ray": settings.ray_endpoint, "API": (settings.near, settings.api_port)}
     began = time.monotonic()
-    answering = set[str]()
+    answering: set[str] = set()
     with console.status(format_startup((), 0), spinner="line") as status:
 
         def show() -> None:
-            answering.update(name for name in places.keys() - answering if lifetime.answers(places[name]))
+            answering.update(name for name in endpoints.keys() - answering if lifetime.answers(endpoints[name]))
             status.update(format_startup(answering, time.monotonic() - began))
 
         yield show
