@@ -96,9 +96,13 @@ class ChatRenderer:
 
     def _blank_reasoning(self, call: Message) -> str:
         """Return a skeleton whose answers start at their reasoning, for a prompt with an empty think block."""
-        placeholders = {True: REASONING_PLACEHOLDER, False: ANSWER_PLACEHOLDER}
-        messages = call["messages"]
-        blanked = [placeholders[bool(_read_reasoning(x))] if x["role"] == "assistant" else x for x in messages]
+
+        def blank(message: Message) -> Message:
+            if message["role"] != "assistant":
+                return message
+            return REASONING_PLACEHOLDER if _read_reasoning(message) else ANSWER_PLACEHOLDER
+
+        blanked = [blank(message) for message in call["messages"]]
         [skeleton] = self._sandbox.render(call | {"messages": blanked})
         return REASONING_SECTION.sub("", _strip_markers(skeleton))
 
@@ -106,7 +110,7 @@ class ChatRenderer:
         """Return the spans of generation blocks, extended over an end-of-turn token that directly follows."""
         offsets = list(accumulate(map(len, GENERATION_MARKER.split(marked))))
         return [
-            (start, end + len(self._closing) * text.startswith(self._closing, end))
+            (start, end + len(self._closing) if text.startswith(self._closing, end) else end)
             for start, end in zip(offsets[::2], offsets[1::2], strict=False)
         ]
 
@@ -126,7 +130,8 @@ class ChatRenderer:
             # The end-of-turn token prevents a match inside the answer, but a tool call may end with another token.
             bare = context.removeprefix(self._closing)
             for candidate in (context, bare):
-                if (found := text.find(candidate, start, limit)) >= 0:
+                found = text.find(candidate, start, limit)
+                if found >= 0:
                     break
             else:
                 return []
@@ -168,7 +173,8 @@ def _match_inline_reasoning(message: Message) -> re.Match[str] | None:
 
 
 def _move_reasoning(message: Message) -> Message:
-    if not (match := _match_inline_reasoning(message)):
+    match = _match_inline_reasoning(message)
+    if not match:
         return message
     reasoning = match["reasoning"].strip()
     return message | {
@@ -206,7 +212,8 @@ def _subtract_around_reasoning(text: str, span: Span, block: re.Match[str], mask
     kept = _subtract(visible, masked)
     if kept not in ([], [visible]):
         raise ProgramError(Reason.of("text_template_parts"))
-    boundary = match.end() if (match := THINK_END.search(text, *span)) else span[0]
+    think_end = THINK_END.search(text, *span)
+    boundary = think_end.end() if think_end else span[0]
     rest = [(max(start - block.end(), 0), end - block.end()) for start, end in masked if end > block.end()]
     pieces = _subtract_parts(text, (boundary, span[1]), block.string[block.end() :], rest)
     return [(span[0], boundary), *pieces] if kept and boundary > span[0] else pieces

@@ -55,7 +55,9 @@ class ColumnMap:
 
     def drop_nested(self, record: Record) -> None:
         """Forget the ignored fields of messages, which are named by their key or their path."""
-        for paths in (record.flags, record.ignored) if self._ignored else ():
+        if not self._ignored:
+            return
+        for paths in (record.flags, record.ignored):
             for path in list(paths):
                 if names := self._ignored & {_fold(INDEX.sub("", path)), _fold(path.rpartition(".")[2])}:
                     self._seen |= names

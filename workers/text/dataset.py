@@ -1,6 +1,7 @@
 """Fixed-length training samples over a memory-mapped cache of tokenized documents, and their preview."""
 
 import hashlib
+import math
 import struct
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -190,7 +191,7 @@ def preview(
         decoder = encoder.tokenizer if has_tokenizer else None
         sequences = split_pair(first) if options.pairs else [first]
         spans = [span for tokens in sequences for span in _decode_spans(tokens, decoder)]
-    notes = [Reason.of("text_pair_preview")] * options.pairs
+    notes = [Reason.of("text_pair_preview")] if options.pairs else []
     return Preview(spans, data.counts, (*notes, *data.notes), encoder.is_complete, data.skipped)
 
 
@@ -206,7 +207,8 @@ def _prepare_inputs(paths: Sequence[Path], held_out: Sequence[Path], options: Te
         detect_format(path, options.map_columns().fields)
     if not (options.template and is_template_file(options.template)):
         return options
-    if not (source := read_source(Path(options.template))):
+    source = read_source(Path(options.template))
+    if not source:
         raise ProgramError(Reason.of("text_template_omits", field="messages"))
     return replace(options, template=source)
 
@@ -230,13 +232,16 @@ def _read_summary(folder: Path) -> Summary:
 
 def _choose_packing(summary: Summary, options: TextOptions) -> tuple[bool, int]:
     """Return whether to pack, and the sample length. Packing small data would leave too few optimizer steps."""
-    fills = summary.tokens >= options.min_packed_samples * _choose_length(summary, options, is_packed=True)
-    return (is_packed := options.pack and fills), _choose_length(summary, options, is_packed=is_packed)
+    has_enough_tokens = summary.tokens >= options.min_packed_samples * _choose_length(summary, options, is_packed=True)
+    is_packed = options.pack and has_enough_tokens
+    return is_packed, _choose_length(summary, options, is_packed=is_packed)
 
 
 def _choose_length(summary: Summary, options: TextOptions, *, is_packed: bool) -> int:
+    if not options.shrink:
+        return options.length
     needed = summary.longest * (2 if is_packed else 1)  # packing saves little unless two documents fit
-    return min(needed + -needed % SHRINK_MULTIPLE, options.length) if options.shrink else options.length
+    return min(SHRINK_MULTIPLE * math.ceil(needed / SHRINK_MULTIPLE), options.length)
 
 
 def _write_index(folder: Path, tokens: Path, options: TextOptions) -> None:
@@ -246,8 +251,9 @@ def _write_index(folder: Path, tokens: Path, options: TextOptions) -> None:
     is_packed, length = _choose_packing(summary, options)
     for name, indices in zip(("train", "validation"), _split_documents(documents, summary, options), strict=True):
         sizes = ((index, min(len(documents[index]), length)) for index in indices)
+        samples = pack_documents(sizes, length) if is_packed else ([index] for index, _ in sizes)
         with RaggedWriter(folder / name, np.int64) as writer:
-            for sample in pack_documents(sizes, length) if is_packed else ([index] for index, _ in sizes):
+            for sample in samples:
                 writer.append(sample)
 
 
@@ -267,7 +273,7 @@ def _split_documents(
 def _open_dataset(tokens: Path, index: Path, tokenizer: Path | None, options: TextOptions, digest: str) -> TextData:
     documents = _open_documents(tokens)
     summary = _read_summary(tokens)
-    (is_packed, length) = _choose_packing(summary, options)
+    is_packed, length = _choose_packing(summary, options)
     warnings = summary.warnings
     kind = PairSamples if options.pairs else Samples
     sources = map_array(tokens / "locations", "<i8").reshape(-1, 3), [*summary.files]
@@ -290,7 +296,8 @@ def _open_dataset(tokens: Path, index: Path, tokenizer: Path | None, options: Te
     if options.pack and not is_packed:
         notes.append(Reason.of("text_not_packed", samples=options.min_packed_samples))
     stops = summary.stop_tokens
-    if tokenizer and stops and (eos := read_eos_ids(tokenizer)):
+    eos = read_eos_ids(tokenizer) if tokenizer and stops else set()
+    if eos:
         notes += [Reason.of("text_new_stop_token", token=text) for text, token in stops.items() if token not in eos]
     if summary.is_template_replaced:
         notes.append(Reason.of("text_template_replaced"))

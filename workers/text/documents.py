@@ -189,22 +189,25 @@ class DocumentEncoder(ExitStack):
         self, training: Sequence[Path], validation: Sequence[Path], limit: int | None = None
     ) -> Iterator[tuple[Record, Tokens]]:
         """Yield the documents of both lists of files. Raise ProgramError if the files of one have none."""
-        trained = set[int]()
+        trained: set[int] = set()
         for paths in filter(None, (training, validation)):
             before = self.summary.documents
+            is_validation = before > 0  # the training files come first, and cannot be without documents
             reported = None
             for record, tokens in self._encode_files(paths, limit):
-                if validation and not before:
+                if is_validation:
+                    if record is not reported and hash_document(tokens) in trained:
+                        self.summary.warn("text_validation_overlap", record)
+                        reported = record
+                elif validation:
                     trained.add(hash_document(tokens))
-                elif before and record is not reported and hash_document(tokens) in trained:
-                    self.summary.warn("text_validation_overlap", reported := record)
                 yield record, tokens
             if self.summary.documents == before:
                 why = self.summary.describe_warnings(self._options.length)
-                raise ProgramError(
-                    Reason.of("text_no_validation", why=why) if before else Reason.of("text_no_samples", why=why)
-                )
-            self.summary.held_out = self.summary.documents - before if before else 0
+                if is_validation:
+                    raise ProgramError(Reason.of("text_no_validation", why=why))
+                raise ProgramError(Reason.of("text_no_samples", why=why))
+            self.summary.held_out = self.summary.documents - before if is_validation else 0
         self.summary.absent_columns = self._columns.list_absent(is_complete=self.is_complete)
 
     def _encode_files(self, paths: Iterable[Path], limit: int | None) -> Iterator[tuple[Record, Tokens]]:
@@ -216,7 +219,8 @@ class DocumentEncoder(ExitStack):
             previous = None
             first_error = None
             for index, (record, document) in enumerate(self._encode_file(path)):
-                if limit is not None and index >= limit and summary.documents > before:
+                is_past_limit = limit is not None and index >= limit
+                if is_past_limit and summary.documents > before:
                     self.is_complete = False
                     break
                 if isinstance(document, ProgramError):
@@ -227,8 +231,9 @@ class DocumentEncoder(ExitStack):
                     summary.count_record(record)
                 previous = record
                 sequences = document if isinstance(document, tuple) else (document,)
-                for tokens in sequences if self._options.vocab_size is not None else ():
-                    self._check_ids(record, unmask(tokens))
+                if self._options.vocab_size is not None:
+                    for tokens in sequences:
+                        self._check_ids(record, unmask(tokens))
                 if summary.count_document(record, sequences, length):
                     kept = [tokens[: length + 1] for tokens in sequences]
                     yield record, join_pair(*kept) if self._options.pairs else kept[0]
@@ -364,7 +369,8 @@ class DocumentEncoder(ExitStack):
             self._renderers[source] = ChatRenderer(sandbox, tokenizer.added_tokens)
             self.summary.stop_tokens = {item.stop_text: item.stop_token for item in self._renderers.values()}
         own = tokenizer.templates.get("default")
-        if template and not (own and record.is_formatted):  # whole texts teach no format that the export would need
+        keeps_own = own and record.is_formatted  # whole texts teach no format that the export would need
+        if template and not keeps_own:
             self.summary.chat_template = source
             self.summary.is_template_replaced = own not in (None, source)
         return self._renderers[source]
@@ -394,7 +400,8 @@ class DocumentEncoder(ExitStack):
         width = self._options.length + 1
         if array.ndim == 1 or array.shape[:-1] == (1,):
             array = array.ravel()[: array.size - array.size % width].reshape(-1, width)
-        if array.dtype.kind not in "iu" or array.ndim != 2 or not array.size:
+        is_integer_matrix = array.dtype.kind in "iu" and array.ndim == 2
+        if not is_integer_matrix or not array.size:
             raise ProgramError(Reason.of("text_array", file=path.name, dtype=str(array.dtype), shape=shape, size=width))
         for number, row in enumerate(array, 1):
             STARTUP.advance("tokenizing", row.nbytes)
@@ -403,7 +410,8 @@ class DocumentEncoder(ExitStack):
 
     def _check_ids(self, record: Record, ids: Any) -> Tokens:
         size = self._options.vocab_size or 2**31
-        if len(invalid := ids[(ids < 0) | (ids >= size)]):
+        invalid = ids[(ids < 0) | (ids >= size)]
+        if len(invalid):
             raise ProgramError(Reason.of("text_token_id", where=record.location, value=invalid[0], limit=size - 1))
         return np.asarray(ids, np.int32)
 

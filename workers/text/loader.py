@@ -45,7 +45,8 @@ def read_records(
             is_read = False
             for record in scan_file(path, columns.fields):
                 total += 1
-                if not (error := _find_error(record, columns, fields)):
+                error = _find_error(record, columns, fields)
+                if not error:
                     is_read = True
                     yield record
                 elif options.skip_bad_records and is_bad_record(error):
@@ -64,7 +65,10 @@ def read_records(
 def list_data_marks(options: TextOptions, *, is_corrected: bool = False) -> list[str]:
     """Return the additions to the digest of the job's data, which covers only some samples and could miss these."""
     digest = digest_record_options(options)
-    return [f"record options {digest}"] * bool(digest) + ["corrected text records"] * is_corrected
+    marks = [f"record options {digest}"] if digest else []
+    if is_corrected:
+        marks.append("corrected text records")
+    return marks
 
 
 def _find_error(record: Record, columns: ColumnMap, fields: Sequence[str]) -> ProgramError | None:

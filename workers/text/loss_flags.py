@@ -26,14 +26,16 @@ def read_flags(record: Record, field: str, item: Mapping[str, Any], known: Colle
     flags = [name for name in FLAGS if item.get(name) in (0, 1)]
     for name in _list_other_fields(item, {*known, *flags}):
         is_flag = _may_be_flag(name, item[name]) or (item[name] is False and name not in (*NEGATIVE_FLAGS, *HARMLESS))
-        (record.flags if is_flag else record.ignored)[f"{field}.{name}"] = item[name]
+        unused = record.flags if is_flag else record.ignored
+        unused[f"{field}.{name}"] = item[name]
     return all(item[name] for name in flags)
 
 
 def collect_unused_fields(record: Record) -> None:
     """Add the top-level fields that no parser has read to the record's `flags` or `ignored`."""
     for name in _list_other_fields(record, record.used):
-        (record.flags if _may_be_flag(name, record[name]) else record.ignored)[name] = record[name]
+        unused = record.flags if _may_be_flag(name, record[name]) else record.ignored
+        unused[name] = record[name]
 
 
 def is_likely_flag(path: str) -> bool:
@@ -53,9 +55,12 @@ def _list_other_fields(item: Mapping[str, Any], known: Collection[str]) -> list[
 
 def _may_be_flag(name: object, value: object) -> bool:
     """Return whether a field's name suggests a loss flag, unless its value clearly keeps the text."""
-    # A table has only strings.
-    plain = str(name).strip().lower()
-    text = str(value).strip().lower()
-    keeps = ("1", "1.0", "true") if plain in FLAGS else ("0", "0.0", "false") if plain in NEGATIVE_FLAGS else ()
-    has_word = any(FLAG_WORD.fullmatch(word.lower()) for word in WORD.findall(str(name)))
-    return has_word and text not in keeps and plain not in HARMLESS
+    normalized = str(name).strip().lower()
+    text = str(value).strip().lower()  # a table has only strings
+    if normalized in FLAGS:
+        keeps_text = text in ("1", "1.0", "true")
+    else:
+        keeps_text = normalized in NEGATIVE_FLAGS and text in ("0", "0.0", "false")
+    if keeps_text or normalized in HARMLESS:
+        return False
+    return any(FLAG_WORD.fullmatch(word.lower()) for word in WORD.findall(str(name)))

@@ -50,7 +50,8 @@ def pack_documents(sizes: Iterable[tuple[int, int]], length: int) -> Iterator[li
         samples: list[list[int]] = []
         capacities: list[tuple[int, int]] = []
         for index, size in sorted(window, key=lambda item: -item[1]):
-            if (best := bisect_left(capacities, (size, 0))) < len(capacities):
+            best = bisect_left(capacities, (size, 0))
+            if best < len(capacities):
                 free, sample = capacities.pop(best)
             else:
                 free = length

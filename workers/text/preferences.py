@@ -43,8 +43,10 @@ TRANSCRIPT_TURN = re.compile(r"(?:\A\s*|\n\n)(Human|Assistant):")
 def parse_preference(record: Record, *, is_plain: bool) -> list[Conversation]:
     """Return the chosen and the rejected conversation. `is_plain` if the template only concatenates the messages."""
     fields = _select_fields(record)
-    if fields[0] == "preferred_output" and isinstance(request := deserialize(record.get("input")), dict):
-        record["input"] = request  # a table stores it as a string
+    if fields[0] == "preferred_output":
+        request = deserialize(record.get("input"))  # a table stores it as a string
+        if isinstance(request, dict):
+            record["input"] = request
     has_prompt = find_field(record, CONVERSATION_FIELDS + PROMPT_FIELDS + INPUT_FIELDS)
     answers = [_parse_answer(record, field, may_be_transcript=not (has_prompt or is_plain)) for field in fields]
     if fields[0] in CONVERSATION_FIELDS and answers[1][0]["role"] == "assistant":
@@ -65,7 +67,8 @@ def parse_preference(record: Record, *, is_plain: bool) -> list[Conversation]:
     else:
         raise ProgramError(Reason.of("text_pair_no_prompt", where=record.location, found=record.list_fields()))
     are_answers = all(each and each[0]["role"] == "assistant" for each in answers)
-    if not prompt or prompt[-1]["role"] == "assistant" or not are_answers:
+    awaits_answer = prompt and prompt[-1]["role"] != "assistant"
+    if not awaits_answer or not are_answers:
         raise ProgramError(Reason.of("text_pair_turns", where=record.location))
     if answers[0] == answers[1]:
         record.warnings.append("text_pair_equal")
@@ -92,7 +95,8 @@ def _select_fields(record: Record) -> list[str]:
     names = ("rejected_response", "rejected_messages")
     # A null field is selected too, so that the error names it instead of `chosen`.
     null = next((name for name in names if name in record and is_missing(record[name])), None)
-    if not chosen and (added := find_field(record, names) or null):
+    added = None if chosen else find_field(record, names) or null
+    if added:
         chosen = find_field(record, ("response", *CONVERSATION_FIELDS))
         rejected = added
     return [chosen or "chosen", rejected or "rejected"]
@@ -101,7 +105,8 @@ def _select_fields(record: Record) -> list[str]:
 def _parse_answer(record: Record, field: str, *, may_be_transcript: bool) -> list[Message]:
     """Parse a string, a message or a list of messages. A table stores the last two as strings."""
     value = record.require(field)
-    if isinstance(value, str) and (match := SERIALIZED_MESSAGES.match(value)):
+    match = SERIALIZED_MESSAGES.match(value) if isinstance(value, str) else None
+    if match:
         record.is_corrected |= match["role"] in CALL_ROLES or match[2] == "text"
         return parse_messages(record, field) if match[1] else [parse_message(record, field, deserialize(value))]
     if isinstance(value, dict):
@@ -109,7 +114,8 @@ def _parse_answer(record: Record, field: str, *, may_be_transcript: bool) -> lis
     if isinstance(value, list) and value:
         return parse_messages(record, field)
     text = record.text(field)
-    if may_be_transcript and (turn := TRANSCRIPT_TURN.match(text)) and turn[1] == "Human":
+    first_turn = TRANSCRIPT_TURN.match(text) if may_be_transcript else None
+    if first_turn and first_turn[1] == "Human":
         _, *pieces = TRANSCRIPT_TURN.split(text)
         turns = zip(pieces[::2], pieces[1::2], strict=True)
         return [{"role": ROLES[speaker.lower()], "content": content.strip()} for speaker, content in turns]

@@ -18,9 +18,9 @@ MAX_CPU_SECONDS = 10
 MAX_MEMORY_BYTES = 1 << 30
 MAX_ADDED_CHARACTERS = 1 << 20
 """Output allowed in addition to a multiple of the input size."""
+# Markers around `{% generation %}` blocks. Validated records contain no lone surrogates.
 GENERATION_START = "\udc01"
 GENERATION_END = "\udc02"
-"""Markers around `{% generation %}` blocks. Validated records contain no lone surrogates."""
 
 
 class TemplateSandbox:
@@ -43,8 +43,10 @@ class TemplateSandbox:
         self._send(calls)
         line = self._process.stdout.readline()
         is_complete = line.endswith(b"\n")
-        if not is_complete and (code := self._process.wait()) != -signal.SIGPROF:
-            raise ProgramError(Reason.of("text_template_exit", code=code))
+        if not is_complete:
+            code = self._process.wait()
+            if code != -signal.SIGPROF:  # which is the CPU time limit
+                raise ProgramError(Reason.of("text_template_exit", code=code))
         reply = json.loads(line) if is_complete else {}
         if "error" in reply:
             why = reply["error"][:300].encode(errors="replace").decode()

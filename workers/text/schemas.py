@@ -92,7 +92,9 @@ def build_conversation(record: Record, messages: list[Message]) -> Conversation:
     if field := find_field(record, MEDIA_FIELDS):
         raise record.reject(field, record[field], Reason.of("text_expects_no_media"))
     _refuse_negative_example(record)
-    if (field := find_field(record, SYSTEM_FIELDS)) and messages and messages[0]["role"] != "system":
+    field = find_field(record, SYSTEM_FIELDS)
+    lacks_system = messages and messages[0]["role"] != "system"
+    if field and lacks_system:
         messages.insert(0, _parse_system(record, field))
     answers = [message for message in messages if message["role"] == "assistant"]
     trained = [bool(answer.pop("weight", 1) and find_field(answer, ("content", "tool_calls"))) for answer in answers]
@@ -101,14 +103,16 @@ def build_conversation(record: Record, messages: list[Message]) -> Conversation:
 
 
 def _parse_system(record: Record, field: str) -> Message:
-    if isinstance(parts := record.require(field), list):
+    parts = record.require(field)
+    if isinstance(parts, list):
         return parse_message(record, field, {"role": "system", "content": parts})
     return {"role": "system", "content": record.text(field)}
 
 
 def parse_list(record: Record, field: str, value: Any) -> list[Any]:
     """Return a field's value as a list, which may be serialized in a string."""
-    if not isinstance(items := deserialize(value), list):
+    items = deserialize(value)
+    if not isinstance(items, list):
         if isinstance(value, str) and ARRAY_WITHOUT_COMMAS.match(value):
             raise ProgramError(Reason.of("text_list_commas", where=record.location, field=field))
         raise record.reject(field, value, Reason.of("text_expects_list"))
@@ -117,7 +121,9 @@ def parse_list(record: Record, field: str, value: Any) -> list[Any]:
 
 def deserialize(value: Any) -> Any:
     """Parse a string as JSON, or as the Python literal that pandas writes to CSV. Return other values unchanged."""
-    for parse in (json.loads, parse_literal) if isinstance(value, str) else ():
+    if not isinstance(value, str):
+        return value
+    for parse in (json.loads, parse_literal):
         with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
             return parse(value)
     return value
@@ -160,9 +166,11 @@ def _format_reasoning(record: Record) -> str:
 
 def parse_prompt(record: Record, field: str) -> list[Message]:
     """Return the messages of a prompt, which is a list of them, or a string with an optional input field."""
-    if isinstance(request := record.require(field), dict) and "messages" in request:  # OpenAI's preference format
+    request = record.require(field)
+    if isinstance(request, dict) and "messages" in request:  # OpenAI's preference format
         record[field] = request["messages"]
-        record.update({"tools": request["tools"]} if request.get("tools") else {})
+        if request.get("tools"):
+            record["tools"] = request["tools"]
     if _holds_messages(record.require(field), may_be_serialized=True):
         return mask_answers(parse_messages(record, field))
     names = (field, *INPUT_FIELDS) if field == "problem" else PROMPT_FIELDS + INPUT_FIELDS
@@ -182,14 +190,20 @@ def _select_pair(record: Record) -> tuple[str, str]:
         return "problem", _select_field(record, ("solution", *ANSWER_FIELDS), "solution")
     default = find_field(record, ("input",)) or ("instruction" if "output" in record else "prompt")
     prompt = _select_field(record, PROMPT_FIELDS, default)
-    default = "solution" if "solution" in record else "completion" if prompt == "prompt" else "output"
+    if "solution" in record:
+        default = "solution"
+    elif prompt == "prompt":
+        default = "completion"
+    else:
+        default = "output"
     return prompt, _select_field(record, ANSWER_FIELDS, default)
 
 
 def _holds_messages(value: Any, may_be_serialized: bool) -> bool:
     """Return whether a value is a list of messages. A table stores such a list as a string."""
     if may_be_serialized and isinstance(value, str) and SERIALIZED_OBJECTS.match(value):
-        if (items := deserialize(value)) is value:  # a damaged list is reported, not trained on as text
+        items = deserialize(value)
+        if items is value:  # a damaged list is reported, not trained on as text
             return bool(PRINTED_MESSAGES.fullmatch(value))
         return _holds_messages(items, False) and all(item.keys() >= {"role", "content"} for item in items)
     return isinstance(value, list) and all(isinstance(item, dict) for item in value)
@@ -223,7 +237,7 @@ def parse_messages(record: Record, field: str) -> list[Message]:
     items = parse_list(record, field, record.require(field))
     for index, item in enumerate(items):
         place = f"{field}[{index}]"
-        if isinstance(item, dict) and not find_field(item, ("role", "from")) and item.keys() >= {"human", "assistant"}:
+        if _is_turn(item):
             messages += _parse_turn(record, place, item)
             continue
         message, *others = (parse_message(record, place, each) for each in _split_tool_results(item))
@@ -235,6 +249,11 @@ def parse_messages(record: Record, field: str) -> list[Message]:
         else:
             messages += [message, *others]
     return messages
+
+
+def _is_turn(item: Any) -> bool:
+    """Return whether an item is ms-swift's object with a prompt and its answer, instead of a message."""
+    return isinstance(item, dict) and item.keys() >= {"human", "assistant"} and not find_field(item, ("role", "from"))
 
 
 def _split_tool_results(item: Any) -> list[Any]:
@@ -313,16 +332,19 @@ def get_speaker(item: Message) -> str:
 
 def parse_message(record: Record, field: str, item: Any) -> Message:
     """Return one normalized message. `field` is its path in errors."""
-    if not isinstance(item, dict) or not (role_key := find_field(item, ("role", "from"))):
+    role_key = find_field(item, ("role", "from")) if isinstance(item, dict) else None
+    if not role_key:
         raise record.reject(field, item, '{"role": ..., "content": ...}')
-    if (speaker := get_speaker(item)) not in ROLES:
+    speaker = get_speaker(item)
+    if speaker not in ROLES:
         raise record.reject(f"{field}.{role_key}", item[role_key], "system | user | assistant | tool")
     key = _select_content_key(item, role_key)
     message: Message = {"role": ROLES[speaker]}
     content = item.get(key)
-    if calls := key if speaker in CALL_ROLES else find_field(item, ("tool_calls", "function_call")):
-        text, value = _split_call_text(content) if calls == key else (content, item[calls])
-        message["tool_calls"] = _parse_calls(record, f"{field}.{calls}", value)
+    calls_key = key if speaker in CALL_ROLES else find_field(item, ("tool_calls", "function_call"))
+    if calls_key:
+        text, value = _split_call_text(content) if calls_key == key else (content, item[calls_key])
+        message["tool_calls"] = _parse_calls(record, f"{field}.{calls_key}", value)
         content = "" if text is None else text
     if message["role"] == "tool" and isinstance(content, dict):
         content = json.dumps(content, ensure_ascii=False, default=str)
@@ -349,7 +371,8 @@ def _split_call_text(value: Any) -> tuple[str, Any]:
     """Return the text and the calls of a `function_call` message, which LLaMA-Factory lets start with reasoning."""
     if not isinstance(value, str) or value.lstrip().startswith(("{", "[")):
         return "", value
-    end = block.end() if (block := INLINE_REASONING.match(value)) else 0
+    reasoning = INLINE_REASONING.match(value)
+    end = reasoning.end() if reasoning else 0
     if calls := TAGGED_CALL.findall(value, end):
         items = [deserialize(call.strip()) for call in calls]
         text = value[:end] + TAGGED_CALL.sub("", value[end:])
@@ -358,8 +381,9 @@ def _split_call_text(value: Any) -> tuple[str, Any]:
 
 
 def _add_answer_options(record: Record, field: str, message: Message, item: Message) -> None:
-    if (name := find_field(item, ("weight", "train", "loss"))) and item[name] not in (0, 1):
-        raise record.reject(f"{field}.{name}", item[name], "0 | 1")
+    flag = find_field(item, ("weight", "train", "loss"))
+    if flag and item[flag] not in (0, 1):
+        raise record.reject(f"{field}.{flag}", item[flag], "0 | 1")
     message["weight"] = read_flags(record, field, item, (*ANSWER_KEYS, _select_content_key(item, "role")))
     if name := find_field(item, REASONING_KEYS):
         _add_reasoning(message, record.convert_text(f"{field}.{name}", item[name]))
@@ -373,6 +397,7 @@ def _add_reasoning(message: Message, text: str) -> None:
 def _add_parts(record: Record, field: str, message: Message, parts: list[Any]) -> None:
     """Concatenate the text parts, since most templates would drop or misprint a list, and note the masked ones."""
     is_answer = message["role"] == "assistant"
+    supported = TEXT_PARTS + ANSWER_PARTS if is_answer else TEXT_PARTS
     texts = []
     masked = []
     end = 0
@@ -381,13 +406,14 @@ def _add_parts(record: Record, field: str, message: Message, parts: list[Any]) -
         place = f"{field}[{index}]"
         kind = part.get("type", "text")
         key = "value" if "value" in part and part.get("text") is None else "text"
-        if kind not in TEXT_PARTS + ANSWER_PARTS * is_answer:
+        if kind not in supported:
             raise record.reject(f"{place}.type", kind, Reason.of("text_expects_no_media"))
         key = "thinking" if kind == "thinking" else key
         is_trained = not is_answer or read_flags(record, place, part, ("type", key, *PART_KEYS.get(kind, ())))
         if kind in TEXT_PARTS:
             texts.append(record.convert_text(f"{place}.{key}", part.get(key)))
-            masked += [(end, end + len(texts[-1]))] * (not is_trained)
+            if not is_trained:
+                masked.append((end, end + len(texts[-1])))
             end += len(texts[-1])
         elif not is_trained:
             raise ProgramError(Reason.of("text_flags_differ", where=record.location, field=place))
@@ -397,7 +423,7 @@ def _add_parts(record: Record, field: str, message: Message, parts: list[Any]) -
             path, value = (place, _convert_tool_use(part)) if kind == "tool_use" else (f"{place}.{key}", part.get(key))
             message["tool_calls"] = message.get("tool_calls", []) + _parse_calls(record, path, value)
     message["content"] = "".join(texts)
-    if len(masked) == len(parts) > 0:
+    if masked and len(masked) == len(parts):
         message["weight"] = False
     elif masked:
         message["masked"] = masked

@@ -16,7 +16,8 @@ MAX_LISTED_RANGES = 200
 def is_bad_record(error: ProgramError) -> bool:
     """Return whether an error of parsing or rendering a record is that record's fault."""
     reason = Reason.from_error(error)
-    return bool(reason.parts and "where" in reason.parts["values"]) and not kinds_in(reason) & NEVER_SKIPPED
+    names_record = bool(reason.parts and "where" in reason.parts["values"])
+    return names_record and not kinds_in(reason) & NEVER_SKIPPED
 
 
 @dataclass(slots=True)

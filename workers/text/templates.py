@@ -63,7 +63,7 @@ def select_template(template: str | None, own: Mapping[str, str], has_tools: boo
     if name in own:
         return own[name]
     if name in BUILT_IN:
-        return "{{ bos_token }}" * adds_bos + BUILT_IN[name]
+        return "{{ bos_token }}" + BUILT_IN[name] if adds_bos else BUILT_IN[name]
     if _is_source(name):
         return name
     choices = ", ".join([*own, *BUILT_IN])

@@ -36,14 +36,15 @@ class OrderedPool(ThreadPoolExecutor):
         if self.threads == 1:
             yield from chain.from_iterable(items for _, items in tasks)
             return
-        pending = deque[Future[list[T]]]()
-        batch = list[Iterable[T]]()
+        pending: deque[Future[list[T]]] = deque()
+        batch: list[Iterable[T]] = []
         total = 0
         failure = None
         try:
             for size, items in tasks:
                 batch.append(items)
-                if (total := total + max(size, MIN_TASK_CHARACTERS)) >= BATCH_CHARACTERS:
+                total += max(size, MIN_TASK_CHARACTERS)
+                if total >= BATCH_CHARACTERS:
                     pending.append(self.submit(list, chain(*batch)))
                     batch = []
                     total = 0

@@ -47,8 +47,9 @@ class Tokenizer:
     """The pipeline in tokenizer.json, with the model's special tokens and chat templates."""
 
     def __init__(self, folder: Path | None) -> None:
-        if folder is None or not (path := folder / "tokenizer.json").is_file():
+        if folder is None or not (folder / "tokenizer.json").is_file():
             raise ProgramError(Reason.of("text_no_tokenizer", folder=str(folder)))
+        path = folder / "tokenizer.json"
         library = import_library("tokenizers")
         source = read_source(path)
         if not library.__version__.startswith("0."):  # 1.0 has no character offsets
@@ -56,8 +57,9 @@ class Tokenizer:
             raise ProgramError(Reason.of("text_library", package="tokenizers<1", why=why))
         with reading(path, Exception):  # the library raises no narrower type
             self._backend = library.Tokenizer.from_str(source)
-        with reading(path := folder / "tokenizer_config.json", KeyError, TypeError, ValueError, AttributeError):
-            config = _read_config(path)
+        config_path = folder / "tokenizer_config.json"
+        with reading(config_path, KeyError, TypeError, ValueError, AttributeError):
+            config = _read_config(config_path)
             self.templates = load_templates(folder, config)
             self.special_tokens = _read_special_tokens(folder, config)
             for _, token in sorted(config.get("added_tokens_decoder", {}).items(), key=lambda item: int(item[0])):
@@ -127,9 +129,10 @@ def _split_segments(chunks: Iterable[str]) -> Iterator[str]:
     """Regroup text into segments whose boundaries do not depend on the chunks, and thus on the file's encoding."""
     pending = ""
     for chunk in chunks:
-        pending = pending + chunk
+        pending += chunk
         start = 0
-        while len(pending) > (limit := start + SEGMENT_CHARACTERS):
+        while len(pending) > start + SEGMENT_CHARACTERS:
+            limit = start + SEGMENT_CHARACTERS
             matches = (pattern.match(pending, start, limit) for pattern in SEGMENT_ENDS)
             end = next((match.end() for match in matches if match), limit)
             yield pending[start:end]

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from workers.common.storage.index import TensorSpec, build_header
 from workers.common.storage.interface import Chunk
 
+# Protobuf wire types.
 VARINT = 0
 LENGTH_DELIMITED = 2
-"""Protobuf wire types."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,4 +49,6 @@ def _encode_field(number: int, content: bytes, following: int = 0) -> bytes:
 
 def _encode_varint(number: int) -> bytes:
     high, low = divmod(number, 0x80)
-    return bytes([low | 0x80]) + _encode_varint(high) if high else bytes([low])
+    if not high:
+        return bytes([low])
+    return bytes([low | 0x80]) + _encode_varint(high)

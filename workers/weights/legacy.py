@@ -19,13 +19,14 @@ LOSS_SCALE = "scale_sense"
 def infer_program_index(shapes: Mapping[str, Shape]) -> WeightIndex:
     """Recognize slices, which are stored as NAME.OFFSET. Raises ExportError if the slice axis is ambiguous."""
     origins = {key: Origin(key) for key in shapes if "/" not in key}
-    groups = defaultdict[str, dict[int, Shape]](dict)
+    groups: defaultdict[str, dict[int, Shape]] = defaultdict(dict)
     for key in origins:
         name, _, offset = key.rpartition(".")
         if name and offset.isdecimal() and offset == str(int(offset)):
             groups[name][int(offset)] = shapes[key]
     for name, group in groups.items():
-        if not (axes := _find_tiled_axes(group)) or _is_parameter_list(name, group, shapes):
+        axes = _find_tiled_axes(group)
+        if not axes or _is_parameter_list(name, group, shapes):
             continue
         axis = axes[0] if len(axes) == 1 or len(group) == 1 else _choose_axis(name, shapes)
         whole = (*group[0][:axis], sum(shape[axis] for shape in group.values()), *group[0][axis + 1 :])
@@ -72,15 +73,15 @@ def infer_script_index(keys: Collection[str], *, uses_model: bool) -> WeightInde
 
     `uses_model`: the cells come from Model.train, as network, optimizer and training wrapper.
     """
-    cells = defaultdict[int, dict[str, str]](dict)
+    cells: defaultdict[int, dict[str, str]] = defaultdict(dict)
     for key in keys:
         number, separator, name = key.partition("/")
         if not separator:
             cells[0][key] = key
         elif number.isdecimal():
             cells[int(number)][name] = key
-    networks = list[Origins]()
-    earlier = dict[str, str]()
+    networks: list[Origins] = []
+    earlier: dict[str, str] = {}
     for index in sorted({0, *cells}):
         own = cells[index]
         following = cells[index + 1]
@@ -97,4 +98,6 @@ def _is_network(names: Collection[str], following: Collection[str], *, uses_mode
     if OPTIMIZER_STEP in names:
         # Unlike an optimizer, a TrainOneStepCell has both NAME and its optimizer state, such as moment1.NAME.
         return any(name.partition(".")[2] in names for name in names)
-    return LOSS_SCALE not in names and (not uses_model or OPTIMIZER_STEP in following)
+    if LOSS_SCALE in names:
+        return False
+    return not uses_model or OPTIMIZER_STEP in following

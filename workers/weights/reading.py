@@ -50,7 +50,7 @@ class Weights:
 
     def open_cell(self, origins: Origins) -> dict[str, LazyTensor]:
         """Return one cell's whole parameters by name."""
-        parameters = defaultdict[str, dict[str, Origin]](dict)
+        parameters: defaultdict[str, dict[str, Origin]] = defaultdict(dict)
         for key, origin in origins.items():
             parameters[origin.name][key] = origin
         return {name: self._merge(name, parts) for name, parts in parameters.items()}
@@ -91,8 +91,10 @@ def read_weights(storage: Storage, checkpoint: Checkpoint, *, raw: bool = False)
     tensors: dict[str, StoredTensor] = {}
     for piece in manifest["pieces"]:
         for key, tensor in locate_tensors(storage, piece).items():
-            # Earlier releases stored a replicated tensor once per rank.
-            if key in wanted and tensors.setdefault(key, tensor) is not tensor and not raw:
+            if key not in wanted:
+                continue
+            is_duplicate = tensors.setdefault(key, tensor) is not tensor
+            if is_duplicate and not raw:  # earlier releases stored a replicated tensor once per rank
                 check_equal(key, [open_tensor(storage, tensors[key]), open_tensor(storage, tensor)])
     marked = {key for key, origin in _read_origins(manifest).items() if origin.is_compact}
     half_stored = {tensor for key, tensor in tensors.items() if key in marked and tensor.spec.dtype in HALF_TYPES}
@@ -117,14 +119,14 @@ def measure_weights(checkpoint: Checkpoint) -> int:
 
 def hash_weights(storage: Storage, checkpoint: Checkpoint) -> str:
     """Return the `weights_sha256` of a program's checkpoint."""
-    total = hashlib.sha256()
+    hasher = hashlib.sha256()
     weights = read_weights(storage, checkpoint, raw=True)
     for key in sorted(weights.tensors):
         tensor = weights.open_key(key)
-        total.update(encode_hash_prefix(key, tensor.spec.dtype, tensor.spec.shape))
+        hasher.update(encode_hash_prefix(key, tensor.spec.dtype, tensor.spec.shape))
         for chunk in explain_errors(tensor.read_chunks()):
-            total.update(chunk)
-    return total.hexdigest()
+            hasher.update(chunk)
+    return hasher.hexdigest()
 
 
 def write_files(folder: Path, files: Mapping[str, Iterable[Chunk]]) -> None:
@@ -220,7 +222,7 @@ def _upcast_bytes(data: NDArray[np.uint8], stored: str, dtype: str) -> NDArray[n
 
 
 def _hash_values(tensor: LazyTensor) -> bytes:
-    total = xxhash.xxh3_128()
+    hasher = xxhash.xxh3_128()
     for chunk in tensor.read_chunks():
-        total.update(chunk)
-    return total.digest()
+        hasher.update(chunk)
+    return hasher.digest()

@@ -37,7 +37,9 @@ def read_chunks(path: Path, *, is_probe: bool = False) -> Iterator[str]:
             where = locate(path.name, line + text.count("\n", 0, text.index(INVALID)))
             raise ProgramError(Reason.of("text_encoding", where=where, encoding=encoding.removesuffix("-sig").upper()))
         line += text.count("\n")
-        if text := text if index else text.lstrip("\ufeff"):
+        if index == 0:
+            text = text.lstrip("\ufeff")
+        if text:
             yield text
 
 
@@ -50,7 +52,7 @@ def read_lines(path: Path, *, is_probe: bool = False) -> Iterator[str]:
         for line in lines:
             yield f"{pending}{line}\n"
             pending = ""
-            number = number + 1
+            number += 1
         pending += rest
         check_record_size(len(pending), path.name, number)
     if pending:

@@ -28,7 +28,8 @@ class HeaderRow:
 def read_table(path: Path, known: Collection[str]) -> Iterator[Record]:
     """Yield the rows below the header, which is recognized by the `known` column names in lowercase."""
     csv.field_size_limit(max(csv.field_size_limit(), MAX_RECORD_CHARACTERS))
-    if (header := _find_header(path, known)) is None:
+    header = _find_header(path, known)
+    if header is None:
         return
     names = header.names
     if repeated := [name for name in names if name and names.count(name) > 1]:
@@ -71,13 +72,14 @@ def _find_header(path: Path, known: Collection[str]) -> HeaderRow | None:
 
 
 def _is_title(row: HeaderRow, header: HeaderRow) -> bool:
-    width = sum(map(bool, row.names))
-    return width < max(2, len(header.names)) or row.names[0].startswith("#") or row.delimiter != header.delimiter
+    is_narrower = sum(map(bool, row.names)) < max(2, len(header.names))
+    return is_narrower or row.names[0].startswith("#") or row.delimiter != header.delimiter
 
 
 def _parse_header(number: int, line: str, delimiter: str) -> HeaderRow:
     names = _strip_cells(next(csv.reader([line], delimiter=delimiter, skipinitialspace=True)))
-    return HeaderRow(number, delimiter, names, 0 < line.count(delimiter) == line.count(f"{delimiter} "))
+    is_padded = 0 < line.count(delimiter) == line.count(f"{delimiter} ")
+    return HeaderRow(number, delimiter, names, is_padded)
 
 
 def _strip_cells(cells: list[str]) -> list[str]:
@@ -110,10 +112,16 @@ def _has_literal_quotes(path: Path, header: HeaderRow) -> bool:
     if header.delimiter != "\t":
         return False
     for line in islice(read_lines(path, is_probe=True), header.line, None):
-        for cell in _strip_cells(line.split("\t")) if '"' in line else ():
-            inner = cell[1:-1]
-            if '"' in cell and (cell[0] != '"' or '"' in cell[1:].replace('""', "").removesuffix('"')):
+        if '"' not in line:
+            continue
+        for cell in _strip_cells(line.split("\t")):
+            if '"' not in cell:
+                continue
+            has_lone_inner_quote = '"' in cell[1:].replace('""', "").removesuffix('"')
+            if not cell.startswith('"') or has_lone_inner_quote:
                 return True
-            if cell.startswith('"') and ('""' in inner or cell.count('"') % 2):
+            has_doubled_quote = '""' in cell[1:-1]
+            continues_on_next_line = cell.count('"') % 2 == 1
+            if has_doubled_quote or continues_on_next_line:
                 return False
     return False

@@ -71,7 +71,8 @@ def detect_format(path: Path, known: Collection[str] = ()) -> str:
         return "json"
     names = [name.strip('" ') for name in re.split(f"[{DELIMITERS}]", start.partition("\n")[0].lower())]
     is_prose = any(name.count(" ") > 1 for name in names) or bool(MARKDOWN_TABLE.match(start))
-    if SUFFIXES.get(suffix) == "table" or (sum(name in known for name in names) >= 2 and not is_prose):
+    has_header = sum(name in known for name in names) >= 2 and not is_prose
+    if SUFFIXES.get(suffix) == "table" or has_header:
         return "table"
     if suffix not in SUFFIXES:
         raise ProgramError(Reason.of("text_format", file=path.name, format=repr(suffix)))
@@ -103,7 +104,8 @@ def scan_file(path: Path, fields: Collection[str]) -> Iterator[Record]:
     with reading(path):
         for record in _open_reader(path, known):
             for name in [name for name in record if name not in fields]:
-                if (field := known.get(name.strip().lower())) and field not in record:
+                field = known.get(name.strip().lower())
+                if field and field not in record:
                     record[field] = record.pop(name)
             yield record
     if record is None:

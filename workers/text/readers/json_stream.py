@@ -112,7 +112,8 @@ class JsonStream:
                 return DECODER.raw_decode(self._buffer, self.position)
             except json.JSONDecodeError as error:
                 is_at_end = error.pos + MAX_LITERAL_CHARACTERS >= len(self._buffer)
-                if not ((is_at_end or error.msg.startswith("Unterminated")) and self._refill()):
+                may_be_incomplete = is_at_end or error.msg.startswith("Unterminated")
+                if not (may_be_incomplete and self._refill()):
                     raise self._reject(error.msg.removesuffix(" at"), error.pos) from None
             except (RecursionError, ValueError) as error:
                 raise self._reject(str(error), self.position) from None

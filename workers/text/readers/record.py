@@ -87,7 +87,8 @@ class Record(dict[str, Any]):
         if is_missing(value) or not isinstance(value, str | int | float):
             raise self.reject(field, value, Reason.of("text_expects_string"))
         text = str(value)
-        if not text.isascii() and (match := SURROGATE.search(text)):
+        match = None if text.isascii() else SURROGATE.search(text)
+        if match:
             raise ProgramError(Reason.of("text_surrogate", where=self.location, field=field, value=ascii(match[0])))
         return text
 

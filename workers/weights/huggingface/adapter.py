@@ -164,7 +164,8 @@ class _Reader:
         for module, shape in matrices.items():
             if ".experts." in module and not has_expert_modules:
                 continue
-            if self._config.targets_parameter(parameter := self._rename(f"{module}.weight")):
+            parameter = self._rename(f"{module}.weight")
+            if self._config.targets_parameter(parameter):
                 yield module, self._take_update(module, parameter, shape)
             elif self._config.targets_module(self._rename(module)):
                 yield module, self._take_update(module, self._rename(module), shape)
@@ -190,7 +191,9 @@ class _Reader:
         downs = whole.down.reshape(stack.experts, -1, width)
         ups = whole.up.reshape(count, height, -1, stack.experts)
         for slot, used in enumerate(_assign_ranks(ups)):
-            for expert in range(stack.experts) if used.any() else ():
+            if not used.any():
+                continue
+            for expert in range(stack.experts):
                 update = Update(downs[expert, used], ups[slot, :, :, expert][:, used], whole.scale)
                 yield modules[expert * count + slot], update
 
@@ -202,7 +205,8 @@ class _Reader:
 
     def _take(self, name: str, shape: tuple[int, ...]) -> FileTensor:
         key = self._get_key(name)
-        if (tensor := self._tensors.pop(key, None)) is None:
+        tensor = self._tensors.pop(key, None)
+        if tensor is None:
             raise ProgramError(Reason.of("generate_adapter", name=key))
         is_float = tensor.dtype in STORAGE_TYPES and "float" in tensor.dtype
         if tensor.shape != shape or not is_float:

@@ -86,7 +86,8 @@ class AdapterConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return _is_selected(self.target_parameters, name)
 
     def _transforms_layer(self, module: str) -> bool:
-        if not (layers := _as_list(self.layers_to_transform)):
+        layers = _as_list(self.layers_to_transform)
+        if not layers:
             return True
         patterns = _as_list(self.layers_pattern or "[^.]*")
         matches = (re.search(rf"(^|\.)({pattern})\.(?P<layer>\d+)\.", module) for pattern in patterns)
@@ -116,7 +117,8 @@ def read_json(path: Path) -> dict[str, Any]:
 def _is_without_effect(name: str, value: Any) -> bool:
     """Return whether a setting is inert or unset. peft saves each of its variants, as null or false if it is off."""
     is_off = value is False or value in ({}, [])
-    return name in INERT or value is None or (is_off and name not in AdapterConfig.__struct_fields__)
+    is_unused_variant = is_off and name not in AdapterConfig.__struct_fields__
+    return name in INERT or value is None or is_unused_variant
 
 
 def _is_selected(selector: str | list[str], name: str) -> bool:

@@ -48,9 +48,10 @@ class Stack:
 def find_stacks(shapes: Mapping[str, tuple[int, ...]]) -> list[Stack]:
     """Return the stacked parameters that transformers has for these weights, however they are stored."""
     stacks = []
-    matrices = defaultdict[tuple[str, str], list[tuple[int, ...]]](list)
+    matrices: defaultdict[tuple[str, str], list[tuple[int, ...]]] = defaultdict(list)
     for name, shape in shapes.items():
-        if (match := STACKED_NAME.fullmatch(name)) and len(shape) == 3:
+        match = STACKED_NAME.fullmatch(name)
+        if match and len(shape) == 3:
             stacks.append(Stack(match[1], match[2], shape[0], (shape[1] // len(PROJECTIONS[match[2]]), shape[2])))
         elif match := EXPERT_WEIGHT.fullmatch(name):
             matrices[match[1], match[3].replace("gate", "gate_up")].append(shape)
@@ -77,7 +78,7 @@ def stack_factors(stack: Stack, tensors: Mapping[str, LazyTensor]) -> tuple[Lazy
     downs, ups = ([tensors[f"{name}.lora_{factor}.weight"] for name in adapted.values()] for factor in "AB")
     if len(adapted) != len(slots) * stack.experts or len({item.spec for item in downs}) > 1:
         raise ExportError(Reason.of("export_uneven_experts", module=stack.parent))
-    (height, width) = stack.matrix_shape
+    height, width = stack.matrix_shape
     total_rank = len(downs) * downs[0].spec.shape[0]
     return (
         LazyTensor(TensorSpec("float32", (total_rank, width)), partial(_concatenate_downs, downs)),

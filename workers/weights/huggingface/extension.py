@@ -72,13 +72,13 @@ def fetch_parts(
     """Return a base model and an adapter. Without `revision`, a base that the adapter names has the adapter's."""
     if not adapter:
         return source.fetch(model, revision, weights=weights), None
-    found = source.fetch(adapter, weights=weights, accepts_adapter=True)
-    if not (found.folder / ADAPTER_CONFIG).is_file():
-        raise ProgramError(Reason.of("adapter_no_config", adapter=found.name))
-    config = read_adapter_config(found.folder)
+    adapter_model = source.fetch(adapter, weights=weights, accepts_adapter=True)
+    if not (adapter_model.folder / ADAPTER_CONFIG).is_file():
+        raise ProgramError(Reason.of("adapter_no_config", adapter=adapter_model.name))
+    config = read_adapter_config(adapter_model.folder)
     if config.base_model_name_or_path == str(model) and not Path(model).is_absolute():
         revision = revision or config.revision
-    return source.fetch(model, revision, weights=weights), found
+    return source.fetch(model, revision, weights=weights), adapter_model
 
 
 def extend_model(
@@ -90,8 +90,8 @@ def extend_model(
     tokens: Sequence[str],
 ) -> ExtendedModel:
     """See Context.pretrained. Raises ProgramError."""
-    base, found = fetch_parts(source, model, revision, adapter)
-    adapter_folder = found.folder if found else None
+    base, adapter_model = fetch_parts(source, model, revision, adapter)
+    adapter_folder = adapter_model.folder if adapter_model else None
     inputs = [*list_model_files(base.folder, adapter_folder).values(), base.folder / "config.json"]
     if adapter_folder:
         inputs += [adapter_folder / ADAPTER_CONFIG, adapter_folder / ADAPTER_WEIGHTS]
@@ -101,7 +101,7 @@ def extend_model(
     key = {"version": CACHE_VERSION, "names": [path.name for path in inputs], "base": stamps, "tokens": list(tokens)}
     folder = open_cache("model", inputs, key, partial(_write_model, base.folder, adapter_folder, tokens))
     extension = msgspec.json.decode((folder / SUMMARY).read_bytes(), type=Extension)
-    return ExtendedModel(folder, base.name, base.revision, extension, compare_base(base, found))
+    return ExtendedModel(folder, base.name, base.revision, extension, compare_base(base, adapter_model))
 
 
 def compare_base(base: PretrainedModel, adapter: PretrainedModel | None) -> tuple[Reason, ...]:
@@ -143,9 +143,11 @@ def _write_model(base: Path, adapter_folder: Path | None, tokens: Sequence[str],
     embedding = find_embedding(stored)
     changed = {name: _open_stored(tensor) for name, tensor in replaced.items()}
     if new_ids := write_tokenizer(folder, base, adapter_folder, tokens):
-        changed |= {name: _add_rows(stored[name], new_ids) for name in ([embedding] if is_tied else [embedding, HEAD])}
+        tables = [embedding] if is_tied else [embedding, HEAD]
+        changed |= {name: _add_rows(stored[name], new_ids) for name in tables}
     extension = _summarize(adapter, [*changed], has_new_tokens=bool(new_ids), tied=embedding if is_tied else None)
-    for module, update in adapter.updates.items() if adapter else ():
+    updates = adapter.updates if adapter else {}
+    for module, update in updates.items():
         factors = map(_open_array, (update.down, update.up))
         changed |= {f"{module}.{name}": factor for name, factor in zip(FACTORS, factors, strict=True)}
     shards = {name: str(tensor.path.absolute()) for name, tensor in stored.items()}

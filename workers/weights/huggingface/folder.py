@@ -35,7 +35,8 @@ def encode_folder(
 ) -> dict[str, Iterable[Chunk]]:
     """Return the chunks of each file by name. Raises ExportError if the job does not support the format."""
     job = checkpoint.manifest["job"]
-    if (metadata := load_metadata(storage, job)) is None:
+    metadata = load_metadata(storage, job)
+    if metadata is None:
         raise ExportError(Reason.of("export_undeclared", job=job))
     weights = read_weights(storage, checkpoint)
     convert = _build_adapter if format == "peft" else _build_model
@@ -53,7 +54,8 @@ def encode_folder(
 
 def check_rounding(storage: Storage, checkpoint: Checkpoint, format: ModelFormat | None) -> list[Reason]:
     """Return a warning if bfloat16 removes much of the change from the job's base model."""
-    if (metadata := load_metadata(storage, checkpoint.manifest["job"])) is None:
+    metadata = load_metadata(storage, checkpoint.manifest["job"])
+    if metadata is None:
         return []
     weights = read_weights(storage, checkpoint)
     trained = weights.open_cell(weights.index.networks[weights.index.main])
@@ -116,7 +118,8 @@ def _build_adapter(tensors: Tensors, metadata: ModelMetadata) -> tuple[Tensors, 
         raise ExportError(Reason.of("export_incomplete_adapter", names=", ".join(metadata.changes[:MAX_NAMED])))
     adapter, config = extract_adapter(tensors, metadata.lora_alpha, metadata.modules_to_save)
     base = {"base_model_name_or_path": metadata.base, "revision": metadata.revision}
-    if is_multimodal(tensors) and (classes := metadata.config.get("architectures")):
+    classes = metadata.config.get("architectures")
+    if classes and is_multimodal(tensors):
         # Without this, peft's auto classes load the language model alone, whose weights have other names.
         config["auto_mapping"] = {"base_model_class": classes[0], "parent_library": "transformers"}
     return adapter, config | base | {"task_type": "CAUSAL_LM" if is_causal_lm(metadata.config) else None}

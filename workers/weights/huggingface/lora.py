@@ -1,5 +1,6 @@
 """LoRA weights in an export: merged into the base weights while streaming, or split off as a peft adapter."""
 
+import math
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -97,7 +98,9 @@ def map_saved_weights(names: Iterable[str], modules: Sequence[str]) -> dict[str,
     prefixes = tuple(f"{module}." for module in modules)
     saved = {name: name for name in names if name.startswith(prefixes)}
     embedding = next((name for name in EMBEDDINGS if name in saved), None)
-    return {HEAD: embedding} | saved if embedding and HEAD.startswith(prefixes) else saved
+    if embedding and HEAD.startswith(prefixes):
+        return {HEAD: embedding} | saved
+    return saved
 
 
 def _get_alpha(alpha: Alpha, module: str) -> float:
@@ -127,7 +130,7 @@ def _extract_experts(
 ) -> tuple[Tensors, Json]:
     """Return the factors of stacked experts, and the `LoraConfig` fields that keep each expert's scale."""
     targets = [stack.name for stack in stacks]
-    factors = dict[str, LazyTensor]()
+    factors: dict[str, LazyTensor] = {}
     stacked_ranks = {}
     alphas = {}
     for stack in stacks:
@@ -160,6 +163,7 @@ def _add_update(weight: LazyTensor, tensors: Tensors, module: str, alpha: Alpha)
         values = np.frombuffer(chunk, weight.spec.dtype)
         row, column = divmod(position, width)
         position += values.size
-        update = (left[row : -(-position // width)] @ down).ravel()[column : column + values.size]
+        end_row = math.ceil(position / width)
+        update = (left[row:end_row] @ down).ravel()[column : column + values.size]
         update += values
         yield update.astype(values.dtype).view(np.uint8).data

@@ -91,7 +91,8 @@ class PendingMetadata:
 
     def store(self, storage: Storage, job: str) -> None:
         """Store the metadata with the job, unless another rank has done so."""
-        if self.is_correction and (stored := load_metadata(storage, job)) and stored.config != self.metadata.config:
+        stored = load_metadata(storage, job) if self.is_correction else None
+        if stored and stored.config != self.metadata.config:
             storage.delete(_get_key(job))
         if storage.size(_get_key(job)) is None:
             store_copies(storage, job, self.folder, self.metadata.copied)
@@ -116,14 +117,15 @@ def resolve_metadata(declared: HuggingFace, names: Collection[str], changed: Col
     else:
         check_tied_head(folder, original, declared.config)
     changes = [f"config.{key}" for key, value in config.items() if original.get(key) != value]
-    saved = _check_saved_modules(names, whole := tuple(declared.modules_to_save))
+    saved_modules = tuple(declared.modules_to_save)
+    saved = _check_saved_modules(names, saved_modules)
     changes += sorted(name for name in changed if not find_modules([name]) and name not in saved)
     files = _build_generation_config(folder, config, declared.stop_tokens)
     files |= _build_tokenizer_files(folder, declared.chat_template)
     alpha = _resolve_alpha(declared.lora_alpha, modules)
     digest = None if declared.data_digest is None else str(declared.data_digest)
     copied = find_copied_tensors(folder, names)
-    metadata = ModelMetadata(str(base), revision, config, digest, alpha, tuple(changes), files, whole, copied)
+    metadata = ModelMetadata(str(base), revision, config, digest, alpha, tuple(changes), files, saved_modules, copied)
     return PendingMetadata(metadata, folder, changed=tuple(changed))
 
 
@@ -149,7 +151,9 @@ def _check_saved_modules(names: Collection[str], modules: Sequence[str]) -> Coll
 def drop_unused_theta(declared: HuggingFace, code: Path) -> HuggingFace:
     """Remove an override of `rope_theta` that a stored copy of the first fine-tuning program does not train with."""
     settings = code / "settings.py"
-    if "rope_theta" not in declared.config or not settings.is_file() or SHALLOW_MERGE not in settings.read_bytes():
+    if "rope_theta" not in declared.config:
+        return declared
+    if not settings.is_file() or SHALLOW_MERGE not in settings.read_bytes():
         return declared
     config = _read_json(declared.locate_base()[0] / "config.json") | dict(declared.config)
     if (config.get("rope_scaling") or config.get("rope_parameters") or {}).get("rope_theta") is None:
@@ -160,9 +164,11 @@ def drop_unused_theta(declared: HuggingFace, code: Path) -> HuggingFace:
 def load_metadata(storage: Storage, job: str) -> ModelMetadata | None:
     """Return the job's metadata, or None if its program declares none or has not started."""
     data = storage.read(_get_key(job))
+    if data is None:
+        return None
     try:
-        metadata = None if data is None else msgspec.msgpack.decode(data, type=ModelMetadata)
-        for name in metadata.files if metadata else ():
+        metadata = msgspec.msgpack.decode(data, type=ModelMetadata)
+        for name in metadata.files:
             check_name(name)
     except (msgspec.DecodeError, BundleError) as error:
         raise StorageError(Reason.of("refused_read", key=_get_key(job), why=error)) from error
@@ -213,7 +219,8 @@ def _override_config(original: Json, overrides: Json) -> Json:
     # transformers repeats these settings in other fields, which must agree.
     if "num_hidden_layers" in overrides and config.get("layer_types"):
         config["layer_types"] = config["layer_types"][: config["num_hidden_layers"]]
-    if "rope_theta" in overrides and (rope := config.get("rope_parameters")):
+    rope = config.get("rope_parameters")
+    if "rope_theta" in overrides and rope:
         theta = {"rope_theta": config["rope_theta"]}
         full = rope.get("full_attention")
         config["rope_parameters"] = rope | ({"full_attention": full | theta} if full else theta)
@@ -230,7 +237,9 @@ def _build_tokenizer_files(folder: Path, chat_template: str | None) -> dict[str,
     if chat_template is not None:
         files["chat_template.jinja"] = chat_template.encode()
         config["chat_template"] = chat_template  # earlier versions of transformers read only this
-    return files | {"tokenizer_config.json": encode_json(config)} if config else files
+    if config:
+        files["tokenizer_config.json"] = encode_json(config)
+    return files
 
 
 def _build_generation_config(folder: Path, config: Json, stop_tokens: Sequence[int]) -> dict[str, bytes]:

@@ -50,7 +50,8 @@ def store_copies(storage: Storage, job: str, folder: Path, specs: Mapping[str, T
     with STARTUP.track("loading", sum(spec.nbytes for spec in specs.values())):
         # Ranks that start together take different orders, and so share the work.
         for name in random.SystemRandom().sample(list(specs), len(specs)):
-            if storage.size(key := _get_key(job, name)) is None:
+            key = _get_key(job, name)
+            if storage.size(key) is None:
                 storage.put_stream(key, _append_checksum(tensors[name].read_chunks()))
 
 
@@ -73,7 +74,8 @@ def _append_checksum(chunks: Iterator[Chunk]) -> Iterator[Chunk]:
 def _read_copy(storage: Storage, key: str, spec: TensorSpec) -> Iterator[Chunk]:
     if storage.size(key) != spec.nbytes + CHECKSUM_BYTES:
         raise CorruptFile(Reason.of("export_copy_lost", key=key))
-    storage.read_into(key, spec.nbytes, checksum := memoryview(bytearray(CHECKSUM_BYTES)))
+    checksum = memoryview(bytearray(CHECKSUM_BYTES))
+    storage.read_into(key, spec.nbytes, checksum)
     return open_tensor(storage, StoredTensor(spec, key, 0, checksum.hex())).read_chunks()
 
 

@@ -71,7 +71,8 @@ def _add_tokens(folder: Path, tokens: Sequence[str]) -> range:
             raise ProgramError(Reason.of("tokens_known", token=repr(token)))
         tokenizer.add_tokens([library.AddedToken(token, normalized=False)])
         ids.append(tokenizer.token_to_id(token))
-        if (decoded := tokenizer.decode(ids[-1:])) != token:
+        decoded = tokenizer.decode(ids[-1:])
+        if decoded != token:
             raise ProgramError(Reason.of("tokens_undecodable", token=repr(token), decoded=repr(decoded)))
     tokenizer.save(str(folder / TOKENIZER))
     if ADDED in config:

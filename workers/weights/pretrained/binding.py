@@ -49,7 +49,8 @@ def inherit_binding(part: Any, whole: Any, info: SliceInfo) -> None:
 
 def _set_binding(parameter: Any, origin: Origin) -> None:
     """Bind a parameter. Raises ProgramError if it is already bound to something else."""
-    if (earlier := get_binding(parameter)) and earlier != origin:
+    earlier = get_binding(parameter)
+    if earlier and earlier != origin:
         raise ProgramError(Reason.of("weights_bind_twice", name=origin.name, earlier=earlier.name))
     parameter.muster_binding = origin
 
@@ -67,6 +68,7 @@ def _concatenate_shapes(name: str, shapes: Sequence[tuple[int, ...]], axis: int)
     if all(-len(shape) <= axis < len(shape) for shape in shapes):
         index = axis % len(shapes[0])
         total = sum(shape[axis] for shape in shapes)
-        if len(found := {(*shape[:index], total, *shape[index + 1 :]) for shape in shapes}) == 1:
-            return found.pop()
+        joined = {(*shape[:index], total, *shape[index + 1 :]) for shape in shapes}
+        if len(joined) == 1:
+            return joined.pop()
     raise ProgramError(Reason.of("weights_bind_shapes", name=name, shapes=str(shapes), axis=axis))

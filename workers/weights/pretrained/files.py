@@ -45,13 +45,16 @@ def index_weights(paths: Iterable[Path]) -> dict[str, FileTensor]:
 
 
 def _list_tensors(path: Path) -> Iterator[tuple[str, FileTensor]]:
-    for file in _select_files(path) if path.is_dir() else [path]:
+    files = _select_files(path) if path.is_dir() else [path]
+    for file in files:
         if file.suffix.lower() != ".json":
             yield from index_file(file).items()
             continue
         shards = _read_shard_index(file)
         for shard in sorted(set(shards.values())):
-            yield from (item for item in index_file(file.parent / shard).items() if shards.get(item[0], shard) == shard)
+            for name, tensor in index_file(file.parent / shard).items():
+                if shards.get(name, shard) == shard:  # the index may select another shard's copy
+                    yield name, tensor
 
 
 def _select_files(folder: Path) -> list[Path]:

@@ -137,10 +137,13 @@ def _walk_fields(path: Path, file: BinaryIO, length: int) -> Iterator[tuple[int,
     while (position := file.tell()) < end:
         key = _read_varint(path, file)
         value = _read_varint(path, file)
-        following = file.tell() + (value if key & 7 == LENGTH_DELIMITED else 0)
-        if key == RECORD and following > end and following > path.stat().st_size:
+        wire_type = key & 7
+        following = file.tell() + (value if wire_type == LENGTH_DELIMITED else 0)
+        overruns = following > end
+        if key == RECORD and overruns and following > path.stat().st_size:
             raise make_truncation_error(path, following)
-        if not key or key & 7 not in (VARINT, LENGTH_DELIMITED) or following > end:
+        is_valid_key = key != 0 and wire_type in (VARINT, LENGTH_DELIMITED)
+        if overruns or not is_valid_key:
             raise ValueError(f"invalid record at byte {position}")
         yield key, value
         file.seek(following)
@@ -149,7 +152,8 @@ def _walk_fields(path: Path, file: BinaryIO, length: int) -> Iterator[tuple[int,
 def _read_varint(path: Path, file: BinaryIO) -> int:
     value = 0
     for shift in range(0, 70, 7):
-        if not (byte := file.read(1)):
+        byte = file.read(1)
+        if not byte:
             raise make_truncation_error(path, file.tell() + 1)
         value |= (byte[0] & 0x7F) << shift
         if byte[0] < 0x80:

@@ -65,7 +65,8 @@ class ModelSource:
                 raise ProgramError(Reason.of("hub_no_folder", model=repr(name)))
             return self._download(Repository(name, self.access), str(revision or "main"), weights, accepts_adapter)
         except (ProgramError, HubUnavailable) as error:
-            if name and (similar := _find_similar_folder(path)):
+            similar = _find_similar_folder(path) if name else None
+            if similar:
                 raise type(error)(Reason.of("hub_similar_folder", why=error, folder=similar)) from error
             raise
 

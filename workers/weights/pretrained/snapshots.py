@@ -74,7 +74,8 @@ def match_files(names: Collection[str], *patterns: str) -> list[str]:
 
 def check_model_files(model: str, names: Collection[str]) -> None:
     """Raise ProgramError if the only weights are PyTorch pickles, which can run code."""
-    if (pickles := match_files(names, *PICKLE_PATTERNS)) and not match_files(names, "*.safetensors", "*.ckpt"):
+    pickles = match_files(names, *PICKLE_PATTERNS)
+    if pickles and not match_files(names, "*.safetensors", "*.ckpt"):
         raise ProgramError(Reason.of("hub_pickle_only", model=model, file=pickles[0]))
 
 
@@ -91,7 +92,8 @@ class Repository:
 
     def resolve(self, revision: str) -> HubSnapshot:
         """Look a revision up on the hub, or in the cache if the hub is disabled or unavailable."""
-        if self.access.is_offline and (cached := self._find_cached(revision)):
+        cached = self._find_cached(revision) if self.access.is_offline else None
+        if cached:
             return cached
         try:
             snapshot = msgspec.convert(self._request(revision), HubSnapshot)
@@ -110,7 +112,8 @@ class Repository:
     def download(self, snapshot: HubSnapshot, names: Sequence[str]) -> Path:
         """Download those of the named files that are not cached, and return the snapshot's folder."""
         folder = self._root / "snapshots" / snapshot.commit
-        if not (missing := self._list_missing(snapshot, names)):
+        missing = self._list_missing(snapshot, names)
+        if not missing:
             return folder
         self._delete_abandoned()
         counted = self._measure_blobs()
@@ -118,7 +121,8 @@ class Repository:
         def report_progress() -> None:
             # The cache's growth also shows progress while another job holds the lock and downloads.
             nonlocal counted
-            if (growth := self._measure_blobs() - counted) > 0:
+            growth = self._measure_blobs() - counted
+            if growth > 0:
                 counted += growth
                 STARTUP.advance("downloading", growth)
 
@@ -128,7 +132,8 @@ class Repository:
 
     def download_licenses(self, snapshot: HubSnapshot) -> None:
         """Download the license files for exports. A failure is only a warning, so a cached model needs no hub."""
-        if not (missing := self._list_missing(snapshot, match_files(snapshot.files, *LICENSE_PATTERNS))):
+        missing = self._list_missing(snapshot, match_files(snapshot.files, *LICENSE_PATTERNS))
+        if not missing:
             return
         deadline = time.monotonic() + LICENSE_TIMEOUT_SECONDS
 
@@ -155,7 +160,9 @@ class Repository:
 
     def _record_reference(self, revision: str, commit: str) -> None:
         """Record a branch or tag for offline use, unless it already names a usable snapshot and this one is not."""
-        if revision == commit or (self._find_cached(revision) and not self._find_cached(commit)):
+        if revision == commit:
+            return
+        if self._find_cached(revision) and not self._find_cached(commit):
             return
         path = self._root / "refs" / revision
         staging = self._root / f".ref-{os.urandom(6).hex()}"

@@ -42,7 +42,8 @@ class FileTensor:
         buffer = memoryview(bytearray(BUFFER_BYTES))
         with FileIO(self.path) as file:
             for position in range(0, size, BUFFER_BYTES):
-                self._read_range(file, position, chunk := buffer[: size - position])
+                chunk = buffer[: size - position]
+                self._read_range(file, position, chunk)
                 yield chunk
 
     def read_into(self, out: NDArray[Any], axis: int = 0, offset: int = 0) -> None:
@@ -83,7 +84,7 @@ class FileTensor:
                 count = file.readinto(target[: length - position])
                 if not count:
                     raise make_truncation_error(self.path, begin + length)
-                position = position + count
+                position += count
                 target = target[count:]
             position -= length
 

@@ -38,15 +38,18 @@ def is_head_tied(folder: Path, config: Mapping[str, Any]) -> bool:
     is_declared = _declares_tying({**(config.get("text_config") or {}), **config})
     if HEAD not in tensors and not is_declared:
         raise ProgramError(Reason.of("model_missing_weight", name=HEAD, path=folder))
-    return is_declared and (HEAD not in tensors or are_equal(tensors[HEAD], tensors[find_embedding(tensors)]))
+    if not is_declared:
+        return False
+    return HEAD not in tensors or are_equal(tensors[HEAD], tensors[find_embedding(tensors)])
 
 
 def find_embedding(tensors: Mapping[str, FileTensor]) -> str:
     """Return the name of a language model's embedding. Raises ProgramError if there is none."""
-    if (name := next((name for name in EMBEDDINGS if name in tensors), None)) is None:
-        path = next((tensor.path.parent for tensor in tensors.values()), "")
-        raise ProgramError(Reason.of("model_missing_weight", name=EMBEDDINGS[0], path=path))
-    return name
+    for name in EMBEDDINGS:
+        if name in tensors:
+            return name
+    path = next((tensor.path.parent for tensor in tensors.values()), "")
+    raise ProgramError(Reason.of("model_missing_weight", name=EMBEDDINGS[0], path=path))
 
 
 def _declares_tying(config: Mapping[str, Any]) -> bool:
