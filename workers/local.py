@@ -7,6 +7,7 @@ after an aborted step.
 import argparse
 import contextlib
 import json
+import math
 import os
 import re
 import secrets
@@ -90,16 +91,18 @@ class LocalResult:
 
 def local_python(spec: JobFields, folder: Path, scratch: Path) -> str:
     """Return the interpreter for the spec's `python`, and build its environment if necessary. Raises LocalRefused."""
-    asked = spec.python or ""
+    python = spec.python or ""
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "muster"
-    if asked and not (asked.startswith("/") or (asked.endswith(".txt") and (folder / asked).is_file())):
-        raise LocalRefused(f"python is {asked!r}; give an interpreter's absolute path, or a .txt file in {folder}")
+    is_interpreter = python.startswith("/")
+    is_requirements = not is_interpreter and python.endswith(".txt") and (folder / python).is_file()
+    if python and not (is_interpreter or is_requirements):
+        raise LocalRefused(f"python is {python!r}; give an interpreter's absolute path, or a .txt file in {folder}")
     variables = spec.environment | read_secrets(spec)
     try:
         # Packages in the code folder may have been edited since the last run, so their environment is not reused.
-        if asked.endswith(".txt") and depends_on_code(folder / asked, variables):
+        if python.endswith(".txt") and depends_on_code(folder / python, variables):
             cache = scratch
-        return interpreter(asked, folder.resolve(), cache, secrets.token_hex(), variables)
+        return interpreter(python, folder.resolve(), cache, secrets.token_hex(), variables)
     except (OSError, WorkerError) as error:
         raise LocalRefused(str(error)) from error
 
@@ -191,10 +194,10 @@ class LocalRun:
 
     def _handle_records(self, rank: LocalRank, records: Sequence[Record]) -> None:
         """Show the steps that training continues without, and delete the checkpoints that a new one replaces."""
-        messages = [record for record in records if record.name_parts] if rank is self.ranks[0] else []
-        for record in messages:
-            if kind_of(Reason(record.name, record.name_parts)) in DROPPED_STEP_CODES:
-                self.wrote(0, f"Muster: {record.name}")
+        if rank is self.ranks[0]:
+            for record in records:
+                if record.name_parts and kind_of(Reason(record.name, record.name_parts)) in DROPPED_STEP_CODES:
+                    self.wrote(0, f"Muster: {record.name}")
         if any(record.kind == "checkpoint" for record in records):
             self._retire_checkpoints(rank)
 
@@ -266,10 +269,10 @@ class LocalRun:
         """Assign micro-batches to hosts, replica by replica. The last replica may be degraded."""
         if not hosts:
             return ()
-        each = self.ranks[hosts[0]].layout.network
-        shares = split_evenly(self.spec.micro_batch_count, -(-len(hosts) // each))
+        replica_ranks = self.ranks[hosts[0]].layout.network
+        shares = split_evenly(self.spec.micro_batch_count, math.ceil(len(hosts) / replica_ranks))
         return tuple(
-            Member(rank, host, self.ranks[host].report.address, *shares[rank // each])
+            Member(rank, host, self.ranks[host].report.address, *shares[rank // replica_ranks])
             for rank, host in enumerate(hosts)
         )
 
@@ -283,13 +286,17 @@ class LocalRun:
 
 def own_line(failure: Failure, folder: Path) -> str:
     """Return the innermost user frame of a traceback as a "file, line N: " prefix, or ""."""
-    own = re.findall(rf'{re.escape(str(folder))}/([^":]+)(?::|", line )(\d+)', failure.traceback)
-    return f"{own[-1][0]}, line {own[-1][1]}: " if own else ""
+    frames = re.findall(rf'{re.escape(str(folder))}/([^":]+)(?::|", line )(\d+)', failure.traceback)
+    if not frames:
+        return ""
+    file, line = frames[-1]
+    return f"{file}, line {line}: "
 
 
 def _raise_failures(ranks: Sequence[LocalRank], folder: Path) -> None:
     for number, rank in enumerate(ranks):
-        if (failure := rank.report.failure) is not None:
+        failure = rank.report.failure
+        if failure is not None:
             why = f"{own_line(failure, folder)}{failure.summary}"
             if failure.kind != "corruption":  # every rank reports a corruption, with the last trusted step
                 why = f"rank {number} failed at step {failure.step}: {why}\n{failure.traceback}"
@@ -351,9 +358,10 @@ class Progress:
         if now < self._next:
             return
         metrics = "  ".join(f"{name} {value:.4g}" for name, value in sorted(report.metrics.items()))
-        place = f"step {report.step}/{report.steps_total}  {metrics}" if report.steps_total else ""
+        position = f"step {report.step}/{report.steps_total}  {metrics}" if report.steps_total else ""
         state = report.progress.describe() if report.progress else report.state
-        if (line := f"{state}  {place}".rstrip()) != self._line:
+        line = f"{state}  {position}".rstrip()
+        if line != self._line:
             self._line = line
             self._next = now + 1.0
             print(line, file=sys.stderr)
@@ -366,17 +374,20 @@ def told(error: LocalFailed) -> str:
 
 def _archive_previous_run(scratch: Path) -> None:
     """Move a previous run's files to a subfolder, so that its checkpoints are not mistaken for the new run's."""
-    place = next(path for number in count(1) if not (path := scratch / f"earlier-{number}").exists())
+    candidates = (scratch / f"earlier-{number}" for number in count(1))
+    archive = next(path for path in candidates if not path.exists())
     for path in [*scratch.glob("storage"), *scratch.glob("rank-*"), *scratch.glob(EXPORT_FOLDER)]:
-        os.renames(path, place / path.name)
+        os.renames(path, archive / path.name)
 
 
 def _export_weights(scratch: Path, spec: dict[str, Any]) -> None:
     """Write the best or final weights to the scratch folder, as `muster export` would."""
     storage = FolderStorage(scratch / "storage")
-    if (checkpoint := find(storage, "local", find_best_step(storage, "local"))) is None:
+    checkpoint = find(storage, "local", find_best_step(storage, "local"))
+    if checkpoint is None:
         return
-    if (metadata := load_metadata(storage, "local")) is None:
+    metadata = load_metadata(storage, "local")
+    if metadata is None:
         read_weights(storage, checkpoint).save(scratch / EXPORT_FOLDER)
         return
     for format in metadata.list_formats():
@@ -427,15 +438,9 @@ def check(path: Path, changes: Sequence[str] = ()) -> Verdict:
             if read_verdicts(storage, "local"):
                 raise _Checked
 
+        folder = path if path.is_dir() else path.parent
         try:
-            ended = run_local(
-                fields,
-                path if path.is_dir() else path.parent,
-                ranks_of(fields),
-                Path(temporary),
-                show_until_checked,
-                _print_line,
-            )
+            ended = run_local(fields, folder, ranks_of(fields), Path(temporary), show_until_checked, _print_line)
             return ended.result.conformance[0]
         except (_Checked, LocalFailed):
             if verdicts := read_verdicts(storage, "local"):

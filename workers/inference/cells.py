@@ -93,5 +93,6 @@ class DecoderCache:
         _states.update({slot: create() for slot, create in self._factories.items()})
 
     def _create_cell(self, create_state: Callable[[], State], arity: int, like: int = 0) -> Stateful:
-        self._factories[slot := next(_slots)] = create_state
+        slot = next(_slots)
+        self._factories[slot] = create_state
         return Stateful(slot, _create_operator(arity, like))

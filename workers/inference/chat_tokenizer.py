@@ -65,7 +65,8 @@ class ChatTokenizer:
                 yield text
                 before = pending
                 pending = []
-        if pending and (text := text.rstrip("\N{REPLACEMENT CHARACTER}")):  # the token limit has split a character
+        text = text.rstrip("\N{REPLACEMENT CHARACTER}")  # the token limit has split a character
+        if pending and text:
             yield text
 
     def _tokenize(self, text: str) -> list[int]:

@@ -56,7 +56,9 @@ def locate_base(folder: Path, source: ModelSource) -> ModelFiles:
         name = config.base_model_name_or_path
         revision = config.revision
     elif (folder / RECORD).is_file():
-        name, revision = map(read_json(folder / RECORD).get("base", {}).get, ("name", "revision"))
+        base = read_json(folder / RECORD).get("base", {})
+        name = base.get("name")
+        revision = base.get("revision")
     if not name:
         raise ProgramError(Reason.of("generate_no_base", folder=folder))
     try:

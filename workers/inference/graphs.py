@@ -48,7 +48,8 @@ class Compiler:
 
     def compile_layer(self, layer: nn.Cell) -> Any:
         """Return the replacement of a layer. If it has cells that must run as Python, its other children compile."""
-        if (compiled := self._compile_cell(layer)) is layer:
+        compiled = self._compile_cell(layer)
+        if compiled is layer:
             vars(layer).update({name: self._compile_cell(child) for name, child in layer.name_cells().items()})
         return compiled
 

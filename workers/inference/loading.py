@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
-from math import prod
+from math import ceil, prod
 from pathlib import Path
 
 import numpy as np
@@ -28,7 +28,8 @@ def load_weights(network: nn.Cell, head: Sequence[Parameter], folder: Path, adap
     weights = _allocate({origin.name: origin.shape or source.tensor.shape for _, origin, source in bound})
     for item, origin, source in bound:
         assert source.axis == 0, "without tensor parallelism, a slice is a range of rows"
-        source(rows := weights[origin.name].reshape(source.tensor.shape)[source.offset :][: item.shape[0]])
+        rows = weights[origin.name].reshape(source.tensor.shape)[source.offset :][: item.shape[0]]
+        source(rows)
         item.init = None
         item.init_mode = None
         item.requires_grad = False
@@ -39,8 +40,11 @@ def load_weights(network: nn.Cell, head: Sequence[Parameter], folder: Path, adap
 
 def _allocate(shapes: Mapping[str, tuple[int, ...]]) -> dict[str, Array]:
     """Return aligned views of one array. Each token reads all weights, and only large arrays get huge pages."""
-    *starts, total = accumulate((size + -size % 16 for size in map(prod, shapes.values())), initial=0)
-    if (needed := 4 * total) > (available := read_available_memory()):
+    aligned_sizes = (16 * ceil(prod(shape) / 16) for shape in shapes.values())
+    *starts, total = accumulate(aligned_sizes, initial=0)
+    needed = 4 * total
+    available = read_available_memory()
+    if needed > available:
         raise ProgramError(Reason.of("generate_memory", needed=f"{needed / 1e9:.1f}", free=f"{available / 1e9:.1f}"))
     memory = aligned_empty((total,), np.float32)
     places = zip(shapes.items(), starts, strict=True)

@@ -77,7 +77,7 @@ class LanguageModel:
         [self._head] = model.head
         load_weights(network, model.head, files.weights, adapter)
         self._cache = DecoderCache(network)
-        self._seen = list[int]()
+        self._seen: list[int] = []
         self._project = ops.MatMul(transpose_b=True)
         for number, item in enumerate(network.get_parameters()):
             item.name = f"weight_{number}"  # a graph needs distinct names
@@ -85,7 +85,8 @@ class LanguageModel:
 
     def compute_logits(self, ids: Sequence[int]) -> Array:
         """Return the logits of the next token. If `ids` extend those of the last call, only the new ones are run."""
-        done = len(self._seen) if list(ids[:-1][: len(self._seen)]) == self._seen else 0
+        extends_last_call = list(ids[:-1][: len(self._seen)]) == self._seen
+        done = len(self._seen) if extends_last_call else 0
         if not done:
             self._cache.reset()
         self._seen = []  # in case the pass is interrupted

@@ -51,7 +51,8 @@ def read_prompts(path: Path, limit: int | None = None) -> list[Prompt]:
 
 def read_evaluation_prompts(path: Path) -> list[Prompt]:
     """Return the prompts that a job completes at each evaluation, while training waits."""
-    if len(prompts := read_prompts(path, MAX_EVALUATION_PROMPTS + 1)) > MAX_EVALUATION_PROMPTS:
+    prompts = read_prompts(path, MAX_EVALUATION_PROMPTS + 1)
+    if len(prompts) > MAX_EVALUATION_PROMPTS:
         raise ProgramError(Reason.of("answers_too_many", file=path.name, most=MAX_EVALUATION_PROMPTS))
     return prompts
 

@@ -61,7 +61,9 @@ class TokenSampling:
             order = order[logits[order] >= logits[order[self.top_k - 1]]]
         weights = np.exp((logits[order].astype(np.float64) - logits.max()) / self.temperature)
         totals = weights.cumsum()
-        count = min(int(totals.searchsorted(self.top_p * totals[-1])) + 1, int((weights >= self.min_p).sum()))
+        within_top_p = int(totals.searchsorted(self.top_p * totals[-1])) + 1
+        above_min_p = int((weights >= self.min_p).sum())
+        count = min(within_top_p, above_min_p)
         return order[:count], weights[:count]
 
     def _penalize(self, logits: Array, ids: Sequence[int]) -> Array:
@@ -80,15 +82,16 @@ def read_generation_config(config: Mapping[str, Any], temperature: float | None)
     A `temperature` overrides `do_sample`. Raises ProgramError for an invalid value.
     """
     given = {name: value for name, value in config.items() if value is not None and name not in WITHOUT_EFFECT}
-    samples = config.get("do_sample") if temperature is None else temperature > 0
-    applied = {name: given[name] for name in RANGES if name in given and (samples or name not in FILTERS)}
+    does_sample = config.get("do_sample") if temperature is None else temperature > 0
+    supported = [name for name in RANGES if does_sample or name not in FILTERS]
+    applied = {name: given[name] for name in supported if name in given}
     for name, value in applied.items():
         least, most = RANGES[name]
         is_number = type(value) is int or (type(value) is float and name not in INTEGERS)
         if not (is_number and least <= value <= most):
             raise ProgramError(Reason.of("generate_config_value", name=name, value=reprlib.repr(value)))
     others = [name for name, value in given.items() if name not in applied and not _is_neutral(name, value)]
-    return (FILTERS if samples else {}) | applied, others
+    return (FILTERS if does_sample else {}) | applied, others
 
 
 def _is_neutral(name: str, value: Any) -> bool:

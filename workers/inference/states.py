@@ -62,7 +62,8 @@ class ConvolutionState:
     def __call__(self, x: Array, kernel: Array, positions: Array) -> Array:
         """Return the outputs for `x` of shape (tokens, channels)."""
         channels, _, taps = kernel.shape
-        rows = np.concatenate([np.zeros((taps - 1, channels), x.dtype) if self._earlier is None else self._earlier, x])
+        earlier = np.zeros((taps - 1, channels), x.dtype) if self._earlier is None else self._earlier
+        rows = np.concatenate([earlier, x])
         self._earlier = rows[len(x) :].copy()
         return np.asarray(sum(rows[tap : tap + len(x)] * kernel[:, 0, tap] for tap in range(taps)))
 

@@ -81,8 +81,9 @@ class Attempt:
     @property
     def is_inherited(self) -> bool:
         """Whether the job continues a checkpoint of another job or an earlier release, which a rerun would discard."""
-        is_foreign = not self.saved_resume.job or self.saved_resume.is_inherited
-        return self.start.number > 0 and is_foreign
+        if self.start.number <= 0:
+            return False
+        return not self.saved_resume.job or self.saved_resume.is_inherited
 
     @property
     def is_forced(self) -> bool:

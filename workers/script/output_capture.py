@@ -85,10 +85,8 @@ def _epochs_folder(attempt: Attempt) -> str:
 
 def _read_epochs(attempt: Attempt) -> list[Epochs]:
     """Return the epoch lengths that earlier attempts found, oldest first."""
-    keys = [
-        f"{_epochs_folder(attempt)}.json",
-        *attempt.storage.list(_epochs_folder(attempt)),
-    ]  # Older releases wrote one file.
+    prefix = _epochs_folder(attempt)
+    keys = [f"{prefix}.json", *attempt.storage.list(prefix)]  # older releases wrote one file
     return [Epochs(**json.loads(data)) for key in keys if (data := attempt.storage.read(key)) is not None]
 
 

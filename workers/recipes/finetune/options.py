@@ -56,7 +56,8 @@ class Option:
             expected = "true or false" if self.kind is bool else "a string; put it in quotes"
             require(isinstance(value, self.kind), name, value, expected)
         if self.choices:
-            for item in value if self.kind is list else [value]:
+            items = value if self.kind is list else [value]
+            for item in items:
                 require_choice(name, item, self.choices)
         if self.check:
             require(self.check[0](value), name, value, self.check[1])
@@ -65,11 +66,12 @@ class Option:
 
 def list_options(owner: type) -> list[Option]:
     """Return the options that annotate the fields of a dataclass."""
-    return [
-        replace(arguments[1], name=item.name, kind=KINDS[arguments[0]], default=item.default)
-        for item in fields(owner)
-        if (arguments := get_args(item.type)) and isinstance(arguments[-1], Option)
-    ]
+    options = []
+    for item in fields(owner):
+        arguments = get_args(item.type)
+        if arguments and isinstance(arguments[-1], Option):
+            options.append(replace(arguments[1], name=item.name, kind=KINDS[arguments[0]], default=item.default))
+    return options
 
 
 class OptionError(ValueError):

@@ -22,9 +22,9 @@ MAX_SHORT_LENGTH = 768
 LOSS_CHUNK_SIZE = 2048
 MAX_WHOLE_LENGTH = 256
 MAX_WHOLE_LOGITS = 1 << 25
-"""A short sequence's logits are chunked too if it exceeds both."""
+"""The logits of a short sequence are chunked too if it exceeds both this and MAX_WHOLE_LENGTH."""
 MAX_UPCAST_HEAD = 1 << 24
-"""With LoRA, so are those of a frozen head with more elements, which can then stay in 16 bits."""
+"""With LoRA, the logits of a frozen head with more elements are chunked too, so that it can stay in 16 bits."""
 POSITIVE = (lambda value: value > 0, "a positive number")
 RENAMES = (
     lambda value: len(_parse_renames(value)) == len(value),
@@ -378,7 +378,8 @@ def create_loss(
     ctx: "Context", params: Params, head: Sequence[Any], lengths: Sequence[int], reduction: str = "sum"
 ) -> Any:
     """Return the output head and its cross-entropy, for sequences that are padded to `lengths`."""
-    is_large = max(lengths) > max(MAX_WHOLE_LENGTH, MAX_WHOLE_LOGITS // sum(part.shape[0] for part in head))
+    vocab_size = sum(part.shape[0] for part in head)
+    is_large = max(lengths) > max(MAX_WHOLE_LENGTH, MAX_WHOLE_LOGITS // vocab_size)
     is_frozen = params.uses_lora and not params.lora_head and not params.add_tokens
     is_large |= is_frozen and sum(part.size for part in head) > MAX_UPCAST_HEAD
     chunk_size = LOSS_CHUNK_SIZE if is_large or is_long_context(params, lengths) else None
@@ -429,7 +430,8 @@ def _apply_validation(values: dict[str, Any]) -> dict[str, Any]:
 
 def _apply_objective(values: dict[str, Any]) -> dict[str, Any]:
     """Add the defaults of DPO, which usually runs at a lower learning rate than supervised fine-tuning."""
-    if (objective := values.get("objective", Params.objective)) != "dpo":
+    objective = values.get("objective", Params.objective)
+    if objective != "dpo":
         require("dpo_beta" not in values, "params.objective", objective, "'dpo', because params.dpo_beta is set")
         return values
     uses_lora = values.get("lora") or values.get("adapter")
@@ -443,7 +445,8 @@ def _apply_lora(values: dict[str, Any]) -> dict[str, Any]:
             value = values.get(name)
             require(not value, f"params.{name}", value, "no value, because the continued adapter determines it")
         return {"learning_rate": LORA_LEARNING_RATE} | values | {"lora_targets": ()}
-    if not (rank := values.get("lora")):
+    rank = values.get("lora")
+    if not rank:
         for name in sorted(name for name in values if name.startswith("lora_") and values[name]):
             require(rank, "params.lora", rank, f"a LoRA rank, because params.{name} is set")
         return values | {"lora_targets": ()}

@@ -24,8 +24,9 @@ def build(ctx: "Context") -> Any:
     objective = select_objective(params)
     base = fetch_base(ctx, params)
     extension = getattr(base, "extension", None)
-    if extension and params.adapter and ctx.params.get("lora_dropout") is None:
-        params = replace(params, lora_dropout=extension.dropout)
+    continued = extension if params.adapter else None
+    if continued and ctx.params.get("lora_dropout") is None:
+        params = replace(params, lora_dropout=continued.dropout)
     folder = base.folder if base else None
     base_config = json.loads((folder / "config.json").read_bytes()) if folder else {}
     family, config = read_config(base_config, params)
@@ -36,15 +37,17 @@ def build(ctx: "Context") -> Any:
 
     export = None
     if base:
+        prompts = params.eval_prompts
+        is_asset = prompts and not prompts.startswith("/")
         export = ctx.HuggingFace(
             base,
             config=expand_overrides(base_config, params),
-            lora_alpha=extension.alphas if extension and params.adapter else params.lora_alpha or None,
+            lora_alpha=continued.alphas if continued else (params.lora_alpha or None),
             chat_template=data.chat_template,
             stop_tokens=data.stop_tokens,
             data_digest=data.digest,
             modules_to_save=root.list_saved_modules(),
-            eval_prompts=ctx.asset(path) if (path := params.eval_prompts) and not path.startswith("/") else path,
+            eval_prompts=ctx.asset(str(prompts)) if is_asset else prompts,
         )
     reduce_activations(ctx, training["network"])
     return ctx.Program(

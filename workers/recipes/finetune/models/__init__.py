@@ -31,13 +31,15 @@ OUTER_FIELDS = ("tie_word_embeddings", "quantization_config", "auto_map")
 
 def read_config(given: Mapping[str, Any], params: Params) -> tuple[Family, Config]:
     """Return the family and configuration of a config.json. Raises ValueError for anything unsupported."""
-    family = _select_family(text := _unwrap(given), params)
+    text = _unwrap(given)
+    family = _select_family(text, params)
     return family, family.parse({**text, **family.expand_overrides(text, params.config)}, params)
 
 
 def expand_overrides(given: Mapping[str, Any], params: Params) -> dict[str, Any]:
     """Return the top-level fields that `params.config` replaces in the exported config.json."""
-    changes = _select_family(text := _unwrap(given), params).expand_overrides(text, params.config)
+    text = _unwrap(given)
+    changes = _select_family(text, params).expand_overrides(text, params.config)
     if text is given or not changes:
         return changes
     return _select_outer_fields(changes) | {"text_config": given["text_config"] | changes}
@@ -60,7 +62,8 @@ def _unwrap(given: Mapping[str, Any]) -> Mapping[str, Any]:
         return given
     model_type, architecture = WRAPPERS[given["model_type"]]
     require_choice("config.json: architectures", given.get("architectures") or [architecture], [[architecture]])
-    require(isinstance(text := given.get("text_config"), dict), "config.json: text_config", text, "a mapping")
+    text = given.get("text_config")
+    require(isinstance(text, dict), "config.json: text_config", text, "a mapping")
     return {**given["text_config"], **_select_outer_fields(given), "model_type": model_type, "architectures": None}
 
 

@@ -6,10 +6,10 @@ from typing import Any
 
 from ..options import require, require_choice, require_integer
 
+# The values in `layer_types`.
 FULL = "full_attention"
 SLIDING = "sliding_attention"
 LINEAR = "linear_attention"
-"""The values in `layer_types`."""
 LAYER_SELECTORS = ("use_sliding_window", "max_window_layers", "sliding_window_pattern")
 """Fields that select the sliding-window layers unless config.json has `layer_types`."""
 Window = tuple[Any, Container[int]]
@@ -83,7 +83,7 @@ class Config:
 
 def list_windows(config: Mapping[str, Any], overrides: Mapping[str, Any], window: Window) -> tuple[int | None, ...]:
     """Return the attention window of each layer. As in transformers, `layer_types` takes precedence."""
-    (size, sliding) = window
+    size, sliding = window
     count = config["num_hidden_layers"]
     if kinds := config.get("layer_types"):
         require(isinstance(kinds, list), "config.json: layer_types", kinds, "a list")
@@ -91,9 +91,10 @@ def list_windows(config: Mapping[str, Any], overrides: Mapping[str, Any], window
             require_choice("config.json: layer_types", kind, [FULL, SLIDING])
             require(size or kind == FULL, "config.json: layer_types", kind, f"{FULL!r}, or an enabled sliding window")
         require(not size or len(kinds) >= count, "config.json: layer_types", kinds, f"{count} entries")
-        for name in LAYER_SELECTORS if size and "layer_types" not in overrides else ():
+        if size and "layer_types" not in overrides:
             expected = "params.config.layer_types beside it (a list or null), because that field takes precedence"
-            require(name not in overrides, f"params.config.{name}", overrides.get(name), expected)
+            for name in LAYER_SELECTORS:
+                require(name not in overrides, f"params.config.{name}", overrides.get(name), expected)
         sliding = [index for index, kind in enumerate(kinds) if kind == SLIDING]
     if any(index in sliding for index in range(count)):
         require_integer("config.json: sliding_window", size)

@@ -118,7 +118,8 @@ def create_layer(root: Scope, index: int, rotary_tables: RotaryTables) -> Decode
     if config.experts and index in config.experts.layers:
         return SparseLayer(scope, attention, MixtureOfExperts(scope.enter("mlp"), config.experts))
     mlp = create_mlp(scope.enter("mlp"), config.intermediate_size)
-    return (PostNormLayer if config.post_norms else DecoderLayer)(scope, attention, mlp)
+    layer_class = PostNormLayer if config.post_norms else DecoderLayer
+    return layer_class(scope, attention, mlp)
 
 
 def create_attention(scope: Scope, rotary_tables: RotaryTables) -> TensorParallel:
@@ -135,11 +136,11 @@ def create_attention(scope: Scope, rotary_tables: RotaryTables) -> TensorParalle
     )
     names = "qk" if config.qk_norm else ""
     norms = [scope.share(f"{name}_norm.weight", initialize_norm(config, config.head_dim)) for name in names]
-    create_attend = (
-        scope.ctx.BlockwiseAttention if is_long_context(scope.params, rotary_tables) else DotProductAttention
-    )
+    is_blockwise = is_long_context(scope.params, rotary_tables)
+    create_attend = scope.ctx.BlockwiseAttention if is_blockwise else DotProductAttention
+    attention_class = GatedAttention if config.gates_attention else Attention
     partitions = [
-        (GatedAttention if config.gates_attention else Attention)(
+        attention_class(
             each,
             [HeadNorm(config, index, scope.ctx.select_rms_norm(rms_norm)) for index in norms],
             RotaryHeads(config.head_dim, rotary_tables),

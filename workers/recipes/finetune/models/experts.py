@@ -29,7 +29,8 @@ class MixtureOfExperts(nn.Cell):  # type: ignore[misc]
     def __init__(self, scope: Scope, config: ExpertsConfig) -> None:
         super().__init__()
         [gate] = scope.create_linear("gate", [config.count], COLUMN_PARALLEL)
-        weights = create_expert_weights(inner := scope.enter("experts"), config.count, config.width)
+        inner = scope.enter("experts")
+        weights = create_expert_weights(inner, config.count, config.width)
         spans = starmap(range, pairwise(accumulate(scope.split(config.count).tolist(), initial=0)))
         self.router = scope.ctx.eager(Router(gate, config))
         partitions = [scope.ctx.eager(ExpertPartition(inner, weights, span)) for span in spans]

@@ -101,7 +101,8 @@ class Family:
         config: dict[str, Any] = DEFAULTS | drop_nulls({**self.defaults, **given})
         config |= {name: config[alias] for name, alias in self.aliases.items() if alias in config}
         self._check_architecture(config)
-        config.setdefault("num_key_value_heads", heads := config["num_attention_heads"])
+        heads = config["num_attention_heads"]
+        config.setdefault("num_key_value_heads", heads)
         config.setdefault("head_dim", self.defaults.get("head_dim") or config["hidden_size"] // heads)
         _check_sizes(config, params)
         config |= {name: read_number(f"config.json: {name}", config[name]) for name in REAL_FIELDS if name in config}
@@ -135,8 +136,11 @@ class Family:
             require_integer(f"config.json: {name}", config.get(name))
 
     def _list_biased(self, config: Mapping[str, Any]) -> tuple[str, ...]:
+        def is_enabled(bias: Bias) -> bool:
+            return bool(config.get(bias)) if isinstance(bias, str) else bias
+
         groups = (self.attention_bias, ATTENTION), (self.qkv_bias, ATTENTION[:3]), (self.mlp_bias, MLP)
-        return tuple(name for bias, names in groups if bias is True or (bias and config.get(bias)) for name in names)
+        return tuple(name for bias, names in groups if is_enabled(bias) for name in names)
 
 
 def _check_sizes(config: Mapping[str, Any], params: Params) -> None:
@@ -152,17 +156,21 @@ def _check_sizes(config: Mapping[str, Any], params: Params) -> None:
 
 def _check_parts(config: Config, parts: int) -> None:
     """Experts have most of the weights, so their partitions may outnumber the heads. Attention is then replicated."""
-    most, what = (
-        (config.experts.count, "experts") if config.experts else (config.num_key_value_heads, "key-value heads")
-    )
+    most = config.experts.count if config.experts else config.num_key_value_heads
+    what = "experts" if config.experts else "key-value heads"
     require(parts <= most, "params.parts", parts, f"at most {most}, the number of {what}")
 
 
 def _check_lora_targets(config: Config, params: Params) -> None:
     """Raise ValueError for a target that no trained layer has."""
-    trained = range(params.frozen_layers, config.num_hidden_layers)
-    linear = config.delta_net
-    found = {*MLP, *["shared_expert_gate"] * bool(config.experts and config.experts.shared_width)}
-    found.update(*(DELTA_NET if linear and index in linear.layers else ATTENTION for index in trained))
-    for name in () if params.lora_targets == PROJECTIONS else params.lora_targets:
-        require_choice("params.lora_targets", name, [*filter(found.__contains__, PROJECTIONS), "all-linear"])
+    if params.lora_targets == PROJECTIONS:  # all-linear selects whichever exist
+        return
+    present: set[str] = set(MLP)
+    if config.experts and config.experts.shared_width:
+        present.add("shared_expert_gate")
+    for index in range(params.frozen_layers, config.num_hidden_layers):
+        is_linear = config.delta_net and index in config.delta_net.layers
+        present.update(DELTA_NET if is_linear else ATTENTION)
+    choices = [name for name in PROJECTIONS if name in present]
+    for name in params.lora_targets:
+        require_choice("params.lora_targets", name, [*choices, "all-linear"])

@@ -10,7 +10,8 @@ from .family import Family
 
 def read_window(config: Mapping[str, Any]) -> Window:
     """Apply the window to all layers but the last of each `sliding_window_pattern`."""
-    require_integer("config.json: sliding_window_pattern", period := config.get("sliding_window_pattern", 6))
+    period = config.get("sliding_window_pattern", 6)
+    require_integer("config.json: sliding_window_pattern", period)
     return config.get("sliding_window"), [index for index in range(config["num_hidden_layers"]) if (index + 1) % period]
 
 

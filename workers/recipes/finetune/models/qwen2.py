@@ -12,7 +12,8 @@ def read_window(config: Mapping[str, Any]) -> Window:
     """If `use_sliding_window` is set, apply the window to all layers after the first `max_window_layers`."""
     if not config.get("use_sliding_window") or "sliding_window" not in config:
         return None, ()
-    require_integer("config.json: max_window_layers", first := config.get("max_window_layers", 28), 0)
+    first = config.get("max_window_layers", 28)
+    require_integer("config.json: max_window_layers", first, 0)
     return config["sliding_window"], range(first, config["num_hidden_layers"])
 
 

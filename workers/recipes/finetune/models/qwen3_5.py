@@ -33,15 +33,12 @@ def list_linear_layers(config: Mapping[str, Any], overrides: Mapping[str, Any]) 
     count = config["num_hidden_layers"]
     kinds = config.get("layer_types")
     if not kinds:
-        require_integer(f"config.json: {INTERVAL}", interval := config.get(INTERVAL, 4))
+        interval = config.get(INTERVAL, 4)
+        require_integer(f"config.json: {INTERVAL}", interval)
         return tuple(index for index in range(count) if (index + 1) % interval)
     expected = "params.config.layer_types: null beside it, because that field takes precedence"
-    require(
-        INTERVAL not in overrides or "layer_types" in overrides,
-        f"params.config.{INTERVAL}",
-        config.get(INTERVAL),
-        expected,
-    )
+    is_unambiguous = INTERVAL not in overrides or "layer_types" in overrides
+    require(is_unambiguous, f"params.config.{INTERVAL}", config.get(INTERVAL), expected)
     require(isinstance(kinds, list) and len(kinds) >= count, "config.json: layer_types", kinds, f"{count} entries")
     for kind in kinds:
         require_choice("config.json: layer_types", kind, [FULL, LINEAR])

@@ -14,7 +14,7 @@ def read_experts(config: Mapping[str, Any]) -> ExpertsConfig:
     """Give experts to every `decoder_sparse_step`-th layer, except those in `mlp_only_layers`."""
     for name in EXPERT_SIZES:
         require_integer(f"config.json: {name}", config.get(name))
-    (count, top_k, width, step) = (config[name] for name in EXPERT_SIZES)
+    count, top_k, width, step = (config[name] for name in EXPERT_SIZES)
     dense = config.get("mlp_only_layers", [])
     require(top_k <= count, "config.json: num_experts_per_tok", top_k, f"at most {count}, the number of experts")
     require(isinstance(dense, list), "config.json: mlp_only_layers", dense, "a list of layer numbers")

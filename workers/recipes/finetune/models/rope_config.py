@@ -67,7 +67,9 @@ def check_rope_overrides(overrides: Mapping[str, Any], changes: Mapping[str, Any
     theta, parameters, scaling = map(overrides.get, ROPE_KEYS)
     require(theta in (None, changes.get("rope_theta")), "params.config.rope_theta", theta, "the nested rope_theta")
     require(not (parameters and scaling), "params.config.rope_scaling", scaling, "no value beside rope_parameters")
-    for name in changes if kind in ROPE_FIELDS else ():  # read_rope refuses other types
+    if kind not in ROPE_FIELDS:  # read_rope refuses the type
+        return
+    for name in changes:
         require_choice(f"params.config: a field of {kind} RoPE", name, ["rope_type", "rope_theta", *ROPE_FIELDS[kind]])
 
 
@@ -105,7 +107,8 @@ def read_rotary_dim(config: Mapping[str, Any], head_dim: int, may_be_partial: bo
     """Return the number of a head's dimensions that RoPE rotates."""
     nested = collect_rope("config.json: ", config)
     name = f"config.json: {select_rope_key(config)}.{PARTIAL}" if PARTIAL in nested else f"config.json: {PARTIAL}"
-    size = int(head_dim * read_number(name, factor := nested.get(PARTIAL, config.get(PARTIAL, 1))))
+    factor = nested.get(PARTIAL, config.get(PARTIAL, 1))
+    size = int(head_dim * read_number(name, factor))
     require(may_be_partial or factor == 1, name, factor, "1")
     require(size in range(2, head_dim + 1, 2), name, factor, f"an even number of the {head_dim} dimensions of a head")
     return size

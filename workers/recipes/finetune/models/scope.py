@@ -19,9 +19,9 @@ from .operators import rms_norm
 if TYPE_CHECKING:
     from muster import Context
 
+# The axis along which a weight of shape (outputs, inputs) is partitioned.
 COLUMN_PARALLEL = 0
 ROW_PARALLEL = 1
-"""The axis along which a weight of shape (outputs, inputs) is partitioned."""
 MULTIMODAL_TRUNK = "model.language_model"
 
 
@@ -70,9 +70,12 @@ class Scope:
 
     def list_trained_modules(self) -> list[str]:
         """Return the modules that a LoRA job trains in full."""
-        modules = ["lm_head"] * self.params.lora_head + [*(self.extension.trained_modules if self.extension else ())]
-        tied = [f"{self.trunk}.embed_tokens"] * ("lm_head" in modules and self.config.tie_word_embeddings)
-        return [*dict.fromkeys(modules + tied)]
+        modules = ["lm_head"] if self.params.lora_head else []
+        if self.extension:
+            modules += self.extension.trained_modules
+        if "lm_head" in modules and self.config.tie_word_embeddings:
+            modules.append(f"{self.trunk}.embed_tokens")
+        return list(dict.fromkeys(modules))
 
     def list_saved_modules(self) -> list[str]:
         """Return the modules that an exported adapter has in full."""
@@ -81,7 +84,8 @@ class Scope:
 
     def bind(self, name: str, parameters: list[Parameter], axis: int = 0, shape: Any = None) -> list[Parameter]:
         """Bind slices to the tensor `name` and return them. A reference gets the model's own, if those are frozen."""
-        if (name := self.prefix + name) not in self.frozen:
+        name = self.prefix + name
+        if name not in self.frozen:
             self.ctx.bind_weight(name, parameters, axis, is_reference=self.is_reference, shape=shape)
         return parameters if parameters[0].requires_grad else self.frozen.setdefault(name, parameters)
 
@@ -93,7 +97,8 @@ class Scope:
     def create_weight(self, name: str, slices: Sequence[Any], axis: int = 0, shape: Any = None) -> list[Parameter]:
         """Return one parameter for each slice of the tensor `name`."""
         is_whole = any(f"{self.prefix}{name}".startswith(f"{module}.") for module in self.list_trained_modules())
-        is_trained = not self.is_frozen and (not self.params.uses_lora or ".lora_" in name or is_whole)
+        is_trainable = not self.params.uses_lora or ".lora_" in name or is_whole
+        is_trained = is_trainable and not self.is_frozen
         parameters = [Parameter(values, requires_grad=is_trained) for values in slices]
         return self.bind(name, parameters, axis, shape)
 
@@ -109,7 +114,8 @@ class Scope:
         params = self.params
         init = Normal(config.initializer_range)
         table = self.ctx.vocab_table(config.vocab_size, config.hidden_size, params.parts, init)
-        is_trained = name in self.list_trained_modules() or not (params.uses_lora or params.frozen_layers)
+        trains_all_weights = not (params.uses_lora or params.frozen_layers)
+        is_trained = trains_all_weights or name in self.list_trained_modules()
         for parameter in table:
             parameter.requires_grad = is_trained and not self.is_frozen
         self.ctx.keep_stored_dtype(table)
@@ -129,7 +135,8 @@ class Scope:
         init = partial(Normal, self.config.initializer_range)
         shapes = [(width, hidden) if axis == COLUMN_PARALLEL else (hidden, width) for width in map(int, widths)]
         slices = [initializer(init(), shape) for shape in shapes]
-        self.ctx.keep_stored_dtype(weights := self.create_weight(name, slices, 0 if stacked else axis, stacked))
+        weights = self.create_weight(name, slices, 0 if stacked else axis, stacked)
+        self.ctx.keep_stored_dtype(weights)
         return weights
 
     def create_linear(self, name: str, widths: Any, axis: int) -> list[Linear]:

@@ -1,5 +1,6 @@
 """Supervised fine-tuning: cross-entropy over the answers of conversations, or over all tokens of plain text."""
 
+import math
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -52,8 +53,9 @@ def list_padded_lengths(counts: Any, sequences: int = 1) -> list[int]:
     """Return the lengths of micro-batches. If small data is not packed, one long record must not slow down the rest."""
     lengths = [counts.length]
     is_unpacked = counts.train_samples + counts.validation_samples == counts.documents
-    if is_unpacked and 2 * counts.tokens < counts.documents * sequences * counts.length:
-        while (half := -(-lengths[0] // 16) * 8) >= MIN_PADDED_LENGTH:
+    is_mostly_padding = 2 * counts.tokens < counts.documents * sequences * counts.length
+    if is_unpacked and is_mostly_padding:
+        while (half := 8 * math.ceil(lengths[0] / 16)) >= MIN_PADDED_LENGTH:  # rounded up to a multiple of 8
             lengths.insert(0, half)
     return lengths
 
