@@ -11,6 +11,7 @@ from typing import Any
 
 import psutil
 import yaml
+from typer.testing import CliRunner
 
 from api.client import Client
 from service.install.commands import SERVICE
@@ -105,6 +106,15 @@ def cli(home: Path, *argv: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", "api.cli", *argv], env=environment, text=True, capture_output=True, check=False
     )
+
+
+def invoke(home: Path, *argv: str) -> subprocess.CompletedProcess[str]:
+    """Run a CLI command in this process, which saves the second of CPU time that `cli` spends on imports."""
+    from api.cli.__main__ import app  # only some users of this module need it
+
+    environment = {"MUSTER_HOME": str(home), "COLUMNS": "160"}
+    result = CliRunner().invoke(app, argv, env=environment, catch_exceptions=False, prog_name="muster")
+    return subprocess.CompletedProcess(argv, result.exit_code, result.stdout, result.stderr)
 
 
 def leftovers(home: Path) -> list[str]:

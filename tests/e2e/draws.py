@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 
 import psutil
@@ -37,6 +38,8 @@ LEARNING_RATES = (0.02, 0.0001)
 MAX_RANKS = 3
 EXECUTIONS = ("graph", "graph", "graph", "graph", "blocks", "eager")
 """Graph mode has the cheapest steps."""
+CANDIDATES = 4
+"""CI runs the cheapest of this many sets of draws. More would leave little variety."""
 
 
 @dataclass(frozen=True)
@@ -119,14 +122,25 @@ def list_mechanisms(draw: Draw) -> set[str]:
     return found
 
 
+def count_extra_processes(draw: Draw) -> int:
+    """Estimate the ranks and reference processes that a draw's features and faults start."""
+    changes = sum(fault.change is not None for fault in draw.faults)
+    return changes + 5 * ("sweep" in draw.features) + 2 * ("conformance" in draw.features)
+
+
 def select_covering_seeds(seed: int, count: int) -> list[int]:
-    """Return seeds, derived from `seed`, whose draws together have every mechanism."""
+    """Return seeds, derived from `seed`, whose draws together have every mechanism and start few processes."""
+    candidates = islice(generate_covering_seeds(seed, count), CANDIDATES)
+    return min(candidates, key=lambda seeds: sum(count_extra_processes(make_draw(each)) for each in seeds))
+
+
+def generate_covering_seeds(seed: int, count: int) -> Iterator[list[int]]:
     wanted = {*FEATURES, "kill", "rescale", "rollback in an outage", "keep_every in an outage"}
     rng = random.Random(seed)
     while True:
         seeds = rng.sample(range(1_000_000), count)
         if wanted == set().union(*(list_mechanisms(make_draw(each)) for each in seeds)):
-            return seeds
+            yield seeds
 
 
 class JobOutages(FaultProxy):

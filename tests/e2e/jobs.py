@@ -59,13 +59,13 @@ def kill_in(muster: Muster, job: str, phase: Activity, step: int) -> int:
 
     def one_is_killed() -> bool:
         seen = {host: read_activity(folder_of(scratch, job, host) / "phase") for host in pids}
-        if max(at for _, at in seen.values()) < step - 1:
-            time.sleep(0.05)  # busy polling takes a core from the ranks
         for host, (now, at) in seen.items():
             if now is phase and at >= step:
                 os.kill(pids[host], signal.SIGKILL)
                 killed.append(host)
                 return True
+        is_near = max(at for _, at in seen.values()) >= step - 1
+        time.sleep(0.0005 if is_near else 0.05)  # busy polling takes a core from the ranks
         return False
 
     spin(one_is_killed, 120.0)

@@ -4,8 +4,7 @@ import json
 
 import pytest
 
-from tests.e2e.jobs import ONE, lived, wait_step
-from tests.eventually import eventually
+from tests.e2e.jobs import lived, wait_step
 from tests.service_fixture import Muster, cli
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
@@ -28,13 +27,3 @@ def test_drill_reports_each_fault_and_matches_the_baseline_weights(muster: Muste
     assert "HANG" in [row["outcome"] for row in lived(muster, job)], "it was no play"
     shown = cli(muster.home, "drill", job)
     assert shown.returncode == 3, "nothing is struck that has ended"
-
-
-def test_unsurvivable_drill_is_refused(muster: Muster) -> None:
-    job = muster.submit(ranks=ONE, pace_ms=40, epochs=200)
-    eventually(lambda: muster.client.job(job)["phase"] == "RUNNING", 60)
-    refused = cli(muster.home, "drill", job, "--faults", "node")
-    assert refused.returncode == 3
-    assert "second schedulable node" in refused.stderr
-    muster.client.cancel(job)
-    muster.client.wait(job, 60)

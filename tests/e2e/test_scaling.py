@@ -20,16 +20,17 @@ def get_events(muster: Muster, job: str, kind: str) -> str:
 
 
 def test_job_grows_shrinks_and_is_suspended_without_changing_its_weights(muster: Muster, tmp_path: Path) -> None:
-    ranks = {"initial": 1, "min": 1, "max": 5}
+    """The node has room for three ranks, but with four micro-batches, a third would not shorten the step."""
+    ranks = {"initial": 1, "min": 1, "max": 3}
     scaling = {"patience": 2}
-    job = muster.submit(params=held(tmp_path), epochs=120, shards=8, ranks=ranks, scaling=scaling)
-    wait_ranks(muster, job, 4)
+    job = muster.submit(params=held(tmp_path), epochs=40, ranks=ranks, resources={"cpu": 2}, scaling=scaling)
+    wait_ranks(muster, job, 2)
     assert {rank.nice() for rank in muster.rank_processes(job)} == {os.nice(0)}, "training gives way to nobody"
-    assert has_code(get_events(muster, job, "SCALING"), "assigned_more", have=1, ranks="4 ranks")
+    assert has_code(get_events(muster, job, "SCALING"), "assigned_more", have=1, ranks="2 ranks")
     other = muster.submit(TINY, ranks=ONE, resources={"cpu": 3}, epochs=1)
     assert muster.client.wait(other, 120)["phase"] == "SUCCEEDED"
     assert has_code(get_events(muster, job, "SCALING"), "asked_back", ranks=r"\d ranks?")
-    assert {2, 3} & {len(row["hosts"]) for row in lived(muster, job)}
+    assert [len(row["hosts"]) for row in lived(muster, job)][:3] == [1, 2, 1]
     urgent = muster.submit(TINY, ranks=ONE, resources={"cpu": 6}, priority="urgent", epochs=1)
     assert muster.client.wait(urgent, 120)["phase"] == "SUCCEEDED"
     assert has_code(get_events(muster, job, "SUSPENDED"), "suspended_for_priority")
@@ -38,7 +39,7 @@ def test_job_grows_shrinks_and_is_suspended_without_changing_its_weights(muster:
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     assert (ended["steps_redone"], ended["faults"]) == (0, 0)
     assert {row["outcome"] for row in lived(muster, job)} == {"RESCALE", "SUSPENDED", "FINISHED"}
-    alone = undisturbed(TINY, epochs=120, shards=8)
+    alone = undisturbed(TINY, epochs=40)
     assert {name: ended["result"][name] for name in alone} == alone
 
 

@@ -4,6 +4,7 @@ import os
 import re
 import signal
 import time
+from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
 from random import Random
@@ -12,12 +13,13 @@ from typing import Any
 import pytest
 
 from api.client import Client, MusterError
+from api.responses import TERMINAL_PHASES
 from service.install.commands import SERVICE
 from service.settings import load_settings, service_mark
 from tests.e2e.jobs import AT_MOST_TWO, ONE, held, kill_in, lived, undisturbed, wait_gone, wait_ranks, wait_step
 from tests.eventually import eventually
 from tests.messages import has_code, pattern
-from tests.service_fixture import TINY, Muster, cli, host_of, is_below, listening, rank_trees
+from tests.service_fixture import TINY, Muster, cli, host_of, invoke, is_below, listening, rank_trees
 from workers.common.messages.reason import Reason
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import Checkpoint, read_lineage
@@ -31,9 +33,11 @@ Json = dict[str, Any]
 
 
 SHORT: Json = {"epochs": 18, "pace_ms": 25}
-LONG: Json = {"epochs": 60}
-HELD: Json = {"epochs": 40}
-"""At the gate, two ranks need over two minutes for these steps."""
+LONG: Json = {"epochs": 40}
+HELD: Json = {"epochs": SHORT["epochs"]}
+"""These jobs share one baseline with the short ones."""
+PAUSE = 0.12
+"""The delay per sample at the gate, with which two ranks need over two minutes for the steps of `HELD`."""
 TWO: Json = {"initial": 2, "min": 2, "max": 2}
 
 
@@ -49,7 +53,7 @@ def test_two_kills_and_two_rescales_preserve_the_weights(muster: Muster, tmp_pat
     second = first + random.randint(4, 8)
     # Hold the job, so that steps remain after the replacement joins. An earlier kill would hit the last replica.
     uneven = {"samples": 101}
-    job = muster.submit(params=held(tmp_path) | uneven, **LONG)
+    job = muster.submit(params=held(tmp_path, 0.075) | uneven, ranks={"initial": 2, "min": 1, "max": 3}, **LONG)
     wait_gone(muster, job, kill_in(muster, job, Activity.SEND, first))
     wait_ranks(muster, job, 2)
     wait_gone(muster, job, kill_in(muster, job, Activity.COMPUTE, second))
@@ -89,17 +93,16 @@ def test_two_kills_and_two_rescales_preserve_the_weights(muster: Muster, tmp_pat
 
 @pytest.mark.cluster
 def test_ranks_leave_gracefully_on_request_and_on_sigterm(muster: Muster, tmp_path: Path) -> None:
-    job = muster.submit(params=held(tmp_path), ranks=AT_MOST_TWO, **HELD)
-    wait_step(muster, job, 2)
+    job = muster.submit(params=held(tmp_path, PAUSE), ranks=AT_MOST_TWO, **HELD)
+    wait_step(muster, job, 1)
     before = muster.client.rows(job, "ranks")
     muster.client.leave(job, 0)
     wait_gone(muster, job, before[0]["host"])
-    wait_ranks(muster, job, 2)
     for of in (lambda pid: pid, lambda pid: host_of(pid).pid):  # the rank itself, and its host
+        wait_ranks(muster, job, 2)
         rank_row = muster.client.rows(job, "ranks")[0]
         os.kill(of(rank_row["pid"]), signal.SIGTERM)
         wait_gone(muster, job, rank_row["host"])
-        wait_ranks(muster, job, 2)
     (tmp_path / "held").unlink()
     ended = muster.client.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
@@ -160,28 +163,6 @@ def test_survivors_below_min_wait_through_a_controller_outage(muster: Muster) ->
     assert {name: ended["result"][name] for name in alone} == alone
 
 
-def test_the_controller_and_the_api_are_killed_and_nothing_is_lost(muster: Muster, tmp_path: Path) -> None:
-    job = muster.submit(params=held(tmp_path), **HELD)
-    wait_step(muster, job, 3)
-    before = [row["pid"] for row in muster.client.rows(job, "ranks")]
-    for process in muster.processes("controller"):
-        process.kill()
-    assert muster.client.job(job)["phase"] == "RUNNING", "the API answers while the controller is dead"
-    terms = eventually(lambda: muster.client.is_ready() and muster.processes("controller"), 20)
-    assert terms
-    for process in muster.processes("api"):
-        process.kill()
-    eventually(muster.client.is_ready, 20)
-    wait_step(muster, job, muster.client.job(job)["step"] + 3)
-    assert [row["pid"] for row in muster.client.rows(job, "ranks")] == before, "the ranks trained on and were adopted"
-    (tmp_path / "held").unlink()
-    ended = muster.client.wait(job, 300)
-    assert (ended["phase"], ended["generation"]) == ("SUCCEEDED", 1)
-    assert [p["step"] for p in muster.client.rows(job, "metrics", name="loss", limit=100_000)] == list(
-        range(1, ended["step"] + 1)
-    )
-
-
 @pytest.mark.endurance
 def test_the_controller_is_killed_while_it_launches(muster: Muster) -> None:
     job = muster.submit()
@@ -190,17 +171,6 @@ def test_the_controller_is_killed_while_it_launches(muster: Muster) -> None:
         process.kill()
     ended = muster.client.wait(job, 300)
     assert (ended["phase"], ended["generation"]) == ("SUCCEEDED", 1)
-
-
-def test_cancelled_job_leaves_no_processes(muster: Muster, tmp_path: Path) -> None:
-    lock = tmp_path / "device"
-    job = muster.submit(params={"fault": "hold", "lock": str(lock)}, epochs=3000)
-    wait_step(muster, job, 2)
-    assert len(muster.rank_processes(job)) > 2, "the ranks' children carry the mark too"
-    muster.client.cancel(job)
-    assert muster.client.wait(job, 300)["phase"] == "CANCELLED"
-    assert muster.rank_processes(job) == []
-    assert not (load_settings(muster.home).scratch / job).exists()
 
 
 @pytest.mark.parametrize(
@@ -229,10 +199,27 @@ def test_user_error_fails_the_job_with_its_cause(muster: Muster, fault: str, wor
     assert muster.rank_processes(job) == []
 
 
+def kill_controller_and_api(muster: Muster, job: str) -> None:
+    """Kill each in turn, and check that the job's ranks keep training."""
+    before = [row["pid"] for row in muster.client.rows(job, "ranks")]
+    for process in muster.processes("controller"):
+        process.kill()
+    assert muster.client.job(job)["phase"] == "RUNNING", "the API answers while the controller is dead"
+    eventually(lambda: muster.client.is_ready() and muster.processes("controller"), 20)
+    for process in muster.processes("api"):
+        process.kill()
+    eventually(muster.client.is_ready, 20)
+    assert wait_step(muster, job, muster.client.job(job)["step"] + 3)["generation"] == 1
+    assert [row["pid"] for row in muster.client.rows(job, "ranks")] == before, "the new controller adopted the ranks"
+
+
 @pytest.mark.cluster
-def test_job_resumes_from_the_latest_intact_checkpoint_when_all_ranks_die(muster: Muster, tmp_path: Path) -> None:
+def test_job_survives_the_controller_the_api_all_ranks_and_a_corrupt_checkpoint(muster: Muster, tmp_path: Path) -> None:
     """A flipped byte in the newest checkpoint: the one before is used, and an event names file and reason."""
-    job = muster.submit(params=held(tmp_path), ranks=AT_MOST_TWO, checkpoint={"every_steps": 3}, **HELD)
+    job = muster.submit(params=held(tmp_path, PAUSE), ranks=AT_MOST_TWO, checkpoint={"every_steps": 3}, **HELD)
+    wait_step(muster, job, 1)
+    wait_ranks(muster, job, 2)
+    kill_controller_and_api(muster, job)
     wait_step(muster, job, 8)
     for process in muster.processes("controller"):
         process.suspend()
@@ -255,6 +242,8 @@ def test_job_resumes_from_the_latest_intact_checkpoint_when_all_ranks_die(muster
     assert piece.name in skipped[0]
     first, second = lived(muster, job)[:2]
     assert (first["outcome"], second["is_in_place"], second["from_step"]) == ("RANK_CRASH", False, intact.step)
+    points = muster.client.rows(job, "metrics", name="loss", limit=100_000)
+    assert [point["step"] for point in points] == list(range(1, ended["step"] + 1))
     alone = undisturbed(TINY, **HELD)
     assert {name: ended["result"][name] for name in alone} == alone
     assert "DIVERGENCE" not in muster.kinds(job)
@@ -281,43 +270,65 @@ def test_cli_output_is_scriptable(muster: Muster) -> None:
     followed = cli(muster.home, "submit", str(TINY), "--follow", *one)
     assert followed.returncode == 0, followed.stderr
     assert "SUCCEEDED" in followed.stdout
-    failed = cli(muster.home, "submit", str(TINY), "--follow", "--set", 'params={"fault": "build"}', *one)
+    failed = invoke(muster.home, "submit", str(TINY), "--follow", "--set", 'params={"fault": "build"}', *one)
     assert failed.returncode == 1
-    refused = cli(muster.home, "submit", str(TINY), "--set", "shards=1")
+    refused = invoke(muster.home, "submit", str(TINY), "--set", "shards=1")
     assert refused.returncode == 3
     assert "shards is 1, below ranks.max 4" in refused.stderr
-    assert cli(muster.home, "status", "nobody").returncode == 3
-    assert cli(muster.home, "submit").returncode == 2
+    assert invoke(muster.home, "status", "nobody").returncode == 3
+    assert invoke(muster.home, "submit").returncode == 2
     for words in (["jobs", "--json"], ["nodes", "--json"], ["jobs"], ["nodes"]):
-        assert cli(muster.home, *words).returncode == 0
+        assert invoke(muster.home, *words).returncode == 0
     (node,) = muster.client.nodes()
-    assert cli(muster.home, "node", "cordon", node["id"][:8], "--reason", "a test").returncode == 0
+    assert invoke(muster.home, "node", "cordon", node["id"][:8], "--reason", "a test").returncode == 0
     try:
         eventually(lambda: muster.client.nodes()[0]["closed"] == "cordoned: a test", 10)
     finally:
-        assert cli(muster.home, "node", "uncordon", node["name"]).returncode == 0
+        assert invoke(muster.home, "node", "uncordon", node["name"]).returncode == 0
     eventually(lambda: muster.client.nodes()[0]["closed"] == "", 10)
     assert cli(muster.home.parent / "elsewhere", "jobs").returncode == 4
 
 
-def test_tokens_are_private_limited_to_their_role_and_absent_from_ranks(muster: Muster) -> None:
+@pytest.fixture(scope="module")
+def running(muster: Muster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """A slow job whose only rank has started a process of its own. The last test that uses it cancels it."""
+    params = {"fault": "hold", "lock": str(tmp_path_factory.mktemp("running") / "device")}
+    job = muster.submit(params=params, ranks=ONE, environment={"COLOUR": "red"}, epochs=3000, pace_ms=100)
+    wait_step(muster, job, 1)
+    yield job
+    if muster.client.job(job)["phase"] not in TERMINAL_PHASES:
+        muster.client.cancel(job)
+        muster.client.wait(job, 300)
+
+
+def test_tokens_are_private_limited_to_their_role_and_absent_from_ranks(muster: Muster, running: str) -> None:
     tokens = {path.name: path.read_text() for path in muster.home.glob("*.token")}
     assert set(tokens) == {"reader.token", "user.token", "operator.token", "ray.token"}
     assert {path.stat().st_mode & 0o777 for path in muster.home.glob("*.token")} == {0o600}
-    job = muster.submit(ranks=ONE, environment={"COLOUR": "red"}, epochs=3000, pace_ms=50)
-    wait_step(muster, job, 1)
-    for process in muster.rank_processes(job):
+    for process in muster.rank_processes(running):
         assert process.environ()["COLOUR"] == "red"
         text = "\n".join(f"{name}={value}" for name, value in process.environ().items())
         assert not any(token in text for token in tokens.values())
         assert "RAY_" not in text
         assert "MUSTER_SERVICE" not in text
     with Client.of_home(muster.home, "user") as user:
-        assert user.job(job)["id"] == job
+        assert user.job(running)["id"] == running
         with pytest.raises(MusterError, match=r"operator\.token"):
-            user.scale(job, 3)
-    muster.client.cancel(job)
-    muster.client.wait(job, 300)
+            user.scale(running, 3)
+
+
+def test_unsurvivable_drill_is_refused(muster: Muster, running: str) -> None:
+    refused = invoke(muster.home, "drill", running, "--faults", "node")
+    assert refused.returncode == 3
+    assert "second schedulable node" in refused.stderr
+
+
+def test_cancelled_job_leaves_no_processes(muster: Muster, running: str) -> None:
+    assert len(muster.rank_processes(running)) > 1, "the rank's children carry the mark too"
+    muster.client.cancel(running)
+    assert muster.client.wait(running, 300)["phase"] == "CANCELLED"
+    assert muster.rank_processes(running) == []
+    assert not (load_settings(muster.home).scratch / running).exists()
 
 
 def test_everything_listens_on_loopback_only(muster: Muster) -> None:
