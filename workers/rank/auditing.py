@@ -24,16 +24,17 @@ from workers.rank.hooks import NO_OBSERVER, Hook, ReducedStep
 
 
 class Auditor(Hook):
-    """The audits of one generation. Without `audit` it is no hook, and only confirms bad steps."""
+    """The audits of one generation. A job without `audit` does not install this hook, and calls only `confirm`."""
 
     def __init__(self, generation: Generation) -> None:
         super().__init__(generation)
         groups = generation.groups
-        place = (groups.dp_group.index(generation.group.rank) + 1) % len(groups.dp_group)
-        self._neighbour = groups.dp_group[place]
-        self._micro_batches = groups.ranges[place]
+        next_replica = (groups.dp_group.index(generation.group.rank) + 1) % len(groups.dp_group)
+        self._neighbour = groups.dp_group[next_replica]
+        self._neighbour_micro_batches = groups.ranges[next_replica]
         self._has_passed = False
         self._is_requested = True
+        """Whether the next step must be audited. The first step of each generation is."""
         self._tracer: TracingExecutor | None = None
         """Set during an audited step."""
         self._recomputed: Trace = ()
@@ -64,7 +65,7 @@ class Auditor(Hook):
         self._rank_state.step_monitor.mark_audited(self._rank_state.state.step)
 
     def before_leave(self) -> bool:
-        """Request an audit of the next step unless this one had it: no later audit can test a departing rank."""
+        """Stay for one audited step, unless the latest step was audited. A rank cannot be tested once it has left."""
         rank_state = self._rank_state
         is_unaudited = rank_state.step_monitor.get_audited_step() < rank_state.state.step
         self._is_requested = is_unaudited and rank_state.state.step < rank_state.rung
@@ -72,10 +73,13 @@ class Auditor(Hook):
 
     def _is_due(self, step: int) -> bool:
         rank_state = self._rank_state
-        is_sampled = math.floor(step * rank_state.work.audit) > math.floor((step - 1) * rank_state.work.audit)
+        audited_fraction = rank_state.work.audit
+        is_sampled = math.floor(step * audited_fraction) > math.floor((step - 1) * audited_fraction)
         # Sample generation takes minutes, and a rescale can interrupt it only after an audited step.
-        generates = rank_state.prompts is not None and not rank_state.is_mixed and rank_state.evaluates_after(step)
-        return is_sampled or generates or self._is_requested or rank_state.may_end_after(step)
+        generates_completions = (
+            rank_state.prompts is not None and not rank_state.is_mixed and rank_state.evaluates_after(step)
+        )
+        return is_sampled or generates_completions or self._is_requested or rank_state.may_end_after(step)
 
     def confirm(self, computed: Computed) -> None:
         """Raise Corruption unless another replica repeats this rank's result of a step that was not traced."""
@@ -89,41 +93,45 @@ class Auditor(Hook):
     def recompute(self, micro_batches: tuple[int, int] | None = None) -> Trace:
         """Compute micro-batches of the next step, by default the next replica's. This overwrites the gradients."""
         with (tracer := self.create_tracer()).attached():
-            computed = self._generation.recompute(micro_batches or self._micro_batches)
+            computed = self._generation.recompute(micro_batches or self._neighbour_micro_batches)
         return *tracer.entries, *summarize(computed)
 
     def compare(self, claimed: Trace, recomputed: Trace) -> None:
         """Raise Corruption unless each rank's recomputation matches the training pass of its neighbour."""
         generation = self._generation
-        found = generation.all_gather((_fold(claimed), _fold(recomputed), self._neighbour), tuple[int, int, int])
-        if (owner := next((other for _, again, other in found if found[other][0] != again), None)) is None:
+        own_digests = _digest_trace(claimed), _digest_trace(recomputed), self._neighbour
+        owner = _find_disputed_rank(generation.all_gather(own_digests, tuple[int, int, int]))
+        if owner is None:
             return
         micro_batches = generation.plan.members[owner].begin, generation.plan.members[owner].end
-        results = (claimed, generation.groups.micro_batches), (recomputed, self._micro_batches)
+        own_traces = (claimed, generation.groups.micro_batches), (recomputed, self._neighbour_micro_batches)
         with self._investigating():
             self._compare_states()
             repeats = tuple(self.recompute(micro_batches) for _ in range(REPEATS))
-            disputed = tuple(trace for trace, its in results if its == micro_batches)
+            disputed = tuple(trace for trace, traced_range in own_traces if traced_range == micro_batches)
             attribution = self._vote(RecomputeResult(generation.groups.dp_group[0], repeats, disputed))
         # Without audits, a nondeterministic program is allowed, and its bad step is not the hardware's fault.
         if self._rank_state.work.audit or not attribution.is_random:
-            raise self.make_corruption_error(
-                attribution, Reason.of("audit_gradients", step=self._rank_state.state.step + 1)
-            )
+            what = Reason.of("audit_gradients", step=self._rank_state.state.step + 1)
+            raise self.make_corruption_error(attribution, what)
 
     def _compare_states(self) -> None:
+        """Raise Corruption unless all ranks that hold the same partition have the same state."""
         peers = self._generation.groups.state_peers
         with self._rank_state.page.within(Activity.SAVE):
+            # The lowest bit of a trace entry stays 0: it marks values that were received, rather than computed.
             digest = int.from_bytes(self._rank_state.state.digest()[:7]) << 1 if len(peers) > 1 else 0
         states = self._generation.all_gather(RecomputeResult(peers[0], ((digest,),)), RecomputeResult)
         if all(each == states[each.group] for each in states):
             return
         with self._investigating():
-            attribution = self._vote(RecomputeResult(peers[0], tuple(self._update_constants() for _ in range(REPEATS))))
+            repeats = tuple(self._update_constants() for _ in range(REPEATS))
+            attribution = self._vote(RecomputeResult(peers[0], repeats))
         what = Reason.of("audit_state", step=self._rank_state.state.step)
-        raise self.make_corruption_error(
-            attribution if attribution.ranks or attribution.is_random else attribute_fault(states), what
-        )
+        is_explained = attribution.ranks or attribution.is_random
+        if not is_explained:  # the fault did not recur, so the states themselves vote
+            attribution = attribute_fault(states)
+        raise self.make_corruption_error(attribution, what)
 
     def _update_constants(self) -> Trace:
         """Run the optimizer on constants, since the inputs of the wrong update are gone. This destroys the state."""
@@ -151,9 +159,8 @@ class Auditor(Hook):
         except Corruption:
             raise
         except Exception as error:
-            raise self.make_corruption_error(
-                FaultAttribution(), Reason.of("audit_state", step=self._rank_state.state.step)
-            ) from error
+            what = Reason.of("audit_state", step=self._rank_state.state.step)
+            raise self.make_corruption_error(FaultAttribution(), what) from error
 
     def make_corruption_error(self, attribution: FaultAttribution, what: Reason) -> Corruption:
         """Return the error that makes the controller discard the steps after the latest passed audit."""
@@ -166,7 +173,8 @@ class Auditor(Hook):
         facts = {"what": what, "ranks": ", ".join(map(str, attribution.ranks)), "hosts": ", ".join(map(str, hosts))}
         if not attribution.is_permanent:
             return Corruption(Reason.of("corruption_transient", trusted=trusted, **facts), trusted)
-        if rank_state.work.audit and not self._has_passed:  # it may differ from these peers in Python state instead
+        # A rank that has not yet agreed with these peers may differ in its Python state, rather than in its hardware.
+        if rank_state.work.audit and not self._has_passed:
             return Corruption(Reason.of("corruption_suspected", trusted=trusted, **facts), trusted)
         return Corruption(Reason.of("corruption_permanent", trusted=trusted, **facts), trusted, hosts)
 
@@ -177,5 +185,14 @@ def summarize(computed: Computed) -> Trace:
     return digest_array(losses) & ~1, add_digests(computed.digests.values()) & ~1
 
 
-def _fold(trace: Trace) -> int:
+def _find_disputed_rank(digests: list[tuple[int, int, int]]) -> int | None:
+    """Return a rank whose result its auditor did not reproduce, given each rank's (claimed, recomputed, neighbour)."""
+    for _, recomputed, neighbour in digests:
+        claimed, _, _ = digests[neighbour]
+        if claimed != recomputed:
+            return neighbour
+    return None
+
+
+def _digest_trace(trace: Trace) -> int:
     return digest_array(np.array(trace, np.uint64))

@@ -20,11 +20,11 @@ class Guarantee(Enum):
     """What a caller needs of a checkpoint."""
 
     PERIODIC = auto()
-    """One of a later step may replace it."""
+    """The checkpoint may be postponed to a later step."""
     PINNED = auto()
-    """It must be of this step, and published before any later one."""
+    """The checkpoint must be of this step, and be published before any later one."""
     DURABLE = auto()
-    """It must be published before the caller continues."""
+    """The checkpoint must be published before the caller continues."""
 
 
 class Checkpointer(Hook):
@@ -34,6 +34,7 @@ class Checkpointer(Hook):
         super().__init__(generation)
         self._saving = generation.rank_state.saving
         self._is_requested = False
+        """Whether a member has requested a checkpoint in the headers of the latest step."""
         self._blocks_update = False
         """Whether live memory has the only copy of a pinned checkpoint."""
         if self._rank_state.has_storage_error:  # the previous generation may have ended during a wait
@@ -49,9 +50,11 @@ class Checkpointer(Hook):
             if is_missing:
                 self._begin_or_postpone()
             return
-        if is_missing and not (guarantee is Guarantee.PINNED and self._enqueue_copy()):
-            self._generation.begin_save()
-            self._blocks_update = True
+        if is_missing:
+            is_queued = guarantee is Guarantee.PINNED and self._enqueue_copy()
+            if not is_queued:
+                self._generation.begin_save()
+                self._blocks_update = True
         if guarantee is Guarantee.DURABLE:
             self._wait()
             if then is not None:
@@ -61,26 +64,26 @@ class Checkpointer(Hook):
     def _begin_or_postpone(self) -> None:
         """Begin a save, unless it would wait for a member's upload to an object store."""
         generation = self._generation
-        if self._rank_state.storage.is_remote and any(
-            each.save for each in generation.gather_headers(save=self._is_busy())
-        ):
-            self._saving.postpone()
-        else:
-            generation.begin_save()
+        if self._rank_state.storage.is_remote:
+            headers = generation.gather_headers(save=self._is_busy())
+            if any(header.save for header in headers):
+                self._saving.postpone()
+                return
+        generation.begin_save()
 
     def _enqueue_copy(self) -> bool:
         """Queue a save from a local copy, and return whether all members had space for one."""
         rank_state = self._rank_state
         generation = self._generation
-        if (
-            rank_state.is_mixed or not rank_state.storage.is_remote
-        ):  # writing a shard to a folder is faster than a whole copy
+        # Ranks of 0.3.0 have no queue, and writing a shard to a folder is faster than copying the whole partition.
+        if rank_state.is_mixed or not rank_state.storage.is_remote:
             return False
-        self._is_busy()  # with a responsive store, this keeps the queue short
+        self._is_busy()  # called for its brief wait, which keeps the queue short if the store is responsive
         copy = rank_state.checkpointing.copy_state(
             rank_state.state, rank_state.list_frozen(), generation.plan, generation.group.rank
         )
-        if any(header.save for header in generation.gather_headers(save=copy is None)):
+        headers = generation.gather_headers(save=copy is None)
+        if any(header.save for header in headers):  # a member has no space for its copy
             why = Reason.of("save_queue_full", step=rank_state.state.step, count=len(self._saving.queue.steps))
             rank_state.channel.report_storage_error(why, QUEUE_FULL, is_urgent=True)
             return False
@@ -88,6 +91,7 @@ class Checkpointer(Hook):
         return True
 
     def _is_busy(self) -> bool:
+        """Wait briefly for this rank's previous save, and return whether it is still running."""
         return self._saving.is_busy(self._rank_state.state.step, self._generation.plan, self._generation.group.poll)
 
     def fence(self) -> None:
@@ -125,18 +129,18 @@ class Checkpointer(Hook):
 
     def after_reduce(self, step: ReducedStep) -> None:
         """Note whether a member requests a checkpoint."""
-        number = self._generation.plan.generation
-        is_wanted = any(header.save for header in step.headers)
-        self._is_requested = is_wanted and isinstance(after_step(number, step.headers), Continue)
+        next_action = after_step(self._generation.plan.generation, step.headers)
+        self._is_requested = isinstance(next_action, Continue) and next_action.save
 
     def before_leave(self) -> bool:
         """Publish the pinned checkpoints if the ranks that stay could not complete them."""
-        if not (own := self._saving.queue.announce()):
+        pending = self._saving.queue.announce()
+        if not pending:
             return True
-        newer = self._rank_state.channel.wait_plan(self._generation.plan.generation)
-        stays = newer.member(self._rank_state.work.host) is not None and not newer.givers
-        announced = self._generation.all_gather(own if stays else (), tuple[PendingSave, ...])
-        if not all(can_complete(each, announced) for each in own):
+        next_plan = self._rank_state.channel.wait_plan(self._generation.plan.generation)
+        stays = next_plan.member(self._rank_state.work.host) is not None and not next_plan.givers
+        announced = self._generation.all_gather(pending if stays else (), tuple[PendingSave, ...])
+        if not all(can_complete(each, announced) for each in pending):
             self._wait()
             self._generation.barrier()
         return True
@@ -147,8 +151,8 @@ class Checkpointer(Hook):
         step = rank_state.state.step
         if rank_state.is_done:
             return
-        every = rank_state.work.checkpoint.keep_every
-        is_kept = every > 0 and step > 0 and step % every == 0
+        keep_every = rank_state.work.checkpoint.keep_every
+        is_kept = keep_every > 0 and step > 0 and step % keep_every == 0
         if is_kept or rank_state.step_monitor.is_restore_point(step):
             self.save(Guarantee.PINNED)
         elif self._is_requested or self._saving.is_due_after(step):

@@ -1,4 +1,4 @@
-"""Completions of a program's evaluation prompts. Rank 0 generates them from a checkpoint, so any layout works alike."""
+"""Completions of a program's evaluation prompts. Rank 0 generates them from a checkpoint, whatever the layout."""
 
 import logging
 import os
@@ -16,11 +16,12 @@ def record_completions(generation: Generation, prompts: str, last: int, leave_if
     rank_state = generation.rank_state
 
     def exchange_heartbeat(*, is_busy: bool) -> bool:
-        """Return whether rank 0 is busy. One long wait would look like a hang, and delay a pause or a rescale."""
+        """Return whether rank 0 is busy. Without heartbeats, the wait would look like a hang, and delay a rescale."""
         headers = generation.gather_headers(save=is_busy)
-        if headers[0].save:
+        is_generating = headers[0].save
+        if is_generating:
             leave_if_planned(headers)  # the next generation repeats the evaluation
-        return headers[0].save
+        return is_generating
 
     rank_state.channel.update_report(state="evaluating")
     if generation.group.rank == 0:
@@ -38,8 +39,7 @@ def _store_completions(generation: Generation, step: int, prompts: str, poll: Ca
     storage = generation.rank_state.storage
     try:
         if not has_completions(storage, work.job, step):  # a regroup repeats the evaluation
-            put_completions(
-                storage, work.job, step, *generate_completions(CompletionRequest(work, step, prompts), poll)
-            )
+            generated = generate_completions(CompletionRequest(work, step, prompts), poll)
+            put_completions(storage, work.job, step, *generated)
     except (OSError, StorageError) as error:
         logging.getLogger(__name__).warning("The answers of step %d were not recorded: %s", step, error)

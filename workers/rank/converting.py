@@ -33,7 +33,8 @@ def load_converted(storage: Storage, checkpoint: Checkpoint, targets: Mapping[st
                 verify_piece(storage, piece)
             stored = locate_tensors(storage, piece)
             for name in names:
-                if not _convert(TensorReader(storage, stored[name]), stored[name].spec.dtype, targets[name]):
+                is_exact = _convert(TensorReader(storage, stored[name]), stored[name].spec.dtype, targets[name])
+                if not is_exact:
                     raise DivergenceError(Reason.of("compact_inexact", name=name, dtype=targets[name].dtype.name))
 
 
@@ -43,7 +44,9 @@ def _convert(reader: TensorReader, dtype: str, target: Array) -> bool:
     is_exact = True
     for begin in range(0, bits.size, CHUNK_ELEMENTS):
         chunk = bits[begin : begin + CHUNK_ELEMENTS]
-        reader.read_into((stored := np.empty(chunk.size, dtype)).view(np.uint8).data)
-        chunk[...] = narrow(values := upcast(stored, dtype), target.dtype.name)
+        stored = np.empty(chunk.size, dtype)
+        reader.read_into(stored.view(np.uint8).data)
+        values = upcast(stored, dtype)
+        chunk[...] = narrow(values, target.dtype.name)
         is_exact &= np.array_equal(upcast(chunk, target.dtype.name), values)
     return is_exact

@@ -40,7 +40,8 @@ class Evaluator(Hook):
         if rank_state.prompts is not None and step not in rank_state.pending_completions:
             rank_state.pending_completions += (step,)
         report_metrics(self._generation)
-        if rank_state.has_evaluation and rank_state.work.monitor is not None and step:
+        has_trained_metrics = rank_state.has_evaluation and step > 0  # the initial weights cannot be the best
+        if has_trained_metrics and rank_state.work.monitor is not None:
             self._track_best(rank_state.work.monitor)
         if rank_state.prompts is not None and self._publish_for_completions():
             record_completions(self._generation, rank_state.prompts, step, self._leave_if_planned)
@@ -50,7 +51,8 @@ class Evaluator(Hook):
         rank_state = self._rank_state
         self._generation.barrier()
         is_last = rank_state.is_done or rank_state.state.step >= rank_state.rung
-        if is_last or rank_state.is_mixed or not rank_state.storage.is_remote:
+        can_queue = not rank_state.is_mixed and rank_state.storage.is_remote
+        if is_last or not can_queue:
             self._checkpointer.save(Guarantee.DURABLE)
             return True
         self._checkpointer.save(Guarantee.PINNED)
@@ -61,15 +63,15 @@ class Evaluator(Hook):
         rank_state = self._rank_state
         if rank_state.prompts is None or rank_state.is_mixed:
             return
-        last = rank_state.state.step - 1
-        is_due = rank_state.may_end_after(rank_state.state.step) and any(
-            step <= last for step in rank_state.pending_completions
-        )
-        # After an interrupted evaluation, members may differ in both conditions.
-        if any(header.save for header in self._generation.gather_headers(save=is_due)):
+        previous_step = rank_state.state.step - 1
+        has_deferred = any(step <= previous_step for step in rank_state.pending_completions)
+        is_due = has_deferred and rank_state.may_end_after(rank_state.state.step)
+        # After an interrupted evaluation, members may differ in both conditions, so any one of them decides.
+        headers = self._generation.gather_headers(save=is_due)
+        if any(header.save for header in headers):
             self._checkpointer.wait_pinned()
             self._generation.barrier()
-            record_completions(self._generation, rank_state.prompts, last, self._leave_if_planned)
+            record_completions(self._generation, rank_state.prompts, previous_step, self._leave_if_planned)
 
     def _track_best(self, monitor: Monitor) -> None:
         """Count the evaluation, and save a checkpoint if it is the best so far."""
@@ -81,7 +83,8 @@ class Evaluator(Hook):
         rank_state.monitor = observed.with_digest(self._generation.hash_weights()) if is_best else observed
         rank_state.record_metrics(self._generation.plan, rank_state.monitor.metrics)
         if is_best and not self._is_saved_as_best():
-            self._checkpointer.save(Guarantee.DURABLE if rank_state.is_done else Guarantee.PINNED, is_stale=True)
+            guarantee = Guarantee.DURABLE if rank_state.is_done else Guarantee.PINNED
+            self._checkpointer.save(guarantee, is_stale=True)
         else:
             self._generation.barrier()
 
@@ -92,10 +95,10 @@ class Evaluator(Hook):
         if not rank_state.saving.has(step):
             return False
         rank_state.page.enter(Activity.SAVE, step)
-        is_missing = (
-            self._generation.group.rank == 0 and find_best_step(rank_state.storage, rank_state.work.job) != step
-        )
-        return not self._generation.gather_headers(save=is_missing)[0].save
+        is_reader = self._generation.group.rank == 0  # one rank reads the storage for all
+        is_missing = is_reader and find_best_step(rank_state.storage, rank_state.work.job) != step
+        headers = self._generation.gather_headers(save=is_missing)
+        return not headers[0].save
 
 
 class RungGate(Hook):
@@ -132,7 +135,7 @@ class RungGate(Hook):
                 Record("rung", generation.plan.generation, step, "", float(rank_state.work.rung_divisor))
             )
         rank_state.channel.flush()
-        while True:
+        while True:  # until an exception ends the generation
             self._leave_if_planned(generation.gather_headers())
             self._serve_commands()
             generation.group.poll()

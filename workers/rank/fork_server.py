@@ -52,12 +52,15 @@ class ForkServer:
 
     def serve(self) -> None:
         """Serve until no rank remains and either the idle timeout expires or the socket file is removed."""
-        used = time.monotonic()
-        while self._hosts or (time.monotonic() < used + self._linger and Path(SOCKET).exists()):
+        last_event_at = time.monotonic()
+        while self._hosts or self._lingers(last_event_at):
             for key, _ in self._events.select(min(IDLE_POLL_SECONDS, self._linger)):
-                act: Callable[[], None] = key.data
-                act()
-                used = time.monotonic()
+                handle_event: Callable[[], None] = key.data
+                handle_event()
+                last_event_at = time.monotonic()
+
+    def _lingers(self, last_event_at: float) -> bool:
+        return time.monotonic() < last_event_at + self._linger and Path(SOCKET).exists()
 
     def _accept(self) -> None:
         host, _ = self._listener.accept()
@@ -65,13 +68,14 @@ class ForkServer:
 
     def _handle_request(self, host: socket.socket) -> None:
         data = b""
-        files = list[int]()
+        files: list[int] = []
         with contextlib.suppress(ConnectionError):
             data, files, _, _ = socket.recv_fds(host, MAX_REQUEST, 2)
         if data:
             self._fork(decode(Fork, data), host, *files)
             return
-        for pid in [pid for pid, other in self._hosts.items() if other is host]:
+        orphans = [pid for pid, owner in self._hosts.items() if owner is host]  # the host has disconnected
+        for pid in orphans:
             os.kill(pid, signal.SIGKILL)
         self._events.unregister(host)
         host.close()
@@ -143,9 +147,9 @@ def set_process_title(role: str, mark: str, host: int) -> None:
     """Overwrite the inherited command line and environment in /proc with this rank's title and marker."""
     fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
     command, command_end, environment, environment_end = (int(field) for field in fields[45:49])
-    given = ctypes.string_at(environment, environment_end - environment)
-    begin = given.index(f"{MARK_PADDING}=".encode())
-    size = given.index(b"\0", begin) - begin
+    variables = ctypes.string_at(environment, environment_end - environment)
+    begin = variables.index(f"{MARK_PADDING}=".encode())
+    size = variables.index(b"\0", begin) - begin
     ctypes.memmove(environment + begin, mark.encode().ljust(size, b"\0"), size)
     title = f"muster-{role} {mark.partition('=')[2]} host {host}".encode()
     size = command_end - command - 1  # keep the final NUL, or the kernel appends the environment

@@ -44,16 +44,24 @@ class Generation:
     def make_header(self, records: tuple[MicroBatchRecord, ...] = ()) -> Header:
         """Return this rank's header. Only one with the `records` of a step requests scheduled checkpoints."""
         rank_state = self.rank_state
-        saving = self.rank_state.saving
-        step = self.rank_state.state.step
-        is_due = bool(records) and records[0].micro_batch == 0 and saving.is_due()
-        save = is_due or (bool(records) and saving.is_outstanding(rank_state.channel.wanted_save, step + 1))
+        saving = rank_state.saving
+        step = rank_state.state.step
+        save = False
+        if records:
+            # Clocks differ, so only the rank with micro-batch 0 decides when the checkpoint interval has elapsed.
+            is_due = records[0].micro_batch == 0 and saving.is_due()
+            save = is_due or saving.is_outstanding(rank_state.channel.wanted_save, step + 1)
         save |= rank_state.checkpointing.needs_new_save
-        newest = max(self.plan.generation, rank_state.channel.newest_plan())
-        return Header(step, step, newest, save, b"", records, saving.published, profile=rank_state.profiling.announced)
+        newest_plan = max(self.plan.generation, rank_state.channel.newest_plan())
+        profile = rank_state.profiling.announced
+        return Header(step, step, newest_plan, save, b"", records, saving.published, profile=profile)
 
     def gather_headers(self, **fields: Any) -> tuple[Header, ...]:
-        """All-gather the headers outside an all-reduce. The SEND activity lets hang detection blame a peer."""
+        """All-gather the headers outside an all-reduce, with `fields` replaced in this rank's header.
+
+        Callers also use the `save` field to exchange any flag, such as whether a rank is busy. The SEND activity tells
+        hang detection that this rank waits for a peer.
+        """
         self.rank_state.page.enter(Activity.SEND, self.rank_state.state.step)
         headers = self.reduce.gather_headers(replace(self.make_header(), **fields))
         self.rank_state.page.enter(Activity.IDLE, self.rank_state.state.step)

@@ -27,8 +27,10 @@ class AnomalyGuard(Hook):
             raise BadStep(Reason.of("anomaly_unexplained", step=anomaly.step, why=anomaly.why))
         if anomaly.action == "rollback":  # it reads its restore point from the storage
             self._checkpointer.wait_pinned()
-        self._generation.gather_headers()  # peers may still read the gradient buffers
-        if len(plan.members) > plan.layout.network and not rank_state.work.is_relaxed:
+        # Peers may still read the gradient buffers, which the recomputation overwrites.
+        self._generation.gather_headers()
+        has_other_replica = len(plan.members) > plan.layout.network
+        if has_other_replica and not rank_state.work.is_relaxed:
             self._auditor.confirm(step.computed)
         rank_state.step_monitor.samples = find_samples(self._generation, anomaly, step.records)
         if anomaly.action == "fail":

@@ -78,23 +78,25 @@ def hand_over(rank_state: "RankState", transfer: Handover, group: Group, target:
     applied = state.step if rank_state.holds_state else -1
     headers_only = TreeReduce(group, rank_state.step.gradient_layout, ((0, 0),), aligned_zeros(0), (group.rank,))
     generation = Generation(rank_state, transfer.source_plan if is_sender else transfer.plan, group, headers_only)
-    if not is_sender or target is not state:
+    is_resharding = target is not state
+    if not is_sender or is_resharding:
         generation.fence()
     if is_sender:
         reconcile(generation)
-        current = dict(state.arrays)
+        held = dict(state.arrays)
     else:
-        latest = follow_reconciliation(generation)
+        senders_step = follow_reconciliation(generation)
         # An outdated state is overwritten in place, so it must not be used again if the transfer fails.
-        rank_state.holds_state &= state.step == latest
-        current = {name: state.arrays[name] for name in state.arrays.keys() - state.others if rank_state.holds_state}
+        rank_state.holds_state &= state.step == senders_step
+        held_names = state.arrays.keys() - state.others if rank_state.holds_state else set()
+        held = {name: state.arrays[name] for name in held_names}
     if rank_state.has_queued_saves:  # the senders may exit afterward, and their copies with them
         generation.wait_saved()
-    if target is not state:
+    if is_resharding:
         rank_state.step.free_buffers()
-    extras = transfer_state(transfer, group, current, rank_state.export_extras(), target)
+    extras = transfer_state(transfer, group, held, rank_state.export_extras(), target)
     if not is_sender:
-        rank_state.adopt_extras(extras, state.step if current else applied)
+        rank_state.adopt_extras(extras, state.step if held else applied)
     rank_state.holds_state = True
 
 
@@ -108,12 +110,12 @@ def transfer_state(
     """
     is_sender = group.rank in transfer.senders
     is_receiver = group.rank in transfer.receivers
-    senders = [rank for rank in transfer.senders if is_receiver and rank != group.rank]
-    receivers = [rank for rank in transfer.receivers if is_sender and rank != group.rank]
+    senders = [rank for rank in transfer.senders if rank != group.rank] if is_receiver else []
+    receivers = [rank for rank in transfer.receivers if rank != group.rank] if is_sender else []
     inventory = Outgoing(encode(SenderInventory({name: array.nbytes for name, array in held.items()}, extras)))
     received = group.exchange(dict.fromkeys(receivers, inventory), dict.fromkeys(senders, ()))
     inventories = {sender: decode(SenderInventory, message.header) for sender, message in received.items()}
-    missing = [name for name in target.names if is_receiver and name not in held]
+    missing = [name for name in target.names if name not in held] if is_receiver else []
     sizes = {sender: each.tensors for sender, each in inventories.items()}
     requests = choose_senders(missing, sizes, set(senders) - group.far, group.rank)
     _exchange_tensors(group, held, receivers, target.arrays, requests)

@@ -9,7 +9,7 @@ from workers.compute.engine.step import Computed
 from workers.rank.generation import Generation
 
 LeaveIfPlanned = Callable[[tuple[Header, ...]], None]
-"""`Trainer._leave_if_planned`. A hook that waits for long must call it with each exchange's headers."""
+"""`Trainer._leave_if_planned`. A hook that waits for a long time must call it with the headers of each exchange."""
 NO_OBSERVER = nullcontext()
 
 
@@ -25,7 +25,7 @@ class ReducedStep:
 
 
 class Hook:
-    """One feature in one generation. The loop calls the methods in this order.
+    """One feature in one generation. In each step, the loop calls the methods in the order of their definitions.
 
     A method may run collective operations, so its decisions must depend only on values that all members share.
     """

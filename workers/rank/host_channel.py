@@ -34,7 +34,7 @@ from workers.common.wire.reports import RankReport, Record
 
 MAX_RECORDS_PER_FRAME = 5000
 MAX_CHARACTERS_PER_FRAME = 4_000_000
-"""A backlog, as after a long host stall, is split into frames of this size."""
+"""A backlog of records, as after a long host stall, is split into frames that stay within both limits."""
 MIN_REPORT_INTERVAL_SECONDS = 0.1
 """Minimum interval between reports of routine training progress."""
 
@@ -75,22 +75,23 @@ class HostChannel:
         """Update the report and send it. Routine progress updates are rate-limited."""
         # The checkpoint and preemption threads also update the report.
         with self._report_lock:
-            fresh = msgspec.structs.replace(self.report, **changes)
-            is_routine = fresh.state == self.report.state == "training" and fresh.notice == self.report.notice
-            # Progress is also not sent while the socket is full: a stopped host must not block its rank.
-            quiet = is_routine and (
-                time.monotonic() - self._sent_at < MIN_REPORT_INTERVAL_SECONDS or not self._is_writable()
-            )
-            self.report = fresh
-        if not quiet:
+            updated = msgspec.structs.replace(self.report, **changes)
+            is_routine = updated.state == self.report.state == "training" and updated.notice == self.report.notice
+            is_deferred = is_routine and not self._may_send_progress()
+            self.report = updated
+        if not is_deferred:
             self.flush()
 
     def report_durations(self, **seconds: float) -> None:
         """Add named durations, in seconds, to the report."""
         self.update_report(seconds=self.report.seconds | seconds)
 
-    def _is_writable(self) -> bool:
-        return bool(select.select((), (self._sock,), (), 0)[1])
+    def _may_send_progress(self) -> bool:
+        if time.monotonic() - self._sent_at < MIN_REPORT_INTERVAL_SECONDS:
+            return False
+        # Progress is also not sent while the socket is full: a stopped host must not block its rank.
+        _, writable, _ = select.select((), (self._sock,), (), 0)
+        return bool(writable)
 
     def record(self, *records: Record) -> None:
         """Add records, which are sent before the next report."""
@@ -104,11 +105,11 @@ class HostChannel:
                 records = tuple(self._records)
                 self._records = []
             self._sent_at = time.monotonic()
-            longest = max((len(record.name) for record in records), default=0)
-            count = min(MAX_RECORDS_PER_FRAME, MAX_CHARACTERS_PER_FRAME // (longest + 1) + 1)
+            longest_name = max((len(record.name) for record in records), default=0)
+            per_frame = min(MAX_RECORDS_PER_FRAME, MAX_CHARACTERS_PER_FRAME // (longest_name + 1) + 1)
             try:
-                for begin in range(0, len(records), count):
-                    send_frame(self._sock, b"B" + encode(records[begin : begin + count]))
+                for begin in range(0, len(records), per_frame):
+                    send_frame(self._sock, b"B" + encode(records[begin : begin + per_frame]))
                 send_frame(self._sock, b"R" + encode(self.report))
             except OSError:
                 self._host_gone()
@@ -136,9 +137,13 @@ class HostChannel:
 
     def report_storage_delay(self, why: str, request: object) -> None:
         """Report that a storage request is being retried, or "" for its end. See workers/common/storage/retrying.py."""
-        outage = "checkpoints_delayed" if self.report.lived else "storage_awaited"
-        code = "disk_awaited" if names_disk(why) else outage
-        self.report_storage_error(why and Reason.of(code, why=why), request)
+        if names_disk(why):
+            code = "disk_awaited"
+        elif self.report.lived:
+            code = "checkpoints_delayed"
+        else:
+            code = "storage_awaited"
+        self.report_storage_error(Reason.of(code, why=why) if why else why, request)
 
     def newest_plan(self) -> int:
         """Return the generation of the newest plan held, 0 for none."""

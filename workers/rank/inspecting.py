@@ -41,7 +41,7 @@ Score = Callable[[Measurement], float]
 def measure_step(generation: Generation) -> list[Measurement]:
     """Measure each micro-batch of the next step on the replica that owns it."""
     rank_state = generation.rank_state
-    (begin, end) = generation.groups.micro_batches
+    begin, end = generation.groups.micro_batches
     count = rank_state.count_micro_batches()
     own = [_measure_locally(generation, micro_batch) for micro_batch in range(begin, min(end, count))]
     parts = [part for each in generation.all_gather(own, list[Measurement]) for part in each]
@@ -65,7 +65,7 @@ def _merge(parts: Sequence[Measurement]) -> Measurement:
 
 
 def score_gradient(measurement: Measurement) -> float:
-    """Rank micro-batches by their gradient norm, with NaN last."""
+    """Score a micro-batch by its gradient norm. A non-finite norm or loss gets the highest score."""
     return measurement.norm if math.isfinite(measurement.norm + measurement.loss) else math.inf
 
 
@@ -75,14 +75,13 @@ def find_samples(generation: Generation, anomaly: Anomaly, records: Sequence[Mic
         return _name_non_finite_inputs(generation, records)
     if anomaly.subject == "gradient":
         return name_worst(generation, measure_step(generation), score_gradient)
-    usual = generation.rank_state.step_monitor.compute_median_loss()
+    median_loss = generation.rank_state.step_monitor.compute_median_loss()
 
     def score_loss(item: Measurement) -> float:
-        return item.loss - usual * item.weight if math.isfinite(item.loss) else math.inf
+        return item.loss - median_loss * item.weight if math.isfinite(item.loss) else math.inf
 
-    return name_worst(
-        generation, [Measurement(each.micro_batch, each.loss, each.weight, {}, {}) for each in records], score_loss
-    )
+    losses = [Measurement(each.micro_batch, each.loss, each.weight, {}, {}) for each in records]
+    return name_worst(generation, losses, score_loss)
 
 
 def _name_non_finite_inputs(generation: Generation, records: Sequence[MicroBatchRecord]) -> Reason:
@@ -142,10 +141,12 @@ def _bisect(generation: Generation, feed: Feed, ids: list[int], whole: Measureme
 
     while len(ids) > 1:
         halves = ids[: len(ids) // 2], ids[len(ids) // 2 :]
-        first, second = map(score_half, halves)
-        if first == second or (score(whole) == math.inf) != (max(first, second) == math.inf):
+        first_score, second_score = map(score_half, halves)
+        is_whole_non_finite = score(whole) == math.inf
+        has_non_finite_half = max(first_score, second_score) == math.inf
+        if first_score == second_score or is_whole_non_finite != has_non_finite_half:
             break  # both halves are bad, or only their combination
-        ids = halves[second > first]
+        ids = halves[1] if second_score > first_score else halves[0]
     return ids
 
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from workers.common.messages.reason import Reason
 
-_before = threading.local()
+_before_fork = threading.local()
 """Each thread's signal mask before a fork."""
 _signal_stack = ctypes.create_string_buffer(1 << 17)
 
@@ -31,8 +31,10 @@ def on_notice(callback: Callable[[str], None]) -> Callable[[], None]:
     os.set_blocking(writing, False)
     signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
     # Python writes a signal's number to the wake-up descriptor only if the signal has a handler.
-    signal.signal(signal.SIGTERM, _take)
-    os.register_at_fork(before=_hold, after_in_parent=_release, after_in_child=lambda: _reset_in_child(writing))
+    signal.signal(signal.SIGTERM, _ignore_signal)
+    os.register_at_fork(
+        before=_block_sigterm, after_in_parent=_restore_mask, after_in_child=lambda: _reset_in_child(writing)
+    )
     os.set_blocking(reading, False)
     lock = threading.Lock()
 
@@ -49,7 +51,7 @@ def on_notice(callback: Callable[[str], None]) -> Callable[[], None]:
 def has_own_handler() -> bool:
     """Return whether user code has installed its own SIGTERM handler."""
     handler = signal.getsignal(signal.SIGTERM)
-    return callable(handler) and handler is not _take
+    return callable(handler) and handler is not _ignore_signal
 
 
 def _install_signal_stack() -> None:
@@ -62,26 +64,27 @@ def _install_signal_stack() -> None:
         raise OSError(ctypes.get_errno(), "cannot install a signal stack")
 
 
-def _take(number: int, frame: object) -> None:
+def _ignore_signal(number: int, frame: object) -> None:
     """Do nothing. The signal is handled through the wakeup descriptor."""
 
 
-def _hold() -> None:
+def _block_sigterm() -> None:
     """Block SIGTERM during a fork, until the child has reset its handler."""
-    _before.mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    _before_fork.mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 
 
-def _release() -> None:
-    signal.pthread_sigmask(signal.SIG_SETMASK, _before.mask)
+def _restore_mask() -> None:
+    signal.pthread_sigmask(signal.SIG_SETMASK, _before_fork.mask)
 
 
 def _reset_in_child(writing: int) -> None:
     """Restore default SIGTERM handling in a child. A pool that terminates its workers is not a preemption."""
-    if (now := signal.set_wakeup_fd(-1)) != writing:
-        signal.set_wakeup_fd(now)
-    if signal.getsignal(signal.SIGTERM) is _take:
+    wakeup_fd = signal.set_wakeup_fd(-1)
+    if wakeup_fd != writing:  # user code has installed its own
+        signal.set_wakeup_fd(wakeup_fd)
+    if signal.getsignal(signal.SIGTERM) is _ignore_signal:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    _release()
+    _restore_mask()
 
 
 def _listen(reading: int, deliver: Callable[[], None]) -> None:

@@ -65,7 +65,7 @@ def restore_priority() -> None:
 
 
 class LogFormatter(logging.Formatter):
-    """Formats the message, and an error of user code that Muster has recovered from without Muster's frames."""
+    """Omits Muster's frames from the logged traceback of an error in user code."""
 
     def __init__(self, code: str) -> None:
         super().__init__()
@@ -73,7 +73,10 @@ class LogFormatter(logging.Formatter):
 
     def formatException(self, ei: tuple[Any, BaseException | None, Any]) -> str:
         """See Formatter.formatException."""
-        return "" if ei[1] is None else (format_traceback(ei[1], self._code) or str(ei[1])).rstrip()
+        _, error, _ = ei
+        if error is None:
+            return ""
+        return (format_traceback(error, self._code) or str(error)).rstrip()
 
 
 def run(channel: HostChannel, work: Work) -> None:
@@ -177,11 +180,13 @@ def _failure(error: BaseException, channel: HostChannel, text: str) -> Failure:
         kind = "step" if channel.report.state in ("training", "evaluating", "saving") else "user"
     cause = error.__cause__
     summary = Reason.from_error(error) if isinstance(error, WorkerError) else f"{type(error).__name__}: {error}"
-    if cause is not None and str(cause) not in summary and summary not in str(cause):
+    has_distinct_cause = cause is not None and str(cause) not in summary and summary not in str(cause)
+    if has_distinct_cause:
         summary = Reason.of("caused", what=summary, cause=f" ({type(cause).__name__}: {cause})")
-    return failure_of(
-        kind, summary, DUMP_FILE_REFERENCE.sub("", text), channel.report.applied + isinstance(error, BadStep)
-    )
+    step = channel.report.applied
+    if isinstance(error, BadStep):  # the failure names the step that was not applied
+        step += 1
+    return failure_of(kind, summary, DUMP_FILE_REFERENCE.sub("", text), step)
 
 
 def failure_of(kind: str, summary: str, text: str, step: int) -> Failure:

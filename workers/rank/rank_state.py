@@ -3,6 +3,7 @@
 Nothing here communicates with peers.
 """
 
+import math
 import time
 from collections.abc import Mapping
 from dataclasses import replace
@@ -63,6 +64,7 @@ class RankState:
         self.storage = storage
         self.page = page
         self.step = prepared.step
+        """Runs the passes and the optimizer. The number of completed steps is `state.step`."""
         self.state = prepared.state
         sampling = prepared.step.sampling
         self.replay = read_request(storage, work.job) if work.replay else None
@@ -79,8 +81,9 @@ class RankState:
         self.conformance = Checker(work, prepared.inventory, storage, self._announce_conformance)
         self.step_commit = StepCommit()
         self.monitor = MonitorState()
-        self.evaluation = dict[str, float]()
+        self.evaluation: dict[str, float] = {}
         self.holds_state = False
+        """Whether `state` is the job's state at `state.step`. It is not until a rank has loaded or received it."""
         self.is_reproducible = not work.is_relaxed
         self.pending_completions: tuple[int, ...] = ()
         """The evaluated steps whose completions may be missing. Members may differ in the steps that have them."""
@@ -94,9 +97,10 @@ class RankState:
         began = time.monotonic()
         origins = self.checkpointing.origins
         numerics = self.checkpointing.numeric_class
-        frozen = digest_tensors(self.state, self.list_frozen() if is_at_branch(self.storage, plan.job) else ())
+        frozen_names = self.list_frozen() if is_at_branch(self.storage, plan.job) else ()
+        frozen_digests = digest_tensors(self.state, frozen_names)
         loaded = restore(self.state, self.storage, plan, self.step.sampling, origins, numerics, verify_all=verify_all)
-        found = *apply_settings(self.state, loaded.head, frozen), *describe_numeric_changes(loaded, numerics)
+        notes = *apply_settings(self.state, loaded.head, frozen_digests), *describe_numeric_changes(loaded, numerics)
         if loaded.number:
             self.saving.note_restored(loaded.step)
             self.monitor = msgspec.convert(loaded.head.get("monitor", {}), MonitorState)
@@ -106,7 +110,7 @@ class RankState:
                 step for step, reason in loaded.head.get("pins", ()) if reason == COMPLETIONS
             )
         if self.replay is None:
-            found += warn_of_long_rollbacks(self.step_monitor.history, self.work.anomaly, self.steps_total)
+            notes += warn_of_long_rollbacks(self.step_monitor.history, self.work.anomaly, self.steps_total)
         if not loaded.step:
             self.step_monitor.note_initial_weights(self.state)
         self.holds_state = True
@@ -116,7 +120,7 @@ class RankState:
             applied=loaded.step,
             step=loaded.step,
             seconds=report.seconds | {"load": time.monotonic() - began},
-            notes=report.notes + tuple(note for note in found if note not in report.notes),
+            notes=report.notes + tuple(note for note in notes if note not in report.notes),
         )
 
     def _read_history(self, head: Json) -> History:
@@ -133,17 +137,20 @@ class RankState:
         model = self.step.model
         stable = frozenset(self.state.names).difference(model.buffers)
         # An accelerator's state does not compete for host memory, so a snapshot is cheaper than waiting for storage.
-        stable = frozenset() if isinstance(model.transfer, CopyTransfer) else stable
-        extras = {"evaluation": self.evaluation, "monitor": msgspec.to_builtins(self.monitor)}
+        if isinstance(model.transfer, CopyTransfer):
+            stable = frozenset()
+        extras: Json = {"evaluation": self.evaluation, "monitor": msgspec.to_builtins(self.monitor)}
         extras |= {"history": msgspec.to_builtins(self.step_monitor.history), **describe_pins(self._list_pins())}
         extras["step_counts"] = msgspec.to_builtins(self.step_monitor.count_steps(self.state.step))
-        return stable, self.list_frozen(), extras if self.is_reproducible else extras | {"bitwise_reproducible": False}
+        if not self.is_reproducible:
+            extras["bitwise_reproducible"] = False
+        return stable, self.list_frozen(), extras
 
     def _list_pins(self) -> list[Pin]:
         history = self.step_monitor.history
         pins = [Pin(step, RESTORE_POINT) for step in history.restore_points]
-        returns = set(history.list_pinned(self.work.anomaly, is_audited=False)) - set(history.restore_points)
-        pins += [Pin(step, REPLAY) for step in sorted(returns)]
+        replay_steps = set(history.list_pinned(self.work.anomaly, is_audited=False)) - set(history.restore_points)
+        pins += [Pin(step, REPLAY) for step in sorted(replay_steps)]
         pins += [Pin(step, COMPLETIONS) for step in self.pending_completions]
         if self.work.audit:
             pins.append(Pin(history.audited, AUDIT))
@@ -159,7 +166,7 @@ class RankState:
     @property
     def rung(self) -> int:
         """The step after which a sweep decides whether the job continues; otherwise the last step."""
-        return -(-self.steps_total // self.work.rung_divisor)
+        return math.ceil(self.steps_total / self.work.rung_divisor)
 
     @property
     def prompts(self) -> str | None:
@@ -214,7 +221,9 @@ class RankState:
         """Return whether a periodic evaluation, or the initial one, follows a step."""
         if step == 0:
             return self.work.eval_on_start
-        every = self.work.evaluate_every or (0 if self.work.monitor is None else self.step.sampling.steps_per_epoch)
+        every = self.work.evaluate_every
+        if not every and self.work.monitor is not None:
+            every = self.step.sampling.steps_per_epoch
         return every > 0 and step % every == 0
 
     def may_end_after(self, step: int) -> bool:
@@ -246,9 +255,11 @@ class RankState:
         has_older_peers = self.is_mixed or self.work.legacy_numerics
         needs_norm = self.work.anomaly.action != "fail" or not has_older_peers
         stats = self.step.measure_update(is_sampled=is_sampled, needs_norm=needs_norm)
-        if stats.is_finite and self.step.model.has_overflowing_buffer():
+        if not stats.is_finite:
+            return replace(stats, is_finite=self._repairs_gradients())
+        if self.step.model.has_overflowing_buffer():
             return replace(stats, is_finite=False)
-        return stats if stats.is_finite else replace(stats, is_finite=self._repairs_gradients())
+        return stats
 
     def _repairs_gradients(self) -> bool:
         """Return whether the program's own update, such as `nan_to_num` in on_gradients, keeps the state finite."""
@@ -264,7 +275,8 @@ class RankState:
         before = count_non_finite()
         with undoing(lambda: [model.reduced, *(state.arrays[name] for name in names)]), np.errstate(invalid="ignore"):
             model.reseed(self.work.seed, state.step, -1)
-            model.apply(np.float32(model.program.clip_norm is None))  # an infinite norm clips with the factor 0
+            clip_factor = 1.0 if model.program.clip_norm is None else 0.0  # an infinite norm clips with the factor 0
+            model.apply(np.float32(clip_factor))
             return count_non_finite() <= before
 
     def check_step(self) -> Anomaly | None:
@@ -289,7 +301,7 @@ class RankState:
         """Restore the tensors of a checkpoint. The step count and the data position stay."""
         self.page.enter(Activity.SAVE, self.state.step)
         plan = msgspec.structs.replace(plan, restore=Restore(number_of(self.storage, plan.job, step) + 1))
-        tensors = replace(self.state)
+        tensors = replace(self.state)  # shares the arrays, so that `restore` changes neither the step nor the ledgers
         origins = self.checkpointing.origins
         numerics = self.checkpointing.numeric_class
         loaded = restore(tensors, self.storage, plan, self.step.sampling, origins, numerics, verify_all=False)
@@ -306,34 +318,33 @@ class RankState:
         for entry in self.list_step_records(plan):
             self.reporting.later(entry)
         restore_step = None if self.step_monitor.anomaly is None else self.step_monitor.anomaly.restore_step
-        epoch = self.state.feed(
-            tuple((each.micro_batch, each.ids) for each in records), sampling.ends_epoch(index), restore_step
-        )
+        sample_ids = tuple((each.micro_batch, each.ids) for each in records)
+        epoch_ledger = self.state.feed(sample_ids, sampling.ends_epoch(index), restore_step)
         self.state.step = index + 1
         self.moved_at = time.monotonic()
         built_in = self.step.model.metrics() | self.step.update_metrics | changed_counts
         self.record_metrics(plan, built_in | aggregate_metrics(records))
-        if epoch is not None:
-            self.record(plan, "epoch", epoch.hex(), float(sampling.epoch_of(index)))
+        if epoch_ledger is not None:
+            self.record(plan, "epoch", epoch_ledger.hex(), float(sampling.epoch_of(index)))
 
     def list_step_records(self, plan: Plan) -> list[Record]:
         """Return the fingerprint of the checked step, and its event if it is not applied."""
         step_monitor = self.step_monitor
-        place = (plan.generation, self.state.step + 1)
+        generation_and_step = (plan.generation, self.state.step + 1)
         records = []
         if step_monitor.is_shared and not self.work.is_relaxed:
-            records.append(
-                Record("fingerprint", *place, step_monitor.take_fingerprint(self.step_commit.stats).to_text(), 0.0)
-            )
+            fingerprint = step_monitor.take_fingerprint(self.step_commit.stats)
+            records.append(Record("fingerprint", *generation_and_step, fingerprint.to_text(), 0.0))
         if step_monitor.anomaly is not None:
             text = step_monitor.describe_anomaly()
-            records.append(Record("anomaly", *place, str(text), 0.0, text.parts))
+            records.append(Record("anomaly", *generation_and_step, str(text), 0.0, text.parts))
         return records
 
     def record_metrics(self, plan: Plan, metrics: Mapping[str, float]) -> None:
         """Record metrics. The controller reports one that differs between ranks or repeated steps, unless relaxed."""
+        kind = "reading" if self.work.is_relaxed else "metric"
         for name, value in metrics.items():
-            self.record(plan, "reading" if self.work.is_relaxed else "metric", name, value)
+            self.record(plan, kind, name, value)
 
     def record(self, plan: Plan, kind: str, name: str, value: float) -> None:
         """Keep a record until its step is committed."""

@@ -19,13 +19,13 @@ def reconcile(generation: Generation) -> None:
     rank_state = generation.rank_state
     plan = generation.plan
     group = generation.group
-    state = generation.rank_state.state
+    state = rank_state.state
     has_peers = len(generation.groups.state_peers) > 1
-    headers = _gather_states(
-        generation, has_peers, announce_keys(state.arrays.keys() - state.others, plan.layout, group.rank)
-    )
+    tensor_keys = announce_keys(state.arrays.keys() - state.others, plan.layout, group.rank)
+    headers = _gather_states(generation, has_peers, tensor_keys)
     rank_state.checkpointing.duplicates = find_duplicates(state.names, headers, plan.layout, group.rank)
-    if plan.restore is not None and not rank_state.work.legacy_numerics and len({item.applied for item in headers}) > 1:
+    restored_different_steps = plan.restore is not None and len({header.applied for header in headers}) > 1
+    if restored_different_steps and not rank_state.work.legacy_numerics:
         # A rank skipped a checkpoint for damage in tensors that the others did not read.
         rank_state.load(plan, verify_all=True)
         headers = _gather_states(generation, has_peers)
@@ -38,10 +38,11 @@ def reconcile(generation: Generation) -> None:
         generation.fence()
     received = synchronize_state(state, group, generation.reduce, headers, rank_state.export_extras(), plan)
     generation.share_weights()
-    if received is not None and plan.restore is not None:
+    if received is None:
+        return
+    if plan.restore is not None:  # after a restart, no member may be behind
         raise_restore_mismatch(rank_state.get_restored(), applied, received.step)
-    if received is not None:
-        rank_state.adopt_extras(received, applied)
+    rank_state.adopt_extras(received, applied)
 
 
 def follow_reconciliation(generation: Generation) -> int:
@@ -51,7 +52,7 @@ def follow_reconciliation(generation: Generation) -> int:
     headers = _settle_step(generation, has_peers=False, headers=headers)
     generation.rank_state.checkpointing.resume_queue(headers, generation.plan.generation, generation.group.rank)
     applied = {header.applied for header in headers}
-    if len(applied) > 1:
+    if len(applied) > 1:  # `synchronize_state` then ends with one more exchange
         generation.reduce.gather_headers(headers[generation.group.rank])
     return max(applied)
 
@@ -60,7 +61,9 @@ def create_step_sync(generation: Generation) -> ReplicaSync | None:
     """Return the synchronization that must follow each update, or None if all members round alike."""
     rank_state = generation.rank_state
     properties = rank_state.describe_numerics()
-    if not (rank_state.work.is_relaxed and spans_classes(generation.reduce, generation.make_header(), properties)):
+    if not rank_state.work.is_relaxed:
+        return None
+    if not spans_classes(generation.reduce, generation.make_header(), properties):
         return None
     return _create_sync(generation, set(rank_state.state.names) - rank_state.list_frozen())
 
@@ -91,9 +94,8 @@ def _settle_step(generation: Generation, has_peers: bool, headers: tuple[Header,
         return headers
     # The holders may have initialized the weights on different hardware, or lost a peer while synchronizing a step.
     is_latest = headers[generation.group.rank].applied == max(0, *(header.applied for header in headers))
-    _create_sync(generation, rank_state.state.names if is_latest else ()).synchronize(
-        rank_state.state, generation.fence
-    )
+    names = rank_state.state.names if is_latest else ()
+    _create_sync(generation, names).synchronize(rank_state.state, generation.fence)
     return _gather_states(generation, has_peers)
 
 

@@ -51,8 +51,8 @@ def aborts_generation(plan: Plan, is_formed: bool, newer: Plan) -> bool:
     """
     if newer.generation <= plan.generation:
         return False
-    counted_on = {member.host for member in newer.members} | set(newer.leaving)
-    return not is_formed or any(member.host not in counted_on for member in plan.members)
+    live_hosts = {member.host for member in newer.members} | set(newer.leaving)
+    return not is_formed or any(member.host not in live_hosts for member in plan.members)
 
 
 def find_partial_step(headers: tuple[Header, ...]) -> int | None:
@@ -63,7 +63,9 @@ def find_partial_step(headers: tuple[Header, ...]) -> int | None:
     newest = max(header.applied for header in headers)
     if any(header.is_begun and header.applied == newest for header in headers):
         return newest
-    return newest - 1 if any(header.is_summed and header.applied == newest - 1 for header in headers) else None
+    if any(header.is_summed and header.applied == newest - 1 for header in headers):
+        return newest - 1
+    return None
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,13 +105,17 @@ def plan_copy_rounds(start: Start, peers: Callable[[int], Container[int]]) -> It
 
     `peers` gives a rank's connections. One round suffices unless a receiver is not connected to any holder.
     """
-    holding = start.sources
+    holders = start.sources
     behind = start.behind
     while behind:
-        near = {rank: peers(rank) for rank in behind}
-        turn = {rank: found for rank in behind if (found := tuple(each for each in holding if each in near[rank]))}
-        if not turn:
+        copy_round = {}
+        for rank in behind:
+            connected = peers(rank)
+            senders = tuple(holder for holder in holders if holder in connected)
+            if senders:
+                copy_round[rank] = senders
+        if not copy_round:
             raise DivergenceError(Reason.of("refused_part_far", rank=behind[0], step=start.step))
-        yield turn
-        holding = tuple(sorted((*holding, *turn)))
-        behind = tuple(rank for rank in behind if rank not in turn)
+        yield copy_round
+        holders = tuple(sorted((*holders, *copy_round)))
+        behind = tuple(rank for rank in behind if rank not in copy_round)

@@ -57,8 +57,11 @@ class Replayer(Trainer):
         super().__init__(rank_state, plan, group)
         assert rank_state.replay is not None
         self._request = rank_state.replay
-        self._changes = list_platform_changes(rank_state.replay.numeric_class, rank_state.checkpointing.numeric_class)
+        self._platform_changes = list_platform_changes(
+            rank_state.replay.numeric_class, rank_state.checkpointing.numeric_class
+        )
         self._suspect = 0
+        """The micro-batch with the largest gradient norm."""
 
     def _create_hooks(self, serve_commands: Callable[[], None]) -> list[Hook]:
         """Add the breakpoint before the AnomalyGuard, which would overwrite the gradients of a bad step."""
@@ -79,28 +82,33 @@ class Replayer(Trainer):
         return self._report(findings)
 
     def _must_stop(self) -> bool:
-        return self._differs() or (self._request.inspects and self.rank_state.state.step + 1 == self._request.step)
+        is_inspected = self._request.inspects and self.rank_state.state.step + 1 == self._request.step
+        return self._differs() or is_inspected
 
     def _get_recorded(self, step: int) -> Fingerprint | None:
-        return Fingerprint.from_text(text) if (text := self._request.fingerprints.get(step)) else None
+        text = self._request.fingerprints.get(step)
+        return Fingerprint.from_text(text) if text else None
 
     def _differs(self) -> bool:
         recorded = self._get_recorded(self.rank_state.state.step + 1)
-        return not self._changes and recorded is not None and recorded.gradients != self.rank_state.digest_gradients()
+        if self._platform_changes or recorded is None:
+            return False
+        return recorded.gradients != self.rank_state.digest_gradients()
 
     def _finish(self) -> Result:
         """Compare the state with the job's checkpoint, from which the verification of the next steps starts."""
         state = self.rank_state.state
         step = self.rank_state.state.step
-        found = dict[str, bool]()
-        for name in self._request.tensors.keys() & state.arrays.keys() - state.others:
+        matches: dict[str, bool] = {}
+        own_names = state.arrays.keys() - state.others
+        for name in self._request.tensors.keys() & own_names:
             array = state.read(name)
             stored = self._request.tensors[name]
             if "xxh3" in stored and (stored["dtype"], tuple(stored["shape"])) == (array.dtype.name, array.shape):
-                found[name] = xxhash.xxh3_128_hexdigest(as_bytes(array)) == stored["xxh3"]
-        parts = self.generation.all_gather(found, dict[str, bool])
+                matches[name] = xxhash.xxh3_128_hexdigest(as_bytes(array)) == stored["xxh3"]
+        parts = self.generation.all_gather(matches, dict[str, bool])
         wrong = sorted({name for part in parts for name, is_equal in part.items() if not is_equal})
-        if self._changes or not wrong:
+        if self._platform_changes or not wrong:
             return self._report(self._confirm(has_equal_state=any(parts)))
         text = Reason.of("replay_state_differs", step=step, names=abridge(wrong))
         return self._report({"outcome": "differs", "differs_at": step, **describe(text)})
@@ -108,9 +116,13 @@ class Replayer(Trainer):
     def _confirm(self, *, has_equal_state: bool) -> Json:
         request = self._request
         steps = {"first": request.start + 1, "last": request.step}
-        if self._changes:
-            return {"outcome": "approximate", **describe(Reason.of("replay_approximate", changes=self._changes))}
-        if (missing := request.step - request.start - len(request.fingerprints)) and not has_equal_state:
+        if self._platform_changes:
+            return {
+                "outcome": "approximate",
+                **describe(Reason.of("replay_approximate", changes=self._platform_changes)),
+            }
+        missing = request.step - request.start - len(request.fingerprints)
+        if missing and not has_equal_state:
             return {"outcome": "unconfirmed", **describe(Reason.of("replay_unconfirmed", count=missing, **steps))}
         return {"outcome": "confirmed", **describe(Reason.of("replay_confirmed", **steps))}
 
@@ -123,13 +135,17 @@ class Replayer(Trainer):
         text = Reason.of("replay_differs", step=step)
         ranks = []
         if recorded is not None and schema is not None:
-            ranks = [0] if len(schema.ranks) == 1 else list_unequal(recorded.contributions, self._contribute(schema))
+            if len(schema.ranks) == 1:
+                ranks = [0]
+            else:
+                ranks = list_unequal(recorded.contributions, self._recompute_contributions(schema))
             nodes = {self._request.nodes.get(schema.ranks[rank].host, "?") for rank in ranks}
             names = {"ranks": abridge([*map(str, ranks)]), "node": abridge(sorted(nodes))}
-            text = Reason.of("replay_rank_differs", step=step, generation=schema.generation, **names) if ranks else text
+            if ranks:
+                text = Reason.of("replay_rank_differs", step=step, generation=schema.generation, **names)
         return {"outcome": "differs", "differs_at": step, "ranks": ranks, **describe(text)}
 
-    def _contribute(self, schema: FingerprintSchema) -> bytes:
+    def _recompute_contributions(self, schema: FingerprintSchema) -> bytes:
         """Return the contributions that the schema's ranks should have made."""
         generation = self.generation
         digests = defaultdict[tuple[int, int], dict[str, int]](dict)
@@ -138,15 +154,20 @@ class Replayer(Trainer):
             for part in generation.all_gather(dict(generation.recompute(micro_batches).digests), dict[str, int]):
                 digests[micro_batches] |= part
         slots = [*map(unpack_names, schema.partitions)]
-        sums = ([digests[each.begin, each.end].get(name, 0) for name in slots[each.partition]] for each in schema.ranks)
-        return pack_digests(map(add_digests, sums))
+        contributions = []
+        for rank in schema.ranks:
+            by_slot = digests[rank.begin, rank.end]
+            contributions.append(add_digests([by_slot.get(name, 0) for name in slots[rank.partition]]))
+        return pack_digests(contributions)
 
     def _measure_blocks(self) -> dict[str, float]:
         """Return the norm of each block's reduced gradients, in the order of the network's parameters."""
         model = self.rank_state.step.model
         blocks = defaultdict[str, float](float)
-        parts = self.generation.all_gather({k: square_sum(v) for k, v in model.gradients.items()}, dict[str, float])
-        for name, squares in {name: value for part in parts for name, value in part.items()}.items():
+        own_squares = {name: square_sum(gradient) for name, gradient in model.gradients.items()}
+        parts = self.generation.all_gather(own_squares, dict[str, float])
+        all_squares = {name: value for part in parts for name, value in part.items()}
+        for name, squares in all_squares.items():
             blocks[find_block(name)] += squares
         return {name: math.sqrt(squares) / model.loss_scale for name, squares in blocks.items()}
 
@@ -173,23 +194,24 @@ class Replayer(Trainer):
 
     def _find_non_finite(self, measurements: Sequence[Measurement], norms: dict[str, float]) -> Reason:
         """Return where the first non-finite value appears: in the samples, the forward pass or the backward pass."""
-        if score_gradient(item := measurements[self._suspect]) < math.inf:
+        suspect = measurements[self._suspect]
+        if score_gradient(suspect) < math.inf:
             return NOTHING
         batch = self._load_suspect()
         if columns := [index for index, array in enumerate(batch.arrays) if is_overflow(array)]:
-            return Reason.of("replay_input", shard=item.micro_batch, column=columns[0])
-        block = item.non_finite[min(item.non_finite)] if item.non_finite else None
+            return Reason.of("replay_input", shard=suspect.micro_batch, column=columns[0])
+        block = suspect.non_finite[min(suspect.non_finite)] if suspect.non_finite else None
         if self.rank_state.work.execution == "graph" and self.generation.plan.layout.network == 1:
             try:
                 block = find_non_finite_cell(self.rank_state.step, batch)
             except Exception:  # the rest of the report is still of use
                 log.exception("the network cannot run in PyNative mode, so no block is named")
         if block is not None:  # a ReLU may hide it from the loss
-            return Reason.of("replay_forward", shard=item.micro_batch, name=block)
-        if not math.isfinite(item.loss):
-            return Reason.of("replay_loss", shard=item.micro_batch)
+            return Reason.of("replay_forward", shard=suspect.micro_batch, name=block)
+        if not math.isfinite(suspect.loss):
+            return Reason.of("replay_loss", shard=suspect.micro_batch)
         blocks = [name for name, norm in norms.items() if not math.isfinite(norm)]
-        return Reason.of("replay_backward", shard=item.micro_batch, name=blocks[-1]) if blocks else NOTHING
+        return Reason.of("replay_backward", shard=suspect.micro_batch, name=blocks[-1]) if blocks else NOTHING
 
     def _load_suspect(self) -> MicroBatch:
         step = self.rank_state.step

@@ -48,9 +48,13 @@ class Chunk:
 
 def spans_classes(reduce: Reduce, header: Header, properties: Mapping[str, str]) -> bool:
     """Return to all members whether any two differ in `properties`: their numeric class and probe digests."""
-    first: dict[str, str] = {}
+    first_seen: dict[str, str] = {}
     members = (decode(dict[str, str], data) for data in _all_gather(reduce, header, encode(dict(properties))))
-    return any(first.setdefault(key, value) != value for member in members for key, value in member.items())
+    for member in members:
+        for key, value in member.items():
+            if first_seen.setdefault(key, value) != value:
+                return True
+    return False
 
 
 class ReplicaSync:
@@ -70,23 +74,26 @@ class ReplicaSync:
 
     def synchronize(self, state: State, before_write: Callable[[], None]) -> bool:
         """Copy each tensor to the ranks on which it differs. Return to all members whether there was any."""
-        mine = b"".join(xxhash.xxh3_64_digest(as_bytes(state.read(name))) for name in self._names)
-        chunks = list(plan_chunks(self._holders, _all_gather(self._reduce, self._header, mine), self._peers))
-        if any(self._group.rank in turn for chunk in chunks for turn in chunk.rounds):
+        own_digests = b"".join(xxhash.xxh3_64_digest(as_bytes(state.read(name))) for name in self._names)
+        chunks = list(plan_chunks(self._holders, _all_gather(self._reduce, self._header, own_digests), self._peers))
+        is_receiver = any(self._group.rank in copy_round for chunk in chunks for copy_round in chunk.rounds)
+        if is_receiver:
             before_write()
         read = lru_cache(maxsize=1)(state.read)  # downloads an accelerator's tensor once, not for each chunk
         for batch in _batch(chunks):
-            for turn in range(max(len(chunk.rounds) for chunk in batch)):
-                self._exchange(state, read, batch, turn)
+            for round_index in range(max(len(chunk.rounds) for chunk in batch)):
+                self._exchange(state, read, batch, round_index)
         return bool(chunks)
 
-    def _exchange(self, state: State, read: Callable[[str], Array], batch: Sequence[Chunk], turn: int) -> None:
+    def _exchange(self, state: State, read: Callable[[str], Array], batch: Sequence[Chunk], round_index: int) -> None:
         """Run one round of a batch. Ranks without a part call the group too, which numbers its exchanges."""
         rank = self._group.rank
         sent = defaultdict(list)
         targets = defaultdict(list)
         for chunk in batch:
-            for receiver, senders in chunk.rounds[turn].items() if turn < len(chunk.rounds) else ():
+            if round_index >= len(chunk.rounds):
+                continue
+            for receiver, senders in chunk.rounds[round_index].items():
                 sender = senders[receiver % len(senders)]
                 if rank == sender:
                     sent[receiver].append(as_bytes(read(chunk.name))[chunk.begin : chunk.end])
@@ -117,11 +124,11 @@ def plan_chunks(holders: Holders, digests: Sequence[bytes], peers: Callable[[int
     offsets = [0] * len(digests)
     route = cache(lambda start: tuple(plan_copy_rounds(start, peers)))
     for (name, size), ranks in holders.items():
-        found = {rank: digests[rank][offsets[rank] : offsets[rank] + DIGEST_BYTES] for rank in ranks}
+        tensor_digests = {rank: digests[rank][offsets[rank] : offsets[rank] + DIGEST_BYTES] for rank in ranks}
         for rank in ranks:
             offsets[rank] += DIGEST_BYTES
         # The last holder's gradient is the one that was checked for overflow (step_commit.py).
-        sources = tuple(rank for rank in ranks if found[rank] == found[ranks[-1]])
+        sources = tuple(rank for rank in ranks if tensor_digests[rank] == tensor_digests[ranks[-1]])
         if len(sources) < len(ranks):
             rounds = route(Start(0, sources, tuple(rank for rank in ranks if rank not in sources)))
             for begin in range(0, size, CHUNK_BYTES):
@@ -130,7 +137,8 @@ def plan_chunks(holders: Holders, digests: Sequence[bytes], peers: Callable[[int
 
 def _check_connected(holders: Holders, peers: Callable[[int], Collection[int]]) -> None:
     """Raise ProgramError if the hierarchical topology does not connect the holders of a tensor."""
-    for ranks, name in {tuple(ranks): name for (name, _), ranks in holders.items()}.items():
+    name_by_holders = {tuple(ranks): name for (name, _), ranks in holders.items()}
+    for ranks, name in name_by_holders.items():
         try:
             list(plan_copy_rounds(Start(0, ranks[-1:], ranks[:-1]), peers))
         except DivergenceError as error:
@@ -139,7 +147,7 @@ def _check_connected(holders: Holders, peers: Callable[[int], Collection[int]]) 
 
 def _batch(chunks: Iterable[Chunk]) -> Iterator[list[Chunk]]:
     """Group chunks into batches of at most CHUNK_BYTES."""
-    batch = list[Chunk]()
+    batch: list[Chunk] = []
     size = 0
     for chunk in chunks:
         if size + chunk.end - chunk.begin > CHUNK_BYTES:

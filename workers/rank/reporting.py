@@ -4,6 +4,7 @@ A step is committed once all ranks have applied it. Its metrics are buffered unt
 state also gets the buffer, so that a failure does not lose them.
 """
 
+import math
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
@@ -20,14 +21,15 @@ if TYPE_CHECKING:  # it imports MindSpore
 
 METRIC_KINDS = "metric", "reading"
 SHARED_KINDS = *METRIC_KINDS, "fingerprint", "anomaly"
-"""The records that all ranks have, and only some report."""
+"""The kinds of records that are equal on all ranks, so only the reporters send them."""
 MAX_REPORTERS = 16
 """Maximum number of ranks that report each step's metrics. The redundancy covers rank failures."""
 
 
 def is_reporter(rank: int, size: int) -> bool:
     """Return whether a rank reports metrics. Reporters are evenly spaced to spread them across nodes."""
-    return rank % -(-size // MAX_REPORTERS) == 0
+    stride = math.ceil(size / MAX_REPORTERS)
+    return rank % stride == 0
 
 
 class Reporting:
@@ -65,7 +67,7 @@ class Reporting:
         """Report the steps that all members have applied, and release the records of those steps."""
         step = committed(headers)
         self._saving.take_published(max(header.saved for header in headers))
-        due = [record for at, record in self._pending if at <= step]
+        due = [record for record_step, record in self._pending if record_step <= step]
         self._channel.record(*(record for record in due if self._is_reporter or record.kind not in SHARED_KINDS))
         # Reporters may die before sending, so keep the metrics until the next step shows that they survived.
         latest = [item for item in self._pending if item[0] == step and item[1].kind in SHARED_KINDS]

@@ -64,7 +64,7 @@ def restore(  # noqa: PLR0913
 
 
 def _refuse_altered_network(checkpoint: Checkpoint, mine: Mapping[str, str]) -> None:
-    """Refuse weights that were trained with a layer missing. If that had no weights, the tensors would match."""
+    """Refuse weights that were trained with a layer missing. The tensors match if that layer has no weights."""
     version = int(checkpoint.manifest["head"].get("class", {}).get("rules", 0))
     if REPEATED_CELL in mine and version < FIRST_VERSION_WITH_REPEATS:
         raise DivergenceError(Reason.of("checkpoint_altered_network", step=checkpoint.step, cell=mine[REPEATED_CELL]))
@@ -81,12 +81,15 @@ def _select_targets(
     _check_slicing(state, stored, origins)
     targets, ignored = map_stored_tensors({name: spec.shape for name, spec in stored.items()}, state)
     unexpected = stored.keys() - targets.keys() - ignored if is_whole else set()
-    if odd := sorted(unexpected | (targets.keys() - stored.keys())):
-        raise DivergenceError(Reason.of("refused_tensors", names=", ".join(odd[:3])))
+    missing = targets.keys() - stored.keys()
+    if mismatched := sorted(unexpected | missing):
+        raise DivergenceError(Reason.of("refused_tensors", names=", ".join(mismatched[:3])))
     half_stored = list_half_stored(checkpoint)
     for name, array in targets.items():
-        found = f"{'float32' if name in half_stored else stored[name].dtype}{stored[name].shape}"
-        expected = f"{'float32' if name in state.half_stored else array.dtype.name}{array.shape}"
+        stored_dtype = "float32" if name in half_stored else stored[name].dtype
+        expected_dtype = "float32" if name in state.half_stored else array.dtype.name
+        found = f"{stored_dtype}{stored[name].shape}"
+        expected = f"{expected_dtype}{array.shape}"
         if found != expected:
             raise DivergenceError(Reason.of("refused_tensor", name=name, stored=found, mine=expected))
     return targets
@@ -104,9 +107,13 @@ def _check_slicing(state: State, stored: Mapping[str, TensorSpec], origins: Orig
 def describe_numeric_changes(loaded: Loaded, mine: Mapping[str, str]) -> tuple[str, ...]:
     """Return a warning if the checkpoint was computed with different hardware or library versions."""
     theirs = loaded.head.get("class", {})
-    parts = [part for part in PLATFORM_KEYS if part in theirs and part in mine and theirs[part] != mine[part]]
-    there, here = (", ".join(f"{part} {each[part]}" for part in parts) for each in (theirs, mine))
-    return (Reason.of("heard_note_class", there=there, here=here),) if parts else ()
+    shared = [key for key in PLATFORM_KEYS if key in theirs and key in mine]
+    changed = [key for key in shared if theirs[key] != mine[key]]
+    if not changed:
+        return ()
+    there = ", ".join(f"{key} {theirs[key]}" for key in changed)
+    here = ", ".join(f"{key} {mine[key]}" for key in changed)
+    return (Reason.of("heard_note_class", there=there, here=here),)
 
 
 def raise_restore_mismatch(restored: Restored | None, mine: int, theirs: int) -> Never:

@@ -37,8 +37,8 @@ def apply_settings(state: State, head: Json, frozen: Mapping[str, str]) -> list[
     """
     if "source" not in head:  # a job's own checkpoint is restored as it is
         return []
-    applied = list[str]()
-    kept = list[str]()
+    applied: list[str] = []
+    kept: list[str] = []
     for name, initial in _find_changed(state, head.get("settings", {})):
         setting = state.settings[name]
         if setting.is_constant or initial == _digest(state.read(name)):
@@ -58,19 +58,21 @@ def describe_sampling_change(theirs: Sampling, mine: Sampling) -> Reason:
     if theirs.length != mine.length:
         return Reason.of("resume_other_samples", theirs=theirs.length, mine=mine.length)
     names = [name for name, value in asdict(theirs).items() if value != getattr(mine, name)]
-    there, here = (", ".join(f"{name}={getattr(each, name)}" for name in names) for each in (theirs, mine))
+    there = ", ".join(f"{name}={getattr(theirs, name)}" for name in names)
+    here = ", ".join(f"{name}={getattr(mine, name)}" for name in names)
     return Reason.of("refused_versions", theirs=there, mine=here)
 
 
 def _find_changed(state: State, recorded: Mapping[str, str]) -> Iterator[tuple[str, str | None]]:
-    """Yield the settings that differ from both their stored and their recorded initial value, with the latter."""
+    """Yield (name, recorded initial digest) for each setting that differs from its stored and its initial value."""
     for name, digest in digest_settings(state).items():
         if name in state.arrays and digest not in (recorded.get(name), _digest(state.read(name))):
             yield name, recorded.get(name)
 
 
 def _join(names: Collection[str]) -> str:
-    return ", ".join(sorted(names)[:MAX_NAMED]) + ", ..." * (len(names) > MAX_NAMED)
+    shown = ", ".join(sorted(names)[:MAX_NAMED])
+    return f"{shown}, ..." if len(names) > MAX_NAMED else shown
 
 
 def _digest(array: Array) -> str:

@@ -30,19 +30,21 @@ class QueuedSave:
 
 def list_unpublished(announced: Announcements, published: int, start: int) -> list[PendingSave]:
     """Return the saves that a generation must complete, in step order. It repeats the save of step `start` anyway."""
-    found = sorted((each for own in announced for each in own), key=lambda each: (each.step, each.generation))
-    latest = {each.step: each for each in found if published < each.step < start}
+    saves = [each for own in announced for each in own]
+    saves.sort(key=lambda each: (each.step, each.generation))
+    latest = {each.step: each for each in saves if published < each.step < start}
     return [msgspec.structs.replace(each, partition=None) for each in latest.values()]
 
 
 def find_holders(pending: PendingSave, announced: Announcements) -> dict[int, int]:
     """Return the partition that each holder of a copy has, by rank."""
-    return {
-        rank: each.partition
-        for rank, own in enumerate(announced)
-        for each in own
-        if each.partition is not None and (each.step, each.generation) == (pending.step, pending.generation)
-    }
+    holders = {}
+    for rank, own in enumerate(announced):
+        for each in own:
+            is_same_save = each.step == pending.step and each.generation == pending.generation
+            if is_same_save and each.partition is not None:
+                holders[rank] = each.partition
+    return holders
 
 
 def can_complete(pending: PendingSave, announced: Announcements) -> bool:
@@ -77,8 +79,11 @@ class SaveQueue:
 
     def release(self, published: int) -> None:
         """Free the copies up to a published step."""
-        while self._queued and (step := next(iter(self._queued))) <= published:
-            del self._queued[step]
+        while self._queued:
+            oldest = next(iter(self._queued))
+            if oldest > published:
+                break
+            del self._queued[oldest]
 
     def reassign(
         self, job: str, saves: Sequence[PendingSave], announced: Announcements, rank: int, generation: int

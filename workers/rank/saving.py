@@ -38,8 +38,9 @@ from workers.weights.index import Origins
 Poll = Callable[[], None]
 """Polled during a wait. Raises to abort it, for example when a peer is lost."""
 MAX_CARRIED_RECORDS = 20_000
-MAX_CARRIED_CHARACTERS = 4_000_000
 """Maximum records embedded in a checkpoint. Older ones have already reached the store."""
+MAX_CARRIED_CHARACTERS = 4_000_000
+"""Maximum total length of the names of those records."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,18 +56,18 @@ class SaveRequest:
 
     def __init__(self) -> None:
         self._wanted = -1
-        self._least = -1
+        self._required_step = -1
 
     def is_outstanding(self, wanted: int, step: int, saved: int) -> bool:
         """Return whether to save at `step`, given the requested minimum step and the latest saved or pending one.
 
-        Ranks that are replaying after a restart may be far behind `wanted`; they save their current step once. A lag of
-        one step between ranks is normal and does not count as replaying.
+        Ranks that redo steps after a restart may be far behind `wanted`; they save their current step once. A lag of
+        one step between ranks is normal and does not count as that.
         """
         if wanted != self._wanted:
             self._wanted = wanted
-            self._least = wanted if step + 1 >= wanted else step
-        return saved < self._least
+            self._required_step = wanted if step + 1 >= wanted else step
+        return saved < self._required_step
 
 
 class SaveScheduler:
@@ -78,13 +79,14 @@ class SaveScheduler:
         self._page = page
         # Records since the last save. Checkpoints embed them, so they survive the loss of a host's outbox.
         self._unsaved: deque[Record] = deque(maxlen=MAX_CARRIED_RECORDS)
-        self._in_save: tuple[Record, ...] = ()
+        self._records_in_save: tuple[Record, ...] = ()
         self._begun: StartedSave | None = None
         self.queue = SaveQueue(saver)
         self._last_queued: tuple[int, tuple[Record, ...]] = (-1, ())
         """The step and the records of the latest queued save."""
         self._began_at = time.monotonic()
         self._is_owed = False
+        """Whether a postponed or abandoned save must be requested again."""
         self._save_request = SaveRequest()
         self.published = -1
         """The latest checkpointed step known to this rank. Sent in its headers."""
@@ -108,7 +110,7 @@ class SaveScheduler:
         self._agreed = max(self._agreed, published)
         self.queue.release(published)
         if self._begun is not None and self._begun.step <= published:
-            self._in_save = ()
+            self._records_in_save = ()
 
     def note_restored(self, step: int) -> None:
         """Record the step of the restored checkpoint. A fallback to an earlier checkpoint lowers it."""
@@ -120,13 +122,14 @@ class SaveScheduler:
 
         All members have started the saves of earlier steps, but not necessarily that of step `start`.
         """
-        if self._last_queued[0] >= start:  # the new generation saves this step again
-            self._in_save = self._last_queued[1]
+        queued_step, queued_records = self._last_queued
+        if queued_step >= start:  # the new generation saves this step again
+            self._records_in_save = queued_records
         begun = self._begun
         if begun is None:
             return
-        counted_on = {member.host for member in plan.members} | set(plan.leaving)
-        if begun.step >= start or not counted_on.issuperset(begun.hosts):
+        live_hosts = {member.host for member in plan.members} | set(plan.leaving)
+        if begun.step >= start or not live_hosts.issuperset(begun.hosts):
             self.abandon()
 
     def abandon(self) -> None:
@@ -151,7 +154,8 @@ class SaveScheduler:
 
     def is_due_after(self, step: int) -> bool:
         """Return whether all ranks save after this step, by the number of steps."""
-        return step > 0 and self._cadence.every_steps > 0 and step % self._cadence.every_steps == 0
+        every = self._cadence.every_steps
+        return step > 0 and every > 0 and step % every == 0
 
     def has(self, step: int) -> bool:
         """Return whether the save of this step is begun or published. All members give the same answer."""
@@ -160,9 +164,10 @@ class SaveScheduler:
 
     def records(self) -> tuple[Record, ...]:
         """Return the records for the next save, including those of the current one, which may never be published."""
-        records = (*self._in_save, *self._unsaved)[-MAX_CARRIED_RECORDS:]
-        sizes = accumulate(len(record.name) for record in reversed(records))
-        return records[sum(size > MAX_CARRIED_CHARACTERS for size in sizes) :]
+        records = (*self._records_in_save, *self._unsaved)[-MAX_CARRIED_RECORDS:]
+        sizes_from_newest = accumulate(len(record.name) for record in reversed(records))
+        dropped = sum(size > MAX_CARRIED_CHARACTERS for size in sizes_from_newest)
+        return records[dropped:]
 
     def is_busy(self, step: int, plan: Plan, poll: Poll = lambda: None) -> bool:
         """Return whether this rank's previous save is still running after a brief wait. `poll`: see `wait`."""
@@ -183,7 +188,7 @@ class SaveScheduler:
         """Begin a save of the state, which carries the records kept so far. `poll`: see `wait`."""
         self.drop_departed_writers(plan)
         self._saver.begin(save, state, self._enter_save(save.step, poll))
-        self._in_save = self.records()
+        self._records_in_save = self.records()
         self._unsaved.clear()
         self._begun = StartedSave(save.step, tuple(member.host for member in plan.members))
         self._began_at = time.monotonic()
@@ -193,7 +198,7 @@ class SaveScheduler:
         """Queue a save from a copy. It cannot be abandoned, so the next save need not repeat its records."""
         self.queue.add(queued)
         self._last_queued = queued.save.step, self.records()
-        self._in_save = ()
+        self._records_in_save = ()
         self._unsaved.clear()
         self._began_at = time.monotonic()
         self._is_owed = False
@@ -315,7 +320,7 @@ class Checkpointing:
         """Return this rank's request to save the state. `extras` join the manifest's metadata."""
         if self._is_legacy:
             stable = frozenset()
-            frozen = stable
+            frozen = frozenset()
         head = {
             "samples": self._sampling.samples_before(state.step),
             "ledger": state.ledger.hex(),

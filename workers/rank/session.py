@@ -78,15 +78,14 @@ class Session:
             # Ranks of earlier releases verify the whole checkpoint, and do not repeat the restore if ranks disagree.
             self._rank_state.load(plan, verify_all=self.work.legacy_numerics)
         if self._left_at is not None:
-            # detect: from the last applied step to leaving the generation, including the discarded step. decide: from
-            # then to receiving this plan.
+            # `detect` runs from the last applied step to the end of the generation, and includes the discarded step.
+            # `decide` runs from then until this plan arrived.
             self._channel.report_durations(
                 detect=self._left_at - self._rank_state.moved_at, decide=time.monotonic() - self._left_at
             )
         with self._connected(plan, rank, listener) as group:
-            outcome = (Replayer if self.work.replay else Trainer)(self._rank_state, plan, group).run(
-                self._serve_commands
-            )
+            trainer_class = Replayer if self.work.replay else Trainer
+            outcome = trainer_class(self._rank_state, plan, group).run(self._serve_commands)
         if outcome == "left":
             return False
         self._rank_state.profiling.end()
@@ -141,13 +140,15 @@ class Session:
         layout = command.layout
         status = RankReport("ready", address=own.address, pid=own.pid, probe=own.probe, numeric_class=own.numeric_class)
         try:
-            self._partitions.prepare_standby(None if layout is None else Mesh(layout, command.mesh_position))
+            mesh = None if layout is None else Mesh(layout, command.mesh_position)
+            self._partitions.prepare_standby(mesh)
         except Exception as error:  # noqa: BLE001 - the optimizer factory is user code
             kind = "storage" if isinstance(error, RestartRequired | StorageError) else "user"
             failure = Failure(kind, summarize(Reason.from_error(error)), "", own.applied)
             status = RankReport("failed", failure=failure)
             log_error(error, self.work.code)
-        self._channel.update_report(standby=None if layout is None else Standby(layout, command.mesh_position, status))
+        standby = None if layout is None else Standby(layout, command.mesh_position, status)
+        self._channel.update_report(standby=standby)
         self._channel.flush()
 
     def _park(self, plan: Plan) -> None:

@@ -74,14 +74,14 @@ def synchronize_state(
     if all(other.applied == start.step for other in headers):
         return None
     received = None
-    for turn in plan_copy_rounds(start, partial(peers_of, plan)):
-        if group.rank in turn:
-            received = _receive_state(state, group, turn[group.rank], has_state=header.applied >= 0)
-        elif receivers := {receiver: sources for receiver, sources in turn.items() if group.rank in sources}:
+    for copy_round in plan_copy_rounds(start, partial(peers_of, plan)):
+        if group.rank in copy_round:
+            received = _receive_state(state, group, copy_round[group.rank], has_state=header.applied >= 0)
+        elif receivers := {receiver: sources for receiver, sources in copy_round.items() if group.rank in sources}:
             _send_state(state, group, receivers, received or extras)
     digest = b"" if len(state_peers) == 1 else state.digest()
-    after = msgspec.structs.replace(header, step=state.step, applied=state.step, state=digest)
-    if start_of(reduce.gather_headers(after), state_peers).behind:
+    updated_header = msgspec.structs.replace(header, step=state.step, applied=state.step, state=digest)
+    if start_of(reduce.gather_headers(updated_header), state_peers).behind:
         raise DivergenceError(Reason.of("refused_copy"))
     return received
 
@@ -89,16 +89,18 @@ def synchronize_state(
 def _send_state(state: State, group: Group, receivers: Mapping[int, tuple[int, ...]], extras: StateExtras) -> None:
     """Send this rank's slice of the state to each receiver. `receivers` maps receivers to their senders."""
     arrays = [state.read(name) for name in state.names]
-    text = encode(extras)
-    shares = {receiver: _shares(arrays, sources)[sources.index(group.rank)] for receiver, sources in receivers.items()}
-    group.exchange({receiver: Outgoing(text, _pieces(arrays, *share)) for receiver, share in shares.items()}, {})
+    encoded_extras = encode(extras)
+    outgoing = {}
+    for receiver, sources in receivers.items():
+        begin, end = _split_bytes(arrays, sources)[sources.index(group.rank)]
+        outgoing[receiver] = Outgoing(encoded_extras, _view_range(arrays, begin, end))
+    group.exchange(outgoing, {})
 
 
 def _receive_state(state: State, group: Group, sources: tuple[int, ...], *, has_state: bool) -> StateExtras:
     arrays = [state.arrays[name] for name in state.names]
-    incoming = {
-        source: _pieces(arrays, *share) for source, share in zip(sources, _shares(arrays, sources), strict=True)
-    }
+    byte_ranges = zip(sources, _split_bytes(arrays, sources), strict=True)
+    incoming = {source: _view_range(arrays, begin, end) for source, (begin, end) in byte_ranges}
     # If the senders die midway, this rank's old state may be the only one left.
     with rollback_on_error(arrays if has_state else []):
         received = group.exchange({}, incoming)
@@ -112,22 +114,22 @@ def _receive_state(state: State, group: Group, sources: tuple[int, ...], *, has_
     return extras
 
 
-def _shares(arrays: Sequence[Array], sources: Sequence[int]) -> tuple[tuple[int, int], ...]:
+def _split_bytes(arrays: Sequence[Array], sources: Sequence[int]) -> tuple[tuple[int, int], ...]:
     return slices(sum(array.nbytes for array in arrays), len(sources))
 
 
-def _pieces(arrays: Sequence[Array], begin: int, end: int) -> list[memoryview]:
+def _view_range(arrays: Sequence[Array], begin: int, end: int) -> list[memoryview]:
     """Return the bytes [begin, end) of all arrays, seen as one long buffer, without a copy."""
-    found = []
+    views = []
     offset = 0
     for array in arrays:
         view = as_bytes(array)
         low = max(begin - offset, 0)
         high = min(end - offset, len(view))
         if low < high:
-            found.append(view[low:high])
+            views.append(view[low:high])
         offset += len(view)
-    return found
+    return views
 
 
 @contextmanager

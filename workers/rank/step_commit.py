@@ -22,7 +22,7 @@ class StepCommit:
         self._local_stats = UpdateStats({})
         """This rank's statistics. Kept until the next step, since recovering peers may need them."""
         self._index = -1
-        """The step that they belong to."""
+        """The step that `_local_stats` belongs to."""
         self.records: tuple[MicroBatchRecord, ...] = ()
         """The records of the step that is reduced but not yet applied."""
         self.is_begun = False
@@ -71,9 +71,9 @@ class StepCommit:
 
 
 def _merge_digests(headers: list[Header]) -> dict[str, int]:
-    """Tensor-parallel ranks each compute a replicated weight's gradient, and any wrong copy must change its digest."""
+    """Combine the ranks' digests of each gradient, so that one wrong copy of a replicated gradient changes the sum."""
     copies = defaultdict[str, set[int]](set)
     for header in headers:
         for name, digest in header.digests.items():
             copies[name].add(digest)
-    return {name: NON_FINITE if NON_FINITE in found else add_digests(found) for name, found in copies.items()}
+    return {name: NON_FINITE if NON_FINITE in digests else add_digests(digests) for name, digests in copies.items()}

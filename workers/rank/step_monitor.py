@@ -44,10 +44,10 @@ class StepMonitor:
         """The samples that caused the anomaly, once they are known."""
         self.is_shared = False
         """Whether all members run a release that has fingerprints."""
-        self._initial_weights = dict[str, int]()
+        self._initial_weights: dict[str, int] = {}
         self._reading: StepReading | None = None
-        self._headers = tuple[Header, ...]()
-        self._records = tuple[MicroBatchRecord, ...]()
+        self._headers: tuple[Header, ...] = ()
+        self._records: tuple[MicroBatchRecord, ...] = ()
         self._plan: Plan | None = None
 
     def note_initial_weights(self, state: State) -> None:
@@ -56,12 +56,13 @@ class StepMonitor:
 
     def annotate_header(self, header: Header, plan: Plan, model: Model, digests: Mapping[str, int]) -> Header:
         """Add this rank's part of the fingerprint to the header of an all-reduce."""
-        slots = b"" if plan is self._plan else pack_names(model.gradient_slots)
-        weights = {} if header.step else self._initial_weights
+        is_new_generation = plan is not self._plan
+        slots = pack_names(model.gradient_slots) if is_new_generation else b""
+        weights = self._initial_weights if header.step == 0 else {}
         return replace(header, contribution=add_digests(digests.values()), slots=slots, weights=weights)
 
     def begin(self, plan: Plan, headers: tuple[Header, ...], records: tuple[MicroBatchRecord, ...]) -> None:
-        """Take the headers of a step's all-reduce."""
+        """Start to monitor a step, given the headers and the micro-batch records of its all-reduce."""
         self._plan = plan
         self._headers = headers
         self._records = records
@@ -69,7 +70,7 @@ class StepMonitor:
         self.is_shared = all(header.contribution is not None for header in headers)
 
     def check(self, step: int, stats: UpdateStats, model: Model) -> Anomaly | None:
-        """Decide whether the step is a bad one. An overflow that the loss scale handles is not."""
+        """Return the step's anomaly, if any. An overflow that the loss scale handles does not count as one."""
         model.set_min_scale(self._records)
         norm = compute_norm(stats.squares, model.loss_scale) if stats.squares else math.nan
         has_finite_gradients = stats.is_finite and (model.scaler is None or not overflows(stats.squares))
@@ -137,7 +138,7 @@ class StepMonitor:
 
     def take_fingerprint(self, stats: UpdateStats) -> Fingerprint:
         """Return the step's fingerprint."""
-        blocks = Counter[str]()
+        blocks: Counter[str] = Counter()
         for name, digest in stats.digests.items():
             blocks[find_block(name)] += digest
         names = sorted(blocks)

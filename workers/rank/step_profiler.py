@@ -50,11 +50,11 @@ class Recording:
 
     def parts(self, host: int) -> dict[str, bytes]:
         """Return the recording as Chrome trace events."""
-        found = list(islice(self.operators.read(), self._max_events))
-        is_cut = max(len(found), len(self.marks)) >= self._max_events
+        operators = list(islice(self.operators.read(), self._max_events))
+        is_truncated = max(len(operators), len(self.marks)) >= self._max_events
         label = f"only the first {self._max_events} events of each kind; see `muster retention set --profile-events`"
-        clock = clock_events(host, self.rank, self.steps, self.marks, label if is_cut else "")
-        return {MUSTER: clock, MINDSPORE: operator_events(host, found)}
+        clock = clock_events(host, self.rank, self.steps, self.marks, label if is_truncated else "")
+        return {MUSTER: clock, MINDSPORE: operator_events(host, operators)}
 
     def _now(self) -> float:
         return self._clock_offset + time.perf_counter()
@@ -72,7 +72,7 @@ class Profiling:
         """The latest profile known to this rank, as (number, last step). Sent in its headers."""
         self._agreed = (0, 0)
         """The latest profile known to all members."""
-        self._done = 0
+        self._last_handled = 0
         """The latest profile that this rank has started or skipped."""
         self._recording: Recording | None = None
         self._writer: threading.Thread | None = None
@@ -84,16 +84,16 @@ class Profiling:
 
     def after(self, step: int, spent: "Clock", plan: Plan) -> None:
         """Start, extend or finish a recording after `step` was applied."""
-        wanted, steps = self._channel.wanted_profile
-        if wanted > self.announced[0]:
-            self.announced = wanted, step + 1 + steps  # the next step announces the request
+        wanted_number, step_count = self._channel.wanted_profile
+        if wanted_number > self.announced[0]:
+            self.announced = wanted_number, step + 1 + step_count  # the next step announces the request
         number, until = self._agreed
         if self._recording is not None:
             self._recording.add(step, spent)
             if step >= self._recording.until:
                 self._finish_recording()
-        elif number > self._done:
-            self._done = number
+        elif number > self._last_handled:
+            self._last_handled = number
             if step < until:
                 self._begin(number, until, plan)
             else:  # this rank joined after the profiled steps

@@ -31,16 +31,17 @@ class StepWatch:
         self._times = reduce.times
         self._group = group
         self._before = replace(clock)
-        self._among = (reduce.times.exchanging, reduce.times.adding, group.waiting)
+        self._exchanging_before = reduce.times.exchanging
+        self._adding_before = reduce.times.adding
+        self._waiting_before = group.waiting
         self._began = time.perf_counter()
 
     def end(self) -> Clock:
         """Count the step and return its time breakdown."""
         clock = self._clock
-        (exchanging, adding, waiting) = self._among
-        clock.exchange += self._times.exchanging - exchanging
-        clock.add += self._times.adding - adding
-        clock.wait += self._group.waiting - waiting
+        clock.exchange += self._times.exchanging - self._exchanging_before
+        clock.add += self._times.adding - self._adding_before
+        clock.wait += self._group.waiting - self._waiting_before
         clock.total += time.perf_counter() - self._began
         clock.steps += 1
         return clock.since(self._before)
@@ -50,7 +51,7 @@ class StepTimes:
     """Sliding windows of step and micro-batch times."""
 
     def __init__(self) -> None:
-        self._kept: deque[Clock] = deque(maxlen=STEPS_OF_SUMMARY)
+        self._breakdowns: deque[Clock] = deque(maxlen=STEPS_OF_SUMMARY)
         self._steps: deque[float] = deque(maxlen=STEPS_OF_MEDIAN)
         self._micro_batches: deque[float] = deque(maxlen=STEPS_OF_MEDIAN)
         self._reduces: deque[float] = deque(maxlen=STEPS_OF_MEDIAN)
@@ -58,35 +59,36 @@ class StepTimes:
 
     def begin(self) -> None:
         """Reset the windows for a new generation."""
-        for kept in (self._steps, self._micro_batches, self._reduces, self._bubbles):
-            kept.clear()
+        for window in (self._steps, self._micro_batches, self._reduces, self._bubbles):
+            window.clear()
 
     def add(self, spent: Clock) -> None:
         """Record one step."""
-        self._kept.append(spent)
+        self._breakdowns.append(spent)
         self._steps.append(spent.total)
         self._reduces.append(spent.exchange + spent.add + spent.tp_all_reduce)
         self._bubbles.append(spent.bubble)
         if spent.micro_batch_count:
-            self._micro_batches.append(
-                (spent.fetch + spent.graph + spent.paced - spent.tp_all_reduce) / spent.micro_batch_count
-            )
+            compute_seconds = spent.fetch + spent.graph + spent.paced - spent.tp_all_reduce
+            self._micro_batches.append(compute_seconds / spent.micro_batch_count)
 
     def get_report_fields(self) -> dict[str, float]:
         """Return the fields of a rank's report."""
         if len(self._steps) < MIN_STEPS_MEASURED:
             return dict.fromkeys(REPORT_FIELDS, 0.0)
-        kept = (self._steps, self._micro_batches or (0.0,), self._reduces, self._bubbles)
-        return dict(zip(REPORT_FIELDS, map(statistics.median, kept), strict=True))
+        windows = (self._steps, self._micro_batches or (0.0,), self._reduces, self._bubbles)
+        return dict(zip(REPORT_FIELDS, map(statistics.median, windows), strict=True))
 
     def summary(self, clock: Clock) -> dict[str, float]:
         """Return the median time breakdown of a step. `clock` supplies the total step and micro-batch counts."""
-        found = {"step_steps": float(clock.steps), "step_shards": float(clock.micro_batch_count)}
+        fields = {"step_steps": float(clock.steps), "step_shards": float(clock.micro_batch_count)}
         steps = [
-            item.report_seconds() | {"transferred": item.transferred, "over": item.overhead} for item in self._kept
+            item.report_seconds() | {"transferred": item.transferred, "over": item.overhead}
+            for item in self._breakdowns
         ]
-        for name in steps[0] if steps else ():
-            found[f"step_{name}"] = statistics.median(each[name] for each in steps)
-        if len(self._kept) > 1:
-            found["step_p95"] = statistics.quantiles((item.total for item in self._kept), n=20)[-1]
-        return found
+        names = steps[0] if steps else ()
+        for name in names:
+            fields[f"step_{name}"] = statistics.median(each[name] for each in steps)
+        if len(self._breakdowns) > 1:
+            fields["step_p95"] = statistics.quantiles((item.total for item in self._breakdowns), n=20)[-1]
+        return fields

@@ -35,41 +35,45 @@ class StepSpan(NamedTuple):
 def clock_events(host: int, rank: int, made: Sequence[StepSpan], marks: Sequence[Mark], label: str = "") -> bytes:
     """Return a rank's step and activity events. `label` annotates the rank in the viewer."""
     events = [
-        _named("process_name", host, 0, name=f"rank {rank}"),
-        _named("thread_name", host, 0, name="Muster"),
-        _named("process_sort_index", host, 0, sort_index=rank),
+        _metadata_event("process_name", host, 0, name=f"rank {rank}"),
+        _metadata_event("thread_name", host, 0, name="Muster"),
+        _metadata_event("process_sort_index", host, 0, sort_index=rank),
     ]
     if label:
-        events.append(_named("process_labels", host, 0, labels=label))
+        events.append(_metadata_event("process_labels", host, 0, labels=label))
     for step, began, ended, took in made:
         args = {name: 1000 * seconds for name, seconds in took.items()}
-        events.append(_slice(f"step {step}", "step", (began, ended), (host, 0), args))
-    for mark, after in pairwise(marks):
+        events.append(_complete_event(f"step {step}", "step", (began, ended), (host, 0), args))
+    for mark, next_mark in pairwise(marks):
         if mark.activity is not Activity.IDLE:
-            events.append(_slice(mark.activity.name.lower(), "part", (mark.at, after.at), (host, 0)))
-    return _joined(events)
+            events.append(_complete_event(mark.activity.name.lower(), "part", (mark.at, next_mark.at), (host, 0)))
+    return _join_events(events)
 
 
 def operator_events(host: int, operators: Iterable[Operator]) -> bytes:
     """Return the events of MindSpore's operators."""
-    events = list[Json]()
-    threads = dict[int, int]()
-    for kind, place, began, lasted, thread in operators:
-        line = threads.setdefault(thread, len(threads) + 1)
-        events.append(_slice(kind, "operator", (began, began + lasted), (host, line), {"place": place}))
-    return _joined(events + [_named("thread_name", host, line, name="MindSpore") for line in threads.values()])
+    events: list[Json] = []
+    tracks: dict[int, int] = {}
+    for kind, place, began, duration, thread in operators:
+        track = tracks.setdefault(thread, len(tracks) + 1)
+        events.append(_complete_event(kind, "operator", (began, began + duration), (host, track), {"place": place}))
+    return _join_events(
+        events + [_metadata_event("thread_name", host, track, name="MindSpore") for track in tracks.values()]
+    )
 
 
-def _joined(events: Sequence[Json]) -> bytes:
+def _join_events(events: Sequence[Json]) -> bytes:
     """Return events separated by commas, to which those of other ranks are added."""
     return msgspec.json.encode(events)[1:-1]
 
 
-def _named(what: str, host: int, line: int, **args: str | int) -> Json:
-    return {"name": what, "ph": "M", "pid": host, "tid": line, "args": args}
+def _metadata_event(what: str, host: int, track: int, **args: str | int) -> Json:
+    return {"name": what, "ph": "M", "pid": host, "tid": track, "args": args}
 
 
-def _slice(name: str, kind: str, times: tuple[float, float], place: tuple[int, int], args: Json | None = None) -> Json:
+def _complete_event(
+    name: str, kind: str, times: tuple[float, float], place: tuple[int, int], args: Json | None = None
+) -> Json:
     began, ended = map(_microseconds, times)
     event = {"name": name, "cat": kind, "ph": "X", "ts": began, "dur": ended - began, "pid": place[0], "tid": place[1]}
     return event if args is None else event | {"args": args}

@@ -1,17 +1,29 @@
 """The training loop of one generation. Audits, anomalies, evaluation and checkpoints are hooks (hooks.py).
 
-All members run the same collective operations in this order, and ranks of 0.3.0 share it:
+`Trainer._train` is the loop, and `Trainer._run_step` is one step. All members run the same collective operations in
+this order, and ranks of 0.3.0 share it:
 
     before_step      RungGate waits at a sweep's rung; Auditor recomputes the next replica's micro-batches
     passes           forward and backward, which ConformanceRecorder and Auditor observe
-    all-reduce       its headers carry the newest plan and the requests for a checkpoint
-    after_reduce     Auditor compares gradients; AnomalyGuard checks the step, and explains a bad one
-    update           the optimizer step, a skip or a rollback
+    fence            waits until no checkpoint reads the state that the update will modify
+    all-reduce       1. all-gather of the headers, with the losses, the newest plan and the requests for a checkpoint,
+                        and the exchange of partial gradient sums. Earlier steps are now committed, and are reported.
+                     2. all-gather of the reduced slices, and then the sum of tied gradients across pipeline stages
+                     3. with model parallelism, a second all-gather of headers: all members have their gradients
+    after_reduce     Auditor compares gradients; AnomalyGuard checks the step, and explains a bad one; Checkpointer
+                     notes a requested checkpoint
+    update           the optimizer step, a skip or a rollback; then the all-gather of ZeRO-1 weights, the increment of
+                     `state.step` and, across numeric classes, the synchronization of the replicas
     after_update     Auditor compares states
     before_leave     only for a newer plan: Auditor may ask for one more step; Checkpointer secures pending saves
     after_step       AnomalyGuard adds a restore point; Evaluator evaluates; Checkpointer saves
 
-A lost peer raises an exception that ends the generation and leaves the state at the last applied step.
+A generation begins with `reconcile` and then `after_step`. Members that leave for a newer plan skip `after_step`, which
+the next generation therefore runs for them. A lost peer raises an exception that ends the generation and leaves the
+state at the last applied step.
+
+`rank_state.state.step` counts the completed steps, so it is also the zero-based `index` of the step in progress.
+`rank_state.step` is the `Step` object that runs the passes and the optimizer.
 """
 
 import time
@@ -89,7 +101,8 @@ class Trainer:
         if work.audit:
             hooks.append(self._auditor)
         hooks.append(self._guard)
-        if work.evaluate_every or work.eval_on_start or work.monitor is not None:
+        schedules_evaluations = work.evaluate_every or work.eval_on_start or work.monitor is not None
+        if schedules_evaluations:
             hooks.append(self._evaluator)
         return [*hooks, self._checkpointer]
 
@@ -98,17 +111,20 @@ class Trainer:
         self._hooks = self._create_hooks(serve_commands)
         try:
             self._enter()
-            return self._close() if self.generation.plan.is_closing else self._train(serve_commands)
+            if self.generation.plan.is_closing:
+                return self._close()
+            return self._train(serve_commands)
         except _Left:
             return "left"
         except DivergenceError as error:
+            # Replicas whose states differ at the same step count as a failed audit.
             if self.rank_state.work.audit and kind_of(Reason.from_error(error)) == "refused_states":
-                raise self._auditor.make_corruption_error(
-                    FaultAttribution(), Reason.of("audit_state", step=self.rank_state.state.step)
-                ) from error
+                what = Reason.of("audit_state", step=self.rank_state.state.step)
+                raise self._auditor.make_corruption_error(FaultAttribution(), what) from error
             raise
 
     def _train(self, serve_commands: Callable[[], None]) -> Result:
+        """Run steps until the job is done. Raises _Left when the members leave for a newer plan."""
         rank_state = self.rank_state
         plan = self.generation.plan
         micro_batches = range(*self.generation.groups.micro_batches)
@@ -122,7 +138,8 @@ class Trainer:
             if rank_state.is_done:
                 return self._finish()
             serve_commands()
-            self._leave_if_planned(self._run_step())
+            headers = self._run_step()
+            self._leave_if_planned(headers)
 
     def _run_step(self) -> tuple[Header, ...]:
         """Compute, reduce and apply one step. Return the headers of its all-reduce."""
@@ -149,11 +166,15 @@ class Trainer:
         generation = self.generation
         if not isinstance(after_step(generation.plan.generation, headers), LeaveFor):
             return
+        # The headers of a step's all-reduce predate its update. Those of a waiting hook are current.
         follows_update = committed(headers) < self.rank_state.state.step
-        asks_hooks = follows_update or not self.rank_state.is_mixed  # 0.3.0 leaves a wait without an audit
+        # Ranks of 0.3.0 leave a wait without an audit, so a generation that has any must do the same.
+        asks_hooks = follows_update or not self.rank_state.is_mixed
         if asks_hooks and not all(hook.before_leave() for hook in self._hooks):
             return
-        generation.commit(generation.gather_headers() if follows_update else headers)
+        if follows_update:  # only new headers show that all members have applied the step
+            headers = generation.gather_headers()
+        generation.commit(headers)
         raise _Left
 
     def _enter(self) -> None:
@@ -168,12 +189,12 @@ class Trainer:
         rank_state.saving.enter(generation.plan, rank_state.state.step)
         rank_state.moved_at = time.monotonic()
         step = rank_state.state.step
-        number = generation.plan.generation
+        generation_number = generation.plan.generation
         report = rank_state.channel.report
         rank_state.channel.update_report(
             state="training",
-            generation=number,
-            lived=number,
+            generation=generation_number,
+            lived=generation_number,
             applied=step,
             entered=step,
             steps_total=rank_state.steps_total,
@@ -189,37 +210,48 @@ class Trainer:
         """Run this rank's micro-batches. The all-reduce may already send gradients during the backward passes."""
         generation = self.generation
         step = self.rank_state.step
-        key = step.sampling.seed, index
-        begin = partial(generation.reduce.begin, key, self.rank_state.count_micro_batches(), step.model.reduced)
+        seed_and_step = step.sampling.seed, index
+        begin_all_reduce = partial(
+            generation.reduce.begin, seed_and_step, self.rank_state.count_micro_batches(), step.model.reduced
+        )
         with ExitStack() as observers:
             for hook in self._hooks:
                 if (observer := hook.observe_passes()) is not NO_OBSERVER:
                     observers.enter_context(observer)
             return step.compute(
-                index, generation.groups.micro_batches, self.rank_state.page, generation.group.poll, begin
+                index, generation.groups.micro_batches, self.rank_state.page, generation.group.poll, begin_all_reduce
             )
 
     def _reduce_gradients(self, index: int, computed: Computed) -> ReducedStep:
         """Complete the all-reduce into `model.reduced`."""
         rank_state = self.rank_state
         generation = self.generation
-        step = self.rank_state.step
-        reduce = self.generation.reduce
+        step = rank_state.step
+        reduce = generation.reduce
         self._checkpointer.fence()  # it may raise, so it precedes the exchange after which a peer may apply the step
-        header = generation.make_header(computed.records if generation.groups.reports_loss else ())
+
+        # All-gather the headers, and exchange the partial sums.
+        own_records = computed.records if generation.groups.reports_loss else ()
+        header = generation.make_header(own_records)
         header = rank_state.step_monitor.annotate_header(header, generation.plan, step.model, computed.digests)
         rank_state.page.enter(Activity.SEND, index)
         totals = reduce.collect(header, rank_state.count_micro_batches(), computed.sums)
-        generation.commit(totals.headers)
+        generation.commit(totals.headers)  # reports the earlier steps, which all members have applied
         records = collect_records(totals.headers)
         rank_state.step_monitor.begin(generation.plan, totals.headers, records)
-        if not (rank_state.step_monitor.is_shared or step.model.may_overflow()):
+        # The AnomalyGuard handles a non-finite loss, unless some members run a release without fingerprints.
+        defers_loss_check = rank_state.step_monitor.is_shared or step.model.may_overflow()
+        if not defers_loss_check:
             check_finite_losses(index, records, generation.plan, generation.group.rank)
         if rank_state.work.anomaly.action == "fail":  # otherwise the loss is NaN, and the step is dropped
             check_nonzero_weight(index, totals.weight)
+
+        # Reduce this rank's slice, and all-gather the slices.
         rank_state.page.enter(Activity.GATHER, index)
         reduce.finish(replace(totals, hasher=step.reset_hasher()), step.model.reduced)
         step.sum_tied(generation.group, generation.groups)
+
+        # No partition of a model may apply the step until all have their gradients. See step_commit.py.
         if generation.plan.layout.ranks > 1:
             rank_state.step_commit.agree(generation.make_header(), reduce, records, rank_state.measure_update())
         else:
@@ -270,7 +302,8 @@ class Trainer:
         self.generation.barrier()
         if (why := find_missing_update(rank_state.step_monitor.history, step)) is not None:
             raise ProgramError(why)
-        if stopped_early := step < rank_state.steps_total:
+        stopped_early = step < rank_state.steps_total
+        if stopped_early:
             rank_state.step.verify_data()  # this step has been evaluated, but lacks a last step's data check
         else:
             self._evaluator.evaluate()
@@ -290,23 +323,23 @@ class Trainer:
         )
 
     def _save_last_step(self) -> None:
-        """Publish the checkpoint and the conformance verdicts, before which no member may end."""
+        """Publish the last checkpoint and the conformance verdicts. No member may exit before both are stored."""
         rank_state = self.rank_state
-        saves = rank_state.checkpointing
+        checkpointing = rank_state.checkpointing
         rank_state.channel.update_report(state="saving")
         rank_state.channel.report_durations(
-            checkpoint_blocked=saves.blocked_seconds, checkpoint_count=float(saves.count)
+            checkpoint_blocked=checkpointing.blocked_seconds, checkpoint_count=float(checkpointing.count)
         )
         began = time.perf_counter()
-        checking = 0.0
+        check_seconds = 0.0
 
         def conclude_check() -> None:
-            nonlocal checking
+            nonlocal check_seconds
             rank_state.page.enter(Activity.IDLE, rank_state.state.step)
-            checking = rank_state.conformance.conclude(self.generation.group.poll)
+            check_seconds = rank_state.conformance.conclude(self.generation.group.poll)
 
         self._checkpointer.save(Guarantee.DURABLE, then=conclude_check)
         rank_state.channel.report_durations(
-            checkpoint_final=time.perf_counter() - began - checking,
+            checkpoint_final=time.perf_counter() - began - check_seconds,
             **rank_state.reporting.summarize_step_times(rank_state.step.clock),
         )

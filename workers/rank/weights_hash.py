@@ -35,14 +35,16 @@ def weights_sha256(state: State, group: Group, reduce: Reduce, header: Header, r
     total = hashlib.sha256()
     limit = sys.maxsize if is_legacy else CHUNK_BYTES
     if group.rank == 0:
-        for chunk in _stream_weights(state, group, _holders(state, group, ranks), limit):
+        for chunk in _stream_weights(state, group, _request_weights(state, group, ranks), limit):
             total.update(chunk)
     elif group.rank < ranks:
-        group.exchange({0: Outgoing(encode(_named(state)))}, {})
-        for name in decode(list[str], group.exchange({}, {0: ()})[0].header):
+        group.exchange({0: Outgoing(encode(_describe_weights(state)))}, {})
+        request = group.exchange({}, {0: ()})[0]
+        for name in decode(list[str], request.header):
             for chunk in _split_weight(state, name, limit):
                 group.exchange({0: Outgoing(b"", [chunk])}, {})
-    return reduce.gather_headers(msgspec.structs.replace(header, state=total.hexdigest().encode()))[0].state.decode()
+    headers = reduce.gather_headers(msgspec.structs.replace(header, state=total.hexdigest().encode()))
+    return headers[0].state.decode()
 
 
 def _split_weight(state: State, name: str, limit: int) -> Iterator[memoryview]:
@@ -69,18 +71,19 @@ def _stream_weights(state: State, group: Group, holders: list[tuple[int, Named]]
             yield buffers[0]
 
 
-def _holders(state: State, group: Group, ranks: int) -> list[tuple[int, Named]]:
+def _request_weights(state: State, group: Group, ranks: int) -> list[tuple[int, Named]]:
     """Return each weight in name order with its lowest holding rank, and request the remote ones."""
     others = range(1, ranks)
     received = group.exchange({}, dict.fromkeys(others, ()))
-    held = {rank: decode(list[Named], arrival.header) for rank, arrival in received.items()} | {0: _named(state)}
-    first = {named[0]: (rank, named) for rank in sorted(held, reverse=True) for named in held[rank]}
-    holders = [first[name] for name in sorted(first)]
-    asked = {other: [name for rank, (name, _, _) in holders if rank == other] for other in others}
-    group.exchange({other: Outgoing(encode(names)) for other, names in asked.items()}, {})
+    held = {rank: decode(list[Named], arrival.header) for rank, arrival in received.items()}
+    held[0] = _describe_weights(state)
+    lowest_holder = {named[0]: (rank, named) for rank in sorted(held, reverse=True) for named in held[rank]}
+    holders = [lowest_holder[name] for name in sorted(lowest_holder)]
+    requests = {other: [name for rank, (name, _, _) in holders if rank == other] for other in others}
+    group.exchange({other: Outgoing(encode(names)) for other, names in requests.items()}, {})
     return holders
 
 
-def _named(state: State) -> list[Named]:
+def _describe_weights(state: State) -> list[Named]:
     arrays = ((name, state.read(name)) for name in state.weights)  # on an accelerator, each read is a download
     return [(name, "float32" if name in state.half_stored else array.dtype.name, array.shape) for name, array in arrays]

@@ -15,7 +15,8 @@ __all__ = ["Prepared", "prepare"]
 
 def prepare(work: Work, zeros: Callable[[int], Floats] = aligned_zeros, *, for_planning: bool = False) -> Prepared:
     """Build the program, allocating gradient buffers with `zeros`. Raise ProgramError if the build fails."""
-    if work.device != "cpu" and work.execution == "graph" and work.layout.tensor > 1:
+    partitions_graph = work.execution == "graph" and work.layout.tensor > 1
+    if partitions_graph and work.device != "cpu":
         raise ProgramError(Reason.of("device_graph_tensor", kind=work.device.upper()))
     with explaining_errors(Path(work.code)):
         if work.execution == "graph":

@@ -70,9 +70,13 @@ def store_cost_profile(work: Work, program: BlockProgram, memory: MemoryPlanner)
 def _time_blocks(profile: BlockProfile, run: Run) -> tuple[BlockProfile, float]:
     """Return the profile with each call's median time, and the seconds that one trace takes."""
     began = time.monotonic()
-    runs = [[call.seconds for call in profile.trace.calls]]
-    while len(runs) <= MIN_RUNS or (len(runs) <= MAX_RUNS and time.monotonic() < began + TIMING_SECONDS):
+    deadline = began + TIMING_SECONDS
+    runs = [[call.seconds for call in profile.trace.calls]]  # the startup trace
+    while len(runs) <= MAX_RUNS:
+        if len(runs) > MIN_RUNS and time.monotonic() >= deadline:
+            break
         seconds = run().seconds
         runs.append([seconds[call.index] for call in profile.trace.calls])
     calls = tuple(replace(call, seconds=median(each)) for call, *each in zip(profile.trace.calls, *runs, strict=True))
-    return replace(profile, trace=replace(profile.trace, calls=calls)), (time.monotonic() - began) / (len(runs) - 1)
+    timed = replace(profile, trace=replace(profile.trace, calls=calls))
+    return timed, (time.monotonic() - began) / (len(runs) - 1)

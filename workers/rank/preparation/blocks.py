@@ -64,7 +64,8 @@ class BlockPartitioner:
             self._trace_training()
             self._trace_evaluation()
             self._settle_loss_forms()
-            if self.program.blocks.network.ignores_scalars:  # the trace has read one as a weight
+            # Trace again if the first trace mistook a returned scalar for the loss weight.
+            if self.program.blocks.network.ignores_scalars:
                 self._trace_training()
                 self._trace_evaluation()
             self._check_training()

@@ -65,18 +65,22 @@ def _check_memory(prepared: Prepared, work: Work) -> None:
     """Refuse a rank that cannot fit its node. Exceeding `resources.memory` is only a warning: such jobs run."""
     if work.device != "cpu":
         return
-    sizes = sum(array.nbytes for array in prepared.state.arrays.values()), prepared.step.model.reduced.nbytes
-    if not work.memory.is_admitted and (why := check_graph_rank(*sizes, read_node_memory())):
-        raise ProgramError(why)
-    if work.memory.limit and (why := check_graph_rank(*sizes, work.memory.limit)):
-        prepared.notes.append(why)
+    state_bytes = sum(array.nbytes for array in prepared.state.arrays.values())
+    gradient_bytes = prepared.step.model.reduced.nbytes
+    if not work.memory.is_admitted:
+        refusal = check_graph_rank(state_bytes, gradient_bytes, read_node_memory())
+        if refusal:
+            raise ProgramError(refusal)
+    if work.memory.limit:
+        warning = check_graph_rank(state_bytes, gradient_bytes, work.memory.limit)
+        if warning:
+            prepared.notes.append(warning)
 
 
 def _probe_and_check(work: Work, prepared: Prepared, page: ActivityPage) -> dict[str, str]:
     # A joining rank skips the checks: the running ranks have done them and are waiting.
-    digests = probe_graphs(
-        prepared, page, Path(work.code), checks_loss=not work.is_newcomer and work.layout.stages == 1
-    )
+    checks_loss = not work.is_newcomer and work.layout.stages == 1
+    digests = probe_graphs(prepared, page, Path(work.code), checks_loss=checks_loss)
     if not work.is_newcomer:
         sampling = prepared.step.sampling
         find = partial(find_non_finite_buffers, prepared.step)
@@ -99,7 +103,7 @@ def probe_graphs(
         digests, notes = probe(step, prepared.state, page)
         notes += describe_python_state(attributes, read_numeric_attributes(model.program.network))
         notes += [form.note for form in settle_loss_forms(step, prepared.state)]
-        if model.network.ignores_scalars:  # the graphs have read one as a weight
+        if model.network.ignores_scalars:  # the first graphs took a returned scalar for the loss weight
             step.executor.reset_graphs()
             model.reduced.fill(0)  # a weight of 0 leaves NaN in the padding
             digests, _ = probe(step, prepared.state, page)

@@ -74,14 +74,15 @@ class LoadedProgram:
     def read_numeric_class(self) -> dict[str, str]:
         """Return the properties that determine bitwise results. This reads samples."""
         # Data is not read again for this: the host has verified uploads against their digests.
-        code = code_digest(Path(self.work.code), "*.py" if self.work.data or self.work.data_paths else "*")
-        found = numeric_class(code, self.feed, self.sampling, self.work.threads)
+        has_data = self.work.data or self.work.data_paths
+        code = code_digest(Path(self.work.code), "*.py" if has_data else "*")
+        properties = numeric_class(code, self.feed, self.sampling, self.work.threads)
         if may_differ_from_release(self.program, self.work.shard_batch):
-            found["data"] += ", corrected evaluation"  # ranks of 0.3.0 must not evaluate with this one
-        found["data"] = ", ".join([found["data"], *sorted(self.hooks.data_marks)])
+            properties["data"] += ", corrected evaluation"  # ranks of 0.3.0 must not evaluate with this one
+        properties["data"] = ", ".join([properties["data"], *sorted(self.hooks.data_marks)])
         if path := find_noted_repeat(get_root_cells(self.program)):
-            found[REPEATED_CELL] = path
-        return {**found, "mode": self.work.execution, **self.device, **self.hooks.numeric_class}
+            properties[REPEATED_CELL] = path
+        return {**properties, "mode": self.work.execution, **self.device, **self.hooks.numeric_class}
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +114,8 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     """Configure MindSpore, and call the user's `build`."""
     device = choose_device(work.threads, kind=work.device, pins_threads=not work.legacy_numerics)
     is_on_cpu = is_cpu_target()
-    if work.execution != "graph" and work.threads == 1 and is_on_cpu:
+    may_run_inline = work.execution != "graph" and work.threads == 1 and is_on_cpu
+    if may_run_inline:
         device = {**device, "kernels": "inline" if run_kernels_inline() else "pooled"}
     set_mode(work.execution)
     if work.precision.compute == "bf16":
@@ -163,7 +165,7 @@ def assemble(
     step = Step(executor, loaded.feed, loaded.sampling, hooks, pace, tp_group)
     safeguards = create_safeguards(loaded.program, model.optimizer, work.memory)
     step.loader = Loader(loaded.feed, loaded.sampling, hooks, safeguards)
-    if tp_group.ranks > tp_group.most == 1:
+    if tp_group.ranks > 1 and tp_group.most == 1:  # the program has nothing to partition
         notes.append(Reason.of("heard_note_alike", ranks=tp_group.ranks))
     notes += compare_schedule(model.optimizer, loaded.sampling.steps_total(*work.duration))
     notes += compare_rate(model.optimizer, work.shards * work.shard_batch)
@@ -201,12 +203,13 @@ def explaining_pass(code: Path, get_batch: Callable[[], Sequence[Array]], batch_
     except WorkerError:
         raise
     except Exception as error:
-        if advice := of_graph(error, get_batch(), batch_size) or of_build(error, partial(_find_asset, code)):
+        advice = of_graph(error, get_batch(), batch_size) or of_build(error, partial(_find_asset, code))
+        if advice:
             raise ProgramError(advice) from error
         raise
 
 
 def _find_asset(code: Path, name: str) -> str:
     """Return the relative path of a missing file if it exists in the code folder instead, or ""."""
-    inner = os.path.relpath(name)
-    return inner if not inner.startswith("..") and (code / inner).exists() else ""
+    relative = os.path.relpath(name)
+    return relative if not relative.startswith("..") and (code / relative).exists() else ""

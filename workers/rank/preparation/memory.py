@@ -51,12 +51,16 @@ class MemoryPlanner:
         budget = self._work.memory
         if active is not None:  # the job may have shrunk since this rank started
             budget = msgspec.structs.replace(budget, node_ranks=min(budget.node_ranks, mesh.layout.ranks))
-        is_new = active is not None or not budget.is_admitted
-        if is_new and (why := self._check_layout(profile, mesh, budget)):
-            raise ProgramError(why)
+        needs_admission = active is not None or not budget.is_admitted
+        if needs_admission:
+            why = self._check_layout(profile, mesh, budget)
+            if why:
+                raise ProgramError(why)
         budget = msgspec.structs.replace(budget, limit=self.device_bytes or budget.limit)
-        if active is not None and (why := check_resharding(profile, active, mesh, budget, self._node_bytes)):
-            raise RestartRequired(why)
+        if active is not None:
+            why = check_resharding(profile, active, mesh, budget, self._node_bytes)
+            if why:
+                raise RestartRequired(why)
         return fit_stages(profile, mesh.layout)
 
     @cached_property

@@ -25,8 +25,9 @@ from workers.rank.preparation.machine_costs import Slowdown
 RANKS = 1, 2, 4
 """The numbers of concurrent ranks to measure."""
 SECONDS = 3.0
+"""Total measurement time per rank count."""
 ROUNDS = 4
-"""Total measurement time per rank count, and the number of rounds it is split into."""
+"""The number of rounds that this time is split into."""
 Others = Sequence[Connection]
 
 
@@ -42,9 +43,12 @@ def measure_contention(others: Others, work: Work, run: Callable[[], object]) ->
     All processes are pinned to a few neighbouring cores, which may be hardware threads of one physical core. Without
     `others`, or without memory for them, the slowdown is empty.
     """
-    if not others or psutil.virtual_memory().available < RANKS[-1] * psutil.Process().memory_info().rss:
+    if not others:
         return 0.0, ()
-    found = {ranks: list[float]() for ranks in RANKS}
+    needed_bytes = RANKS[-1] * psutil.Process().memory_info().rss
+    if psutil.virtual_memory().available < needed_bytes:
+        return 0.0, ()
+    timings = {ranks: list[float]() for ranks in RANKS}
     cores = _cores_for(work)
     try:
         for other in others:
@@ -54,14 +58,14 @@ def measure_contention(others: Others, work: Work, run: Callable[[], object]) ->
     except (EOFError, OSError):  # a process exited, presumably out of memory
         return 0.0, ()
     for _ in range(ROUNDS):  # interleaved, because machine speed varies over time
-        for ranks, seconds in found.items():
+        for ranks, seconds in timings.items():
             with _under_load(others[: ranks - 1], cores if ranks > 1 else os.sched_getaffinity(0)):
-                seconds.append(_mean(run, SECONDS / ROUNDS))
-    alone = fmean(found[1])
-    return alone, tuple((ranks / len(cores), fmean(seconds) / alone) for ranks, seconds in found.items())
+                seconds.append(_time_mean(run, SECONDS / ROUNDS))
+    alone = fmean(timings[1])
+    return alone, tuple((ranks / len(cores), fmean(seconds) / alone) for ranks, seconds in timings.items())
 
 
-def _mean(run: Callable[[], object], seconds: float) -> float:
+def _time_mean(run: Callable[[], object], seconds: float) -> float:
     """Return the mean duration of `run`. The mean predicts a step, which includes slow micro-batches."""
     began = time.perf_counter()
     runs = 0
@@ -74,10 +78,12 @@ def _mean(run: Callable[[], object], seconds: float) -> float:
 @contextmanager
 def start_load_generators() -> Iterator[Others]:
     """Start the load-generating processes. Sending Work builds a program; sending None starts or stops the load."""
-    is_alone = len(os.listdir("/proc/self/task")) == 1
-    context = multiprocessing.get_context("fork") if is_alone else multiprocessing.get_context("spawn")
+    is_single_threaded = len(os.listdir("/proc/self/task")) == 1
+    context = multiprocessing.get_context("fork") if is_single_threaded else multiprocessing.get_context("spawn")
     pipes = [context.Pipe() for _ in range(RANKS[-1] - 1)]
-    processes = [context.Process(target=_compute, args=(number, pipes), daemon=True) for number in range(len(pipes))]
+    processes = [
+        context.Process(target=_generate_load, args=(number, pipes), daemon=True) for number in range(len(pipes))
+    ]
     for process in processes:
         process.start()
     for _, far in pipes:
@@ -90,18 +96,20 @@ def start_load_generators() -> Iterator[Others]:
             process.join()
 
 
-def _compute(number: int, pipes: Sequence[tuple[Connection, Connection]]) -> None:
+def _generate_load(number: int, pipes: Sequence[tuple[Connection, Connection]]) -> None:
     """Run a load generator until the parent exits."""
     pipe = pipes[number][1]
-    for end in (end for pair in pipes for end in pair if end is not pipe):
-        end.close()
-    run: Callable[[], object] = list
+    for pair in pipes:
+        for end in pair:
+            if end is not pipe:
+                end.close()
+    run: Callable[[], object] = list  # does nothing until the first Work arrives
     with suppress(EOFError):
         while True:
-            asked: Work | None = pipe.recv()
-            if asked is not None:
-                os.sched_setaffinity(0, _cores_for(asked))
-                run = _prepare_load(asked)
+            work: Work | None = pipe.recv()
+            if work is not None:
+                os.sched_setaffinity(0, _cores_for(work))
+                run = _prepare_load(work)
                 run()
             else:
                 while not pipe.poll():

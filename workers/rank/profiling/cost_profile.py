@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -69,8 +70,9 @@ def survey(work: Work, others: Others = ()) -> Survey:
     `others` are load generators for measuring CPU contention on an otherwise idle machine.
     """
     # Artificial delays are modelled separately, because sleeping ranks do not compete for cores.
-    first = msgspec.structs.replace(work, layout=Layout(), mesh_position=0, pace_seconds=0.0)
-    profile = (_profile_graphs if work.execution == "graph" else _profile_blocks)(first, others)
+    unpartitioned = msgspec.structs.replace(work, layout=Layout(), mesh_position=0, pace_seconds=0.0)
+    measure = _profile_graphs if work.execution == "graph" else _profile_blocks
+    profile = measure(unpartitioned, others)
     return complete_profile(profile, work, len(os.sched_getaffinity(0)) if others else 0)
 
 
@@ -84,16 +86,18 @@ def run_planning_job(work: Work, channel: HostChannel, listener: Listener) -> No
     plan = channel.wait_plan(0)
     pair = pair_of(plan)
     is_first = plan.members[0].host == work.host
-    link = None if pair is None or pair.member(work.host) is None else time_link(pair, work.host, listener)
+    link = None
+    if pair is not None and pair.member(work.host) is not None:
+        link = time_link(pair, work.host, listener)
     if not is_first:
         channel.wait_plan(plan.generation)  # blocks until the host terminates this rank
         return
     channel.update_report(state="building")
     storage = open_job_storage(work.storage)
-    nothing = Result(0, 0, {}, "", "", 0)
+    empty_result = Result(0, 0, {}, "", "", 0)
     storage.put(survey_key(work.job), msgspec.json.encode(msgspec.structs.replace(survey(work), link=link)))
-    put_result(storage, work.job, msgspec.to_builtins(nothing))
-    channel.update_report(state="finished", generation=plan.generation, lived=plan.generation, result=nothing)
+    put_result(storage, work.job, msgspec.to_builtins(empty_result))
+    channel.update_report(state="finished", generation=plan.generation, lived=plan.generation, result=empty_result)
 
 
 def _profile_blocks(work: Work, others: Others) -> Survey:
@@ -106,31 +110,31 @@ def _profile_blocks(work: Work, others: Others) -> Survey:
     return profile_blocks(traced.program, traced.memory, lambda run: measure_contention(others, work, run)[1])
 
 
-def _profile_graphs(first: Work, others: Others) -> Survey:
-    process = _memory()
-    prepared = prepare(first, for_planning=True)
+def _profile_graphs(work: Work, others: Others) -> Survey:
+    process_bytes = _read_rss()
+    prepared = prepare(work, for_planning=True)
     whole = prepared.step
     obstacle = prepared.sharding_obstacle
     refuse_too_large(sum(item.nbytes for item in whole.model.weights))
-    variants = [_compile(whole, first)]
+    variants = [_compile(whole, work)]
     if whole.model.program.on_gradients is not None:
         obstacle = Reason.of("heard_optimizer_on_gradients")
-    parts = 1 if obstacle else whole.tp_group.most
+    tensor_degree = 1 if obstacle else whole.tp_group.most
     tensor_obstacle = ""
-    if parts > 1 and first.device != "cpu":
-        parts = 1
-        tensor_obstacle = Reason.of("device_graph_tensor", kind=first.device.upper())
-    if parts > 1:
-        first = msgspec.structs.replace(first, layout=Layout(tensor=parts))
+    if tensor_degree > 1 and work.device != "cpu":
+        tensor_degree = 1
+        tensor_obstacle = Reason.of("device_graph_tensor", kind=work.device.upper())
+    if tensor_degree > 1:
+        work = msgspec.structs.replace(work, layout=Layout(tensor=tensor_degree))
         try:
-            variants.append(_compile(prepare(first).step, first))
+            variants.append(_compile(prepare(work).step, work))
         except UnshardableOptimizer as error:
-            parts = 1
+            tensor_degree = 1
             tensor_obstacle = error.reason
     costs = _measure_costs(variants, others)
-    found = costs[0]
-    part = costs[1] if parts > 1 else None
-    result = Survey(found, parts, part, process, 0.0, first.shards)
+    whole_cost = costs[0]
+    partition_cost = costs[1] if tensor_degree > 1 else None
+    result = Survey(whole_cost, tensor_degree, partition_cost, process_bytes, 0.0, work.shards)
     return msgspec.structs.replace(result, sharding_obstacle=str(obstacle), tensor_obstacle=str(tensor_obstacle))
 
 
@@ -161,57 +165,61 @@ def _measure_costs(variants: Sequence[Variant], others: Others) -> list[Cost]:
 def _build_cost(variant: Variant, micro_batch: float, update: float, slowdown: Slowdown) -> Cost:
     step = variant.step
     state = sum(view.nbytes for view in step.model.views.values())
-    cells, loss = _cells(step, variant.batch, micro_batch)
+    cells, loss = _measure_cells(step, variant.batch, micro_batch)
     return Cost(cells, micro_batch, update, state, variant.activation_bytes, next(step.tp_group.sums), loss, slowdown)
 
 
-def _measure_activations(step: Step, arrays: Sequence[Array], first: int) -> int:
-    """Return a micro-batch's activation memory in bytes. Fall back to `first`, the RSS growth of the first run."""
-    half = [array[: -(-len(array) // 2)] for array in arrays]
+def _measure_activations(step: Step, arrays: Sequence[Array], first_growth: int) -> int:
+    """Return a micro-batch's activation memory in bytes. Fall back to the RSS growth of the first run."""
+    half = [array[: (len(array) + 1) // 2] for array in arrays]
     double = [np.concatenate((item, item)) for item in arrays]
     try:
         # A half batch reuses freed activation memory, so its growth measures the overhead of one more graph.
-        graph = _measure_rss_growth(lambda: step.compute_loss(half))
-        return max(0, _measure_rss_growth(lambda: step.compute_loss(double)) - graph)
+        graph_bytes = _measure_rss_growth(lambda: step.compute_loss(half))
+        return max(0, _measure_rss_growth(lambda: step.compute_loss(double)) - graph_bytes)
     except Exception:  # noqa: BLE001 - MindSpore raises many error types for an unsupported batch size
-        return first
+        return first_growth
 
 
-def _cells(step: Step, arrays: Sequence[Array], micro_batch: float) -> tuple[tuple[CellCost, ...], float]:
+def _measure_cells(step: Step, arrays: Sequence[Array], micro_batch: float) -> tuple[tuple[CellCost, ...], float]:
     """Return each cell's cost, and the seconds spent in the loss."""
     program = step.model.program
     if not is_chain(program.network) or program.loss is None or program.on_gradients is not None:
         return (CellCost(micro_batch, sum(item.nbytes for item in step.model.weights), 0),), 0.0
     cells = list(chain_of(program, "layout.stages").values())
     forms, seconds = profile_cells(cells, [arrays])  # in training mode, since dropout takes time
-    borders = forms[len(arrays[0])]
+    boundaries = forms[len(arrays[0])]
     trained = {item.name for item in step.model.weights}
     untrained = set(step.model.weight_names()) - trained
-    weights, frozen = (
-        [sum(item.nbytes for item in cell.get_parameters() if item.name in names) for cell in cells]
-        for names in (trained, untrained)
-    )
-    gives = [int(np.prod(shape)) * np.dtype(kind).itemsize for kind, shape in borders[1:]]
-    loss = 0.0
-    if len(cells) > 1 and weights[-1]:
-        run = make_last_stage_runner(program, step.model.weights, (make_dummy_tensor({0: borders[-2]}, 0), *arrays[1:]))
-        share = seconds[-1] / sum(seconds)
-        loss = max(0.0, time_fastest(run) - share * micro_batch) / (1 - share)
-    return tuple(CellCost(*each) for each in zip(seconds, weights, gives, frozen, strict=True)), loss
+    trained_bytes = [_count_parameter_bytes(cell, trained) for cell in cells]
+    frozen_bytes = [_count_parameter_bytes(cell, untrained) for cell in cells]
+    output_bytes = [int(np.prod(shape)) * np.dtype(kind).itemsize for kind, shape in boundaries[1:]]
+    loss_seconds = 0.0
+    if len(cells) > 1 and trained_bytes[-1]:
+        batch = make_dummy_tensor({0: boundaries[-2]}, 0), *arrays[1:]
+        run = make_last_stage_runner(program, step.model.weights, batch)
+        last_cell_share = seconds[-1] / sum(seconds)
+        loss_seconds = max(0.0, time_fastest(run) - last_cell_share * micro_batch) / (1 - last_cell_share)
+    costs = tuple(CellCost(*each) for each in zip(seconds, trained_bytes, output_bytes, frozen_bytes, strict=True))
+    return costs, loss_seconds
+
+
+def _count_parameter_bytes(cell: Any, names: set[str]) -> int:
+    return sum(item.nbytes for item in cell.get_parameters() if item.name in names)
 
 
 def _measure_rss_growth(run: Callable[[], object]) -> int:
     """Return the RSS growth in bytes caused by `run`."""
-    before = _memory()
+    before = _read_rss()
     run()
-    return _memory() - before
+    return _read_rss() - before
 
 
-def _memory() -> int:
+def _read_rss() -> int:
     return int(psutil.Process().memory_info().rss)
 
 
-def _of_folder(folder: Path, changes: Sequence[str], scratch: str) -> Work:
+def _read_folder_work(folder: Path, changes: Sequence[str], scratch: str) -> Work:
     # Imported here because it needs PyYAML, which a job's own Python may lack.
     from workers.common.local_spec import LocalFailed, checked, ranks_of, read_spec, work_of
 
@@ -240,26 +248,30 @@ def main() -> int:
     parser.add_argument("folder", type=Path, nargs="?")
     parser.add_argument("--of-work", action="store_true", help="measure the work that comes on the standard input")
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
-    asked = parser.parse_args()
+    arguments = parser.parse_args()
     gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
-    answer = os.fdopen(os.dup(1), "wb")
+    output = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # keep the program's output out of the JSON
     with tempfile.TemporaryDirectory(prefix="muster-survey-") as scratch:
         try:
-            work = _read_job_work() if asked.of_work else _of_folder(asked.folder, asked.set, scratch)
+            work = (
+                _read_job_work() if arguments.of_work else _read_folder_work(arguments.folder, arguments.set, scratch)
+            )
             os.chdir(scratch)  # MindSpore writes dump files to the working directory on failure
             # Ranks with their own accelerators do not compete, and load generators could not share this one.
-            with nullcontext(()) if asked.of_work or work.device != "cpu" else start_load_generators() as others:
-                answer.write(msgspec.json.encode(survey(work, others)))
+            measures_contention = not arguments.of_work and work.device == "cpu"
+            load_generators = start_load_generators() if measures_contention else nullcontext(())
+            with load_generators as others:
+                output.write(msgspec.json.encode(survey(work, others)))
         except WorkerError as error:
-            answer.write(encode_error(Reason.from_error(error)))
+            output.write(encode_error(Reason.from_error(error)))
             return 1
         except Exception as error:  # noqa: BLE001 - the user's code may raise anything, and MindSpore writes pages
             summary = summarize(f"{type(error).__name__}: {error}")
-            answer.write(encode_error(Reason(summary.partition("\n")[0], summary.parts)))
+            output.write(encode_error(Reason(summary.partition("\n")[0], summary.parts)))
             return 1
         finally:
-            answer.close()
+            output.close()
     return 0
 
 

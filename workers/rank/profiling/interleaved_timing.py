@@ -20,7 +20,7 @@ def time_interleaved(runs: Sequence[Run], seconds: float) -> list[float]:
     ratio to it within a round, which also holds when no call ever has a core to itself.
     """
     deadline = time.perf_counter() + seconds
-    rounds = list[list[float]]()
+    rounds: list[list[float]] = []
     while len(rounds) < MIN_ROUNDS or time.perf_counter() < deadline:
         rounds.append([_time_fastest(run) for run in runs])
     fastest = min(times[0] for times in rounds)
@@ -30,8 +30,10 @@ def time_interleaved(runs: Sequence[Run], seconds: float) -> list[float]:
 def _time_fastest(run: Run) -> float:
     """Return the shortest call within one slice."""
     deadline = time.perf_counter() + SLICE_SECONDS
-    durations = list[float]()
-    while (start := time.perf_counter()) < deadline or not durations:
+    durations: list[float] = []
+    while True:
+        start = time.perf_counter()
+        if durations and start >= deadline:
+            return min(durations)
         run()
         durations.append(time.perf_counter() - start)
-    return min(durations)
