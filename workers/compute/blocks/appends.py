@@ -49,7 +49,8 @@ def take_appends(state: PythonState) -> Additions:
     additions: Additions = {}
     for change in state.find_changes():
         added = change.new[len(change.old) :] if change.is_append else []
-        if flatten(added)[0] and change.name in state.find_lists():
+        tensors, _ = flatten(added)
+        if tensors and change.name in state.find_lists():
             additions[change.name] = added
             change.undo()
     return additions
@@ -63,14 +64,19 @@ def apply_additions(value: Any, arguments: Any, read_state: Callable[[], PythonS
     if any(isinstance(key, str) for key in value.additions):
         targets.update(read_state().find_lists().items())
     for key, items in value.additions.items():
-        (targets[key].extend if isinstance(items, list) else targets[key].update)(items)
+        if isinstance(items, list):
+            targets[key].extend(items)
+        else:
+            targets[key].update(items)
     return value.result
 
 
 def list_extended(outputs: Tree) -> list[str]:
     """Return the names of the lists in the Python state to which a call with these outputs appends."""
-    keys = outputs.children[1].keys if outputs.kind is Extended and outputs.children else ()
-    return [key for key in keys if isinstance(key, str)]
+    if outputs.kind is not Extended or not outputs.children:
+        return []
+    _, additions = outputs.children
+    return [key for key in additions.keys if isinstance(key, str)]
 
 
 def _list_containers(value: Any) -> Iterator[Any]:
@@ -81,7 +87,9 @@ def _list_containers(value: Any) -> Iterator[Any]:
         items = value
     elif isinstance(value, dict):
         items = [*value.values()]
+    elif hasattr(value, "__dataclass_fields__"):
+        items = [*getattr(value, "__dict__", {}).values()]
     else:
-        items = [*getattr(value, "__dict__", {}).values()] if hasattr(value, "__dataclass_fields__") else []
+        items = []
     for item in items:
         yield from _list_containers(item)

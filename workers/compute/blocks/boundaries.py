@@ -5,6 +5,7 @@ were received, and placeholders for those that no later block needs. A call of a
 """
 
 import logging
+import math
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
@@ -57,7 +58,7 @@ def pack(variables: Mapping[OutputId, Variable], values: Mapping[OutputId, Value
         )
         if origin in values:
             arrays[size] = to_host(values[origin].astype(np.float16) if item.is_compressed else values[origin])
-            size += -(-arrays[size].nbytes // ALIGNMENT) * ALIGNMENT
+            size += math.ceil(arrays[size].nbytes / ALIGNMENT) * ALIGNMENT
     index = msgspec.msgpack.encode(entries)
     packed = aligned_bytes(size + len(index) + 8, np.zeros)
     packed[size:] = np.frombuffer(index + len(index).to_bytes(8), np.uint8)
@@ -69,8 +70,9 @@ def pack(variables: Mapping[OutputId, Variable], values: Mapping[OutputId, Value
 def unpack(packed: Array) -> dict[OutputId, Variable]:
     """Return the tensors of a packed boundary, with placeholders for omitted values."""
     variables = {}
-    size = int.from_bytes(packed[-8:].tobytes())
-    for entry in msgspec.msgpack.decode(packed[-8 - size : -8].tobytes(), type=list[BoundaryEntry]):
+    index_bytes = int.from_bytes(packed[-8:].tobytes())
+    index = packed[-8 - index_bytes : -8].tobytes()
+    for entry in msgspec.msgpack.decode(index, type=list[BoundaryEntry]):
         if entry.offset is None:
             array = borrow(get_placeholders().view(entry.shape, entry.dtype))
         else:
@@ -90,7 +92,7 @@ class RehearsalPass(ForwardPass):
         self._examples = traced.examples
         self._last = last
         self._omitted = omitted
-        self.arguments = dict[int, bytes]()
+        self.arguments: dict[int, bytes] = {}
         """A digest of each call's arguments."""
 
     def call_block(self, index: int, block: Block, tensors: Sequence[Tensor], tree: Tree) -> Outputs:
@@ -99,7 +101,7 @@ class RehearsalPass(ForwardPass):
         if index == self._last:
             raise StageEnd
         pairs = enumerate(self._examples[index].arrays)
-        arrays = [make_placeholder(array) if (index, at) in self._omitted else array for at, array in pairs]
+        arrays = [make_placeholder(array) if (index, position) in self._omitted else array for position, array in pairs]
         return make_outputs(index, arrays), self._examples[index].tree
 
 
@@ -120,22 +122,23 @@ def find_boundaries(
         return [frozenset()]
     trace = traced.trace
     live = list_discrete_outputs(traced.examples)
-    found = list[frozenset[OutputId]]()
+    boundaries: list[frozenset[OutputId]] = []
     expected = _rehearse(RehearsalPass(blocks, traced, len(trace.calls) - 1, ()), traced.weights)
     for stage, (begin, end) in reversed([*enumerate(stages)]):
         held = {name for name, uses in table.items() if any(use.stage == stage for use in uses)}
         weights = {name: array for name, array in traced.weights.items() if name in held or name not in table}
         earlier = list_outputs(trace.calls[:begin])
         later = list_outputs(trace.calls[end:])
-        own = [call.index for call in trace.calls[begin:end]]
-        for live in (earlier & (live | find_live_outputs(trace, begin)), earlier):  # noqa: B020
-            arguments = _rehearse(RehearsalPass(blocks, traced, max(own), later | earlier - live), weights)
-            if all(index in arguments and arguments[index] == expected.get(index) for index in own):
+        own_calls = [call.index for call in trace.calls[begin:end]]
+        needed = earlier & (live | find_live_outputs(trace, begin))
+        for live in (needed, earlier):  # the first set that passes the rehearsal is kept
+            arguments = _rehearse(RehearsalPass(blocks, traced, max(own_calls), later | (earlier - live)), weights)
+            if all(index in arguments and arguments[index] == expected.get(index) for index in own_calls):
                 break
         else:
             raise ProgramError(Reason.of("blocks_untraced_weight", block=trace.calls[begin].block))
-        found.insert(0, live)
-    return found
+        boundaries.insert(0, live)
+    return boundaries
 
 
 def _rehearse(rehearsal: RehearsalPass, weights: Mapping[str, Array]) -> dict[int, bytes]:

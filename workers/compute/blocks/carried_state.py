@@ -39,8 +39,8 @@ class CarriedState:
         self.statistics: Collection[Hashable] = ()
         """The targets of the counters and sums on which no result depends."""
         self._state: PythonState | None = None
-        self._changes = list[Change]()
-        self._untraced = dict[Hashable, set[str]]()
+        self._changes: list[Change] = []
+        self._untraced: dict[Hashable, set[str]] = {}
 
     def capture(self) -> PythonState:
         """Return a snapshot that includes the elements of tensors."""
@@ -77,22 +77,24 @@ class CarriedState:
 
     def refuse_untraced(self, shapes: Hashable) -> None:
         """Raise ProgramError if the last pass began to keep state. A cache depends only on the `shapes` of a pass."""
-        changes = [x for x in self._changes if x.kind not in ("container", "memo") and not self._is_traced(x)]
+        assignments = (change for change in self._changes if change.kind not in ("container", "memo"))
+        changes = [change for change in assignments if not self._is_traced(change)]
         if generators := [change for change in changes if change.kind == "generator"]:
             refuse_carried(generators)
         names = {change.name.lstrip(".") for change in changes}
-        if (others := names ^ self._untraced.setdefault(shapes, names)) and self._state is not None:
+        differing = names ^ self._untraced.setdefault(shapes, names)  # from the first pass with these shapes
+        if differing and self._state is not None:
             overwritten = find_overwritten(self._state.functions)
-            if carried := sorted(name for name in others if name.rpartition(".")[2] not in overwritten):
+            if carried := sorted(name for name in differing if name.rpartition(".")[2] not in overwritten):
                 raise ProgramError(Reason.of("blocks_python_state", names=", ".join(carried[:5])))
 
     def _is_traced(self, change: Change) -> bool:
         return change.name in self.kept or change.name in self.scratch
 
     def _undo_last_pass(self) -> None:
-        """Caches stay, unless the pass changed something else, such as the length for which one is valid."""
-        keeps = all(map(self._is_traced, self._changes))
-        undo(change for change in self._changes if not (keeps and change.name in self.kept))
+        """Undo the last pass. Its caches stay, unless it also made an untraced change, such as to a cached length."""
+        keeps_caches = all(map(self._is_traced, self._changes))
+        undo(change for change in self._changes if not (keeps_caches and change.name in self.kept))
         self._changes = []
 
 
@@ -127,7 +129,9 @@ def refuse_carried(changes: Sequence[Change]) -> Never:
 
 
 def _describe(value: Any) -> Hashable:
-    if isinstance(value, np.ndarray | np.generic | bytes):
-        return bytes(value) if isinstance(value, bytes) else value.tobytes()
+    if isinstance(value, bytes):
+        return bytes(value)
+    if isinstance(value, np.ndarray | np.generic):
+        return value.tobytes()
     tensors, tree = flatten(value)
     return tree.encode(), *(read_tensor(item).tobytes() for item in tensors)

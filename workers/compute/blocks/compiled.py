@@ -59,14 +59,15 @@ class CompiledBlock:
         positions = {item.name: position for position, item in enumerate(template.parameters)}
         self._positions = [positions.get(item.name) for item in self._parameters]
         self._staging: list[Value] | None = None
-        self.first_outputs = list[Array]()
+        self.first_outputs: list[Array] = []
         """Samples of the outputs for the template's weights and `inputs`."""
         # The test suite covers Muster's own vocabulary layers on CPUs, and their logits take long to compute.
         is_tested = isinstance(template.function, TablePartition) and is_cpu_target()
         with self._buffers.binding(self._parameters, self._written):
-            if has_branches or not (is_tested or self._supports_rebinding(inputs)):
+            can_rebind = not has_branches and (is_tested or self._supports_rebinding(inputs))
+            if not can_rebind:
                 self._staging = [allocate_like(item) for item in self._parameters]
-                if not has_branches:  # the graph has kept the addresses of the test
+                if not has_branches:  # the graph has kept the addresses that `_supports_rebinding` gave it
                     self._compile(template, tree, inputs, known)
             if has_branches or not self._parameters:
                 self._run_once(inputs)
@@ -77,8 +78,10 @@ class CompiledBlock:
         return [item if position is None else block.parameters[position] for item, position in pairs]
 
     def select_written(self, block: Block) -> list[Parameter]:
-        """Return those of them that it may write."""
-        return [item for item, flag in zip(self.select_parameters(block), self._written, strict=True) if flag]
+        """Return the parameters that the graph may write when it runs as `block`."""
+        return [
+            item for item, is_written in zip(self.select_parameters(block), self._written, strict=True) if is_written
+        ]
 
     def run(self, block: Block, inputs: Sequence[Variable], tape: Tape) -> tuple[list[Variable], Tree]:
         """Run the forward pass with the weights of `block`, and record the backward pass."""
@@ -134,13 +137,14 @@ class CompiledBlock:
 
     def _supports_rebinding(self, inputs: Sequence[Variable]) -> bool:
         """Run on generated weights and then on the template's, and return whether the results follow the change."""
-        own = [read_tensor(item) for item in self._parameters]
-        generated = [generate_values(x.shape, x.dtype, -1) if x.dtype.kind == "f" else x // 2 for x in own]
-        digests = set[bytes]()
-        for values in (generated, own) if own else ():
+        template_values = [read_tensor(item) for item in self._parameters]
+        generated = [generate_values(x.shape, x.dtype, -1) if x.dtype.kind == "f" else x // 2 for x in template_values]
+        digests: set[bytes] = set()
+        trials = (generated, template_values) if template_values else ()
+        for values in trials:
             # Batch normalization writes vectors that the graph does not show as written.
             pairs = zip(values, self._written, strict=True)
-            arrays = [to_device(x.copy() if x.ndim <= 1 or flag else x) for x, flag in pairs]
+            arrays = [to_device(x.copy() if x.ndim <= 1 or is_written else x) for x, is_written in pairs]
             with self._aliasing([make_tensor(array) for array in arrays]):
                 outputs = self._graph(*(x.make_leaf() for x in inputs), self._marker)
                 digests.add(digest_arrays([*map(view_tensor, outputs)]))
@@ -284,4 +288,5 @@ def _make_example(description: Any) -> Any:
         case ("dict", items, keys):
             return dict(zip(keys, map(_make_example, items), strict=True))
         case _:
-            return (tuple if description[0] == "tuple" else list)(map(_make_example, description[1]))
+            container = tuple if description[0] == "tuple" else list
+            return container(map(_make_example, description[1]))

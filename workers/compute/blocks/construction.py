@@ -92,7 +92,8 @@ class BlockProgram:
         """Return what the loss returns for a batch, with perturbed weights unless `nudge` is 0."""
         weights = dict(self.traced.weights)
         trained = sorted(self.optimizers.trained, key=lambda name: (weights[name].size, name))
-        for number, name in enumerate(trained if nudge else (), 1):
+        perturbed = trained if nudge else []
+        for number, name in enumerate(perturbed, 1):
             if number == 1 or weights[name].size <= MAX_WATCHED_SIZE:
                 weights[name] = perturb(weights[name], nudge)
             else:  # a perturbed copy would take memory
@@ -108,7 +109,9 @@ class BlockProgram:
     def find_non_finite_buffers(self, arrays: Sequence[Array]) -> set[str]:
         """Return the buffers that a training pass makes non-finite."""
         batch = MicroBatch((self.blocks.seed, 0, 0), len(arrays[0]), arrays)
-        return run_trace(self.blocks, batch, self.traced.weights).non_finite_buffers if self.blocks.buffers else set()
+        if not self.blocks.buffers:
+            return set()
+        return run_trace(self.blocks, batch, self.traced.weights).non_finite_buffers
 
     def warm_up(self, arrays: Sequence[Array], *, is_training: bool) -> list[float]:
         """Compile for a batch, and return its loss and weight or its sums."""
@@ -127,21 +130,25 @@ class BlockProgram:
         The first one gets the initial weights. A later one shares memory with `previous`, and must receive the rest.
         """
         blocks = self.blocks
-        everywhere = place_parameters(self.traced.trace, ranges)
-        boundaries = [*find_boundaries(blocks, self.traced, ranges, everywhere), None]
-        table = self._select_partitions(everywhere, mesh, tp_group)
-        stages = [
-            VirtualStage(
-                range(*ranges[stage]) if len(ranges) > 1 else None,
-                boundaries[stage] or (),
-                boundaries[stage + 1],
-                frozenset(slots := dict(_list_slots(table, stage))),
-                {name: each for name, each in slots.items() if name in self.optimizers.trained},
-                frozenset(everywhere.keys() - dict(_list_slots(everywhere, stage)).keys()),
-                frozenset(name for name in blocks.buffers if name in table and table[name][-1].stage > stage),
+        full_table = place_parameters(self.traced.trace, ranges)
+        boundaries = [*find_boundaries(blocks, self.traced, ranges, full_table), None]
+        table = self._select_partitions(full_table, mesh, tp_group)
+        stages = []
+        for stage in mesh.virtual_stages:
+            slots = dict(_list_slots(table, stage))
+            used_by_stage = dict(_list_slots(full_table, stage))  # on any tensor-parallel rank
+            held_later = (name for name in blocks.buffers if name in table and table[name][-1].stage > stage)
+            stages.append(
+                VirtualStage(
+                    calls=range(*ranges[stage]) if len(ranges) > 1 else None,
+                    receives=boundaries[stage] or (),
+                    sends=boundaries[stage + 1],
+                    parameters=frozenset(slots),
+                    slots={name: each for name, each in slots.items() if name in self.optimizers.trained},
+                    remote=frozenset(full_table.keys() - used_by_stage.keys()),
+                    later_buffers=frozenset(held_later),
+                )
             )
-            for stage in mesh.virtual_stages
-        ]
         names = [name for name in table if any(name in stage.parameters for stage in stages)]
         self._allocate(names)
         self._initial = None  # frees the values that `build` made
@@ -161,7 +168,10 @@ class BlockProgram:
         blocks = self.blocks
         changing = {*blocks.buffers, *(item.name for item in blocks.network.program.extra_state)}
         for item in list_half_storable(blocks.structure):
-            if item.name not in changing and (dtype := initial.get_file_dtype(item)) in HALF_TYPES:
+            if item.name in changing:
+                continue
+            dtype = initial.get_file_dtype(item)
+            if dtype in HALF_TYPES:
                 blocks.store.use_half_storage(item.name, dtype)
         for cell in blocks.structure.cells:
             if isinstance(cell, TablePartition) and cell.weight.name in blocks.store.half_stored:
@@ -183,20 +193,25 @@ class BlockProgram:
         """Return the rows of the parameters that this tensor-parallel rank holds in any stage."""
         trace = self.traced.trace
         tensor = mesh.layout.tensor
-        if tensor > 1 and trace.partition_counts and trace.tensor_obstacle:
+        is_partitioned = tensor > 1 and bool(trace.partition_counts)
+        if is_partitioned and trace.tensor_obstacle:
             raise ProgramError(trace.tensor_obstacle)
-        if (fewest := min(trace.partition_counts, default=tensor)) < tensor:
+        fewest = min(trace.partition_counts, default=tensor)
+        if fewest < tensor:
             raise ProgramError(Reason.of("refused_few_parts", parts=fewest, tensor=tensor))
-        local = {None, *((index, count) for count in trace.partition_counts for index in range(*tp_group.parts(count)))}
+        partitions = ((index, count) for count in trace.partition_counts for index in range(*tp_group.parts(count)))
+        local = {None, *partitions}  # None stands for a replicated parameter
         for name, uses in table.items():
             speeds = {mesh.get_speeds(use.stage % mesh.layout.stages) for use in uses}
-            if tensor > 1 and trace.parameters[name].partition and len(speeds) > 1:
+            is_split = tensor > 1 and trace.parameters[name].partition
+            if is_split and len(speeds) > 1:
                 raise ProgramError(Reason.of("blocks_tied_speeds", name=name))
         return {name: uses for name, uses in table.items() if trace.parameters[name].partition in local}
 
 
 def _tie(name: str, uses: Sequence[Use], ranks: int) -> TiedWeight:
-    own, copies = (tuple((use.slot, use.stage % ranks) for use in uses if use.is_copy == x) for x in (False, True))
+    own = tuple((use.slot, use.stage % ranks) for use in uses if not use.is_copy)
+    copies = tuple((use.slot, use.stage % ranks) for use in uses if use.is_copy)
     return TiedWeight(name, own, copies)
 
 

@@ -30,11 +30,11 @@ class FlowTracker:
     def __init__(self, parameters: Collection[str], label: str) -> None:
         self._parameters = parameters
         self._label = label
-        self.escaped = set[Origin]()
-        self.read = set[Origin]()
+        self.escaped: set[Origin] = set()
+        self.read: set[Origin] = set()
         """The origins of all operands."""
-        self.saved = set[Origin]()
-        """Those among them that a backward pass may read."""
+        self.saved: set[Origin] = set()
+        """The origins of the operands that a backward pass may read."""
         self.may_branch = False
         """Whether Python has seen the value of any tensor, so that another batch may take another path."""
         self._interceptor = dispatch.Interceptor(self._follow)
@@ -50,23 +50,26 @@ class FlowTracker:
 
     def mark(self, tensors: Iterable[Tensor], origins: Origins) -> None:
         """Add origins to tensors. Parameters outlive the pass, and are their own origin."""
-        for tensor in tensors if origins else ():
+        if not origins:
+            return
+        for tensor in tensors:
             if tensor.param_info is None:
                 dispatch.set_label(tensor, self._label, origins.union(dispatch.get_label(tensor, self._label)))
 
     def find_origins(self, tensors: Iterable[Tensor]) -> Origins:
         """Return everything from which the tensors were computed."""
-        found = set[Origin]()
+        origins: set[Origin] = set()
         for tensor in tensors:
             if (info := tensor.param_info) is None:  # an operator gets a parameter as a plain Tensor
-                found.update(dispatch.get_label(tensor, self._label))
+                origins.update(dispatch.get_label(tensor, self._label))
             elif info.name in self._parameters:
-                found.add(info.name)
-        return frozenset(found)
+                origins.add(info.name)
+        return frozenset(origins)
 
     def _follow(self, name: str, run: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
         operands = list(_list_tensors(arguments))
-        origins = self.find_origins(operands[name == "__init__" or name.startswith(SHAPE_READERS) :])
+        ignores_first = name == "__init__" or name.startswith(SHAPE_READERS)
+        origins = self.find_origins(operands[1:] if ignores_first else operands)
         self.read |= origins
         if not _is_training_batch_norm(name, arguments):
             self.saved |= origins
@@ -74,7 +77,8 @@ class FlowTracker:
         result = run()
         if not origins:
             return result
-        if _reaches_python(name) or dispatch.writes_in_place(name, arguments) or _may_be_size(result):
+        escapes = _reaches_python(name) or dispatch.writes_in_place(name, arguments) or _may_be_size(result)
+        if escapes:
             self.escaped |= origins
             return result
         result = dispatch.make_traceable(result, operands)
@@ -88,12 +92,12 @@ def _reaches_python(name: str) -> bool:
 
 
 def _may_be_size(result: Any) -> bool:
-    """MindSpore converts a tensor that stands for a Python integer before the operator is dispatched."""
+    """Return whether a result is an integer scalar. MindSpore converts one to a size without a visible operator."""
     return isinstance(result, Tensor) and result.ndim == 0 and result.dtype in ms.dtype.int_type
 
 
 def _is_training_batch_norm(name: str, arguments: tuple[Any, ...]) -> bool:
-    """Its gradient depends on the statistics of the batch, and not on the moving ones."""
+    """Return whether this is batch normalization in training mode, whose gradient reads no moving statistics."""
     return name.startswith("BatchNorm") and any(getattr(item, "is_training", item) is True for item in arguments)
 
 

@@ -87,7 +87,7 @@ class DependencyFinder:
     def __init__(self, blocks: BlockNetwork) -> None:
         self.blocks = blocks
         self.names = {item.name for item in blocks.network.list_parameters()}
-        self.captured = dict[Hashable, Origins]()
+        self.captured: dict[Hashable, Origins] = {}
         """For each kind of block that runs as Python, see CallNeeds.captured."""
         self.saves_buffers = bool(blocks.network.program.buffers)
         """Whether a backward pass of uncompiled code may read a buffer."""
@@ -101,14 +101,19 @@ class DependencyFinder:
         except Exception:  # user code may raise anything on generated values; its own errors appeared in the trace
             log.debug("the code between the blocks does not run on generated values", exc_info=True)
         self.saves_buffers |= not rerun.flow.saved.isdisjoint(self.blocks.buffers)
-        found = dict(enumerate(rerun.needs))
-        if others := [call for call in trace.calls if call.index not in found or found[call.index].block != call.block]:
-            obstacle = Reason.of("blocks_other_calls", block=others[0].block)
+        needs = dict(enumerate(rerun.needs))
+        unmatched = [call for call in trace.calls if call.index not in needs or needs[call.index].block != call.block]
+        if unmatched:
+            obstacle = Reason.of("blocks_other_calls", block=unmatched[0].block)
             return replace(trace, pipeline_obstacle=trace.pipeline_obstacle or obstacle)
-        calls = (self._amend_call(call, found[call.index], rerun.flow.may_branch) for call in trace.calls)
+        calls = (self._amend_call(call, needs[call.index], rerun.flow.may_branch) for call in trace.calls)
         # A cache outlives a layout, so no rank may fill one from placeholders.
         cached = {name: info for name, info in trace.parameters.items() if name in rerun.stored}
-        frozen = {name: replace(x, is_global=True) for name, x in cached.items() if not (x.is_trained or x.is_buffer)}
+        frozen = {
+            name: replace(info, is_global=True)
+            for name, info in cached.items()
+            if not (info.is_trained or info.is_buffer)
+        }
         return replace(trace, calls=tuple(calls), parameters={**trace.parameters, **frozen})
 
     def _amend_call(self, call: BlockCall, needs: CallNeeds, may_branch: bool) -> BlockCall:
@@ -132,7 +137,7 @@ class DependencyPass(FollowedPass):
         super().__init__(replace(finder.blocks, compiles=False), batch, TensorParallelGroup(), tape)
         self._finder = finder
         self._examples = examples
-        self.needs = list[CallNeeds]()
+        self.needs: list[CallNeeds] = []
         self.stored: Origins = frozenset()
         """The origins of the tensors that the pass left in Python state."""
         self._live: Origins = frozenset()
@@ -164,7 +169,8 @@ class DependencyPass(FollowedPass):
 
     def _list_assigned(self, index: int, block: Block, tree: Tree) -> list[Tensor]:
         """Return the tensors that a call can reach through Python state, except in the lists to which it appends."""
-        states = [each.read_state(tree) for each in ([block] if block.cells else self.blocks.structure.losses)]
+        called = [block] if block.cells else self.blocks.structure.losses
+        states = [each.read_state(tree) for each in called]
         lists = [states[0].find_lists()[name] for name in list_extended(self._examples[index].tree)]
         collected = {id(item) for item in flatten(lists)[0]}
         reached = (item for state in states for key, item in state.arrays.items() if key not in collected)
@@ -206,8 +212,12 @@ def make_outputs(index: int, arrays: Sequence[Any]) -> list[Variable]:
 
 def list_discrete_outputs(examples: Sequence[Example]) -> frozenset[OutputId]:
     """Return the outputs whose type has no NaN."""
-    pairs = (((index, at), array) for index, each in enumerate(examples) for at, array in enumerate(each.arrays))
-    return frozenset(origin for origin, array in pairs if not is_floating(array.dtype))
+    return frozenset(
+        (index, position)
+        for index, example in enumerate(examples)
+        for position, array in enumerate(example.arrays)
+        if not is_floating(array.dtype)
+    )
 
 
 def _select_outputs(origins: Collection[Origin]) -> set[OutputId]:

@@ -21,7 +21,7 @@ from workers.compute.optimizers.eager.update import without_jit
 Packer = Callable[[Tensor], Callable[[], Tensor] | None]
 """Returns a function that gives the backward pass a saved tensor's values, or None to save the tensor itself."""
 INTROSPECTION = frozenset({"locals", "vars", "eval", "exec", "f_locals"})
-_packers = list[Packer]()
+_packers: list[Packer] = []
 
 
 @contextmanager
@@ -46,7 +46,10 @@ def replacing_saved(pack: Packer) -> Iterator[None]:
 
 
 def _pack(tensor: Tensor) -> Any:
-    return next(filter(None, (pack(tensor) for pack in _packers)), tensor)
+    for pack in _packers:
+        if restore := pack(tensor):
+            return restore
+    return tensor
 
 
 def _unpack(packed: Any) -> Tensor:
@@ -106,23 +109,31 @@ class CustomGradient(autograd.Function):  # type: ignore[misc]
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> Any:
         """Run `bprop`."""
-        found = ctx.cell.bprop(*ctx.saved, unflatten(ctx.tree, gradients))
+        returned = ctx.cell.bprop(*ctx.saved, unflatten(ctx.tree, gradients))
         weights = getattr(ctx.cell, "internal_params", ())
-        found, of_weights = found if weights else (found, {})
-        pairs = zip(ctx.counts, (found,) if isinstance(found, Tensor) else found, strict=False)
-        of_args = [x for n, each in pairs if n for x in flatten(each)[0] or [None] * n]
-        return None, *of_args, *(of_weights[item] for item in weights)
+        by_argument, by_weight = returned if weights else (returned, {})
+        if isinstance(by_argument, Tensor):
+            by_argument = (by_argument,)
+        input_gradients: list[Tensor | None] = []
+        for count, gradient in zip(ctx.counts, by_argument, strict=False):
+            if count:  # the argument has tensors
+                input_gradients += flatten(gradient)[0] or [None] * count
+        return None, *input_gradients, *(by_weight[item] for item in weights)
 
 
 def _drop_unread(bprop: Any, values: Sequence[Any]) -> Sequence[Any]:
     """Return the inputs and the output for `bprop`. As in a graph, a tensor whose values it ignores is not kept."""
     code = getattr(bprop, "__code__", None)
-    if code is None or not inspect.ismethod(bprop) or code.co_argcount != len(values) + 2:
+    if code is None or not inspect.ismethod(bprop):
+        return values
+    if code.co_argcount != len(values) + 2:  # `self`, the values and the output's gradient
         return values
     read = _list_read_variables(code)
     return [
-        SimpleNamespace(shape=x.shape, dtype=x.dtype) if isinstance(x, Tensor) and name not in read else x
-        for name, x in zip(code.co_varnames[1:], values, strict=False)
+        SimpleNamespace(shape=value.shape, dtype=value.dtype)
+        if isinstance(value, Tensor) and name not in read
+        else value
+        for name, value in zip(code.co_varnames[1:], values, strict=False)
     ]
 
 
@@ -146,5 +157,6 @@ def _intern(flags: tuple[bool, ...]) -> tuple[bool, ...]:
 
 
 def _call_custom_bprop(cell: nn.Cell, /, *args: Any, **kwargs: Any) -> Any:
-    (bound := inspect.signature(cell.construct).bind(*args, **kwargs)).apply_defaults()
+    bound = inspect.signature(cell.construct).bind(*args, **kwargs)
+    bound.apply_defaults()
     return CustomGradient.apply((cell, bound.args), *flatten(bound.args)[0], *getattr(cell, "internal_params", ()))

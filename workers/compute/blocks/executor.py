@@ -73,15 +73,15 @@ class BlockExecutor:
         self.tp_group = tp_group
         self._stages = stages
         seconds = [call.seconds for call in traced.trace.calls]
-        self.load = sum(seconds[index] for stage in stages for index in stage.calls or range(len(seconds))) / sum(
-            seconds
-        )
-        self._in_flight = dict[object, StagePass]()
+        all_calls = range(len(seconds))
+        own_seconds = sum(seconds[index] for stage in stages for index in stage.calls or all_calls)
+        self.load = own_seconds / sum(seconds)
+        self._in_flight: dict[object, StagePass] = {}
         self._drains = count()
         self.label = f"muster_placeholders_{next(_executors)}"
         """Marks the tensors computed from placeholders. A mark may outlive the layout."""
         self.positions = {call.index: position for position, call in enumerate(traced.trace.calls)}
-        self.copied_buffers = [blocks.store.parameters[name] for name in model.buffers if saves_buffers]
+        self.copied_buffers = [blocks.store.parameters[name] for name in model.buffers] if saves_buffers else []
         self.block_buffers = {call.block: sorted(model.buffers.keys() & call.parameters) for call in traced.trace.calls}
         self._examples = {_describe_batch(traced.batch): traced.examples}
 
@@ -121,7 +121,9 @@ class BlockExecutor:
         stage = StagePass(self, self._stages[run], batch, received)
         with self.model.network.evaluating(), self.model.restoring_buffers():
             boundary = stage.run_forward()
-        return np.array([float(item.array.item()) for item in stage.results]) if boundary is None else boundary
+        if boundary is not None:
+            return boundary
+        return np.array([float(item.array.item()) for item in stage.results])
 
     def discard(self) -> None:
         """See Executor.discard."""
@@ -131,13 +133,15 @@ class BlockExecutor:
 
     def find_examples(self, batch: MicroBatch) -> Sequence[Example]:
         """Return the shapes of all outputs for a batch. The first batch of each shape is traced."""
-        if (key := _describe_batch(batch)) not in self._examples:
+        key = _describe_batch(batch)
+        if key not in self._examples:
             self._examples[key] = tuple(run_trace(self.blocks, batch, self.traced.weights).examples)
         return self._examples[key]
 
 
 def _describe_batch(batch: MicroBatch) -> Hashable:
-    return batch.key[1] >= 0, *(array.shape for array in batch.arrays)
+    is_training = batch.key[1] >= 0
+    return is_training, *(array.shape for array in batch.arrays)
 
 
 class StagePass(FollowedPass):
@@ -158,39 +162,45 @@ class StagePass(FollowedPass):
         super().__init__(executor.blocks, batch, executor.tp_group, tape)
         calls = self._traced.trace.calls
         self._last = max((calls[position].index for position in stage.calls or ()), default=0)
-        skips = stage.calls is not None and any(call.index < self._last for call in calls[stage.calls.stop :])
-        self._examples = executor.find_examples(batch) if skips else ()
+        # The trace may order a later stage's call before one of this stage. Its outputs are then placeholders.
+        skips_calls = stage.calls is not None and any(call.index < self._last for call in calls[stage.calls.stop :])
+        self._examples = executor.find_examples(batch) if skips_calls else ()
 
     def run_forward(self) -> Array | None:
         """Run the stage's blocks, and return the boundary for the next stage."""
         with suppress(StageEnd), self.flow.following(self._stage.calls is not None):
             self.run()
         self.check_side_effects()
-        if (sends := self._stage.sends) is None:
+        sends = self._stage.sends
+        if sends is None:
             return None
         sent = (origin for origin in self._outputs if origin in sends or not self._is_planned(origin))
         return pack(self._outputs, {origin: self._outputs[origin].array for origin in sent})
 
     def _is_planned(self, origin: OutputId) -> bool:
         """Return whether the boundaries cover an output. Buffers and an evaluation's extra outputs are always sent."""
-        return 0 <= origin[1] < len(self._traced.examples[origin[0]].arrays)
+        index, position = origin
+        return 0 <= position < len(self._traced.examples[index].arrays)
 
     @contextmanager
     def intercepting(self) -> Iterator[None]:
         """See ForwardPass.intercepting. Buffers change again before the backward pass, so the tape copies them."""
         buffers = self._executor.copied_buffers
-        with super().intercepting(), copying_saved(buffers) if buffers else nullcontext():
+        copying = copying_saved(buffers) if buffers else nullcontext()
+        with super().intercepting(), copying:
             yield
 
     def run_backward(self, received: Array | None, divisor: float) -> BackwardResult:
         """Differentiate the stage's blocks, beginning with the loss or with the next stage's gradients."""
-        losses = [float(item.array.item()) for item in self.results] if received is None else []
+        loss_and_weight = []
         if received is None:
+            loss_and_weight = [float(item.array.item()) for item in self.results]
             loss = self.results[0]
-            divisor = self._model.find_divisor(losses[1])
+            divisor = self._model.find_divisor(loss_and_weight[1])
             loss.add_gradient(np.full(loss.array.shape, self._model.loss_scale / divisor, loss.array.dtype))
-        for origin, gradient in ({} if received is None else unpack(received)).items():
-            self._outputs[origin].add_gradient(gradient.array)
+        else:
+            for origin, gradient in unpack(received).items():
+                self._outputs[origin].add_gradient(gradient.array)
         inputs = {origin: self._outputs[origin] for origin in self._stage.receives}
         self._outputs = {}
         self.results = []
@@ -198,7 +208,7 @@ class StagePass(FollowedPass):
         gradients = {origin: item.gradient for origin, item in inputs.items() if item.gradient is not None}
         is_first = self._stage.calls is None or self._stage.calls.start == 0
         boundary = None if is_first else pack({origin: inputs[origin] for origin in gradients}, gradients)
-        return BackwardResult(boundary, *losses)
+        return BackwardResult(boundary, *loss_and_weight)
 
     def call_block(self, index: int, block: Block, tensors: Sequence[Tensor], tree: Tree) -> Outputs:
         """See ForwardPass.call_block."""
@@ -209,15 +219,16 @@ class StagePass(FollowedPass):
         record = self.tape.records[-1]
         self._require_traced(position is not None and block.path == self._traced.trace.calls[position].block)
         assert position is not None
-        self._refuse_placeholders(self.flow.escaped | (self.flow.find_origins(tensors) if position in calls else set()))
+        argument_origins = self.flow.find_origins(tensors) if position in calls else frozenset()
+        self._refuse_placeholders(self.flow.escaped | argument_origins)
         examples = self._traced.examples if self.is_training else self._traced.evaluation_examples
         call = self._traced.trace.calls[position]
         example = examples[index]
         buffers = sorted(name for name in call.parameters if name in self.blocks.buffers)
-        if position < calls.start:
+        if position < calls.start:  # an earlier stage has computed it
             self._receive_buffers(index, buffers)
             return [self._outputs[index, at] for at in range(len(example.arrays))], example.tree
-        if position >= calls.stop:
+        if position >= calls.stop:  # a later stage will compute it
             self._omitted.update((index, at) for at in range(len(example.arrays)))
             return make_outputs(index, [*map(make_placeholder, self._examples[index].arrays)]), example.tree
         with self._sending_buffers(index, buffers):
@@ -235,18 +246,21 @@ class StagePass(FollowedPass):
     def _sending_buffers(self, index: int, names: Sequence[str]) -> Iterator[None]:
         """Add the buffers that a call changes to its outputs, at negative positions, if a later stage holds them."""
         parameters = self.blocks.store.parameters
-        shared = {~number: parameters[name] for number, name in enumerate(names) if name in self._stage.later_buffers}
-        before = {at: view_tensor(item).copy() for at, item in shared.items()}
+        later = self._stage.later_buffers
+        shared = {-1 - number: parameters[name] for number, name in enumerate(names) if name in later}
+        before = {position: view_tensor(item).copy() for position, item in shared.items()}
         yield
-        for at, item in shared.items():
-            if not are_equal(value := view_tensor(item), before[at]):
-                self._outputs[index, at] = Variable(value.copy(), False)
+        for position, item in shared.items():
+            value = view_tensor(item)
+            if not are_equal(value, before[position]):
+                self._outputs[index, position] = Variable(value.copy(), False)
 
     def _receive_buffers(self, index: int, names: Sequence[str]) -> None:
         """Repeat the buffer updates of an earlier stage's call."""
         for number, name in enumerate(names):
-            if (index, ~number) in self._outputs and name in self._stage.parameters:
-                view_tensor(self.blocks.store.parameters[name])[...] = self._outputs[index, ~number].array
+            origin = index, -1 - number
+            if origin in self._outputs and name in self._stage.parameters:
+                view_tensor(self.blocks.store.parameters[name])[...] = self._outputs[origin].array
 
     def _refuse_placeholders(self, origins: Collection[Origin]) -> None:
         """Raise ProgramError if a branch that the trace did not take has read something that this stage lacks."""
@@ -262,9 +276,12 @@ class StagePass(FollowedPass):
     def _compute_local(self, index: int, block: Block, tensors: Sequence[Tensor], tree: Tree) -> Outputs:
         inputs = self.tape.cut(tensors)
         recomputes = autograd.is_recording() and self.blocks.structure.is_recomputed(block)
-        outputs, tree = (self._checkpoint if recomputes else self.compute)(index, block, inputs, tree)
-        if self.blocks.precision.activations == "fp16" and block.cells and index < len(self._traced.examples) - 2:
-            for item in outputs:  # the network's own outputs are not rounded
+        compute = self._checkpoint if recomputes else self.compute
+        outputs, tree = compute(index, block, inputs, tree)
+        # The last two calls give the network's own outputs and the loss, which are not rounded.
+        is_inner_call = block.cells and index < len(self._traced.examples) - 2
+        if is_inner_call and self.blocks.precision.activations == "fp16":
+            for item in outputs:
                 item.compress()
         if self.batch.observer is not None:
             self.batch.observer.note_outputs(index, block.path, [item.array for item in outputs])
@@ -273,7 +290,8 @@ class StagePass(FollowedPass):
     def _execute(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> Outputs:
         outputs = super()._execute(block, inputs, tree)
         # A graph copies a value before it overwrites it, but its backward pass reads the final one from the buffer.
-        if self.blocks.compiles and self._model.buffers and any(item.requires_grad for item in outputs[0]):
+        may_read_buffers = self.blocks.compiles and self._model.buffers
+        if may_read_buffers and any(item.requires_grad for item in outputs[0]):
             self.tape.records[-1].segments.append(self._save_buffers(block))
         return outputs
 
@@ -292,20 +310,20 @@ class StagePass(FollowedPass):
     def _checkpoint(self, index: int, block: Block, inputs: Sequence[Variable], tree: Tree) -> Outputs:
         """Compute a call, and replace its segments by one that computes it again."""
         tape = self.tape
-        segments = self.tape.records[-1].segments
+        segments = tape.records[-1].segments
         restore_buffers = self._save_buffers(block)
         begin = len(segments)
-        shared = len(tape.shared)
+        shared_count = len(tape.shared)
         compute = partial(self.compute, index, block, inputs, tree)
         rewinding = block.save_context(tree)
         outputs, output_tree = compute()
-        tape.refuse_overwrites(shared)
+        tape.refuse_overwrites(shared_count)
 
         def recompute() -> None:
             restore_buffers()
             with self.intercepting(), rewinding():
-                for again, first in zip(self.autocast(compute)[0], outputs, strict=True):
-                    again.add_gradient(first.take_gradient())
+                for recomputed, original in zip(self.autocast(compute)[0], outputs, strict=True):
+                    recomputed.add_gradient(original.take_gradient())
             tape.shared.clear()
             self.blocks.store.reattach(())
 
@@ -317,11 +335,13 @@ class StagePass(FollowedPass):
     def _accumulate_gradients(self, divisor: float) -> None:
         """Rewind the tape. A slot is accumulated after the earliest call that uses it, and unused slots get zeros."""
         tape = self.tape
-        totals = dict[str, Value]()
-        due = {slot: 0 for slots in self._stage.slots.values() for slot in slots.values()}
+        totals: dict[str, Value] = {}
+        earliest_call = {slot: 0 for slots in self._stage.slots.values() for slot in slots.values()}
         for index, record in reversed([*enumerate(tape.records)]):
-            due |= {self._find_slot(record, name): index for name, _ in record.uses if name in self._stage.slots}
-        pending = sorted(due, key=due.__getitem__)
+            earliest_call |= {
+                self._find_slot(record, name): index for name, _ in record.uses if name in self._stage.slots
+            }
+        pending = sorted(earliest_call, key=earliest_call.__getitem__)
         while tape.records:
             tape.rewind()
             self.batch.on_launched()
@@ -329,13 +349,14 @@ class StagePass(FollowedPass):
             for name in [*tape.gradients]:
                 slot = self._find_slot(record, name)
                 totals[slot] = add(totals.get(slot), tape.gradients.pop(name))
-            while pending and due[slot := pending[-1]] == len(tape.records):
-                shape = self._model.slots[pending.pop()].shape
-                self.batch.accumulate(
-                    slot, restore_scale(totals.pop(slot), divisor) if slot in totals else make_zeros(shape, np.float32)
-                )
+            while pending and earliest_call[pending[-1]] == len(tape.records):
+                slot = pending.pop()
+                if slot in totals:
+                    self.batch.accumulate(slot, restore_scale(totals.pop(slot), divisor))
+                else:
+                    self.batch.accumulate(slot, make_zeros(self._model.slots[slot].shape, np.float32))
 
     def _find_slot(self, record: CallRecord, name: str) -> str:
-        """Return the slot of a use. One that the trace has not seen shares the first."""
+        """Return the gradient slot of a parameter in a call. A use that the trace has not seen gets the first slot."""
         slots = self._stage.slots[name]
         return slots.get(record.block) or next(iter(slots.values()))

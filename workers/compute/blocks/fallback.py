@@ -33,8 +33,9 @@ from workers.numerics.state import Array
 MAX_ERROR_CHARACTERS = 200
 SAMPLED_ELEMENTS = 4096
 MAX_DIFFERENCE = 0.02
-MAX_HALF_DIFFERENCE = 0.2
 """Relative to an output's norm. Far above rounding errors, because ranks compile on different samples."""
+MAX_HALF_DIFFERENCE = 0.2
+"""The same limit under mixed precision."""
 MASK_MAGNITUDE = 1e4
 """Masks fill in -inf, or a finite value of at least this magnitude."""
 INTERNAL_NAME = re.compile(r" (?:object at 0x|\d+_)")
@@ -75,10 +76,12 @@ def try_as_python(
     # Some code runs only when it is compiled, such as `mindspore.grad`. The compiler reports real errors again.
     with copying, _noting_assignments(trial, given), autograd.without_gradients(), suppress(Exception):
         trial.outputs = sample_outputs(flatten(call(*args, **kwargs))[0])
-    others = (pair for position, pair in enumerate(zip(given, inputs, strict=True)) if position not in trial.assigned)
+    pairs = enumerate(zip(given, inputs, strict=True))
+    unassigned = (pair for position, pair in pairs if position not in trial.assigned)
+    inputs_equal = (are_equal(view_tensor(tensor), original.array) for tensor, original in unassigned)
     if changes := [change for change in state.restore() if _is_side_effect(change)]:
         trial.reason = Reason.of("python_state", name=join_names(changes[:1]))
-    elif not is_unchanged(arguments, given, tree) or not all(are_equal(view_tensor(a), b.array) for a, b in others):
+    elif not is_unchanged(arguments, given, tree) or not all(inputs_equal):
         trial.reason = Reason.of("python_argument")
     elif _reads_moving_statistics(block):
         trial.reason = Reason.of("python_statistics")
@@ -90,7 +93,8 @@ def try_as_python(
 def sample_outputs(tensors: Iterable[Tensor]) -> list[Array]:
     """Return evenly spaced elements of each tensor."""
     arrays = (to_host(view_tensor(item)) for item in tensors)
-    return [array.flat[:: array.size // SAMPLED_ELEMENTS | 1].astype(np.complex128) for array in arrays]
+    # The stride is odd, so that it is never 0 and does not stay in one column of a matrix with an even width.
+    return [array.flat[:: (array.size // SAMPLED_ELEMENTS) | 1].astype(np.complex128) for array in arrays]
 
 
 def compare_outputs(trial: PythonRun, compiled: Sequence[Array]) -> Reason:
@@ -145,7 +149,7 @@ def find_written_state(block: Block) -> Reason:
 
 
 def _reads_moving_statistics(block: Block) -> bool:
-    """MindSpore compiles a wrong gradient for code that reads what batch normalization has just updated."""
+    """Return whether a block reads the statistics that it updates. MindSpore compiles a wrong gradient for that."""
     is_updating = any(cell.training and hasattr(cell, "moving_mean") for cell in block.cells)
     names = (name for function in block.initial_state.functions for name in function.__code__.co_names)
     return is_updating and not {"moving_mean", "moving_variance"}.isdisjoint(names)
@@ -162,7 +166,8 @@ def _noting_assignments(trial: PythonRun, inputs: Sequence[Tensor]) -> Iterator[
 
     def assign_item(tensor: Tensor, index: Any, value: Any) -> Any:
         trial.assigned.update(position for position, item in enumerate(inputs) if item is tensor)
-        if not isinstance(tensor, Parameter) and len(names := _find_names(tensor)) > 1:
+        names = [] if isinstance(tensor, Parameter) else _find_names(tensor)
+        if len(names) > 1:
             trial.reason = Reason.of("python_alias", name=names[0])
         return assign(tensor, index, value)
 
@@ -173,7 +178,7 @@ def _noting_assignments(trial: PythonRun, inputs: Sequence[Tensor]) -> Iterator[
 def _find_names(tensor: Tensor) -> list[str]:
     """Return the local variables of the running block that refer to a tensor."""
     frame = inspect.currentframe()
-    names = list[str]()
+    names: list[str] = []
     while frame is not None and frame.f_code is not try_as_python.__code__:
         if is_user_module(frame.f_globals.get("__name__")):
             names += [name for name, item in frame.f_locals.items() if item is tensor]

@@ -94,11 +94,11 @@ class ForwardPass:
         evaluation = blocks.network.program.evaluate
         self._sums = None if self.is_training or evaluation is None else evaluation.sums
         """The function that replaces the loss in this pass."""
-        self.results = list[Variable]()
+        self.results: list[Variable] = []
         """The loss sum and weight, or the evaluation's sums."""
         self._position = [0]
         """The index of the present call at each level of nesting. It keys the random numbers."""
-        self._watched = dict[str, Snapshot]()
+        self._watched: dict[str, Snapshot] = {}
         self._assigned: Collection[int] = ()
         """The positions of the inputs whose items the last block has assigned."""
         self._compiles = blocks.compiles
@@ -110,7 +110,9 @@ class ForwardPass:
         store = self.blocks.store
         structure = self.blocks.structure
         columns = [make_input(array.copy()) for array in self.batch.arrays]
-        inputs, labels = (columns, []) if self._sums is program.loss is None else (columns[:-1], columns[-1:])
+        has_label = self._sums is not None or program.loss is not None
+        inputs = columns[:-1] if has_label else columns
+        labels = columns[-1:] if has_label else []
         small = (store.parameters[name] for name, array in store.arrays.items() if array.size <= MAX_WATCHED_SIZE)
         self.watch([item for item in small if not needs_gradient(item)])
         # A pipeline stage ends before user code can undo its own changes.
@@ -161,10 +163,16 @@ class ForwardPass:
     def _dispatch(self, cell: nn.Cell, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         structure = self.blocks.structure
         is_forward = autograd.is_forward() == self.is_training  # the trace also runs custom gradients in the context
-        if is_forward and (block := structure.blocks.get(id(cell))) is not None:
-            is_graph = self._compiles and block.is_compilable
-            if id(cell) not in structure.outer if len(self._position) == 1 else is_graph or isinstance(cell, Sum):
+        block = structure.blocks.get(id(cell)) if is_forward else None
+        if block is None:
+            return self._call_cell(cell, *args, **kwargs)
+        is_graph = self._compiles and block.is_compilable
+        is_between_blocks = len(self._position) == 1
+        if is_between_blocks:
+            if id(cell) not in structure.outer:
                 return self._call(block, args, kwargs)
+        elif is_graph or isinstance(cell, Sum):  # within a block that runs as Python, other cells are called directly
+            return self._call(block, args, kwargs)
         return self._call_cell(cell, *args, **kwargs)
 
     def _call_cell(self, cell: nn.Cell, /, *args: Any, **kwargs: Any) -> Any:
@@ -204,7 +212,9 @@ class ForwardPass:
         """Raise ProgramError if the caller may read a tensor again whose items the block has assigned in its copy."""
         stale = {id(tensors[position]) for position in self._assigned}
         self._assigned = ()
-        live = list_held_tensors(list_live_values(inspect.currentframe(), ForwardPass.run.__code__)) if stale else ()
+        if not stale:
+            return
+        live = list_held_tensors(list_live_values(inspect.currentframe(), ForwardPass.run.__code__))
         if not stale.isdisjoint(map(id, live)):
             raise ProgramError(Reason.of("blocks_in_place"))
 
@@ -216,7 +226,8 @@ class ForwardPass:
                 return run_partitions(block, inputs, run, self.tape, self._tp_group)
             self._reseed(block.generators)
             is_known = id(block.function) in self.blocks.structure.blocks
-            if self._compiles and is_known and block.is_compilable and tree.is_plain:
+            is_graph = self._compiles and is_known and block.is_compilable
+            if is_graph and tree.is_plain:
                 return self._run_compiled(block, inputs, tree)
             return self._run_python(block, inputs, tree)
         finally:
@@ -225,9 +236,10 @@ class ForwardPass:
     def _run_partition(self, parts: dict[int, nn.Cell], tree: Tree, index: int, inputs: Sequence[Variable]) -> Outputs:
         self._position[-1] = index
         block = self.blocks.structure.blocks[id(parts[index])]
-        if (outputs := self._execute(block, inputs, tree))[1].kind is Extended:  # the items would be summed
+        outputs, output_tree = self._execute(block, inputs, tree)
+        if output_tree.kind is Extended:  # the appended items would be summed
             raise ProgramError(Reason.of("blocks_changed_argument", block=block.path))
-        return outputs
+        return outputs, output_tree
 
     def _run_python(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> Outputs:
         given = [self.tape.expose(item) for item in inputs]
@@ -238,7 +250,10 @@ class ForwardPass:
         watcher = ArgumentWatcher(arguments)
         nodes = [*map(autograd.get_node, given)]
         tensors, output_tree = flatten(self._get_function(block)(*args, **kwargs))
-        if additions := watcher.take_additions() | (take_appends(state) if state else {}):
+        additions = watcher.take_additions()
+        if state:
+            additions |= take_appends(state)
+        if additions:
             tensors, output_tree = flatten(Extended(unflatten(output_tree, tensors), additions))
         if not is_unchanged(arguments, given, tree):  # the caller would not see the change
             raise ProgramError(Reason.of("blocks_changed_argument", block=block.path))
@@ -251,8 +266,9 @@ class ForwardPass:
     def _run_compiled(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> Outputs:
         records = autograd.is_recording() and (block.is_trained or any(item.requires_grad for item in inputs))
         graph = self._find_graph(block, inputs, tree, records=records)
-        if isinstance(graph, CompiledBlock) and autograd.is_recording() and not records:
-            # The block may capture a trained parameter of another.
+        seems_frozen = autograd.is_recording() and not records
+        if seems_frozen and isinstance(graph, CompiledBlock):
+            # The graph may read a trained parameter that another block registers.
             records = any(map(needs_gradient, graph.select_parameters(block)))
             graph = self._find_graph(block, inputs, tree, records=records)
         if isinstance(graph, Reason):
@@ -277,7 +293,7 @@ class ForwardPass:
         key = (*self.describe_call(block, inputs, tree, changes), records)
         if key not in self.blocks.graphs:
             self.batch.report(Activity.COMPILE)
-            trial = self._try(block, inputs, tree)
+            trial = self._run_trial(block, inputs, tree)
             graph = trial.reason or self._compile(block, inputs, tree, records)
             if isinstance(graph, CompiledBlock):
                 graph.assigned = trial.assigned
@@ -286,7 +302,7 @@ class ForwardPass:
             self.batch.report(Activity.COMPUTE)
         return self.blocks.graphs[key]
 
-    def _try(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> PythonRun:
+    def _run_trial(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> PythonRun:
         if isinstance(block.function, TablePartition):  # Muster's own code, and the most expensive block of an LLM
             return PythonRun()
         store = self.blocks.store
@@ -302,13 +318,16 @@ class ForwardPass:
         try:
             with autograd.recording(records):
                 graph = create()
-                if graph.has_branches and read_generators() != before and find_draws(create)[1]:
+                may_have_drawn = graph.has_branches and read_generators() != before
+                if may_have_drawn and find_draws(create)[1]:
                     return Reason.of("python_random")  # in a branch that the trial has not taken
         except Exception as error:  # Python raises the program's own errors again
             if reason := describe_compile_error(error):
                 return reason
             raise
-        return (graph.has_branches and find_written_state(block)) or graph
+        if graph.has_branches:
+            return find_written_state(block) or graph
+        return graph
 
     def describe_call(
         self, block: Block, inputs: Sequence[Variable], tree: Tree, changes: Sequence[Change]
@@ -337,11 +356,12 @@ class ForwardPass:
     def watch(self, parameters: Sequence[Parameter]) -> None:
         """Have `check_side_effects` verify that these parameters keep their values, unless they are buffers."""
         for name in (item.name for item in parameters if not has_half_storage(item)):  # upcasting.py checks those
-            if not (name in self._watched or name in self.blocks.buffers or name in self.blocks.keys):
+            may_change = name in self.blocks.buffers or name in self.blocks.keys
+            if not may_change and name not in self._watched:
                 self._watched[name] = take_snapshot(self.blocks.store.arrays[name])
 
     def _watch_assigned(self, target: Tensor) -> None:
-        """An assignment that changed nothing during the trace may do so for later samples."""
+        """Watch an assigned parameter. An assignment that changed nothing in the trace may for later samples."""
         if has_half_storage(target):
             refuse_undeclared([target.name])
         if isinstance(target, Parameter) and target.name in self.blocks.store.arrays:

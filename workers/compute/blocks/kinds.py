@@ -29,7 +29,7 @@ class Signature:
 
     def __init__(self, parameters: Sequence[Parameter]) -> None:
         self._positions = {id(item): position for position, item in enumerate(parameters)}
-        self._visited = dict[int, int]()
+        self._visited: dict[int, int] = {}
 
     def describe(self, value: Any) -> Hashable:
         """Return a hashable description."""
@@ -53,7 +53,8 @@ class Signature:
 def _get_contents(value: Any) -> Any:
     match value:
         case nn.Cell():  # a generator's layer id only enters its key, which is a parameter
-            own = {key: x for key, x in _list_attributes(value) if key != "layer" or not isinstance(value, Hashing)}
+            ignored = "layer" if isinstance(value, Hashing) else None
+            own = {key: item for key, item in _list_attributes(value) if key != ignored}
             return own, _find_references(_list_globals(type(value).construct))
         case ops.Primitive():
             return {key: item for key, item in vars(value).items() if key != "instance_name"}
@@ -84,12 +85,12 @@ def _find_references(values: Iterable[Any], depth: int = 3) -> list[Any]:
 
 
 def _list_attributes(cell: nn.Cell) -> Iterable[tuple[str, Any]]:
-    """Return the attributes that can affect what a cell computes. MindSpore creates empty hook tables on demand."""
-    return (
-        (name, value)
-        for name, value in vars(cell).items()
-        if name not in BOOKKEEPING and not name.startswith("__") and (name not in HOOKS or value)
-    )
+    """Yield the attributes that can affect what a cell computes. MindSpore creates empty hook tables on demand."""
+    for name, value in vars(cell).items():
+        is_internal = name in BOOKKEEPING or name.startswith("__")
+        is_empty_hook_table = name in HOOKS and not value
+        if not is_internal and not is_empty_hook_table:
+            yield name, value
 
 
 def _list_globals(function: Any) -> list[Any]:

@@ -28,7 +28,8 @@ def list_held_tensors(values: Iterable[Any], depth: int = 4) -> Iterator[Tensor]
     """Yield the tensors in values, their containers and their attributes, without entering parameters or subcells."""
     for value in values:
         if isinstance(value, Tensor):
-            yield from () if isinstance(value, Parameter) else (value,)
+            if not isinstance(value, Parameter):
+                yield value
         elif depth and not isinstance(value, ModuleType | type | Context):
             items = value if isinstance(value, tuple | list | dict) else getattr(value, "__dict__", ())
             children = items.values() if isinstance(items, dict) else items
@@ -43,9 +44,10 @@ def _is_live(code: CodeType, offset: int, name: str) -> bool:
     instructions = list(dis.get_instructions(code))
     positions = {item.offset: position for position, item in enumerate(instructions)}
     pending = [max(position for start, position in positions.items() if start <= offset)]
-    seen = set[int]()
+    seen: set[int] = set()
     while pending:
-        if (position := pending.pop()) in seen or position == len(instructions):
+        position = pending.pop()
+        if position in seen or position == len(instructions):
             continue
         seen.add(position)
         item = instructions[position]
@@ -53,6 +55,8 @@ def _is_live(code: CodeType, offset: int, name: str) -> bool:
             if item.opname.startswith("LOAD"):
                 return True
             continue
-        pending += [positions[item.argval]] if item.opcode in dis.hasjrel else []
-        pending += [] if item.opname.startswith(ENDS) else [position + 1]
+        if item.opcode in dis.hasjrel:
+            pending.append(positions[item.argval])
+        if not item.opname.startswith(ENDS):
+            pending.append(position + 1)
     return False

@@ -35,14 +35,15 @@ class RepeatedValues:
 
     def __init__(self, tile: Array) -> None:
         self._file = os.memfd_create("muster-placeholder")
-        self._regions = list[mmap.mmap]()
+        self._regions: list[mmap.mmap] = []
         os.write(self._file, tile.tobytes())
 
     def view(self, shape: tuple[int, ...], dtype: Any, offset: int = 0) -> Array:
         """Return an array that begins `offset` bytes into the tile."""
         size = offset + math.prod(shape) * np.dtype(dtype).itemsize
         if not self._regions or len(self._regions[-1]) < size:
-            self._regions.append(self._map(1 << (size // TILE_BYTES).bit_length()))
+            tiles = 2 ** (size // TILE_BYTES).bit_length()  # the next power of two, so that few regions are needed
+            self._regions.append(self._map(tiles))
         return np.ndarray(shape, dtype, self._regions[-1], offset)
 
     def reset(self) -> None:
@@ -69,7 +70,7 @@ class ResidentValues:
 
     def __init__(self, tile: Array) -> None:
         self._tile = tile.view(np.uint8)
-        self._regions = list[weakref.ref[Array]]()
+        self._regions: list[weakref.ref[Array]] = []
         self._largest: Array | None = None
 
     def view(self, shape: tuple[int, ...], dtype: Any, offset: int = 0) -> Array:
@@ -124,10 +125,10 @@ class ParameterStore:
 
     def __init__(self, parameters: Mapping[str, Parameter]) -> None:
         self.parameters = parameters
-        self.arrays = dict[str, Value]()
-        self.half_stored = dict[str, str]()
+        self.arrays: dict[str, Value] = {}
+        self.half_stored: dict[str, str] = {}
         """The stored type of each half-stored weight. Its array has that type; the parameter stays a placeholder."""
-        self._addresses = dict[str, int]()
+        self._addresses: dict[str, int] = {}
         for name, item in parameters.items():
             # Otherwise MindSpore would initialize it on first use.
             item.init = None

@@ -21,8 +21,8 @@ class CallMeter:
         self._began = read_clock()
         self._forward_seconds = 0.0
         self._partitioned_seconds = 0.0
-        self._saved = 0
-        self._partitioned = 0
+        self._saved_bytes = 0
+        self._partitioned_bytes = 0
         self._sum_bytes = 0
         self._sums = 0
 
@@ -32,25 +32,26 @@ class CallMeter:
         used = read_pool(USED)
         began = read_clock()
         yield
-        self._partitioned += max(0, read_pool(USED) - used)
+        self._partitioned_bytes += max(0, read_pool(USED) - used)
         self._partitioned_seconds += read_clock() - began
 
     def count_sum(self, output_bytes: int) -> None:
         """Count the result of a `ctx.Sum`, which NumPy allocates outside the pool in the in-place mode."""
         self._sums += 1
-        self._sum_bytes += 0 if LINK.is_copying else output_bytes
+        if not LINK.is_copying:
+            self._sum_bytes += output_bytes
 
     def end_forward(self, output_bytes: int) -> None:
         """Record what the forward pass keeps. Without pool statistics, only its outputs are known."""
         self._forward_seconds = read_clock() - self._began
-        self._saved = max(output_bytes, read_pool(USED) - self.used_before + self._sum_bytes)
+        self._saved_bytes = max(output_bytes, read_pool(USED) - self.used_before + self._sum_bytes)
 
     def end_backward(self) -> CallCost:
         """Return the measurements."""
         return CallCost(
-            saved_bytes=self._saved,
-            peak_bytes=max(self._saved, read_pool(PEAK) - self.used_before + self._sum_bytes),
-            partitioned_bytes=min(self._partitioned, self._saved),
+            saved_bytes=self._saved_bytes,
+            peak_bytes=max(self._saved_bytes, read_pool(PEAK) - self.used_before + self._sum_bytes),
+            partitioned_bytes=min(self._partitioned_bytes, self._saved_bytes),
             forward_seconds=self._forward_seconds,
             partitioned_share=self._partitioned_seconds / (self._forward_seconds or 1.0),
             sums=self._sums,

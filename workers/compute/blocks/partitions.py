@@ -44,8 +44,9 @@ def run_partitions(
         tape.partition = index, count
         results.append(run(index, [each[index] for each in copies]))
     tape.partition = None
-    terms = [dict(zip(local, each, strict=True)) for each in zip(*(outputs for outputs, _ in results), strict=True)]
-    # This must not depend on which partitions are local.
+    by_output = zip(*(outputs for outputs, _ in results), strict=True)
+    terms = [dict(zip(local, each, strict=True)) for each in by_output]
+    # `requires_grad` must not depend on which partitions are local, or ranks would run different all-reduces.
     requires_grad = autograd.is_recording() and (block.is_trained or any(item.requires_grad for item in inputs))
     if not requires_grad and any(item.requires_grad for each in terms for item in each.values()):
         raise ProgramError(Reason.of("blocks_captured_weight", block=block.path))

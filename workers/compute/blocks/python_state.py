@@ -108,10 +108,12 @@ class Container:
     def find_changes(self) -> Sequence[Change]:
         """See Watcher.find_changes."""
         old = self._items
-        has_same_length = len(self.target) == len(old) // (1 + isinstance(self.target, dict))
+        old_length = len(old) // 2 if isinstance(self.target, dict) else len(old)  # `old` has keys and values
+        has_same_length = len(self.target) == old_length
         if has_same_length and (self._is_large or not old):
             return ()
-        if len(new := _list_items(self.target)) == len(old) and all(map(_is_same, old, new)):
+        new = _list_items(self.target)
+        if len(new) == len(old) and all(map(_is_same, old, new)):
             return ()
         return [Change("container", self.name, id(self.target), old, new, self._write)]
 
@@ -120,8 +122,10 @@ class Container:
         if isinstance(self.target, dict):
             for key, value in zip(items[::2], items[1::2], strict=True):
                 self.target[key] = value
+        elif isinstance(self.target, set):
+            self.target.update(items)
         else:
-            (self.target.update if isinstance(self.target, set) else self.target.extend)(items)
+            self.target.extend(items)
 
 
 class Contents:
@@ -134,7 +138,8 @@ class Contents:
 
     def find_changes(self) -> Sequence[Change]:
         """See Watcher.find_changes."""
-        if (values := self._read()).tobytes() == self._values.tobytes():
+        values = self._read()
+        if values.tobytes() == self._values.tobytes():
             return ()
         return [Change("array", self._name, id(self._target), self._values, values.copy(), self._write)]
 
@@ -160,7 +165,8 @@ class Opaque:
 
     def find_changes(self) -> Sequence[Change]:
         """See Watcher.find_changes."""
-        return () if (state := self._read()) == self._state else [self._change(self._state, state)]
+        state = self._read()
+        return () if state == self._state else [self._change(self._state, state)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,12 +185,14 @@ class PythonState:
 
     def restore(self) -> list[Change]:
         """Undo and return the changes since the snapshot."""
-        undo(changes := self.find_changes())
+        changes = self.find_changes()
+        undo(changes)
         return changes
 
     def find_lists(self) -> dict[str, list[Any]]:
         """Return the lists by name."""
-        return {x.name: x.target for x in self.watchers if isinstance(x, Container) and isinstance(x.target, list)}
+        containers = (watcher for watcher in self.watchers if isinstance(watcher, Container))
+        return {each.name: each.target for each in containers if isinstance(each.target, list)}
 
 
 def undo(changes: Iterable[Change]) -> None:
@@ -203,4 +211,6 @@ def _list_items(container: Any) -> list[Any]:
 
 
 def _is_same(old: Any, new: Any) -> bool:
-    return old is new or (type(old) is type(new) and isinstance(old, SCALARS) and repr(old) == repr(new))
+    if old is new:
+        return True
+    return type(old) is type(new) and isinstance(old, SCALARS) and repr(old) == repr(new)

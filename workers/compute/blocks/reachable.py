@@ -79,20 +79,22 @@ class _Fields:
 class _Traversal:
     def __init__(self, max_size: int) -> None:
         self._max_size = max_size
-        self._pending = deque[tuple[str, Any]]()
-        self._seen = dict[int, Any]()
-        self._watchers = list[Watcher]()
-        self._arrays = dict[Hashable, Any]()
-        self._functions = list[Callable[..., Any]]()
+        self._pending: deque[tuple[str, Any]] = deque()
+        self._seen: dict[int, Any] = {}
+        self._watchers: list[Watcher] = []
+        self._arrays: dict[Hashable, Any] = {}
+        self._functions: list[Callable[..., Any]] = []
         self._names = {"construct", "bprop", "__call__", "__enter__", "__exit__", "__getattr__", "__getitem__"}
         """The names that the code uses."""
-        self._named = dict[int, tuple[str, Any, set[str]]]()
-        """The namespaces of which only those names are watched, each with the names so far."""
-        self._methods = list[tuple[str, str, Any]]()
+        self._named: dict[int, tuple[str, Any, set[str]]] = {}
+        """The namespaces in which only `_names` are watched, each with its prefix and the names found in it so far."""
+        self._methods: list[tuple[str, str, Any]] = []
 
     def run(self, roots: list[tuple[str, Any]]) -> PythonState:
         for prefix, root in roots:
-            for path, cell in root.cells_and_names() if isinstance(root, nn.Cell) else ():
+            if not isinstance(root, nn.Cell):
+                continue
+            for path, cell in root.cells_and_names():
                 if id(cell) not in self._seen:
                     self._seen[id(cell)] = cell
                     self._visit_cell(f"{prefix}.{path}" if path else prefix, cell)
@@ -100,12 +102,14 @@ class _Traversal:
         while self._pending:
             while self._pending:
                 name, value = self._pending.popleft()
-                if not (isinstance(value, SCALARS) or id(value) in self._seen):
+                if not isinstance(value, SCALARS) and id(value) not in self._seen:
                     self._seen[id(value)] = value
                     self._visit(name, value)
             self._follow_names()
         for prefix, namespace, names in self._named.values():
-            self._watchers.append(Variables(prefix, id(namespace), namespace, sorted(names), partial(_put, namespace)))
+            self._watchers.append(
+                Variables(prefix, id(namespace), namespace, sorted(names), partial(_write_item, namespace))
+            )
         return PythonState(self._watchers, self._arrays, self._functions)
 
     def _follow_names(self) -> None:
@@ -158,7 +162,9 @@ class _Traversal:
         methods = {name for name, value in namespace.items() if isinstance(value, FunctionType) or _unwrap(value)}
         self._methods += [(name, f"{prefix}.{name}", namespace[name]) for name in sorted(methods)]
         names = [name for name in namespace if _is_attribute(name)]
-        self._watchers.append(Variables(prefix, id(kind), namespace, names, partial(_set, kind), _is_attribute))
+        self._watchers.append(
+            Variables(prefix, id(kind), namespace, names, partial(_write_attribute, kind), _is_attribute)
+        )
         self._pending += [(f"{prefix}.{name}", namespace[name]) for name in names if name not in methods]
         self._pending += [(prefix, base) for base in kind.__bases__]
 
@@ -169,7 +175,8 @@ class _Traversal:
         if not is_user_module(module):
             return
         self._functions.append(function)
-        self._names |= (names := _list_names(function.__code__))
+        names = _list_names(function.__code__)
+        self._names |= names
         # A function may create a global.
         self._add_namespace(module, function.__globals__).update(filter(_is_attribute, names))
         self._pending += [(prefix, function.__defaults__), (prefix, tuple((function.__kwdefaults__ or {}).values()))]
@@ -187,18 +194,22 @@ class _Traversal:
         kind = type(value)
         if is_user_module(kind.__module__) or isinstance(value, RECORDS):
             self._pending.append((name, kind))
-            if isinstance(namespace := getattr(value, "__dict__", None), dict):
+            namespace = getattr(value, "__dict__", None)
+            if isinstance(namespace, dict):
                 self._watch(name, namespace, lambda key: not key.startswith("__"))
             elif slots := [slot for base in kind.__mro__ for slot in vars(base).get("__slots__", ())]:
                 self._watch_fields(name, value, slots)
 
     def _watch(self, prefix: str, namespace: dict[str, Any], is_watched: Callable[[str], bool]) -> None:
         names = [*filter(is_watched, namespace)]
-        self._watchers.append(Variables(prefix, id(namespace), namespace, names, partial(_put, namespace), is_watched))
+        self._watchers.append(
+            Variables(prefix, id(namespace), namespace, names, partial(_write_item, namespace), is_watched)
+        )
         self._pending += [(f"{prefix}.{name}", namespace[name]) for name in names if self._is_new(namespace[name])]
 
     def _watch_fields(self, prefix: str, owner: Any, names: list[str]) -> None:
-        self._watchers.append(fields := Variables(prefix, id(owner), _Fields(owner), names, partial(_set, owner)))
+        fields = Variables(prefix, id(owner), _Fields(owner), names, partial(_write_attribute, owner))
+        self._watchers.append(fields)
         self._pending += [(f"{prefix}.{name}".removesuffix(".cell_contents"), x) for name, x in fields.values.items()]
 
     def _add_namespace(self, prefix: str, namespace: dict[str, Any]) -> set[str]:
@@ -234,7 +245,7 @@ def _unwrap(value: Any) -> list[Any]:
 
 
 def _watch_opaque(name: str, value: Any) -> Opaque | None:
-    """Generators are not rewound, because a program that draws from its own is refused."""
+    """Return a watcher for a memoized function or a generator. A generator is not rewound: its use is refused."""
     if isinstance(value, MEMO) and is_user_module(value.__module__):
         return Opaque("memo", name, lambda: value.cache_info().misses, lambda _: value.cache_clear())
     if isinstance(value, itertools.count):
@@ -249,14 +260,14 @@ def _is_seeded(generator: Any) -> bool:
     return generator is random.seed.__self__ or generator is np.random.rand.__self__  # type: ignore[attr-defined]
 
 
-def _put(namespace: dict[str, Any], name: str, value: Any) -> None:
+def _write_item(namespace: dict[str, Any], name: str, value: Any) -> None:
     if value is MISSING:
         namespace.pop(name, None)
     else:
         namespace[name] = value
 
 
-def _set(owner: Any, name: str, value: Any) -> None:
+def _write_attribute(owner: Any, name: str, value: Any) -> None:
     base: Any = type if isinstance(owner, type) else object
     if value is not MISSING:
         base.__setattr__(owner, name, value)

@@ -37,7 +37,7 @@ def find_overwritten(functions: Functions) -> set[str]:
 
 
 def _find_assigned(statements: Iterable[ast.stmt]) -> set[str]:
-    names = set[str]()
+    names: set[str] = set()
     for statement in statements:
         match statement:
             case ast.Assign(targets=targets, value=value):

@@ -37,7 +37,7 @@ class Block:
         self.path = path
         self.function = function
         self._kinds = kinds
-        self._kind = dict[Hashable, int]()
+        self._kind: dict[Hashable, int] = {}
         self._state: PythonState | None = None
         self.fallback = NOTHING
         """Why none of its calls is compiled, if the trace has found a reason."""
@@ -83,7 +83,8 @@ class Block:
     def get_kind(self, is_training: bool, changes: Sequence[Change]) -> int:
         """Return a number that only blocks with the same signature and `changes` of their initial state share."""
         values = tuple((change.name, change.is_discrete and repr(change.new)) for change in changes)
-        if (key := (is_training, values, *(cell.training for cell in self.cells))) not in self._kind:
+        key = is_training, values, *(cell.training for cell in self.cells)
+        if key not in self._kind:
             signature = is_training, values, Signature(self.parameters).describe(self.function)
             self._kind[key] = self._kinds.setdefault(signature, len(self._kinds))
         return self._kind[key]
@@ -124,7 +125,7 @@ class Structure:
 
     def __init__(self, network: Network, recomputed: Sequence[nn.Cell] | None) -> None:
         program = network.program
-        kinds = dict[Hashable, int]()
+        kinds: dict[Hashable, int] = {}
         self.blocks = {
             id(cell): Block(f"{prefix}.{path}".strip(".") or "<network>", cell, kinds)
             for prefix, root in reversed([*zip(("", LOSS), network.roots, strict=False)])
@@ -171,7 +172,7 @@ class Structure:
 
     @cached_property
     def _partitions(self) -> dict[int, set[Partition | None]]:
-        found = dict[int, set[Partition | None]]()
+        found: dict[int, set[Partition | None]] = {}
         for parts in (each.parts for each in self.sums):
             for index, part in parts.items():
                 for cell in self.blocks[id(part)].cells:
@@ -210,14 +211,17 @@ def _find_outer(cell: nn.Cell) -> Iterator[nn.Cell]:
     if cell.has_bprop or has_backward_hook(cell) or _runs_as_python(cell):
         return
     yield cell
-    least = _count_bytes(cell) / 2 if isinstance(cell, CONTAINERS) else -1
+    threshold = _count_bytes(cell) / 2 if isinstance(cell, CONTAINERS) else -1
     for child in cell.cells():
-        if isinstance(child, nn.CellList | nn.CellDict) or (_has_container(child) and _count_bytes(child) > least):
+        is_layer_list = isinstance(child, nn.CellList | nn.CellDict)
+        if is_layer_list or (_has_container(child) and _count_bytes(child) > threshold):
             yield from _find_outer(child)
 
 
 def _has_container(cell: nn.Cell) -> bool:
-    return isinstance(cell, CONTAINERS) or (not _runs_as_python(cell) and any(map(_has_container, cell.cells())))
+    if isinstance(cell, CONTAINERS):
+        return True
+    return not _runs_as_python(cell) and any(map(_has_container, cell.cells()))
 
 
 def _count_bytes(cell: nn.Cell) -> int:

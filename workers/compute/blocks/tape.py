@@ -89,13 +89,13 @@ class Tape:
     def __init__(self, parameters: Mapping[str, Parameter], *, tracks_all: bool = False) -> None:
         self._parameters = parameters
         self._tracks_all = tracks_all
-        self.records = list[CallRecord]()
+        self.records: list[CallRecord] = []
         self.partition: Partition | None = None
-        self.gradients = dict[str, Value]()
+        self.gradients: dict[str, Value] = {}
         """Parameter gradients from the segments that have run."""
         self._leaves = WeakValueDictionary[int, Variable]()
-        self._nodes = dict[int, tuple[Parameter, object]]()
-        self.shared = list[tuple[Tensor, int, Value]]()
+        self._nodes: dict[int, tuple[Parameter, object]] = {}
+        self.shared: list[tuple[Tensor, int, Value]] = []
         """The tensors that user code shares with variables, each with its version and the variable's value."""
 
     def expose(self, variable: Variable) -> Tensor:
@@ -113,16 +113,17 @@ class Tape:
     def cut(self, tensors: Sequence[Tensor]) -> list[Variable]:
         """Return variables for tensors of user code, and record the segment that computed them."""
         variables = []
-        computed = dict[Variable, Tensor]()
-        sources = dict[int, Source]()
+        computed: dict[Variable, Tensor] = {}
+        sources: dict[int, Source] = {}
         for tensor in tensors:
-            found = self._find_sources(tensor)
-            requires_grad = autograd.is_recording() and any(map(needs_gradient, found))
-            variables.append(variable := Variable(view_tensor(tensor), requires_grad))
+            tensor_sources = self._find_sources(tensor)
+            requires_grad = autograd.is_recording() and any(map(needs_gradient, tensor_sources))
+            variable = Variable(view_tensor(tensor), requires_grad)
+            variables.append(variable)
             self.shared.append((tensor, autograd.get_version(tensor), variable.array))
             if variable.requires_grad:
                 computed[variable] = autograd.Alias.apply(tensor)  # item assignment may rebind the tensor itself
-                sources |= {id(item): item for item in found}
+                sources |= {id(item): item for item in tensor_sources}
         if computed:
             pairs = [(item, item.leaf if isinstance(item, Variable) else item) for item in sources.values()]
             self.record([*computed.values()], [*computed], pairs)
@@ -144,7 +145,8 @@ class Tape:
             seeds = [(tensor, gradient) for tensor, gradient in pairs if gradient is not None]
             if not (seeds and wanted):
                 return
-            with (bind or nullcontext)():  # user code can be part of several segments, so its tape is kept
+            binding = nullcontext() if bind is None else bind()
+            with binding:  # user code can be part of several segments, so its tape is kept
                 gradients = backpropagate(seeds, [leaf for _, leaf in wanted], keeps_tape=bind is None)
             for (source, _), gradient in zip(wanted, gradients, strict=True):
                 if isinstance(source, Variable):
@@ -172,17 +174,18 @@ class Tape:
                 raise ProgramError(Reason.of("blocks_in_place"))
 
     def _find_sources(self, tensor: Tensor) -> list[Source]:
-        found = list[Source]()
+        sources: list[Source] = []
         for key, name in autograd.find_leaves(tensor).items():
             if (variable := self._leaves.get(key)) is not None:
-                found.append(variable)
-                self.records[-1].sources.update([variable.origin] if variable.origin else ())
+                sources.append(variable)
+                if variable.origin:
+                    self.records[-1].sources.add(variable.origin)
             elif (parameter := self._find_parameter(key)) is not None:
-                found.append(parameter)
+                sources.append(parameter)
                 self.note_uses([parameter.name])
             else:
                 raise ProgramError(Reason.of("blocks_unknown_source", block=self.records[-1].block, name=name))
-        return found
+        return sources
 
     def _find_parameter(self, key: int) -> Parameter | None:
         if key not in self._nodes:

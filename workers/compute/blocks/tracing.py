@@ -90,28 +90,28 @@ class TracingPass(ForwardPass):
 
     def __init__(self, blocks: BlockNetwork, batch: MicroBatch) -> None:
         super().__init__(blocks, batch, TensorParallelGroup(), Tape(blocks.store.parameters, tracks_all=True))
-        self.examples = list[Example]()
-        self.seconds = list[float]()
+        self.examples: list[Example] = []
+        self.seconds: list[float] = []
         self.digest = xxhash.xxh3_128()
         self.arguments = xxhash.xxh3_128()
         """A digest of the calls' arguments and outputs, without gradients."""
-        self.side_channels = list[str]()
+        self.side_channels: list[str] = []
         """The Python state through which blocks may pass values."""
-        self.recomputed_channels = list[str]()
-        self.partition_channels = list[str]()
-        self.overwritten = list[Change]()
+        self.recomputed_channels: list[str] = []
+        self.partition_channels: list[str] = []
+        self.overwritten: list[Change] = []
         """The tensors and arrays that every pass modifies in place."""
-        self.written = set[Hashable]()
+        self.written: set[Hashable] = set()
         """The targets of the changes that blocks have made."""
-        self.non_finite_buffers = set[str]()
-        self.costs = list[CallCost]()
+        self.non_finite_buffers: set[str] = set()
+        self.costs: list[CallCost] = []
         self._meter = CallMeter()
-        self._measured = dict[Hashable, Measured]()
+        self._measured: dict[Hashable, Measured] = {}
         self._resumed = read_clock()
 
     def call_block(self, index: int, block: Block, tensors: Sequence[Tensor], tree: Tree) -> Outputs:
         """See ForwardPass.call_block."""
-        between = read_clock() - self._resumed
+        seconds_between = read_clock() - self._resumed
         record = self.tape.records[-1]
         argument_bytes = max(0, read_pool(USED) - self._meter.used_before)
         inputs = self.tape.cut(tensors)
@@ -120,7 +120,7 @@ class TracingPass(ForwardPass):
         first = None if block.writes_state else self._measured.get(key)
         first = first or self._measure(key, index, block, inputs, tree)
         self._note_fallback(block, first.block)
-        names = {one.name: own.name for one, own in zip(first.block.parameters, block.parameters, strict=True)}
+        names = {theirs.name: own.name for theirs, own in zip(first.block.parameters, block.parameters, strict=True)}
         record.uses.update((names.get(name, name), partition) for name, partition in first.uses)
         record.uses.update(self.blocks.structure.list_uses(block))
         outputs = [Variable(item.array, item.requires_grad) for item in first.outputs[0]]
@@ -129,7 +129,7 @@ class TracingPass(ForwardPass):
             item.origin = index, position
         arrays = (_substitute(item.array, 16 * index + position) for position, item in enumerate(outputs))
         self.examples.append(Example(output_tree, tuple(arrays)))
-        self.seconds.append(first.seconds + PASSES * between)
+        self.seconds.append(first.seconds + PASSES * seconds_between)
         is_recomputed = self.blocks.structure.is_recomputed(block)
         self.costs.append(replace(first.cost, argument_bytes=argument_bytes, is_recomputed=is_recomputed))
         self._meter = CallMeter()
@@ -147,7 +147,7 @@ class TracingPass(ForwardPass):
         state = block.read_state(tree)
         with self._meter.measure_partition():
             outputs = super()._run_partition(parts, tree, index, inputs)
-        self.partition_channels += [_name(block, change) for change in state.find_changes()]
+        self.partition_channels += [_name_change(block, change) for change in state.find_changes()]
         return outputs
 
     def _note_fallback(self, block: Block, measured: Block) -> None:
@@ -158,7 +158,8 @@ class TracingPass(ForwardPass):
             fallbacks.setdefault(block.path, fallbacks[measured.path])
 
     def _note_values(self, variables: Sequence[Variable]) -> None:
-        self.digest.update(digest := digest_arrays([item.array for item in variables]))
+        digest = digest_arrays([item.array for item in variables])
+        self.digest.update(digest)
         self.arguments.update(digest)
 
     def _measure(self, key: Hashable, index: int, block: Block, inputs: Sequence[Variable], tree: Tree) -> Measured:
@@ -177,8 +178,10 @@ class TracingPass(ForwardPass):
         seconds = read_clock() - began
         has_channels = self._note_changes(block, state.find_changes())
         self._note_values(outputs[0])
-        # Later code may read the tape of a block through a side channel.
-        seconds += (PASSES - 1) * seconds if has_channels else self._differentiate(inputs, outputs[0], begin)
+        if has_channels:  # later code may read the block's tape through a side channel, so the time is estimated
+            seconds += (PASSES - 1) * seconds
+        else:
+            seconds += self._differentiate(inputs, outputs[0], begin)
         cost = self._meter.end_backward()
         if not has_channels:  # the block's tensors, and the arrays that alias them, keep its activations
             self.tape.refuse_overwrites(shared)
@@ -192,11 +195,15 @@ class TracingPass(ForwardPass):
 
     def _note_changes(self, block: Block, changes: Sequence[Change]) -> bool:
         """Record what a call has changed, and return whether later code may read it."""
-        names = [_name(block, change) for change in changes if change.kind != "memo"]
+        names = [_name_change(block, change) for change in changes if change.kind != "memo"]
         self.written.update(change.target for change in changes)
-        unread = {_name(block, change) for change in changes if change.target in self.blocks.structure.state.statistics}
-        self.side_channels += (channels := [name for name in names if name not in unread])
-        self.recomputed_channels += channels if self.blocks.structure.is_recomputed(block) else ()
+        unread = {
+            _name_change(block, change) for change in changes if change.target in self.blocks.structure.state.statistics
+        }
+        channels = [name for name in names if name not in unread]
+        self.side_channels += channels
+        if self.blocks.structure.is_recomputed(block):
+            self.recomputed_channels += channels
         block.writes_state |= bool(names)
         return bool(names)
 
@@ -222,7 +229,7 @@ class LossPass(ForwardPass):
     def __init__(self, blocks: BlockNetwork, batch: MicroBatch) -> None:
         super().__init__(replace(blocks, compiles=False), batch, TensorParallelGroup(), Tape(blocks.store.parameters))
         self._sums = None
-        self._outputs = dict[Hashable, Outputs]()
+        self._outputs: dict[Hashable, Outputs] = {}
 
     def call_block(self, index: int, block: Block, tensors: Sequence[Tensor], tree: Tree) -> Outputs:
         """See ForwardPass.call_block."""
@@ -240,7 +247,7 @@ class LossPass(ForwardPass):
         return ()
 
 
-def _name(block: Block, change: Change) -> str:
+def _name_change(block: Block, change: Change) -> str:
     return block.path + change.name if change.name.startswith(".") else change.name
 
 
@@ -249,7 +256,8 @@ def generate_weights(blocks: BlockNetwork, fill: Callable[[Parameter, Array], No
     weights = {}
     for number, (name, item) in enumerate(blocks.store.parameters.items()):
         like = blocks.store.make_placeholder(name)
-        if like.size > MAX_WATCHED_SIZE and item.dtype == float32 and name not in blocks.buffers:
+        is_generated = like.size > MAX_WATCHED_SIZE and item.dtype == float32 and name not in blocks.buffers
+        if is_generated:
             weights[name] = generate_weight(like, number)
             continue
         weights[name] = np.zeros_like(like)
@@ -261,7 +269,7 @@ def generate_weights(blocks: BlockNetwork, fill: Callable[[Parameter, Array], No
 def trace_network(blocks: BlockNetwork, batch: MicroBatch, weights: Mapping[str, Array]) -> Traced:
     """Trace a micro-batch at least twice. Raise ProgramError if the results differ or depend on earlier passes."""
     for block in blocks.structure.list_called():
-        _ = block.initial_state
+        _ = block.initial_state  # takes the cached snapshot before any pass runs
     with blocks.structure.state.restoring() as initial:
         first = run_trace(blocks, batch, weights)
         digest = first.digest.hexdigest()
@@ -272,10 +280,11 @@ def trace_network(blocks: BlockNetwork, batch: MicroBatch, weights: Mapping[str,
             _select_fallbacks(blocks, changes, written)
     if changes:
         tracing, digest, logs = _trace_stateful(blocks, batch, weights, changes)
-    elif (tracing := run_trace(blocks, batch, weights)).digest.hexdigest() == digest:
-        logs = ""
     else:
-        raise ProgramError(Reason.of("refused_gradients"))
+        tracing = run_trace(blocks, batch, weights)
+        logs = ""
+        if tracing.digest.hexdigest() != digest:
+            raise ProgramError(Reason.of("refused_gradients"))
     _check_recomputation(blocks, tracing)
     _check_half_storage_reads(blocks, tracing, weights)
     return Traced(_summarize(blocks, tracing), batch, tuple(tracing.examples), weights, digest, logs)
@@ -299,7 +308,9 @@ def _check_half_storage_reads(blocks: BlockNetwork, tracing: TracingPass, weight
         with autograd.rebinding(half_stored[:count], values):
             return isfinite(run_trace(blocks, tracing.batch, weights).results[0].array.item())
 
-    if half_stored and not isfinite(tracing.results[0].array.item()) and is_finite_with(len(half_stored)):
+    if not half_stored or isfinite(tracing.results[0].array.item()):
+        return
+    if is_finite_with(len(half_stored)):
         needed = bisect_left(range(len(half_stored)), True, key=is_finite_with)
         raise ProgramError(Reason.of("compact_foreign_read", name=half_stored[needed - 1].name))
 
@@ -310,7 +321,8 @@ def _select_fallbacks(blocks: BlockNetwork, changes: Sequence[Change], written: 
     for block in blocks.structure.list_called():
         state = block.initial_state
         found = [change for change in state.find_changes() if not change.is_discrete or change.target in written]
-        if found := found + [change for change in arrays if change.target in state.arrays]:
+        found += [change for change in arrays if change.target in state.arrays]
+        if found:
             block.fallback = Reason.of("python_state", name=join_names(found[:1]))
 
 
@@ -322,21 +334,23 @@ def _trace_stateful(
     The state is harmless if two different passes give the same results in either order, and none depends on a counter.
     """
     state = blocks.structure.state
-    other = _perturb(blocks, batch, weights)
+    perturbed = _perturb(blocks, batch, weights)
     with state.restoring():
-        other_first = run_trace(blocks, *other).arguments.digest()
+        perturbed_first = run_trace(blocks, *perturbed).arguments.digest()
         later = _run_again(blocks, batch, weights, changes).digest.hexdigest()
     with state.restoring() as initial:
         tracing = run_trace(blocks, batch, weights)
         changes = initial.find_changes()
         between = state.capture()
         again = _run_again(blocks, batch, weights, changes)
-        if counters := find_counters(repeated := between.find_changes()):
+        repeated = between.find_changes()
+        counters = find_counters(repeated)
+        if counters:
             again = _trace_distant_passes(blocks, batch, weights, counters, again.digest.hexdigest())
-        other_later = _run_again(blocks, *other, changes).arguments.digest()
+        perturbed_later = _run_again(blocks, *perturbed, changes).arguments.digest()
         varying = between.find_changes()
-    digests = other_first, later, tracing.arguments.digest()
-    if digests != (other_later, again.digest.hexdigest(), again.arguments.digest()):
+    digests = perturbed_first, later, tracing.arguments.digest()
+    if digests != (perturbed_later, again.digest.hexdigest(), again.arguments.digest()):
         refuse_carried(changes)
     logs = [*counters, *(change for change in repeated if change.is_append)]
     state.scratch = {change.name for change in (*repeated, *varying) if not change.is_append and change.kind != "memo"}
@@ -346,7 +360,7 @@ def _trace_stateful(
     tracing.side_channels = again.side_channels
     tracing.recomputed_channels = again.recomputed_channels
     tracing.partition_channels = again.partition_channels
-    tracing.overwritten = [x for x in varying if x.kind == "array" and x.target not in state.statistics]
+    tracing.overwritten = [each for each in varying if each.kind == "array" and each.target not in state.statistics]
     return tracing, later, join_names(logs)
 
 
@@ -360,7 +374,8 @@ def _trace_distant_passes(
     if blocks.network.program.buffers or any(is_model_state(change, blocks.structure.cells) for change in counters):
         refuse_carried(counters)
     blocks.structure.state.statistics = {change.target for change in counters}
-    for passes in (DISTANT_PASS - 3, DISTANT_PASS - 2):  # two have run; code may test before or after it counts
+    # Two passes have run already, and the code may test a counter before or after it increments it.
+    for passes in (DISTANT_PASS - 3, DISTANT_PASS - 2):
         try:
             for change in counters:
                 change.write(extrapolate(change.old, change.new, passes))
@@ -400,9 +415,11 @@ def _perturb(
 def run_trace(blocks: BlockNetwork, batch: MicroBatch, weights: Mapping[str, Array]) -> TracingPass:
     """Trace one training or evaluation batch."""
     tracing = TracingPass(blocks, batch)
-    with substituting_weights(blocks, weights), nullcontext() if tracing.is_training else blocks.network.evaluating():
+    mode = nullcontext() if tracing.is_training else blocks.network.evaluating()
+    with substituting_weights(blocks, weights), mode:
         for name, item in blocks.store.parameters.items():
-            autograd.track(item, item.is_floating_point() and name not in blocks.buffers and not has_half_storage(item))
+            is_tracked = item.is_floating_point() and name not in blocks.buffers and not has_half_storage(item)
+            autograd.track(item, is_tracked)
         tracing.run()
         tracing.check_side_effects()
         changed = [
@@ -444,7 +461,7 @@ def _summarize(blocks: BlockNetwork, tracing: TracingPass) -> Trace:
     records = tracing.tape.records
     own = {item.name: item for item in blocks.network.list_parameters()}
     registered = [structure.list_uses(structure.blocks[id(root)]) for root in blocks.network.roots]
-    partitions = dict[str, set[Partition | None]]()
+    partitions: dict[str, set[Partition | None]] = {}
     for name, partition in set().union(*registered, *(record.uses for record in records)):
         partitions.setdefault(name, set()).add(partition)
     crossing = sorted(name for name in own if len(partitions[name]) > 1)
@@ -478,4 +495,6 @@ def _summarize(blocks: BlockNetwork, tracing: TracingPass) -> Trace:
     ties += [Reason.of("blocks_side_channel", name=name) for name in tracing.partition_channels]
     arrays = [Reason.of("blocks_assigned_attribute", name=join_names([change])) for change in tracing.overwritten]
     counts = tuple(len(cell.parts) for cell in structure.sums)
-    return Trace(calls, parameters, counts, [*channels, *arrays, ""][0], [*channels, *ties, ""][0])
+    pipeline_obstacle = next(iter(channels + arrays), "")
+    tensor_obstacle = next(iter(channels + ties), "")
+    return Trace(calls, parameters, counts, pipeline_obstacle=pipeline_obstacle, tensor_obstacle=tensor_obstacle)

@@ -44,7 +44,7 @@ class Tree:
 
 def flatten(value: Any, *, merges: bool = False) -> tuple[list[Tensor], Tree]:
     """Return the tensors within a value, and its structure. With `merges`, a repeated tensor is listed once."""
-    tensors = list[Tensor]()
+    tensors: list[Tensor] = []
     return tensors, _describe(value, tensors, merges)
 
 
@@ -56,8 +56,10 @@ def unflatten(tree: Tree, tensors: Iterable[Tensor]) -> Any:
 def _describe(value: Any, tensors: list[Tensor], merges: bool) -> Tree:
     kind = type(value)
     if isinstance(value, Tensor):
-        if merges and (earlier := [index for index, item in enumerate(tensors) if item is value]):
-            return Tree(Tensor, None, (earlier[0],))
+        if merges:
+            for index, item in enumerate(tensors):
+                if item is value:
+                    return Tree(Tensor, None, (index,))
         tensors.append(value)
         return Tree(Tensor, None, (len(tensors) - 1,))
     if isinstance(value, tuple | list):
@@ -68,7 +70,8 @@ def _describe(value: Any, tensors: list[Tensor], merges: bool) -> Tree:
         children = tuple(_describe(item, tensors, merges) for item in items.values())
         if is_dataclass(kind):
             return Tree(kind, children, tuple(items))
-        (empty := copy.copy(items)).clear()
+        empty = copy.copy(items)
+        empty.clear()
         return Tree(kind, children, tuple(items), empty)
     return Tree(kind, None, (repr(value) if isinstance(value, PLAIN) else id(value),), value)
 
@@ -82,9 +85,11 @@ def _build(tree: Tree, tensors: list[Tensor]) -> Any:
         return kind(*items) if hasattr(kind, "_fields") else kind(items)
     named = dict(zip(tree.keys, items, strict=True))
     if tree.value is not None:
-        (made := copy.copy(tree.value)).update(named)
+        made = copy.copy(tree.value)
+        made.update(named)
         return made
     if issubclass(tree.kind, dict):  # both a dict and a dataclass, as the outputs of transformers are
         return kind(**named)
-    vars(made := object.__new__(kind)).update(named)
+    made = object.__new__(kind)
+    vars(made).update(named)
     return made

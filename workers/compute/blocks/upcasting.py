@@ -36,7 +36,8 @@ def list_half_storable(structure: Structure) -> list[Parameter]:
     kept = {id(item) for cell in structure.outer.values() for item in get_own_parameters(cell).values()}
     for cell in structure.cells:
         # `bprop` runs after the call. An unchunked loss would need its whole table in both types.
-        if cell.has_bprop or (isinstance(cell, VocabCrossEntropy) and not cell.is_chunked):
+        is_unchunked_loss = isinstance(cell, VocabCrossEntropy) and not cell.is_chunked
+        if cell.has_bprop or is_unchunked_loss:
             kept.update(map(id, structure.blocks[id(cell)].parameters))
     own = {id(item): item for cell in structure.cells for item in get_own_parameters(cell).values()}
     marked = (item for key, item in own.items() if wants_half_storage(item) and key not in kept)
@@ -79,17 +80,18 @@ class UpcastBuffers:
     """The float32 memory of half-stored weights in graphs. All graphs share it, as each keeps its last operands."""
 
     def __init__(self) -> None:
-        self._buffers = dict[tuple[tuple[int, ...], int], Value]()
+        self._buffers: dict[tuple[tuple[int, ...], int], Value] = {}
 
     @contextmanager
     def binding(self, parameters: Sequence[Parameter], written: Sequence[bool]) -> Iterator[None]:
         """Upcast a graph's half-stored weights to fixed addresses. Those flagged `written` must not change."""
         weights = [*filter(has_half_storage, parameters)]
-        counts = Counter[tuple[int, ...]]()
+        counts: Counter[tuple[int, ...]] = Counter()
         memories = []
         for item in weights:
             counts[item.shape] += 1
-            if (key := (item.shape, counts[item.shape])) not in self._buffers:
+            key = item.shape, counts[item.shape]
+            if key not in self._buffers:
                 self._buffers[key] = allocate_like(item)
             upcast_into(view_tensor(get_storage(item)), self._buffers[key])
             memories.append(make_tensor(self._buffers[key]))

@@ -44,4 +44,5 @@ def insert_barriers(network: nn.Cell) -> None:
         barrier = Barrier()
         attribute = "cells_in_order" if isinstance(network, CellSequence) else "cell_list"
         cells = [cell for cell in getattr(network, attribute) if not isinstance(cell, Barrier)]
-        setattr(network, attribute, [item for cell in cells for item in (barrier, cell)][1:])
+        interleaved = [item for cell in cells for item in (barrier, cell)]
+        setattr(network, attribute, interleaved[1:])  # the first cell needs no barrier before it

@@ -31,10 +31,10 @@ class CellSequence(nn.Cell):  # type: ignore[misc]
 
 def is_chain(network: nn.Cell) -> bool:
     """Return whether the network is sequential."""
-    return isinstance(network, CellSequence | nn.SequentialCell) and type(network).construct in (
-        CellSequence.construct,
-        nn.SequentialCell.construct,
-    )
+    if not isinstance(network, CellSequence | nn.SequentialCell):
+        return False
+    # A subclass may override `construct`.
+    return type(network).construct in (CellSequence.construct, nn.SequentialCell.construct)
 
 
 def chain_of(program: Program, field: str) -> dict[str, nn.Cell]:
@@ -58,13 +58,16 @@ def note_repeats(container: nn.Cell, before: str | None = None) -> None:
     """
     names = list(get_children(container))
     distinct = container.name_cells()
-    if repeated := [name for name in names[: None if before is None else names.index(before)] if name not in distinct]:
+    if before is not None:
+        names = names[: names.index(before)]
+    if repeated := [name for name in names if name not in distinct]:
         vars(container)[REPEAT_MARK] = repeated[0]
 
 
 def find_noted_repeat(roots: Sequence[nn.Cell]) -> str:
     """Return the path of a repetition that `note_repeats` has found, or ""."""
-    cells = (pair for root in roots for pair in root.cells_and_names())
-    return next(
-        (f"{path}.{vars(cell)[REPEAT_MARK]}".lstrip(".") for path, cell in cells if REPEAT_MARK in vars(cell)), ""
-    )
+    for root in roots:
+        for path, cell in root.cells_and_names():
+            if REPEAT_MARK in vars(cell):
+                return f"{path}.{vars(cell)[REPEAT_MARK]}".lstrip(".")
+    return ""

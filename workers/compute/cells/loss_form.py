@@ -60,13 +60,20 @@ Measure = Callable[[Ids, int, float], Returned]
 def describe_returned(value: Any) -> Returned:
     """Summarize the return value of a loss that ran as Python."""
     values = [*value] if isinstance(value, tuple | list) else [value]
-    tensors = any(isinstance(item, Tensor) and item.size == 1 for item in values[1:])
-    has_scalars = tensors or any(isinstance(item, int | float) for item in values[1:])
+    has_scalar_tensors = any(isinstance(item, Tensor) and item.size == 1 for item in values[1:])
+    has_scalars = has_scalar_tensors or any(isinstance(item, int | float) for item in values[1:])
     second = values[1] if len(values) > 1 else None
-    return Returned(len(values), has_scalars, tensors, _read(values[0]), _read(second), isinstance(second, int))
+    return Returned(
+        len(values),
+        has_scalars,
+        has_scalar_tensors,
+        _read_scalar(values[0]),
+        _read_scalar(second),
+        isinstance(second, int),
+    )
 
 
-def _read(value: Any) -> float:
+def _read_scalar(value: Any) -> float:
     if isinstance(value, Tensor) and value.size == 1:
         return float(read_tensor(value.float()).item())
     return float(value) if isinstance(value, int | float) else math.nan
@@ -85,15 +92,15 @@ def settle_form(reader: LossReader, measure: Measure, sampling: Sampling) -> Los
     subject, _, name = reader.who.partition(" ")
     who = Reason.of(subject, name=name)
     batches = [sampling.ids(0, micro_batch) for micro_batch in range(min(MAX_BATCHES, sampling.occupied(0)))]
-    form = _try(partial(decide_form, measure, batches, who))
-    form = form or _try(partial(decide_fixed_form, measure, batches[0], who))
+    form = _try_deciding(partial(decide_form, measure, batches, who))
+    form = form or _try_deciding(partial(decide_fixed_form, measure, batches[0], who))
     if form is None:
         form = LossForm(False) if reader.has_outputs else LossForm(True, Reason.of("note_loss_untested", who=who))
     reader.reads_weight = form.is_weighted
     return form
 
 
-def _try(decide: Callable[[], LossForm]) -> LossForm | None:
+def _try_deciding(decide: Callable[[], LossForm]) -> LossForm | None:
     try:
         return decide()
     except ProgramError:
@@ -113,12 +120,15 @@ def decide_form(measure: Measure, batches: Sequence[Ids], who: Reason) -> LossFo
         return LossForm(is_weighted=False)
     is_additive = once.second != 0 and _is_close(twice.second, 2 * once.second)
     is_mean = once.first != 0 and _is_close(twice.first, once.first)
-    if is_additive and not is_mean and _is_count(once) and once.second > len(half):
+    is_sum_and_weight = is_additive and not is_mean
+    exceeds_sample_count = _is_count(once) and once.second > len(half)  # so it is no count of correct predictions
+    if is_sum_and_weight and exceeds_sample_count:
         return LossForm(is_weighted=True)
     varies = _varies_with_weights(partial(measure, half, 1), once)
-    if is_additive and not is_mean:
+    if is_sum_and_weight:
         return LossForm(True, Reason.of("note_loss_weight", who=who) if varies else NOTHING)
-    if once.is_literal and once.second == twice.second != 0 and not varies:
+    is_constant = once.is_literal and once.second == twice.second and not varies
+    if is_constant and once.second != 0:
         return LossForm(is_weighted=True)
     return _decide_by_growth(once, twice, who)
 
@@ -141,8 +151,8 @@ def _decide_by_growth(once: Returned, twice: Returned, who: Reason) -> LossForm:
     weighted = LossForm(True, Reason.of("note_loss_weight", who=who))
     if once.first == 0:  # all samples are masked, as pseudo-labels are at first
         return weighted
-    is_sum = not twice.first / once.first < SUM_GROWTH
-    if not is_sum:
+    is_mean = twice.first / once.first < SUM_GROWTH
+    if is_mean:
         return LossForm(False, Reason.of("note_loss_metric", who=who))
     if twice.second <= once.second:
         raise ProgramError(Reason.of("refused_loss_pair", who=who, second=f"{once.second:.4g}"))
@@ -155,7 +165,8 @@ def decide_fixed_form(measure: Measure, ids: Ids, who: Reason) -> LossForm:
     if not _is_pair(full, who):
         return LossForm(is_weighted=False)
     varies = _varies_with_weights(partial(measure, ids, 1), full)
-    if full.second < 1 or (varies and full.second == 1):
+    may_be_accuracy = full.second < 1 or (varies and full.second == 1)
+    if may_be_accuracy:
         raise ProgramError(Reason.of("refused_loss_pair", who=who, second=f"{full.second:.4g}"))
     return LossForm(True, Reason.of("note_loss_weight", who=who) if varies else NOTHING)
 
@@ -179,11 +190,11 @@ def _is_close(value: float, wanted: float) -> bool:
 
 def _varies_with_weights(measure: Callable[[float], Returned], usual: Returned) -> bool:
     """Return whether the second value depends on the weights. Raise ProgramError if it does so as a loss does."""
-    found: list[float] = [measure(NUDGES[0]).second]
-    if not math.isfinite(found[0]) or found[0] == usual.second:
+    values: list[float] = [measure(NUDGES[0]).second]
+    if not math.isfinite(values[0]) or values[0] == usual.second:
         return False
-    found += [measure(nudge).second for nudge in NUDGES[1:]]
-    if _is_continuous(found):
+    values += [measure(nudge).second for nudge in NUDGES[1:]]
+    if _is_continuous(values):
         raise ProgramError(Reason.of("refused_two_losses", weight=f"{usual.second:.4g}"))
     return True
 

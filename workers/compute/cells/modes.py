@@ -54,7 +54,9 @@ def settle_modes(roots: Sequence[nn.Cell]) -> list[str]:
     """
     network = roots[0]
     is_whole = _get_mode(network) is False
-    if not _is_left_over(network) or (_has_frozen_part(network) and not is_whole):
+    if not _is_left_over(network):
+        return []
+    if _has_frozen_part(network) and not is_whole:
         return []
     switched = [network, *(root for root in roots[1:] if _is_left_over(root) and not _has_frozen_part(root))]
     names = ", ".join(capture_modes(root).name_cells() for root in switched)
@@ -72,8 +74,8 @@ def _is_left_over(root: nn.Cell) -> bool:
     """Return whether all trainable cells are in evaluation mode, and no cell was put into training mode."""
     cells = [cell for _, cell in root.cells_and_names()]
     modes = set(map(_get_mode, cells))
-    learns = any(cell.trainable_params(recurse=False) for cell in cells if _get_mode(cell) is None)
-    return False in modes and True not in modes and not learns
+    has_unset_trainable = any(cell.trainable_params(recurse=False) for cell in cells if _get_mode(cell) is None)
+    return False in modes and True not in modes and not has_unset_trainable
 
 
 def _has_frozen_part(root: nn.Cell) -> bool:

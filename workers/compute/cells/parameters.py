@@ -78,9 +78,9 @@ def buffers(cells: Sequence[nn.Cell], program: Program) -> Iterator[Buffer]:
     for _, cell in (pair for part in cells for pair in part.cells_and_names()):
         if not cell.training or getattr(cell, "use_batch_statistics", None) is False:
             continue  # reducing frozen statistics could change them by rounding
-        for kept in ("moving_mean", "moving_variance"):
-            if isinstance(getattr(cell, kept, None), Parameter):
-                declared.setdefault(getattr(cell, kept).name, "mean")
+        for statistic in ("moving_mean", "moving_variance"):
+            if isinstance(getattr(cell, statistic, None), Parameter):
+                declared.setdefault(getattr(cell, statistic).name, "mean")
     for name in sorted(declared):
         if known[name].requires_grad:
             raise ProgramError(Reason.of("refused_buffer_trained", name=repr(name)))

@@ -42,13 +42,15 @@ class BoundaryCast(nn.Cell):  # type: ignore[misc]
 def add_boundary_casts(program: Program, precision: Precision) -> Program:
     """Wrap the top-level cells so that rounding is the same for every pipeline partition."""
     is_halved = precision.activations == "fp16"
-    if not is_halved and (precision.compute == "fp32" or not is_chain(program.network) or program.loss is None):
+    can_be_pipelined = is_chain(program.network) and program.loss is not None
+    needs_casts = is_halved or (precision.compute != "fp32" and can_be_pipelined)
+    if not needs_casts:
         return program
-    *cells, last = chain_of(program, "compress.activations").items()
-    made = {name: BoundaryCast(cell, is_halved=is_halved) for name, cell in cells}
-    network = CellSequence({**made, last[0]: last[1]})
-    if open_ones := program.network.get_inputs():
-        network.set_inputs(*open_ones)
+    *cells, (last_name, last_cell) = chain_of(program, "compress.activations").items()
+    wrapped = {name: BoundaryCast(cell, is_halved=is_halved) for name, cell in cells}
+    network = CellSequence({**wrapped, last_name: last_cell})
+    if dynamic_inputs := program.network.get_inputs():
+        network.set_inputs(*dynamic_inputs)
     return replace(program, network=network)
 
 

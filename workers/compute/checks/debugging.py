@@ -49,7 +49,7 @@ def _run_uncompiled(step: Step, batch: MicroBatch) -> None:
 def find_non_finite_cell(step: Step, batch: MicroBatch) -> str | None:
     """Return the path of the first cell of a graph whose output is not finite."""
     paths = {id(cell): path for root in step.model.network.roots for path, cell in root.cells_and_names()}
-    found = list[str]()
+    found: list[str] = []
     call = nn.Cell.__call__
 
     def watch(cell: nn.Cell, /, *args: Any, **kwargs: Any) -> Any:

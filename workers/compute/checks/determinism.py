@@ -131,7 +131,10 @@ def check_determinism(names: Sequence[str]) -> Iterator[Finding]:
             first, second = runs[name]()
         except Exception as error:  # noqa: BLE001 - an operator without a kernel is a finding
             is_absent = any(text in str(error) for text in UNSUPPORTED_ERRORS)
-            yield name, None if is_absent else False, NO_KERNEL if is_absent else f"failed: {first_line(error)}"
+            if is_absent:
+                yield name, None, NO_KERNEL
+            else:
+                yield name, False, f"failed: {first_line(error)}"
         else:
             yield name, first == second, "deterministic" if first == second else "nondeterministic: two runs differ"
 
@@ -152,9 +155,11 @@ def _measure_bandwidth() -> str:
         written = time.perf_counter()
         download(parameter)
         seconds.append((written - began, time.perf_counter() - written))
-    both, back = (min(each) for each in zip(*seconds, strict=True))
-    there = max(both - back, 1e-9)
-    return f"host to device {COPY_BYTES / there / 1e9:.1f} GB/s, device to host {COPY_BYTES / back / 1e9:.1f} GB/s"
+    round_trip, download_seconds = (min(each) for each in zip(*seconds, strict=True))
+    upload_seconds = max(round_trip - download_seconds, 1e-9)
+    upload_rate = COPY_BYTES / upload_seconds / 1e9
+    download_rate = COPY_BYTES / download_seconds / 1e9
+    return f"host to device {upload_rate:.1f} GB/s, device to host {download_rate:.1f} GB/s"
 
 
 def _check_arithmetic() -> Iterator[Finding]:

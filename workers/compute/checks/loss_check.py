@@ -84,8 +84,9 @@ class LossMeter:
         if not self._graphs.stage.is_first:
             dummy = make_dummy_tensor(self._graphs.stage.takes, len(step.sampling.ids(0, 0)))
             arrays[0] = np.concatenate([dummy[: len(ids)]] * repeats)
-        for item in model.weights if nudge else ():
-            self._state.arrays[item.name][...] = perturb(self._before[item.name], nudge)
+        if nudge:
+            for item in model.weights:
+                self._state.arrays[item.name][...] = perturb(self._before[item.name], nudge)
         model.transfer.flush()
         try:
             with model.network.isolating_samples(is_training=self._is_training), step.tp_group.alone():
@@ -101,8 +102,8 @@ def check_loss(step: Step, state: State) -> tuple[str, ...]:
     before = state.copy()
     ids = step.sampling.ids(0, 0)
     try:
-        notes = (_note_of_lengths(step),) if step.model.program.collate is not None else ()
-        is_single_loss = _loss(step, ids)[1] == len(ids)
+        notes = (_describe_varying_shapes(step),) if step.model.program.collate is not None else ()
+        is_single_loss = _compute_mean_loss(step, ids)[1] == len(ids)
         return (*notes, SUM if is_single_loss and _is_sum(step) else "")
     finally:
         state.write(before)
@@ -111,7 +112,7 @@ def check_loss(step: Step, state: State) -> tuple[str, ...]:
 
 def find_non_finite_buffers(step: Step, ids: Ids) -> set[str]:
     """Return the buffers that a training pass on these samples makes non-finite."""
-    found = set[str]()
+    found: set[str] = set()
 
     def note_buffer(name: str, value: Value) -> None:
         if name in step.model.buffers and not np.isfinite(to_host(value)).all():
@@ -126,28 +127,24 @@ def find_non_finite_buffers(step: Step, ids: Ids) -> set[str]:
     return found
 
 
-def _loss(step: Step, ids: Ids) -> tuple[float, float]:
+def _compute_mean_loss(step: Step, ids: Ids) -> tuple[float, float]:
     """Return the loss and its weight for some samples."""
     output = step.compute_loss(step.feed.fetch(ids, 0).arrays)
     return output.loss / output.weight if output.weight else 0.0, output.weight
 
 
-def _note_of_lengths(step: Step) -> str:
+def _describe_varying_shapes(step: Step) -> str:
     """Return a note if full batches of the first step have different shapes: MindSpore compiles for each shape."""
     if step.model.program.network.get_inputs():
         return ""
     sampling = step.sampling
-    whole = [
-        ids
-        for micro_batch in range(min(MAX_MICRO_BATCHES_CHECKED, sampling.shards))
-        if len(ids := sampling.ids(0, micro_batch)) == sampling.shard_batch
-    ]
-    batches = [step.feed.fetch(ids, 0).arrays for ids in whole]
+    first_ids = (sampling.ids(0, index) for index in range(min(MAX_MICRO_BATCHES_CHECKED, sampling.shards)))
+    batches = [step.feed.fetch(ids, 0).arrays for ids in first_ids if len(ids) == sampling.shard_batch]
     shapes = {tuple(array.shape for array in batch) for batch in batches}
     if len(shapes) < 2:
         return ""
-    count = len(batches[0]) - (step.model.program.loss is not None)
-    inputs = ", ".join(f"Tensor(shape={[None] * array.ndim}, dtype=ms.{array.dtype})" for array in batches[0][:count])
+    columns = batches[0] if step.model.program.loss is None else batches[0][:-1]  # the label is no network input
+    inputs = ", ".join(f"Tensor(shape={[None] * array.ndim}, dtype=ms.{array.dtype})" for array in columns)
     return Reason.of("heard_note_lengths", inputs=inputs)
 
 
@@ -156,12 +153,12 @@ def _is_sum(step: Step) -> bool:
 
     It compares an epoch's last, smaller batch, which is compiled already, with a full batch of the same samples.
     """
-    few = step.sampling.list_ids_of_each_size()[-1]
-    many = len(step.sampling.ids(0, 0))
-    if 2 * len(few) > many:
+    last_ids = step.sampling.list_ids_of_each_size()[-1]
+    full_size = len(step.sampling.ids(0, 0))
+    if 2 * len(last_ids) > full_size:
         return is_sum_by_name(step.model.program.loss)
-    small, large = (_loss(step, ids)[0] for ids in (few, np.resize(few, many)))
-    return small != 0 and large / small > 0.8 * many / len(few)
+    last_loss, full_loss = (_compute_mean_loss(step, ids)[0] for ids in (last_ids, np.resize(last_ids, full_size)))
+    return last_loss != 0 and full_loss / last_loss > 0.8 * full_size / len(last_ids)
 
 
 def is_sum_by_name(loss: object) -> bool:

@@ -42,12 +42,12 @@ def probe(step: Step, state: State, page: ActivityPage) -> tuple[dict[str, str],
     initial = state.weights_sha256()
     warm_up_evaluation(step, step.sampling.shard_batch)
     step.drop_metrics()
-    if changed := _changed(model, before):
+    if changed := _list_changed(model, before):
         raise ProgramError(Reason.of("refused_evaluation_changes", names=", ".join(changed)))
     # The first run compiles and may relocate parameters. The next two must be bitwise identical.
     _digest_micro_batch(step, page)
     executor.check_shared_generators()
-    refuse_undeclared(_changed(model, before))
+    refuse_undeclared(_list_changed(model, before))
     _compile_tail(step, page)
     state.write(before)
     first = _digest_micro_batch(step, page)
@@ -56,11 +56,11 @@ def probe(step: Step, state: State, page: ActivityPage) -> tuple[dict[str, str],
         raise ProgramError(Reason.of("refused_gradients"))
     if model.scaler is not None:  # an overflow would skip the update and its compilation
         np.nan_to_num(model.reduced, copy=False, posinf=0.0, neginf=0.0)
-    given = model.reduced.copy()
+    reduced = model.reduced.copy()
     step.apply()  # warmup run (see GraphExecutor)
     model.transfer.bind()
     state.write(before)
-    model.reduced[:] = given  # on_gradients may have overwritten it
+    model.reduced[:] = reduced  # on_gradients may have overwritten it
     step.apply()
     if detached := model.transfer.detached():
         raise ProgramError(Reason.of("refused_detached", names=", ".join(detached)))
@@ -68,7 +68,7 @@ def probe(step: Step, state: State, page: ActivityPage) -> tuple[dict[str, str],
     result = sha256_of(state.arrays)
     notes = _describe_changed_rates(model, before)
     state.write(before)
-    model.reduced[:] = given
+    model.reduced[:] = reduced
     step.apply()
     if sha256_of(state.arrays) != result:
         raise ProgramError(Reason.of("refused_update"))
@@ -127,7 +127,7 @@ def _digest_micro_batch(step: Step, page: ActivityPage) -> str:
     return total.hexdigest()
 
 
-def _changed(model: Model, before: dict[str, Array]) -> list[str]:
+def _list_changed(model: Model, before: dict[str, Array]) -> list[str]:
     model.transfer.bind()
     return [
         name for name, value in before.items() if not np.array_equal(value, model.transfer.read(name), equal_nan=True)

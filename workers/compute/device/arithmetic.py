@@ -81,9 +81,9 @@ def list_operands(dtype: np.dtype[Any]) -> tuple[Array, Array]:
     edges = [0, 1, normal - 1, normal, normal + 1, 3 * normal // 2, half_ulp, one, one + 1]
     edges += [infinity - 1, infinity, sign - 1]
     signed = np.array([*edges, *(edge | sign for edge in edges)], unsigned)
-    bits, flips = np.frombuffer(np.random.RandomState(0).bytes(2 * RANDOM_PAIRS * dtype.itemsize), unsigned).reshape(
-        2, -1
-    )
+    random_bytes = np.random.RandomState(0).bytes(2 * RANDOM_PAIRS * dtype.itemsize)
+    bits, flips = np.frombuffer(random_bytes, unsigned).reshape(2, -1)
+    # A similar magnitude: only the sign, the mantissa and the lowest three bits of the exponent may differ.
     near = bits ^ (flips & unsigned.type(sign | (8 * normal - 1)))
     left = np.concatenate([signed.repeat(len(signed)), bits])
     right = np.concatenate([np.tile(signed, len(signed)), near])

@@ -174,7 +174,9 @@ def upload(array: Array) -> DeviceArray:
 
 def _is_on_heap(array: Array) -> bool:
     """Return whether NumPy allocated an array's memory. Other memory may map a file or be shared."""
-    return _is_on_heap(array.base) if isinstance(array.base, np.ndarray) else array.flags.owndata
+    if isinstance(array.base, np.ndarray):
+        return _is_on_heap(array.base)
+    return array.flags.owndata
 
 
 def _copy_and_wait(tensor: Tensor, array: Array) -> None:
@@ -321,12 +323,12 @@ def _to_mindspore_type(dtype: np.dtype[Any]) -> Any:
 
 
 def _detach(tensor: Tensor) -> Tensor:
-    """Graph mode has no tape, and also runs on older MindSpore releases."""
+    """Return an alias outside the autograd tape. Graph mode needs none, and its MindSpore may be too old for one."""
     return tensor if is_graph_mode() else share_memory(tensor)
 
 
 def _get_tensor(value: Value) -> Tensor:
-    return (value if isinstance(value, DeviceArray) else upload(value)).tensor
+    return value.tensor if isinstance(value, DeviceArray) else upload(value).tensor
 
 
 def _allocate(shape: tuple[int, ...], dtype: Any) -> DeviceArray:

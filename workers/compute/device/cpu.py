@@ -26,14 +26,17 @@ def cpu_class(cpuinfo: str, machine: str) -> dict[str, str]:
     entries = [(name.strip(), value.strip()) for name, _, value in lines]
     first = dict(reversed(entries))
     flags = set(first.get("flags", "").split())
-    found = {
+    properties = {
         "device": f"CPU {first.get('model name') or machine}",
         "instructions": " ".join([machine, *(flag for flag in FLAGS if flag in flags)]),
     }
-    makers, parts = ([value for name, value in entries if name == wanted] for wanted in (MAKER, PART))
+    makers = [value for name, value in entries if name == MAKER]
+    parts = [value for name, value in entries if name == PART]
     kinds = sorted({f"{maker}/{part}" for maker, part in zip(makers, parts, strict=False)})
     features = set(first.get("Features", "").split())
-    return found | ({"cores": " ".join([*kinds, *(flag for flag in FEATURES if flag in features)])} if kinds else {})
+    if kinds:
+        properties["cores"] = " ".join([*kinds, *(flag for flag in FEATURES if flag in features)])
+    return properties
 
 
 def numeric_cpu(environ: Mapping[str, str] = os.environ) -> dict[str, str]:

@@ -16,8 +16,9 @@ RUNTIME = "libcudart.so.11.0"
 CUBLAS = "libcublas.so.11"
 CUDNN = "libcudnn.so.8"
 NVRTC = "libnvrtc.so.11.2"
+"""MindSpore's plugin for CUDA 11.6 links to this library."""
 NVRTC_11_1 = "libnvrtc.so.11.1"
-"""The plugin for CUDA 11.6 links to the first, and the plugin for 11.1 to the second."""
+"""The plugin for CUDA 11.1 links to this one instead."""
 TOOLKIT = (
     RUNTIME,
     CUBLAS,
@@ -90,7 +91,8 @@ def read_versions() -> dict[str, str]:
 
 
 def _is_missing(library: str) -> bool:
-    return not _can_load(library) and not (library == NVRTC and _can_load(NVRTC_11_1))
+    alternatives = (NVRTC, NVRTC_11_1) if library == NVRTC else (library,)
+    return not any(map(_can_load, alternatives))
 
 
 def _can_load(library: str) -> bool:

@@ -85,8 +85,8 @@ class Downloads:
 
     def __init__(self, stream: CopyStream) -> None:
         self._stream = stream
-        self._requested = deque[Copy]()
-        self._started = deque[Copy]()
+        self._requested: deque[Copy] = deque()
+        self._started: deque[Copy] = deque()
 
     def request(self, value: DeviceArray, into: Array, on_done: Callable[[], None] = lambda: None) -> None:
         """Schedule a copy of a value whose computation has been launched."""
@@ -113,8 +113,10 @@ def open_copy_stream() -> CopyStream:
     """Return this process's stream for downloads."""
     version = [int(number) for number in re.findall(r"\d+", read_cann_version(os.environ))]
     try:
-        if get_target() == "Ascend" and version >= MIN_CANN_FOR_STREAMS and delivers_values(stream := SideStream()):
-            return stream
+        if get_target() == "Ascend" and version >= MIN_CANN_FOR_STREAMS:
+            stream = SideStream()
+            if delivers_values(stream):
+                return stream
     except (AttributeError, RuntimeError, TypeError):
         log.warning("asynchronous copies failed, so gradient downloads will block", exc_info=True)
     return CopyStream()

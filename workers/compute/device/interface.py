@@ -85,7 +85,10 @@ class Accelerator(Device):
         """See Device.configure."""
         versions = self.enable_determinism()
         set_thread_count(threads)
-        return {"device": self.read_name(), **versions, **({THREAD_POOL: self.kind.upper()} if pins_threads else {})}
+        entries = {"device": self.read_name(), **versions}
+        if pins_threads:
+            entries[THREAD_POOL] = self.kind.upper()
+        return entries
 
     def read_name(self) -> str:
         """See Device.read_name."""

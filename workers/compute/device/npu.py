@@ -48,7 +48,8 @@ class Ascend(Accelerator):
         """See Device.find_faults."""
         if not ms.device_context.ascend.is_available():
             return [Reason.of("device_no_ascend_plugin", why=read_plugin_error("ascend"))]
-        return [Reason.of("device_no_cann_compiler", why=fault)] if (fault := compiler_fault()) else []
+        fault = compiler_fault()
+        return [Reason.of("device_no_cann_compiler", why=fault)] if fault else []
 
 
 def compiler_fault(module: str = "te") -> str:

@@ -74,7 +74,7 @@ class ZeroCopyTransfer:
     def __init__(self, parameters: Mapping[str, Parameter], keys: Sequence[Parameter]) -> None:
         self._parameters = parameters
         self._keys = keys
-        self.views = dict[str, Array]()
+        self.views: dict[str, Array] = {}
         self.bind()
 
     def read(self, name: str) -> Array:
@@ -98,17 +98,17 @@ class ZeroCopyTransfer:
         """See Transfer.bind."""
         for name, parameter in self._parameters.items():
             self.views[name] = parameter.asnumpy()
-        self._drawn = [key.asnumpy() for key in self._keys]
+        self._key_views = [key.asnumpy() for key in self._keys]
 
     def detached(self) -> list[str]:
         """See Transfer.detached."""
         pairs = [(item, self.views[name]) for name, item in self._parameters.items()]
-        pairs += zip(self._keys, self._drawn, strict=True)
+        pairs += zip(self._keys, self._key_views, strict=True)
         return [item.name for item, view in pairs if item.asnumpy().ctypes.data != view.ctypes.data]
 
     def draw(self, keys: Sequence[np.int32]) -> None:
         """See Transfer.draw."""
-        for view, key in zip(self._drawn, keys, strict=True):
+        for view, key in zip(self._key_views, keys, strict=True):
             view[...] = key
 
     def inputs(self, arrays: Sequence[Array]) -> Inputs:
@@ -116,8 +116,9 @@ class ZeroCopyTransfer:
         tensors = [wrap_array(array) for array in arrays]
 
         def scale(factor: np.float32) -> Sequence[Tensor]:
-            for array in arrays if factor != 1 else ():
-                array[...] *= factor
+            if factor != 1:
+                for array in arrays:
+                    array[...] *= factor
             return tensors
 
         return scale
@@ -132,7 +133,7 @@ class HostCopies(LazyArrays):
 
     def __init__(self, parameters: Mapping[str, Parameter]) -> None:
         self._parameters = parameters
-        self._lent = dict[str, Array]()
+        self._lent: dict[str, Array] = {}
 
     def __getitem__(self, name: str) -> Array:
         return self._lent.setdefault(name, self.read(name))
@@ -168,7 +169,7 @@ class CopyTransfer:
         self.views = HostCopies(parameters)
         self._parameters = parameters
         self._keys = keys
-        self._staging = dict[str, Array]()
+        self._staging: dict[str, Array] = {}
         """Host memory for `exchanging`. It is kept, because new pages would fault in every step."""
 
     def read(self, name: str) -> Array:
@@ -242,4 +243,6 @@ def configure_transfer() -> None:
 def create_transfer(parameters: Mapping[str, Parameter], keys: Sequence[Parameter]) -> Transfer:
     """Return the transfer for a program's parameters and RNG keys."""
     select_transfer_mode()
-    return (CopyTransfer if LINK.is_copying else ZeroCopyTransfer)(parameters, keys)
+    if LINK.is_copying:
+        return CopyTransfer(parameters, keys)
+    return ZeroCopyTransfer(parameters, keys)

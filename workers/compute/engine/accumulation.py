@@ -67,9 +67,9 @@ class GradientAccumulator:
         """The buffers in which the sums of the subtrees form."""
         self.on_ready: Callable[[str], None] = lambda name: None
         """Called when a slot has got its last micro-batch."""
-        self._diverted = dict[str, Callable[[int, str, Array], None]]()
+        self._diverted: dict[str, Callable[[int, str, Array], None]] = {}
         self.digested: Collection[str] = ()
-        self.digests = Counter[str]()
+        self.digests: Counter[str] = Counter()
         """For each slot in `digested`, a digest of what the all-reduce gets."""
 
     def divert(self, names: Collection[str], consume: Callable[[int, str, Array], None]) -> None:
@@ -80,7 +80,8 @@ class GradientAccumulator:
     def push(self, micro_batch: int, name: str, value: Value) -> None:
         """Accumulate a slot's next micro-batch."""
         if name in self._diverted:
-            self._diverted[name](micro_batch, name, array := to_host(value))
+            array = to_host(value)
+            self._diverted[name](micro_batch, name, array)
             if name in self.digested:
                 self.digests[name] ^= digest_array(array.astype(np.float32, copy=False), f"{name} {micro_batch}")
             return
@@ -92,21 +93,27 @@ class GradientAccumulator:
         """Push a slot's next micro-batch on its stack. If a merge is due, add it directly to the top."""
         slot = self._pool.slots[name]
         depth = self._depths[name]
-        merges = merges_after(node := next(node for node in self._nodes if micro_batch < node[1]), micro_batch)
+        node = next(node for node in self._nodes if micro_batch < node[1])
+        merges = merges_after(node, micro_batch)
         self._depths[name] = depth + 1 - merges
         if merges == 0 and depth == len(self._stack):
             self._stack.append(self._pool.take())
         write = _add_down if merges else _copy_to
-        tops = [slot.view(flat) for flat in self._stack[depth - merges : depth + (not merges)]]
-        if micro_batch < node[1] - 1 or name not in self.digested:
+        buffers = self._stack[depth - merges : depth] if merges else self._stack[depth : depth + 1]
+        tops = [slot.view(flat) for flat in buffers]
+        completes_subtree = micro_batch >= node[1] - 1
+        if not completes_subtree or name not in self.digested:
             write(slot.kind, tops, value)
             return
         # A subtree's sum is hashed piece by piece as it forms, because reading it from memory again takes longer.
         digest = start_digest(f"{name} {node[0]}")
-        source = (value if value.shape == slot.shape else np.broadcast_to(value, slot.shape)).reshape(-1)
+        if value.shape != slot.shape:
+            value = np.broadcast_to(value, slot.shape)
+        source = value.reshape(-1)
         tops = [top.reshape(-1) for top in tops]
         for begin in range(0, source.size, CHUNK):
-            write(slot.kind, pieces := [top[begin : begin + CHUNK] for top in tops], source[begin : begin + CHUNK])
+            pieces = [top[begin : begin + CHUNK] for top in tops]
+            write(slot.kind, pieces, source[begin : begin + CHUNK])
             digest.update(pieces[0].data)
         self.digests[name] ^= digest.intdigest()
 

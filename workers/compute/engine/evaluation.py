@@ -6,6 +6,7 @@ order.
 
 import hashlib
 import logging
+import math
 from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
@@ -26,11 +27,11 @@ log = logging.getLogger(__name__)
 
 def warm_up_evaluation(step: Step, batch: int) -> None:
     """Evaluate one batch of each size and discard the results, to compile and to surface errors before training."""
-    wanted = step.model.program.evaluate
-    if wanted is not None:
-        feed = Feed(wanted.dataset, step.model.program, 0, training=False)
+    evaluation = step.model.program.evaluate
+    if evaluation is not None:
+        feed = Feed(evaluation.dataset, step.model.program, 0, training=False)
         for number in sorted({0, _count_batches(feed, batch) - 1}):
-            _one_batch(step, wanted, feed, number, batch)
+            _evaluate_batch(step, evaluation, feed, number, batch)
 
 
 def batches_of_each_size(program: Program, batch: int) -> Iterator[Sequence[Array]]:
@@ -38,54 +39,58 @@ def batches_of_each_size(program: Program, batch: int) -> Iterator[Sequence[Arra
     if program.evaluate is not None:
         feed = Feed(program.evaluate.dataset, program, 0, training=False)
         for number in sorted({0, _count_batches(feed, batch) - 1}):
-            ids = _ids(feed, number, batch)
-            yield feed.fetch(_fill(ids, batch) if _needs_filling(program, feed, ids, batch) else ids, 0).arrays
+            ids = _list_ids(feed, number, batch)
+            if _needs_filling(program, feed, ids, batch):
+                ids = _fill(ids, batch)
+            yield feed.fetch(ids, 0).arrays
 
 
 def evaluate(step: Step, micro_batch_count: int, batch: int, mine: tuple[int, int]) -> tuple[MicroBatchRecord, ...]:
     """Evaluate this rank's logical workers; each record's metrics are (sum, weight) by name."""
-    wanted = step.model.program.evaluate
-    if wanted is None:
+    evaluation = step.model.program.evaluate
+    if evaluation is None:
         return ()
-    feed = Feed(wanted.dataset, step.model.program, 0, training=False)
+    feed = Feed(evaluation.dataset, step.model.program, 0, training=False)
     assigned = split_evenly(_count_batches(feed, batch), micro_batch_count)
     records = []
     for micro_batch in range(*mine):
-        sums = [0.0] * _count_sums(wanted)
+        sums = [0.0] * _count_sums(evaluation)
         samples = 0
         for number in range(*assigned[micro_batch]):
-            values, used = _one_batch(step, wanted, feed, number, batch)
+            values, used = _evaluate_batch(step, evaluation, feed, number, batch)
             sums = [total + value for total, value in zip(sums, values, strict=True)]
             samples += used
         if samples:
-            weight = sums.pop() if wanted.sums is None else float(samples)
-            metrics = {name: (value, weight) for name, value in zip(wanted.names, sums, strict=True)}
+            weight = sums.pop() if evaluation.sums is None else float(samples)
+            metrics = {name: (value, weight) for name, value in zip(evaluation.names, sums, strict=True)}
             digest = hashlib.sha256(f"evaluation|{micro_batch}".encode()).digest()
             records.append(MicroBatchRecord(micro_batch, samples, 0.0, 0.0, digest, metrics))
     return tuple(records)
 
 
 def _count_batches(feed: Feed, batch: int) -> int:
-    return -(-feed.length // batch)
+    return math.ceil(feed.length / batch)
 
 
-def _one_batch(step: Step, wanted: Evaluation, feed: Feed, number: int, batch: int) -> tuple[tuple[float, ...], int]:
+def _evaluate_batch(
+    step: Step, evaluation: Evaluation, feed: Feed, number: int, batch: int
+) -> tuple[tuple[float, ...], int]:
     """Return a batch's sums and its number of samples."""
 
     def compute_sums(ids: Ids) -> Array:
         values = step.evaluate(feed.fetch(ids, 0).arrays, number)
         if values is None:
-            values = (0.0,) * _count_sums(wanted)
-        check_sums(wanted, values)
+            values = (0.0,) * _count_sums(evaluation)
+        check_sums(evaluation, values)
         return np.array(values, np.float64)
 
-    ids = _ids(feed, number, batch)
+    ids = _list_ids(feed, number, batch)
     if not _needs_filling(step.model.program, feed, ids, batch):
         return tuple(compute_sums(ids).tolist()), len(ids)
     sums = _sum_filled_batch(compute_sums, ids, batch)
     if sums is None:
         log.warning("the evaluation omits its last %d samples: its sums are not additive over samples", len(ids))
-        return (0.0,) * _count_sums(wanted), 0
+        return (0.0,) * _count_sums(evaluation), 0
     return tuple(sums.tolist()), len(ids)
 
 
@@ -113,16 +118,16 @@ def _sum_filled_batch(compute_sums: Callable[[Ids], Array], ids: Ids, batch: int
     return filled - filler * (batch - len(ids)) if is_additive else None
 
 
-def check_sums(wanted: Evaluation, values: Sequence[float]) -> None:
+def check_sums(evaluation: Evaluation, values: Sequence[float]) -> None:
     """Raise ProgramError unless there is one sum for each metric."""
-    if len(values) != _count_sums(wanted):
-        raise ProgramError(Reason.of("refused_sums", count=len(values), names=str(wanted.names)))
+    if len(values) != _count_sums(evaluation):
+        raise ProgramError(Reason.of("refused_sums", count=len(values), names=str(evaluation.names)))
 
 
-def _count_sums(wanted: Evaluation) -> int:
+def _count_sums(evaluation: Evaluation) -> int:
     """Return the number of values per batch. The program's own loss has a sum and a weight."""
-    return 2 if wanted.sums is None else len(wanted.names)
+    return 2 if evaluation.sums is None else len(evaluation.names)
 
 
-def _ids(feed: Feed, number: int, batch: int) -> Ids:
+def _list_ids(feed: Feed, number: int, batch: int) -> Ids:
     return np.arange(number * batch, min((number + 1) * batch, feed.length), dtype=np.int64)

@@ -60,18 +60,18 @@ class Model:
         self.scale = update.scale
         self._held = {item.name: item for item in held}
         self._zeros = zeros
-        asked = resolve_loss_scale(precision.loss_scale, precision.compute)
-        self.scaler = None if asked == 1.0 else LossScale(asked)
+        requested_scale = resolve_loss_scale(precision.loss_scale, precision.compute)
+        self.scaler = None if requested_scale == 1.0 else LossScale(requested_scale)
         """Muster's loss scale, applied in addition to the optimizer's own `scale`."""
         is_scaled = self.scaler is not None or self.scale != 1.0
-        self.scales_mean = asked != 0.0 and (is_scaled or precision.compute == "fp16")
+        self.scales_mean = requested_scale != 0.0 and (is_scaled or precision.compute == "fp16")
         """Whether the loss scale is fixed. It then applies to a micro-batch's mean loss during the backward pass."""
         needs_scaling = is_scaled or self.scales_mean
         self.scaling = make_scaling(self.scale, self.scaler, scales_mean=self.scales_mean) if needs_scaling else None
         self._min_scale = MIN_SCALE
         self.settings = dict(update.settings)
         if self.scaler is not None and not self.scaler.follows:
-            self.settings[LOSS_SCALE_KEY] = Setting(np.array([asked, 0], np.float32), is_constant=True)
+            self.settings[LOSS_SCALE_KEY] = Setting(np.array([requested_scale, 0], np.float32), is_constant=True)
         self.buffers = {
             item.parameter.name: item.kind
             for item in buffers(network.roots, self.program)
@@ -88,9 +88,9 @@ class Model:
         copies = {name for item in tied for name, _ in item.copies}
         self.gradient_slots = {slot for item in self.weights for slot in uses[item.name]} - copies
         """The names of the gradient slots that do not depend on the layout."""
-        gradient = GRADIENTS[precision.gradients]
+        gradient_kind = GRADIENTS[precision.gradients]
         self.layout = lay_out(
-            [(name, gradient, tuple(item.shape)) for item in self.weights for name in uses[item.name]]
+            [(name, gradient_kind, tuple(item.shape)) for item in self.weights for name in uses[item.name]]
             + [(name, kind, tuple(self._held[name].shape)) for name, kind in self.buffers.items()]
         )
         self.slots = {slot.name: slot for slot in self.layout.slots}
@@ -111,7 +111,8 @@ class Model:
         self.read_learning_rate = create_rate_reader(update, self.parameters, self.transfer)
         self.device_kinds = find_device_kinds(self.layout) if LINK.is_copying else frozenset[Kind]()
         """The reductions whose micro-batches are accumulated on the device."""
-        if LINK.is_copying and self.weights and gradient not in self.device_kinds:
+        accumulates_on_host = LINK.is_copying and gradient_kind not in self.device_kinds
+        if accumulates_on_host and self.weights:
             self.notes += (Reason.of("heard_host_accumulation"),)
         self._gradients = self.transfer.inputs([self.gradients[item.name] for item in update.updated])
 
@@ -140,8 +141,8 @@ class Model:
 
     def has_overflowing_buffer(self) -> bool:
         """Return whether the reduced step would make a finite buffer, such as a moving variance, non-finite."""
-        wrong = (slot.name for slot in self.layout.buffers if not np.isfinite(slot.cut(self.reduced)).all())
-        return any(np.isfinite(self.transfer.read(name)).all() for name in wrong)
+        non_finite = (slot.name for slot in self.layout.buffers if not np.isfinite(slot.cut(self.reduced)).all())
+        return any(np.isfinite(self.transfer.read(name)).all() for name in non_finite)
 
     def metrics(self) -> dict[str, float]:
         """Return the built-in metrics."""

@@ -78,7 +78,8 @@ class Network:
         """Turn off dropout and batch statistics within the context, so that a sample's loss depends on it alone."""
         for root in self.roots:
             for _, cell in root.cells_and_names():
-                if not is_training or isinstance(cell, HashDropout | nn.Dropout) or hasattr(cell, "moving_mean"):
+                is_dropout_or_batch_norm = isinstance(cell, HashDropout | nn.Dropout) or hasattr(cell, "moving_mean")
+                if not is_training or is_dropout_or_batch_norm:
                     cell.add_flags(training=False)
         try:
             yield

@@ -27,7 +27,7 @@ def notes_of(program: Program, parts: Sequence[nn.Cell], weights: Sequence[Param
 
 def describe_fallbacks(reasons: Mapping[str, Reason]) -> list[str]:
     """Return one note for each reason why blocks run as Python. `reasons` is keyed by block."""
-    blocks = dict[Reason, list[str]]()
+    blocks: dict[Reason, list[str]] = {}
     for path, reason in reasons.items():
         blocks.setdefault(reason, []).append(path)
     return [Reason.of("heard_note_python", blocks=abridge(paths), reason=reason) for reason, paths in blocks.items()]

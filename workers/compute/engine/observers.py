@@ -67,8 +67,8 @@ class TracingExecutor(ExecutorWrapper):
 
     def __init__(self, step: Step, *, flips: bool = False) -> None:
         super().__init__(step)
-        self.entries = list[int]()
-        self._gradients = list[int]()
+        self.entries: list[int] = []
+        self._gradients: list[int] = []
         self._flips = flips
 
     @contextmanager
@@ -84,7 +84,8 @@ class TracingExecutor(ExecutorWrapper):
     def forward(self, batch: MicroBatch, run: int, received: Array | None) -> Array | None:
         """See Executor.forward."""
         self._note([*batch.arrays, received], True)
-        self._note([output := super().forward(batch, run, received)], False)
+        output = super().forward(batch, run, received)
+        self._note([output], False)
         return output
 
     def backward(self, batch: MicroBatch, run: int, received: Array | None) -> BackwardResult:
@@ -97,12 +98,14 @@ class TracingExecutor(ExecutorWrapper):
 
     def _note(self, arrays: Sequence[Array | None], is_received: bool) -> None:
         digests = (digest_array(array, str(index)) for index, array in enumerate(arrays) if array is not None)
-        self.entries.append(add_digests(digests) & ~1 | is_received)
+        self.entries.append((add_digests(digests) & ~1) | is_received)  # the lowest bit marks a received value
 
     def _take_gradient(self, batch: MicroBatch, slot: str, value: Value) -> None:
         """Hash a gradient before it is accumulated, since a sum can round a small error away."""
         data = np.ascontiguousarray(to_host(value)).reshape(-1).view(np.uint8)
-        self._gradients.append(digest_array(np.append(data[:1] ^ 1, data[1:]) if self._flips else data, slot))
+        if self._flips:
+            data = np.append(data[:1] ^ 1, data[1:])
+        self._gradients.append(digest_array(data, slot))
         batch.accumulate(slot, value)
 
 
@@ -111,8 +114,8 @@ class MeasuringExecutor(ExecutorWrapper):
 
     def __init__(self, step: Step) -> None:
         super().__init__(step)
-        self.squares = dict[str, float]()
-        self.non_finite = dict[int, str]()
+        self.squares: dict[str, float] = {}
+        self.non_finite: dict[int, str] = {}
 
     def note_reseed(self, position: Sequence[int], keys: Mapping[Hashing, int], seed: int) -> None:
         """See PassObserver.note_reseed."""

@@ -42,7 +42,7 @@ class SideEffectGuard:
         self._constants = constants
         self._transfer = transfer
         self._cells = cells
-        self._inspections = dict[int, Inspection]()
+        self._inspections: dict[int, Inspection] = {}
 
     @contextmanager
     def watch(self, graph: nn.Cell) -> Iterator[None]:
@@ -75,7 +75,9 @@ def take_snapshot(value: Value) -> Snapshot:
 
 def has_changed(value: Value, snapshot: Snapshot) -> bool:
     """Return whether a value differs from a snapshot."""
-    return digest_arrays([value]) != snapshot if isinstance(snapshot, bytes) else not are_equal(value, snapshot)
+    if isinstance(snapshot, bytes):
+        return digest_arrays([value]) != snapshot
+    return not are_equal(value, snapshot)
 
 
 def refuse_undeclared(changed: Sequence[str]) -> None:

@@ -139,9 +139,10 @@ class Step:
         self.clock = Clock()
         self.last_batch: Sequence[Array] = ()
         """Kept for error messages."""
-        self.update_metrics = dict[str, float]()
+        self.update_metrics: dict[str, float] = {}
         """The learning rate and gradient norm of the latest update, where known."""
         self.digests_sums = False
+        """Whether `compute` hashes the partial sums, which are this rank's part of the step's fingerprint."""
         self._stages = model.mesh.virtual_stages
         self._last_stage = model.mesh.stage_count - 1
         self._pace = pace / len(self._stages)
@@ -163,12 +164,14 @@ class Step:
         This overwrites `model.reduced`. `on_begin` receives the accumulator before the first micro-batch.
         """
         self.loader.begin_step(range(*micro_batches))
-        if (step + 1) % DATA_CHECK_STEPS == 0 or step + 1 == self._hooks.steps:
+        is_last_step = step + 1 == self._hooks.steps
+        if is_last_step or (step + 1) % DATA_CHECK_STEPS == 0:
             page.enter(Activity.FETCH, step)
             self.verify_data()
         sums = self._create_accumulator(step, micro_batches)
         on_begin(sums)
-        return self._accumulate(step, micro_batches, sums, partial(self._load, step, sums, page, self._fetch), poll)
+        load = partial(self._load, step, sums, page, self._fetch)
+        return self._accumulate(step, micro_batches, sums, load, poll)
 
     def recompute(
         self,
@@ -315,8 +318,10 @@ class Step:
 
     def apply(self, step: int = 0, stats: UpdateStats | None = None) -> None:
         """Apply the reduced buffers and gradients. `stats` covers all partitions, and defaults to this rank's."""
-        self.note_update(stats := stats or self.measure_update())
-        if (factor := self._find_factor(stats.squares)) is None:
+        stats = stats or self.measure_update()
+        self.note_update(stats)
+        factor = self._find_factor(stats.squares)
+        if factor is None:  # an overflow
             return
         for slot in self.model.layout.buffers:
             view = self.model.views[slot.name]
@@ -340,11 +345,10 @@ class Step:
             model.update_loss_scale(overflows=True)
             self.update_metrics = {}
             return None
-        by = compute_clip_factor(squares, model.program.clip_norm, model.loss_scale) * np.float32(
-            model.scale / model.loss_scale
-        )
+        clip_factor = compute_clip_factor(squares, model.program.clip_norm, model.loss_scale)
+        factor = clip_factor * np.float32(model.scale / model.loss_scale)
         model.update_loss_scale(overflows=False)
-        return by
+        return factor
 
     def _create_accumulator(self, step: int, micro_batches: tuple[int, int]) -> GradientAccumulator:
         nodes = cover(self.sampling.occupied(step), *micro_batches)
@@ -360,7 +364,7 @@ class Step:
     ) -> Iterator[MicroBatchRecord]:
         """Run the pipeline schedule, and yield one record per micro-batch. Only the last stage's have the loss."""
         mesh = self.model.mesh
-        in_flight = dict[tuple[int, int], MicroBatch]()
+        in_flight: dict[tuple[int, int], MicroBatch] = {}
         schedule = mesh.layout.schedule if mesh.layout.stages > 1 else "1f1b"
         for each in schedule_passes(schedule, mesh.layout.stages, mesh.stage, micro_batches):
             is_last = self._stages[each.run] == self._last_stage
@@ -371,12 +375,13 @@ class Step:
                     self.drop_metrics()  # the last stage reads the same samples
                 case Backward(micro_batch, run):
                     poll()
-                    batch = (
-                        self._forward(load(micro_batch, run), run, 0.0)
-                        if is_last
-                        else in_flight.pop((micro_batch, run))
-                    )
-                    result = self._backward(batch, run, 1.0 if is_last else 1 - FORWARD)
+                    if is_last:  # the last stage runs its forward pass right before the backward pass
+                        batch = self._forward(load(micro_batch, run), run, pace=0.0)
+                        pace = 1.0
+                    else:
+                        batch = in_flight.pop((micro_batch, run))
+                        pace = 1 - FORWARD
+                    result = self._backward(batch, run, pace)
                     if run == len(self._stages) - 1:
                         self.clock.micro_batch_count += 1
                         yield self._make_record(batch, result)
@@ -473,7 +478,7 @@ class Step:
         if count_tokens is None or self._stages[-1] != self._last_stage:
             return None
         count: object = count_tokens(*batch.arrays)
-        if not (isinstance(count, Real) and float(count).is_integer() and float(count) >= 0):
+        if not isinstance(count, Real) or not float(count).is_integer() or float(count) < 0:
             raise ProgramError(Reason.of("token_count", value=repr(count)[:60]))
         return int(float(count))
 
@@ -489,9 +494,9 @@ def all_gather_weights(
     def buffers(place: int) -> list[memoryview]:
         return [as_bytes(weights[name]) for name in weight_shards[place]]
 
-    mine = ranks.index(group.rank)
-    incoming = {rank: buffers(place) for place, rank in enumerate(ranks) if place != mine}
-    received = group.exchange(dict.fromkeys(incoming, Outgoing(b"", buffers(mine))), incoming)
+    own_place = ranks.index(group.rank)
+    incoming = {rank: buffers(place) for place, rank in enumerate(ranks) if place != own_place}
+    received = group.exchange(dict.fromkeys(incoming, Outgoing(b"", buffers(own_place))), incoming)
     for rank, arrival in received.items():
         copy_received(arrival, incoming[rank])
     group.confirm()

@@ -88,10 +88,10 @@ def _require_frozen_gradients(model: Model, unsharded: UnshardedNetwork) -> list
     if model.mesh.layout.tensor == 1:
         return []
     names = unsharded.find_unevenly_frozen(model.update.trained) - model.buffers.keys()
-    found = [item for item in model.network.list_parameters() if item.name in names and item.is_floating_point()]
-    for item in found:
+    frozen = [item for item in model.network.list_parameters() if item.name in names and item.is_floating_point()]
+    for item in frozen:
         item.requires_grad = True
-    return found
+    return frozen
 
 
 def _make_graphs(model: Model, stage: Stage, cells: nn.Cell, differentiated: Sequence[Parameter]) -> StageGraphs:
@@ -103,7 +103,8 @@ def _make_graphs(model: Model, stage: Stage, cells: nn.Cell, differentiated: Seq
     if stage.is_last:
         forward = None
         evaluation = Evaluate(program, readers[False])
-        gradient = (Gradient if stage.is_first else LastStage)(program, weights, readers[True], model.scaling)
+        gradient_class = Gradient if stage.is_first else LastStage
+        gradient = gradient_class(program, weights, readers[True], model.scaling)
     else:
         forward = StageForward(cells).set_train()
         evaluation = StageForward(cells)
@@ -113,7 +114,7 @@ def _make_graphs(model: Model, stage: Stage, cells: nn.Cell, differentiated: Seq
 
 def _fetch_each_size(program: Program, feed: Feed, sampling: Sampling) -> Iterator[Sequence[Array]]:
     """Yield one batch of each size that a training or an evaluation has."""
-    known = set[int]()
+    known: set[int] = set()
     training = (feed.fetch(ids, 0).arrays for ids in sampling.list_ids_of_each_size())
     for arrays in (*training, *batches_of_each_size(program, sampling.shard_batch)):
         if len(arrays[0]) not in known:

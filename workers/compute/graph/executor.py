@@ -68,8 +68,8 @@ class GraphExecutor:
         """After the startup probe, the order in which graphs are compiled depends on the rank."""
         constants = {item.name: key for key, item in model.parameters.items() if key not in model.buffers}
         self._guard = SideEffectGuard(constants, model.transfer, model.network.roots)
-        self._inputs = dict[object, Sequence[Array]]()
-        self._compiled = set[tuple[object, ...]]()
+        self._inputs: dict[object, Sequence[Array]] = {}
+        self._compiled: set[tuple[object, ...]] = set()
 
     def needs_samples(self, run: int) -> bool:
         """See Executor.needs_samples."""
@@ -91,9 +91,10 @@ class GraphExecutor:
         model = self.model
         inputs = self._inputs.pop((run, batch.key))
         if not graphs.stage.is_last:
-            inputs = (*inputs, make_dummy_tensor(graphs.stage.gives, batch.samples) if received is None else received)
+            output_gradient = make_dummy_tensor(graphs.stage.gives, batch.samples) if received is None else received
+            inputs = (*inputs, output_gradient)
         with model.restoring_buffers() as before:
-            (loss, weight), gradients, *of_inputs = self._run_training(graphs.gradient, inputs, batch)
+            (loss, weight), gradients, *input_gradients = self._run_training(graphs.gradient, inputs, batch)
             batch.on_launched()
             for name, value in model.read_buffer_updates(graphs.parameters, before, batch.samples):
                 batch.accumulate(name, value)
@@ -101,7 +102,7 @@ class GraphExecutor:
         for parameter, gradient in zip(graphs.weights, gradients, strict=True):
             if parameter.name in model.slots:
                 batch.accumulate(parameter.name, restore_scale(view_tensor(gradient), divisor))
-        boundary = None if graphs.stage.is_first else read_tensor(of_inputs[0][0])
+        boundary = None if graphs.stage.is_first else read_tensor(input_gradients[0][0])
         if not graphs.stage.is_last:
             return BackwardResult(boundary)
         total = float(read_tensor(loss)) * divisor / model.loss_scale
@@ -115,7 +116,8 @@ class GraphExecutor:
             outputs = self._run(graphs.evaluation, _select_inputs(graphs.stage, batch, received))
         if not graphs.stage.is_last:
             return read_tensor(outputs)
-        return np.array([float(read_tensor(item)) for item in (outputs if isinstance(outputs, tuple) else (outputs,))])
+        sums = outputs if isinstance(outputs, tuple) else (outputs,)
+        return np.array([float(read_tensor(item)) for item in sums])
 
     def discard(self) -> None:
         """See Executor.discard."""
@@ -142,7 +144,9 @@ class GraphExecutor:
             proto = update.graph.get_func_graph_proto()
             graph_checks.refuse_random(what, proto + graph_checks.serialize_subgraphs(update.graph, proto))
             graph_checks.refuse_hidden(what, proto, known | {item.name for item in update.scratch})
-        for graphs in self.stages if model.program.evaluate is not None else ():
+        if model.program.evaluate is None:
+            return
+        for graphs in self.stages:
             graph_checks.refuse_hidden(Reason.of("who_evaluation"), graphs.evaluation.get_func_graph_proto(), known)
 
     def _run_training(self, graph: nn.Cell, arrays: Sequence[Array], batch: MicroBatch) -> Any:
@@ -163,16 +167,19 @@ class GraphExecutor:
         self.model.reseed(*batch.key)
         if self.is_probed:  # the compiler turns draws from the global generators into constants
             seed_sample(batch.key[0], *(size for array in arrays for size in array.shape))
-        check = refuse_constant_noise() if self.load * self._tp_group.load < 1 else nullcontext()
-        # Peers may have compiled already and would not take part.
+        is_partitioned = self.load * self._tp_group.load < 1
+        check = refuse_constant_noise() if is_partitioned else nullcontext()
+        # Peers may have compiled already, and would not join the all-reduces of this run.
         with self.model.restoring_buffers(), check, self._tp_group.alone():
             self._run(graph, arrays)
             self.model.transfer.bind()  # the first run may have moved the parameters
 
     def _run(self, graph: nn.Cell, arrays: Sequence[Array]) -> Any:
         tensors = [make_tensor(array) for array in arrays]
-        if graph.get_inputs() is None and (inputs := get_dynamic_inputs(self.model.program.network, tensors)):
-            graph.set_inputs(*inputs)
+        if graph.get_inputs() is None:
+            dynamic_inputs = get_dynamic_inputs(self.model.program.network, tensors)
+            if dynamic_inputs:
+                graph.set_inputs(*dynamic_inputs)
         with self._guard.watch(graph):
             outputs = self.model.transfer.run(graph, tensors)
             first = outputs

@@ -31,7 +31,7 @@ from workers.program import Program
 
 TensorSpec = tuple[str, tuple[int, ...]]
 """The dtype and shape of a tensor passed between cells."""
-OF_ALL = frozenset(vars(nn.Cell()))
+COMMON_ATTRIBUTES = frozenset(vars(nn.Cell()))
 PLAIN = (int, float, str, tuple)
 TIMED_RUNS = 5
 """Timing repetitions. The minimum is used, because other ranks are starting concurrently."""
@@ -80,29 +80,30 @@ def find_stages(
     modes = capture_modes(program.network)
     modes.evaluate()
     with discarding_buffer_updates(program):
-        forms, seconds = profile_cells(cells, batches)
+        specs_by_size, seconds = profile_cells(cells, batches)
     modes.train()
     speeds = [sum(mesh.get_speeds(stage)) or layout.tensor for stage in range(layout.stages)]
-    borders = partition_stages(seconds, has_weights, speeds * count_virtual_stages(layout.schedule))
-    storage.put(key, json.dumps(borders).encode())
-    if (agreed := storage.read(key)) is None:
+    proposed = partition_stages(seconds, has_weights, speeds * count_virtual_stages(layout.schedule))
+    storage.put(key, json.dumps(proposed).encode())
+    agreed = storage.read(key)  # the first rank's boundaries, which a later `put` does not replace
+    if agreed is None:
         raise StorageError(Reason.of("refused_cut_gone", key=key))
-    found = json.loads(agreed)
-    weights = [[item for cell in cells[begin:end] for item in cell.get_parameters()] for begin, end in found]
+    ranges = json.loads(agreed)
+    weights = [[item for cell in cells[begin:end] for item in cell.get_parameters()] for begin, end in ranges]
     if isinstance(program.loss, nn.Cell):
         weights[-1] += program.loss.get_parameters()
     refuse_shared(weights)
-    loads = compute_stage_loads(seconds, found)
+    loads = compute_stage_loads(seconds, ranges)
     return tuple(
         Stage(
             number,
             count,
             (begin, end),
-            {samples: given[begin] for samples, given in forms.items()},
-            {samples: given[end] for samples, given in forms.items()},
+            {samples: specs[begin] for samples, specs in specs_by_size.items()},
+            {samples: specs[end] for samples, specs in specs_by_size.items()},
             loads[number],
         )
-        for number, (begin, end) in enumerate(found)
+        for number, (begin, end) in enumerate(ranges)
         if number % layout.stages == mesh.stage
     )
 
@@ -114,22 +115,24 @@ def profile_cells(
 
     Structurally identical cells are run only once.
     """
-    forms = dict[int, list[TensorSpec]]()
-    seconds = list[float]()
-    known = dict[Any, tuple[Tensor, float]]()
+    specs_by_size: dict[int, list[TensorSpec]] = {}
+    seconds: list[float] = []
+    known: dict[Any, tuple[Tensor, float]] = {}
     for number, arrays in enumerate(batches):
         x = make_tensor(arrays[0])
-        found = [_get_tensor_spec(x, "the dataset")]
+        specs = [_get_tensor_spec(x, "the dataset")]
         for index, cell in enumerate(cells):
-            kind = (_get_signature(cell), found[-1])
-            if kind not in known or not kind[0][1]:  # a signature does not identify a cell without weights
-                known[kind] = (cell(x), min(_seconds_of(cell, x) for _ in range(TIMED_RUNS)))
-            x, taken = known[kind]
-            found.append(_get_tensor_spec(x, f"cell {index}, a {type(cell).__name__},"))
+            signature = _get_signature(cell)
+            _, weight_shapes = signature
+            kind = signature, specs[-1]
+            if kind not in known or not weight_shapes:  # a signature does not identify a cell without weights
+                known[kind] = (cell(x), min(_time_forward(cell, x) for _ in range(TIMED_RUNS)))
+            x, cell_seconds = known[kind]
+            specs.append(_get_tensor_spec(x, f"cell {index}, a {type(cell).__name__},"))
             if number == 0:
-                seconds.append(taken)
-        forms[len(arrays[0])] = found
-    return forms, seconds
+                seconds.append(cell_seconds)
+        specs_by_size[len(arrays[0])] = specs
+    return specs_by_size, seconds
 
 
 def make_last_stage_runner(
@@ -151,15 +154,20 @@ def make_last_stage_runner(
 def _get_signature(cell: nn.Cell) -> tuple[str, tuple[tuple[int, ...], ...]]:
     """Return a cell's structural signature: its children, plain attributes and parameter shapes."""
     chosen = [
-        sorted((name, value) for name, value in vars(each).items() if name not in OF_ALL and isinstance(value, PLAIN))
+        sorted(
+            (name, value)
+            for name, value in vars(each).items()
+            if name not in COMMON_ATTRIBUTES and isinstance(value, PLAIN)
+        )
         for _, each in cell.cells_and_names()
     ]
     return f"{cell} {chosen}", tuple(tuple(item.shape) for item in cell.get_parameters())
 
 
-def _seconds_of(cell: nn.Cell, x: Tensor) -> float:
+def _time_forward(cell: nn.Cell, x: Tensor) -> float:
     began = time.perf_counter()
-    if isinstance(output := cell(x), Tensor):
+    output = cell(x)
+    if isinstance(output, Tensor):
         output.asnumpy()  # waits for the result
     return time.perf_counter() - began
 
@@ -173,11 +181,12 @@ def _get_tensor_spec(given: Any, who: str) -> TensorSpec:
 def select_stages(program: Program, stages: Sequence[Stage]) -> tuple[Program, list[CellSequence]]:
     """Return the program restricted to `stages`, and each stage's cells. Only the last stage keeps the loss."""
     chain = [*chain_of(program, "layout.stages").items()]
-    each = [dict(chain[slice(*stage.cells)]) for stage in stages]
-    runs = [CellSequence(cells) for cells in each]
-    network = (
-        runs[0] if len(runs) == 1 else CellSequence({name: cell for cells in each for name, cell in cells.items()})
-    )
+    stage_cells = [dict(chain[slice(*stage.cells)]) for stage in stages]
+    runs = [CellSequence(cells) for cells in stage_cells]
+    if len(runs) == 1:
+        network = runs[0]
+    else:
+        network = CellSequence({name: cell for cells in stage_cells for name, cell in cells.items()})
     names = {item.name for item in network.get_parameters()}
     buffers = {name: kind for name, kind in program.buffers.items() if name in names}
     loss = program.loss if stages[-1].is_last else None

@@ -61,7 +61,8 @@ class Graph:
         function.amp_strategy = get_curr_amp_strategy()  # type: ignore[attr-defined]
         self._compiler = _JitExecutor(function, time.time_ns())
         _pynative_executor.set_jit_compile_phase("")
-        with patch.dict(resources.parse_augassign_object_map, {} if _adds_in_place() else resources.parse_object_map):
+        out_of_place = {} if _adds_in_place() else resources.parse_object_map  # `+=` must act as in PyNative mode
+        with patch.dict(resources.parse_augassign_object_map, out_of_place):
             try:
                 self._phase = self._compiler.compile(function.__name__, *examples)
             except Exception:
@@ -185,7 +186,9 @@ def is_autocasting() -> bool:
 
 def track(tensor: Tensor, is_tracked: bool = True) -> Tensor:
     """Make a tensor a leaf of the tape, and return it. MindSpore 2.11 refuses that for integers and Booleans."""
-    if tensor._requires_grad != is_tracked and (not is_tracked or _can_track(tensor)):
+    if tensor._requires_grad == is_tracked:
+        return tensor
+    if not is_tracked or _can_track(tensor):
         tensor._requires_grad = is_tracked
     return tensor
 
@@ -197,17 +200,21 @@ def _can_track(tensor: Tensor) -> bool:
 def get_node(tensor: Tensor) -> tuple[int, object]:
     """Return the id of a tensor's node on the tape, or 0, and an object that keeps the id valid."""
     node = tensor._grad_node if tensor._requires_grad else None
-    return (0 if node is None else node._unique_id()), node
+    key = 0 if node is None else node._unique_id()
+    return key, node
 
 
 def find_leaves(tensor: Tensor) -> dict[int, str]:
     """Return the leaves from which a tensor was computed: the names of their nodes by id."""
     leaves = {}
-    seen = set[int]()
+    seen: set[int] = set()
     pending = [tensor._grad_node if tensor._requires_grad else None]
     while pending:
         node = pending.pop()
-        if node is not None and (key := node._unique_id()) not in seen:
+        if node is None:
+            continue
+        key = node._unique_id()
+        if key not in seen:
             seen.add(key)
             if node.is_leaf():
                 leaves[key] = node.name()
@@ -271,7 +278,9 @@ def probe_graph() -> bool:
         return x * x
 
     with recording(True):
-        y = (graph := Graph(square, [x := track(Tensor([3.0]))]))(x)
+        x = track(Tensor([3.0]))
+        graph = Graph(square, [x])
+        y = graph(x)
     (gradient,) = differentiate((y,), (Tensor([1.0]),), (x,), keeps_tape=False)
     return gradient.asnumpy().tolist() == [6] and b"Mul" in graph.serialize("anf_ir")
 

@@ -58,7 +58,7 @@ def has_backward_hook(cell: nn.Cell) -> bool:
 
 
 def clear_wrappers(cell: Any) -> bool:
-    """Turn off PyNative mode's own differentiation and recomputation of a cell. Return whether it asked for the last.
+    """Turn off PyNative mode's own differentiation and recomputation of a cell. Return whether the latter was on.
 
     MindSpore would recompute dropout with other random numbers.
     """

@@ -78,7 +78,8 @@ def _unchanged(primitive: Any, key: str, value: Any) -> Any:
 def probe_export() -> bool:
     """Return whether an exported graph has the operator that was substituted in it."""
     substitute_in_graphs({ops.tanh: ops.erf})
-    compile_for_export(graph := _Tanh(), [Tensor([1.0])])
+    graph = _Tanh()
+    compile_for_export(graph, [Tensor([1.0])])
     return b"Erf" in (export_mindir(graph) or b"")
 
 

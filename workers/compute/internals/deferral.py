@@ -141,11 +141,8 @@ def _defer_padding(constructor: Method) -> Method:
     def run(cell: nn.Embedding, *args: Any, **kwargs: Any) -> None:
         given = inspect.signature(constructor).bind(cell, *args, **kwargs).arguments
         row = given.get("padding_idx")
-        if (
-            isinstance(row, int)
-            and 0 <= row < given["vocab_size"]
-            and not isinstance(given.get("embedding_table"), Tensor)
-        ):
+        is_valid_row = isinstance(row, int) and 0 <= row < given["vocab_size"]
+        if is_valid_row and not isinstance(given.get("embedding_table"), Tensor):
             constructor(**given | {"padding_idx": None})
             cell.padding_idx = row
             cell.embedding_table.init.zero_row = row

@@ -34,7 +34,7 @@ class Interceptor(MsDispatchMode):  # type: ignore[misc]
     def __init__(self, handle: Callable[[str, Callable[[], Any], tuple[Any, ...]], Any]) -> None:
         self._handle = handle
         self._depth = 0
-        self._replaced = list[tuple[type, str, Any]]()
+        self._replaced: list[tuple[type, str, Any]] = []
 
     def __ms_dispatch__(self, func: Any, args: tuple[Any, ...], kwargs: Any = None) -> Any:
         return self._handle(func.name, partial(func, *args), args)
@@ -53,7 +53,10 @@ class Interceptor(MsDispatchMode):  # type: ignore[misc]
                 _DispatchGuardStack.pop()
             while self._replaced:
                 owner, name, original = self._replaced.pop()
-                delattr(owner, name) if original is None else setattr(owner, name, original)
+                if original is None:
+                    delattr(owner, name)
+                else:
+                    setattr(owner, name, original)
         return was_on
 
     def _wrap(self, name: str, original: Any) -> Any:
@@ -81,7 +84,8 @@ def make_traceable(result: Any, operands: Sequence[Tensor]) -> Any:
         return type(result)(make_traceable(item, operands) for item in result)
     if not isinstance(result, Tensor) or any(result is item for item in operands):
         return result
-    return Alias.apply(Contiguous()(result) if get_address(result) in map(get_address, operands) else result)
+    is_view = get_address(result) in map(get_address, operands)
+    return Alias.apply(Contiguous()(result) if is_view else result)
 
 
 def writes_in_place(name: str, arguments: Sequence[Any]) -> bool:
@@ -93,13 +97,14 @@ def writes_in_place(name: str, arguments: Sequence[Any]) -> bool:
 def probe_dispatch() -> bool:
     """Return whether an operator and a read by Python are both intercepted."""
     x = Tensor([1.0])
-    names = list[str]()
+    names: list[str] = []
 
     def note(name: str, run: Callable[[], Any], arguments: tuple[Any, ...]) -> Any:
         names.append(name)
         return run()
 
-    (interceptor := Interceptor(note)).switch(True)
+    interceptor = Interceptor(note)
+    interceptor.switch(True)
     try:
         ms.ops.sin(x).asnumpy()
     finally:

@@ -51,9 +51,9 @@ def list_regions(prefix: str | tuple[str, ...]) -> list[Region]:
     regions = []
     for line in os.fsdecode(Path("/proc/self/maps").read_bytes()).split("\n"):
         match line.split(maxsplit=5):
-            case [span, permissions, _, _, _, path] if path.startswith("/") and os.path.basename(path).startswith(
-                prefix
-            ):
+            case [span, permissions, _, _, _, path] if path.startswith("/"):
+                if not os.path.basename(path).startswith(prefix):
+                    continue
                 begin, end = (int(address, 16) for address in span.split("-"))
                 protection = sum(PROTECTIONS.get(letter, 0) for letter in permissions)
                 regions.append(Region(range(begin, end), protection, Path(path)))

@@ -39,9 +39,14 @@ def read_pool(accessor: str) -> int:
     """Call one of the accessors above. Return bytes, or 0 if this build of MindSpore has a different pool."""
     if ms.get_current_device().device_target != "CPU":
         return int(getattr(ms.runtime, ON_ACCELERATORS[accessor])() or 0)
-    if (found := _find_pool()) is None or not hasattr(found[0], accessor):
+    found = _find_pool()
+    if found is None:
         return 0
-    return int(ctypes.CFUNCTYPE(ctypes.c_size_t, ctypes.c_void_p)((accessor, found[0]))(found[1]))
+    library, pool = found
+    if not hasattr(library, accessor):
+        return 0
+    signature = ctypes.CFUNCTYPE(ctypes.c_size_t, ctypes.c_void_p)
+    return int(signature((accessor, library))(pool))
 
 
 def enlarge_pool_blocks(size: int) -> None:
@@ -50,11 +55,14 @@ def enlarge_pool_blocks(size: int) -> None:
     With its default of equal 1 GiB blocks, a second pass fills them in another order, and so touches all their pages.
     The public `set_memory` can be called only once, which is left to the program.
     """
-    if (found := _find_pool()) is not None and hasattr(found[0], SET_BLOCK_SIZES):
+    found = _find_pool()
+    if found is None:
+        return
+    library, pool = found
+    if hasattr(library, SET_BLOCK_SIZES):
         signature = ctypes.CFUNCTYPE(None, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_size_t)
-        signature((SET_BLOCK_SIZES, found[0]))(
-            found[1], max(1, size // DEFAULT_BLOCK_BYTES) * DEFAULT_BLOCK_BYTES, DEFAULT_BLOCK_BYTES
-        )
+        block_bytes = max(1, size // DEFAULT_BLOCK_BYTES) * DEFAULT_BLOCK_BYTES
+        signature((SET_BLOCK_SIZES, library))(pool, block_bytes, DEFAULT_BLOCK_BYTES)
 
 
 def probe_pool() -> bool:
@@ -90,21 +98,26 @@ def _read_library(first: Region) -> tuple[list[int], list[tuple[int, bytes]]]:
     data = []
     with first.path.open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as image:
         table, count = struct.unpack_from("Q16xH", image, 32)
-        for kind, flags, offset, start, stored, size in struct.iter_unpack(
-            "IIQQ8xQQ8x", image[table : table + 56 * count]
-        ):
+        program_headers = image[table : table + 56 * count]
+        for kind, flags, offset, start, stored, size in struct.iter_unpack("IIQQ8xQQ8x", program_headers):
+            if kind != PT_LOAD:
+                continue
             address = first.addresses.start + start
-            if kind == PT_LOAD and flags & PF_W and size > stored:
+            has_bss = flags & PF_W and size > stored
+            if has_bss:
                 spans = (address, stored), (address + stored, size - stored)
                 data += [(begin, ctypes.string_at(begin, length)) for begin, length in spans]
-            elif kind == PT_LOAD and not flags & PF_X and (at := image.find(TYPE_NAME, offset, offset + stored)) >= 0:
-                names.append(address + at - offset)
+            elif not flags & PF_X:
+                position = image.find(TYPE_NAME, offset, offset + stored)
+                if position >= 0:
+                    names.append(address + position - offset)
     return names, data
 
 
 def _find_words(data: Sequence[tuple[int, bytes]], *words: int) -> Iterator[int]:
     pattern = struct.pack(f"{len(words)}Q", *words)
     for address, content in data:
-        at = -1
-        while (at := content.find(pattern, at + 1)) >= 0:
-            yield address + at
+        position = content.find(pattern)
+        while position >= 0:
+            yield address + position
+            position = content.find(pattern, position + 1)

@@ -77,7 +77,7 @@ def refusing_random(operators: Collection[str], refuse: Callable[[str], None]) -
 
 def probe_refusal() -> bool:
     """Return whether `refusing_random` sees a random operator."""
-    seen = list[str]()
+    seen: list[str] = []
     with refusing_random({"StandardNormal"}, seen.append):
         ops.StandardNormal()((1,))
     return bool(seen)

@@ -179,7 +179,8 @@ def check_feature(feature: Feature) -> Iterator[Finding]:
         for name in listed.split()
     }
     probes = {interface: partial(_call_probe, *call.split()) for interface, call in feature.probes.items()}
-    for interface, problem in [*_find_problems(names)] or _find_problems(probes):
+    problems = [*_find_problems(names)] or _find_problems(probes)
+    for interface, problem in problems:
         if feature.is_required:
             yield interface, False, f"{problem}; needed for {feature.name}"
         else:
@@ -197,8 +198,11 @@ def _find_problems(probes: Mapping[str, Callable[[], bool]]) -> Iterator[tuple[s
 
 def _look_up(owner: str, name: str) -> bool:
     module, _, kind = owner.partition(":")
-    found = resolve_name(f"mindspore{module}:{kind}")
-    attrgetter(name)(found(*ARGUMENTS.get(kind, list)()) if kind else found)
+    target = resolve_name(f"mindspore{module}:{kind}")
+    if kind:  # the attribute belongs to an instance
+        arguments = ARGUMENTS[kind]() if kind in ARGUMENTS else []
+        target = target(*arguments)
+    attrgetter(name)(target)
     return True
 
 

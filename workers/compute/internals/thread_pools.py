@@ -51,7 +51,7 @@ def flush_subnormals() -> Callable[[], object]:
     saved = (ctypes.c_uint32 * 8)()
     libm.fegetenv(saved)
     flushing = (ctypes.c_uint32 * 8)(*saved)
-    (word, flags) = FLUSH_FLAGS.get(platform.machine(), (0, 0))
+    word, flags = FLUSH_FLAGS.get(platform.machine(), (0, 0))
     flushing[word] |= flags
     libm.fesetenv(flushing)
     return lambda: libm.fesetenv(saved)

@@ -26,8 +26,8 @@ def with_samples(program: Program) -> Program:
     evaluate = program.evaluate
     if evaluate is not None:
         evaluate = replace(evaluate, dataset=as_indexable(evaluate.dataset))
-    drops = program.drop_remainder or getattr(dataset, "drops_remainder", False) is True
-    return replace(program, dataset=dataset, evaluate=evaluate, drop_remainder=drops)
+    drops_remainder = program.drop_remainder or getattr(dataset, "drops_remainder", False) is True
+    return replace(program, dataset=dataset, evaluate=evaluate, drop_remainder=drops_remainder)
 
 
 def refuse_free_gradients(program: Program, layout: Layout) -> None:

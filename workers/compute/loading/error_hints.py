@@ -35,24 +35,23 @@ LARGE_TENSOR = re.compile(r"For '(\w+)', .*mem(?:set|cpy).*\b34\b|Launch kernel 
 """Matches the CPU kernels whose `memset_s` or `memcpy_s` refuses 2 GiB. The gradient of a slice only logs the cause."""
 
 
-def of_build(error: BaseException, brought: Callable[[str], str]) -> str:
+def of_build(error: BaseException, find_asset: Callable[[str], str]) -> str:
     """Return a remedy for an error raised while a program was built, or "".
 
-    `brought` returns the name in the job's folder of a file that the program looked for elsewhere, "" if it is not
-    there.
+    `find_asset` takes the path of a missing file, and returns its name in the job's code folder, or "".
     """
-    text = "\n".join(f"{type(each).__name__}: {each}" for each in _chain(error))
-    found = [hint for pattern, hint in OF_BUILD if re.search(pattern, text)]
-    return Reason.all([*found, *_of_files(text, brought), *_of_arguments(text)])
+    text = "\n".join(f"{type(each).__name__}: {each}" for each in _walk_causes(error))
+    hints = [hint for pattern, hint in OF_BUILD if re.search(pattern, text)]
+    return Reason.all([*hints, *_list_file_hints(text, find_asset), *_list_argument_hints(text)])
 
 
-def _of_files(text: str, brought: Callable[[str], str]) -> Iterator[str]:
-    lost = {next(filter(None, groups)) for groups in MISSING_FILE.findall(text)}
-    for name in sorted(filter(None, map(brought, lost))):
+def _list_file_hints(text: str, find_asset: Callable[[str], str]) -> Iterator[str]:
+    missing = {next(filter(None, groups)) for groups in MISSING_FILE.findall(text)}
+    for name in sorted(filter(None, map(find_asset, missing))):
         yield Reason.of("advice_asset", name=name, call=f"ctx.asset({name!r})")
 
 
-def _of_arguments(text: str) -> Iterator[str]:
+def _list_argument_hints(text: str) -> Iterator[str]:
     if found := UNKNOWN_ARGUMENT.search(text):
         form, given = found.groups()
         names = [field.name for field in fields(Program if form == "Program" else Evaluation)]
@@ -72,16 +71,16 @@ def of_graph(error: BaseException, batch: Sequence[Array], batch_size: int) -> s
         return Reason.of("advice_metric")
     if "Can not modify tensor id of input tensor" in text:
         return Reason.of("blocks_in_place")
-    found = [Reason.of("advice_eager")] if UNCOMPILABLE.search(text) else []
-    wide = [str(number) for number, array in enumerate(batch) if array.dtype == "float64"]
-    if wide and re.search("type|float64", text.partition("\n\n---")[0], re.IGNORECASE):
-        found.append(Reason.of("advice_wide", names=", ".join(wide)))
+    hints = [Reason.of("advice_eager")] if UNCOMPILABLE.search(text) else []
+    float64_columns = [str(number) for number, array in enumerate(batch) if array.dtype == "float64"]
+    if float64_columns and re.search("type|float64", text.partition("\n\n---")[0], re.IGNORECASE):
+        hints.append(Reason.of("advice_wide", names=", ".join(float64_columns)))
     if batch and 0 < len(batch[0]) < batch_size:
-        found.append(Reason.of("advice_tail", found=len(batch[0]), wanted=batch_size))
-    return Reason.all(found)
+        hints.append(Reason.of("advice_tail", found=len(batch[0]), wanted=batch_size))
+    return Reason.all(hints)
 
 
-def _chain(error: BaseException | None) -> Iterator[BaseException]:
+def _walk_causes(error: BaseException | None) -> Iterator[BaseException]:
     while error is not None:
         yield error
         error = error.__cause__

@@ -35,13 +35,17 @@ def resolve_export(program: Program, code: Path) -> PendingMetadata | None:
 
 
 def _get_name(parameter: Parameter) -> str:
-    return bound.name if (bound := get_binding(parameter)) else str(parameter.name)
+    bound = get_binding(parameter)
+    return bound.name if bound else str(parameter.name)
 
 
 def _get_whole_shape(parameter: Parameter) -> tuple[int, ...]:
-    if (bound := get_binding(parameter)) and bound.shape:
+    bound = get_binding(parameter)
+    if bound and bound.shape:
         return bound.shape
-    return bound.slice.shape if bound and bound.slice else tuple(parameter.shape)
+    if bound and bound.slice:
+        return bound.slice.shape
+    return tuple(parameter.shape)
 
 
 def _loads_from(program: Program, folder: Path) -> bool:
@@ -50,6 +54,8 @@ def _loads_from(program: Program, folder: Path) -> bool:
 
 def _may_change(parameter: Parameter, program: Program) -> bool:
     """Return whether a parameter is trained, is a buffer, or is not loaded from the weight files."""
-    new = [program.new_parameters] if isinstance(program.new_parameters, str) else program.new_parameters
+    new_patterns = [program.new_parameters] if isinstance(program.new_parameters, str) else program.new_parameters
     is_buffer = parameter.name in program.buffers or parameter.name.endswith(("moving_mean", "moving_variance"))
-    return bool(parameter.requires_grad or is_buffer or any(fnmatchcase(_get_name(parameter), item) for item in new))
+    if parameter.requires_grad or is_buffer:
+        return True
+    return any(fnmatchcase(_get_name(parameter), pattern) for pattern in new_patterns)

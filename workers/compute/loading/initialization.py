@@ -36,7 +36,7 @@ class InitialWeights:
             item.nbytes for item in self._parameters if not (id(item) in self._sources or is_deferred(item))
         )
         """The memory of the values that `build` made."""
-        occurrences = Counter[str]()
+        occurrences: Counter[str] = Counter()
         for item in self._parameters:
             name = item.name.partition("#")[0]  # MindSpore numbers unnamed parameters with a process-wide counter
             occurrences[name] += 1
@@ -59,20 +59,22 @@ class InitialWeights:
         Files are read into host memory in parallel. Initializers run one at a time, because they seed the global
         generators, and so do uploads, which bounds the host memory.
         """
-        stored = []
+        from_files = []
         with STARTUP.track("loading", sum(out.nbytes for _, out in targets)):
             for target in targets:
-                if isinstance(self._sources[id(target[0])], FileSource) and not isinstance(target[1], DeviceArray):
-                    stored.append(target)
+                parameter, array = target
+                if isinstance(self._sources[id(parameter)], FileSource) and not isinstance(array, DeviceArray):
+                    from_files.append(target)
                 else:
                     self._fill_and_report(target)
             with ThreadPoolExecutor(READER_THREADS) as pool:
-                list(pool.map(self._fill_and_report, stored))
+                list(pool.map(self._fill_and_report, from_files))
 
     def _fill_and_report(self, target: tuple[Parameter, Value]) -> None:
         parameter, out = target
         if isinstance(out, DeviceArray):
-            self.fill(parameter, staged := np.zeros(out.shape, out.dtype))
+            staged = np.zeros(out.shape, out.dtype)
+            self.fill(parameter, staged)
             out[...] = staged
         else:
             self.fill(parameter, out)

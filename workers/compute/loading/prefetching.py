@@ -35,4 +35,6 @@ def _has_memory_to_fork(budget: MemoryBudget) -> bool:
     private = status.get("RssAnon", status["VmRSS"])
     ranks = max(1, budget.node_ranks)
     limit = budget.limit or read_node_memory() // (2 * ranks)
-    return 2 * private + status.get("RssShmem", 0) <= limit and 2 * private * ranks <= node.get("MemAvailable", 0)
+    fits_limit = 2 * private + status.get("RssShmem", 0) <= limit
+    fits_node = 2 * private * ranks <= node.get("MemAvailable", 0)
+    return fits_limit and fits_node

@@ -73,9 +73,8 @@ def describe_unused_tensors(program: Program) -> tuple[Reason, ...]:
     known = {name for names in _list_candidate_names(program).values() for name in names}
     stored = [name for name, tensor in index_weights(list_weight_paths(program)).items() if "float" in tensor.dtype]
     unused = [name for name in stored if name not in known and not name.endswith(DERIVED_SUFFIXES)]
-    copied = (
-        find_copied_tensors(program.export.locate_base()[0], known) if isinstance(program.export, HuggingFace) else {}
-    )
+    export = program.export
+    copied = find_copied_tensors(export.locate_base()[0], known) if isinstance(export, HuggingFace) else {}
     dropped = [name for name in unused if name not in copied]
     notes = [Reason.of("weights_unused", names=_format_names(dropped))] if dropped else []
     if prefixes := [f"{prefix}*" for prefix in COPIED_PREFIXES if any(name.startswith(prefix) for name in copied)]:
@@ -109,8 +108,10 @@ def _walk_attributes(network: nn.Cell) -> Iterator[tuple[str, Parameter]]:
 
 
 def _drop_new_parameters(candidates: dict[int, list[str]], patterns: str | Sequence[str]) -> dict[int, list[str]]:
-    new = set[int]()
-    for pattern in [patterns] if isinstance(patterns, str) else patterns:
+    new: set[int] = set()
+    if isinstance(patterns, str):
+        patterns = [patterns]
+    for pattern in patterns:
         matched = {key for key, names in candidates.items() if any(fnmatchcase(name, pattern) for name in names)}
         if not matched:
             examples = ", ".join([names[0] for names in candidates.values()][-MAX_NAMED:])
@@ -120,7 +121,8 @@ def _drop_new_parameters(candidates: dict[int, list[str]], patterns: str | Seque
 
 
 def _refuse_missing(names: Sequence[str], tensors: Mapping[str, FileTensor]) -> None:
-    if not (missing := [name for name in names if name not in tensors]):
+    missing = [name for name in names if name not in tensors]
+    if not missing:
         return
     similar = get_close_matches(missing[0], tensors.keys() - names or tensors.keys(), cutoff=0)
     raise ProgramError(Reason.of("weights_missing", names=_format_names(missing), similar=", ".join(similar)))
@@ -132,10 +134,12 @@ def _format_names(names: Sequence[str]) -> str:
 
 
 def _match_tensor(parameter: Parameter, name: str, tensor: FileTensor) -> FileSource:
-    info = bound.slice if (bound := get_binding(parameter)) else None
+    bound = get_binding(parameter)
+    info = bound.slice if bound else None
     shape = info.shape if info else tuple(parameter.shape)
     dtype = str(parameter.dtype).lower()
-    if tensor.shape != (stored_shape := (bound and bound.shape) or shape):
+    stored_shape = bound.shape if bound and bound.shape else shape
+    if tensor.shape != stored_shape:
         found = str(tensor.shape)
         expected = str(stored_shape)
         raise ProgramError(Reason.of("weights_shape", name=name, path=tensor.path, found=found, expected=expected))

@@ -16,15 +16,19 @@ MAX_NAMED = 8
 def recompute(network: nn.Cell, asked: str | Sequence[str]) -> None:
     """Enable recomputation for "none", "all" or the named cells. Raise ProgramError for an unknown name."""
     cells = find_recomputed(network, asked)
-    for cell in _top_level_cells(network) if cells is None else cells:
+    if cells is None:
+        cells = list(_top_level_cells(network))
+    for cell in cells:
         cell.recompute()
 
 
 def find_recomputed(network: nn.Cell, asked: str | Sequence[str]) -> list[nn.Cell] | None:
     """Return the cells that the spec's `recompute` names, or None for "all"."""
     names = (asked,) if isinstance(asked, str) else tuple(asked)
-    if names in (NONE, ALL):
-        return [] if names == NONE else None
+    if names == NONE:
+        return []
+    if names == ALL:
+        return None
     known = {name: cell for name, cell in network.cells_and_names() if name}
     unknown = [name for name in names if name not in known]
     if unknown:

@@ -57,16 +57,16 @@ def slice_marked(
             continue
         shared = _find_shared(program, layers)
         with discarding_buffer_updates(program):
-            cuts = plan_slices(program, layers, wanted, inputs, parts, sliced if unties else sliced | shared)
-        if untied := ", ".join(sorted(shared & cuts.paths())):
+            plan = plan_slices(program, layers, wanted, inputs, parts, sliced if unties else sliced | shared)
+        if untied := ", ".join(sorted(shared & plan.paths())):
             yield (Reason.of("heard_untied", layers=untied))
-        for path in sorted(cuts.paths()):
+        for path in sorted(plan.paths()):
             owner, _, name = path.rpartition(".")
-            group = TensorParallelGroup() if path in cuts.replicated else tp_group
-            replace_cell(known[owner], name, _parallelize_layer(path, layers[path], cuts, parts, group))
-        yield _describe_slicing(wanted, cuts, parts)
-        if cuts.replicated:
-            yield (Reason.of("heard_note_replicated_slices", layers=", ".join(sorted(cuts.replicated)[:MAX_NAMED])))
+            group = TensorParallelGroup() if path in plan.replicated else tp_group
+            replace_cell(known[owner], name, _parallelize_layer(path, layers[path], plan, parts, group))
+        yield _describe_slicing(wanted, plan, parts)
+        if plan.replicated:
+            yield (Reason.of("heard_note_replicated_slices", layers=", ".join(sorted(plan.replicated)[:MAX_NAMED])))
 
 
 def _find_shared(program: Program, layers: Layers) -> set[str]:
@@ -87,18 +87,18 @@ def _find_shared(program: Program, layers: Layers) -> set[str]:
 
 
 def _parallelize_layer(
-    path: str, layer: nn.Cell, cuts: SlicePlan, parts: int, tp_group: TensorParallelGroup
+    path: str, layer: nn.Cell, plan: SlicePlan, parts: int, tp_group: TensorParallelGroup
 ) -> nn.Cell:
-    if path in cuts.column_parallel:
-        return ColumnParallelDense(layer, spans_of(layer.out_channels, parts, cuts.column_parallel[path]), tp_group)
-    if path in cuts.row_parallel:
+    if path in plan.column_parallel:
+        return ColumnParallelDense(layer, spans_of(layer.out_channels, parts, plan.column_parallel[path]), tp_group)
+    if path in plan.row_parallel:
         return RowParallelDense(layer, spans_of(layer.in_channels, parts)[0], tp_group)
     return VocabParallelEmbedding(layer, spans_of(layer.vocab_size, parts)[0], tp_group)
 
 
-def _describe_slicing(wanted: Collection[str], cuts: SlicePlan, parts: int) -> str:
-    text = Reason.of("sliced_layers", count=len(cuts.paths()), parts=parts)
-    whole = sorted(set(wanted) - cuts.paths())
+def _describe_slicing(wanted: Collection[str], plan: SlicePlan, parts: int) -> str:
+    text = Reason.of("sliced_layers", count=len(plan.paths()), parts=parts)
+    whole = sorted(set(wanted) - plan.paths())
     if not whole:
         return text
     return Reason.of("unsliced_layers", sliced=text, layers=abridge([*map(repr, whole)]))

@@ -26,7 +26,8 @@ RENAME_PREFIX = "muster_"
 
 def apply_python_path(code: Path) -> None:
     """Add the job's PYTHONPATH for this process and its children. Relative entries start at the code folder."""
-    if not (value := os.environ.get(JOB_PYTHONPATH)):
+    value = os.environ.get(JOB_PYTHONPATH)
+    if not value:
         return
     entries = [os.path.normpath(code / entry) for entry in value.split(os.pathsep)]
     for entry in entries:
@@ -41,7 +42,10 @@ def apply_python_path(code: Path) -> None:
 def _check_shadowing(entry: str) -> None:
     """Refuse a vendored copy of an already imported library: plain Python would use it, and this process cannot."""
     for name, module in list(sys.modules.items()):
-        if "." in name or name == "__main__" or not (spec := PathFinder.find_spec(name, [entry])) or not spec.origin:
+        if "." in name or name == "__main__":
+            continue
+        spec = PathFinder.find_spec(name, [entry])
+        if not spec or not spec.origin:
             continue
         loaded = Path(getattr(module, "__file__", None) or "")
         # An installed Muster lies in site-packages, and a checkout may contain its virtual environment.

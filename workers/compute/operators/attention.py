@@ -41,15 +41,15 @@ class KeyGradient:
     """Sums the tiles' gradients of the keys or values. A head's range of keys only moves backwards."""
 
     def __init__(self) -> None:
-        self._open = dict[int, tuple[Array, Tensor]]()
-        self._finished = list[tuple[Array, Tensor]]()
+        self._open: dict[int, tuple[Array, Tensor]] = {}
+        self._finished: list[tuple[Array, Tensor]] = []
 
     def add(self, tile: Tile, gradient: Tensor) -> None:
         """Add a tile's gradient, and set aside that of the keys after it."""
         if tile.first_head in self._open:
             rows, total = self._open[tile.first_head]
             shared = int(tile.keys[0, -1] + 1 - rows[0, 0])
-            (heads, keys, size) = gradient.shape
+            heads, keys, size = gradient.shape
             self._finished.append((rows[:, shared:], _take_keys(total, shared, rows.shape[1])))
             if shared:
                 total = _take_keys(total, 0, shared)
@@ -105,18 +105,19 @@ class BlockwiseAttention(TiledOperator):
 
     def _list_tiles(self, positions: Tensor, heads: int, groups: int) -> Iterator[Tile]:
         """Yield the tiles. The query heads that share a key-value head are stacked, which avoids repeating its keys."""
-        (samples, length) = positions.shape
+        samples, length = positions.shape
         repeats = heads // groups
         list_masks = _list_host_masks if is_cpu_target() else _list_device_masks
-        limit = (CPU_TILE_SCORES if is_cpu_target() else DEVICE_TILE_SCORES) // (repeats * self.block_size * length)
-        count = max((each for each in range(1, min(limit, groups) + 1) if groups % each == 0), default=1)
+        max_scores = CPU_TILE_SCORES if is_cpu_target() else DEVICE_TILE_SCORES
+        max_heads = max_scores // (repeats * self.block_size * length)
+        tile_heads = max((each for each in range(1, min(max_heads, groups) + 1) if groups % each == 0), default=1)
         for sample in range(samples):
             for own, seen, mask in list_masks(positions[sample], self.block_size):
-                repeated = ops.tile(mask, (count, repeats, 1))
-                for first in range(sample * groups, (sample + 1) * groups, count):
-                    queries = np.arange(first * repeats, (first + count) * repeats)[:, None] * length + own
-                    keys = np.arange(first, first + count)[:, None] * length + seen
-                    yield Tile(first, queries.reshape(count, -1), keys, repeated)
+                repeated = ops.tile(mask, (tile_heads, repeats, 1))
+                for first in range(sample * groups, (sample + 1) * groups, tile_heads):
+                    queries = np.arange(first * repeats, (first + tile_heads) * repeats)[:, None] * length + own
+                    keys = np.arange(first, first + tile_heads)[:, None] * length + seen
+                    yield Tile(first, queries.reshape(tile_heads, -1), keys, repeated)
 
 
 def _differentiate_tile(
@@ -125,7 +126,8 @@ def _differentiate_tile(
     """Add a tile's gradients of the keys and values, and return that of its queries."""
     q, out, d_out = (take_rows(x, tile.queries) for x in matrices[:3])
     k, v = (take_rows(x, tile.keys) for x in matrices[3:])
-    weights = _compute_weights(q := q * scale, k, tile.mask)
+    q = q * scale
+    weights = _compute_weights(q, k, tile.mask)
     d_v.add(tile, multiply(ATB, weights, d_out))
     # The softmax's gradient subtracts each row's mean. As one more column of a matrix product, that is nearly free.
     means = _flatten(d_out * out).sum(1).reshape((*tile.queries.shape, 1))
@@ -147,7 +149,7 @@ def _list_host_masks(positions: Tensor, size: int) -> Iterator[tuple[Array, Arra
 
 
 def _list_device_masks(positions: Tensor, size: int) -> Iterator[tuple[Array, Array, Tensor]]:
-    """Yield the same with all earlier blocks. To read the positions, the host would have to wait for the device."""
+    """As `_list_host_masks`, but a block sees all earlier ones, because reading the positions waits for the device."""
     tokens = np.arange(positions.shape[0])
     for begin in reversed(range(0, len(tokens), size)):
         is_hidden = find_hidden_keys(positions[None, begin : begin + size], begin)
@@ -163,10 +165,20 @@ def find_hidden_keys(positions: Tensor, begin: int = 0) -> Tensor:
 
 def check_shapes(queries: Sequence[int], keys: Sequence[int], values: Sequence[int], positions: Sequence[int]) -> None:
     """Raise ProgramError unless the shapes of the attention's arguments match."""
-    is_valid = len(queries) == len(keys) == len(values) == 4 and keys[:3] == values[:3] and queries[3] == keys[3]
-    if not (is_valid and queries[::2] == keys[::2] == positions and queries[1] % keys[1] == 0):
+    if not _have_matching_shapes(queries, keys, values, positions):
         shapes = ", ".join(map(str, (queries, keys, values, positions)))
         raise ProgramError(Reason.of("attention_shapes", shapes=shapes))
+
+
+def _have_matching_shapes(
+    queries: Sequence[int], keys: Sequence[int], values: Sequence[int], positions: Sequence[int]
+) -> bool:
+    """The tensors are (samples, heads, length, size), and the positions (samples, length)."""
+    if not len(queries) == len(keys) == len(values) == 4:
+        return False
+    if keys[:3] != values[:3] or queries[3] != keys[3]:
+        return False
+    return queries[::2] == keys[::2] == positions and queries[1] % keys[1] == 0
 
 
 def _flatten(x: Tensor) -> Tensor:

@@ -69,9 +69,9 @@ class OperatorSelector:
 
     def __init__(self, compute: str) -> None:
         self._compute = compute
-        self._is_fused = dict[object, bool]()
-        self.notes = list[str]()
-        self.numeric_class = dict[str, str]()
+        self._is_fused: dict[object, bool] = {}
+        self.notes: list[str] = []
+        self.numeric_class: dict[str, str] = {}
 
     def create_attention(self, block_size: int, scale: float | None) -> nn.Cell:
         """See Context.BlockwiseAttention."""
@@ -87,10 +87,12 @@ class OperatorSelector:
 
     def _select(self, name: str, portable: object, compare: Callable[[], Reason]) -> bool:
         """Return whether a fused kernel replaces `portable`. The first call compares them, and records the result."""
-        if get_target() == "Ascend" and not is_graph_mode() and portable not in self._is_fused:
+        has_fused_kernels = get_target() == "Ascend" and not is_graph_mode()
+        if has_fused_kernels and portable not in self._is_fused:
             why = compare()
             self._is_fused[portable] = not why
-            self.numeric_class[name] = f"{self.numeric_class.get(name, '')} {'portable' if why else 'fused'}".strip()
+            choice = "portable" if why else "fused"
+            self.numeric_class[name] = f"{self.numeric_class.get(name, '')} {choice}".strip()
             note = Reason.of("fused_unused", name=name, why=why) if why else Reason.of("fused_used", name=name)
             self.notes.append(note)
         return self._is_fused.get(portable, False)
@@ -105,7 +107,8 @@ def find_difference(fused: Operator, portable: Operator, cases: Iterable[Case], 
             discard_tape()
             return Reason.of("fused_failed", error=summarize(str(error)).strip().partition("\n")[0])
         for expected, found, *repeated in zip(_differentiate(portable, case), *runs, strict=True):
-            if not (distance := np.linalg.norm(found - expected) / np.linalg.norm(expected)) <= tolerance:  # or NaN
+            distance = np.linalg.norm(found - expected) / np.linalg.norm(expected)
+            if np.isnan(distance) or distance > tolerance:
                 return Reason.of("fused_differs", error=f"{distance:.2g}", limit=f"{tolerance:g}")
             if any(each.tobytes() != found.tobytes() for each in repeated):
                 return Reason.of("fused_unrepeatable")
@@ -113,7 +116,7 @@ def find_difference(fused: Operator, portable: Operator, cases: Iterable[Case], 
 
 
 def _differentiate(operator: Operator, case: Case) -> list[Array]:
-    """Return the output, which has the shape of the first argument, and the gradients for a fixed one of it."""
+    """Return the output, which has the first argument's shape, and the gradients for a fixed output gradient."""
     inputs, last = case
     [seed] = _draw([inputs[0].shape], seed=1)
     gradients = ms.grad(lambda *each: (operator(*each, last) * seed).sum(), tuple(range(len(inputs))))(*inputs)

@@ -70,14 +70,16 @@ def _check_sizes(shape: Sequence[int], sizes: Any, weights: Sequence[Parameter])
     count = len(weights)
     width = weights[0].shape[1]
     are_counts = np.shape(sizes) == (count,) and all(isinstance(n, int | np.integer) and n >= 0 for n in sizes)
-    if not (are_counts and shape[1:] == (width,) and sum(sizes) <= shape[0]):
+    is_valid = are_counts and shape[1:] == (width,) and sum(sizes) <= shape[0]
+    if not is_valid:
         raise ProgramError(Reason.of("grouped_sizes", shape=str(shape), sizes=str(sizes), count=count, width=width))
 
 
 def _multiply_groups(product: ops.MatMul, x: Tensor, weights: Weights, sizes: Sizes) -> Tensor:
     matrices = (read_rows(item, slice(None)) if has_half_storage(item) else convert(item) for item in weights)
     parts = (multiply(product, *pair) for pair in zip(_split_rows(x, sizes), matrices, strict=True))
-    return _join_rows(parts, sizes, (x.shape[0], weights[0].shape[product is AB]))
+    width = weights[0].shape[1] if product is AB else weights[0].shape[0]
+    return _join_rows(parts, sizes, (x.shape[0], width))
 
 
 def _list_slices(sizes: Sizes) -> list[slice]:
@@ -94,8 +96,12 @@ def _split_rows(x: Tensor, sizes: Sizes) -> Iterator[Tensor]:
 def _join_rows(parts: Iterable[Tensor], sizes: Sizes, shape: tuple[int, int]) -> Tensor:
     if LINK.is_copying:
         rest = shape[0] - sum(sizes)
-        return ops.concat([*parts, *([ops.zeros((rest, shape[1]), ms.float32)] if rest else [])])
-    values = read_tensor(joined := allocate_tensor(shape, ms.float32))
+        tensors = list(parts)
+        if rest:
+            tensors.append(ops.zeros((rest, shape[1]), ms.float32))
+        return ops.concat(tensors)
+    joined = allocate_tensor(shape, ms.float32)
+    values = read_tensor(joined)
     for rows, part in zip(_list_slices(sizes), parts, strict=True):
         values[rows] = part.asnumpy()
     values[sum(sizes) :] = 0

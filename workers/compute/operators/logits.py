@@ -4,6 +4,7 @@ The gradient of a logsumexp is the mean of the table's rows under the softmax. T
 with an online softmax, so the backward pass recomputes the logits only for the gradient of a trained table.
 """
 
+import math
 from collections.abc import Iterator, Sequence
 
 import mindspore as ms
@@ -50,6 +51,7 @@ class ChunkedLogits(TiledOperator):
         one = ops.ones((1, 1), ms.float32)
         dtype = AB(one, one).dtype  # mixed precision ends before `bprop`, which must recompute the same logits
         wanted = is_tracked(hidden), needs_gradient(table)
+        # The row of a token that is not counted becomes -1.
         return self(convert(hidden, dtype), table, (rows + 1) * counted - 1, wanted)[:2]  # type: ignore[no-any-return]
 
     def construct(self, hidden: Tensor, table: Tensor, rows: Tensor, wanted: Wanted) -> tuple[Tensor, ...]:
@@ -93,7 +95,10 @@ class ChunkedLogits(TiledOperator):
             total = total * decay + weights.sum(1, keepdims=True)
             if with_means:
                 sums = _scale_rows(sums, decay) + multiply(AB, weights, part)
-        return ops.log(total) + shift, targets, *([_scale_rows(sums, 1 / total)] if with_means else [])
+        logsumexps = ops.log(total) + shift
+        if with_means:
+            return logsumexps, targets, _scale_rows(sums, 1 / total)
+        return logsumexps, targets
 
     def _differentiate_table(
         self, hidden: Tensor, table: Tensor, rows: Tensor, logsumexps: Tensor, d: Sequence[Tensor]
@@ -109,6 +114,7 @@ class ChunkedLogits(TiledOperator):
         for begin, part in self._split_table(table, hidden):
             size = part.shape[0]
             is_inside = convert(ops.logical_and(labels >= begin, labels < begin + size), ms.int32)
+            # Labels outside this part go to one more segment, which is dropped.
             total = _sum_segments(by_target, (labels - begin - size) * is_inside + size, size + 1)[:size]
             for inputs, shift, scaled in chunks:
                 logits = multiply(ABT, inputs, part)
@@ -129,7 +135,8 @@ def _select_tokens(rows: Tensor) -> Array:
         return np.arange(len(rows))
     is_skipped = read_tensor(rows)[:, 0] < 0
     count = max(1, len(rows) - int(is_skipped.sum()))
-    return np.argsort(is_skipped, kind="stable")[: count + -count % TOKEN_MULTIPLE]
+    padded_count = math.ceil(count / TOKEN_MULTIPLE) * TOKEN_MULTIPLE
+    return np.argsort(is_skipped, kind="stable")[:padded_count]
 
 
 def _scale_rows(x: Tensor, factors: Tensor) -> Tensor:

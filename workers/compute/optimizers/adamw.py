@@ -95,10 +95,11 @@ class AdamW(nn.Optimizer):  # type: ignore[misc]
 
     def _evaluate(self, settings: Sequence[Any]) -> list[float]:
         """Return the current value of each tensor or schedule. A schedule that parameters share runs once."""
-        values = {
-            key: read_tensor(item(self.global_step) if isinstance(item, nn.Cell) else item).item()
-            for key, item in {id(item): item for item in settings}.items()
-        }
+        values = {}
+        for item in settings:
+            if id(item) not in values:
+                tensor = item(self.global_step) if isinstance(item, nn.Cell) else item
+                values[id(item)] = read_tensor(tensor).item()
         return [values[id(item)] for item in settings]
 
 

@@ -100,7 +100,11 @@ class Interpreter:
         if not isinstance(value, ValueMemory):
             raise UntraceableGraph(Reason.of("heard_optimizer_dispatch"))
         contents = self._memory.get(value, value.initial)
-        changed = [now for alias, before in value.aliases if (now := self.read(alias)).digest != before.digest]
+        changed = []
+        for alias, before in value.aliases:
+            now = self.read(alias)
+            if now.digest != before.digest:
+                changed.append(now)
         return _mix(contents, *changed) if changed else contents
 
     def call(self, function: Any, arguments: Sequence[Any]) -> Any:
@@ -136,7 +140,8 @@ class Interpreter:
 
     def _execute(self, node: Any, inputs: Sequence[Any]) -> Any:
         operator, has_side_effects = self._primitives[get_target(node)]
-        if (result := self._execute_structural(operator.name, inputs)) is not None:
+        result = self._execute_structural(operator.name, inputs)
+        if result is not None:
             return result
         operands = [item for item in inputs if item is not MONAD]
         return self._compute(with_result_type(operator, node), operands, has_side_effects=has_side_effects)
@@ -187,8 +192,12 @@ class Interpreter:
         if_false = before.new_child()
         first = TailCall(branch.if_true, arguments)
         second = TailCall(branch.if_false, arguments)
-        while (one := self._get_distance(first)) != (other := self._get_distance(second)) or one == inf:
-            if one >= other:
+        while True:
+            first_distance = self._get_distance(first)
+            second_distance = self._get_distance(second)
+            if first_distance == second_distance != inf:  # the branches meet
+                break
+            if first_distance >= second_distance:
                 self._memory = if_true
                 first = self._advance(first)
             else:

@@ -64,7 +64,7 @@ def _compress(value: Any) -> Any:
 
 
 def _get_initializer(parameter: Parameter) -> Any:
-    """`set_data` with an initializer changes only `init_mode`."""
+    """Return a parameter's current initializer. `set_data` with an initializer changes only `init_mode`."""
     return getattr(parameter.init_mode, "init", None) or parameter.init
 
 

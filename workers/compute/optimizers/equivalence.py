@@ -85,7 +85,8 @@ class Reference:
             actual = updates.get(name, unchanged)
             expected = self._updates.get(origin.name, unchanged)
             is_remote = name in self._network and name not in held
-            if is_remote or actual.digest != expected.digest or not actual.slices <= origin.slices:
+            reads_other_slices = not actual.slices.issubset(origin.slices)
+            if is_remote or reads_other_slices or actual.digest != expected.digest:
                 yield Difference(origin.name, actual.mixes_slice)
         for name, item in state.items():
             if not self._starts_equal(item, origins[name]):
@@ -97,7 +98,9 @@ class Reference:
         seen = {name}
         while pending:
             update = self._updates.get(pending.pop())
-            for variable in () if update is None else find_variables(update):
+            if update is None:
+                continue
+            for variable in find_variables(update):
                 if variable not in seen:
                     seen.add(variable)
                     pending.append(variable)
@@ -110,7 +113,8 @@ class Reference:
             whole = name[: offset.start()] + name[offset.end() :]
             if whole in self._state or whole in self._network:
                 for begin in range(offset.start()):
-                    if (candidate := name[begin : offset.end()]) in slices:
+                    candidate = name[begin : offset.end()]
+                    if candidate in slices:
                         return UnshardedTensor(whole, frozenset({candidate}), slices[candidate])
         return UnshardedTensor(name)
 

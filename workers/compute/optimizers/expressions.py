@@ -64,7 +64,8 @@ def apply_operator(operator: Operator, inputs: Sequence[Expression]) -> Expressi
         digest = digest_of(operator.dtype, sorted(summands.items()))
         slices = frozenset()
     else:
-        operands = [item.digest for item in (inputs[1:] if name in FILLS else inputs)]
+        values = inputs[1:] if name in FILLS else inputs  # the first input of a fill is its shape
+        operands = [item.digest for item in values]
         digest = digest_of(name, operator.attributes, operator.dtype, shapes, operands)
     return Expression(digest, shape, tuple(inputs), "", slices, summands, mixes_slice, operator)
 
@@ -81,9 +82,8 @@ def merge_branches(condition: Expression, if_true: Expression, if_false: Express
             return first
         has_same_shapes = [item.shape for item in first.inputs] == [item.shape for item in second.inputs]
         if first.operator is not None and first.operator == second.operator and has_same_shapes:
-            return replace(
-                apply_operator(first.operator, [*map(merge, first.inputs, second.inputs)]), shape=first.shape
-            )
+            merged_inputs = [*map(merge, first.inputs, second.inputs)]
+            return replace(apply_operator(first.operator, merged_inputs), shape=first.shape)
         return apply_operator(Operator("Select", shape=first.shape), (condition, first, second))
 
     return merge(if_true, if_false)
@@ -102,7 +102,7 @@ def _count_summands(operator: Operator, inputs: Sequence[Expression]) -> Counter
     operands = inputs[0].inputs if operator.name == "AddN" and inputs[0].shape is None else inputs
     if operator.name not in ("Add", "AddN") or not any(item.summands for item in operands):
         return None
-    total = Counter[bytes]()
+    total: Counter[bytes] = Counter()
     for item in operands:
         total.update(item.summands or [item.digest])
     return total

@@ -15,30 +15,34 @@ from workers.numerics.state import Setting
 
 USUAL_BATCH = 256
 PLAIN = 0.1
+"""A typical learning rate of SGD at USUAL_BATCH. It scales with the batch size (Goyal et al., arXiv 1706.02677)."""
 ADAPTIVE = 0.001
-"""Typical learning rates at batch size 256 for SGD and for adaptive optimizers.
-
-The first scales linearly with the batch size (Goyal et al., arXiv 1706.02677), the second with its square root.
-"""
+"""A typical learning rate of an adaptive optimizer at USUAL_BATCH. It scales with the batch size's square root."""
 TOO_HIGH = 10
+"""The upper warning threshold, relative to the typical rate."""
 TOO_LOW = 1 / 100
-"""Warning thresholds relative to the typical rate. Adaptive optimizers have no lower one, to allow fine-tuning."""
+"""The lower warning threshold. Adaptive optimizers have none, to allow fine-tuning."""
 
 
 def make(optimizer: Callable[[Sequence[Any]], Any], trainable: Sequence[Parameter]) -> nn.Optimizer:
     """Call the user's optimizer factory. Raise ProgramError unless it returns an nn.Optimizer."""
     if isinstance(optimizer, nn.Cell):
         name = type(optimizer).__name__
-        factory = f"nn.{name}" if hasattr(nn, name) else "ctx.AdamW" if name == "AdamW" else name
+        if hasattr(nn, name):
+            factory = f"nn.{name}"
+        elif name == "AdamW":
+            factory = "ctx.AdamW"
+        else:
+            factory = name
         raise ProgramError(Reason.of("refused_optimizer_itself", name=name, example=f"{factory}(parameters, ...)"))
     made = optimizer(list(trainable))
     if not isinstance(made, nn.Optimizer):
         raise ProgramError(Reason.of("refused_no_optimizer", type=type(made).__name__))
-    _name_apart(made)
+    _make_names_unique(made)
     return made
 
 
-def _name_apart(optimizer: nn.Optimizer) -> None:
+def _make_names_unique(optimizer: nn.Optimizer) -> None:
     """Make the parameters' names unique: an optimizer made of several has several parameters named global_step."""
     names: set[str] = set()
     for item in optimizer.get_parameters():
@@ -62,7 +66,7 @@ def trained(optimizer: nn.Optimizer, trainable: Collection[Parameter]) -> list[P
     return list(optimizer.parameters)
 
 
-def _within(optimizer: nn.Optimizer) -> Iterator[nn.Optimizer]:
+def _list_inner_optimizers(optimizer: nn.Optimizer) -> Iterator[nn.Optimizer]:
     """Yield the nested optimizers, or the optimizer itself if there are none."""
     others = [cell for _, cell in optimizer.cells_and_names() if isinstance(cell, nn.Optimizer)]
     yield from others[1:] or others
@@ -70,33 +74,40 @@ def _within(optimizer: nn.Optimizer) -> Iterator[nn.Optimizer]:
 
 def loss_scale(optimizer: nn.Optimizer) -> float:
     """Return the optimizer's loss scale. Raise ProgramError if nested optimizers disagree."""
-    found = {float(item.loss_scale) for item in _within(optimizer) if isinstance(item.loss_scale, float)}
-    if len(found) > 1:
-        scales = " and ".join(map(str, sorted(found)))
+    inner_scales = {
+        float(item.loss_scale) for item in _list_inner_optimizers(optimizer) if isinstance(item.loss_scale, float)
+    }
+    if len(inner_scales) > 1:
+        scales = " and ".join(map(str, sorted(inner_scales)))
         raise ProgramError(Reason.of("refused_scales", type=type(optimizer).__name__, found=scales))
-    inner = found.pop() if found else 1.0
-    return inner if inner != 1.0 or not isinstance(optimizer.loss_scale, float) else float(optimizer.loss_scale)
+    inner = inner_scales.pop() if inner_scales else 1.0
+    if inner == 1.0 and isinstance(optimizer.loss_scale, float):
+        return float(optimizer.loss_scale)
+    return inner
 
 
 def read_settings(optimizer: nn.Optimizer, weights: Collection[str]) -> dict[str, Setting]:
     """Return the learning rate lists and the scalars of an unsharded optimizer that has not run yet, by state key."""
     cells = [cell for _, cell in optimizer.cells_and_names()]
-    lists = {id(cell.learning_rate) for cell in cells if is_rate_list(cell)}
+    rate_lists = {id(cell.learning_rate) for cell in cells if is_rate_list(cell)}
     classes = {type(cell) for cell in cells if isinstance(cell, nn.Optimizer)}
     is_builtin = all(each is AdamW or each.__module__.startswith("mindspore.") for each in classes)
     settings = {}
     suffixes = tuple(f"{mark}{name}" for name in weights for mark in "._")
     for item in optimizer.get_parameters():
         is_shared_scalar = item.size == 1 and item.name not in weights and not item.name.endswith(suffixes)
-        if (is_shared_scalar or id(item) in lists) and isinstance(value := _read_initial_value(item), np.ndarray):
+        if not is_shared_scalar and id(item) not in rate_lists:
+            continue
+        value = _read_initial_value(item)
+        if isinstance(value, np.ndarray):
             key = f"optimizer/{item.name}"
-            is_constant = id(item) in lists or (is_builtin and HYPERPARAMETER.match(key) is not None)
+            is_constant = id(item) in rate_lists or (is_builtin and HYPERPARAMETER.match(key) is not None)
             settings[key] = Setting(np.broadcast_to(value, item.shape).copy(), is_constant)
     return settings
 
 
 def _read_initial_value(parameter: Parameter) -> object:
-    """Never run an initializer, because that would advance the seeds of later ones."""
+    """Return the initial value without running an initializer, which would advance the seeds of later ones."""
     if hasattr(parameter, "initial_value"):
         return parameter.initial_value
     return parameter.asnumpy() if parameter.init is None else None
@@ -114,22 +125,24 @@ def compare_schedule(optimizer: nn.Optimizer, steps: int) -> tuple[str, ...]:
 
 def compare_rate(optimizer: nn.Optimizer, batch: int) -> tuple[str, ...]:
     """Return a warning if the peak learning rate is far from the typical one for this batch size."""
-    rate = max(_rates(optimizer), default=0.0)
-    times = batch / USUAL_BATCH
+    rate = max(_list_rates(optimizer), default=0.0)
+    batch_ratio = batch / USUAL_BATCH
     is_plain = isinstance(optimizer, nn.SGD | nn.Momentum)
-    usual = PLAIN * times if is_plain else ADAPTIVE * times**0.5
-    most = TOO_HIGH * max(usual, PLAIN if is_plain else ADAPTIVE)  # a small batch does not lower the threshold
-    if not rate or (TOO_LOW * usual if is_plain else 0.0) <= rate <= most:
+    usual = PLAIN * batch_ratio if is_plain else ADAPTIVE * batch_ratio**0.5
+    highest = TOO_HIGH * max(usual, PLAIN if is_plain else ADAPTIVE)  # a small batch does not lower the threshold
+    lowest = TOO_LOW * usual if is_plain else 0.0
+    if not rate or lowest <= rate <= highest:
         return ()
     if is_plain:
         return (Reason.of("heard_note_rate", rate=f"{rate:.3g}", batch=batch, usual=f"{usual:.2g}"),)
     return (Reason.of("heard_note_adaptive_rate", rate=f"{rate:.3g}", batch=batch, usual=f"{usual:.2g}"),)
 
 
-def _rates(optimizer: nn.Optimizer) -> Iterator[float]:
+def _list_rates(optimizer: nn.Optimizer) -> Iterator[float]:
     """Yield the learning rates that are plain numbers."""
     given = optimizer.learning_rate
-    for each in given if isinstance(given, tuple | list | nn.CellList) else [given]:
+    groups = given if isinstance(given, tuple | list | nn.CellList) else [given]
+    for each in groups:
         value = each.learning_rate if is_rate_list(each) else each
         if hasattr(value, "asnumpy"):
             yield float(value.asnumpy().max())

@@ -60,7 +60,8 @@ def _wrap_hook(hook: Hook, whole: Sequence[Parameter], local: Sequence[Parameter
 
 
 def _get_offset(parameter: Parameter) -> int:
-    return info.offset if (info := get_slice_info(parameter)) else 0
+    info = get_slice_info(parameter)
+    return info.offset if info else 0
 
 
 def _make_join(indices: tuple[int, ...], first: Parameter) -> Callable[[Gradients], Tensor]:

@@ -21,7 +21,7 @@ class JoinedApply(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, apply: Apply, whole: Sequence[Parameter], local: Sequence[Parameter]) -> None:
         super().__init__()
-        indices = dict[str, list[int]]()
+        indices: dict[str, list[int]] = {}
         for index, item in enumerate(local):
             indices.setdefault(get_user_name(item), []).append(index)
         self.update = _make_update(apply.update, [_make_copiers(item, local, indices[item.name]) for item in whole])

@@ -40,9 +40,9 @@ class LazyRows:
 
     def __init__(self, optimizer: nn.Cell, tables: Collection[str], state: Mapping[str, Parameter]) -> None:
         keys = {id(item): key for key, item in state.items()}
-        self._keys = dict[str, list[str]]()
+        self._keys: dict[str, list[str]] = {}
         """For each such table, the keys of its weights and its optimizer state."""
-        self.notes = list[str]()
+        self.notes: list[str] = []
         for cell, index, table in _list_updates(optimizer, tables):
             if _is_lazy(cell):
                 tensors = [table, *(getattr(cell, name)[index] for name in ROW_STATE if hasattr(cell, name))]

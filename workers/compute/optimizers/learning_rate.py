@@ -46,11 +46,13 @@ def _find_rate(update: RankOptimizer) -> tuple[Parameter | nn.Cell, Parameter]:
     """Return the first weight's rate and step counter in the innermost optimizer that has it, or (None, None)."""
     for _, cell in reversed([*update.optimizer.cells_and_names()]):
         names = [*map(get_user_name, cell.parameters)] if isinstance(cell, nn.Optimizer) else []
-        # With relative_step, AdaFactor ignores its learning rate.
-        if update.first_weight in names and not (isinstance(cell, nn.AdaFactor) and cell.relative_step):
+        ignores_rate = isinstance(cell, nn.AdaFactor) and cell.relative_step
+        if update.first_weight in names and not ignores_rate:
             rate = cell.learning_rate
             is_grouped = isinstance(rate, tuple | list | nn.CellList) and len(rate) == len(names)
-            return rate[names.index(update.first_weight)] if is_grouped else rate, cell.global_step
+            if is_grouped:
+                rate = rate[names.index(update.first_weight)]
+            return rate, cell.global_step
     return None, None
 
 

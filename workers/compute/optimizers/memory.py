@@ -1,6 +1,7 @@
 """Zero-copy binding of MindSpore parameters, such as optimizer state, to memory that Muster allocates."""
 
 import ctypes
+import math
 import mmap
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -39,7 +40,8 @@ def allocate_like(tensor: Tensor, fill: Callable[[Array], None] | None = None) -
 
 def allocate_on_host(tensor: Tensor) -> Array:
     """Return zeros that take memory only once they are written, and return it to the system when they are freed."""
-    return _view(bytearray(tensor.nbytes) if tensor.nbytes < MIN_MAPPED_BYTES else _map_zeros(tensor.nbytes), tensor)
+    memory = bytearray(tensor.nbytes) if tensor.nbytes < MIN_MAPPED_BYTES else _map_zeros(tensor.nbytes)
+    return _view(memory, tensor)
 
 
 def bind(parameter: Parameter, value: Value) -> None:
@@ -82,7 +84,7 @@ def watch_access(parameters: Collection[Parameter]) -> Iterator[Callable[[], boo
 
 
 def _has_resident_page(memory: mmap.mmap) -> bool:
-    pages = np.zeros(-(-len(memory) // mmap.PAGESIZE), np.uint8)
+    pages = np.zeros(math.ceil(len(memory) / mmap.PAGESIZE), np.uint8)
     begin, states = (ctypes.c_void_p(array.ctypes.data) for array in (np.frombuffer(memory, np.uint8), pages))
     if LIBC.mincore(begin, ctypes.c_size_t(len(memory)), states):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

@@ -49,9 +49,8 @@ PYTHON_CALLS = frozenset({"PyExecute", "PyInterpret"})
 
 def is_elementwise(name: str) -> bool:
     """Return whether each output element depends only on the input elements at the same position."""
-    return (
-        name.removeprefix("Inplace").removesuffix("Scalar").removesuffix("Ext") in ELEMENTWISE or name in FUSED_UPDATES
-    )
+    base_name = name.removeprefix("Inplace").removesuffix("Scalar").removesuffix("Ext")
+    return base_name in ELEMENTWISE or name in FUSED_UPDATES
 
 
 def get_written_inputs(name: str, count: int) -> Sequence[int]:

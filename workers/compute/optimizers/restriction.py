@@ -27,7 +27,7 @@ class Restriction:
     def __init__(self, whole: Sequence[Parameter], local: Sequence[Parameter]) -> None:
         self._position = {id(item): index for index, item in enumerate(whole)}
         self._local = local
-        self._indices = dict[str, list[int]]()
+        self._indices: dict[str, list[int]] = {}
         for index, item in enumerate(local):
             self._indices.setdefault(get_user_name(item), []).append(index)
 

@@ -26,7 +26,7 @@ class NoOptimizer(nn.Cell):  # type: ignore[misc]
     """The optimizer of a rank that updates no parameter, such as a frozen pipeline stage."""
 
     parameters = ()
-    learning_rate = parameters
+    learning_rate = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,10 +57,11 @@ class OptimizerSearch:
         """
         if self._is_unsharded(updated, frozen):
             return Candidate(self.whole, self._make_graph(self.whole))
-        if isinstance(reference := self._reference, str):
+        reference = self._reference
+        if isinstance(reference, str):
             return reference
         held = {item.name: item for item in (*updated, *frozen, *self._program.extra_state)}
-        reasons = list[str]()
+        reasons: list[str] = []
         for candidate, mindir in self._compile_candidates(updated):
             difference = next(reference.find_differences(candidate.optimizer, mindir, held), None)
             if difference is None:
@@ -80,7 +81,8 @@ class OptimizerSearch:
 
     def find_obstacle(self) -> str:
         """Return why the parameters cannot be assigned to ranks freely, or "" if no reason is found."""
-        if isinstance(reference := self._reference, str):
+        reference = self._reference
+        if isinstance(reference, str):
             return reference
         for item in self.trained:
             if coupling := _explain_coupling(reference, item.name, ()):

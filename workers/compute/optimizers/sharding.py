@@ -42,7 +42,7 @@ class RankOptimizer:
     weights: list[Parameter]
     """The trained parameters that the rank holds."""
     updated: list[Parameter]
-    """Those of them that the rank updates itself."""
+    """The weights that the rank updates itself. Under ZeRO-1, its peers update the others."""
     shares: list[list[str]]
     """The names of the weights that each rank of the optimizer sharding group updates."""
     trained: frozenset[str]
@@ -72,13 +72,13 @@ def shard_optimizer(
     is_joined = isinstance(slicewise, str)
     units = [network.parameters[name] for name in dict.fromkeys(map(get_user_name, local))] if is_joined else local
     shares = assign({item.name: item.nbytes for item in units}, layout.optimizer)
-    mine = set(shares[mesh.optimizer_rank])
+    own_names = set(shares[mesh.optimizer_rank])
     if isinstance(slicewise, Candidate) and layout.ranks == 1:
-        found = slicewise
+        candidate = slicewise
     else:
-        found = _require(search.restrict([item for item in units if item.name in mine], frozen), layout)
-    optimizer = found.optimizer
-    graph = found.graph
+        candidate = _require(search.restrict([item for item in units if item.name in own_names], frozen), layout)
+    optimizer = candidate.optimizer
+    graph = candidate.graph
     if program.on_gradients is not None:
         graph = make_hooked_update(program, optimizer, search.whole, search.scale)
     select = Restriction(network.trainable, local).select

@@ -41,7 +41,7 @@ class UnshardedNetwork:
 
     def find_unevenly_frozen(self, trained: Collection[str]) -> set[str]:
         """Return the frozen parameters of each `ctx.Sum` whose partitions are not all frozen in the same way."""
-        found = set[str]()
+        found: set[str] = set()
         for partitions in self._sums:
             names = [[item.name for item in partition.get_parameters()] for partition in partitions]
             patterns = {tuple(index for index, name in enumerate(each) if name in trained) for each in names}

@@ -68,7 +68,7 @@ def refuse_random(what: str, proto: bytes, cells: Sequence[nn.Cell] = ()) -> Non
     """Raise ProgramError if a graph has stateful random operators, naming the `cells` that use them."""
     found = [name for name in STATEFUL if bytes([len(name)]) + name.encode() in proto]
     if found:
-        users = [user for part in cells for user in _users(part, found)]
+        users = [user for part in cells for user in _list_users(part, found)]
         names = ", ".join(found)
         if users:
             raise ProgramError(Reason.of("refused_random_in", what=what, found=names, cells=", ".join(users[:5])))
@@ -85,7 +85,7 @@ def serialize_subgraphs(graph: nn.Cell, proto: bytes) -> bytes:
     return export_mindir(graph) or b""
 
 
-def _users(network: nn.Cell, operators: Sequence[str]) -> Iterator[str]:
+def _list_users(network: nn.Cell, operators: Sequence[str]) -> Iterator[str]:
     """Yield the cells that hold one of the operators, or whose source calls it or its function."""
     names = "|".join(f"{name}|{re.sub(r'(?<=[a-z])(?=[A-Z])', '_', name).lower()}" for name in operators)
     for path, cell in network.cells_and_names():

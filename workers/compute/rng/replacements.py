@@ -19,13 +19,13 @@ Maker = Callable[..., Callable[..., Any]]
 def make_replacements(dropout: HashDropoutOf, uniform: HashUniform, normal: HashNormal) -> dict[Any, Maker]:
     """Return the replacement factories by primitive class, using the given generators."""
     return (
-        _droppers(dropout)
-        | _noises(uniform, normal)
+        _make_dropout_replacements(dropout)
+        | _make_sampling_replacements(uniform, normal)
         | {ops.EmbeddingLookup: _lookup, ops.SparseGatherV2: _gather, PadV3: _pad}
     )
 
 
-def _droppers(dropout: HashDropoutOf) -> dict[Any, Maker]:
+def _make_dropout_replacements(dropout: HashDropoutOf) -> dict[Any, Maker]:
     """Return the replacements for dropout primitives."""
 
     def by_element(keep_prob: float = 0.5, Seed0: int = 0, Seed1: int = 0) -> Callable[..., Any]:
@@ -43,7 +43,7 @@ def _droppers(dropout: HashDropoutOf) -> dict[Any, Maker]:
     return {ops.Dropout: by_element, ops.Dropout2D: by_channel, ops.Dropout3D: by_channel}
 
 
-def _noises(uniform: HashUniform, normal: HashNormal) -> dict[Any, Maker]:
+def _make_sampling_replacements(uniform: HashUniform, normal: HashNormal) -> dict[Any, Maker]:
     """Return the replacements for sampling primitives."""
 
     def normals(seed: int = 0, seed2: int = 0) -> Callable[..., Any]:

@@ -41,11 +41,11 @@ def replace_random_operators(parts: Sequence[nn.Cell]) -> tuple[Hashing, ...]:
 
     The generators of dropout cells come first, followed by the shared ones for functional operators.
     """
-    found: list[Hashing] = []
-    within = _places([cell for part in parts for _, cell in part.cells_and_names()])
+    generators: list[Hashing] = []
+    places = _locate_in_sums([cell for part in parts for _, cell in part.cells_and_names()])
     for part in parts:
-        _swap_cells(part, found, within)
-    count = sum(isinstance(cell.layer, int) for cell in found)
+        _swap_cells(part, generators, places)
+    count = sum(isinstance(cell.layer, int) for cell in generators)
     dropout = HashDropoutOf(count)
     uniform = HashUniform(count + 1)
     normal = HashNormal(count + 2)
@@ -53,12 +53,12 @@ def replace_random_operators(parts: Sequence[nn.Cell]) -> tuple[Hashing, ...]:
     for part in parts:
         _swap_primitives(part, makers)
     substitute_in_graphs(makers)
-    for cell in (*found, dropout, uniform, normal):
+    for cell in (*generators, dropout, uniform, normal):
         cell.key.name = f"dropout_key_{cell.layer}"
-    return (*found, dropout, uniform, normal)
+    return (*generators, dropout, uniform, normal)
 
 
-def _places(cells: Sequence[nn.Cell]) -> dict[int, str]:
+def _locate_in_sums(cells: Sequence[nn.Cell]) -> dict[int, str]:
     """Map the id of each cell inside a ctx.Sum to "SUM.PARTITION".
 
     A network-wide index would depend on which partitions this rank holds.
@@ -72,28 +72,28 @@ def _places(cells: Sequence[nn.Cell]) -> dict[int, str]:
     }
 
 
-def _swap_cells(network: nn.Cell, found: list[Hashing], within: dict[int, str]) -> None:
+def _swap_cells(network: nn.Cell, generators: list[Hashing], places: dict[int, str]) -> None:
     for _, owner in list(network.cells_and_names()):
         # A dropout that an owner holds twice keeps its second place, where its primitive is replaced instead.
         for name, child in list(owner.name_cells().items()):
             if isinstance(child, nn.Dropout) and type(child).construct is nn.Dropout.construct:
-                swapped = HashDropout(_rate(child), _layer(within.get(id(child)), found))
-                found.append(swapped)
+                swapped = HashDropout(_get_drop_rate(child), _choose_layer_id(places.get(id(child)), generators))
+                generators.append(swapped)
                 REPLACED[swapped] = child
                 replace_cell(owner, name, swapped)
-            elif isinstance(child, Hashing) and child not in found:
-                child.layer = _layer(within.get(id(child)), found)
-                found.append(child)
+            elif isinstance(child, Hashing) and child not in generators:
+                child.layer = _choose_layer_id(places.get(id(child)), generators)
+                generators.append(child)
 
 
-def _layer(place: str | None, found: Sequence[Hashing]) -> int | str:
+def _choose_layer_id(place: str | None, generators: Sequence[Hashing]) -> int | str:
     """Return a dropout's RNG id: its index within its partition, or among the dropouts outside any ctx.Sum."""
     if place is None:
-        return sum(isinstance(cell.layer, int) for cell in found)
-    return f"{place}.{sum(str(cell.layer).startswith(f'{place}.') for cell in found)}"
+        return sum(isinstance(cell.layer, int) for cell in generators)
+    return f"{place}.{sum(str(cell.layer).startswith(f'{place}.') for cell in generators)}"
 
 
-def _rate(cell: nn.Dropout) -> float:
+def _get_drop_rate(cell: nn.Dropout) -> float:
     if getattr(cell, "p", None) is not None:
         return float(cell.p)
     return 1.0 - float(cell.keep_prob)

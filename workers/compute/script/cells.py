@@ -41,8 +41,10 @@ class Cells:
     def add(self, *cells: nn.Cell, are_networks: bool = False) -> None:
         """Register cells, the main network first. With `are_networks`, all but optimizers are networks."""
         self._cells += [cell for cell in cells if not any(cell is other for other in self._cells)]
-        networks = [cell for cell in (cells if are_networks else cells[:1]) if not _is_optimizer(cell)]
-        self._main = next(iter([self._add_network(cell) for cell in networks]), self._main)
+        candidates = cells if are_networks else cells[:1]
+        indices = [self._add_network(cell) for cell in candidates if not _is_optimizer(cell)]
+        if indices:
+            self._main = indices[0]
 
     def _add_network(self, cell: nn.Cell) -> int:
         network = cell.network if isinstance(cell, nn.TrainOneStepCell) else cell
@@ -56,8 +58,8 @@ class Cells:
 
     def _parameters(self) -> Iterator[tuple[str, Parameter]]:
         """Yield each parameter once with its checkpoint key, which is its own name if the first cell has it."""
-        seen = set[int]()
-        keys = set[str]()
+        seen: set[int] = set()
+        keys: set[str] = set()
         for number, cell in enumerate(self._cells):
             for item in cell.get_parameters():
                 if id(item) not in seen:

@@ -67,7 +67,8 @@ class Loop:
         self._params = arguments["cb_params"]
         self._epochs = arguments["epoch"]
         size = self._params.batch_num if is_sink else self._data.get_dataset_size()
-        self._place = Place(arguments["initial_epoch"], 0 if is_sink else self._data.get_init_step() % size, size)
+        first_step = 0 if is_sink else self._data.get_init_step() % size
+        self._place = Place(arguments["initial_epoch"], first_step, size)
         self._steps = 0
         self._last_step_number = 0
         self._context: Any = None
@@ -87,7 +88,8 @@ class Loop:
             self._inspect_pipeline()
             training_loop.intercept_iterator(self._model, self._share_iterator)
         try:
-            if (resumption := self._run_from_start(process)) is not None:
+            resumption = self._run_from_start(process)
+            if resumption is not None:
                 self._resume(process, resumption)
         finally:
             training_loop.restore_iterator(self._model)
@@ -123,7 +125,8 @@ class Loop:
         step_number = self._params.cur_step_num + resumption.steps
         # A generator that the pipeline draws from is ahead by the prefetched batches, and skipping has restored it.
         is_prefetching = resumption.rereads and not place.is_over
-        resumption.restore(self._pipeline_rngs | changed_rngs(self._rngs) if is_prefetching else ())
+        skipped_rngs = self._pipeline_rngs | changed_rngs(self._rngs) if is_prefetching else ()
+        resumption.restore(skipped_rngs)
         if not resumption.is_exact:
             self._params.cur_step_num = step_number
         else:  # also for an unfinished call, which may have no step left
@@ -188,7 +191,8 @@ class Loop:
         self._operators.reset()
         cells = training_loop.list_trained_cells(self._model)
         call = Call(cells, self._epochs, self._place, self._inspect_state, self._is_sink, read_shard(self._data))
-        if (resumption := self._training.enter(call)) is not None:
+        resumption = self._training.enter(call)
+        if resumption is not None:
             raise _Reenter(resumption)
 
     def on_train_epoch_begin(self, context: Any) -> None:
@@ -207,7 +211,7 @@ class Loop:
         count = self._params.cur_step_num - self._last_step_number if self._is_sink else 1
         self._manager.on_train_step_end(self._context)
         self._last_step_number = self._params.cur_step_num
-        self._steps = self._steps + count
+        self._steps += count
         self._place = Place(self._place.epoch, self._place.step + count, self._place.batches)
         self._training.end_step(self._place, self._steps, lambda: loss_of(self._params.net_outputs))
 

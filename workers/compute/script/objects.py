@@ -50,7 +50,8 @@ def describe(item: Any, checkpointed: Collection[int] = ()) -> Node:
     if isinstance(item, ms.Generator):  # its operator does not see values assigned to its parameters
         return Node((State(lambda: to_array(item.get_state()), lambda new: item.set_state(ms.Tensor(new))),))
     is_global_rng = any(item is rng for rng in GLOBAL_RNGS.values())
-    if is_global_rng or isinstance(item, ops.Primitive) or str(type(item).__module__).startswith(STATELESS_MODULES):
+    is_stateless = isinstance(item, ops.Primitive) or str(type(item).__module__).startswith(STATELESS_MODULES)
+    if is_global_rng or is_stateless:
         return Node()
     if isinstance(item, Model):
         own = attributes(vars(item), lambda name: not name.startswith("_"))
@@ -100,7 +101,8 @@ def _describe_cell(cell: nn.Cell) -> Node:
 
 def reduce(item: Any) -> Any:
     """Pickle new tensors by value, and refuse new objects that have native state."""
-    if isinstance(item, nn.Cell | Model | ds.Dataset) or (isinstance(item, ms.Tensor) and item.init is not None):
+    is_uninitialized = isinstance(item, ms.Tensor) and item.init is not None
+    if is_uninitialized or isinstance(item, nn.Cell | Model | ds.Dataset):
         raise pickle.PicklingError(type(item).__name__)
     if isinstance(item, ms.Parameter):
         return ms.Parameter, (ms.Tensor(to_array(item), item.dtype), item.name, item.requires_grad)

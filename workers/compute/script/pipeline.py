@@ -84,7 +84,8 @@ def read_shard(data: Any) -> tuple[int, int]:
     """Return the `shard_id` and `num_shards` of the first sharded source, or (0, 1)."""
     sampler = getattr(data, "sampler", None)
     source = sampler if isinstance(sampler, ds.DistributedSampler) else data
-    if (count := getattr(source, "num_shards", None) or 1) > 1:
+    count = getattr(source, "num_shards", None) or 1
+    if count > 1:
         return source.shard_id, count
     shards = (read_shard(child) for child in getattr(data, "children", ()))
     return next((shard for shard in shards if shard[1] > 1), (0, 1))

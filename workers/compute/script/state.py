@@ -96,7 +96,9 @@ class CallState:
             if thread.name == "asyn_save_ckpt":  # the file belongs to the steps before this snapshot
                 thread.join()
         delta = self._graph.capture(self._pipeline.graph.paths, reduce)
-        shared = [*delta.excluded, *(sorted(changed_rngs(self._rngs)) if self._shares_rngs else ())]
+        shared = list(delta.excluded)
+        if self._shares_rngs:
+            shared += sorted(changed_rngs(self._rngs))
         problems = [compact("heard_resume_unrestorable", path) for path in delta.unrestorable]
         problems += [compact("heard_resume_shared_with_dataset", path) for path in shared]
         if self._seeds != _read_seeds():

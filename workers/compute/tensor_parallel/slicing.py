@@ -73,31 +73,36 @@ def plan_slices(
 
     `layers` maps paths to every nn.Dense and nn.Embedding in the network. `excluded` layers stay unpartitioned.
     """
-    trial = DependencyTracer(program.network, layers, batch)
-    cuts = SlicePlan()
-    dense = [path for path in trial.usual.inputs if isinstance(layers[path], nn.Dense) and path not in excluded]
+    tracer = DependencyTracer(program.network, layers, batch)
+    plan = SlicePlan()
+    dense = [path for path in tracer.usual.inputs if isinstance(layers[path], nn.Dense) and path not in excluded]
     regions: list[set[str]] = []
     for alike in _group_paths(dense):
         # Try the corresponding layers of all blocks together, then individually in case they depend on each other.
-        for paths in (alike, *([path] for path in alike if len(alike) > 1)):
-            free = [path for path in paths if path not in cuts.column_parallel and path not in cuts.row_parallel]
-            found = next(
-                (each for groups in GROUPS if (each := _try_column_parallel(trial, layers, free, parts, groups))),
-                SlicePlan(),
-            )
-            mine = {*found.column_parallel, *found.row_parallel}
-            if not mine.isdisjoint(wanted) and found.row_parallel.isdisjoint({*cuts.column_parallel, *excluded}):
-                regions.append(mine)
-                cuts.column_parallel.update(found.column_parallel)
-                cuts.row_parallel.update(found.row_parallel)
-    cuts.vocab_parallel.update(path for path in wanted if path in trial.usual.inputs and _is_large(layers[path], parts))
-    cuts.vocab_parallel.difference_update(excluded)
-    cuts.replicated.update(_find_side_inputs(trial, layers, cuts, _find_updated(program, layers)))
-    for later in _trace_later_states(program, layers, batch) if regions else ():
-        cuts.replicated.update(_find_latent(later, layers, cuts, regions, parts, _find_updated(program, layers)))
-    while reached := [region for region in regions if region & cuts.replicated and region - cuts.replicated]:
-        cuts.replicated.update(*reached)
-    return _without_used_elsewhere(trial, layers, cuts)
+        singles = [[path] for path in alike] if len(alike) > 1 else []
+        for paths in (alike, *singles):
+            free = [path for path in paths if path not in plan.column_parallel and path not in plan.row_parallel]
+            attempts = (_try_column_parallel(tracer, layers, free, parts, groups) for groups in GROUPS)
+            found = next(filter(None, attempts), SlicePlan())
+            region_paths = {*found.column_parallel, *found.row_parallel}
+            if region_paths.isdisjoint(wanted):
+                continue
+            if found.row_parallel.isdisjoint({*plan.column_parallel, *excluded}):
+                regions.append(region_paths)
+                plan.column_parallel.update(found.column_parallel)
+                plan.row_parallel.update(found.row_parallel)
+    plan.vocab_parallel.update(
+        path for path in wanted if path in tracer.usual.inputs and _is_large(layers[path], parts)
+    )
+    plan.vocab_parallel.difference_update(excluded)
+    plan.replicated.update(_find_side_inputs(tracer, layers, plan, _find_updated(program, layers)))
+    later_states = _trace_later_states(program, layers, batch) if regions else ()
+    for later in later_states:
+        plan.replicated.update(_find_latent(later, layers, plan, regions, parts, _find_updated(program, layers)))
+    # One replicated layer makes its whole region replicated.
+    while reached := [region for region in regions if region & plan.replicated and region - plan.replicated]:
+        plan.replicated.update(*reached)
+    return _without_used_elsewhere(tracer, layers, plan)
 
 
 def _trace_later_states(program: Program, layers: Layers, batch: Sequence[Array]) -> Iterator[DependencyTracer]:
@@ -107,10 +112,12 @@ def _trace_later_states(program: Program, layers: Layers, batch: Sequence[Array]
     zeros = [item for layer in layers.values() for item in layer.trainable_params() if not item.asnumpy().any()]
     isolating = partial(discarding_buffer_updates, program)
     generator = np.random.get_state()  # graphs turn draws from it into constants
+    offsets = BUFFER_OFFSETS if counters else BUFFER_OFFSETS[:1]
+    modes = (True,) if program.evaluate is None else (True, False)
     with _perturbed([*_find_updated(program, layers), *zeros]):
-        for offset in BUFFER_OFFSETS if counters else BUFFER_OFFSETS[:1]:
+        for offset in offsets:
             with _perturbed(counters, partial(np.add, np.float32(offset))):
-                for is_training in (True,) if program.evaluate is None else (True, False):
+                for is_training in modes:
                     try:
                         yield DependencyTracer(
                             program.network, layers, batch, is_training=is_training, isolating=isolating
@@ -121,30 +128,30 @@ def _trace_later_states(program: Program, layers: Layers, batch: Sequence[Array]
 
 
 def _find_latent(  # noqa: PLR0913
-    trial: DependencyTracer,
+    tracer: DependencyTracer,
     layers: Layers,
-    cuts: SlicePlan,
+    plan: SlicePlan,
     regions: Sequence[set[str]],
     parts: int,
     updated: Sequence[Parameter],
 ) -> set[str]:
     """Return the layers whose partitions are not independent in the tracer's state."""
-    found = set[str]()
+    found: set[str] = set()
     tests: list[tuple[Callable[..., Array], Comparison]] = [(_poison_spans, _is_poisoned)]
-    if not trial.changed({}):  # otherwise the network draws random numbers, and only NaN can be followed
+    if not tracer.changed({}):  # otherwise the network draws random numbers, and only NaN can be followed
         tests.append((_perturb_spans, np.not_equal))
-        found |= _find_side_inputs(trial, layers, cuts, updated)
+        found |= _find_side_inputs(tracer, layers, plan, updated)
     for region, part, (change, differ) in product(regions, range(parts), tests):
-        firsts = {path: groups for path, groups in cuts.column_parallel.items() if path in region}
-        changes = {path: _change_part(change, layers[path], groups, part, parts) for path, groups in firsts.items()}
+        producers = {path: groups for path, groups in plan.column_parallel.items() if path in region}
+        changes = {path: _change_part(change, layers[path], groups, part, parts) for path, groups in producers.items()}
         try:
-            changed = trial.changed(changes, differ)
+            changed = tracer.changed(changes, differ)
         except Exception:  # the code between the layers has read the values
-            log.info("the network fails if %s changes", sorted(firsts), exc_info=True)
+            log.info("the network fails if %s changes", sorted(producers), exc_info=True)
             found |= region
             continue
-        seconds = region - firsts.keys()
-        if not all(path in seconds and _is_within(which, part, parts) for path, which in changed.items()):
+        consumers = region - producers.keys()
+        if not all(path in consumers and _is_within(features, part, parts) for path, features in changed.items()):
             found |= region
     return found
 
@@ -184,16 +191,16 @@ def _find_updated(program: Program, layers: Layers) -> list[Parameter]:
 
 
 def _find_side_inputs(
-    trial: DependencyTracer, layers: Layers, cuts: SlicePlan, updated: Sequence[Parameter]
+    tracer: DependencyTracer, layers: Layers, plan: SlicePlan, updated: Sequence[Parameter]
 ) -> set[str]:
     """Return the row-parallel layers whose input depends on weights other than through column-parallel layers.
 
     Examples are a BatchNorm between the two layers, or a residual connection around the first. Nothing all-reduces the
     gradient along such a path, so a rank that held only some slices would compute only a part of it.
     """
-    others = {path: _perturb for path in layers if path not in cuts.column_parallel}
+    others = {path: _perturb for path in layers if path not in plan.column_parallel}
     with _perturbed(updated):
-        return cuts.row_parallel.intersection(trial.changed(others))
+        return plan.row_parallel.intersection(tracer.changed(others))
 
 
 def _perturb(values: Array) -> Array:
@@ -222,22 +229,23 @@ def _group_paths(paths: Sequence[str]) -> Iterator[list[str]]:
 
 
 def _try_column_parallel(
-    trial: DependencyTracer, layers: Layers, firsts: Sequence[str], parts: int, groups: int
+    tracer: DependencyTracer, layers: Layers, producers: Sequence[str], parts: int, groups: int
 ) -> SlicePlan | None:
-    """Test whether `firsts` can be column-parallel. Return them with their row-parallel consumers, or None."""
-    sizes = {path: layers[path].out_channels for path in firsts}
-    if not firsts or any(size % groups or size // groups < parts for size in sizes.values()):
+    """Test whether `producers` can be column-parallel. Return them with their row-parallel consumers, or None."""
+    sizes = {path: layers[path].out_channels for path in producers}
+    if not producers or any(size % groups or size // groups < parts for size in sizes.values()):
         return None
-    seconds = set[str]()
+    consumers: set[str] = set()
     for part in range(parts):
-        changed = trial.changed(
-            {path: _change_part(_perturb_spans, layers[path], groups, part, parts) for path in firsts}
+        changed = tracer.changed(
+            {path: _change_part(_perturb_spans, layers[path], groups, part, parts) for path in producers}
         )
-        for path, which in changed.items():
-            if not isinstance(layers.get(path), nn.Dense) or path in firsts or not _is_within(which, part, parts):
+        for path, features in changed.items():
+            can_be_row_parallel = isinstance(layers.get(path), nn.Dense) and path not in producers
+            if not can_be_row_parallel or not _is_within(features, part, parts):
                 return None
-        seconds.update(changed)
-    return SlicePlan(dict.fromkeys(firsts, groups), seconds) if seconds else None
+        consumers.update(changed)
+    return SlicePlan(dict.fromkeys(producers, groups), consumers) if consumers else None
 
 
 def _perturb_spans(output: Array, spans: Sequence[Span]) -> Array:
@@ -252,10 +260,10 @@ def _is_large(layer: nn.Cell, parts: int) -> bool:
     return isinstance(layer, nn.Embedding) and not layer.use_one_hot and layer.vocab_size >= max(MIN_VOCAB_SIZE, parts)
 
 
-def _without_used_elsewhere(trial: DependencyTracer, layers: Layers, cuts: SlicePlan) -> SlicePlan:
+def _without_used_elsewhere(tracer: DependencyTracer, layers: Layers, plan: SlicePlan) -> SlicePlan:
     """Exclude embeddings whose weights are also used elsewhere, such as in a tied output layer."""
-    for path in sorted(cuts.vocab_parallel):
+    for path in sorted(plan.vocab_parallel):
         with _perturbed([layers[path].embedding_table]):
-            if trial.changed({}):
-                cuts.vocab_parallel.remove(path)
-    return cuts
+            if tracer.changed({}):
+                plan.vocab_parallel.remove(path)
+    return plan

@@ -144,7 +144,7 @@ class Sum(nn.Cell):  # type: ignore[misc]
 def drop_remote_partitions(program: Program) -> Program:
     """Remove from each `ctx.Sum` the partitions that other ranks compute, and their declared buffers."""
     roots = [root for root in (program.network, program.loss) if isinstance(root, nn.Cell)]
-    dropped = set[str]()
+    dropped: set[str] = set()
     for each in [cell for root in roots for _, cell in root.cells_and_names() if isinstance(cell, Sum)]:
         for number in each.parts.keys() - range(*each.local_span):
             dropped.update(item.name for item in get_children(each).pop(str(number)).get_parameters())
@@ -153,7 +153,7 @@ def drop_remote_partitions(program: Program) -> Program:
 
 def refuse_shared(groups: Sequence[Iterable[Parameter]]) -> None:
     """Raise ProgramError if a parameter is tied across groups that may be on different ranks."""
-    owners = dict[int, int]()
+    owners: dict[int, int] = {}
     for number, group in enumerate(groups):
         for item in group:
             if owners.setdefault(id(item), number) != number:

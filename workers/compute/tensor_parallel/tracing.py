@@ -63,7 +63,7 @@ class DependencyTracer:
         found[""] = np.array(
             [a.shape != b.shape or differ(a, b).any() for a, b in zip(usual.given, now.given, strict=True)]
         )
-        return {path: which for path, which in found.items() if which.any()}
+        return {path: mask for path, mask in found.items() if mask.any()}
 
     def _run(self, give: Callable[[str, int, Array], Array]) -> LayerTrace:
         seen = LayerTrace(defaultdict(list), defaultdict(list), [])
@@ -104,9 +104,10 @@ def _eager_mode(network: nn.Cell, *, is_training: bool) -> Iterator[None]:
     modes = capture_modes(network)
     set_graph_mode(False)
     modes.evaluate()
-    for path, cell in network.cells_and_names() if is_training else ():
-        if path not in modes.eval_paths and not type(cell).construct.__module__.startswith("mindspore."):
-            cell.add_flags(training=True)
+    if is_training:
+        for path, cell in network.cells_and_names():
+            if path not in modes.eval_paths and not type(cell).construct.__module__.startswith("mindspore."):
+                cell.add_flags(training=True)
     try:
         yield
     finally:
@@ -119,5 +120,6 @@ def _arrays(given: Any) -> Iterator[Array]:
     if isinstance(given, Tensor):
         yield given.asnumpy()
     elif isinstance(given, dict | list | tuple):
-        for item in given.values() if isinstance(given, dict) else given:
+        items = given.values() if isinstance(given, dict) else given
+        for item in items:
             yield from _arrays(item)

@@ -57,7 +57,9 @@ class EmbeddingPartition(TablePartition):
 
     def __init__(self, tables: Sequence[Parameter], index: int, padding_idx: int | None) -> None:
         super().__init__(tables, index)
-        self.padding_idx = padding_idx + self.vocab_size if padding_idx and padding_idx < 0 else padding_idx
+        if padding_idx is not None and padding_idx < 0:
+            padding_idx += self.vocab_size
+        self.padding_idx = padding_idx
 
     def construct(self, ids: Tensor) -> Tensor:
         """Return the embeddings, with zeros for the ids of other partitions."""

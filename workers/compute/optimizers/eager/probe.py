@@ -45,7 +45,7 @@ def probe_optimizer(sharder: OptimizerSharder, reseed: Callable[[], None]) -> st
 
 def time_update(sharder: OptimizerSharder) -> float:
     """Return the seconds of an update of all weights, in scratch memory."""
-    seconds = list[float]()
+    seconds: list[float] = []
 
     def run_timed(update: Callable[[], object]) -> None:
         update()  # touches the scratch pages
@@ -66,7 +66,8 @@ def _sample(weights: Sequence[Parameter]) -> list[Parameter]:
 
 def _update_twice(sharder: OptimizerSharder, optimizer: nn.Optimizer, reseed: Callable[[], None]) -> str:
     run = _prepare_update(sharder, optimizer, reseed, lambda update: update(), checks_stock=True)
-    if (digest := run()) != run():
+    digest = run()
+    if run() != digest:
         raise ProgramError(Reason.of("refused_update"))
     return digest
 
@@ -112,7 +113,7 @@ class Scratch:
     """Scratch arrays. Large tensors whose names differ only in numbers share one, so depth adds no memory."""
 
     def __init__(self) -> None:
-        self._arrays = dict[object, Value]()
+        self._arrays: dict[object, Value] = {}
 
     def get(self, item: Parameter, fill: Callable[[Parameter, Array], None]) -> Value:
         """Return the array for a parameter. `fill` initializes a new one."""

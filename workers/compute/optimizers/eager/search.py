@@ -104,7 +104,8 @@ class DeferredSearch(OptimizerSearch):
 
     def _make(self, parameters: Sequence[Parameter]) -> nn.Optimizer:
         weights = self._network.parameters.values()
-        with self.rewinding_generators(), deferring_state(weights) if self._defers else nullcontext():
+        deferring = deferring_state(weights) if self._defers else nullcontext()
+        with self.rewinding_generators(), deferring:
             optimizer = super()._make(parameters)
         for item in self.list_state(optimizer):
             record_initial_value(item)
@@ -120,6 +121,6 @@ class DeferredSearch(OptimizerSearch):
             raise UntraceableGraph(Reason.of("heard_optimizer_python")) from error
 
 
-def _set_generators(of_python: Any, of_numpy: Any) -> None:
-    random.setstate(of_python)
-    np.random.set_state(of_numpy)
+def _set_generators(python_state: Any, numpy_state: Any) -> None:
+    random.setstate(python_state)
+    np.random.set_state(numpy_state)

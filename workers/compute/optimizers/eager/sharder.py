@@ -32,8 +32,8 @@ class OptimizerSharder:
         self.scale = self.search.scale
         self._state_names = {item.name for item in self.search.list_state(self.search.whole)}
         self._settings = read_settings(self.search.whole, network.parameters)
-        self._verified = dict[tuple[frozenset[str], frozenset[str]], Candidate | str]()
-        self._allocated = dict[int, tuple[Parameter, Value]]()
+        self._verified: dict[tuple[frozenset[str], frozenset[str]], Candidate | str] = {}
+        self._allocated: dict[int, tuple[Parameter, Value]] = {}
 
     @cached_property
     def state_bytes(self) -> dict[str, int]:
@@ -44,7 +44,8 @@ class OptimizerSharder:
         for item in self.search.list_state(self.search.whole):
             name = item.name
             shape = item.shape
-            owner = next((name[begin:] for begin in range(len(name)) if name[begin:] in sizes), None)
+            suffixes = (name[begin:] for begin in range(len(name)))  # `moment1.fc.weight` belongs to `fc.weight`
+            owner = next((suffix for suffix in suffixes if suffix in sizes), None)
             if owner is None and item.size > 1:  # state with other names goes to the weights of its shape in turn
                 owner = min((each for each in shapes if shapes[each] == shape), key=sizes.__getitem__, default=None)
             if owner is not None:
@@ -60,13 +61,18 @@ class OptimizerSharder:
         names = frozenset(item.name for item in held)
         weights = [item for item in self.search.trained if item.name in names]
         shares = assign({item.name: item.nbytes for item in weights}, mesh.layout.optimizer)
-        key = frozenset(shares[mesh.optimizer_rank]), names - self.trained
+        own_names = frozenset(shares[mesh.optimizer_rank])
+        frozen_names = names - self.trained
+        key = own_names, frozen_names
         if key not in self._verified:
-            self._verified[key] = self.search.restrict(*([x for x in held if x.name in group] for group in key))
-        if isinstance(found := self._verified[key], str):
-            raise UnshardableOptimizer(mesh.layout, found)
-        optimizer = found.optimizer
-        updated = list(found.optimizer.parameters)
+            own = [item for item in held if item.name in own_names]
+            frozen = [item for item in held if item.name in frozen_names]
+            self._verified[key] = self.search.restrict(own, frozen)
+        candidate = self._verified[key]
+        if isinstance(candidate, str):
+            raise UnshardableOptimizer(mesh.layout, candidate)
+        optimizer = candidate.optimizer
+        updated = list(optimizer.parameters)
         self._allocate(optimizer, previous)
         update = self.make_update(optimizer) if updated else None
         state = self._state_names
@@ -83,7 +89,7 @@ class OptimizerSharder:
     def make_update(self, optimizer: nn.Optimizer, *, checks_stock: bool = False) -> EagerUpdate:
         """Return the update of an optimizer, including `on_gradients`. By default it checks only user code."""
         known = self.search.list_known(optimizer)
-        user_code = dict[str, Any]()
+        user_code: dict[str, Any] = {}
         if checks_stock or not self.search.is_stock:
             user_code["optimizer"] = optimizer
         elif schedules := find_user_code(optimizer, known):

@@ -72,8 +72,8 @@ def list_hyperparameters(optimizer: nn.Cell) -> list[Parameter]:
     """Return the parameters that `get_lr` and `get_weight_decay` of the possibly nested optimizers hand out."""
     cells = (cell for _, cell in optimizer.cells_and_names() if isinstance(cell, nn.Optimizer))
     values = (getattr(cell, name, None) for cell in cells for name in ("learning_rate", "weight_decay"))
-    items = (item for value in values for item in (value if isinstance(value, tuple | list) else [value]))
-    return [item for item in items if isinstance(item, Parameter)]
+    groups = (value if isinstance(value, tuple | list) else [value] for value in values)
+    return [item for group in groups for item in group if isinstance(item, Parameter)]
 
 
 def list_constants(optimizer: nn.Cell) -> list[Tensor]:

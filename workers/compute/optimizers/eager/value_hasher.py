@@ -34,11 +34,11 @@ class ValueHasher:
 
     def __init__(self, known: Collection[int]) -> None:
         self._known = known
-        self._seen = dict[int, tuple[int, Any]]()
-        self.variables = dict[str, int]()
+        self._seen: dict[int, tuple[int, Any]] = {}
+        self.variables: dict[str, int] = {}
         """The hash of each variable and attribute by its path, innermost first."""
-        self.parameters = list[Parameter]()
-        self.user_code = list[Any]()
+        self.parameters: list[Parameter] = []
+        self.user_code: list[Any] = []
         """The user-defined cells and functions."""
 
     def add(self, value: Any, path: str = "") -> int:
@@ -103,7 +103,9 @@ def list_members(value: Any) -> Mapping[str, Any]:
         return {}
     own = {name: item for name, item in getattr(value, "__dict__", {}).items() if _is_followed(name)}
     if isinstance(value, FunctionType):
-        return own if "__wrapped__" in own else own | dict(_list_variables(value))
+        if "__wrapped__" in own:
+            return own
+        return own | dict(_list_variables(value))
     if isinstance(value, type):
         return own | {"__bases__": value.__bases__}
     slots = {name: getattr(value, name, None) for name in getattr(value, "__slots__", ())}
