@@ -10,6 +10,7 @@ Within one node there is no transfer to hide, and that separate division would o
 are exchanged first, and buckets only bound the size of the result buffer.
 """
 
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -52,19 +53,19 @@ class BucketedReduce:
         distinct = {part: create(part) for part in set(self._layouts)}  # equal buckets share their receive buffers
         self._reduces = [distinct[part] for part in self._layouts]
         self._distinct = tuple(distinct.values())
-        self._buckets = {slot.name: range(slot.begin // BUCKET, -(-slot.end // BUCKET)) for slot in layout.slots}
+        self._buckets = {slot.name: range(slot.begin // BUCKET, math.ceil(slot.end / BUCKET)) for slot in layout.slots}
         self._slot_counts = Counter(bucket for buckets in self._buckets.values() for bucket in buckets)
         self._order = tuple(reversed(range(len(self._cuts))))
         self._is_order_observed = False
         self.times = ReduceTimes()
-        """Only what computation did not hide."""
+        """The time that did not overlap with the backward pass."""
 
     def begin(self, key: tuple[int, int], micro_batch_count: int, result: Floats, sums: Accumulator) -> None:
         """Start a step, in which `sums` reports each complete slot to `mark_ready`."""
         self._step = (micro_batch_count, sums.sums, result)
         sums.on_ready = self.mark_ready
         self._pending_slots = self._slot_counts.copy()
-        self._ready = list[int]()
+        self._ready: list[int] = []
         self._started = 0
 
     def mark_ready(self, name: str) -> None:
@@ -98,28 +99,31 @@ class BucketedReduce:
     def finish(self, totals: Totals, result: Floats) -> None:
         """Complete and normalize all buckets. `result` is the buffer given to `begin`."""
         began = time.perf_counter()
-        added = self.times.adding
+        adding_before = self.times.adding
         last = self._order[-1]
-        summed = sum(reduce.times.adding for reduce in self._distinct)
+        bucket_adding_before = sum(reduce.times.adding for reduce in self._distinct)
         self._reduces[last].finish(totals, result[self._cuts[last]])
         for bucket in self._order[self._started : -1]:
             self._reduce_bucket(bucket, totals)
         for bucket in self._order[: self._started]:
             self._normalize(bucket, totals, result)
         self._adopt_order(totals.headers)
-        self.times.adding += sum(reduce.times.adding for reduce in self._distinct) - summed
-        self.times.exchanging += time.perf_counter() - began - (self.times.adding - added)
+        self.times.adding += sum(reduce.times.adding for reduce in self._distinct) - bucket_adding_before
+        self.times.exchanging += time.perf_counter() - began - (self.times.adding - adding_before)
 
     def _start_ready_buckets(self) -> None:
         if self._is_one_node:
             return
-        while self._started < len(self._order) - 1 and not self._pending_slots[self._order[self._started]]:
-            self._group.submit(partial(self._reduce_bucket, self._order[self._started]))
+        while self._started < len(self._order) - 1:  # `collect` starts the last bucket
+            bucket = self._order[self._started]
+            if self._pending_slots[bucket]:
+                return
+            self._group.submit(partial(self._reduce_bucket, bucket))
             self._started += 1
 
     def _reduce_bucket(self, bucket: int, step: Totals | None = None) -> None:
         reduce = self._reduces[bucket]
-        (micro_batch_count, mine, result) = self._step
+        micro_batch_count, mine, result = self._step
         totals = reduce.scatter(micro_batch_count, self._cut(mine, bucket))
         if step is not None:
             totals = replace(step, mine=totals.mine, theirs=totals.theirs)
@@ -137,6 +141,8 @@ class BucketedReduce:
 
     def _adopt_order(self, headers: Sequence[Header]) -> None:
         """Use the order that the first computing rank observed, or one late slot could delay all buckets."""
-        if order := next(filter(None, (headers[rank].bucket_order for rank in self._dp_group)), None):
-            self._order = order
-            self._is_order_observed = True
+        for rank in self._dp_group:
+            if order := headers[rank].bucket_order:
+                self._order = order
+                self._is_order_observed = True
+                return

@@ -25,9 +25,9 @@ def as_bytes(array: NDArray[Any]) -> memoryview:
 
 def copy_received(arrival: Received, buffers: Sequence[memoryview]) -> None:
     """Copy a received message into `buffers`, unless it was received in place."""
-    for came, given in zip(arrival.buffers, buffers, strict=True):
-        if came is not given:
-            np.copyto(np.frombuffer(given, np.uint8), np.frombuffer(came, np.uint8))
+    for source, target in zip(arrival.buffers, buffers, strict=True):
+        if source is not target:
+            np.copyto(np.frombuffer(target, np.uint8), np.frombuffer(source, np.uint8))
 
 
 class GradientCodec:
@@ -35,37 +35,37 @@ class GradientCodec:
 
     def __init__(self, layout: FlatLayout, far: Container[int]) -> None:
         self._far = far
-        self._rounded = next((section.end for section in layout.sections if section.kind == "rounded"), 0)
+        self._rounded_end = next((section.end for section in layout.sections if section.kind == "rounded"), 0)
 
     def sent(self, peer: int, flat: Floats, begin: int) -> memoryview:
         """Return the bytes to send for a slice that starts at offset `begin` of the flat buffer."""
-        count = self._count(peer, flat, begin)
+        count = self._count_compressed(peer, flat, begin)
         if count == 0:
             return as_bytes(flat)
         return as_bytes(np.concatenate((pack_bf16(flat[:count]), flat[count:].view(np.uint16))))
 
     def sent_to(self, peers: Collection[int], flat: Floats, begin: int) -> dict[int, memoryview]:
         """Return the bytes to send to each peer, compressing the slice at most once."""
-        one = {peer in self._far: peer for peer in peers}
-        made = {is_far: self.sent(peer, flat, begin) for is_far, peer in one.items()}
-        return {peer: made[peer in self._far] for peer in peers}
+        example_peers = {peer in self._far: peer for peer in peers}
+        payloads = {is_far: self.sent(peer, flat, begin) for is_far, peer in example_peers.items()}
+        return {peer: payloads[peer in self._far] for peer in peers}
 
     def place(self, peer: int, flat: Floats, begin: int) -> memoryview:
         """Return the receive buffer for a slice. Compressed data fills the end of the slice's own memory."""
-        return as_bytes(flat.view(np.uint16)[self._count(peer, flat, begin) :])
+        return as_bytes(flat.view(np.uint16)[self._count_compressed(peer, flat, begin) :])
 
     def open(self, peer: int, flat: Floats, begin: int) -> None:
         """Decompress a received slice in place."""
-        if count := self._count(peer, flat, begin):
+        if count := self._count_compressed(peer, flat, begin):
             unpack_bf16(flat.view(np.uint16)[count : 2 * count], flat[:count])
 
     def taken(self, peer: int, buffer: memoryview, flat: Floats, begin: int) -> Floats:
         """Return a received slice: decompressed into `flat`, or a view of `buffer` if it was not compressed."""
-        if self._count(peer, flat, begin) == 0:
+        if self._count_compressed(peer, flat, begin) == 0:
             return np.frombuffer(buffer, np.float32)
         self.open(peer, flat, begin)
         return flat
 
-    def _count(self, peer: int, flat: Floats, begin: int) -> int:
+    def _count_compressed(self, peer: int, flat: Floats, begin: int) -> int:
         """Return the number of values in a slice that are sent as bfloat16."""
-        return min(max(self._rounded - begin, 0), len(flat)) if peer in self._far else 0
+        return min(max(self._rounded_end - begin, 0), len(flat)) if peer in self._far else 0

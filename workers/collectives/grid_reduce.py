@@ -55,12 +55,12 @@ class GridReduce:
         self._ranges = dict(zip(place.dp_group, place.ranges, strict=True))
         block = grid.blocks[grid.block_of(group.rank)]
         lane = grid.lane_of(group.rank)
-        self._mates = [rank for rank in block if rank != group.rank]
+        self._block_peers = [rank for rank in block if rank != group.rank]
         """The other ranks in this rank's block."""
         cuts = slices(layout.size, len(grid.lanes))
         self._cuts = {rank: slice(*cut) for rank, cut in zip(block, cuts, strict=False)}
         """The slice that each rank of the block reduces. One rank may have none."""
-        self._packing = GradientCodec(layout, group.far)
+        self._gradient_codec = GradientCodec(layout, group.far)
         self._layout = slice_layout(layout, self._cuts.get(group.rank, slice(0, 0)))
         spans = [(self._ranges[each[0]][0], self._ranges[each[-1]][1]) for each in grid.blocks]
         self._span = spans[grid.block_of(group.rank)]
@@ -80,11 +80,12 @@ class GridReduce:
         rank = self._group.rank
         gathered = [Raw(encode(header))]
         """Headers in reverse ring order, starting with this rank's."""
-        for turn in distances(count):
-            to, of = ([(rank + way * far) % count for far in turn] for way in (1, -1))
-            received = self._exchange(encode(gathered), dict.fromkeys(to, ()), dict.fromkeys(of, ()))
-            for far, other in zip(turn, of, strict=True):
-                gathered += decode(list[Raw], received[other].header)[: count - far]
+        for offsets in distances(count):
+            receivers = [(rank + offset) % count for offset in offsets]
+            senders = [(rank - offset) % count for offset in offsets]
+            received = self._exchange(encode(gathered), dict.fromkeys(receivers, ()), dict.fromkeys(senders, ()))
+            for offset, sender in zip(offsets, senders, strict=True):
+                gathered += decode(list[Raw], received[sender].header)[: count - offset]
         # Decode in batches: hundreds of headers may exceed the message size limit.
         parts = (gathered[begin : begin + HEADERS_PER_DECODE] for begin in range(0, count, HEADERS_PER_DECODE))
         headers = [header for part in parts for header in decode(list[Header], encode(part))]
@@ -98,16 +99,14 @@ class GridReduce:
 
     def scatter(self, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """Do the same as `collect` without headers. The totals describe an unnormalized sum."""
-        sums = self._add_block(micro_batch_count, mine) if self._mates else mine
-        return (
-            self._lane.scatter(micro_batch_count, sums)
-            if self._lane is not None
-            else Totals((), 1.0, 1.0, micro_batch_count, {}, {})
-        )
+        sums = self._add_block(micro_batch_count, mine) if self._block_peers else mine
+        if self._lane is None:
+            return Totals((), 1.0, 1.0, micro_batch_count, {}, {})
+        return self._lane.scatter(micro_batch_count, sums)
 
     def finish(self, totals: Totals, result: Floats) -> None:
         """Reduce this rank's slice and all-gather the slices into `result`."""
-        if self._lane is not None and not self._mates:
+        if self._lane is not None and not self._block_peers:
             self._lane.finish(totals, result)
             return
         sent: Buffers = {}
@@ -116,29 +115,31 @@ class GridReduce:
             cut = self._cuts[self._group.rank]
             self._lane.finish(totals, own)
             np.copyto(result[cut], own)
-            sent = {peer: [view] for peer, view in self._packing.sent_to(self._mates, own, cut.start).items()}
+            sent = {
+                peer: [view] for peer, view in self._gradient_codec.sent_to(self._block_peers, own, cut.start).items()
+            }
         cuts = {peer: cut for peer, cut in self._cuts.items() if peer != self._group.rank}
-        places = {peer: [self._packing.place(peer, result[cut], cut.start)] for peer, cut in cuts.items()}
+        places = {peer: [self._gradient_codec.place(peer, result[cut], cut.start)] for peer, cut in cuts.items()}
         for peer, arrival in self._exchange(b"", sent, places).items():
             copy_received(arrival, places[peer])
-            self._packing.open(peer, result[cuts[peer]], cuts[peer].start)
+            self._gradient_codec.open(peer, result[cuts[peer]], cuts[peer].start)
         self._group.confirm()
 
     def _add_block(self, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> dict[Subtree, Floats]:
         """Return the sums of the block's largest subtrees, for this rank's slice."""
         own = self._cuts.get(self._group.rank)
-        pack = self._packing
+        codec = self._gradient_codec
         sent = {
-            peer: [pack.sent(peer, flat[cut], cut.start) for flat in mine.values()]
+            peer: [codec.sent(peer, flat[cut], cut.start) for flat in mine.values()]
             for peer, cut in self._cuts.items()
             if peer != self._group.rank
         }
         if own is None:
             self._exchange(b"", sent, {})
             return {}
-        nodes = {peer: cover(micro_batch_count, *self._ranges[peer]) for peer in self._mates}
+        nodes = {peer: cover(micro_batch_count, *self._ranges[peer]) for peer in self._block_peers}
         places = {
-            peer: [pack.place(peer, self._inbox[peer, node], own.start) for node in theirs]
+            peer: [codec.place(peer, self._inbox[peer, node], own.start) for node in theirs]
             for peer, theirs in nodes.items()
         }
         received = self._exchange(b"", sent, places)
@@ -146,14 +147,17 @@ class GridReduce:
         parts = {node: flat[own] for node, flat in mine.items()}
         for peer, arrival in received.items():
             for node, buffer in zip(nodes[peer], arrival.buffers, strict=True):
-                parts[node] = pack.taken(peer, buffer, self._inbox[peer, node], own.start)
-        sums = {node: self._sum(place, node, parts) for place, node in enumerate(cover(micro_batch_count, *self._span))}
+                parts[node] = codec.taken(peer, buffer, self._inbox[peer, node], own.start)
+        sums = {
+            node: self._sum_into_shared(place, node, parts)
+            for place, node in enumerate(cover(micro_batch_count, *self._span))
+        }
         self.times.adding += time.perf_counter() - began
         # Validate shared-memory reads before sending anything derived from them.
         self._group.confirm()
         return sums
 
-    def _sum(self, place: int, node: Subtree, parts: Mapping[Subtree, Floats]) -> Floats:
+    def _sum_into_shared(self, place: int, node: Subtree, parts: Mapping[Subtree, Floats]) -> Floats:
         """Sum one subtree into shared memory."""
         total = self._lent.floats(place, self._layout.size)
         below = {part: flat for part, flat in parts.items() if node[0] <= part[0] and part[1] <= node[1]}

@@ -29,8 +29,9 @@ DONE = object()
 FRAME = struct.Struct("!4sIQIQB")
 """MAGIC, generation, sequence number, header size, payload size, flags."""
 READS = 1
+"""A flag: the sender can read the receiver's memory."""
 LENT = 2
-"""READS: the sender can read the receiver's memory. LENT: the payload consists of shared-memory handles."""
+"""A flag: the payload consists of shared-memory handles."""
 MAGIC = b"MUST"
 MAX_HEADER_BYTES = 16 << 20
 MAX_VECTORS = 64
@@ -179,9 +180,9 @@ class Group:
         self._sequence = 0
         """Sequence number for generations in which every member joins every exchange, as earlier releases expect."""
         is_whole = plan.layout.ranks == 1 and not plan.givers and not plan.is_grid
-        self._sent = None if is_whole else dict.fromkeys(links, 0)
+        self._sent_counts = None if is_whole else dict.fromkeys(links, 0)
         """Messages sent per peer. Replaces `_sequence` when subgroups communicate."""
-        self._taken = None if is_whole else dict.fromkeys(links, 0)
+        self._received_counts = None if is_whole else dict.fromkeys(links, 0)
         """Messages received per peer."""
         self.links = dict(links)
         self.near = near
@@ -216,25 +217,25 @@ class Group:
         for peer in self._posting.keys() & outgoing.keys():
             self._posting.pop(peer).join()
         open_parts: dict[int, list[PendingSend | PendingReceive]] = {}
-        for peer, parcel in outgoing.items():
+        for peer, message in outgoing.items():
             # Most small messages complete without blocking.
-            send = PendingSend(self._message(peer, parcel))
+            send = PendingSend(self._frame_message(peer, message))
             if not self._advance(peer, send):
                 open_parts[peer] = [send]
-        takes = {}
+        receives = {}
         for peer, buffers in incoming.items():
-            number = self._generation, self._turn(peer, self._taken)
-            take = PendingReceive(number, buffers, self.near.get(peer))
-            takes[peer] = take
-            if not self._advance(peer, take):
-                open_parts.setdefault(peer, []).append(take)
+            number = self._generation, self._next_sequence(peer, self._received_counts)
+            receive = PendingReceive(number, buffers, self.near.get(peer))
+            receives[peer] = receive
+            if not self._advance(peer, receive):
+                open_parts.setdefault(peer, []).append(receive)
         if open_parts:
             self._wait_for(open_parts, iter(work), has_work=work != ())
-        return {peer: self._arrival(peer, take) for peer, take in takes.items()}
+        return {peer: self._complete_receive(peer, receive) for peer, receive in receives.items()}
 
     def post(self, peer: int, parcel: Outgoing) -> None:
         """Send a message asynchronously."""
-        send = PendingSend(self._message(peer, parcel))
+        send = PendingSend(self._frame_message(peer, parcel))
         before = self._posting.get(peer)
         if before is None or not before.is_alive():
             try:
@@ -295,23 +296,27 @@ class Group:
             memory.release()
         self._abort_signal.close()
 
-    def _turn(self, peer: int, turns: dict[int, int] | None) -> int:
+    def _next_sequence(self, peer: int, counts: dict[int, int] | None) -> int:
         """Return the sequence number of the next message to or from a peer."""
-        if turns is None:
+        if counts is None:
             return self._sequence
-        turns[peer] += 1
-        return turns[peer]
+        counts[peer] += 1
+        return counts[peer]
 
-    def _message(self, peer: int, parcel: Outgoing) -> list[memoryview | bytes]:
-        rest = [buffer for buffer in parcel.buffers if len(buffer)]
-        payload = sum(map(len, rest))
+    def _frame_message(self, peer: int, parcel: Outgoing) -> list[memoryview | bytes]:
+        buffers = [buffer for buffer in parcel.buffers if len(buffer)]
+        payload = sum(map(len, buffers))
         flags = READS if peer in self.near else 0
-        if payload >= MIN_SHARED_BYTES and peer in self._readers and (loans := self._loans(parcel.buffers)) is not None:
+        may_lend = payload >= MIN_SHARED_BYTES and peer in self._readers
+        loans = self._loans(parcel.buffers) if may_lend else None
+        if loans is not None:
             payload = len(loans)
-            flags = flags | LENT
-            rest = [memoryview(loans)]
-        frame = FRAME.pack(MAGIC, self._generation, self._turn(peer, self._sent), len(parcel.header), payload, flags)
-        return [frame + parcel.header, *rest]
+            flags |= LENT
+            buffers = [memoryview(loans)]
+        frame = FRAME.pack(
+            MAGIC, self._generation, self._next_sequence(peer, self._sent_counts), len(parcel.header), payload, flags
+        )
+        return [frame + parcel.header, *buffers]
 
     def _loans(self, buffers: Sequence[memoryview]) -> bytes | None:
         """Return shared-memory handles for the buffers, or None if any is in private memory."""
@@ -320,13 +325,13 @@ class Group:
         loans = [self.memory.loan(buffer) for buffer in buffers]
         return b"".join(loan for loan in loans if loan) if all(loans) else None
 
-    def _arrival(self, peer: int, take: PendingReceive) -> Received:
-        if take.flags & READS:
+    def _complete_receive(self, peer: int, receive: PendingReceive) -> Received:
+        if receive.flags & READS:
             self._readers.add(peer)
-        if take.flags & LENT:
+        if receive.flags & LENT:
             self._borrowed.add(peer)
         try:
-            return take.arrival()
+            return receive.arrival()
         except (OSError, WireError) as error:
             raise PeerLost(peer, Reason.of("peer_memory_unreadable", why=error)) from error
 
@@ -334,7 +339,7 @@ class Group:
         self, open_parts: dict[int, list[PendingSend | PendingReceive]], work: Iterator[None], *, has_work: bool
     ) -> None:
         """Complete all pending sends and receives, overlapping them with `work`."""
-        silent = set[int]()
+        silent: set[int] = set()
         ready = select.poll()
         ready.register(self._abort_signal.reader, select.POLLIN)
         for peer, parts in open_parts.items():
@@ -361,13 +366,13 @@ class Group:
 
     def _serve(self, peer: int, open_parts: dict[int, list[PendingSend | PendingReceive]], ready: select.poll) -> None:
         """Advance the pending send and receive of one peer."""
-        left = [part for part in open_parts[peer] if not self._advance(peer, part)]
-        if not left:
+        unfinished = [part for part in open_parts[peer] if not self._advance(peer, part)]
+        if not unfinished:
             ready.unregister(self.links[peer])
             del open_parts[peer]
-        elif len(left) < len(open_parts[peer]):
-            open_parts[peer] = left
-            ready.modify(self.links[peer], _interest(left))
+        elif len(unfinished) < len(open_parts[peer]):
+            open_parts[peer] = unfinished
+            ready.modify(self.links[peer], _interest(unfinished))
 
     def _advance(self, peer: int, part: PendingSend | PendingReceive) -> bool:
         try:

@@ -133,7 +133,8 @@ class SharedMemory:
         address = _get_address(view)
         for segment in self._segments:
             offset = address - segment.address
-            if offset >= 0 and offset + len(view) <= segment.size and segment.close.alive:
+            is_inside = 0 <= offset <= segment.size - len(view)
+            if is_inside and segment.close.alive:
                 return LOAN.pack(segment.number, segment.serial, offset, len(view))
         return None
 
@@ -152,7 +153,8 @@ class SharedMemory:
 
 def discard_pages(buffer: Floats) -> None:
     """Return the pages of a whole shared or private buffer to the OS. Its views stay usable, but lose their values."""
-    if isinstance(region := getattr(buffer.base, "obj", buffer.base), _Region):
+    region = getattr(buffer.base, "obj", buffer.base)
+    if isinstance(region, _Region):
         region.segment.renew(region)
         return
     skipped = -buffer.ctypes.data % mmap.PAGESIZE

@@ -31,19 +31,20 @@ class MixedReduce:
         self._slots = {slot.name: slot for slot in layout.slots}
         self._headers = TreeReduce(group, layout, ((0, 0),), shared, (group.rank,))
         self._ranges = [(member.begin, member.end) for member in plan.members]
-        self._packing = GradientCodec(layout, group.far)
+        self._gradient_codec = GradientCodec(layout, group.far)
         self._result = lent.floats("result", layout.size)
         """Shared buffer from which peers read this rank's results."""
-        self._place = cache(lambda peer, slot, node: np.empty(slot.end - slot.begin, np.float32))
+        self._get_receive_buffer = cache(lambda peer, slot, node: np.empty(slot.end - slot.begin, np.float32))
         """Returns the receive buffer for a peer's partial sum. Unused with shared memory."""
         self._sums: dict[str, dict[Subtree, Floats]] = {}
         """All replicas' partial sums of the tensors that this rank reduces."""
         self.times = self._headers.times
-        self._adds = list[Slot]()
-        self._sums_out, self._sums_in, self._results_out, self._results_in = (
-            defaultdict[int, list[Slot]](list) for _ in range(4)
-        )
-        """Tensors by peer: partial sums to send and to receive, then results to send and to receive."""
+        self._reduced_slots: list[Slot] = []
+        # The tensors whose partial sums and results this rank sends and receives, by peer.
+        self._sums_out: defaultdict[int, list[Slot]] = defaultdict(list)
+        self._sums_in: defaultdict[int, list[Slot]] = defaultdict(list)
+        self._results_out: defaultdict[int, list[Slot]] = defaultdict(list)
+        self._results_in: defaultdict[int, list[Slot]] = defaultdict(list)
         self._plan_routes(plan)
 
     def _plan_routes(self, plan: Plan) -> None:
@@ -58,7 +59,7 @@ class MixedReduce:
                 if rank in route.senders:
                     self._sums_out[route.reducer].append(slot)
                 continue
-            self._adds.append(slot)
+            self._reduced_slots.append(slot)
             for peer in route.senders:
                 self._sums_in[peer].append(slot)
             for peer in route.holders:
@@ -75,58 +76,53 @@ class MixedReduce:
     def collect(self, header: Header, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """All-gather the headers and send the partial sums in `mine` to their reducing ranks."""
         headers = self.gather_headers(header)
-        pack = self._packing
+        codec = self._gradient_codec
         sent = {
             peer: Outgoing(
-                b"", [pack.sent(peer, slot.cut(flat), slot.begin) for slot in slots for flat in mine.values()]
+                b"", [codec.sent(peer, slot.cut(flat), slot.begin) for slot in slots for flat in mine.values()]
             )
             for peer, slots in self._sums_out.items()
         }
         nodes = {peer: cover(micro_batch_count, *self._ranges[peer]) for peer in self._sums_in}
-        asked = {
+        expected = {
             peer: [(slot, node) for slot in slots for node in nodes[peer]] for peer, slots in self._sums_in.items()
         }
         places = {
-            peer: [pack.place(peer, self._place(peer, *each), each[0].begin) for each in parts]
-            for peer, parts in asked.items()
+            peer: [codec.place(peer, self._get_receive_buffer(peer, *each), each[0].begin) for each in parts]
+            for peer, parts in expected.items()
         }
         received = self.times.exchange(self._group, sent, places)
-        self._sums = {slot.name: {node: slot.cut(flat) for node, flat in mine.items()} for slot in self._adds}
+        self._sums = {slot.name: {node: slot.cut(flat) for node, flat in mine.items()} for slot in self._reduced_slots}
         for peer, arrival in received.items():
-            for (slot, node), buffer in zip(asked[peer], arrival.buffers, strict=True):
-                taken = pack.taken(peer, buffer, self._place(peer, slot, node), slot.begin)
+            for (slot, node), buffer in zip(expected[peer], arrival.buffers, strict=True):
+                taken = codec.taken(peer, buffer, self._get_receive_buffer(peer, slot, node), slot.begin)
                 self._sums[slot.name][node] = taken
         return totals_of(headers, micro_batch_count, mine, {})
 
     def finish(self, totals: Totals, result: Floats) -> None:
         """Reduce this rank's tensors and gather the remaining ones into `result`."""
         began = time.perf_counter()
-        pack = self._packing
-        for slot in self._adds:
+        codec = self._gradient_codec
+        for slot in self._reduced_slots:
             total = slot.cut(self._result)
-            average(
-                slot.kind,
-                sum_subtree(slot.kind, (0, totals.micro_batch_count), self._sums[slot.name], total),
-                totals.weight,
-                totals.samples,
-                total,
-            )
+            summed = sum_subtree(slot.kind, (0, totals.micro_batch_count), self._sums[slot.name], total)
+            average(slot.kind, summed, totals.weight, totals.samples, total)
             np.copyto(slot.cut(result), total)
         self.times.adding += time.perf_counter() - began
         # Validate shared-memory reads before sending or applying anything derived from them.
         self._group.confirm()
         sent = {
-            peer: Outgoing(b"", [pack.sent(peer, slot.cut(self._result), slot.begin) for slot in slots])
+            peer: Outgoing(b"", [codec.sent(peer, slot.cut(self._result), slot.begin) for slot in slots])
             for peer, slots in self._results_out.items()
         }
         places = {
-            peer: [pack.place(peer, slot.cut(result), slot.begin) for slot in slots]
+            peer: [codec.place(peer, slot.cut(result), slot.begin) for slot in slots]
             for peer, slots in self._results_in.items()
         }
         for peer, arrival in self.times.exchange(self._group, sent, places).items():
             copy_received(arrival, places[peer])
             for slot in self._results_in[peer]:
-                pack.open(peer, slot.cut(result), slot.begin)
+                codec.open(peer, slot.cut(result), slot.begin)
         self._group.confirm()
 
 

@@ -3,6 +3,7 @@
 Sends are asynchronous: they use shared memory within a node and a background thread between nodes.
 """
 
+import math
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable
@@ -109,23 +110,25 @@ class StageChannel:
         began = time.perf_counter()
         assert self._page is not None, "the channel is attached to a process group"
         with self._page.within(Activity.SEND):  # lets hang detection blame the neighbour
-            form = decode(ArrayHeader, group.exchange({}, {rank: ()})[rank].header)
+            header = decode(ArrayHeader, group.exchange({}, {rank: ()})[rank].header)
             self.waited += time.perf_counter() - began
-            if form == ACK:
+            if header == ACK:
                 self._free.append(self._unread[rank].popleft())
                 return
-            taken = aligned_empty(form.shape, form.kind)
-            places = [as_bytes(taken)]
+            array = aligned_empty(header.shape, header.kind)
+            places = [as_bytes(array)]
             copy_received(group.exchange({}, {rank: places})[rank], places)
             group.confirm()
         group.post(rank, Outgoing(encode(ACK)))
-        if taken.dtype == self._kind != np.float32:
-            narrow = taken
-            taken = aligned_empty(form.shape, np.float32)
-            taken[...] = narrow
-        self._received[form.what].append(taken)
+        is_compressed = self._kind != np.float32 and array.dtype == self._kind
+        if is_compressed:
+            compressed = array
+            array = aligned_empty(header.shape, np.float32)
+            array[...] = compressed
+        self._received[header.what].append(array)
 
     def _get_buffer(self, size: int) -> Floats:
-        needed = 1 << (-(-size // 4) - 1).bit_length()  # powers of two improve buffer reuse
+        floats = math.ceil(size / 4)
+        needed = 1 << (floats - 1).bit_length()  # rounded up to a power of two, which improves buffer reuse
         fitting = [index for index, buffer in enumerate(self._free) if len(buffer) >= needed]
         return self._free.pop(fitting[0]) if fitting else self._zeros(needed)

@@ -66,6 +66,7 @@ def create_all_reduce(  # noqa: PLR0913
 
     if is_one_bit:
         return OneBitReduce(group, layout, plan, groups, create_unbucketed)
-    if overlaps and plan.smaller is None and len(groups.dp_group) > 1 and len(split_buckets(layout.size)) > 1:
+    can_overlap = overlaps and plan.smaller is None and len(groups.dp_group) > 1
+    if can_overlap and len(split_buckets(layout.size)) > 1:
         return BucketedReduce(group, layout, groups.dp_group, create)
     return create_unbucketed(layout)

@@ -172,8 +172,9 @@ class _Rendezvous:
                 calls = run_client_handshake(self.plan, self.rank, self.dialled[sock], self.place)
                 handshake = Handshake(sock, calls)
                 self.handshakes[sock] = handshake
-            if (proven := handshake.advance()) is not None:
-                self._link(sock, *proven)
+            authenticated = handshake.advance()
+            if authenticated is not None:
+                self._link(sock, *authenticated)
             else:
                 events = selectors.EVENT_WRITE if handshake.wants_to_send else selectors.EVENT_READ
                 self.selector.modify(sock, events)
@@ -209,12 +210,12 @@ class _Rendezvous:
     def _watch(self, sock: socket.socket) -> None:
         """Raise PeerLost if a connected peer's socket is readable because it closed. Leave early data unread."""
         try:
-            is_there = bool(sock.recv(1, socket.MSG_PEEK))
+            is_open = bool(sock.recv(1, socket.MSG_PEEK))
         except BlockingIOError:
             return
         except OSError:
-            is_there = False
-        if not is_there:
+            is_open = False
+        if not is_open:
             peer = next(rank for rank, link in self.links.items() if link is sock)
             raise PeerLost(peer, Reason.of("left_forming"))
         self.selector.unregister(sock)

@@ -5,6 +5,7 @@ any graph. Errors are therefore deferred: the graph finishes with zeros, `raise_
 discarded.
 """
 
+import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -44,7 +45,7 @@ class TensorParallelGroup:
         self.place = place
         self.zeros = zeros
         self._speeds = speeds
-        self._held = list[tuple[int, int]]()
+        self._held: list[tuple[int, int]] = []
         """(local, total) partition counts of each registered cell."""
         self.sums = count()
         """Ids for the network's all-reduces. They match across ranks because all ranks build in the same order."""
@@ -119,7 +120,7 @@ class TensorParallelGroup:
             try:
                 with self._page.within(Activity.SEND):  # lets hang detection blame the peer
                     return self._exchange(self._group, number, parts, mine)
-            except Exception as error:  # noqa: BLE001 - see above
+            except Exception as error:  # noqa: BLE001 - `raise_deferred` raises it outside the graph
                 self._deferred_error = error
             finally:
                 self.seconds += time.perf_counter() - began
@@ -129,7 +130,7 @@ class TensorParallelGroup:
         like = next(iter(mine.values()))
         header = str(number).encode()
         nodes = {rank: self._subtrees(parts, place) for place, rank in self._peers.items()}
-        incoming = {rank: self._places(rank, len(theirs), like.nbytes) for rank, theirs in nodes.items()}
+        incoming = {rank: self._get_receive_buffers(rank, len(theirs), like.nbytes) for rank, theirs in nodes.items()}
         received = group.exchange(dict.fromkeys(incoming, Outgoing(header, self._lend([*mine.values()]))), incoming)
         added = dict(mine)
         for rank, arrival in received.items():
@@ -153,7 +154,7 @@ class TensorParallelGroup:
             np.frombuffer(view, value.dtype)[:] = value.reshape(-1)
         return lent
 
-    def _places(self, rank: int, count: int, size: int) -> list[memoryview]:
+    def _get_receive_buffers(self, rank: int, count: int, size: int) -> list[memoryview]:
         """Return the receive buffers for a peer's partial sums. Unused with shared memory."""
         known = self._inbox.get(rank, np.empty(0, np.float32))
         self._inbox[rank] = _ensure_capacity(known, count, size, lambda floats: np.empty(floats, np.float32))
@@ -182,7 +183,7 @@ def _split_buffer(buffer: Floats, count: int, size: int) -> list[memoryview]:
 
 def _stride(size: int) -> int:
     """Return the number of floats in `size` bytes, padded to a multiple of 64 bytes."""
-    return -(-size // 64) * LINE
+    return math.ceil(size / 64) * LINE
 
 
 def _total(sums: Sequence[Array]) -> Array:

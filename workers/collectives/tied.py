@@ -30,7 +30,7 @@ class TiedWeight:
     uses: tuple[tuple[str, int], ...]
     """The slot name and pipeline rank of each use, in summation order."""
     copies: tuple[tuple[str, int], ...] = ()
-    """The same for those that add nothing, and only get the total."""
+    """The slot name and pipeline rank of each holder that adds nothing, and only gets the total."""
 
 
 def sum_tied_gradients(
@@ -103,7 +103,8 @@ class _StageRing:
             self._group.exchange({peer: Outgoing(b"", [as_bytes(values[part])])}, {})
 
     def _receive(self, peer: int, name: str, size: int) -> Iterator[tuple[slice, Floats]]:
-        if (announced := self._receive_header(peer)) != (name, size):
+        announced = self._receive_header(peer)
+        if announced != (name, size):
             raise WireError(f"rank {peer} sent the tied gradient {announced}, expected {(name, size)}")
         buffer = np.empty(min(size, CHUNK), np.float32)
         for part in _split(size):

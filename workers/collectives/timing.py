@@ -18,8 +18,9 @@ RENDEZVOUS_TIMEOUT = timedelta(seconds=30)
 SERIES = 3
 """Repetitions, of which the fastest counts: the first warms up the TCP window, and training may interfere."""
 TURNS = 20
+"""Exchanges per repetition for the latency."""
 LOADS = 4
-"""Exchanges per repetition for latency and for bandwidth."""
+"""Exchanges per repetition for the bandwidth."""
 LOAD_BYTES = 4 << 20
 
 
@@ -38,14 +39,14 @@ def time_link(pair: Plan, host: int, listener: Listener) -> Link | None:
     rank = next(member.rank for member in pair.members if member.host == host)
     try:
         with closing(form_group(pair, rank, Listener(listener.socket), RENDEZVOUS_TIMEOUT)) as group:
-            turn = min(_seconds(group, 1 - rank, TURNS, 0) for _ in range(SERIES))
-            load = min(_seconds(group, 1 - rank, LOADS, LOAD_BYTES) for _ in range(SERIES))
+            latency = min(_time_exchange(group, 1 - rank, TURNS, 0) for _ in range(SERIES))
+            transfer_seconds = min(_time_exchange(group, 1 - rank, LOADS, LOAD_BYTES) for _ in range(SERIES))
     except PeerLost:
         return None
-    return Link(turn, LOAD_BYTES / max(load - turn, load / 2))
+    return Link(latency, LOAD_BYTES / max(transfer_seconds - latency, transfer_seconds / 2))
 
 
-def _seconds(group: Group, other: int, times: int, size: int) -> float:
+def _time_exchange(group: Group, other: int, times: int, size: int) -> float:
     """Return the mean seconds per exchange of `size` bytes each way. Socket buffers could absorb a single exchange."""
     sent = memoryview(bytes(size))
     taken = memoryview(bytearray(size))

@@ -5,6 +5,7 @@ fixed tree order of workers/numerics/reduction.py, and sends the result to its p
 so the result does not depend on the slice boundaries.
 """
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -106,12 +107,12 @@ class TreeReduce:
         self._ranges = dict(zip(dp_group, ranges, strict=True))
         self._peers = [rank for rank in dp_group if rank != group.rank]
         self._others = [rank for rank in range(group.size) if rank not in dp_group]
-        self._pieces = max(1, -(-layout.size // (PIECE * len(dp_group)))) if group.far else 1
+        self._piece_count = max(1, math.ceil(layout.size / (PIECE * len(dp_group)))) if group.far else 1
         self._cuts = {
-            rank: [slice(begin + low, begin + high) for low, high in slices(end - begin, self._pieces)]
+            rank: [slice(begin + low, begin + high) for low, high in slices(end - begin, self._piece_count)]
             for rank, (begin, end) in zip(dp_group, slices(layout.size, len(dp_group)), strict=True)
         }
-        self._packing = GradientCodec(layout, group.far)
+        self._gradient_codec = GradientCodec(layout, group.far)
         self._shared = shared
         self._inbox: dict[tuple[int, Subtree], Floats] = {}
         self.times = ReduceTimes()
@@ -121,103 +122,120 @@ class TreeReduce:
 
     def gather_headers(self, header: Header) -> tuple[Header, ...]:
         """All-gather the headers and return them in rank order."""
-        silent = dict.fromkeys((*self._peers, *self._others), ((), ()))
-        return self._ordered(header, self._exchange(encode(header), silent))
+        no_buffers = dict.fromkeys((*self._peers, *self._others), ((), ()))
+        return self._order_headers(header, self._exchange(encode(header), no_buffers))
 
     def collect(self, header: Header, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """All-gather the headers and exchange the first piece of `mine`, this rank's partial sums."""
-        load = {**self._load(0, micro_batch_count, mine), **dict.fromkeys(self._others, ((), ()))}
+        load = {**self._list_buffers(0, micro_batch_count, mine), **dict.fromkeys(self._others, ((), ()))}
         received = self._exchange(encode(header), load)
         return totals_of(
-            self._ordered(header, received), micro_batch_count, mine, self._sums(micro_batch_count, received, 0)
+            self._order_headers(header, received),
+            micro_batch_count,
+            mine,
+            self._unpack_sums(micro_batch_count, received, 0),
         )
 
     def scatter(self, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """Exchange the first piece of `mine` without headers. The totals describe an unnormalized sum."""
-        theirs = self._sums(micro_batch_count, self._exchange(b"", self._load(0, micro_batch_count, mine)), 0)
+        theirs = self._unpack_sums(
+            micro_batch_count, self._exchange(b"", self._list_buffers(0, micro_batch_count, mine)), 0
+        )
         return Totals((), 1.0, 1.0, micro_batch_count, mine, theirs)
 
     def finish(self, totals: Totals, result: Floats) -> None:
-        """Reduce this rank's slice and all-gather the slices into `result`."""
+        """Reduce this rank's slice and all-gather the slices into `result`.
+
+        Round `turn` exchanges the partial sums of piece `turn` and the results of piece `turn - 2`, and meanwhile
+        reduces piece `turn - 1`. `collect` or `scatter` has run round 0.
+        """
         theirs = totals.theirs
-        self._digests = dict[int, int]()
-        for turn in range(1, self._pieces + 2):
-            load = self._load(turn, totals.micro_batch_count, totals.mine, result)
-            digests = encode(self._digests) if turn > self._pieces and self._digests else b""
-            received = self._exchange(digests, load, self._add(turn - 1, theirs, totals, result))
+        self._digests: dict[int, int] = {}
+        for turn in range(1, self._piece_count + 2):
+            load = self._list_buffers(turn, totals.micro_batch_count, totals.mine, result)
+            digests = encode(self._digests) if turn > self._piece_count and self._digests else b""
+            received = self._exchange(digests, load, self._reduce_piece(turn - 1, theirs, totals, result))
             began = time.perf_counter()
-            if turn < self._pieces:
-                theirs = self._sums(totals.micro_batch_count, received, turn)
+            if turn < self._piece_count:
+                theirs = self._unpack_sums(totals.micro_batch_count, received, turn)
             if turn >= 2:
                 for peer, arrival in received.items():
                     copy_received(Received(b"", arrival.buffers[-1:]), load[peer][1][-1:])
                     cut = self._cuts[peer][turn - 2]
-                    self._packing.open(peer, result[cut], cut.start)
-                    self._digests |= decode(dict[int, int], arrival.header) if arrival.header else {}
+                    self._gradient_codec.open(peer, result[cut], cut.start)
+                    if arrival.header:
+                        self._digests |= decode(dict[int, int], arrival.header)
             # Validate shared-memory reads before sending or applying anything derived from them.
             self._group.confirm()
             self.times.exchanging += time.perf_counter() - began
         if totals.hasher is not None:
             totals.hasher.known |= self._digests
 
-    def _load(
+    def _list_buffers(
         self, turn: int, micro_batch_count: int, mine: Mapping[Subtree, Floats], result: Floats | None = None
     ) -> Load:
         """Return one round's buffers: the partial sums of piece `turn` and the result of piece `turn - 2`."""
-        if self._pieces == turn == 1:
+        if self._piece_count == turn == 1:
             return {}  # a single piece must be reduced before any result can be sent
         load: dict[int, tuple[list[memoryview], list[memoryview]]] = {peer: ([], []) for peer in self._peers}
         own = self._cuts[self._group.rank]
-        results = dict[int, memoryview]()
+        results: dict[int, memoryview] = {}
         if result is not None and turn >= 2:
-            added = self._shared[self._within(turn - 2)]
-            results = self._packing.sent_to(self._peers, added, own[turn - 2].start)
+            added = self._shared[self._locate_piece(turn - 2)]
+            results = self._gradient_codec.sent_to(self._peers, added, own[turn - 2].start)
         for peer, (sent, places) in load.items():
-            if turn < self._pieces:
+            if turn < self._piece_count:
                 cut = self._cuts[peer][turn]
-                sent += [self._packing.sent(peer, flat[cut], cut.start) for flat in mine.values()]
+                sent += [self._gradient_codec.sent(peer, flat[cut], cut.start) for flat in mine.values()]
                 places += [
-                    self._packing.place(peer, self._place(peer, node, turn), own[turn].start)
+                    self._gradient_codec.place(peer, self._get_receive_buffer(peer, node, turn), own[turn].start)
                     for node in cover(micro_batch_count, *self._ranges[peer])
                 ]
             if result is not None and peer in results:
                 cut = self._cuts[peer][turn - 2]
                 sent.append(results[peer])
-                places.append(self._packing.place(peer, result[cut], cut.start))
+                places.append(self._gradient_codec.place(peer, result[cut], cut.start))
         return load
 
     def _exchange(self, header: bytes, load: Load, work: Iterable[None] = ()) -> dict[int, Received]:
         """Exchange `load`, if any, and complete `work`, overlapping the two."""
         began = time.perf_counter()
-        added = self.times.adding
-        rest = iter(work)
-        received = dict[int, Received]()
+        adding_before = self.times.adding
+        remaining_work = iter(work)
+        received: dict[int, Received] = {}
         if load:
             outgoing = {peer: Outgoing(header, sent) for peer, (sent, _) in load.items()}
-            received = self._group.exchange(outgoing, {peer: places for peer, (_, places) in load.items()}, rest)
-        for _ in rest:
+            received = self._group.exchange(
+                outgoing, {peer: places for peer, (_, places) in load.items()}, remaining_work
+            )
+        for _ in remaining_work:
             pass
-        self.times.exchanging += time.perf_counter() - began - (self.times.adding - added)
+        self.times.exchanging += time.perf_counter() - began - (self.times.adding - adding_before)
         return received
 
-    def _sums(self, micro_batch_count: int, received: Mapping[int, Received], piece: int) -> dict[Subtree, Floats]:
+    def _unpack_sums(
+        self, micro_batch_count: int, received: Mapping[int, Received], piece: int
+    ) -> dict[Subtree, Floats]:
         """Extract the peers' partial sums from their messages."""
         begin = self._cuts[self._group.rank][piece].start
-        found = dict[Subtree, Floats]()
+        sums: dict[Subtree, Floats] = {}
         for peer in self._peers:
-            for node, buffer in zip(
-                cover(micro_batch_count, *self._ranges[peer]), received[peer].buffers, strict=False
-            ):
-                found[node] = self._packing.taken(peer, buffer, self._place(peer, node, piece), begin)
-        return found
+            nodes = cover(micro_batch_count, *self._ranges[peer])
+            for node, buffer in zip(nodes, received[peer].buffers, strict=False):
+                sums[node] = self._gradient_codec.taken(
+                    peer, buffer, self._get_receive_buffer(peer, node, piece), begin
+                )
+        return sums
 
-    def _add(self, piece: int, theirs: Mapping[Subtree, Floats], totals: Totals, result: Floats) -> Iterator[None]:
+    def _reduce_piece(
+        self, piece: int, theirs: Mapping[Subtree, Floats], totals: Totals, result: Floats
+    ) -> Iterator[None]:
         """Add a piece of this rank's slice along the tree, a chunk at a time."""
         base = self._cuts[self._group.rank][0].start
         for cut in self._cuts[self._group.rank][piece : piece + 1]:
             parts = {node: flat[cut] for node, flat in totals.mine.items()} | dict(theirs)
             unhashed = deque(totals.hasher.list_chunks(result[cut]) if totals.hasher else ())
-            for kind, begin, end in self._stretches(cut.start, cut.stop):
+            for kind, begin, end in self._split_chunks(cut.start, cut.stop):
                 began = time.perf_counter()
                 pieces = {node: part[begin - cut.start : end - cut.start] for node, part in parts.items()}
                 target = result[begin:end]
@@ -233,27 +251,27 @@ class TreeReduce:
                 self.times.adding += time.perf_counter() - began
                 yield
 
-    def _stretches(self, base: int, limit: int) -> Iterator[tuple[Kind, int, int]]:
+    def _split_chunks(self, base: int, limit: int) -> Iterator[tuple[Kind, int, int]]:
         for section in self._layout.sections:
             first = max(base, section.begin)
             last = min(limit, section.end)
             for begin in range(first, last, CHUNK):
                 yield section.kind, begin, min(begin + CHUNK, last)
 
-    def _place(self, peer: int, node: Subtree, piece: int) -> Floats:
+    def _get_receive_buffer(self, peer: int, node: Subtree, piece: int) -> Floats:
         """Return the receive buffer for a piece of a peer's partial sum. Unused with shared memory."""
         own = self._cuts[self._group.rank]
         if (peer, node) not in self._inbox:  # one piece arrives while the previous one is added
-            shape = min(2, self._pieces), max(cut.stop - cut.start for cut in own)
+            shape = min(2, self._piece_count), max(cut.stop - cut.start for cut in own)
             self._inbox[peer, node] = np.empty(shape, dtype=np.float32)
         return self._inbox[peer, node][piece % 2, : own[piece].stop - own[piece].start]
 
-    def _within(self, piece: int) -> slice:
+    def _locate_piece(self, piece: int) -> slice:
         """Return a piece's range relative to this rank's slice."""
         own = self._cuts[self._group.rank]
         return slice(own[piece].start - own[0].start, own[piece].stop - own[0].start)
 
-    def _ordered(self, mine: Header, received: Mapping[int, Received]) -> tuple[Header, ...]:
+    def _order_headers(self, mine: Header, received: Mapping[int, Received]) -> tuple[Header, ...]:
         theirs = {rank: decode(Header, arrival.header) for rank, arrival in received.items()}
         return tuple(mine if rank == self._group.rank else theirs[rank] for rank in range(self._group.size))
 
@@ -277,6 +295,7 @@ def sum_subtree(kind: Kind, node: Subtree, pieces: Mapping[Subtree, Floats], tar
 
     def add(left: Floats, right: Floats) -> Floats:
         own = left if left.flags.writeable else None  # a peer's memory is read-only
-        return merged(kind, left, right, target if left is first or left is target else own)
+        is_left_edge = left is first or left is target
+        return merged(kind, left, right, target if is_left_edge else own)
 
     return combine_below(node, pieces, add)

@@ -27,7 +27,8 @@ def check(request: ReferenceRequest, target: Path) -> None:
     with freeze_imports(), deferring_scipy():
         import workers.conformance.reference.verdicts  # noqa: F401 - before the fork, so that it is imported once
     survey = target.with_suffix(".survey")
-    if (child := os.fork()) == 0:
+    child = os.fork()
+    if child == 0:
         end_with_parent()
         write_survey(request, survey, target)
         os._exit(0)
@@ -58,7 +59,7 @@ def compare(request: ReferenceRequest, survey: Path, target: Path) -> None:
 
 @contextmanager
 def _skipping_on_errors(request: ReferenceRequest, target: Path) -> Iterator[None]:
-    """A program that plain MindSpore cannot run here is not at fault."""
+    """Turn an error into a skipped check. A program that plain MindSpore cannot run here is not at fault."""
     try:
         yield
     except Exception as error:  # noqa: BLE001 - user code may raise anything

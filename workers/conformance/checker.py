@@ -50,12 +50,13 @@ class Checker:
         self._exemption = find_exemption(work)
         self._thread = ThreadPoolExecutor(1, "conformance")
         self._task: Future[None] | None = None
-        self._verdicts = dict[str, Verdict]()
+        self._verdicts: dict[str, Verdict] = {}
         self._recorder: Recorder | None = None
         self._upload: Future[None] | None = None
         self._layout = ""
         self._recording = ""
         self._part = -1
+        """This rank's position among the ranks that record, or -1. The leader has position 0."""
         self._next_search = 0.0
         self._search_interval = POLL_SECONDS
 
@@ -65,7 +66,8 @@ class Checker:
         mesh = step.model.mesh
         self._part = mesh.mesh_position % mesh.layout.network if 0 in micro_batches else -1
         self._layout = name_layout(mesh.layout)
-        if self._exemption is not None and self._work.conformance != "off" and self._part == 0 and is_restart:
+        announces_exemption = self._part == 0 and is_restart and self._work.conformance != "off"
+        if announces_exemption and self._exemption is not None:
             self._announce(self._exemption.reason)
         if self._exemption is not None or self._part < 0:
             return
@@ -94,9 +96,12 @@ class Checker:
         """End the recording, and store the steps that it has."""
         recorder = self._recorder
         self._recorder = None
-        if recorder is not None and ((found := recorder.finish()).steps or found.skip_reason):
+        if recorder is None:
+            return
+        recorded = recorder.finish()
+        if recorded.steps or recorded.skip_reason:
             weights = recorder.file.chunks
-            put = partial(recordings.put_rank_recording, self._storage, self._recording, self._part, found, weights)
+            put = partial(recordings.put_rank_recording, self._storage, self._recording, self._part, recorded, weights)
             self._upload = self._submit(put)
             self._search_interval = POLL_SECONDS
             if self._part == 0:
@@ -131,7 +136,8 @@ class Checker:
 
     def _search_if_due(self) -> None:
         """Look for complete recordings, at growing intervals. Another rank may record more steps than the leader."""
-        if self._exemption is not None or self._part != 0 or self._layout in self._verdicts:
+        is_leader = self._exemption is None and self._part == 0
+        if not is_leader or self._layout in self._verdicts:
             return
         if self._is_idle() and time.monotonic() >= self._next_search:
             self._search_interval *= 1.5
@@ -152,7 +158,8 @@ class Checker:
         self._load_verdicts()
         for recording in recordings.list_recordings(self._storage, self._work.job):
             layout = recordings.get_layout(recording)
-            if is_new := layout not in self._verdicts:
+            is_new = layout not in self._verdicts
+            if is_new:
                 self._announce(Reason.of("conformance_running", layout=layout))
             verdict = self._check(recording) if is_new else self._verdicts[layout]
             recordings.put_verdict(self._storage, self._work.job, verdict)

@@ -37,7 +37,7 @@ DATA_DIFFERENCES = frozenset(
     {"conformance_data", "conformance_batch", "conformance_columns", "conformance_omitted", "conformance_leak"}
 )
 SAME_IN_GRAPH_MODE = DATA_DIFFERENCES | {"conformance_no_memory", "conformance_constant_noise", "conformance_update"}
-"""The results that a second process in graph mode would repeat. The first compiles an update that differs."""
+"""The results that a second process in graph mode would repeat. The first has already compiled a differing update."""
 
 
 def measure_spare_memory() -> int:
@@ -84,7 +84,9 @@ def check_recording(work: Work, recording: str, parts: list[RankRecording]) -> V
     verdict = _run_reference(ReferenceRequest(work, recording, "pynative")) if fits else skip(layout, NO_MEMORY)
     if work.execution != "graph":  # only then can `build` run without allocating the weights
         lacks_memory = "conformance_no_memory" in kinds_in(verdict.reason)
-        return _run_reference(ReferenceRequest(work, recording, "streamed")) if lacks_memory else verdict
+        if lacks_memory:
+            return _run_reference(ReferenceRequest(work, recording, "streamed"))
+        return verdict
     if verdict.outcome == "passed" or kinds_in(verdict.reason) & SAME_IN_GRAPH_MODE:
         return verdict
     return _combine(verdict, _run_reference(ReferenceRequest(work, recording, "graph")))
@@ -113,7 +115,8 @@ def _run_reference(request: ReferenceRequest) -> Verdict:
             why = _watch(run)
             run.kill()
         verdict = skip(get_layout(request.recording), why)
-        if (path := Path(name, VERDICT_FILE)).exists():
+        path = Path(name, VERDICT_FILE)
+        if path.exists():
             verdict = msgspec.json.decode(path.read_bytes(), type=Verdict)
         if run.returncode or kinds_in(verdict.reason) & {"conformance_error", "conformance_crashed"}:
             log.seek(0)

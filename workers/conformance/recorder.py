@@ -51,8 +51,9 @@ from workers.program import Program
 STEPS = 0, 1, 2, 3, 4, 7, 11, 15
 """The recorded steps, counted from a layout's first. The later ones show terms that are phased in."""
 MICRO_BATCHES = 2
+"""The number of micro-batches that are recorded in each of these steps."""
 UPDATES = 3
-"""The first micro-batches of each step are recorded, and the first updates."""
+"""The number of optimizer updates that are recorded."""
 MAX_GRADIENT_BYTES = 256 << 20
 """The limit for the copies of reduced gradients and optimizer state."""
 MAX_WEIGHT_BYTES = 64 << 20
@@ -95,7 +96,7 @@ class WeightsFile:
     """The arrays that a rank stores beside its records."""
 
     def __init__(self) -> None:
-        self.chunks = list[bytes]()
+        self.chunks: list[bytes] = []
         self.size = 0
 
     def append(self, array: Array) -> int:
@@ -123,8 +124,8 @@ class Recorder(ExecutorWrapper):
         network = self.model.network
         self._generators = {cell: inventory.dropouts.get(REPLACED.get(cell)) for cell in network.generators}
         self._generators |= zip(network.shared_generators, recordings.SHARED_GENERATORS, strict=True)
-        self._steps = list[StepRecord]()
-        self._observers = dict[int, PassRecorder]()
+        self._steps: list[StepRecord] = []
+        self._observers: dict[int, PassRecorder] = {}
         self._skip_reason: Reason | None = None
         self._evaluation: EvaluationRecord | None = None
         self._has_all_steps = False
@@ -135,15 +136,20 @@ class Recorder(ExecutorWrapper):
     @property
     def is_complete(self) -> bool:
         """Whether no further step needs to be recorded."""
-        return self._skip_reason is not None or (self._has_all_steps and self._updates.is_complete)
+        if self._skip_reason is not None:
+            return True
+        return self._has_all_steps and self._updates.is_complete
 
     def finish(self) -> RankRecording:
         """Stop recording, and return the records of the completed steps."""
         updates = self._updates
         updates.stop()
-        why = [None if item is None else (str(item), item.parts) for item in (self._skip_reason, updates.skip_reason)]
+        reasons = self._skip_reason, updates.skip_reason
+        skip_reason, update_skip_reason = (None if item is None else (str(item), item.parts) for item in reasons)
         shapes = self._inventory.shapes
-        return RankRecording(shapes, self._steps, why[0], updates.records, updates.state, why[1], self._evaluation)
+        return RankRecording(
+            shapes, self._steps, skip_reason, updates.records, updates.state, update_skip_reason, self._evaluation
+        )
 
     @contextmanager
     def recording(self, index: int) -> Iterator[None]:
@@ -170,7 +176,8 @@ class Recorder(ExecutorWrapper):
 
     def forward(self, batch: MicroBatch, run: int, received: Array | None) -> Array | None:
         """See Executor.forward."""
-        if (number := batch.key[-1]) >= MICRO_BATCHES:
+        number = batch.key[-1]
+        if number >= MICRO_BATCHES:
             return self._executor.forward(batch, run, received)
         observer = self._observers.setdefault(number, PassRecorder(number, self._generators))
         if batch.arrays:
@@ -181,7 +188,8 @@ class Recorder(ExecutorWrapper):
 
     def backward(self, batch: MicroBatch, run: int, received: Array | None) -> BackwardResult:
         """See Executor.backward."""
-        if (observer := self._observers.get(batch.key[-1])) is None:
+        observer = self._observers.get(batch.key[-1])
+        if observer is None:
             return self._executor.backward(batch, run, received)
         if self._is_graph:  # the backward graph includes the forward pass, and gets all keys at once
             cells = self.model.network.generators
@@ -208,7 +216,8 @@ class Recorder(ExecutorWrapper):
                 start = self.file.append(array) if index > 0 and name in self._changing else None
                 digest = recordings.digest_elements(array, has_half_storage=name in self.model.half_stored)
                 pieces.append(Piece(number, array.shape, *_locate(self.model.parameters[name]), digest, start))
-                self._copied_bytes += 0 if start is None else array.nbytes
+                if start is not None:
+                    self._copied_bytes += array.nbytes
         return pieces
 
     def _observe(self, batch: MicroBatch, observer: "PassRecorder") -> MicroBatch:
@@ -242,8 +251,8 @@ class UpdateRecorder:
         self._update_bytes = sum(item.nbytes for item in self._model.gradients.values())
         self._attachment = ExitStack()
         self._next_step: int | None = None
-        self.records = list[OptimizerUpdate]()
-        self.state = dict[str, StateTensor]()
+        self.records: list[OptimizerUpdate] = []
+        self.state: dict[str, StateTensor] = {}
         self.skip_reason: Reason | None = None
         self.is_complete = False
 
@@ -263,7 +272,8 @@ class UpdateRecorder:
 
     def _start(self, index: int) -> None:
         prefix = "optimizer/"
-        names = [name for name in self._model.parameters if name.startswith(prefix) and index > 0]
+        # Before step 1, the optimizer has its initial state, which the reference creates itself.
+        names = [name for name in self._model.parameters if name.startswith(prefix)] if index > 0 else []
         self._spare_bytes -= sum(self._model.parameters[name].nbytes for name in names)
         if self._update_bytes > self._spare_bytes:
             self.skip_reason = Reason.of("conformance_update_too_large")
@@ -286,7 +296,8 @@ class UpdateRecorder:
         apply(step, stats)
         changes = [(self._describe(name), sketch(self._read_weight(name) - x).tobytes()) for name, x in before.items()]
         self.records.append(OptimizerUpdate(step, gradients, changes))
-        if len(self.records) == UPDATES or (len(self.records) + 1) * self._update_bytes > self._spare_bytes:
+        is_full = (len(self.records) + 1) * self._update_bytes > self._spare_bytes
+        if is_full or len(self.records) == UPDATES:
             self.stop()
 
     def _read_weight(self, name: str) -> Array:
@@ -335,7 +346,7 @@ class PassRecorder:
     def __init__(self, number: int, generators: Mapping[Hashing, int | None]) -> None:
         self.record = Pass(number)
         self._generators = generators
-        self._keyed = dict[Hashing, tuple[tuple[int, ...], int]]()
+        self._keyed: dict[Hashing, tuple[tuple[int, ...], int]] = {}
         self._seeded: tuple[tuple[int, ...], int] | None = None
 
     def note_reseed(self, position: Sequence[int], keys: Mapping[Hashing, int], seed: int) -> None:
@@ -352,7 +363,8 @@ class PassRecorder:
 
     def note_outputs(self, index: int, block: str, outputs: Sequence[Value]) -> None:
         """See PassObserver.note_outputs."""
-        if (first := next((item for item in outputs if is_floating(item.dtype)), None)) is not None:
+        first = next((item for item in outputs if is_floating(item.dtype)), None)
+        if first is not None:
             self.record.outputs.append(OutputSketch(index, block, sketch(to_host(first)).tobytes()))
 
     def report(self, publish: Any, activity: Activity) -> None:
@@ -369,9 +381,10 @@ class PassRecorder:
 
     def _close_segment(self) -> None:
         if self._seeded is not None:
-            (position, seed) = self._seeded
+            position, seed = self._seeded
             self._seeded = None
-            if (end := digest_global_generators()) != digest_global_generators(seed):
+            end = digest_global_generators()
+            if end != digest_global_generators(seed):
                 self.record.segments.append(GeneratorSegment(position, seed, end))
 
     def _close_draws(self, cell: Hashing) -> None:
@@ -383,6 +396,7 @@ class PassRecorder:
         count = 0
         while key != last and count < MAX_DRAWS:
             key = advance_key(key)
-            count = count + 1
-        if count and (generator := self._generators.get(cell)) is not None:
+            count += 1
+        generator = self._generators.get(cell)
+        if count and generator is not None:
             self.record.draws.append(Draws(position, str(cell.layer), generator, first, count))

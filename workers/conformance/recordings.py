@@ -203,8 +203,11 @@ def list_cells(program: Any) -> list[tuple[str, Any]]:
 def name_layout(layout: Layout) -> str:
     """Return the name under which a layout is checked. Optimizer sharding does not affect a pass."""
     parts = [f"tensor={layout.tensor}", f"stages={layout.stages}"]
-    parts += [f"schedule={layout.schedule}"] if layout.stages > 1 else []
-    return ",".join([*parts, *([f"speeds={'-'.join(map(str, layout.speeds))}"] if layout.speeds else [])])
+    if layout.stages > 1:
+        parts.append(f"schedule={layout.schedule}")
+    if layout.speeds:
+        parts.append(f"speeds={'-'.join(map(str, layout.speeds))}")
+    return ",".join(parts)
 
 
 def locate_recordings(job: str, layout: str = "") -> str:

@@ -1,5 +1,6 @@
 """The survey of a job's data, as survey.py passes it to the reference. It must not import MindSpore."""
 
+import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -69,7 +70,7 @@ def unpack_columns(columns: list[Column]) -> list[Array]:
 
 def select_evaluation_batches(length: int, batch: int) -> tuple[int, list[int]]:
     """Return the number of batches that cover a dataset, and evenly spaced ones, including the first and the last."""
-    count = -(-length // batch)
+    count = math.ceil(length / batch)
     return count, sorted({round(number) for number in np.linspace(0, count - 1, EVALUATION_BATCHES).tolist()})
 
 

@@ -39,10 +39,10 @@ MIN_EPOCHS = 2
 MAX_EPOCHS = 8
 SAMPLE_SECONDS = 1.0
 SAMPLE_ROWS = 20_000
-"""After this much CPU time or this many rows, only the first MIN_EPOCHS epochs are completed."""
+"""After SAMPLE_SECONDS of CPU time or this many rows, only the first MIN_EPOCHS epochs are completed."""
 MAX_EPOCH_SECONDS = 5.0
 MAX_EPOCH_ROWS = 200_000
-"""A longer epoch is sampled."""
+"""An epoch that exceeds this or MAX_EPOCH_SECONDS is sampled."""
 
 
 class RowReader:
@@ -104,7 +104,8 @@ def _list_recorded_batches(parts: Sequence[RankRecording]) -> dict[tuple[int, in
     for record in (record for part in parts for record in part.steps):
         for item in record.passes:
             digests = found.setdefault((record.step, item.micro_batch), set())
-            digests.update(() if item.samples is None else [item.samples])
+            if item.samples is not None:
+                digests.add(item.samples)
     return found
 
 
@@ -120,9 +121,9 @@ def _list_micro_batches(sampling: Sampling, epoch: int) -> Iterator[Ids]:
 
 def _read_epochs(reader: RowReader, epochs: Iterable[Iterable[Ids]]) -> Epochs:
     began = time.process_time()
-    found = list[list[Row]]()
+    found: list[list[Row]] = []
     for epoch, micro_batches in enumerate(epochs):
-        rows = list[Row]()
+        rows: list[Row] = []
         for ids in micro_batches:
             rows += reader.digest(ids, epoch)
             seconds = time.process_time() - began
@@ -148,8 +149,9 @@ def _survey_evaluation(
         samples = sum(record.samples for record in evaluate(step, count, work.shard_batch, (number, number + 1)))
         ids = np.arange(samples) + number * work.shard_batch
         batches[number] = reader.describe(ids, 0, feed.fetch(ids, 0).arrays if samples else ())
-    for number, digest in recorded.evaluation.samples.items() if recorded.evaluation else ():
-        _require_digests(unpack_columns(batches[number].columns), {digest})
+    if recorded.evaluation:
+        for number, digest in recorded.evaluation.samples.items():
+            _require_digests(unpack_columns(batches[number].columns), {digest})
     starts = range(0, reader.length, work.shard_batch)
     everything = (np.arange(start, min(start + work.shard_batch, reader.length)) for start in starts)
     return _read_epochs(reader, [everything]), batches

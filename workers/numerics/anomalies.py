@@ -35,7 +35,7 @@ class History(msgspec.Struct, frozen=True, omit_defaults=True):
     dropped: tuple[tuple[int, int], ...] = ()
     """Each bad step, and the step whose state the job kept."""
     inherited: int = 0
-    """The number of those that belong to the job in `start_from`."""
+    """The number of entries in `dropped` that belong to the job in `start_from`."""
     audited: int = 0
     """The step of the latest state that passed an audit."""
     start: StepCounts = StepCounts()
@@ -63,8 +63,12 @@ class History(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def list_pinned(self, policy: AnomalyPolicy, *, is_audited: bool) -> list[int]:
         """Return the steps to which the job, or a replay of it, may return."""
-        returns = [restore_step for _, restore_step in self.dropped[self.inherited :] if policy.action == "rollback"]
-        return sorted({*self.restore_points, *returns, *[self.audited] * is_audited})
+        steps = set(self.restore_points)
+        if policy.action == "rollback":
+            steps.update(restore_step for _, restore_step in self.dropped[self.inherited :])
+        if is_audited:
+            steps.add(self.audited)
+        return sorted(steps)
 
     def count_steps(self, step: int) -> StepCounts:
         """Return what became of the first `step` steps."""
@@ -74,7 +78,11 @@ class History(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def is_recovering(self, step: int) -> bool:
         """Return whether the job has not yet made up for the steps that a rollback discarded."""
-        return any(bad <= step < 2 * bad - restore_step for bad, restore_step in self.dropped if bad - restore_step > 1)
+        for bad, restore_step in self.dropped:
+            discarded = bad - restore_step  # 1 for a skipped step
+            if discarded > 1 and bad <= step < bad + discarded:
+                return True
+        return False
 
 
 def _count_discarded(dropped: Sequence[tuple[int, int]]) -> int:
@@ -152,7 +160,8 @@ def find_anomaly(history: History, policy: AnomalyPolicy, reading: StepReading, 
     if found is None:
         return None
     has_budget = len(history.dropped) - history.inherited < policy.budget
-    anomaly = Anomaly(reading.step, *found, policy.action if has_budget else "fail", reading.step - 1)
+    action = policy.action if has_budget else "fail"
+    anomaly = Anomaly(reading.step, *found, action, reading.step - 1)
     return _plan_rollback(history, anomaly, steps_total) if anomaly.action == "rollback" else anomaly
 
 
@@ -161,11 +170,12 @@ def list_non_finite(columns: Sequence[Array], compute: str, loss: float) -> tupl
     is_cast = compute == "fp16" and not math.isfinite(loss)
     limit = float(np.finfo(np.float16 if is_cast else np.float64).max)
     floats = {index: column for index, column in enumerate(columns) if column.dtype.kind == "f" and column.size}
+    # A NaN fails the comparison too.
     return tuple(index for index, column in floats.items() if not float(np.abs(column).max()) <= limit)
 
 
 def is_overflow(history: History, reading: StepReading) -> bool:
-    """Return whether a non-finite step is put down to the loss scale, which then skips its update."""
+    """Return whether a non-finite step is attributed to the loss scale, which then skips its update."""
     if reading.scale is None or reading.is_finite or _blames_input(history, reading):
         return False
     if not math.isfinite(reading.loss):
@@ -188,7 +198,9 @@ def _blames_input(history: History, reading: StepReading) -> bool:
 def _limit_overflows(history: History, reading: StepReading) -> Anomaly | None:
     """Fail a job that keeps overflowing at a loss scale that cannot fall."""
     scale = reading.scale
-    if scale is None or scale.can_fall or history.excess_overflows + 1 < MAX_EXCESS_OVERFLOWS:
+    if scale is None or scale.can_fall:
+        return None
+    if history.excess_overflows + 1 < MAX_EXCESS_OVERFLOWS:
         return None
     remedy = Reason.of("overflow_minimum" if scale.is_dynamic else "overflow_static", scale=f"{scale.value:g}")
     return Anomaly(reading.step, "gradient", Reason.of("anomaly_gradient"), "fail", reading.step - 1, remedy)
@@ -248,7 +260,7 @@ def add_step(history: History, policy: AnomalyPolicy, reading: StepReading, anom
     if anomaly is not None:
         return _add_anomaly(history, anomaly)
     if reading.scale is not None and is_overflow(history, reading):
-        excess = history.excess_overflows + (not reading.scale.can_fall)
+        excess = history.excess_overflows if reading.scale.can_fall else history.excess_overflows + 1
         return replace(history, overflowed=history.overflowed + 1, excess_overflows=excess)
     masked = tuple(sorted(reading.non_finite_columns.union(history.masked_columns)))
     history = replace(history, excess_overflows=max(0, history.excess_overflows - 1), masked_columns=masked)
@@ -272,7 +284,9 @@ def _add_anomaly(history: History, anomaly: Anomaly) -> History:
 def add_restore_point(history: History, policy: AnomalyPolicy, step: int) -> History:
     """Return the history with `step` as its latest restore point, if one is due."""
     points = history.restore_points
-    is_due = policy.action == "rollback" and step not in points and (not points or step % policy.rollback_steps == 0)
+    if policy.action != "rollback" or step in points:
+        return history
+    is_due = not points or step % policy.rollback_steps == 0
     if not is_due:
         return history
     earlier = [pair for pair in history.overflowed_at if pair[0] in points[-1:]]

@@ -33,7 +33,9 @@ def compute_norm(squares: Mapping[str, float], scale: float) -> float:
 def compute_clip_factor(squares: Mapping[str, float], limit: float | None, scale: float) -> np.float32:
     """Return the clipping coefficient (at most 1) for maximum norm `limit` and loss scale `scale`."""
     norm = compute_norm(squares, scale)
-    return np.float32(limit / norm if limit is not None and norm > limit else 1.0)
+    if limit is not None and norm > limit:
+        return np.float32(limit / norm)
+    return np.float32(1.0)
 
 
 def overflows(squares: Mapping[str, float]) -> bool:

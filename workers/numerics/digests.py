@@ -50,22 +50,25 @@ class GradientHasher:
             for index, begin in enumerate(starts)
         }
         self._early = sorted(begin for name, starts in self._starts.items() if name not in late for begin in starts)
-        self.known = dict[int, int]()
+        self.known: dict[int, int] = {}
         """The digests of this step's chunks, by their offsets."""
 
     def list_chunks(self, part: Floats) -> Iterator[tuple[int, int]]:
         """Yield the offset of each chunk in a part of the buffer, and its end in that part. Other arrays have none."""
         base = (part.ctypes.data - self._address) // part.itemsize
         for begin in self._early[bisect_left(self._early, base) : bisect_left(self._early, base + part.size)]:
-            if (end := self._chunks[begin][0] - base) <= part.size:
+            end = self._chunks[begin][0] - base
+            if end <= part.size:
                 yield begin, end
 
     def hash_chunk(self, begin: int) -> int:
         """Return the digest of the chunk at an offset, or NON_FINITE."""
         end, seed = self._chunks[begin]
-        digest = xxhash.xxh3_64_intdigest((chunk := self._flat[begin:end]).data, seed)
+        chunk = self._flat[begin:end]
+        digest = xxhash.xxh3_64_intdigest(chunk.data, seed)
         # The dot product is NumPy's fastest reduction, but it also overflows for large finite values.
-        return digest if math.isfinite(np.vdot(chunk, chunk)) or np.isfinite(chunk).all() else NON_FINITE
+        is_finite = math.isfinite(np.vdot(chunk, chunk)) or np.isfinite(chunk).all()
+        return digest if is_finite else NON_FINITE
 
     def finish(self) -> dict[str, int]:
         """Hash the remaining chunks. Return each gradient's digest, or NON_FINITE."""
@@ -74,6 +77,7 @@ class GradientHasher:
         digests = {}
         for name, starts in self._starts.items():
             chunks = [known.get(begin) or self.hash_chunk(begin) for begin in starts]
+            # With its lowest bit set, the digest of a finite gradient never equals NON_FINITE.
             digests[name] = NON_FINITE if NON_FINITE in chunks else add_digests(chunks) | 1
         return digests
 
@@ -86,4 +90,6 @@ def add_digests(digests: Iterable[int]) -> int:
 @cache
 def find_block(parameter: str) -> str:
     """Return a parameter's block: its name up to the first number, such as `layers.3`, or else its cell."""
-    return match[0] if (match := NUMBERED.match(parameter)) else parameter.rpartition(".")[0] or parameter
+    if match := NUMBERED.match(parameter):
+        return match[0]
+    return parameter.rpartition(".")[0] or parameter

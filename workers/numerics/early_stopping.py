@@ -55,8 +55,10 @@ def observe(
     """
     if step <= state.step:
         return state
-    value = evaluation[name := resolve_metric(monitor, evaluation)]
-    gain = math.inf if state.best is None else (value - state.best.value) * (1 if monitor.mode == "max" else -1)
+    name = resolve_metric(monitor, evaluation)
+    value = evaluation[name]
+    sign = 1 if monitor.mode == "max" else -1
+    gain = math.inf if state.best is None else (value - state.best.value) * sign
     stale = state.stale if is_recovering else state.stale + 1
     if not math.isfinite(value) or gain <= 0:
         return MonitorState(step, state.best, stale)

@@ -29,7 +29,7 @@ def convert_place(saved: Place, epochs: int, start: Place, *, has_state: bool) -
     epoch = saved.epoch
     step = min(saved.step * start.batches // max(1, saved.batches), start.batches)
     if step == start.batches and not has_state:
-        epoch = epoch + 1
+        epoch += 1
         step = 0
     is_over = saved.is_over or epoch >= epochs
     if (epoch, step) < (start.epoch, start.step) and not is_over:

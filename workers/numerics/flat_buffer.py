@@ -60,7 +60,7 @@ class Section:
 def aligned_bytes(size: int, make: Callable[..., Bytes] = np.empty) -> Bytes:
     """Allocate `size` bytes with 64-byte alignment, using np.empty or np.zeros."""
     raw = make(size + 64, dtype=np.uint8)
-    skip = -raw.ctypes.data % 64
+    skip = -raw.ctypes.data % 64  # the distance to the next multiple of 64
     return raw[skip : skip + size]
 
 
@@ -128,21 +128,21 @@ def lay_out(values: Sequence[tuple[str, Kind, tuple[int, ...]]]) -> FlatLayout:
     """Build the layout for (name, kind, shape) entries, grouped by kind and otherwise in the given order."""
     slots: list[Slot] = []
     sections: list[Section] = []
-    place = 0
+    offset = 0
     for kind in KINDS:
-        begin = place
-        for name, own, shape in values:
-            if own == kind:
+        begin = offset
+        for name, value_kind, shape in values:
+            if value_kind == kind:
                 size = int(np.prod(shape, dtype=np.int64))
-                slots.append(Slot(name, kind, shape, place, place + size))
-                place += -(-size // LINE) * LINE
-        if place > begin:
-            sections.append(Section(kind, begin, place))
-    return FlatLayout(tuple(slots), tuple(sections), place)
+                slots.append(Slot(name, kind, shape, offset, offset + size))
+                offset += math.ceil(size / LINE) * LINE
+        if offset > begin:
+            sections.append(Section(kind, begin, offset))
+    return FlatLayout(tuple(slots), tuple(sections), offset)
 
 
 def slices(size: int, ranks: int) -> tuple[tuple[int, int], ...]:
     """Split [0, size) into one 64-byte-aligned range per rank."""
-    lines = -(-size // LINE)
+    lines = math.ceil(size / LINE)
     borders = [min(size, (lines * rank // ranks) * LINE) for rank in range(ranks)] + [size]
     return tuple(pairwise(borders))

@@ -29,12 +29,12 @@ def distances(ranks: int) -> tuple[tuple[int, ...], ...]:
 
     A rank sends everything it has to rank + offset and receives from rank - offset, modulo `ranks`.
     """
-    found = []
-    known = 1
-    while known < ranks:
-        found.append(tuple(range(known, min(known * FANOUT, ranks), known)))
-        known *= FANOUT
-    return tuple(found)
+    rounds = []
+    gathered = 1
+    while gathered < ranks:
+        rounds.append(tuple(range(gathered, min(gathered * FANOUT, ranks), gathered)))
+        gathered *= FANOUT
+    return tuple(rounds)
 
 
 @dataclass(frozen=True)
@@ -92,11 +92,16 @@ def peers_of(plan: Plan, rank: int) -> frozenset[int]:
     count = len(plan.members)
     if not plan.is_grid:
         return frozenset(range(count)) - {rank}
-    place = find_groups(plan, rank)
-    found = {place.before, place.after, *place.tp_group, *place.zero_group}
-    found |= {(rank + way * far) % count for turn in distances(count) for far in turn for way in (1, -1)}
-    for ranks in {place.dp_group, place.state_peers}:
-        found |= grid_of(ranks, count).beside(rank)
+    groups = find_groups(plan, rank)
+    peers = {groups.before, groups.after, *groups.tp_group, *groups.zero_group}
+    peers |= {
+        (rank + direction * offset) % count
+        for offsets in distances(count)
+        for offset in offsets
+        for direction in (1, -1)
+    }
+    for ranks in {groups.dp_group, groups.state_peers}:
+        peers |= grid_of(ranks, count).beside(rank)
     if rank < plan.layout.network:  # rank 0 gathers the first replica's weights to hash them
-        found |= {0} if rank else set(range(plan.layout.network))
-    return frozenset(found) - {rank}
+        peers |= set(range(plan.layout.network)) if rank == 0 else {0}
+    return frozenset(peers) - {rank}

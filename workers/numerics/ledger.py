@@ -22,12 +22,14 @@ def expected_ledger(sampling: Sampling, steps: int, dropped: Iterable[Sequence[i
     ledger = EMPTY
     pairs = tuple((step, restore_step) for step, restore_step in dropped)
     for begin in range(0, steps, STEPS_PER_CHUNK):
-        ledger = _fed(sampling, ledger, begin, min(begin + STEPS_PER_CHUNK, steps), pairs)
+        ledger = _extend_ledger(sampling, ledger, begin, min(begin + STEPS_PER_CHUNK, steps), pairs)
     return ledger.hex()
 
 
 @lru_cache(maxsize=1 << 14)
-def _fed(sampling: Sampling, ledger: bytes, begin: int, end: int, dropped: tuple[tuple[int, int], ...]) -> bytes:
+def _extend_ledger(
+    sampling: Sampling, ledger: bytes, begin: int, end: int, dropped: tuple[tuple[int, int], ...]
+) -> bytes:
     """Return the ledger after the steps from `begin` up to `end`, given the ledger before them."""
     state = State({}, (), ledger=ledger)
     restore_step = dict(dropped)

@@ -38,5 +38,8 @@ def update_loss_scale(
 ) -> tuple[float, int]:
     """Return the next loss scale and the updated count of steps without overflow."""
     if overflows:
-        return (scale / 2 if scale > minimum else scale), 0
-    return (scale * 2, 0) if good_steps + 1 == GROWTH_INTERVAL else (scale, good_steps + 1)
+        lowered = scale / 2 if scale > minimum else scale
+        return lowered, 0
+    if good_steps + 1 == GROWTH_INTERVAL:
+        return scale * 2, 0
+    return scale, good_steps + 1

@@ -16,16 +16,20 @@ DECAYS: Mapping[str, Callable[[float], float]] = {
 
 def compute_learning_rates(steps: int, peak: float, warmup: float, decay: str, floor: float) -> list[float]:
     """See Context.lr_schedule."""
-    if not (_is_non_negative(peak) and _is_non_negative(floor) and floor <= peak):
+    are_rates = _is_non_negative(peak) and _is_non_negative(floor)
+    if not are_rates or floor > peak:
         raise ProgramError(Reason.of("schedule_rates", peak=repr(peak), floor=repr(floor)))
-    if not _is_non_negative(warmup) or (warmup > 1 and warmup % 1):
+    is_fraction_or_count = _is_non_negative(warmup) and (warmup <= 1 or warmup % 1 == 0)
+    if not is_fraction_or_count:
         raise ProgramError(Reason.of("schedule_warmup", value=repr(warmup)))
     if decay not in list(DECAYS):
         raise ProgramError(Reason.of("schedule_decay", value=repr(decay), names=", ".join(DECAYS)))
     # Warmup starts at rate 0, so a one-step job would train nothing if a fraction were rounded up to all steps.
-    rising = min(math.ceil(warmup * steps), steps - 1) if warmup < 1 else int(warmup)
-    rates = [peak * step / rising for step in range(min(rising, steps))]
-    return rates + [floor + (peak - floor) * DECAYS[decay](step / (steps - rising)) for step in range(steps - rising)]
+    warmup_steps = min(math.ceil(warmup * steps), steps - 1) if warmup < 1 else int(warmup)
+    rates = [peak * step / warmup_steps for step in range(min(warmup_steps, steps))]
+    return rates + [
+        floor + (peak - floor) * DECAYS[decay](step / (steps - warmup_steps)) for step in range(steps - warmup_steps)
+    ]
 
 
 def check_warmup(steps: int, warmup: float) -> list[Reason]:

@@ -106,17 +106,21 @@ def find_mesh(plan: Plan, rank: int) -> Mesh:
 
 def list_dp_replicas(plan: Plan) -> tuple[range, ...]:
     """Return the ranks of each data-parallel replica."""
-    found = list[range]()
+    replicas: list[range] = []
     begin = 0
     while begin < len(plan.members):
         layout, _ = _find_layout(plan, begin)
-        found.append(range(begin, begin + layout.network))
+        replicas.append(range(begin, begin + layout.network))
         begin += layout.network
-    return tuple(found)
+    return tuple(replicas)
 
 
 def _find_layout(plan: Plan, rank: int) -> tuple[Layout, range]:
     """Return the layout of a member's replica, and all ranks in replicas of that layout."""
     count = len(plan.members)
-    first = count if plan.smaller is None else count - plan.smaller.ranks
-    return (plan.layout, range(first)) if plan.smaller is None or rank < first else (plan.smaller, range(first, count))
+    if plan.smaller is None:
+        return plan.layout, range(count)
+    first_degraded = count - plan.smaller.ranks
+    if rank < first_degraded:
+        return plan.layout, range(first_degraded)
+    return plan.smaller, range(first_degraded, count)

@@ -34,19 +34,19 @@ def collect_records(headers: tuple[Header, ...]) -> tuple[MicroBatchRecord, ...]
 
 def aggregate_metrics(records: tuple[MicroBatchRecord, ...], prefix: str = "") -> dict[str, float]:
     """Return each metric's weighted mean, and the loss for a training step."""
-    found: dict[str, float] = {}
+    metrics: dict[str, float] = {}
     if not prefix and records:
         loss = tree_sum([item.loss for item in records])
         weight = tree_sum([item.weight for item in records])
-        found["loss"] = loss / weight if weight else math.nan
+        metrics["loss"] = loss / weight if weight else math.nan
     if (tokens := sum_tokens(records)) is not None:
-        found["tokens"] = tokens
+        metrics["tokens"] = tokens
     for name in sorted({name for record in records for name in record.metrics}):
         pairs = [record.metrics[name] for record in records if name in record.metrics]
         total = tree_sum([pair[0] for pair in pairs])
         weight = tree_sum([pair[1] for pair in pairs])
-        found[prefix + name] = total / weight if weight else math.nan
-    return found
+        metrics[prefix + name] = total / weight if weight else math.nan
+    return metrics
 
 
 def check_finite_losses(index: int, records: tuple[MicroBatchRecord, ...], plan: Plan, rank: int) -> None:

@@ -6,6 +6,7 @@ therefore bitwise independent of the BLAS library's summation order, and of whic
 """
 
 import hashlib
+import math
 from functools import lru_cache, reduce
 from typing import Any
 
@@ -45,12 +46,13 @@ _SPLITMIX_STEPS = np.arange(1, BLOCK // 64 + 1, dtype=np.uint64) * np.uint64(0x9
 
 def select_quantized(layout: FlatLayout) -> dict[str, int]:
     """Return the sizes of the slots that are quantized."""
-    return {slot.name: size for slot in layout.gradients if (size := slot.end - slot.begin) >= MIN_VALUES}
+    sizes = {slot.name: slot.end - slot.begin for slot in layout.gradients}
+    return {name: size for name, size in sizes.items() if size >= MIN_VALUES}
 
 
 def count_blocks(size: int) -> int:
     """Return the number of blocks of a tensor with `size` values."""
-    return -(-size // BLOCK)
+    return math.ceil(size / BLOCK)
 
 
 def identify_blocks(name: str, size: int) -> Identities:

@@ -27,14 +27,15 @@ def map_stored_tensors(stored: Shapes, state: State) -> tuple[dict[str, Array], 
 
 
 def _find_renumbered_rates(stored: Shapes, state: State) -> set[str]:
-    """Return all group learning rates if the stored ones were numbered per rank or per slice: the program's apply."""
+    """Return all group learning rates if the stored ones were numbered per rank or per slice. They are not restored."""
     found = {name for name in stored if name.startswith(GROUP_RATE)}
     expected = {name for name in state.unsharded_optimizer if name.startswith(GROUP_RATE)}
-    return found | expected if found and expected and found != expected else set()
+    are_renumbered = found and expected and found != expected
+    return found | expected if are_renumbered else set()
 
 
 def _find_reshaped_rates(stored: Shapes, state: State) -> set[str]:
-    """Return the learning rates whose length or form (number, list or cell) has changed: the program's apply."""
+    """Return the learning rates whose length or form (number, list or cell) has changed. They are not restored."""
     shapes = {name: state.arrays[name].shape for name in state.names if name.startswith(RATE)}
     return {name for name in (*shapes, *stored) if name.startswith(RATE) and shapes.get(name) != stored.get(name)}
 
@@ -45,7 +46,7 @@ def _split_into_slices(stored: Shapes, name: str, array: Array) -> dict[str, Arr
     if not first or len(first) != array.ndim:
         return {name: array}
     axis = next((axis for axis, size in enumerate(array.shape) if size != first[axis]), 0)
-    views = dict[str, Array]()
+    views: dict[str, Array] = {}
     offset = 0
     while (key := f"{name}.{offset}") in stored and key not in views:
         end = offset + stored[key][axis]

@@ -66,7 +66,7 @@ class BlockCall:
     inputs: frozenset[OutputId] = frozenset()
     """The earlier outputs on which it depends in any way, such as through a comparison."""
     possible_inputs: frozenset[OutputId] = frozenset()
-    """Those that it may need on a branch that the trace did not take."""
+    """The earlier outputs that it may need on a branch that the trace did not take."""
     reads: frozenset[str] = frozenset()
     """Further parameters whose values it needs, without a gradient."""
 
@@ -136,7 +136,7 @@ def order_calls(trace: Trace) -> Trace:
     keys = [(call.block, *call.parameters & frozen) for call in calls]
     first = {key: call.index for call in reversed(calls) for key in keys[call.index]}
     pending = sorted(range(len(calls)), key=lambda index: min(first[key] for key in keys[index]))
-    order = list[int]()
+    order: list[int] = []
     while pending:
         waiting = sum(1 << index for index in pending)
         # Calls that are each other's ancestors have equal sets, and are placed together.
@@ -149,8 +149,8 @@ def order_calls(trace: Trace) -> Trace:
 
 def _list_constraints(trace: Trace, calls: Sequence[BlockCall]) -> Iterator[tuple[int, int]]:
     """Yield pairs of calls of which the second cannot be in an earlier stage than the first."""
-    chains = dict[object, list[int]]()
-    learning = set[int]()
+    chains: dict[object, list[int]] = {}
+    differentiated: set[int] = set()
     written = {name for call in calls for name in call.parameters if trace.parameters[name].is_buffer}
     for call in calls:
         yield from ((index, call.index) for index, _ in call.sources | call.inputs)
@@ -158,8 +158,9 @@ def _list_constraints(trace: Trace, calls: Sequence[BlockCall]) -> Iterator[tupl
         slots = [(name, call.block) for name in call.parameters if trace.parameters[name].is_trained]
         yield from ((call.index, chains[slot][0]) for slot in slots if slot in chains)
         # The gradients of an output are added in reverse call order, and so in reverse stage order.
-        gradients = [source for source in call.sources if source[0] in learning]
-        learning.update([call.index] if slots or gradients else ())
+        gradients = [source for source in call.sources if source[0] in differentiated]
+        if slots or gradients:
+            differentiated.add(call.index)
         for key in (*slots, *gradients, *written.intersection(call.parameters | call.reads)):
             chains.setdefault(key, []).append(call.index)
     for chain in chains.values():
@@ -171,26 +172,27 @@ def _find_ancestors(count: int, edges: Iterable[tuple[int, int]]) -> list[int]:
     ancestors = [1 << node for node in range(count)]
     for source, target in edges:
         ancestors[target] |= 1 << source
-    for node in range(count):
+    for node in range(count):  # Warshall's transitive closure
         ancestors = [each | ancestors[node] if each >> node & 1 else each for each in ancestors]
     return ancestors
 
 
 def list_cuts(trace: Trace) -> list[int]:
     """Return the possible stage boundaries and both ends. Calls that share a gradient slot stay together."""
-    first = dict[tuple[str, str], int]()
-    blocked = set[int]()
+    first: dict[tuple[str, str], int] = {}
+    blocked: set[int] = set()
     for position, call in enumerate(trace.calls):
         for name in call.parameters:
             if trace.parameters[name].is_trained:
-                blocked.update(range(first.setdefault((name, call.block), position) + 1, position + 1))
+                first_position = first.setdefault((name, call.block), position)
+                blocked.update(range(first_position + 1, position + 1))
     return [position for position in range(len(trace.calls) + 1) if position not in blocked]
 
 
 def place_parameters(trace: Trace, stages: StageRanges) -> dict[str, tuple[Use, ...]]:
     """Return the placement table: each parameter's uses, in call order. The first stage holds unused parameters."""
     users: dict[str, dict[tuple[str, int], None]] = {name: {} for name in trace.parameters}
-    readers = {name: set(range(len(stages) * info.is_global)) for name, info in trace.parameters.items()}
+    readers = {name: set(range(len(stages))) if info.is_global else set() for name, info in trace.parameters.items()}
     placed = [(call, stage) for stage, (begin, end) in enumerate(stages) for call in trace.calls[begin:end]]
     for call, stage in sorted(placed, key=lambda pair: pair[0].index):
         for name in call.parameters:

@@ -16,7 +16,8 @@ Subtree = tuple[int, int]
 
 def split(begin: int, end: int) -> int:
     """Return the boundary between the children of node [begin, end)."""
-    return begin + (1 << ((end - begin - 1).bit_length() - 1))
+    left_size = 1 << ((end - begin - 1).bit_length() - 1)  # the largest power of two below the node's size
+    return begin + left_size
 
 
 @lru_cache(maxsize=1024)
@@ -73,7 +74,7 @@ def merges_after(node: Subtree, micro_batch: int) -> int:
             due = 0
         else:
             begin = middle
-            due = due + 1
+            due += 1
     return due
 
 

@@ -21,7 +21,8 @@ def round_to_bf16(values: NDArray[Any]) -> None:
     flat = values.reshape(-1).view(np.uint32)
     for begin in range(0, flat.size, CHUNK):
         bits = flat[begin : begin + CHUNK]
-        if np.isnan((floats := bits.view(np.float32)).max()):
+        floats = bits.view(np.float32)
+        if np.isnan(floats.max()):
             floats[np.isnan(floats)] = np.nan  # rounding would carry a payload such as CUDA's 0x7FFFFFFF into the sign
         np.add(bits, ((bits >> 16) & 1) + np.uint32(0x7FFF), out=bits)
         bits &= np.uint32(0xFFFF0000)

@@ -19,7 +19,7 @@ class Route:
     senders: tuple[int, ...]
     """One rank of every other data-parallel replica, which sends that replica's partial sums."""
     holders: tuple[int, ...]
-    """All ranks that need the result, the adder among them."""
+    """All ranks that need the result, including the reducer."""
 
 
 def plan_routes(held: Sequence[Mapping[str, int]], copies: Sequence[range]) -> dict[str, Route]:
@@ -29,14 +29,16 @@ def plan_routes(held: Sequence[Mapping[str, int]], copies: Sequence[range]) -> d
     """
     sizes = {name: size for values in held for name, size in values.items()}
     load = [0] * len(held)
-    found = dict[str, Route]()
+    routes: dict[str, Route] = {}
     for name in sorted(sizes, key=lambda name: (-sizes[name], name)):
-        there = [[rank for rank in copy if name in held[rank]] for copy in copies]
-        if not all(there):
+        holders_by_replica = [[rank for rank in copy if name in held[rank]] for copy in copies]
+        if not all(holders_by_replica):
             raise DivergenceError(Reason.of("refused_lacking", name=name))
-        holders = tuple(rank for ranks in there for rank in ranks)
+        holders = tuple(rank for ranks in holders_by_replica for rank in ranks)
         reducer = min(holders, key=lambda rank: (load[rank], rank))
         load[reducer] += sizes[name]
-        senders = tuple(min(ranks, key=lambda rank: (load[rank], rank)) for ranks in there if reducer not in ranks)
-        found[name] = Route(reducer, senders, holders)
-    return found
+        senders = tuple(
+            min(ranks, key=lambda rank: (load[rank], rank)) for ranks in holders_by_replica if reducer not in ranks
+        )
+        routes[name] = Route(reducer, senders, holders)
+    return routes

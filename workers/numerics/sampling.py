@@ -68,7 +68,7 @@ class Sampling:
     @property
     def steps_per_epoch(self) -> int:
         """The number of steps of an epoch; the last may have fewer samples."""
-        return -(-self.used // self.global_batch)
+        return _divide_rounding_up(self.used, self.global_batch)
 
     def steps_total(self, steps: int | None, epochs: float | None) -> int:
         """Return a job's number of steps. Raise ProgramError if it exceeds MAX_STEPS, the database's limit."""
@@ -98,7 +98,7 @@ class Sampling:
     def occupied(self, step: int) -> int:
         """Return the number of non-empty micro-batches in a step. They are filled in order."""
         first = (step % self.steps_per_epoch) * self.global_batch
-        return min(self.shards, -(-(self.used - first) // self.shard_batch))
+        return min(self.shards, _divide_rounding_up(self.used - first, self.shard_batch))
 
     def ids(self, step: int, micro_batch: int) -> Ids:
         """Return the sample ids of a micro-batch. At most one micro-batch per epoch is incomplete."""
@@ -122,6 +122,10 @@ class Sampling:
         return epochs * self.used + min(rest * self.global_batch, self.used)
 
 
+def _divide_rounding_up(count: int, size: int) -> int:
+    return (count + size - 1) // size
+
+
 def split_evenly(micro_batch_count: int, ranks: int) -> tuple[tuple[int, int], ...]:
     """Split `micro_batch_count` items evenly into one contiguous range [begin, end) per rank, larger ranges first."""
     small, extra = divmod(micro_batch_count, ranks)
@@ -137,5 +141,6 @@ def split_by_cost(micro_batch_count: int, seconds: Sequence[float]) -> tuple[int
     counts = [1] * len(seconds)
     for _ in range(micro_batch_count - len(seconds)):
         # Greedy assignment to the rank that would finish first is optimal.
-        counts[min(range(len(seconds)), key=lambda rank: (counts[rank] + 1) * seconds[rank])] += 1
+        earliest = min(range(len(seconds)), key=lambda rank: (counts[rank] + 1) * seconds[rank])
+        counts[earliest] += 1
     return tuple(counts)

@@ -47,14 +47,14 @@ def schedule_passes(schedule: Schedule, stages: int, stage: int, micro_batches: 
     """
     if schedule == "interleaved":
         return _interleaved(stages, stage, micro_batches)
-    behind = stages - 1 - stage
-    ahead = len(micro_batches) if schedule == "gpipe" and behind else 2 * behind
+    later_stages = stages - 1 - stage
+    warmup = len(micro_batches) if schedule == "gpipe" and later_stages else 2 * later_stages
     order: list[Pass] = []
     for index, micro_batch in enumerate(micro_batches):
         order.append(Forward(micro_batch))
-        if index >= ahead:
-            order.append(Backward(micro_batches[index - ahead]))
-    return (*order, *(Backward(micro_batch) for micro_batch in micro_batches[max(0, len(micro_batches) - ahead) :]))
+        if index >= warmup:
+            order.append(Backward(micro_batches[index - warmup]))
+    return (*order, *(Backward(micro_batch) for micro_batch in micro_batches[max(0, len(micro_batches) - warmup) :]))
 
 
 def _interleaved(stages: int, stage: int, micro_batches: Sequence[int]) -> tuple[Pass, ...]:
@@ -72,8 +72,8 @@ def _interleaved(stages: int, stage: int, micro_batches: Sequence[int]) -> tuple
         for micro_batch in group
     ]
     rest = len(micro_batches) % stages  # an incomplete last group needs a longer warmup to avoid deadlock
-    ahead = min(len(forward), 2 * (stages - 1 - stage) + (VIRTUAL_STAGES - 1) * stages + max(0, rest - 1))
-    order: list[Pass] = [*forward[:ahead]]
-    for index, each in enumerate(forward[ahead:]):
+    warmup = min(len(forward), 2 * (stages - 1 - stage) + (VIRTUAL_STAGES - 1) * stages + max(0, rest - 1))
+    order: list[Pass] = [*forward[:warmup]]
+    for index, each in enumerate(forward[warmup:]):
         order += [each, backward[index]]
-    return (*order, *backward[len(forward) - ahead :])
+    return (*order, *backward[len(forward) - warmup :])

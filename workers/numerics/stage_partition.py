@@ -16,11 +16,11 @@ def partition_stages(seconds: Sequence[float], learns: Sequence[bool], speeds: S
     """
     stages = len(speeds)
     totals = [0.0, *accumulate(seconds)]
-    known = [0, *accumulate(map(int, learns))]
+    trainable_before = [0, *accumulate(map(int, learns))]
     cells = len(seconds)
 
     def cost(begin: int, end: int, stage: int) -> float:
-        if known[begin] == known[end]:
+        if trainable_before[begin] == trainable_before[end]:
             return float("inf")
         return (totals[end] - totals[begin]) * (LAST_STAGE_COST if stage == stages - 1 else 1.0) / speeds[stage]
 

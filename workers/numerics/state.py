@@ -80,15 +80,15 @@ class State:
     def write(self, tensors: Mapping[str, Array]) -> None:
         """Write every array in place. Raise DivergenceError if names, shapes or types are not this state's."""
         if set(tensors) != set(self.arrays):
-            odd = sorted(set(tensors) ^ set(self.arrays))[:3]
-            raise DivergenceError(Reason.of("refused_tensors", names=", ".join(odd)))
+            mismatched = sorted(set(tensors) ^ set(self.arrays))[:3]
+            raise DivergenceError(Reason.of("refused_tensors", names=", ".join(mismatched)))
         for name, value in tensors.items():
-            mine = self.arrays[name]
-            if mine.shape != value.shape or mine.dtype != value.dtype:
+            array = self.arrays[name]
+            if array.shape != value.shape or array.dtype != value.dtype:
                 stored = f"{value.dtype}{value.shape}"
-                expected = f"{mine.dtype}{mine.shape}"
+                expected = f"{array.dtype}{array.shape}"
                 raise DivergenceError(Reason.of("refused_tensor", name=name, stored=stored, mine=expected))
-            mine[...] = value
+            array[...] = value
 
     def copy(self) -> dict[str, Array]:
         """Return a copy of every array."""
@@ -120,14 +120,15 @@ class State:
         With `restore_step`, the samples after that step, including these, have no effect on the weights.
         """
         text = b"".join(micro_batch.to_bytes(4, "big") + ids for micro_batch, ids in records)
-        text += b"" if restore_step is None else b"kept %d" % restore_step
+        if restore_step is not None:
+            text += b"kept %d" % restore_step
         self.ledger = hashlib.sha256(self.ledger + text).digest()
         self.epoch_ledger = hashlib.sha256(self.epoch_ledger + text).digest()
         if not ends_epoch:
             return None
-        whole = self.epoch_ledger
+        finished_ledger = self.epoch_ledger
         self.epoch_ledger = EMPTY
-        return whole
+        return finished_ledger
 
 
 def ids_digest(ids: NDArray[np.int64]) -> bytes:
@@ -143,7 +144,8 @@ def sha256_of(tensors: Mapping[str, Array], half_stored: Collection[str] = ()) -
     total = hashlib.sha256()
     for name, array in sorted(tensors.items()):
         total.update(encode_hash_prefix(name, "float32" if name in half_stored else array.dtype.name, array.shape))
-        for chunk in upcast_chunks(array, array.dtype.name) if name in half_stored else [array.ravel()]:
+        chunks = upcast_chunks(array, array.dtype.name) if name in half_stored else [array.ravel()]
+        for chunk in chunks:
             total.update(chunk.view(np.uint8).data)
     return total.hexdigest()
 

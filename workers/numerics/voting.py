@@ -38,7 +38,7 @@ class FaultAttribution:
 
 def attribute_fault(results: Sequence[RecomputeResult]) -> FaultAttribution:
     """Return the ranks at which wrong results originate. `results` is in rank order."""
-    recurrences = dict[int, int]()
+    recurrences: dict[int, int] = {}
     for group in {each.group for each in results}:
         members = {rank: each for rank, each in enumerate(results) if each.group == group}
         votes = Counter(each.repeats[0] for each in members.values() if len(set(each.repeats)) == 1).most_common(2)
@@ -50,12 +50,16 @@ def attribute_fault(results: Sequence[RecomputeResult]) -> FaultAttribution:
         for rank, each in members.items():
             if _count_faults(each.repeats + each.disputed, correct):
                 recurrences[rank] = _count_faults(each.repeats, correct)
-    return FaultAttribution(
-        tuple(sorted(recurrences)), len(recurrences) == 1 and max(recurrences.values()) >= MIN_RECURRENCES
-    )
+    is_permanent = len(recurrences) == 1 and max(recurrences.values()) >= MIN_RECURRENCES
+    return FaultAttribution(tuple(sorted(recurrences)), is_permanent)
 
 
 def _count_faults(traces: Iterable[Trace], correct: Trace) -> int:
     """Count the traces whose first wrong entry is an output."""
-    pairs = (zip(trace, correct[-len(trace) :], strict=False) for trace in traces)
-    return sum(next((not found & 1 for found, wanted in each if found != wanted), False) for each in pairs)
+    faults = 0
+    for trace in traces:
+        pairs = zip(trace, correct[-len(trace) :], strict=False)
+        first_wrong = next((found for found, wanted in pairs if found != wanted), None)
+        if first_wrong is not None and not first_wrong & 1:  # the rank has computed it, rather than received it
+            faults += 1
+    return faults

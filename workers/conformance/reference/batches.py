@@ -65,13 +65,14 @@ class ProgramData:
         self._network = program.network
         self._seed = seed if is_training else 0
         self._transform = program.transform if is_training else None
-        self._collate: Collate = (evaluation and evaluation.collate) or program.collate or _stack
+        evaluation_collate = None if evaluation is None else evaluation.collate
+        self._collate: Collate = evaluation_collate or program.collate or _stack
         self._has_label = program.loss is not None
         self._is_inherited = evaluation is not None and evaluation.collate is None and program.collate is not None
         self._unmixes: bool | None = None
 
     def read(self, job: FedBatch) -> PlainBatch:
-        """Return the batch that the program makes of the samples of a micro-batch. Read the first one first."""
+        """Return the batch that the program makes of a micro-batch's samples. Begin with the first micro-batch."""
         items = []
         is_random = False
         for position, index in enumerate(job.ids):
@@ -103,7 +104,8 @@ class ProgramData:
     def _apply_transform(self, item: Any, epoch: int, index: int) -> tuple[Any, bool]:
         """Return the transformed sample, and whether that was random. User code may write into its argument."""
         if self._transform is None:
-            return item if self._collate is _stack else _copy_arrays(item), False
+            sample = item if self._collate is _stack else _copy_arrays(item)
+            return sample, False
         rng = np.random.Generator(np.random.Philox(key=np.array([self._seed ^ (epoch << 32), index], np.uint64)))
         before = digest_global_generators(), repr(rng.bit_generator.state)
         item = self._transform(_copy_arrays(item), rng)

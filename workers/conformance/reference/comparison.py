@@ -28,7 +28,7 @@ from workers.conformance.reference.passes import LOSS, WEIGHT, JobPass, Quantity
 from workers.numerics.state import Array
 
 STEP_SIZES = (1e-2, 1e-3, 1e-4)
-"""Of the finite differences, relative to the size of each parameter's elements."""
+"""The step sizes of the finite differences, relative to the size of each parameter's elements."""
 LOSS_ERROR = 1e-6
 """The relative rounding error of a float32 loss."""
 
@@ -64,8 +64,7 @@ class PassComparison:
         different = self._list_differences({key: x + SPREAD_FACTOR * spread[key] for key, x in self._allowed.items()})
         if not different:
             return Finding()
-        # The last parameter is usually the first that the backward pass reaches.
-        first = min(different, key=lambda key: (key[0] == "gradient", -key[1] if key[0] == "gradient" else key[1]))
+        first = min(different, key=_order_by_computation)
         if first[0] != "gradient":
             return Finding(self._describe(first, self._find_first_block(), different))
         if self._runner.network.alters_gradients:
@@ -115,7 +114,7 @@ class PassComparison:
         network = self._runner.network
         if not all(np.isfinite(job[key]).all() for key in disputed):
             return "plain"
-        directions = dict[int, Array]()
+        directions: dict[int, Array] = {}
         for key in disputed:
             weights = network.get_values(key[1])
             gap = self._plain[key] - job[key]
@@ -141,7 +140,7 @@ class PassComparison:
     def _find_first_block(self) -> Reason | None:
         """Describe the job's first block output that no call of that cell returns in plain MindSpore."""
         network = self._runner.network
-        found = dict[str, list[Array]]()
+        found: dict[str, list[Array]] = {}
         paths = {cell: path for path, cell in reversed(network.cells)}
         network.on_output = lambda cell, output: found.setdefault(paths.get(cell, ""), []).extend(_sketch_all(output))
         self._runner.run_pass(self._job, has_gradients=False)
@@ -160,7 +159,8 @@ class PassComparison:
             own, other = (f"{each[LOSS][0] / (each[WEIGHT][0] or 1):.7g}" for each in (job, plain))
             what = Reason.of("conformance_loss", job=own, plain=other)
             gradients = [each for each in others if each[0] == "gradient"]
-            block = block or (self._describe_parameter(max(gradients)) if gradients else None)
+            if not block and gradients:
+                block = self._describe_parameter(max(gradients))
         else:
             what = self._describe_parameter(key)
         place = {"step": self._job.step + 1, "micro_batch": self._job.micro_batch + 1}
@@ -174,9 +174,16 @@ class PassComparison:
         return describe_tensor(what, *((each[key] - unchanged) / count for each in (self._job.values, self._plain)))
 
 
+def _order_by_computation(key: Quantity) -> tuple[bool, int]:
+    """Sort the gradients last, and in reverse: the backward pass usually reaches the last parameter first."""
+    kind, index = key
+    return (True, -index) if kind == "gradient" else (False, index)
+
+
 def _sketch_all(value: Any) -> Iterator[Array]:
     if isinstance(value, Tensor) and value.is_floating_point():
         yield sketch(value.asnumpy())
     elif isinstance(value, tuple | list | dict):
-        for item in value.values() if isinstance(value, dict) else value:
+        items = value.values() if isinstance(value, dict) else value
+        for item in items:
             yield from _sketch_all(item)

@@ -25,8 +25,8 @@ class RecordedDraws:
 
     def __init__(self, cells: Sequence[nn.Cell]) -> None:
         self._dropouts = {cell: index for index, cell in reversed([*enumerate(cells)]) if isinstance(cell, nn.Dropout)}
-        self._keys = dict[int, deque[int]]()
-        self._segments = deque[GeneratorSegment]()
+        self._keys: dict[int, deque[int]] = {}
+        self._segments: deque[GeneratorSegment] = deque()
         self._start = 0
         self._is_guessing = False
         self._unrecorded_draws = 0
@@ -39,7 +39,9 @@ class RecordedDraws:
             keys = self._keys.get(self._dropouts[cell]) if cell.training and cell in self._dropouts else None
             # A layer that its owner holds twice uses the shared generator in its second place.
             self._is_guessing |= keys is not None and not keys and DROPOUT in self._keys
-            return self._drop(self._dropouts[cell], x, _get_rate(cell), 0)[0] if keys else plain(cell, x)
+            if not keys:
+                return plain(cell, x)
+            return self._drop(self._dropouts[cell], x, _get_rate(cell), 0)[0]
 
         nn.Dropout.construct = drop_in_cell
         ops.Dropout.__call__ = lambda op, x: self._drop(DROPOUT, x, 1.0 - op.keep_prob, 0)
@@ -93,14 +95,17 @@ class RecordedDraws:
         """Return whether the order of a pass's draws is known. It may not be if a dropout layer is shared."""
         places = [(item.position, item.generator) for item in draws]
         has_functions = any(item.generator in SHARED_GENERATORS for item in draws)
-        return len(set(places)) == len(places) and not self._is_guessing and not (is_graph and has_functions)
+        if is_graph and has_functions:
+            return False
+        return len(set(places)) == len(places) and not self._is_guessing
 
     def _draw_words(self, generator: int, shape: Any) -> Array:
         """Return MurmurHash3's finalizer of each index. A draw that the job did not make gets an arbitrary key."""
         shape = tuple(shape.asnumpy().tolist()) if isinstance(shape, Tensor) else tuple(map(int, shape))
         is_recorded = bool(self._keys.get(generator))
         key = self._keys[generator].popleft() if is_recorded else advance_key(self._unrecorded_draws)
-        self._unrecorded_draws += not is_recorded
+        if not is_recorded:
+            self._unrecorded_draws += 1
         golden, first, second = (np.uint32(int(item) & MASK) for item in (GOLDEN, MIX_1, MIX_2))
         words: Array = np.arange(math.prod(shape), dtype=np.uint32) * golden + np.uint32(key)
         words = (words ^ (words >> 16)) * first

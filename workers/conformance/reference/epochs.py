@@ -23,7 +23,7 @@ MAX_RUNS = 12
 """The number of seeds with which a pipeline is iterated."""
 SAMPLE_SECONDS = 1.5
 SAMPLE_ROWS = 50_000
-"""After this much CPU time or this many rows of a dataset, only the first MIN_RUNS runs are completed."""
+"""After SAMPLE_SECONDS of CPU time or this many rows of a dataset, only the first MIN_RUNS runs are completed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +54,8 @@ def compare_epochs(work: Work, sources: Sequence[ProgramData], survey: DataSurve
     first_batches = survey.batches[0, 0], survey.evaluation_batches.get(0)
     for reading, batch in zip(readings, first_batches, strict=False):
         is_training = reading is readings[0]
-        difference = _compare_length(reading, is_training=is_training)
-        difference = difference or _compare_use(reading, work.shard_batch if is_training and drops_remainder else 1)
+        multiple = work.shard_batch if is_training and drops_remainder else 1
+        difference = _compare_length(reading, is_training=is_training) or _compare_use(reading, multiple)
         if not difference and batch is not None and batch.rows:
             difference = _compare_rows(reading, unpack_columns(batch.rows[0]), held_out)
         if difference:
@@ -73,7 +73,7 @@ def _compare_length(reading: Reading, *, is_training: bool) -> Reason | None:
         seen = min(len(epoch) for run in reading.runs for epoch in run)
         is_short = own < seen - seen % multiple and not reading.is_complete
         return Reason.of("conformance_size", job=own, plain=f"{seen}+") if is_short else None
-    expected = length - length % multiple or length
+    expected = (length - length % multiple) or length  # an evaluation is never left empty
     return None if own == expected else Reason.of("conformance_size", job=own, plain=expected)
 
 
@@ -99,8 +99,10 @@ def _compare_rows(reading: Reading, example: Sequence[Array], held_out: Any) -> 
         return Reason.of("conformance_row_columns", job=own, plain=plain)
     if not reading.is_complete:
         return None
-    if not pipelines.is_fixed_part(dataset, held_out) and (difference := invariants.compare_variation(job, runs)):
-        return difference
+    if not pipelines.is_fixed_part(dataset, held_out):
+        difference = invariants.compare_variation(job, runs)
+        if difference:
+            return difference
     if pipelines.has_arbitrary_members(dataset):
         return None
     difference = None if pipelines.has_independent_draws(dataset) else invariants.compare_pairing(job, runs)
@@ -151,9 +153,9 @@ def _read(source: ProgramData, job: Epochs, seed: int, *, epochs: int, needs_row
 def _run_pipeline(pipeline: Any, seed: int, epochs: int, length: int) -> list[Run]:
     """Iterate with several seeds. An epoch is cut off once it has more than twice the job's `length`."""
     began = time.process_time()
-    runs = list[Run]()
+    runs: list[Run] = []
     for number in range(MAX_RUNS):
-        run = list[Epoch]()
+        run: list[Epoch] = []
         for rows in _iterate(pipeline, seed + number, epochs):
             run.append(list(islice(rows, 2 * length + 1)))
             if len(run[-1]) > 2 * length:

@@ -76,8 +76,9 @@ class EvaluationComparison:
         with evaluating(network.roots):
             for batch in self._batches:
                 columns = unpack_columns(batch.columns)
-                for number, column in enumerate(columns, 1) if change is not None else ():
-                    change(-number, column)  # type: ignore[misc]
+                if change is not None:
+                    for number, column in enumerate(columns, 1):
+                        change(-number, column)
                 if sums is None:
                     totals.append(list(network.run(columns, self._names, ())[:2]))
                 else:

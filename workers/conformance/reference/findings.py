@@ -17,7 +17,7 @@ class Tolerance:
     tensor: float
     """For a gradient or a buffer's update, by its norm."""
     floor: float
-    """The same relative to the largest gradient, because rounding errors are all there is of a zero gradient."""
+    """For a gradient, relative to the largest one. A gradient that should be zero consists of rounding errors."""
     perturbation: float
     """The relative change of weights and inputs that stands for the job's rounding errors."""
 

@@ -104,5 +104,5 @@ def _count_runs(runs: Sequence[Run], key: Callable[[Row], Hashable]) -> Counts:
 
 
 def _is_excessive(count: int, usual: int, runs: int) -> bool:
-    """A rare event is as likely in each run as in the job, so k of them all hit the job with (runs + 1) ** -k."""
+    """Return whether the job has too many rare events. By chance, k of them all occur in it with (runs + 1) ** -k."""
     return count >= EVIDENCE / math.log(runs + 1) + SPREAD_FACTOR * usual

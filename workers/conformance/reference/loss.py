@@ -12,10 +12,11 @@ from mindspore import Tensor, nn, ops
 from workers.conformance.reference.batches import Names
 from workers.program import Program
 
+# The kinds of value that may follow the loss in a returned pair.
 NO_SCALAR = 0
 SCALAR = 1
 PYTHON_INT = 2
-"""What follows the loss in a returned pair."""
+
 
 PERCENT = 100
 

@@ -14,7 +14,8 @@ def enter_training_mode(program: Program) -> None:
     """Switch on the cells that `build` did not switch off. A leftover evaluation mode is not kept."""
     is_leftover = _has_leftover_mode(program.network, is_network=True)
     switched_off = [] if is_leftover else _list_switched_off(program.network)
-    if isinstance(loss := program.loss, nn.Cell):
+    loss = program.loss
+    if isinstance(loss, nn.Cell):
         if not (is_leftover and _has_leftover_mode(loss, is_network=False)):
             switched_off += _list_switched_off(loss)
         loss.set_train()
@@ -55,7 +56,9 @@ def _has_leftover_mode(root: nn.Cell, *, is_network: bool) -> bool:
         return False
     if any(cell.trainable_params(recurse=False) for cell in set(cells).difference(switched_off)):
         return False
-    return (is_network and root in switched_off) or not any(map(_has_frozen_weight, switched_off))
+    if is_network and root in switched_off:
+        return True
+    return not any(map(_has_frozen_weight, switched_off))
 
 
 def _has_frozen_weight(cell: nn.Cell) -> bool:

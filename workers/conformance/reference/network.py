@@ -1,5 +1,6 @@
 """The user's network in plain MindSpore: builds it, loads the job's weights, and differentiates one micro-batch."""
 
+import math
 import os
 import shutil
 import tempfile
@@ -58,7 +59,7 @@ class PlainNetwork:
         """Whether the program itself computes in 16 bits."""
         self.on_output: Callable[[nn.Cell, Any], None] = lambda cell, output: None
         self._has_tensor_hooks = False
-        self._functions = dict[tuple[object, ...], Any]()
+        self._functions: dict[tuple[object, ...], Any] = {}
         self._install_observers()
 
     @property
@@ -92,11 +93,14 @@ class PlainNetwork:
 
     def compute_sums(self, sums: Callable[..., Any], columns: Sequence[Array], names: Names) -> list[float]:
         """Return the evaluation's sums over one batch."""
-        if (key := ("sums", names)) not in self._functions:
+        key = "sums", names
+        if key not in self._functions:
             forward = bind_network(self.program.network, names[:-1], len(columns) - 1, is_graph=self._method == "graph")
             self._functions[key] = self._compile(create_sums_function(sums, forward))
         values = self._functions[key](*_to_tensors(columns))
-        return [_read(Tensor(item)).item() for item in (values if isinstance(values, tuple | list) else [values])]
+        if not isinstance(values, tuple | list):
+            values = [values]
+        return [_read(Tensor(item)).item() for item in values]
 
     def forget_loss_form(self) -> None:
         """Leave the loss's form open again. It may return other values in another mode."""
@@ -126,7 +130,7 @@ class PlainNetwork:
         key = names, tuple(trained), is_weighted, tuple(cell.training for _, cell in self.cells)
         if key not in self._functions:
             is_graph = self._method == "graph"
-            inputs = len(columns) - (self.program.loss is not None)
+            inputs = len(columns) if self.program.loss is None else len(columns) - 1  # without the label
             forward = bind_network(self.program.network, names, inputs, is_graph=is_graph)
             before_loss = None if is_graph else self.draws.synchronize
             function = create_loss_function(self.program, forward, before_loss, is_weighted=is_weighted)
@@ -151,7 +155,7 @@ class PlainNetwork:
                 dtype = to_numpy_type(item.dtype)
                 is_mapped = self._method == "streamed" and item.ndim > 1
                 end = file.seek(0, os.SEEK_END)
-                start = end + -end % 64
+                start = math.ceil(end / 64) * 64
                 array = np.memmap(file, dtype, "r+", start, item.shape) if is_mapped else np.zeros(item.shape, dtype)
                 item.init = None
                 item.init_mode = None
@@ -216,7 +220,8 @@ def _name_parameters(cells: Sequence[tuple[str, nn.Cell]], parameters: Sequence[
 def _list_trainable(program: Program) -> list[Parameter]:
     """Return the argument of the optimizer factory. An optimizer needs unique names, so a loss's get a prefix."""
     found = list(program.network.trainable_params())
-    if not isinstance(loss := program.loss, nn.Cell) or loss is program.network:
+    loss = program.loss
+    if not isinstance(loss, nn.Cell) or loss is program.network:
         return found
     names = {item.name: item for item in program.network.get_parameters()}
     if any(names.get(item.name, item) is not item for item in loss.get_parameters()):

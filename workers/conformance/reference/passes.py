@@ -50,9 +50,9 @@ class JobPass:
 
 def join_passes(parts: Sequence[RankRecording]) -> Iterator[JobPass]:
     """Yield the passes of the steps that every rank has recorded."""
-    pieces = dict[int, list[tuple[int, Piece]]]()
+    pieces: dict[int, list[tuple[int, Piece]]] = {}
     for records in zip(*(part.steps for part in parts), strict=False):
-        renewed = dict[int, list[tuple[int, Piece]]]()
+        renewed: dict[int, list[tuple[int, Piece]]] = {}
         for part, record in enumerate(records):
             for piece in record.pieces:
                 renewed.setdefault(piece.parameter, []).append((part, piece))
@@ -62,7 +62,7 @@ def join_passes(parts: Sequence[RankRecording]) -> Iterator[JobPass]:
 
 
 def _join(step: int, pieces: Mapping[int, Sequence[tuple[int, Piece]]], passes: Sequence[Pass]) -> JobPass:
-    """Ranks repeat each other's work where they share a parameter or run the code between the blocks."""
+    """Combine the ranks' records of a pass. Work that several ranks repeat, as on a shared parameter, counts once."""
     loss, weight = next(item.loss for item in passes if item.loss is not None)
     values = {LOSS: np.array([loss]), WEIGHT: np.array([weight])}
     for item in {item.slot: item for each in passes for item in each.sketches}.values():
@@ -93,7 +93,7 @@ class ReferenceRunner:
         self._recording = request.recording
         self._has_gradients = request.method != "streamed"
         self._names = names
-        self._loaded = dict[int, object]()
+        self._loaded: dict[int, object] = {}
         """The pieces that each parameter holds at present."""
 
     def run_pass(self, job: JobPass, change: Change | None = None, *, has_gradients: bool = True) -> Values:
@@ -101,8 +101,9 @@ class ReferenceRunner:
         network = self.network
         columns = unpack_columns(self.survey.batches[job.step, job.micro_batch].columns)
         self.load_weights(job, change)
-        for index, array in _number(columns) if change is not None else ():
-            change(index, array)  # type: ignore[misc]
+        if change is not None:
+            for number, column in enumerate(columns, 1):
+                change(-number, column)
         buffers = {key: network.get_values(key[1]).copy() for key in job.values if key[0] in BUFFER_KINDS}
         trained = [index for kind, index in job.values if kind == "gradient" and has_gradients and self._has_gradients]
         network.draws.begin(job.draws, job.segments)
@@ -140,7 +141,8 @@ class ReferenceRunner:
     def load_weights(self, job: JobPass, change: Change | None = None) -> None:
         """Give the network the weights that the pass ran on. Raises Unchecked if they cannot be reproduced."""
         for index in range(len(self.network.parameters)):
-            if self._loaded.get(index) != (pieces := job.pieces.get(index, [])):
+            pieces = job.pieces.get(index, [])
+            if self._loaded.get(index) != pieces:
                 if not pieces or any(piece.start is None for _, piece in pieces):
                     self.network.initialize(index)
                 for part, piece in pieces:
@@ -181,7 +183,3 @@ def _is_weighted_in_job(job: JobPass, first_value: float, samples: int) -> bool:
     total = job.values[LOSS][0]
     weight = job.values[WEIGHT][0]
     return bool(weight != samples or abs(total - first_value) < abs(total - first_value * samples))
-
-
-def _number(columns: Sequence[Array]) -> Iterator[tuple[int, Array]]:
-    return ((-number, array) for number, array in enumerate(columns, 1))

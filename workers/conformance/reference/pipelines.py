@@ -88,7 +88,8 @@ def has_independent_draws(dataset: Any) -> bool:
 def _describe_random(operations: Any) -> Iterator[str]:
     for item in operations:
         name = type(item).__name__
-        if (inner := getattr(item, "transforms", None)) is not None and isinstance(inner, list | tuple):
+        inner = getattr(item, "transforms", None)
+        if isinstance(inner, list | tuple):
             yield from _describe_random(inner)
         is_random = name.startswith("Random") or "Augment" in name or name.endswith(("CutOut", "Masking"))
         if isinstance(item, TensorOperation) and is_random:

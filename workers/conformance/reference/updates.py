@@ -107,7 +107,8 @@ class UpdateComparison:
             trial = self._run(semantics, partial(perturb, seed, sign * self._tolerance.perturbation))
             spread = (norm(one.plain - other.plain) for one, other in zip(trial, changes, strict=True))
             allowed = [limit + SPREAD_FACTOR / 2 * each for limit, each in zip(allowed, spread, strict=True)]
-        if (found := _find_excess(changes, allowed)) is None:
+        found = _find_excess(changes, allowed)
+        if found is None:
             return None
         what = Reason.of("conformance_update", name=self._network.names[found.parameter], step=found.step + 1)
         return describe_tensor(what, found.job, found.plain)
@@ -119,7 +120,7 @@ class UpdateComparison:
         self._runner.forget_weights()
         self._trials += 1
         ms.set_seed(self._trials)  # a random initial state then counts as spread
-        changes = list[WeightChange]()
+        changes: list[WeightChange] = []
         with _selecting_mode(is_graph=semantics == "graph"):
             optimizer = network.program.optimizer(list(network.trainable)).set_train()
             self._load_state(optimizer)
@@ -162,8 +163,9 @@ class UpdateComparison:
             self._runner.read_into(cut_piece(gradients[piece.parameter], piece), part, piece.start or 0)
         if not all(np.isfinite(array).all() for array in gradients.values()):
             raise Unchecked(Reason.of("conformance_gradient_not_finite"))
-        for index, array in gradients.items() if change is not None else ():
-            change(index + len(indices), array)  # type: ignore[misc]
+        if change is not None:
+            for index, array in gradients.items():
+                change(index + len(indices), array)
         return gradients
 
     def _list_changes(self, updates: Sequence[OptimizerUpdate], before: Mapping[int, Array]) -> Iterator[WeightChange]:
@@ -172,7 +174,12 @@ class UpdateComparison:
 
     def _measure_change(self, step: int, piece: Piece, job: Array, before: Mapping[int, Array]) -> WeightChange:
         after = cut_piece(self._network.get_values(piece.parameter), piece)
-        precision = {4: 2.0**-23, 8: 2.0**-23}.get(after.itemsize, 2.0**-10 if after.dtype == np.float16 else 2.0**-7)
+        if after.itemsize in (4, 8):
+            precision = 2.0**-23
+        elif after.dtype == np.float16:
+            precision = 2.0**-10
+        else:  # bfloat16
+            precision = 2.0**-7
         after = after.astype(np.float32)
         plain = sketch(after - cut_piece(before[piece.parameter], piece))
         return WeightChange(step, piece.parameter, job, plain, ROUNDING_STEPS * precision * norm(after))

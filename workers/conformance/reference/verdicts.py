@@ -63,7 +63,7 @@ class Check:
         self._sources = [ProgramData(self._program, request.work.seed, is_training=True)]
         if self._program.evaluate is not None:
             self._sources.append(ProgramData(self._program, request.work.seed, is_training=False))
-        self._names = list[Names]()
+        self._names: list[Names] = []
         """The names of each source's columns."""
         self._runner: ReferenceRunner | None = None
 
@@ -117,8 +117,9 @@ class Check:
         yield from _compare_passes(request, runner, self._passes)
 
     def _list_parts(self) -> list[Part]:
-        parts = list[Part]()
-        if (runner := self._runner) is not None:
+        parts: list[Part] = []
+        runner = self._runner
+        if runner is not None:
             if self._program.evaluate is not None:
                 parts.append((Reason.of("conformance_part_evaluation"), partial(self._compare_evaluation, runner)))
             parts.append((Reason.of("conformance_part_update"), partial(self._compare_updates, runner)))
@@ -137,7 +138,8 @@ class Check:
             if finding.difference is not None:
                 yield make_verdict(self._layout, "failed", finding.difference)
                 return
-            notes += [] if finding.note is None else [finding.note]
+            if finding.note is not None:
+                notes.append(finding.note)
         yield make_verdict(self._layout, passes.outcome, Reason.all(notes))
 
     def _compare_evaluation(self, runner: ReferenceRunner) -> Finding:
@@ -171,7 +173,7 @@ def _note_omission(what: Reason, why: Reason) -> Reason:
 def _compare_passes(request: ReferenceRequest, runner: ReferenceRunner, passes: Sequence[JobPass]) -> Iterator[Verdict]:
     layout = get_layout(request.recording)
     began = time.process_time()
-    compared = list[JobPass]()
+    compared: list[JobPass] = []
     note = None
     for job in passes:
         comparison = PassComparison(runner, job, request.work)
@@ -183,7 +185,8 @@ def _compare_passes(request: ReferenceRequest, runner: ReferenceRunner, passes: 
         if finding.difference is not None:
             yield make_verdict(layout, "failed", finding.difference)
             return
-        compared = compared + [job] * comparison.is_complete
+        if comparison.is_complete:
+            compared.append(job)
         note = note or finding.note
         yield _describe_success(request, compared, note)
         if time.process_time() - began > CPU_SECONDS:
