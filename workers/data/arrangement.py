@@ -40,14 +40,17 @@ def may_differ_from_release(program: Program, batch: int) -> bool:
     length = len(evaluation.dataset)
     had_dropped_samples = program.drop_remainder and length > batch and length % batch > 0
     is_unmixed = isinstance(evaluation.collate, InheritedCollate) and evaluation.collate.is_unmixed
-    return had_dropped_samples or is_unmixed or (is_pipeline(evaluation.dataset) and evaluation.dataset.selects_rows)
+    if had_dropped_samples or is_unmixed:
+        return True
+    return is_pipeline(evaluation.dataset) and evaluation.dataset.selects_rows
 
 
 def list_data_notes(program: Program, feed: Feed, batch: int) -> list[Reason]:
     """Return the notes about the training data, which `feed` reads, and about the evaluation's."""
     feeds = [feed]
     notes = []
-    if (evaluation := program.evaluate) is not None:
+    evaluation = program.evaluate
+    if evaluation is not None:
         feeds.append(Feed(evaluation.dataset, program, 0, training=False))
         if isinstance(evaluation.collate, InheritedCollate):
             notes += evaluation.collate.decision[1]
@@ -56,5 +59,6 @@ def list_data_notes(program: Program, feed: Feed, batch: int) -> list[Reason]:
             with nullcontext() if each.is_plain else preserving_generators():
                 each.fetch(np.arange(min(batch, each.length)), 0)
         notes += each.column_notes or []
-        notes += each.dataset.list_notes() if is_pipeline(each.dataset) else []
+        if is_pipeline(each.dataset):
+            notes += each.dataset.list_notes()
     return list(dict.fromkeys(notes))

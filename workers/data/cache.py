@@ -111,9 +111,10 @@ class Cache:
         count = len(entries)
         limit = min(_read_limit(), (total + shutil.disk_usage(self._entries).free) / 2)
         for _, size, place in sorted(entries):
-            if (total > limit or count > MAX_ENTRIES) and _remove_if_unused(place):
-                total = total - size
-                count = count - 1
+            is_over_limit = total > limit or count > MAX_ENTRIES
+            if is_over_limit and _remove_if_unused(place):
+                total -= size
+                count -= 1
 
 
 def cached_folder(name: str, files: Sequence[Path], options: Mapping[str, Any], write: Writer) -> Path:

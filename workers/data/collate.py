@@ -64,15 +64,18 @@ def match_columns(columns: Mapping[str, Any], signature: Signature) -> tuple[lis
     named = [name for name in takes if name in columns]
     rest = [name for name, column in columns.items() if name not in named and not _is_text(column)]
     keywords = [name for name in rest if name in signature.keyword_only]
-    is_passed_in_order = not named and len(takes) >= len(rest) - signature.has_label
-    if signature.reads_kwargs and len(rest) > signature.has_label and not is_passed_in_order:
+    label_count = 1 if signature.has_label else 0
+    is_passed_in_order = not named and len(takes) >= len(rest) - label_count
+    has_unmatched_inputs = len(rest) > label_count and not is_passed_in_order
+    if signature.reads_kwargs and has_unmatched_inputs:
         keywords = keywords or rest
     if keywords:
         raise ProgramError(Reason.of("refused_keyword_columns", columns=", ".join(keywords)))
     arguments = {"parts": ", ".join(map(str, columns)), "takes": ", ".join(takes)}
     if not named:
         is_ambiguous = len(takes) > 1 or (signature.has_label and list(columns)[-1] not in LABEL_NAMES)
-        return list(columns), [Reason.of("note_columns_in_order", **arguments)] * is_ambiguous
+        notes = [Reason.of("note_columns_in_order", **arguments)] if is_ambiguous else []
+        return list(columns), notes
     labels = rest if signature.has_label else []
     if named != list(takes[: len(named)]) or len(labels) > 1:
         raise ProgramError(Reason.of("refused_parts", **arguments))

@@ -67,9 +67,8 @@ def as_indexable(dataset: Any) -> Any:
     if isinstance(dataset, tuple | list) and _are_columns(dataset):
         return Columns(tuple(map(_column, dataset)))
     if not (hasattr(dataset, "__len__") and hasattr(dataset, "__getitem__")):
-        what = Reason.of(
-            "dataset_loader" if hasattr(dataset, "dataset") else "dataset_type", type=type(dataset).__name__
-        )
+        code = "dataset_loader" if hasattr(dataset, "dataset") else "dataset_type"
+        what = Reason.of(code, type=type(dataset).__name__)
         raise ProgramError(Reason.of("refused_dataset", what=what))
     return dataset
 
@@ -94,9 +93,9 @@ def _are_columns(parts: Sequence[Any]) -> bool:
     is_tuple = isinstance(parts, tuple)  # a list of lists has rows
     if not parts or not all(_is_column(part) or (is_tuple and isinstance(part, list)) for part in parts):
         return False
-    return len(parts) <= len(parts[0]) or all(
-        isinstance(part, np.ndarray) and (is_tuple or len(part) == 0) for part in parts
-    )
+    if len(parts) <= len(parts[0]):
+        return True
+    return all(isinstance(part, np.ndarray) and (is_tuple or len(part) == 0) for part in parts)
 
 
 def _column(part: Any) -> Any:

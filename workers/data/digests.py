@@ -27,9 +27,8 @@ def data_digest(feed: Feed, seed: int) -> str:
         total.update(f"{index}|".encode())
         _fold(total, feed.sample(index))
     if is_pipeline(feed.dataset) and feed.dataset.is_drawn_per_epoch:
-        _fold(
-            total, feed.name_rows(drawn.tolist(), 1)
-        )  # ranks that agree on the first epoch may still draw differently
+        # Ranks that agree on the first epoch may still draw other rows in the second.
+        _fold(total, feed.name_rows(drawn.tolist(), 1))
     return total.hexdigest()
 
 

@@ -40,7 +40,7 @@ def to_aligned(array: Array) -> Array:
     return copy
 
 
-def _rows(column: Array, ids: Ids) -> Array:
+def _take_rows(column: Array, ids: Ids) -> Array:
     """Return the column's rows with these ids, copied once, into an aligned array."""
     # With "clip" numpy writes into `out` without a buffer. The sampler's ids are never out of range.
     return np.take(column, ids, axis=0, out=aligned_empty((len(ids), *column.shape[1:]), column.dtype), mode="clip")
@@ -66,12 +66,16 @@ class Feed:
     @property
     def is_plain(self) -> bool:
         """Whether a batch is a copy of array rows, which runs no user code and seeds no RNG."""
-        return isinstance(self.dataset, Columns) and self.dataset.is_plain and not (self._transform or self._collate)
+        if self._transform or self._collate:
+            return False
+        return isinstance(self.dataset, Columns) and self.dataset.is_plain
 
     def fetch(self, ids: Ids, epoch: int) -> LoadedBatch:
         """Return the batch of `ids`. All random numbers in it depend on (seed, epoch, index) alone."""
         if self.is_plain:
-            return LoadedBatch(ids, tuple(_rows(column, ids) for column in self._ordered(self.dataset.batch())))
+            return LoadedBatch(
+                ids, tuple(_take_rows(column, ids) for column in self._order_columns(self.dataset.batch()))
+            )
         before = GENERATOR_MONITOR.states()
         fed = self._read(ids, epoch)
         if GENERATOR_MONITOR.needs_recheck(before):
@@ -103,10 +107,10 @@ class Feed:
         indices = ids.tolist()
         items = self.read_items(ids, epoch)
         if self._collate is None:
-            batch = stack(self._ordered(transpose(items)))
+            batch = stack(self._order_columns(transpose(items)))
         else:
             seed_sample(self._seed, epoch, indices[0], len(indices))
-            batch = self._ordered(self._collate(items))
+            batch = self._order_columns(self._collate(items))
         for array in batch:
             if len(array) != len(ids):
                 raise ProgramError(Reason.of("refused_collated", found=len(array), wanted=len(ids)))
@@ -117,13 +121,13 @@ class Feed:
         samples = self.dataset.select_epoch(epoch) if is_pipeline(self.dataset) else self.dataset
         if hasattr(samples, "read_ahead"):
             samples.read_ahead(ids)
-        return [self._item(samples, index, epoch) for index in ids.tolist()]
+        return [self._read_item(samples, index, epoch) for index in ids.tolist()]
 
     def name_rows(self, ids: Sequence[int], epoch: int) -> list[str]:
         """Return the indices under which the user finds these samples: for a pipeline, the rows of its sources."""
         return self.dataset.name_rows(ids, epoch) if is_pipeline(self.dataset) else [*map(str, ids)]
 
-    def _item(self, samples: Any, index: int, epoch: int) -> Any:
+    def _read_item(self, samples: Any, index: int, epoch: int) -> Any:
         seed_sample(self._seed, epoch, index)
         item = samples[index]
         if self._transform or self._collate:
@@ -133,7 +137,7 @@ class Feed:
         key = np.array([self._seed ^ (epoch << 32), index], dtype=np.uint64)
         return self._transform(item, np.random.Generator(np.random.Philox(key=key)))
 
-    def _ordered(self, batch: Any) -> tuple[Any, ...]:
+    def _order_columns(self, batch: Any) -> tuple[Any, ...]:
         """Return a batch's columns in the network's argument order."""
         if isinstance(batch, Mapping):
             names, self.column_notes = match_columns(batch, self._signature)

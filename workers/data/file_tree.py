@@ -33,7 +33,7 @@ def make_stamp(status: os.stat_result) -> Stamp:
 
 def scan_tree(root: Path, folder: str) -> dict[str, Stamp]:
     """Return the files, folders and symbolic links below `folder`, by path relative to `root`, except bytecode."""
-    found = dict[str, Stamp]()
+    found: dict[str, Stamp] = {}
     pending = [folder]
     while pending:
         parent = pending.pop()

@@ -30,7 +30,8 @@ def has_workspace(storage: FolderStorage, job: str) -> bool:
 
 def convert_workspace(storage: FolderStorage, job: str, bundle_digest: str) -> None:
     """Store the working directory of a script that began without isolation, once. The directory itself stays."""
-    if (place := storage.place(files_folder(job))).is_dir():
+    place = storage.place(files_folder(job))
+    if place.is_dir():
         with locked(place.with_name(".files-conversion.lock")):
             copy_workspace(storage, storage, job, bundle_digest)
 
@@ -45,7 +46,8 @@ def list_output_files(storage: Storage, job: str, bundle_digest: str) -> Iterato
         return
     inputs = _find_inputs(place, _read_bundle(storage, bundle_digest))
     for path in sorted(item for item in place.rglob("*") if item.is_file() and item.parent.name != "__pycache__"):
-        if (name := path.relative_to(place).as_posix()) not in inputs:
+        name = path.relative_to(place).as_posix()
+        if name not in inputs:
             entry = describe_path(place, name, make_stamp(path.stat()))
             yield name, entry, _read_file(path, entry.size)
 
@@ -70,7 +72,8 @@ def _list_stored(stored: StoredWorkspace) -> Iterator[OutputFile]:
         if {"", ".."} & {*name.split("/")}:  # it would leave the folder into which the export is unpacked
             raise CorruptFile(Reason.of("workspace_file_corrupt", name=repr(name), key=entry.target))
         if file.kind == "file" and top != RESUME:
-            yield rest if top == FILES else f".{CONFLICTS}/{rest}", file, stored.read_file(name, file)
+            exported_name = rest if top == FILES else f".{CONFLICTS}/{rest}"
+            yield exported_name, file, stored.read_file(name, file)
 
 
 def _read_bundle(storage: Storage, digest: str) -> dict[str, bytes]:

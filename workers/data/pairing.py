@@ -124,7 +124,7 @@ def _record_inputs(branch: Any, uses: Sequence[Use], read_row: RowReader) -> dic
 def _group_uses(uses: Sequence[Use]) -> list[list[Use]]:
     """Return the n-th uses of one kind of operator on several columns, in the order in which a row meets them."""
     groups: dict[tuple[str, int], list[Use]] = defaultdict(list)
-    seen = Counter[tuple[str, Columns]]()
+    seen: Counter[tuple[str, Columns]] = Counter()
     for use in uses:
         groups[use.kind, seen[use.kind, use.columns]].append(use)
         seen[use.kind, use.columns] += 1

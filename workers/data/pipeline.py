@@ -73,7 +73,7 @@ class Pipeline:
         batch = self._batches[0] if self._batches else None
         if batch is None or not batch.drop_remainder or not isinstance(batch.batch_size, int):
             return count
-        return count - count % batch.batch_size or count
+        return (count - count % batch.batch_size) or count
 
     def configure(self, *, shuffle: bool, is_evaluation: bool) -> None:
         """Set the job's `shuffle` and the pipeline's purpose, before any sample is read."""
@@ -98,7 +98,7 @@ class Pipeline:
 
     def list_notes(self) -> list[Reason]:
         """Return what was decided about the pipeline. Raise ProgramError if it is unsupported."""
-        len(self)
+        len(self)  # builds the tree of nodes, which adds the notes
         return self._builder.notes
 
     @property

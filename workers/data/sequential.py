@@ -60,7 +60,8 @@ def _index(dataset: Any) -> Path:
             key = f"source-{secrets.token_hex(16)}"
             return Cache().open(key, write, partial(STARTUP.advance, "indexing"), keep=False).folder
     options = {name: repr(getattr(dataset, name, None)) for name in ("num_samples", *OPTIONS[kind])}
-    if (schema := getattr(dataset, "schema", None)) is not None:
+    schema = getattr(dataset, "schema", None)
+    if schema is not None:
         options["schema"] = schema.to_json() if isinstance(schema, ds.Schema) else repr(Path(schema).read_bytes())
     options["version"] = f"{FORMAT} {ms.__version__}"
     return cached_folder(kind.__name__, [Path(str(name)) for name in dataset.dataset_files], options, write)
@@ -68,7 +69,8 @@ def _index(dataset: Any) -> Path:
 
 def _write_rows(dataset: Any, folder: Path) -> None:
     is_text = type(dataset) is ds.TextFileDataset and not dataset.num_samples
-    names = None if is_text and _write_lines(dataset.dataset_files, folder) else _write_records(dataset, folder)
+    has_written_lines = is_text and _write_lines(dataset.dataset_files, folder)
+    names = None if has_written_lines else _write_records(dataset, folder)
     (folder / "columns.json").write_text(json.dumps(names))
 
 

@@ -176,10 +176,12 @@ class TreeBuilder:
         """Yield the windows on rows that are shuffled in each epoch."""
         ranges = []
         while isinstance(dataset, COLUMN_OPERATIONS + RANGE_OPERATIONS):
-            ranges += [dataset] * isinstance(dataset, RANGE_OPERATIONS)
+            if isinstance(dataset, RANGE_OPERATIONS):
+                ranges.append(dataset)
             dataset = dataset.children[0]
         if ranges and _is_random(dataset) and not _is_split_shuffle(dataset):
-            positions = range(total := self.count(dataset))
+            total = self.count(dataset)
+            positions = range(total)
             for operation in reversed(ranges):
                 positions = _select_positions(operation, positions)
             yield Window(ranges[0], total, positions)
@@ -251,8 +253,8 @@ class TreeBuilder:
     def _build_zip(self, dataset: Any, need: Need) -> Rows:
         # MindSpore gives all operations the same seed, so inputs with the same structure stay aligned.
         is_aligned = len({self._describe_order(child) for child in dataset.children}) == 1
-        if is_aligned and _is_random(dataset) and (note := Reason.of("note_aligned_zip")) not in self.notes:
-            self.notes.append(note)
+        if is_aligned and _is_random(dataset):
+            self._add_note(Reason.of("note_aligned_zip"))
         if not is_aligned and need.order is Order.ANY:
             need = replace(need, order=Order.EXACT)
         return ZipNode([self.build(child, need) for child in dataset.children])
@@ -299,7 +301,8 @@ class TreeBuilder:
         if not chain:
             return rows
         drawn = self._run_chain(dataset, len(chain))
-        if need.order is Order.ANY and not (drawn.varies and need.scope is Scope.EPOCH):
+        varies_by_epoch = drawn.varies and need.scope is Scope.EPOCH
+        if need.order is Order.ANY and not varies_by_epoch:
             return SubsetNode(rows, np.sort(drawn.first))
         if is_random:
             return self._draw(rows, len(drawn.first), drawn.draw, need)
@@ -309,9 +312,8 @@ class TreeBuilder:
     def _note_shuffled_sampler(self, chain: list[Any]) -> None:
         """Say that the job shuffles the output of a sampler whose order may be meant to form the batches."""
         for sampler in chain[-1:]:
-            note = Reason.of("note_sampler_order", sampler=samplers.name_sampler(sampler))
-            if isinstance(sampler, ds.Sampler | ds.PKSampler) and note not in self.notes:
-                self.notes.append(note)
+            if isinstance(sampler, ds.Sampler | ds.PKSampler):
+                self._add_note(Reason.of("note_sampler_order", sampler=samplers.name_sampler(sampler)))
 
     def _run_chain(self, dataset: Any, count: int) -> SamplerChain:
         """Run the first `count` samplers of a source."""
@@ -328,9 +330,12 @@ class TreeBuilder:
             name = samplers.name_sampler(sampler)
             if samplers.may_repeat_rows(sampler):
                 raise ProgramError(Reason.of("refused_split_replacement", sampler=name))
-            note = Reason.of("note_split_sampler", sampler=name)
-            if (sampler.num_samples or isinstance(sampler, ds.Sampler)) and note not in self.notes:
-                self.notes.append(note)
+            if sampler.num_samples or isinstance(sampler, ds.Sampler):
+                self._add_note(Reason.of("note_split_sampler", sampler=name))
+
+    def _add_note(self, note: Reason) -> None:
+        if note not in self.notes:
+            self.notes.append(note)
 
 
 def depends_on_order(dataset: Any) -> bool:

@@ -95,7 +95,8 @@ class Upload:
         """Verify the upload and write its files below a folder."""
         key = data_key(self._digest)
         manifest = {}
-        if (size := self._storage.size(key)) is None:
+        size = self._storage.size(key)
+        if size is None:
             raise StorageError(Reason.of("data_damaged", name=repr(self._name), key=key))
         with self._open(key, size, folder) as file:
             self._verify(file)
@@ -103,7 +104,7 @@ class Upload:
                 check_name(name)
                 _clear(folder / name)
                 self._copy(content, folder / name)
-                (folder / name).chmod(mode | 0o111 * is_executable)
+                (folder / name).chmod(mode | 0o111 if is_executable else mode)
                 manifest[name] = _stamp(folder / name)
         return manifest
 
@@ -139,7 +140,9 @@ class Upload:
             return
         with tarfile.open(fileobj=file, mode="r:", encoding="utf-8") as archive:
             for member in (item for item in archive if not item.isdir()):
-                if not member.isreg() or member.issparse() or (content := archive.extractfile(member)) is None:
+                is_regular = member.isreg() and not member.issparse()
+                content = archive.extractfile(member) if is_regular else None
+                if content is None:
                     raise BundleError(f"{member.name!r} is not a regular file")
                 yield Path(self._name, member.name).as_posix(), content, bool(member.mode & stat.S_IXUSR)
 

@@ -1,5 +1,6 @@
 """Admission control: pure checks that return why a layout cannot fit its memory limit, or None."""
 
+import math
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -21,7 +22,8 @@ def check_layout(
     layout = mesh.layout
     is_one_node = budget.node_ranks >= budget.ranks
     ranks = estimate_ranks(profile, layout, fit_stages(profile, layout), budget.ranks, is_one_node=is_one_node)
-    if budget.limit and (peak := max(rank.peak for rank in ranks)) > budget.limit:
+    peak = max(rank.peak for rank in ranks)
+    if budget.limit and peak > budget.limit:
         remedy = _suggest_layout(replace(profile, limit=budget.limit), is_supported)
         needs = _format_size(peak)
         limit = _format_size(budget.limit)
@@ -29,7 +31,8 @@ def check_layout(
     # Which other ranks share the node is unknown, so assume the smallest.
     own = ranks.pop(mesh.mesh_position)
     others = sorted(rank.peak - rank.shared for rank in ranks)[: budget.node_ranks - 1]
-    if (total := profile.process.shared + own.peak - own.shared + sum(others)) <= node_bytes:
+    total = profile.process.shared + own.peak - own.shared + sum(others)
+    if total <= node_bytes:
         return None
     remedy = _suggest_layout(replace(profile, limit=node_bytes), is_supported)
     needs = _format_size(total)
@@ -54,7 +57,8 @@ def check_device_layout(
         needs = _format_size(on_device)
         limit = _format_size(profile.limit)
         return Reason.of("device_memory", needs=needs, limit=limit, kind=kind.upper())
-    if (on_host := process_bytes + min(rank.gradients for rank in estimates)) > host_bytes:
+    on_host = process_bytes + min(rank.gradients for rank in estimates)
+    if on_host > host_bytes:
         return Reason.of("device_host_memory", needs=_format_size(on_host), limit=_format_size(host_bytes))
     return None
 
@@ -65,7 +69,8 @@ def check_resharding(
     """Check a live layout change, during which a rank holds its state of both layouts."""
     needs = estimate_resharding(profile, *((mesh, fit_stages(profile, mesh.layout)) for mesh in (old, new)))
     shared = profile.process.shared
-    if needs <= (limit := budget.limit or shared + (node_bytes - shared) // budget.node_ranks):
+    limit = budget.limit or (shared + (node_bytes - shared) // budget.node_ranks)
+    if needs <= limit:
         return None
     return Reason.of("memory_resharding", needs=_format_size(needs), limit=_format_size(limit))
 
@@ -91,4 +96,4 @@ def _format_layout(layout: Layout) -> str:
 
 
 def _format_size(size: int) -> str:
-    return f"{-(-size // 10**6):,} MB"
+    return f"{math.ceil(size / 10**6):,} MB"

@@ -23,12 +23,14 @@ def tabulate_costs(profile: BlockProfile, tensor: int, update: float, crowd: tup
     for call in trace.calls:
         cost = call.cost
         infos = [held[name] for name in call.parameters if name in held]
-        trained, frozen = (sum(info.nbytes for info in infos if info.is_trained == flag) for flag in (True, False))
+        trained = sum(info.nbytes for info in infos if info.is_trained)
+        frozen = sum(info.nbytes for info in infos if not info.is_trained)
         share = 1 - remote * cost.partitioned_share
         forward = min(cost.forward_seconds, call.seconds)
         backward = call.seconds if cost.is_recomputed else call.seconds - forward
         cells.append(CellCost(share * forward, trained, sum(call.output_bytes), frozen, share * backward))
-    own, total = (sum(info.nbytes for info in each.values() if info.is_trained) for each in (held, trace.parameters))
+    own = sum(info.nbytes for info in held.values() if info.is_trained)
+    total = sum(info.nbytes for info in trace.parameters.values() if info.is_trained)
     return Cost(
         cells=tuple(cells),
         micro_batch=sum(cell.forward + cell.backward for cell in cells),

@@ -124,8 +124,9 @@ def estimate_rank(
     gradients = estimate_gradient_memory(
         flat, shares, index, overlaps=True, is_one_node=is_one_node, is_one_bit=profile.is_one_bit
     )
-    # Stages read each other's gradients of a tied weight in place.
-    mapped = gradients.mapped + is_one_node * sum(size for name, size in trained.items() if uses[name] < all_uses[name])
+    mapped = gradients.mapped
+    if is_one_node:  # stages read each other's gradients of a tied weight in place
+        mapped += sum(size for name, size in trained.items() if uses[name] < all_uses[name])
     activations = _estimate_activations(profile, mesh, stages, range(*shares[index]), trained)
     writers = max(1, len(shares) // mesh.layout.optimizer)
     # The staging buffer is filled only if the write lags behind training, so half of it counts.
@@ -138,10 +139,11 @@ def estimate_rank(
 
 def estimate_resharding(profile: BlockProfile, *placements: tuple[Mesh, StageRanges]) -> int:
     """Return the RSS of a rank that holds the state of several layouts at once, without gradients."""
-    weights = dict[str, int]()
-    optimizer = dict[str, int]()
+    weights: dict[str, int] = {}
+    optimizer: dict[str, int] = {}
     for mesh, stages in placements:
-        weights |= (held := _list_weights(profile, mesh, stages))
+        held = _list_weights(profile, mesh, stages)
+        weights |= held
         optimizer |= _list_optimizer_state(profile, mesh, held)
     activations = _estimate_activations(profile, *placements[0], range(1), {})
     return profile.process.resident + activations + sum(weights.values()) + sum(optimizer.values())
@@ -181,10 +183,12 @@ def _list_weights(profile: BlockProfile, mesh: Mesh, stages: StageRanges) -> dic
 def _count_in_flight(schedule: Schedule, stages: int, stage: int, micro_batches: int) -> set[tuple[int, ...]]:
     """Return, for each distinct backward pass, its virtual stage and the other micro-batches that each one keeps."""
     counts = [0] * count_virtual_stages(schedule)
-    found = set[tuple[int, ...]]()
+    found: set[tuple[int, ...]] = set()
     for each in schedule_passes(schedule, stages, stage, range(micro_batches)):
-        counts[each.run] += 1 if isinstance(each, Forward) else -1
-        if not isinstance(each, Forward):
+        if isinstance(each, Forward):
+            counts[each.run] += 1
+        else:
+            counts[each.run] -= 1
             found.add((each.run, *counts))
     return found
 
@@ -198,7 +202,7 @@ def _list_optimizer_state(profile: BlockProfile, mesh: Mesh, held: Mapping[str, 
 def _estimate_activations(
     profile: BlockProfile, mesh: Mesh, stages: StageRanges, micro_batches: range, trained: Mapping[str, int]
 ) -> int:
-    """Replay the schedule, and return the high-water mark of saved activations and of one block's temporaries."""
+    """Simulate the schedule, and return the high-water mark of saved activations and of one block's temporaries."""
     trace = profile.trace
     layout = mesh.layout
     remote = get_remote_share(profile.trace, mesh)

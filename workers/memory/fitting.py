@@ -45,7 +45,7 @@ class _BoundarySearch:
         self._profile = profile
         self._layout = layout
         self._shares = split_evenly(profile.micro_batches, layout.optimizer)
-        self._peaks = dict[tuple[int, StageRanges], int]()
+        self._peaks: dict[tuple[int, StageRanges], int] = {}
 
     def list_peaks(self, ranges: StageRanges) -> list[int]:
         """Return the peak of each stage's largest rank, in descending order."""
@@ -62,7 +62,8 @@ class _BoundarySearch:
 
     def _estimate(self, ranges: StageRanges, stage: int) -> int:
         layout = self._layout
-        if (key := (stage, ranges[stage :: layout.stages])) not in self._peaks:
+        key = stage, ranges[stage :: layout.stages]
+        if key not in self._peaks:
             meshes = (Mesh(layout, stage * layout.tensor + index) for index in range(layout.tensor))
             self._peaks[key] = max(estimate_rank(self._profile, mesh, ranges, self._shares, 0).peak for mesh in meshes)
         return self._peaks[key]

@@ -1,6 +1,7 @@
 """Memory counters and resource limits of this process and its node (Linux)."""
 
 import ctypes
+import math
 import mmap
 import os
 import re
@@ -34,9 +35,8 @@ def measure_mapped_data() -> int:
 def read_node_memory(root: Path = Path("/")) -> int:
     """Return the bytes beyond which processes are killed: the node's memory or its cgroup limit, plus swap."""
     counters = read_counters(root / "proc/meminfo")
-    return min([counters["MemTotal"], *(limit for limit, _ in _list_cgroup_limits(root))]) + counters.get(
-        "SwapTotal", 0
-    )
+    limits = [limit for limit, _ in _list_cgroup_limits(root)]
+    return min([counters["MemTotal"], *limits]) + counters.get("SwapTotal", 0)
 
 
 def read_available_memory(root: Path = Path("/")) -> int:
@@ -75,7 +75,8 @@ def count_cores(root: Path = Path("/")) -> int:
     for file in _list_cgroup_files(root, "cpu", "cpu.cfs_quota_us", "cpu.max"):
         with suppress(OSError, ValueError):  # hidden from a container, or "max"
             quota, period = map(int, file.read_text().split() + _read_v1_period(file))
-            cores = min(cores, -(-quota // period)) if quota > 0 else cores
+            if quota > 0:
+                cores = min(cores, math.ceil(quota / period))
     return cores
 
 

@@ -91,16 +91,20 @@ class FileTracker:
 
     def observe_event(self, event: str, args: tuple[Any, ...]) -> None:
         """Handle an audit event; see `sys.addaudithook`."""
-        if event not in EVENTS or os.getpid() != self._pid or getattr(self._local, "is_suspended", False):
+        if event not in EVENTS:
+            return
+        if os.getpid() != self._pid or getattr(self._local, "is_suspended", False):
             return
         target = args[1] if event in ("os.rename", "os.link", "os.symlink") else args[0]
         # An error here would fail the script's own call, which reports a bad path or a full disk by itself.
         with self.suspended(), contextlib.suppress(OSError, ValueError):
             if path := self._resolve(target):
                 is_directory = event == "os.rename" and Path(os.fsdecode(args[0])).is_dir()
-                if self.call >= 0 and (is_directory or event.endswith("link")):
+                is_irreversible = is_directory or event.endswith("link")
+                if self.call >= 0 and is_irreversible:
                     self.untracked = self.untracked or path.removeprefix(self._workdir)
-                self._record(event, path, args[2] if event == "open" else os.O_WRONLY | os.O_TRUNC)
+                flags = args[2] if event == "open" else os.O_WRONLY | os.O_TRUNC
+                self._record(event, path, flags)
 
     def _resolve(self, target: Any) -> str:
         """Return the absolute path of a file, or "" if it is not tracked."""
@@ -108,7 +112,9 @@ class FileTracker:
             return ""
         path = os.path.abspath(os.fsdecode(target))  # noqa: PTH100 - resolve() would cost system calls for each sample
         is_internal = path.startswith((f"{self._store.parent}/", "/proc/", "/dev/"))
-        return "" if "__pycache__" in path or (is_internal and not path.startswith(self._workdir)) else path
+        if is_internal and not path.startswith(self._workdir):
+            return ""
+        return "" if "__pycache__" in path else path
 
     def _record(self, event: str, path: str, flags: int) -> None:
         if flags & os.O_TRUNC:
@@ -204,7 +210,12 @@ class FileTracker:
 
     def _is_retained(self, version: Version) -> bool:
         stamp = _stamp(str(self._store / version.retained))
-        return stamp is not None and stamp[0] == version.size and (not version.is_link or stamp[1] == version.mtime_ns)
+        if stamp is None:
+            return False
+        size, mtime_ns = stamp
+        if version.is_link and mtime_ns != version.mtime_ns:  # the script has written to the linked file since
+            return False
+        return size == version.size
 
     def restore(self, versions: Sequence[Version], streams: Iterable[Any]) -> None:
         """Roll the files back to a snapshot of the current call."""
@@ -267,7 +278,9 @@ def _stamp(path: str) -> tuple[int, int] | None:
 
 
 def _read_journal(journal: Path) -> Iterator[tuple[str, int, bool]]:
-    for line in journal.read_text().splitlines() if journal.exists() else ():
+    if not journal.exists():
+        return
+    for line in journal.read_text().splitlines():
         with contextlib.suppress(ValueError):  # a line cut short by a crash
             path, call, accumulates = json.loads(line)
             yield path, call, accumulates

@@ -73,7 +73,7 @@ class ObjectGraph:
         for index, state in enumerate(node.states):
             value = state.read()
             self.tracked[path, index] = Tracked(_identity(item), state, _summarize(value))
-            yield from _children(path, item, value)
+            yield from _list_children(path, item, value)
         yield from ((f"{path}.{name}", child) for name, child in node.links.items())
 
     def capture(self, exclude: Collection[Hashable] = (), reducer: Reducer = lambda item: NotImplemented) -> Delta:
@@ -82,7 +82,8 @@ class ObjectGraph:
         excluded = []
         unrestorable = [*self._opaque]
         for key, tracked in self.tracked.items():
-            if (change := _change(tracked)) is None:
+            change = _find_change(tracked)
+            if change is None:
                 continue
             if tracked.owner in exclude:
                 excluded.append(self._label(key[0], change))
@@ -141,8 +142,9 @@ class ObjectGraph:
 
         def apply() -> None:
             for state, change in changes:
-                for name in () if with_pinned else state.pinned:
-                    change.pop(name, None)
+                if not with_pinned:
+                    for name in state.pinned:
+                        change.pop(name, None)
                 assert state.write is not None, "only writable state is captured"
                 state.write(change)
 
@@ -154,7 +156,9 @@ class ObjectGraph:
             values = tracked.baseline
             if isinstance(values, dict):
                 values = [value for name, value in values.items() if name not in tracked.state.pinned]
-            for value in values if isinstance(values, list) else [values]:
+            if not isinstance(values, list):
+                values = [values]
+            for value in values:
                 if _is_constant(value):
                     yield self.objects[path], value
 
@@ -173,7 +177,7 @@ def _is_constant(item: Any) -> bool:
     return isinstance(item, ATOMS) or (type(item) is tuple and all(map(_is_constant, item)))
 
 
-def _children(path: str, item: Any, value: Any) -> Iterator[tuple[str, Any]]:
+def _list_children(path: str, item: Any, value: Any) -> Iterator[tuple[str, Any]]:
     if isinstance(value, dict):
         prefix = item.namespace.get("__name__") if isinstance(item, Global) else path
         yield from ((f"{prefix}.{name}", child) for name, child in value.items())
@@ -185,7 +189,8 @@ def _children(path: str, item: Any, value: Any) -> Iterator[tuple[str, Any]]:
             if isinstance(item, set | frozenset):  # no stable order: another process must not find this path
                 label = np.random.SeedSequence().entropy
             elif isinstance(item, dict):
-                label = repr(value[index - 1]) if index % 2 and _is_constant(value[index - 1]) else f"#{index}"
+                has_constant_key = index % 2 == 1 and _is_constant(value[index - 1])  # keys and values alternate
+                label = repr(value[index - 1]) if has_constant_key else f"#{index}"
             yield f"{path}[{label}]", child
 
 
@@ -201,7 +206,7 @@ def _is_same(old: Any, new: Any) -> bool:
     return isinstance(old, ATOMS) and bool(old == new)
 
 
-def _change(tracked: Tracked) -> Any:
+def _find_change(tracked: Tracked) -> Any:
     """Return what `State.write` needs to get from the baseline to the current state; None if they are equal."""
     old = tracked.baseline
     new = tracked.state.read()
@@ -211,7 +216,8 @@ def _change(tracked: Tracked) -> Any:
             for name, value in new.items()
             if name in tracked.state.pinned or not _is_same(old.get(name, Deleted.ATTRIBUTE), value)
         }
-        return changed | dict.fromkeys(old.keys() - new.keys(), Deleted.ATTRIBUTE) or None
+        deleted = dict.fromkeys(old.keys() - new.keys(), Deleted.ATTRIBUTE)
+        return (changed | deleted) or None
     if isinstance(new, list):
         return None if len(old) == len(new) and all(map(_is_same, old, new)) else new
     if old == _summarize(new):

@@ -96,7 +96,8 @@ def describe(item: Any) -> Node:
         namespace = item.namespace
         write = functools.partial(_update, namespace)
         return Node((State(lambda: {name: namespace[name]} if name in namespace else {}, write),))
-    if (node := _describe_code(item)) is not None:
+    node = _describe_code(item)
+    if node is not None:
         return node
     kind: Any = type(item)
     is_read_only = isinstance(item, np.ndarray) and not item.flags.writeable and item.nbytes > MAX_INSPECTED_BYTES

@@ -24,7 +24,7 @@ DEPTH = 3
 """The number of micro-batches read ahead."""
 WINDOW_STEPS = 8
 WINDOW_SECONDS = 1.0
-"""The minimum length of a measurement."""
+"""A measurement lasts at least this long, and at least WINDOW_STEPS steps."""
 BACKOFF = 4
 """The factor by which measurements get longer each time a worker is stopped."""
 MIN_TIMEOUT_SECONDS = 2.0
@@ -90,7 +90,7 @@ class Loader:
         self._micro_batches = range(0)
         self._latest = -1
         self._received = 0
-        self._window = list[ReadTime]()
+        self._window: list[ReadTime] = []
         self._window_scale = 1
         self._window_began = 0.0
         self._step_began = 0.0
@@ -156,8 +156,10 @@ class Loader:
         began = time.perf_counter()
         key = (step, micro_batch)
         # An interleaved pipeline reads each micro-batch once per virtual stage. Only the first read is prefetched.
-        found = self._receive(self._worker, key) if self._worker is not None and micro_batch > self._latest else None
-        batch = self._read(key) if found is None else self._adopt(found, key)
+        prefetched = None
+        if self._worker is not None and micro_batch > self._latest:
+            prefetched = self._receive(self._worker, key)
+        batch = self._read(key) if prefetched is None else self._adopt(prefetched, key)
         self._latest = max(self._latest, micro_batch)
         self._reading += time.perf_counter() - began
         return batch
@@ -180,16 +182,18 @@ class Loader:
             self._back_off("the worker could not read a micro-batch in time, or without the rank's state")
             return None
 
-    def _adopt(self, found: Prefetched, key: Key) -> LoadedBatch:
+    def _adopt(self, prefetched: Prefetched, key: Key) -> LoadedBatch:
         """Apply a prefetched micro-batch. The 1st, 2nd, 4th, 8th, ... are compared with the rank's own read."""
         self._received += 1
+        is_check_due = self._received.bit_count() == 1  # a power of two
         # An evaluation may have changed state of the model that this read would set back.
-        if self._received.bit_count() > 1 and self._is_model_unchanged() and self._hooks.merge_metrics(found.metrics):
-            if found.generators is not None:
-                restore_generators(found.generators)
-            return LoadedBatch(found.batch.ids, tuple(map(to_aligned, found.batch.arrays)))
+        can_adopt = not is_check_due and self._is_model_unchanged()
+        if can_adopt and self._hooks.merge_metrics(prefetched.metrics):
+            if prefetched.generators is not None:
+                restore_generators(prefetched.generators)
+            return LoadedBatch(prefetched.batch.ids, tuple(map(to_aligned, prefetched.batch.arrays)))
         own = self._read(key)
-        if not are_equal(own.arrays, found.batch.arrays):
+        if not are_equal(own.arrays, prefetched.batch.arrays):
             if self._received > 2:  # the rank has trained on unchecked micro-batches
                 raise ProgramError(Reason.of("data_prefetch_differs"))
             self._back_off("the worker read other values than the rank")

@@ -29,11 +29,12 @@ class Worker:
     """The rank's handle of the process, which calls `read` for each request. All methods raise OSError if it fails."""
 
     def __init__(self, read: Reader, timeout: float) -> None:
-        self.pending = deque[Key]()
+        self.pending: deque[Key] = deque()
         self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
             positions = _read_file_positions()
-            if (pid := os.fork()) == 0:
+            pid = os.fork()
+            if pid == 0:
                 _serve(theirs, positions, read)
         self._socket.settimeout(timeout)
         self.stop = weakref.finalize(self, _stop, pid, self._socket, timeout)
@@ -117,7 +118,8 @@ def _isolate_descriptors(channel: int, positions: dict[int, int]) -> None:
 
 def _forbid_tensors() -> None:
     """Exit on any use of MindSpore's runtime: its threads do not survive a fork, and the parameters here are stale."""
-    if (ms := sys.modules.get("mindspore")) is None:
+    ms = sys.modules.get("mindspore")
+    if ms is None:
         return
     methods = {
         ms.Tensor: "__init__ __getitem__ __setitem__ __array__ __int__ __float__ __bool__ asnumpy numpy item tolist",
