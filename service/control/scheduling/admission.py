@@ -32,22 +32,22 @@ def find_exceeded(bounds: Units, used: Units, needs: Needs, ranks: int) -> str |
 
 def fits_quota(quota: Units, used: Units, needs: Needs, ranks: int) -> bool:
     """Return whether the quota covers `ranks` more ranks."""
-    is_named = False
+    uses_quota_resource = False
     for name, units in needs:
         if name in quota:
             if used.get(name, 0) + units * ranks > quota[name]:
                 return False
-            is_named = True
-    return is_named
+            uses_quota_resource = True
+    return uses_quota_resource
 
 
 def select_guaranteed(queue: Iterable[Claim], quota: Units, used: Units) -> set[str]:
     """Return the jobs of one team whose minimum size fits the quota, of which `used` is taken.
 
-    The jobs are in queue order. A running job that does not fit borrows, and uses up the quota for later jobs. The
-    requested size of a job comes before the minimum size of one with a lower priority.
+    The jobs are in queue order. A running job that does not fit borrows, but its minimum size still counts against the
+    quota of later jobs. A job's requested size takes precedence over the minimum size of a lower-priority job.
     """
-    guaranteed = set[str]()
+    guaranteed: set[str] = set()
     promised = Counter(used)
     for _, level in groupby(queue, key=lambda claim: claim.priority):
         covered = []
@@ -58,25 +58,30 @@ def select_guaranteed(queue: Iterable[Claim], quota: Units, used: Units) -> set[
             if claim.job in guaranteed or not claim.is_waiting:
                 add_usage(promised, claim.needs, claim.least)
         for claim in covered:
+            # Reserve the ranks between the minimum and the requested size, as far as full replicas fit the quota.
             fitting = min((quota[name] - promised[name]) // units for name, units in claim.needs if name in quota)
-            add_usage(promised, claim.needs, max(0, min(claim.own - claim.least, fitting - fitting % claim.replica)))
+            additional = min(claim.own - claim.least, fitting - fitting % claim.replica)
+            add_usage(promised, claim.needs, max(0, additional))
     return guaranteed
 
 
 def order_running_first(level: list[Claim], is_backfill: Callable[[Claim, Claim], bool]) -> list[Claim]:
     """Move the running jobs to the front, except those that the first waiting job can suspend as backfill."""
     head = next((claim for claim in level if claim.is_waiting), None)
-    return level if head is None else sorted(level, key=lambda claim: claim.is_waiting or is_backfill(claim, head))
+    if head is None:
+        return level
+    return sorted(level, key=lambda claim: claim.is_waiting or is_backfill(claim, head))
 
 
 def select_over_limit(queue: Iterable[Claim], limits: Units) -> list[Claim]:
     """Return the running jobs of one team that must be suspended, because its limit was lowered."""
     running = [claim for claim in queue if claim.staying]
-    excess = list[Claim]()
-    used = Counter[str]()
-    for claim in sorted(running, key=lambda claim: claim.is_preemptible and not claim.is_protected):
+    excess: list[Claim] = []
+    used: Counter[str] = Counter()
+    # Jobs that cannot be suspended are counted first, since they keep their ranks in any case.
+    for claim in sorted(running, key=lambda claim: claim.is_suspendable):
         ranks = min(claim.least, len(claim.staying))
-        if claim.is_preemptible and not claim.is_protected and find_exceeded(limits, used, claim.needs, ranks):
+        if claim.is_suspendable and find_exceeded(limits, used, claim.needs, ranks):
             excess.append(claim)
         else:
             add_usage(used, claim.needs, ranks)

@@ -3,6 +3,13 @@
 Each pass computes the whole allocation again from the committed rows, so no quota can leak. It orders the jobs
 (ordering.py), grants ranks (granting.py, with admission.py and preemption.py) and assigns them to nodes
 (assignment.py). A job is offered only capacity that no rank occupies, so a new rank starts after its predecessor exits.
+
+A pass distinguishes four views of the capacity:
+
+- empty: the cluster without any ranks.
+- free: the capacity that the pass has not granted. Running ranks above their job's minimum size may occupy it.
+- spare: the free capacity that can be granted without displacing a running rank.
+- idle: the capacity that no rank occupies now, not even one that is about to exit.
 """
 
 from collections import Counter, defaultdict
@@ -85,36 +92,41 @@ def estimate_queue(
         for name in {name for claim, _ in allocation.queue for name, _ in claim.needs}
         if not name.startswith(VIRTUAL_PREFIX)
     }
-    waits = dict[str, float]()
-    lines = defaultdict[str | None, list[Claim]](list)
+    waits: dict[str, float] = {}
+    # A team's limit delays no other team, so the jobs that it holds queue separately. The others have the key None.
+    queues: defaultdict[str | None, list[Claim]] = defaultdict(list)
     for claim, hold in allocation.queue:
         if hold == "release":
             waits[claim.job] = 0.0
         elif hold != "cluster" and not find_exceeded(limits.get(claim.team, {}), {}, claim.needs, claim.least):
-            lines[claim.team if hold == "limit" else None].append(claim)  # a team's limit delays no other team
-    for team, waiting in lines.items():
+            queues[claim.team if hold == "limit" else None].append(claim)
+    for team, waiting in queues.items():
         waits |= estimate_waits(waiting, running, totals, {} if team is None else limits, now)
     return waits
 
 
 def _select_launches(ledger: Ledger, plans: Sequence[Assignment], idle: FreeCapacity) -> list[tuple[str, ...]]:
     """Return the nodes of each job's new ranks that can start now. A waiting job starts all of its ranks at once."""
-    used = defaultdict[str, Counter[str]](Counter)
+    used: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for grant in ledger.grants.values():
-        if grant.account.limits and (occupied := len(grant.claim.staying) + len(grant.claim.leaving)):
+        if not grant.account.limits:
+            continue
+        if occupied := len(grant.claim.staying) + len(grant.claim.leaving):
             add_usage(used[grant.claim.team], grant.claim.needs, occupied)
-    return [_launch(plan, idle, used[plan.grant.claim.team]) if plan.new else () for plan in plans]
+    return [_reserve_idle_nodes(plan, idle, used[plan.grant.claim.team]) if plan.new else () for plan in plans]
 
 
-def _launch(plan: Assignment, idle: FreeCapacity, used: Counter[str]) -> tuple[str, ...]:
+def _reserve_idle_nodes(plan: Assignment, idle: FreeCapacity, used: Counter[str]) -> tuple[str, ...]:
+    """Return the nodes of the new ranks that fit both the idle capacity and the team's limit, and reserve them."""
     grant = plan.grant
-    needs = plan.grant.claim.needs
-    nodes = list[str]()
+    needs = grant.claim.needs
+    nodes: list[str] = []
     allowed = len(plan.new)
     while allowed and find_exceeded(grant.account.limits, used, needs, allowed):
         allowed -= 1
     for node, ranks in groupby(plan.new):
-        nodes += [node] * idle.take_up_to(needs, idle.index[node], min(len(list(ranks)), allowed - len(nodes)))
+        wanted = min(len(list(ranks)), allowed - len(nodes))
+        nodes += [node] * idle.take_up_to(needs, idle.index[node], wanted)
     if grant.account.limits:
         add_usage(used, needs, len(nodes))
     if len(nodes) == len(plan.new):
@@ -128,13 +140,14 @@ def _build_empty_offers(rounds: Rounds, shortages: Shortages) -> dict[str, Offer
     considered = rounds.considered
     refused = [grant.claim for job, grant in rounds.ledger.grants.items() if job in considered and not grant.nodes]
     heads = select_new_heads(refused)
-    shared = dict[tuple[int, bool, bool], Offer]()
-    offers = dict[str, Offer]()
+    shared: dict[tuple[int, bool, bool], Offer] = {}
+    offers: dict[str, Offer] = {}
     for job, grant in rounds.ledger.grants.items():
         if not (grant.nodes or grant.claim.staying):
             text = shortages.describe(grant) if grant.claim.own else NOTHING
-            key = id(text), grant.claim.curve is not None, job in heads
-            _, is_sized, is_head = key
+            is_sized = grant.claim.curve is not None
+            is_head = job in heads
+            key = id(text), is_sized, is_head
             if key not in shared:
                 shared[key] = Offer((), text, is_sized=is_sized, is_head=is_head)
             offers[job] = shared[key]
@@ -143,17 +156,17 @@ def _build_empty_offers(rounds: Rounds, shortages: Shortages) -> dict[str, Offer
 
 def _build_offer(plan: Assignment, nodes: tuple[str, ...], shortages: Shortages, node_class: str) -> Offer:
     grant = plan.grant
-    claim = plan.grant.claim
+    claim = grant.claim
     if grant.suspension is not None:
         return Offer((), NOTHING, why=grant.suspension, suspends=True, node_class=node_class)
-    # Only jobs with demand get a description, since a changed text makes the job due.
+    # Only jobs with demand get a description, since a changed description triggers the job's reconciliation.
     text = shortages.describe(grant) if len(claim.staying) < claim.own else NOTHING
-    released = tuple[int, ...]()
+    released: tuple[int, ...] = ()
     why = NOTHING
     if len(plan.kept) < len(claim.staying):
         kept = set(plan.kept)
         why = _explain_release(plan)
-        released = tuple(host for at, host in enumerate(claim.hosts) if at not in kept)
+        released = tuple(host for index, host in enumerate(claim.hosts) if index not in kept)
     if claim.bundle > 1:
         nodes = tuple(node for node in nodes for _ in range(claim.bundle))
     ranks = len(grant.nodes) * claim.bundle
@@ -163,7 +176,7 @@ def _build_offer(plan: Assignment, nodes: tuple[str, ...], shortages: Shortages,
 
 def _explain_release(plan: Assignment) -> Reason:
     grant = plan.grant
-    claim = plan.grant.claim
+    claim = grant.claim
     ranks = in_ranks(len(claim.staying) - len(plan.kept))
     if _has_best_size(grant) and len(grant.nodes) < len(claim.staying):
         return Reason.of("released_for_speed", ranks=ranks)
@@ -175,7 +188,8 @@ def _explain_release(plan: Assignment) -> Reason:
 
 
 def _has_best_size(grant: Grant) -> bool:
+    """Return whether a job has the largest size that speeds it up, and would not use more ranks if they were free."""
     if (scaling := grant.scaling) is None:
         return False
-    is_unwanted = scaling.is_confined or len(grant.nodes) >= grant.claim.own
-    return is_unwanted and len(grant.nodes) >= scaling.options[-1][0]
+    wants_no_more = scaling.is_confined or len(grant.nodes) >= grant.claim.own
+    return wants_no_more and len(grant.nodes) >= scaling.options[-1][0]

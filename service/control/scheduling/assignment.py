@@ -23,8 +23,9 @@ class Assignment:
 
     grant: Grant
     kept: list[int] = field(default_factory=list)
-    """Indexes into `claim.staying`."""
+    """The current ranks that stay on their nodes, as indexes into `claim.staying`."""
     new: list[str] = field(default_factory=list)
+    """The node of each rank that must be started."""
     is_consolidated: bool = False
     """Whether the job was given one node."""
 
@@ -39,8 +40,7 @@ def assign_nodes(ledger: Ledger, idle: FreeCapacity, policy: Policy) -> list[Ass
     free = ledger.empty.copy()
     idle = idle.copy()
     plans = [Assignment(grant) for grant in ledger.grants.values() if grant.nodes or grant.claim.staying]
-    # Jobs below their minimum size come first, since they cannot wait for a release. Large ranks are harder to place.
-    plans.sort(key=lambda plan: (not 0 < len(plan.grant.claim.staying) < plan.grant.claim.least, -plan.grant.cost))
+    plans.sort(key=_placement_order)
     granted = [plan for plan in plans if plan.grant.nodes]
     for plan in granted:
         claim = plan.grant.claim
@@ -57,10 +57,23 @@ def assign_nodes(ledger: Ledger, idle: FreeCapacity, policy: Policy) -> list[Ass
     return [_adopt_granted_nodes(plan.grant) for plan in plans]
 
 
+def _placement_order(plan: Assignment) -> tuple[bool, float]:
+    """Return the sort key of a job.
+
+    Running jobs below their minimum size come first, since they cannot wait for a release. Then large ranks precede
+    small ones, since they are harder to place.
+    """
+    claim = plan.grant.claim
+    is_below_minimum = 0 < len(claim.staying) < claim.least
+    return not is_below_minimum, -plan.grant.cost
+
+
 def _stays_in_place(plan: Assignment) -> bool:
     """Return whether a job's ranks stay in place, even if another job would be faster on their node."""
     scaling = plan.grant.scaling
-    return scaling is not None and scaling.is_often_rescaled and len(plan.grant.nodes) not in scaling.one_node_sizes
+    if scaling is None:
+        return False
+    return scaling.is_often_rescaled and len(plan.grant.nodes) not in scaling.one_node_sizes
 
 
 def _select_communication_heavy(plans: Sequence[Assignment]) -> list[Assignment]:
@@ -68,13 +81,18 @@ def _select_communication_heavy(plans: Sequence[Assignment]) -> list[Assignment]
     heavy = [
         plan for plan in plans if plan.grant.scaling and len(plan.grant.nodes) in plan.grant.scaling.one_node_sizes
     ]
-    return sorted(heavy, key=lambda plan: len(plan.grant.nodes) - max(Counter(plan.grant.claim.staying).values()))
+    return sorted(heavy, key=_count_moves_to_one_node)
+
+
+def _count_moves_to_one_node(plan: Assignment) -> int:
+    most_on_one_node = max(Counter(plan.grant.claim.staying).values())
+    return len(plan.grant.nodes) - most_on_one_node
 
 
 def _consolidate(plan: Assignment, free: FreeCapacity, idle: FreeCapacity) -> None:
     """Give a job the node that needs the fewest moves, if one has the capacity.
 
-    The job's minimum size stays in place to hold the state. It follows in a later pass, when the other ranks train.
+    The job's minimum size stays in place to hold the state. A later pass moves it, once the other ranks train.
     """
     claim = plan.grant.claim
     size = len(plan.grant.nodes)
@@ -82,28 +100,29 @@ def _consolidate(plan: Assignment, free: FreeCapacity, idle: FreeCapacity) -> No
     score = idle.count_by_node(claim.needs).clip(max=size)
     minimum = Counter(claim.staying[: claim.least])
     for node, ranks in Counter(claim.staying).items():
-        if (at := free.index.get(node)) is not None:
-            fitting[at] += minimum[node]
-            score[at] += ranks * (size + 1)
+        if (index := free.index.get(node)) is not None:
+            fitting[index] += minimum[node]
+            score[index] += ranks * (size + 1)  # one rank that need not move outweighs any idle capacity
     if not (fitting >= size).any():
         return
     node = free.nodes[int(np.where(fitting >= size, score, -1).argmax())]
     if claim.joining and any(other != node for other in claim.staying[-claim.joining :]):
         return  # moving ranks that are still starting could repeat forever
-    there = [at for at in range(claim.least, len(claim.staying)) if claim.staying[at] == node][: plan.missing]
+    on_node = [index for index in range(claim.least, len(claim.staying)) if claim.staying[index] == node]
     free.take(claim.needs, [node] * plan.missing)
-    plan.kept += there
+    plan.kept += on_node[: plan.missing]
     plan.new = [node] * plan.missing
     plan.is_consolidated = True
     idle.take(claim.needs, plan.new)
 
 
 def _keep_ranks(plan: Assignment, free: FreeCapacity) -> None:
+    """Keep the current ranks above the minimum size on their nodes, as far as they are granted and still fit."""
     claim = plan.grant.claim
     missing = plan.missing
-    for at in range(claim.least, len(claim.staying)):
-        if missing and free.take_if_free(claim.needs, claim.staying[at]):
-            plan.kept.append(at)
+    for index in range(claim.least, len(claim.staying)):
+        if missing and free.take_if_free(claim.needs, claim.staying[index]):
+            plan.kept.append(index)
             missing -= 1
 
 
@@ -111,12 +130,12 @@ def _place_new_ranks(plan: Assignment, free: FreeCapacity, idle: FreeCapacity, p
     """Place the missing ranks, on idle capacity if it suffices. Return whether they fit."""
     claim = plan.grant.claim
     count = plan.missing
-    there = [claim.staying[at] for at in plan.kept]
+    current_nodes = [claim.staying[index] for index in plan.kept]
     for capacity in (idle, free):
         if policy == "fifo" or claim.apart:
-            plan.new = spread_ranks(capacity, claim.needs, count, there, claim.apart)
+            plan.new = spread_ranks(capacity, claim.needs, count, current_nodes, claim.apart)
         else:
-            plan.new = pack_ranks(capacity, claim.needs, count, there)
+            plan.new = pack_ranks(capacity, claim.needs, count, current_nodes)
         if len(plan.new) == count:
             free.take(claim.needs, plan.new)
             idle.take(claim.needs, plan.new)
@@ -125,5 +144,6 @@ def _place_new_ranks(plan: Assignment, free: FreeCapacity, idle: FreeCapacity, p
 
 
 def _adopt_granted_nodes(grant: Grant) -> Assignment:
-    new = [node for node, at in zip(grant.nodes, grant.kept, strict=True) if at < 0]
-    return Assignment(grant, [at for at in grant.kept if at >= 0], new)
+    """Return the placement that granting found. It always fits, but may move ranks."""
+    new = [node for node, index in zip(grant.nodes, grant.kept, strict=True) if index < 0]
+    return Assignment(grant, [index for index in grant.kept if index >= 0], new)

@@ -3,7 +3,7 @@
 from collections import Counter
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from math import log2
+from math import ceil, log2
 from typing import NamedTuple
 
 from service.control.scheduling.degraded_layout import min_ranks
@@ -22,6 +22,7 @@ VALUES_PER_DOUBLING = 4
 RESCALE_WINDOW = timedelta(hours=24)
 """How long a rescale adds to a job's hysteresis (see utility.py)."""
 COOLDOWN_PER_RESCALE = timedelta(minutes=7)
+"""The cooldown after a rescale lasts this long for each rescale within `RESCALE_WINDOW`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,12 +78,13 @@ class Claim:
     hosts: tuple[int, ...] = ()
     """Host numbers of `staying`."""
     joining: int = 0
-    """How many of them, at the end, do not train yet."""
+    """Number of ranks at the end of `staying` that do not train yet."""
     leaving: tuple[str, ...] = ()
     """Nodes of the hosts that are about to exit."""
     is_waiting: bool = False
+    """Whether the job is queued, and ready to start."""
     least_later: int | None = None
-    """The minimum size of a job that cannot be shrunk yet, because it is starting or changing its layout."""
+    """A resizable job's usual minimum size. `least` is larger while the job starts or changes its layout."""
     bundle: int = 1
     """The number of actual ranks, all on one node, that each rank of this claim stands for (see constraints.py)."""
     replica: int = 1
@@ -101,7 +103,7 @@ class Claim:
     priority: int = PRIORITIES.index("normal")
     created: float = 0.0
     ticket: float | None = None
-    """`Job.queued_at`. Like `created`, it is a Unix time."""
+    """Unix time at which the job reached the head of its queue, started, or was suspended (see ordering.py)."""
     was_suspended: bool = False
     is_preemptible: bool = True
     """Whether the job resumes from a suspension without repeating steps."""
@@ -120,6 +122,11 @@ class Claim:
     """The remaining training time at the current throughput, if it is known."""
     expires: datetime | None = field(default=None, compare=False)
     """When time alone changes this claim."""
+
+    @property
+    def is_suspendable(self) -> bool:
+        """Whether the scheduler may suspend the job now."""
+        return self.is_preemptible and not self.is_protected
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,17 +155,20 @@ class Offer:
 def claim_of(snapshot: Snapshot, config: SchedulerConfig, now: datetime) -> Claim:
     """Return a job's current allocation and demand."""
     job = snapshot.job
-    spec = snapshot.job.spec
+    spec = job.spec
     staying = _order_for_retention(snapshot)
     numbers = tuple(host.number for host in staying)
     least, own, most = _count_demand(snapshot, len(staying), now)
-    gone = () if len(staying) == len(snapshot.hosts) else set(snapshot.hosts) - set(staying)
+    leaving = () if len(staying) == len(snapshot.hosts) else set(snapshot.hosts) - set(staying)
     protected_until = _after_start(job, config.min_runtime) if job.suspensions else None
     # The elastic policy's step time model needs a fixed layout.
     is_elastic = config.policy == "elastic" and job.is_resizable and not _may_change_layout(job)
     length = classify_length(job, now) if is_elastic else JobLength()
     deadlines = (job.not_before, protected_until, _after_start(job, spec.scaling.patience), length.yields_until)
-    ticket = job.queued_at or (None if job.phase is Phase.WAITING else job.created)
+    ticket = job.queued_at
+    if ticket is None and job.phase is not Phase.WAITING:
+        ticket = job.created
+    spreads_ranks = bool(spec.redundancy) or spec.goal == "plan"
     claim = Claim(
         job.id,
         needs_of(spec.resources),
@@ -167,14 +177,14 @@ def claim_of(snapshot: Snapshot, config: SchedulerConfig, now: datetime) -> Clai
         most,
         staying=tuple(host.node for host in staying),
         hosts=numbers,
-        leaving=tuple(sorted(host.node for host in gone)),
+        leaving=tuple(sorted(host.node for host in leaving)),
         joining=len(set(numbers).difference(snapshot.generation.hosts)) if snapshot.generation else 0,
         is_waiting=job.phase is Phase.WAITING and least > 0,
         least_later=min(least, spec.least_ranks) if job.is_resizable and staying else None,
         replica=spec.layout.ranks,
         uses_partial_replica=_may_change_layout(job),
         is_script=bool(spec.script),
-        apart=max(0, job.target - spec.layout.ranks) if spec.redundancy or spec.goal == "plan" else 0,
+        apart=max(0, job.target - spec.layout.ranks) if spreads_ranks else 0,
         constraint=constraint_of(spec, job.node_class)._replace(device=job.device),
         team=job.team,
         owner=job.owner,
@@ -182,7 +192,7 @@ def claim_of(snapshot: Snapshot, config: SchedulerConfig, now: datetime) -> Clai
         created=job.created.timestamp(),
         ticket=None if ticket is None else ticket.timestamp(),
         was_suspended=job.suspensions > 0 or job.is_suspended,
-        is_preemptible=not spec.script or spec.resume == "muster" or (spec.resume == "auto" and snapshot.is_resumable),
+        is_preemptible=_resumes_without_loss(snapshot),
         is_protected=spec.goal == "plan" or _is_in_min_runtime(job, protected_until, now),
         is_short=length.is_short,
         yields=length.yields_until is not None,
@@ -191,16 +201,22 @@ def claim_of(snapshot: Snapshot, config: SchedulerConfig, now: datetime) -> Clai
         seconds_left=_estimate_seconds_left(snapshot, now),
         expires=min((when for when in deadlines if when is not None and when > now), default=None),
     )
-    return replace(claim, curve=_build_curve(snapshot, claim, now)) if is_elastic and _can_resize(job, claim) else claim
+    if is_elastic and _can_resize(job, claim):
+        return replace(claim, curve=_build_curve(snapshot, claim, now))
+    return claim
 
 
 def constraint_of(spec: JobSpec, node_class: str = "") -> Constraint:
     """Return the node constraint of a spec."""
     placement = spec.placement
-    same = (spec.determinism == "strict", spec.python is None)
-    labels = tuple((name, tuple(values)) for name, values in placement.labels.items())
     return Constraint(
-        spec.resources.device, tuple(placement.device_types), labels, *same, node_class, tuple(placement.exclude_nodes)
+        device=spec.resources.device,
+        device_types=tuple(placement.device_types),
+        labels=tuple((name, tuple(values)) for name, values in placement.labels.items()),
+        same_hardware=spec.determinism == "strict",
+        same_software=spec.python is None,
+        node_class=node_class,
+        excluded=tuple(placement.exclude_nodes),
     )
 
 
@@ -224,18 +240,31 @@ def _count_demand(snapshot: Snapshot, have: int, now: datetime) -> tuple[int, in
     if job.phase not in TRAINS or _is_stopping(snapshot):
         return have, have, have
     # The additional hosts of a layout change start while the current ones are still training.
-    whole = job.in_full_layout()
-    own = max(job.own, whole.own)
+    full = job.in_full_layout()
+    own = max(job.own, full.own)
     replica = job.spec.layout.ranks
     least = min(job.own, job.spec.least_ranks)
-    if not job.is_resizable or whole is not job or any(host.is_ahead for host in snapshot.hosts):
+    is_changing_layout = full is not job or any(host.is_ahead for host in snapshot.hosts)
+    if not job.is_resizable or is_changing_layout:
         least = max(least, min(have, own))
-    else:  # a redundant job keeps its hot standby
-        least = max(-(-least // replica) * replica, min(have - have % replica, replica * (1 + job.spec.redundancy)))
+    else:
+        in_full_replicas = ceil(least / replica) * replica
+        # A redundant job keeps its hot standby.
+        with_standby = min(have - have % replica, replica * (1 + job.spec.redundancy))
+        least = max(in_full_replicas, with_standby)
     most = max(own, job.spec.most_ranks) if job.is_autoscaled else own
     # With an automatic layout, ranks beyond the last full replica are useful only after a layout change.
-    firm = own - own % whole.spec.layout.ranks if job.may_choose_layout else own
-    return least, max(least, firm), max(least, most)
+    if job.may_choose_layout:
+        own -= own % full.spec.layout.ranks
+    return least, max(least, own), max(least, most)
+
+
+def _resumes_without_loss(snapshot: Snapshot) -> bool:
+    """Return whether a job resumes at the step at which it was suspended. A script does so only if Muster saves it."""
+    spec = snapshot.job.spec
+    if not spec.script or spec.resume == "muster":
+        return True
+    return spec.resume == "auto" and snapshot.is_resumable
 
 
 def _is_stopping(snapshot: Snapshot) -> bool:
@@ -247,7 +276,11 @@ def _is_stopping(snapshot: Snapshot) -> bool:
 
 
 def _order_for_retention(snapshot: Snapshot) -> list[Host]:
-    """Return the hosts that stay: those that train first, in full replicas or by their node's rank count."""
+    """Return the hosts that stay, with those to release first at the end.
+
+    Training hosts precede joining ones. Rank order keeps replicas whole. With one rank per replica and no redundancy,
+    the nodes with the most ranks come first instead, so that a job shrinks to few nodes.
+    """
     if not snapshot.hosts or _is_stopping(snapshot):
         return []
     generations = [item for item in (snapshot.generation, snapshot.next) if item is not None]
@@ -277,13 +310,16 @@ def _may_change_layout(job: Job) -> bool:
 
 
 def _can_resize(job: Job, claim: Claim) -> bool:
-    return claim.is_waiting or (job.phase in TRAINS and len(claim.staying) >= claim.least > 0)
+    trains_with_minimum = job.phase in TRAINS and len(claim.staying) >= claim.least > 0
+    return claim.is_waiting or trains_with_minimum
 
 
 def _build_curve(snapshot: Snapshot, claim: Claim, now: datetime) -> Curve:
     job = snapshot.job
-    settles = _after_start(job, job.spec.scaling.patience)
-    is_settled = not claim.is_waiting and bool(job.step_times) and (settles is None or now >= settles)
+    settles_at = _after_start(job, job.spec.scaling.patience)
+    is_measured = bool(job.step_times)
+    is_patience_over = settles_at is None or now >= settles_at
+    is_settled = not claim.is_waiting and is_measured and is_patience_over
     have = len(claim.staying) - len(claim.staying) % claim.replica
     most = claim.most if is_settled else min(claim.most, max(claim.own, have))
     sizes = predict_sizes(StepDivision.of(job.spec), claim.least, most, have, job.step_times)
@@ -293,7 +329,7 @@ def _build_curve(snapshot: Snapshot, claim: Claim, now: datetime) -> Curve:
     is_in_cooldown = bool(recent) and now - recent[-1] < len(recent) * COOLDOWN_PER_RESCALE
     return Curve(
         sizes,
-        bool(job.step_times),
+        is_measured,
         steps,
         startup,
         job.spec.scaling.least_gain,
@@ -306,11 +342,16 @@ def _build_curve(snapshot: Snapshot, claim: Claim, now: datetime) -> Curve:
 def _estimate_seconds_left(snapshot: Snapshot, now: datetime) -> float | None:
     job = snapshot.job
     live = snapshot.generation
-    step = job.step_times[-1].step if job.step_times else None
-    if job.phase in TRAINS and live is not None and live.live_at is not None and job.step > (live.from_step or 0):
-        step = (now - live.live_at).total_seconds() / (job.step - (live.from_step or 0))
-    return None if step is None or not job.steps_total else _round_coarsely((job.steps_total - job.step) * step)
+    step_seconds = job.step_times[-1].step if job.step_times else None
+    if job.phase in TRAINS and live is not None:
+        steps_trained = job.step - (live.from_step or 0)
+        if live.live_at is not None and steps_trained > 0:
+            step_seconds = (now - live.live_at).total_seconds() / steps_trained
+    if step_seconds is None or not job.steps_total:
+        return None
+    return _round_coarsely((job.steps_total - job.step) * step_seconds)
 
 
 def _round_coarsely(value: float) -> float:
+    """Round on a logarithmic scale, to at least 1."""
     return float(2 ** (round(log2(max(1.0, value)) * VALUES_PER_DOUBLING) / VALUES_PER_DOUBLING))

@@ -21,6 +21,7 @@ from workers.script.placement import RANKS_PER_910A_NODE
 ASCEND_910A = re.compile(r"910(A|B|Pro[AB]|PremiumA)$")
 """Names in `npu-smi`, where a plain Ascend910 is a chip of the A3 generation."""
 VIRTUAL_AMOUNT = 1e6
+"""Amount of a virtual resource on each acceptable node, which is large enough never to run out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,9 +48,9 @@ def bind_constraints(claims: Iterable[Claim], capacity: Capacity) -> Binding:
     """Translate the claims' constraints into virtual resources."""
     binder = _Binder(capacity)
     nodes = {node.id: node for node in capacity.nodes}
-    bound = list[Claim]()
-    alternatives = dict[str, list[Claim]]()
-    classes = dict[str, str]()
+    bound: list[Claim] = []
+    alternatives: dict[str, list[Claim]] = {}
+    classes: dict[str, str] = {}
     for claim in claims:
         node_class = claim.constraint.node_class
         if claim.staying:
@@ -89,7 +90,10 @@ def _find_class(claim: Claim, nodes: Mapping[str, Node]) -> str:
 def _select_compared(constraint: Constraint, label: str) -> str:
     """Return the parts of a class label, HARDWARE.SOFTWARE, on which a job's nodes must agree."""
     hardware, _, software = label.partition(".")
-    return hardware * constraint.same_hardware + software * constraint.same_software
+    compared = hardware if constraint.same_hardware else ""
+    if constraint.same_software:
+        compared += software
+    return compared
 
 
 class _Binder:
@@ -110,26 +114,35 @@ class _Binder:
                 for node in self._nodes
                 if matches_placement(constraint, node)
             }
-            classes = {_select_compared(constraint, node_class)} - {""} or set(matching.values()) - {""} or {""}
+            if required_class := _select_compared(constraint, node_class):
+                classes = [required_class]
+            else:
+                classes = sorted(set(matching.values()) - {""}) or [""]
+            # A node without a class belongs to every group.
             self._groups[constraint, node_class] = [
-                frozenset(node for node, its in matching.items() if its in (name, "")) for name in sorted(classes)
+                frozenset(node for node, label in matching.items() if label in (name, "")) for name in classes
             ]
         return self._groups[constraint, node_class]
 
     def bind(self, claim: Claim, nodes: frozenset[str]) -> Claim:
         """Return the claim, restricted to these nodes."""
-        if claim.is_script and claim.is_waiting and claim.constraint.device == "npu" and nodes & self._on_910a:
+        is_waiting_npu_script = claim.is_script and claim.is_waiting and claim.constraint.device == "npu"
+        if is_waiting_npu_script and nodes & self._on_910a:
             size = max(count for count in RANKS_PER_910A_NODE if claim.own % count == 0)
-            needs = (*((name, units * size) for name, units in claim.needs), self._add(claim.job, nodes, 1 / UNIT))
+            bundle_needs = [(name, units * size) for name, units in claim.needs]
+            one_per_node = self._require_virtual(claim.job, nodes, 1 / UNIT)
+            needs = (*bundle_needs, one_per_node)
             count = claim.own // size
             return replace(claim, needs=needs, least=count, own=count, most=count, bundle=size)
         if len(nodes) == len(self._nodes):
             return claim
-        return replace(claim, needs=(*claim.needs, self._add(nodes, nodes, VIRTUAL_AMOUNT)))
+        return replace(claim, needs=(*claim.needs, self._require_virtual(nodes, nodes, VIRTUAL_AMOUNT)))
 
-    def _add(self, key: object, nodes: frozenset[str], amount: float) -> tuple[str, int]:
-        key = key, nodes
-        return self._resources.setdefault(key, (f"{VIRTUAL_PREFIX}{len(self._resources)}", nodes, amount))[0], 1
+    def _require_virtual(self, key: object, nodes: frozenset[str], amount: float) -> tuple[str, int]:
+        """Create a virtual resource on these nodes unless it exists, and return a need for one unit of it."""
+        new_name = f"{VIRTUAL_PREFIX}{len(self._resources)}"
+        name, _, _ = self._resources.setdefault((key, nodes), (new_name, nodes, amount))
+        return name, 1
 
     def extend(self, capacity: Capacity) -> Capacity:
         """Return the capacity with the virtual resources."""

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from service.control.scheduling.claims import Claim, Offer
 
 REPEATS = 2
+"""Number of identical losses that indicates a cycle."""
 
 
 class Loss(NamedTuple):
@@ -33,11 +34,11 @@ class DampingHistory:
 
 def note_offers(history: DampingHistory, claims: Sequence[Claim], offers: Mapping[str, Offer]) -> DampingHistory:
     """Return the history with the losses that a pass has decided."""
-    offered = [
-        Loss(claim.job, tuple(sorted(claim.staying)), offer.suspends)
-        for claim in claims
-        if (offer := offers[claim.job]).suspends or offer.released
-    ]
+    offered = []
+    for claim in claims:
+        offer = offers[claim.job]
+        if offer.suspends or offer.released:
+            offered.append(Loss(claim.job, tuple(sorted(claim.staying)), offer.suspends))
     return DampingHistory(history.losses, offered)
 
 
@@ -50,7 +51,8 @@ def count_losses(history: DampingHistory, claims: Sequence[Claim]) -> DampingHis
 
 def damp_cycles(history: DampingHistory, claims: Sequence[Claim]) -> Sequence[Claim]:
     """Return the claims, with the jobs that are in a cycle protected or capped."""
-    if not (repeated := [loss for loss, count in history.losses.items() if count >= REPEATS]):
+    repeated = [loss for loss, count in history.losses.items() if count >= REPEATS]
+    if not repeated:
         return claims
     by_job = {claim.job: claim for claim in claims}
     for loss in repeated:

@@ -29,29 +29,29 @@ def is_refusal_over(job: Job) -> bool:
     if job.refused_layout is None or job.refused_layout == job.desired_layout:
         return False
     refused = job.refused_layout
-    whole = job.in_full_layout().spec.layout
+    full = job.in_full_layout().spec.layout
     if refused.choice == "auto" and job.may_choose_layout:
         return False  # Muster would choose it again
-    return refused.even != whole.even and not _is_degraded(refused, whole)
+    return refused.even != full.even and not _is_degraded(refused, full)
 
 
-def _is_degraded(layout: Layout, whole: Layout) -> bool:
-    return layout.ranks < whole.ranks and layout == shrink_layout(whole, layout.ranks)
+def _is_degraded(layout: Layout, full: Layout) -> bool:
+    return layout.ranks < full.ranks and layout == shrink_layout(full, layout.ranks)
 
 
 def degrade_job(job: Job, ranks: int) -> Job | None:
     """Return the job degraded to fit `ranks` ranks, or None if it must wait for more."""
-    cut = find_degraded_layout(job, ranks) if ranks >= min_ranks(job) else None
-    return None if cut is None else job.degrade_to(cut)
+    degraded = find_degraded_layout(job, ranks) if ranks >= min_ranks(job) else None
+    return None if degraded is None else job.degrade_to(degraded)
 
 
 def find_degraded_layout(job: Job, ranks: int) -> Layout | None:
     """Return a degraded layout for at most `ranks` ranks, or None if there is none."""
-    whole = job.spec.layout
+    full = job.spec.layout
     refused = job.refused_layout
-    if refused is not None and _is_degraded(refused, whole):  # the program may still support a smaller size
+    if refused is not None and _is_degraded(refused, full):  # the program may still support a smaller size
         ranks = min(ranks, refused.ranks - 1)
-    if whole.min is None or not whole.min <= ranks < whole.ranks:
+    if full.min is None or not full.min <= ranks < full.ranks:
         return None
-    degraded = shrink_layout(whole, ranks)
-    return degraded if degraded.ranks >= whole.min else None  # optimizer sharding rounds the size down
+    degraded = shrink_layout(full, ranks)
+    return degraded if degraded.ranks >= full.min else None  # optimizer sharding rounds the size down

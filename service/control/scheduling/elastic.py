@@ -22,7 +22,7 @@ def request_elastic(grants: Sequence[Grant], *, is_last: bool, is_shared: bool) 
     """Yield the requests of one team.
 
     `is_last` says that no jobs of lower priority follow, so that opportunistic ranks may be granted. `is_shared` says
-    that other teams take turns with this one, so that a large step must be split for the shares to stay fair.
+    that other teams take turns with this one, so that a large increase must be split for the shares to stay fair.
     """
     yield from request_minimums(grants)
     admitted = [grant for grant in grants if grant.nodes or grant.claim.staying]
@@ -32,7 +32,8 @@ def request_elastic(grants: Sequence[Grant], *, is_last: bool, is_shared: bool) 
     scalings = [(grant, grant.scaling) for grant in admitted if grant.scaling is not None]
     yield from _request_by_utility(scalings, is_last, is_shared)
     for grant, scaling in scalings:
-        if len(grant.nodes) < grant.claim.own and not (scaling.is_confined or scaling.is_often_rescaled):
+        accepts_remainder = not (scaling.is_confined or scaling.is_often_rescaled)
+        if len(grant.nodes) < grant.claim.own and accepts_remainder:
             yield from _request_remainder(grant)
     if is_last:
         yield from request_opportunistic(fixed)
@@ -41,28 +42,34 @@ def request_elastic(grants: Sequence[Grant], *, is_last: bool, is_shared: bool) 
 def _request_by_utility(
     scalings: Sequence[tuple[Grant, UtilityCurve]], is_last: bool, is_shared: bool
 ) -> Iterator[GrowthRequest]:
-    """Yield the step with the most utility per unit of capacity, until no step is left."""
+    """Yield the size increase with the most utility per unit of capacity, until none is left."""
+    # The job with the most work left comes first, so a job's index is the number of longer jobs.
     by_work = sorted(scalings, key=lambda item: -item[1].work * item[0].cost)
     heap = []
-    for longer, (grant, scaling) in enumerate(by_work):
+    for longer_jobs, (grant, scaling) in enumerate(by_work):
         most = grant.claim.most if is_last else grant.claim.own
-        if len(grant.nodes) < most and (step := _find_best_step(scaling.options, len(grant.nodes), most)):
-            weight = (ORDER_OFFSET + longer) ** ORDER_EXPONENT / grant.cost
-            heap.append((-step[0] * weight, longer, step[1], weight, most))
+        if len(grant.nodes) >= most:
+            continue
+        if increase := _find_best_increase(scaling.options, len(grant.nodes), most):
+            gain, ranks = increase
+            weight = (ORDER_OFFSET + longer_jobs) ** ORDER_EXPONENT / grant.cost
+            heap.append((-gain * weight, longer_jobs, ranks, weight, most))
     heapify(heap)
     while heap:
-        _, longer, ranks, weight, most = heappop(heap)
-        grant, scaling = by_work[longer]
+        _, longer_jobs, ranks, weight, most = heappop(heap)
+        grant, scaling = by_work[longer_jobs]
         if is_shared:
             yield from (GrowthRequest(grant, size) for size, _ in scaling.options if len(grant.nodes) < size < ranks)
         yield GrowthRequest(grant, ranks)
-        most = most if len(grant.nodes) >= ranks else ranks - 1
-        if step := _find_best_step(scaling.options, len(grant.nodes), most):
-            heappush(heap, (-step[0] * weight, longer, step[1], weight, most))
+        if len(grant.nodes) < ranks:  # the request was refused, so only smaller sizes remain
+            most = ranks - 1
+        if increase := _find_best_increase(scaling.options, len(grant.nodes), most):
+            gain, ranks = increase
+            heappush(heap, (-gain * weight, longer_jobs, ranks, weight, most))
 
 
-def _find_best_step(options: Options, have: int, most: int) -> tuple[float, int] | None:
-    """Return the size up to `most` with the most additional utility per rank, and that utility."""
+def _find_best_increase(options: Options, have: int, most: int) -> tuple[float, int] | None:
+    """Return the highest additional utility per rank of any size up to `most`, and that size."""
     base = None
     best = None
     for ranks, value in options:
@@ -70,8 +77,10 @@ def _find_best_step(options: Options, have: int, most: int) -> tuple[float, int]
             base = value
         elif base is None or ranks > most:
             break
-        elif value > base and (best is None or (value - base) / (ranks - have) > best[0]):
-            best = (value - base) / (ranks - have), ranks
+        elif value > base:
+            gain = (value - base) / (ranks - have)
+            if best is None or gain > best[0]:
+                best = gain, ranks
     return best
 
 

@@ -19,7 +19,7 @@ def estimate_waits(
 ) -> dict[str, float]:
     """Return the seconds until each waiting job starts. Jobs that depend on an unknown duration are left out."""
     pool = _Pool(totals, limits)
-    waits = dict[str, float]()
+    waits: dict[str, float] = {}
     clock = 0.0
     durations = [seconds for claim in running if (seconds := _estimate_duration(claim, now)) is not None]
     typical = median(durations) if durations else None
@@ -40,13 +40,20 @@ def estimate_waits(
 
 def _yields_to(claim: Claim, head: Claim) -> bool:
     """Return whether a running job is suspended as soon as that lets the head of the queue start."""
-    is_behind = claim.priority < head.priority or (claim.priority == head.priority and has_passed(claim, head))
-    return is_behind and claim.team == head.team and claim.is_preemptible and not claim.is_protected
+    if claim.team != head.team or not claim.is_suspendable:
+        return False
+    if claim.priority == head.priority:
+        return has_passed(claim, head)
+    return claim.priority < head.priority
 
 
 def _estimate_duration(claim: Claim, now: float) -> float | None:
-    allowed = None if claim.max_seconds is None else max(0.0, claim.max_seconds - (now - (claim.started or now)))
-    return min((seconds for seconds in (allowed, claim.seconds_left) if seconds is not None), default=None)
+    """Return the seconds until a job finishes or reaches `max_runtime`, or None if neither is known."""
+    if claim.max_seconds is None:
+        return claim.seconds_left
+    elapsed = now - (claim.started or now)
+    allowed = max(0.0, claim.max_seconds - elapsed)
+    return allowed if claim.seconds_left is None else min(allowed, claim.seconds_left)
 
 
 class _Pool:
@@ -55,14 +62,16 @@ class _Pool:
     def __init__(self, totals: Units, limits: Mapping[str, Units]) -> None:
         self._totals = totals
         self._limits = limits
-        self._used = Counter[str]()
-        self._by_team = defaultdict[str, Counter[str]](Counter)
+        self._used: Counter[str] = Counter()
+        self._by_team: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self.ends: list[tuple[float, str, int, Claim]] = []
 
     def fits(self, claim: Claim) -> bool:
         """Return whether the job's minimum size fits the cluster and its team's limit."""
-        bounds = (self._totals, self._used), (self._limits.get(claim.team, {}), self._by_team[claim.team])
-        return not any(find_exceeded(bound, used, claim.needs, claim.least) for bound, used in bounds)
+        if find_exceeded(self._totals, self._used, claim.needs, claim.least):
+            return False
+        limits = self._limits.get(claim.team, {})
+        return not find_exceeded(limits, self._by_team[claim.team], claim.needs, claim.least)
 
     def occupy(self, claim: Claim, ranks: int, until: float | None) -> None:
         """Add a job's usage. Without `until`, it never ends."""

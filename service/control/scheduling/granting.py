@@ -8,6 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from heapq import heapify, heappop, heapreplace
 from itertools import chain
+from math import inf
 from typing import NamedTuple
 
 from service.control.scheduling.admission import (
@@ -63,12 +64,16 @@ class Rounds:
         self.reserving: list[Grant] = []
         """The waiting jobs for which the FIFO policy keeps capacity idle."""
         self._queues = _group_by_team(grant for grant in ledger.grants.values() if _is_admissible(grant, ledger))
-        self._guaranteed = set[str]()
-        self._blocked = list[Grant]()
+        self._guaranteed: set[str] = set()
+        """The jobs whose minimum size is within their team's quota."""
+        self._blocked: list[Grant] = []
+        """The waiting jobs whose minimum size was refused, in the order of refusal."""
         self._victims = Victims((), (), ())
-        self._refused: dict[tuple[object, ...], int] = {}
+        self._smallest_refused: dict[tuple[object, ...], int] = {}
+        """For each kind of request, the smallest rank count for which preemption has failed."""
         self._waits: dict[str, float] = {}
-        self._unpreemptible = Counter[str]()
+        self._unpreemptible: Counter[str] = Counter()
+        """The resources that unpreemptible jobs borrow."""
         self._fair_share = 0.0
 
     def run(self) -> None:
@@ -89,26 +94,36 @@ class Rounds:
 
     def explain_shortages(self) -> None:
         """Distinguish the jobs for which the free capacity would suffice if it were on the right nodes."""
-        in_total: dict[Needs, int] = {}
+        fitting_in_total: dict[Needs, int] = {}
         for grant in self.considered.values():
-            if grant.hold == "capacity" and not grant.nodes and (needs := grant.claim.needs):
-                if needs not in in_total:
+            needs = grant.claim.needs
+            lacks_capacity = grant.hold == "capacity" and not grant.nodes
+            if lacks_capacity and needs:
+                if needs not in fitting_in_total:
                     usable = self.ledger.empty.count_by_node(needs) > 0
-                    in_total[needs] = min(self.ledger.free.total(name, usable) // units for name, units in needs)
-                grant.hold = "fragmentation" if in_total[needs] >= grant.claim.least else "capacity"
+                    fitting_in_total[needs] = min(
+                        self.ledger.free.total(name, usable) // units for name, units in needs
+                    )
+                grant.hold = "fragmentation" if fitting_in_total[needs] >= grant.claim.least else "capacity"
 
     def _enforce_limits(self) -> None:
         for team, queue in self._queues.items():
             account = self.ledger.accounts[team]
             is_over = any(account.used[name] > units for name, units in account.limits.items())
-            for claim in select_over_limit((grant.claim for grant in queue), account.limits) if is_over else ():
+            if not is_over:
+                continue
+            for claim in select_over_limit((grant.claim for grant in queue), account.limits):
                 self._suspend(self.ledger.grants[claim.job], Reason.of("suspended_for_limit", team=team))
 
     def _cover_minimums(self) -> Queues:
-        """Return the further jobs whose minimum sizes are within quota. Other teams can no longer preempt them."""
+        """Guarantee the minimum sizes that fit the unused quotas, and return their jobs.
+
+        Other teams can no longer preempt these jobs.
+        """
         covered = {}
         for team, queue in self._queues.items():
-            if (account := self.ledger.accounts[team]).quota:
+            account = self.ledger.accounts[team]
+            if account.quota:
                 rest = [grant for grant in queue if grant.claim.job not in self._guaranteed and not grant.suspension]
                 jobs = select_guaranteed((grant.claim for grant in rest), account.quota, account.quota_used)
                 covered[team] = [grant for grant in rest if grant.claim.job in jobs]
@@ -130,12 +145,12 @@ class Rounds:
     def _serve_tier(self, queues: Queues, *, is_guaranteed: bool) -> None:
         priorities = sorted({grant.claim.priority for queue in queues.values() for grant in queue}, reverse=True)
         for priority in priorities:
-            level = _select(queues, priority, priority)
+            level = _select_priorities(queues, priority, priority)
             for request in self._list_first_requests(level, is_guaranteed=is_guaranteed):
                 self._serve(request, is_guaranteed=is_guaranteed)
             # The last round includes all priorities, since none of them has a right to opportunistic ranks.
             is_last = priority == priorities[-1]
-            active = _select(queues, priority, priorities[0]) if is_last else level
+            active = _select_priorities(queues, priority, priorities[0]) if is_last else level
             self._share_fairly(self._list_requests(active, is_last=is_last), is_guaranteed)
 
     def _list_first_requests(self, level: Queues, *, is_guaranteed: bool) -> Iterator[GrowthRequest]:
@@ -146,7 +161,8 @@ class Rounds:
         """
         yield from request_minimums(grant for queue in level.values() for grant in queue if not grant.claim.is_waiting)
         if self._policy == "elastic" and not is_guaranteed:
-            heads = [head for queue in level.values() if (head := _find_head(queue)) and head.claim.ticket is not None]
+            first_waiting = filter(None, map(_find_head, level.values()))
+            heads = [head for head in first_waiting if head.claim.ticket is not None]
             heads.sort(key=lambda grant: (grant.claim.ticket, grant.claim.created))
             yield from request_minimums(head for head in heads if head.account.share < self._fair_share - EPSILON)
 
@@ -158,11 +174,10 @@ class Rounds:
 
     def _share_fairly(self, teams: Sequence[Iterator[GrowthRequest]], is_guaranteed: bool) -> None:
         """Serve the teams' requests in ascending order of the weighted share that each one results in."""
-        heap = [
-            (_rate(request), index, request)
-            for index, requests in enumerate(teams)
-            if (request := next(requests, None))
-        ]
+        heap = []
+        for index, requests in enumerate(teams):
+            if (first := next(requests, None)) is not None:
+                heap.append((_share_after(first), index, first))
         heapify(heap)
         while heap:
             _, index, request = heap[0]
@@ -170,12 +185,12 @@ class Rounds:
             if (following := next(teams[index], None)) is None:
                 heappop(heap)
             else:
-                heapreplace(heap, (_rate(following), index, following))
+                heapreplace(heap, (_share_after(following), index, following))
 
     def _serve(self, request: GrowthRequest, *, is_guaranteed: bool) -> None:
         """Grant a request entirely, or record why it is refused."""
         grant = request.grant
-        claim = request.grant.claim
+        claim = grant.claim
         count = request.ranks - len(grant.nodes)
         is_minimum = len(grant.nodes) < claim.least
         if count <= 0 or grant.suspension is not None:
@@ -184,8 +199,11 @@ class Rounds:
             return
         if claim.is_waiting and is_minimum:
             self.considered.setdefault(claim.job, grant)
-        admit = self._admit_in_any_class if is_minimum and claim.job in self.ledger.alternatives else self._admit
-        if (hold := admit(request, count, is_guaranteed)) is not None:
+        if is_minimum and claim.job in self.ledger.alternatives:
+            hold = self._admit_in_any_class(request, count, is_guaranteed)
+        else:
+            hold = self._admit(request, count, is_guaranteed)
+        if hold is not None:
             self._record_refusal(grant, hold, is_minimum=is_minimum, is_guaranteed=is_guaranteed)
             return
         grant.hold = None
@@ -196,6 +214,7 @@ class Rounds:
             add_usage(self._unpreemptible, claim.needs, count)
 
     def _admit_in_any_class(self, request: GrowthRequest, count: int, is_guaranteed: bool) -> Hold | None:
+        """Try each node class that a waiting job may use, until one admits it. Return the last hold, or None."""
         grant = request.grant
         hold = None
         for claim in self.ledger.list_alternatives(grant):
@@ -207,29 +226,31 @@ class Rounds:
     def _admit(self, request: GrowthRequest, count: int, is_guaranteed: bool) -> Hold | None:
         """Grant the ranks, by preemption if necessary. Return what prevents that, or None."""
         grant = request.grant
-        claim = request.grant.claim
-        account = request.grant.account
+        claim = grant.claim
+        account = grant.account
         if not claim.is_preemptible and not self._may_run_unpreemptible(grant, count, is_guaranteed):
             return "reservation"
         is_over_limit = find_exceeded(account.limits, account.used, claim.needs, count) is not None
         if not is_over_limit and self.ledger.grow(grant, request.ranks, is_spare_only=request.is_spare_only):
             return None
         hold: Hold = "limit" if is_over_limit else "capacity"
-        if request.is_spare_only or request.ranks > claim.own:
+        if request.is_spare_only or request.ranks > claim.own:  # opportunistic ranks never preempt
             return hold
         is_queued = self._policy == "elastic" and claim.is_waiting and not grant.nodes
-        reclaims = is_queued and claim.ticket is not None
-        passes = is_queued and claim.is_short and not is_guaranteed
-        # A request cannot succeed where a smaller one with the same rights has failed.
-        rights = is_guaranteed, request.ranks <= self._approval.sizes.get(claim.job, 0), reclaims, passes
+        may_suspend = request.ranks <= self._approval.sizes.get(claim.job, 0)
+        reclaims_backfill = is_queued and claim.ticket is not None
+        passes_long_jobs = is_queued and claim.is_short and not is_guaranteed
+        rights = is_guaranteed, may_suspend, reclaims_backfill, passes_long_jobs
+        # A request cannot succeed where a smaller one of the same kind has failed, so the search is skipped.
         kind = claim.team, claim.priority, claim.needs, claim.yields, claim.awaits_workers, rights, is_over_limit
-        if count < self._refused.get(kind, count + 1):
+        if count < self._smallest_refused.get(kind, inf):
             if self._preempt(Preemptor(grant, count, *rights, self._fair_share), request.ranks):
                 return None
-            self._refused[kind] = count
+            self._smallest_refused[kind] = count
         return hold
 
     def _preempt(self, request: Preemptor, ranks: int) -> bool:
+        """Shrink or suspend other jobs so that the preemptor has `ranks` ranks. Return whether it got them."""
         victims = select_victims(request, self._victims, self.ledger.free)
         for victim in victims:
             grant = victim.grant
@@ -251,9 +272,11 @@ class Rounds:
     def _record_refusal(self, grant: Grant, hold: Hold, *, is_minimum: bool, is_guaranteed: bool) -> None:
         claim = grant.claim
         grant.hold = hold
-        if not (claim.is_waiting and is_minimum) or hold == "reservation":
+        is_start_refused = claim.is_waiting and is_minimum
+        if not is_start_refused or hold == "reservation":
             return
         self._blocked.append(grant)
+        # FIFO keeps the spare capacity idle for the refused job, so that later jobs cannot starve it.
         reserves = self._policy == "fifo" and not is_guaranteed and hold != "limit"
         if reserves and self.ledger.take_nodes(claim.needs, claim.least, is_spare_only=True):
             self.reserving.append(grant)
@@ -266,18 +289,26 @@ class Rounds:
         if self._policy == "fifo":
             return True
         head = next((other for other in self._blocked if self._may_delay(grant, other, is_guaranteed)), None)
-        return head is None or (claim.max_seconds is not None and claim.max_seconds <= self._estimate_wait(head))
+        if head is None:
+            return True
+        # The job may backfill only if its `max_runtime` ends it before the blocked job could start.
+        return claim.max_seconds is not None and claim.max_seconds <= self._estimate_wait(head)
 
     def _may_delay(self, grant: Grant, blocked: Grant, is_guaranteed: bool) -> bool:
         """Return whether a job would take what an earlier, refused job waits for."""
         dominant = self.ledger.dominant
-        if blocked is grant or blocked.nodes or dominant[blocked.claim.needs] != dominant[grant.claim.needs]:
+        if blocked is grant or blocked.nodes:
             return False
-        return blocked.account is grant.account or not (is_guaranteed or blocked.hold == "limit")
+        if dominant[blocked.claim.needs] != dominant[grant.claim.needs]:
+            return False
+        if blocked.account is grant.account:
+            return True
+        # Another team's job has no right to this team's quota, and more capacity does not lift its own team's limit.
+        return not is_guaranteed and blocked.hold != "limit"
 
     def _find_unpromised(self, grant: Grant) -> Units:
-        """Return how much is left of each resource that the other teams' quotas name."""
-        promised = Counter[str]()
+        """Return the cluster's totals minus the other teams' quotas, for the resources that those quotas name."""
+        promised: Counter[str] = Counter()
         for account in self.ledger.accounts.values():
             if account is not grant.account:
                 promised.update(account.quota)
@@ -301,7 +332,7 @@ def _find_head(queue: Iterable[Grant]) -> Grant | None:
 
 
 def _is_admissible(grant: Grant, ledger: Ledger) -> bool:
-    """Return whether a job has demand that could ever be met. Record the hold of one that has not."""
+    """Return whether a job has demand that could ever be met. Otherwise record what holds it."""
     claims = ledger.alternatives.get(grant.claim.job)
     claim = max(claims, key=lambda claim: ledger.fitting[claim.needs]) if claims else grant.claim
     grant.claim = claim
@@ -313,13 +344,13 @@ def _is_admissible(grant: Grant, ledger: Ledger) -> bool:
 
 
 def _group_by_team(grants: Iterable[Grant]) -> dict[str, list[Grant]]:
-    queues = defaultdict[str, list[Grant]](list)
+    queues: defaultdict[str, list[Grant]] = defaultdict(list)
     for grant in grants:
         queues[grant.claim.team].append(grant)
     return dict(queues)
 
 
-def _select(queues: Queues, lowest: int, highest: int) -> dict[str, list[Grant]]:
+def _select_priorities(queues: Queues, lowest: int, highest: int) -> dict[str, list[Grant]]:
     """Return the jobs in a range of priorities. Above the lowest one, jobs that were refused are left out."""
     return {
         team: [
@@ -331,10 +362,11 @@ def _select(queues: Queues, lowest: int, highest: int) -> dict[str, list[Grant]]
     }
 
 
-def _rate(request: GrowthRequest) -> float:
+def _share_after(request: GrowthRequest) -> float:
     """Return the team's weighted share after a request, or before it if the job already has these ranks.
 
-    A rank therefore moves only to a team that is then still no better off, and indivisible shares cause no flapping.
+    A rank therefore moves only if the receiving team's share then stays below the share that the losing team has
+    without that rank. This keeps a rank that cannot be divided evenly from moving back and forth.
     """
     grant = request.grant
     if request.ranks <= len(grant.claim.staying):

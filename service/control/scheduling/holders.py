@@ -51,6 +51,6 @@ def _describe_holder(item: Holder) -> Reason:
     if item.pinned is not None and item.ranks > item.initial:
         return Reason.of("gives_back", holds=holds, job=item.job, to="auto", ranks=in_ranks(item.ranks - item.initial))
     if item.ranks > item.least:
-        less = in_ranks(item.ranks - item.least)
-        return Reason.of("gives_back", holds=holds, job=item.job, to=str(item.least), ranks=less)
+        releasable = in_ranks(item.ranks - item.least)
+        return Reason.of("gives_back", holds=holds, job=item.job, to=str(item.least), ranks=releasable)
     return Reason.of("pause_frees", holds=holds, job=item.job)

@@ -36,7 +36,9 @@ def classify_length(job: Job, now: datetime) -> JobLength:
     if seconds < LONG_SECONDS:
         return JobLength(is_short=True)
     waited = (now - job.created).total_seconds() - job.runtime_at(now)
-    if (patience := seconds * MAX_DELAY_FRACTION - waited) < 1 or job.spec.most_ranks <= least:
+    patience = seconds * MAX_DELAY_FRACTION - waited
+    can_grow = job.spec.most_ranks > least
+    if patience < 1 or not can_grow:
         return JobLength()
     # The cap keeps a nearly endless job within the range of dates.
     return JobLength(yields_until=now + timedelta(seconds=min(patience, LONG_SECONDS)))

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
+from math import inf
 from typing import Literal
 
 from service.control.scheduling.admission import Units, add_usage
@@ -17,7 +18,16 @@ from service.control.scheduling.utility import UtilityCurve, scaling_of
 from workers.common.messages.reason import Reason
 
 Hold = Literal["capacity", "fragmentation", "limit", "cluster", "reservation", "release", "backoff"]
-"""What keeps a job waiting."""
+"""What keeps a job waiting.
+
+- capacity: other jobs use the capacity.
+- fragmentation: the free capacity suffices in total, but not on single nodes.
+- limit: the job would exceed its team's limit.
+- cluster: the job does not fit even the empty cluster.
+- reservation: the job cannot be suspended, and would take another team's quota or delay an earlier job.
+- release: the job has been granted capacity on which other ranks have not exited yet.
+- backoff: the job waits for a retry.
+"""
 
 
 @dataclass(slots=True)
@@ -28,7 +38,9 @@ class Account:
     limits: Units
     weight: float
     used: Counter[str] = field(default_factory=Counter)
+    """Resources of all granted ranks. They are counted only for a team with limits."""
     quota_used: Counter[str] = field(default_factory=Counter)
+    """Resources of the granted ranks that the quota covers."""
     borrowed: float = 0.0
     """Sum of the dominant shares of the ranks that the quota does not cover."""
 
@@ -47,6 +59,7 @@ class Grant:
     cost: float
     """The largest fraction of any of the cluster's resources that one rank needs (dominant share)."""
     nodes: list[str] = field(default_factory=list)
+    """The node of each granted rank, so its length is the granted rank count."""
     kept: list[int] = field(default_factory=list)
     """For each node, the index in `claim.staying` of the rank that is kept there, or -1 for a new rank."""
     guaranteed: int = 0
@@ -80,12 +93,13 @@ class Ledger:
         """The number of ranks that fit on the largest node."""
         shares = {needs: _find_dominant_share(needs, self.totals) for needs in shapes}
         self.dominant = {needs: name for needs, (_, name) in shares.items()}
+        """The resource of which a rank needs the largest fraction."""
         self._too_many: dict[Needs, int] = {}
-        """Rank counts that are known not to fit."""
+        """The smallest number of new ranks that is known not to fit the free capacity."""
         self.free = empty.copy()
         """Capacity that is not granted."""
         self.spare = empty.copy()
-        """Capacity that is neither granted nor used by a rank that would like to stay."""
+        """Capacity that is neither granted nor used by a current rank."""
         self.grants = {claim.job: Grant(claim, accounts[claim.team], shares[claim.needs][0]) for claim in claims}
         for grant in self.grants.values():
             if grant.claim.staying:
@@ -101,15 +115,18 @@ class Ledger:
         self._charge(grant, len(grant.nodes))
 
     def grow(self, grant: Grant, ranks: int, *, is_spare_only: bool = False) -> bool:
-        """Grant a total of `ranks` ranks, or nothing more. The job's current ranks are used first."""
+        """Grow a grant to `ranks` ranks, and return whether they fit. If they do not, the grant stays as it was.
+
+        The job's current ranks are granted again before any new rank is.
+        """
         claim = grant.claim
         before = len(grant.nodes)
-        at = max(grant.kept) + 1 if before else 0
-        is_all_new = at >= len(claim.staying) and not is_spare_only
-        if is_all_new and ranks - before >= self._too_many.get(claim.needs, ranks + 1):
-            return False
         missing = ranks - before
-        for index, node in enumerate(claim.staying[at:], at):
+        first_ungranted = max(grant.kept) + 1 if before else 0
+        is_all_new = first_ungranted >= len(claim.staying) and not is_spare_only
+        if is_all_new and missing >= self._too_many.get(claim.needs, inf):
+            return False
+        for index, node in enumerate(claim.staying[first_ungranted:], first_ungranted):
             if not missing:
                 break
             if self.free.take_if_free(claim.needs, node):
@@ -133,13 +150,13 @@ class Ledger:
     def list_alternatives(self, grant: Grant) -> list[Claim]:
         """Return a waiting job's claims in the classes that can hold it, starting with the most available class."""
 
-        def rate(claim: Claim) -> tuple[bool, int, int]:
+        def availability(claim: Claim) -> tuple[bool, int, int]:
             free = self.free.count(claim.needs)
             spare = self.spare.count(claim.needs)
             return free >= claim.least, min(spare, claim.most), min(free, claim.most)
 
         claims = [claim for claim in self.alternatives[grant.claim.job] if self.fitting[claim.needs] >= claim.least]
-        return sorted(claims, key=rate, reverse=True)
+        return sorted(claims, key=availability, reverse=True)
 
     def take_nodes(self, needs: Needs, count: int, *, is_spare_only: bool) -> list[str]:
         """Reserve capacity for up to `count` new ranks, if possible without displacing current ones."""
@@ -167,7 +184,7 @@ class Ledger:
     def _release(self, grant: Grant, ranks: int) -> None:
         if revoked := grant.nodes[ranks:]:
             self.free.release(grant.claim.needs, revoked)
-            if new := [node for node, at in zip(revoked, grant.kept[ranks:], strict=True) if at < 0]:
+            if new := [node for node, index in zip(revoked, grant.kept[ranks:], strict=True) if index < 0]:
                 self.spare.release(grant.claim.needs, new)
             del grant.nodes[ranks:], grant.kept[ranks:]
 
@@ -180,4 +197,5 @@ class Ledger:
 def _find_dominant_share(needs: Needs, totals: Units) -> tuple[float, str]:
     """Return a rank's dominant share and its resource. The share divides utilities, so it is never 0."""
     real = ((name, units) for name, units in needs if not name.startswith(VIRTUAL_PREFIX))
-    return max(((units / (totals[name] or units), name) for name, units in real), default=(1e-9, ""))
+    shares = ((units / (totals[name] or units), name) for name, units in real)
+    return max(shares, default=(1e-9, ""))

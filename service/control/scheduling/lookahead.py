@@ -34,15 +34,18 @@ def _review(problem: AllocationProblem) -> tuple[Rounds, list[Suspension]]:
     """Repeat the rounds without the futile requests. Return the last rounds and their futile suspensions."""
     sizes = dict.fromkeys((claim.job for claim in problem.claims), UNLIMITED)
     trials = CLAIMS_PER_REVIEW // max(1, len(sizes))
-    while (rounds := problem.run_rounds(problem.claims, Approval(sizes, sizes))).suspensions:
+    while True:
+        rounds = problem.run_rounds(problem.claims, Approval(sizes, victims=sizes.keys()))  # any job may be a victim
+        if not rounds.suspensions:
+            return rounds, []
         trial = problem.run_rounds(problem.order(_list_next_claims(rounds, problem.now)), Approval())
         futile = [item for item in rounds.suspensions if _is_futile(item, rounds, trial)]
-        trials = trials - 1
+        trials -= 1
         if not futile or trials <= 0:
             return rounds, futile
         # A borrower may be the reason why a request within a quota was futile, so borrowers are ruled out first.
-        sizes = sizes | _find_size_limits([item for item in futile if not item.is_guaranteed] or futile)
-    return rounds, []
+        borrowing = [item for item in futile if not item.is_guaranteed]
+        sizes = sizes | _find_size_limits(borrowing or futile)
 
 
 def _find_size_limits(futile: Iterable[Suspension]) -> dict[str, int]:
@@ -60,7 +63,7 @@ def _approve(suspensions: Iterable[Suspension], futile: Iterable[Suspension]) ->
 def _list_next_claims(rounds: Rounds, now: float) -> list[Claim]:
     """Return the claims after the victims have stopped. Refused jobs without a ticket are left out, for speed."""
     preemptors = {item.preemptor.job for item in rounds.suspensions}
-    claims = list[Claim]()
+    claims: list[Claim] = []
     for job, grant in rounds.ledger.grants.items():
         if grant.suspension is not None:
             claims.append(as_suspended(grant.claim, now))
@@ -74,8 +77,11 @@ def _list_next_claims(rounds: Rounds, now: float) -> list[Claim]:
 def _is_futile(suspension: Suspension, rounds: Rounds, trial: Rounds) -> bool:
     """Return whether the preemptor does not keep what it got, or its growth would suspend the victim again."""
     preemptor, ranks, victim, is_guaranteed = suspension
-    has_now, has_then = (len(each.ledger.grants[preemptor.job].nodes) >= ranks for each in (rounds, trial))
-    is_undone = bool(trial.ledger.grants[victim.job].nodes)
+    has_ranks_now = len(rounds.ledger.grants[preemptor.job].nodes) >= ranks
+    has_ranks_next = len(trial.ledger.grants[preemptor.job].nodes) >= ranks
+    victim_resumes = bool(trial.ledger.grants[victim.job].nodes)
     if is_guaranteed:  # a team reclaims its quota even if another of its jobs then uses it
-        return is_undone and not has_then
-    return not (has_now and has_then) or (is_undone and ranks > preemptor.least)
+        return victim_resumes and not has_ranks_next
+    if not (has_ranks_now and has_ranks_next):
+        return True
+    return victim_resumes and ranks > preemptor.least

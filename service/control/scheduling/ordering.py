@@ -1,8 +1,10 @@
 """Queue order and fair-share weights.
 
-Each team has one queue per priority. A job gets a ticket when it reaches the head of its queue or starts, and a new one
-when it is suspended. Jobs with a ticket go first, and a suspended job has the place of its submission time among them.
-The other jobs are ordered by their owner's past usage, and then by age.
+Each team has one queue per priority. The FIFO policy orders it by submission time. The elastic policy uses tickets. A
+ticket is the time at which a job reached the head of its queue or started, and a suspension renews it. The order is:
+
+1. Jobs with a ticket, by that time. A job that has been suspended is ordered by its submission time instead.
+2. The other jobs, by their owner's past usage, and then by submission time.
 """
 
 from collections import defaultdict
@@ -15,7 +17,7 @@ from service.control.state.teams import Amounts, SchedulerConfig, Team
 PastUsage = Mapping[tuple[str, str], Amounts]
 """Decayed mean of the reserved resources, by (team, owner)."""
 PastShares = Mapping[tuple[str, str], float]
-"""The same as a fraction of the cluster."""
+"""Past usage as a fraction of the cluster, by (team, owner)."""
 
 
 def get_team(config: SchedulerConfig, name: str) -> Team:
@@ -25,15 +27,16 @@ def get_team(config: SchedulerConfig, name: str) -> Team:
 
 def compute_past_shares(past: PastUsage, totals: Amounts) -> dict[tuple[str, str], float]:
     """Return each user's past usage as the largest fraction of any resource (dominant share)."""
-    return {
-        key: max((amount / totals[name] for name, amount in amounts.items() if totals.get(name)), default=0.0)
-        for key, amounts in past.items()
-    }
+    shares = {}
+    for user, amounts in past.items():
+        fractions = (amount / totals[name] for name, amount in amounts.items() if totals.get(name))
+        shares[user] = max(fractions, default=0.0)
+    return shares
 
 
 def compute_weights(teams: Iterable[str], config: SchedulerConfig, past: PastShares) -> dict[str, float]:
     """Return the effective weights. A team that has used the whole cluster for a long time has half its weight."""
-    used = defaultdict[str, float](float)
+    used: defaultdict[str, float] = defaultdict(float)
     for (team, _), share in past.items():
         used[team] += share
     return {team: get_team(config, team).weight / (1 + min(1.0, used[team])) for team in teams}
@@ -62,10 +65,13 @@ def select_new_heads(refused: Iterable[Claim]) -> set[str]:
 
 def has_passed(other: Claim, claim: Claim) -> bool:
     """Return whether `other` was started, or is about to be, while `claim` was at the head of its queue."""
-    if claim.ticket is None or other.ticket is None:
-        return claim.ticket is not None
-    is_ahead = other.team == claim.team and get_place(other) < get_place(claim)
-    return (other.ticket, other.created) > (claim.ticket, claim.created) and not is_ahead
+    if claim.ticket is None:  # `claim` has not reached the head
+        return False
+    if other.ticket is None:  # `other` has not started yet
+        return True
+    has_later_ticket = (other.ticket, other.created) > (claim.ticket, claim.created)
+    is_ahead_in_queue = other.team == claim.team and get_place(other) < get_place(claim)
+    return has_later_ticket and not is_ahead_in_queue
 
 
 def yields_to(claim: Claim, other: Claim) -> bool:
@@ -75,4 +81,6 @@ def yields_to(claim: Claim, other: Claim) -> bool:
 
 def get_place(claim: Claim) -> float:
     """Return the time by which a job with a ticket is ordered."""
-    return claim.created if claim.was_suspended or claim.ticket is None else claim.ticket
+    if claim.was_suspended or claim.ticket is None:
+        return claim.created
+    return claim.ticket

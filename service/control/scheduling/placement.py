@@ -17,6 +17,7 @@ Needs = tuple[tuple[str, int], ...]
 VIRTUAL_PREFIX = "\0"
 """Starts the names of the resources that stand for node constraints. No spec can contain this character."""
 MAX_UNITS = 1 << 61
+"""Upper bound of an amount, which keeps arithmetic on it within 64 bits."""
 UNLIMITED = 1 << 20
 """The number of ranks that fit on a node if they need no resources."""
 
@@ -52,6 +53,7 @@ class FreeCapacity:
         self.index = {node: index for index, node in enumerate(self.nodes)}
         self.columns = _Columns([node.total for node in nodes])
         self._first_fit: dict[Needs, int] = {}
+        """The node index at which the next first-fit search starts. Earlier nodes are full."""
         self._views: dict[str, NDArray[np.int64]] = {}
 
     def copy(self) -> "FreeCapacity":
@@ -78,7 +80,7 @@ class FreeCapacity:
         self._first_fit.clear()
 
     def take_if_free(self, needs: Needs, node: str) -> bool:
-        """Reserve one rank's resources on the node if it has them."""
+        """Reserve one rank's resources on the node if it has them. Return False if a schedulable node lacks them."""
         at = self.index.get(node)
         columns = self.columns
         if at is not None:
@@ -92,7 +94,7 @@ class FreeCapacity:
     def take_first_fits(self, needs: Needs, count: int) -> list[str]:
         """Reserve up to `count` ranks on the first nodes that have the capacity, in amortized constant time each."""
         at = self._first_fit.get(needs, 0)
-        taken = list[str]()
+        taken: list[str] = []
         while at < len(self.nodes):
             fitting = self.take_up_to(needs, at, count - len(taken))
             taken += [self.nodes[at]] * fitting
@@ -106,8 +108,10 @@ class FreeCapacity:
         """Reserve up to `count` ranks on the node with this index, and return their number."""
         columns = self.columns
         for name, units in needs:
-            if columns[name][at] < units * count and (count := columns[name][at] // units) <= 0:
-                return 0
+            if columns[name][at] < units * count:
+                count = columns[name][at] // units
+                if count <= 0:
+                    return 0
         for name, units in needs:
             columns[name][at] -= units * count
         return count
@@ -124,7 +128,9 @@ class FreeCapacity:
         for name, units in needs:
             fitting = self.view(name) // units
             counts = fitting if counts is None else np.minimum(counts, fitting, out=counts)
-        return np.full(len(self.nodes), UNLIMITED) if counts is None else np.maximum(counts, 0, out=counts)
+        if counts is None:
+            return np.full(len(self.nodes), UNLIMITED)
+        return np.maximum(counts, 0, out=counts)
 
     def count(self, needs: Needs) -> int:
         """Return how many ranks fit in total."""
@@ -142,24 +148,31 @@ class FreeCapacity:
 
 
 def pack_ranks(free: FreeCapacity, needs: Needs, count: int, there: Sequence[str]) -> list[str]:
-    """Choose nodes for up to `count` more ranks of a job whose ranks are `there`, using few nodes.
+    """Choose nodes for up to `count` more ranks of a job, using few nodes. `there` has the node of each current rank.
 
     The job's own nodes come first. Then the fullest node that takes all remaining ranks, or else the emptiest one.
     """
     counts = free.count_by_node(needs)
-    placed = list[str]()
-    own = [free.index[node] for node in reversed(dict.fromkeys(there)) if node in free.index]
-    while (missing := count - len(placed)) and len(counts):
-        if own:
-            at = own.pop()
-        else:  # as unsigned integers, the counts that are too small become the largest
-            at = int((counts - missing).view(np.uint64).argmin())
-            at = at if counts[at] >= missing else int(counts.argmax())
+    placed: list[str] = []
+    own_nodes = [free.index[node] for node in reversed(dict.fromkeys(there)) if node in free.index]
+    while len(placed) < count and len(counts):
+        missing = count - len(placed)
+        if own_nodes:
+            at = own_nodes.pop()
+        else:
+            at = _find_best_fit(counts, missing)
             if not counts[at]:
                 break
         placed += [free.nodes[at]] * min(missing, int(counts[at]))
         counts[at] = 0
     return placed
+
+
+def _find_best_fit(counts: NDArray[np.int64], ranks: int) -> int:
+    """Return the index of the smallest count that is at least `ranks`, or else of the largest count."""
+    # As an unsigned integer, a negative surplus exceeds all others, so one scan finds the smallest sufficient count.
+    at = int((counts - ranks).view(np.uint64).argmin())
+    return at if counts[at] >= ranks else int(counts.argmax())
 
 
 def spread_ranks(free: FreeCapacity, needs: Needs, count: int, there: Sequence[str], apart: int) -> list[str]:
@@ -169,16 +182,17 @@ def spread_ranks(free: FreeCapacity, needs: Needs, count: int, there: Sequence[s
     """
     counts = free.count_by_node(needs)
     cpus = free.view("CPU").copy()
-    placed = list[str]()
+    placed: list[str] = []
     ranks = Counter(node for node in there if node in free.index)
-    cpu = dict(needs).get("CPU", 0)
+    cpu_per_rank = dict(needs).get("CPU", 0)
     while len(placed) < count and counts.any():
         score = np.where(counts > 0, cpus, -MAX_UNITS)
-        for node in (node for node, number in ranks.items() if 0 < apart <= number):
-            score[free.index[node]] -= MAX_UNITS // 2
+        for node, number in ranks.items():
+            if 0 < apart <= number:
+                score[free.index[node]] -= MAX_UNITS // 2  # below the other nodes with capacity, above the full ones
         at = int(score.argmax())
         counts[at] -= 1
-        cpus[at] -= cpu
+        cpus[at] -= cpu_per_rank
         ranks[free.nodes[at]] += 1
         placed.append(free.nodes[at])
     return placed

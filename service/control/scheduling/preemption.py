@@ -11,7 +11,7 @@ A request can preempt a job for one of five reasons:
   A long job also yields to a suspended one that was submitted before it. It is not suspended for a job that awaits
   new workers.
 
-Nothing is preempted unless the request then fits, and no job that is not needed for that.
+Jobs are preempted only if the request then fits, and only those whose capacity it needs.
 """
 
 from collections import defaultdict
@@ -35,6 +35,9 @@ Cause = Literal[
 ]
 """The message code of a suspension."""
 EPSILON = 1e-9
+"""Tolerance for rounding errors in comparisons of shares."""
+RELEASE = 1
+RESTORE = -1
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,17 +58,18 @@ class Victims:
     """The jobs in groups, which lets a search rule out most of them at once."""
 
     def __init__(self, grants: Iterable[Grant], guaranteed: Container[str], suspendable: Container[str]) -> None:
-        members = defaultdict[tuple[str, int, bool], list[Grant]](list)
+        members: defaultdict[tuple[str, int, bool], list[Grant]] = defaultdict(list)
         for grant in grants:
             members[grant.claim.team, grant.claim.priority, grant.claim.job in guaranteed].append(grant)
-        self.by_team = defaultdict[str, list[VictimGroup]](list)
-        self.borrowing = list[VictimGroup]()
+        self.by_team: defaultdict[str, list[VictimGroup]] = defaultdict(list)
+        self.borrowing: list[VictimGroup] = []
         self._group_of: dict[str, VictimGroup] = {}
         for (team, priority, is_guaranteed), jobs in members.items():
             running = _order_victims(grant for grant in jobs if grant.nodes and grant.claim.job in suspendable)
             group = VictimGroup(priority, jobs[0].account, running, min(grant.cost for grant in jobs))
             self.by_team[team].append(group)
-            self.borrowing += [] if is_guaranteed else [group]
+            if not is_guaranteed:
+                self.borrowing.append(group)
             self._group_of.update((grant.claim.job, group) for grant in jobs)
 
     def add_grown(self, grant: Grant) -> None:
@@ -80,9 +84,13 @@ class Preemptor:
     grant: Grant
     count: int
     is_guaranteed: bool
+    """Whether the request is within its team's quota."""
     may_suspend: bool
+    """Whether the lookahead lets it suspend running jobs. Otherwise it can only revoke grants of this pass."""
     reclaims_backfill: bool
+    """Whether the job waits with a ticket, and so may preempt the jobs that passed it."""
     passes_long_jobs: bool
+    """Whether the job is short and waits to borrow, and so may preempt long jobs of its team."""
     fair_share: float
     """The weighted share that every team has if all want to borrow."""
 
@@ -99,17 +107,17 @@ class Preemption:
 
 def _order_victims(grants: Iterable[Grant]) -> list[Grant]:
     """Return the running jobs that can be suspended: the smallest first, and among those the last in the queue."""
-    able = (grant for grant in grants if grant.claim.is_preemptible and not grant.claim.is_protected)
-    return sorted(able, key=lambda grant: (grant.claim.least * grant.cost, -get_place(grant.claim)))
+    suspendable = (grant for grant in grants if grant.claim.is_suspendable)
+    return sorted(suspendable, key=lambda grant: (grant.claim.least * grant.cost, -get_place(grant.claim)))
 
 
 def select_victims(request: Preemptor, victims: Victims, free: FreeCapacity) -> list[Preemption]:
     """Return the preemptions that make the request fit, or an empty list if there are none."""
     trial = None
-    chosen = list[Preemption]()
+    chosen: list[Preemption] = []
     for candidate in _list_candidates(request, _select_groups(request, victims)):
         trial = trial or _Trial(request, free)
-        trial.apply(candidate, 1)
+        trial.apply(candidate, RELEASE)
         chosen.append(candidate)
         if trial.fits():
             return _drop_unneeded(trial, chosen)
@@ -122,10 +130,10 @@ def _drop_unneeded(trial: "_Trial", chosen: Sequence[Preemption]) -> list[Preemp
     suspended = {chosen[-1].grant.claim.job} if chosen[-1].begin == 0 else set()
     for candidate in reversed(chosen[:-1]):
         if candidate.grant.claim.job not in suspended:
-            trial.apply(candidate, -1)
+            trial.apply(candidate, RESTORE)
             if trial.fits():
                 continue
-            trial.apply(candidate, 1)
+            trial.apply(candidate, RELEASE)
         needed.append(candidate)
         if candidate.begin == 0:
             suspended.add(candidate.grant.claim.job)
@@ -133,52 +141,56 @@ def _drop_unneeded(trial: "_Trial", chosen: Sequence[Preemption]) -> list[Preemp
 
 
 def _list_candidates(request: Preemptor, eligible: Sequence[VictimGroup]) -> Iterator[Preemption]:
-    """Yield the grants of this pass that can be revoked, and then the running jobs that can be suspended."""
-    removed = defaultdict[str, float](float)
-    shrunk = set[str]()
+    """Yield the possible preemptions, from the least to the most disruptive.
+
+    First jobs shrink to their minimum size. Then the jobs that this pass admitted keep waiting. Last, running jobs are
+    suspended.
+    """
+    lost_by_team: defaultdict[str, float] = defaultdict(float)
+    shrunk: set[str] = set()
 
     def preempt(grant: Grant, begin: int, end: int) -> Iterator[Preemption]:
         lost = (end - begin) * grant.cost
-        if cause := _find_cause(request, grant, removed[grant.claim.team] + lost):
-            removed[grant.claim.team] += lost
+        if cause := _find_cause(request, grant, lost_by_team[grant.claim.team] + lost):
+            lost_by_team[grant.claim.team] += lost
             shrunk.add(grant.claim.job)
             yield Preemption(grant, begin, end, cause)
 
-    for grant in (grant for group in eligible for grant in reversed(group.grown.values())):
-        if len(grant.nodes) > grant.claim.least:
-            yield from preempt(grant, grant.claim.least, len(grant.nodes))
+    for group in eligible:
+        for grant in reversed(group.grown.values()):
+            if len(grant.nodes) > grant.claim.least:
+                yield from preempt(grant, grant.claim.least, len(grant.nodes))
     admitted = (grant for group in eligible for grant in reversed(group.grown.values()) if grant.claim.is_waiting)
     running = (grant for group in eligible if request.may_suspend for grant in group.running)
     for grant in chain(admitted, running):
         if grant.nodes:
-            yield from preempt(grant, 0, grant.claim.least if grant.claim.job in shrunk else len(grant.nodes))
+            remaining = grant.claim.least if grant.claim.job in shrunk else len(grant.nodes)
+            yield from preempt(grant, 0, remaining)
 
 
 def _select_groups(request: Preemptor, victims: Victims) -> list[VictimGroup]:
     """Return the groups that may hold victims: lowest priority first, and then the team that borrows most."""
     claim = request.grant.claim
     account = request.grant.account
-    highest = claim.priority - (not (request.reclaims_backfill or request.passes_long_jobs))
-    own = [group for group in victims.by_team[claim.team] if group.priority <= highest]
+    preempts_same_priority = request.reclaims_backfill or request.passes_long_jobs
+    highest_priority = claim.priority if preempts_same_priority else claim.priority - 1
+    own = [group for group in victims.by_team[claim.team] if group.priority <= highest_priority]
     is_over_limit = find_exceeded(account.limits, account.used, claim.needs, request.count) is not None
     if is_over_limit and not own:
         return []
-    keep = 0.0 if _is_below_fair_share(request) else _share_to_keep(request)
-    others = [
-        group
-        for group in victims.borrowing
-        if (group.running or group.grown)
-        and group.account is not account
-        and (
-            request.is_guaranteed
-            or group.priority < claim.priority
-            or (
-                group.priority == claim.priority
-                and group.account.borrowed - group.smallest >= keep * group.account.weight - EPSILON
-            )
-        )
-    ]
-    # Only the team's own jobs count towards its limit.
+    share_to_keep = 0.0 if _reclaims_from_other_teams(request) else _share_to_keep(request)
+    others = []
+    for group in victims.borrowing:
+        has_victims = group.running or group.grown
+        if not has_victims or group.account is account:
+            continue
+        if request.is_guaranteed or group.priority < claim.priority:
+            others.append(group)
+        elif group.priority == claim.priority:
+            borrowed_after = group.account.borrowed - group.smallest
+            if borrowed_after >= share_to_keep * group.account.weight - EPSILON:
+                others.append(group)
+    # A team at its limit preempts its own jobs first, since only they count towards that limit.
     return sorted(
         own + others,
         key=lambda group: (is_over_limit and group.account is not account, group.priority, -group.account.share),
@@ -190,7 +202,9 @@ def _find_cause(request: Preemptor, other: Grant, lost: float) -> Cause | None:
     claim = request.grant.claim
     theirs = other.claim
     is_same_team = theirs.team == claim.team
-    if other is request.grant or (other.guaranteed and not is_same_team):
+    if other is request.grant:
+        return None
+    if other.guaranteed and not is_same_team:  # a quota protects a job from other teams
         return None
     if request.is_guaranteed and not is_same_team:
         return "suspended_for_quota"
@@ -198,7 +212,7 @@ def _find_cause(request: Preemptor, other: Grant, lost: float) -> Cause | None:
         return "suspended_for_priority"
     if is_same_team:
         return _find_cause_within_team(request, other)
-    if _is_below_fair_share(request) and has_passed(theirs, claim):
+    if _reclaims_from_other_teams(request) and has_passed(theirs, claim):
         return "suspended_for_backfill"
     share = (other.account.borrowed - lost) / other.account.weight
     return "suspended_for_fair_share" if share > _share_to_keep(request) else None
@@ -208,25 +222,30 @@ def _find_cause_within_team(request: Preemptor, other: Grant) -> Cause | None:
     """Return why the request may preempt a job of its own team and priority."""
     claim = request.grant.claim
     theirs = other.claim
-    is_yielding = theirs.yields and not other.guaranteed and (theirs.is_waiting or not claim.awaits_workers)
+    is_long_borrower = theirs.yields and not other.guaranteed
+    # A running job is not suspended for a job that node autoscaling may serve.
+    is_spared = claim.awaits_workers and not theirs.is_waiting
+    is_yielding = is_long_borrower and not is_spared
     if request.passes_long_jobs and is_yielding and claim.least <= theirs.least:
         return "suspended_for_short_job"
     if not request.reclaims_backfill or yields_to(claim, theirs):
         return None
-    # A job that was assumed to be short, and proves to be long, returns the place that it took.
+    # A job that was assumed to be short, and proves to be long, yields to an older job that has been suspended.
     if is_yielding and claim.was_suspended and claim.created < get_place(theirs):
         return "suspended_as_long_job"
     return "suspended_for_backfill" if has_passed(theirs, claim) else None
 
 
-def _is_below_fair_share(request: Preemptor) -> bool:
+def _reclaims_from_other_teams(request: Preemptor) -> bool:
+    """Return whether the request may preempt other teams' backfill, because its team is below its fair share."""
     return request.reclaims_backfill and request.grant.account.share < request.fair_share - EPSILON
 
 
 def _share_to_keep(request: Preemptor) -> float:
     """Return the weighted share that a team must keep when it is preempted for fairness."""
     account = request.grant.account
-    return max(request.fair_share, (account.borrowed + request.count * request.grant.cost) / account.weight) - EPSILON
+    requester_share = (account.borrowed + request.count * request.grant.cost) / account.weight
+    return max(request.fair_share, requester_share) - EPSILON
 
 
 class _Trial:
@@ -240,7 +259,7 @@ class _Trial:
         self._used = request.grant.account.used.copy()
 
     def apply(self, preemption: Preemption, sign: int) -> None:
-        """Release the preempted ranks, or with a negative sign, put them back."""
+        """Release the preempted ranks or put them back, for a `sign` of `RELEASE` or `RESTORE`."""
         claim = preemption.grant.claim
         nodes = preemption.grant.nodes[preemption.begin : preemption.end]
         columns = self._free.columns

@@ -28,13 +28,14 @@ def request_fifo(grants: Sequence[Grant], *, is_last: bool) -> Iterator[GrowthRe
 
     `is_last` says that no jobs of lower priority follow, so that opportunistic ranks may be granted.
     """
-    for grant in grants:
+    for grant in grants:  # keeps the current ranks, up to the requested size
         yield from request_up_to(grant, min(grant.claim.own, len(grant.claim.staying)))
     for grant in grants:
         yield from request_minimums([grant])
         yield from request_up_to(grant, grant.claim.own, is_spare_only=True)
-    for grant in grants if is_last else ():
-        yield from request_up_to(grant, min(grant.claim.most, len(grant.claim.staying)))
+    if is_last:
+        for grant in grants:  # keeps the opportunistic ranks that no minimum size needed
+            yield from request_up_to(grant, min(grant.claim.most, len(grant.claim.staying)))
     for grant in grants:  # takes capacity from other teams and from lower priorities
         yield from request_up_to(grant, grant.claim.own)
     if is_last:
@@ -47,34 +48,38 @@ def request_up_to(grant: Grant, ranks: int, *, is_spare_only: bool = False) -> I
     if claim.is_script and claim.staying:
         yield GrowthRequest(grant, ranks, is_spare_only)
         return
-    for step in (claim.replica, 1) if claim.uses_partial_replica else (claim.replica,):
-        while (grant.nodes or claim.staying) and (wanted := _next_multiple(len(grant.nodes), step)) <= ranks:
+    increments = (claim.replica, 1) if claim.uses_partial_replica else (claim.replica,)
+    for increment in increments:
+        while grant.nodes or claim.staying:
+            wanted = _next_multiple(len(grant.nodes), increment)
+            if wanted > ranks:
+                break
             yield GrowthRequest(grant, wanted, is_spare_only)
-            if len(grant.nodes) < wanted:
+            if len(grant.nodes) < wanted:  # refused
                 break
 
 
 def request_opportunistic(grants: Iterable[Grant]) -> Iterator[GrowthRequest]:
     """Let jobs keep their opportunistic ranks, oldest job first, and offer more to their autoscalers in turn."""
-    able = [grant for grant in grants if grant.claim.own <= len(grant.nodes) < grant.claim.most]
-    for grant in able:
+    candidates = [grant for grant in grants if grant.claim.own <= len(grant.nodes) < grant.claim.most]
+    for grant in candidates:
         yield from request_up_to(grant, min(grant.claim.most, len(grant.claim.staying)))
-    while able := [grant for grant in able if len(grant.nodes) < grant.claim.most]:
-        growing = able
-        able = []
+    while growing := [grant for grant in candidates if len(grant.nodes) < grant.claim.most]:
+        candidates = []  # a job drops out at its first refusal
         for grant in growing:
             wanted = len(grant.nodes) + 1
             yield GrowthRequest(grant, wanted)
             if len(grant.nodes) == wanted:
-                able.append(grant)
+                candidates.append(grant)
 
 
 def request_survivors(grants: Iterable[Grant]) -> Iterator[GrowthRequest]:
     """Let jobs keep the survivors of an incomplete replica, which replacements may complete."""
     for grant in grants:
         have = len(grant.claim.staying)
-        replica = grant.claim.replica
-        if have % replica and have - have % replica == len(grant.nodes) and have <= grant.claim.most:
+        survivors = have % grant.claim.replica
+        keeps_full_replicas = len(grant.nodes) == have - survivors
+        if survivors and keeps_full_replicas and have <= grant.claim.most:
             yield GrowthRequest(grant, have)
 
 

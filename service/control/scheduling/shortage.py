@@ -74,9 +74,11 @@ class Shortages:
     def _describe_small_cluster(self, needs: Needs, bundle: int) -> Reason:
         """Advise fewer ranks only if that can help."""
         absent = [name for name, _ in needs if not self._ledger.totals[name]]
-        if self._idle.nodes and (names := [name.lower() for name in absent if not name.startswith(VIRTUAL_PREFIX)]):
+        names = [name.lower() for name in absent if not name.startswith(VIRTUAL_PREFIX)]
+        if self._idle.nodes and names:
             return Reason.of("resource_absent", names=", ".join(names))
-        if (fitting := self._ledger.fitting[needs]) or bundle > 1:
+        fitting = self._ledger.fitting[needs]
+        if fitting or bundle > 1:
             return Reason.of("whole_cluster", ranks=fitting * bundle)
         return Reason.of("rank_too_large")
 
@@ -86,8 +88,9 @@ class Shortages:
         names = list(real)
         scarcest = np.min([idle.view(name) for name in names or ["CPU"]], axis=0)
         order = np.argsort(-scarcest, kind="stable")
-        for name in (name for name, _ in needs if name not in real):
-            order = order[self._ledger.empty.view(name)[order] > 0]
+        for name, _ in needs:
+            if name not in real:  # a node without a virtual resource violates the job's constraint
+                order = order[self._ledger.empty.view(name)[order] > 0]
         listed: list[str] = [
             f"{self._names[idle.nodes[at]]} {format_units({name: max(0, idle.columns[name][at]) for name in names})}"
             for at in order[:MAX_NODES_LISTED]
@@ -98,8 +101,11 @@ class Shortages:
             listed.append(Reason.of("nodes_unsuitable", count=len(idle.nodes) - len(order)))
         nowhere = Reason.of("no_other_node" if self._closed else "no_node")
         messages = [f"{{{format_units(real)}}}", Reason.of("free", rooms=listed or [nowhere])]
-        messages += [Reason.of("held_by_910a", ranks=bundle)] if bundle > 1 else []
-        return [*messages, Reason.of("closed", nodes=self._closed)] if self._closed else messages
+        if bundle > 1:
+            messages.append(Reason.of("held_by_910a", ranks=bundle))
+        if self._closed:
+            messages.append(Reason.of("closed", nodes=self._closed))
+        return messages
 
 
 def format_units(units: Mapping[str, int]) -> str:

@@ -8,7 +8,7 @@ been measured, so that the job tries such placements.
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from math import log
+from math import ceil, log
 from statistics import median
 from typing import NamedTuple
 
@@ -47,7 +47,7 @@ class StepDivision:
     def count_micro_batches(self, ranks: int) -> int:
         """Return the micro-batch count of the busiest rank. Hot standbys compute none."""
         copies = count_active_ranks(ranks, self.replica, self.redundancy) // self.model_copy
-        return -(-self.micro_batch_count // max(1, copies))
+        return ceil(self.micro_batch_count / max(1, copies))
 
 
 def estimate_startup(lived: Sequence[GenerationSpeed], unmeasured: float = 0.0) -> float:
@@ -72,12 +72,12 @@ def predict_sizes(
     Without measurements, the times are in micro-batches instead of seconds.
     """
     sizes = []
-    work = 0
+    previous_count = 0
     for ranks in range(least, most + 1, batch.replica):
         count = batch.count_micro_batches(ranks)
-        if count != work or ranks == have:
+        if count != previous_count or ranks == have:
             sizes.append(_predict_size(batch, ranks, known) if known else Size(ranks, count, count))
-        work = count
+        previous_count = count
     return tuple(sizes)
 
 

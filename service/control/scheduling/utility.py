@@ -17,8 +17,8 @@ STAYING_BONUS = 0.07
 HOLDER_WORK_FACTOR = 0.8
 """Scales the remaining work of a job above its minimum size, so that a slightly shorter job does not pass it."""
 RESCALES_PER_DOUBLING = 4
+"""Number of recent rescales with which the bonus for not shrinking doubles."""
 MAX_DOUBLINGS = 16
-"""The bonus for not shrinking doubles with each such number of recent rescales."""
 GAIN_PER_RESCALE = 0.025
 """During a cooldown, growth must add this fraction of the job's best throughput for each recent rescale."""
 MANY_RESCALES = 12
@@ -50,22 +50,23 @@ def scaling_of(claim: Claim, per_node: int) -> UtilityCurve | None:
     """Return a job's utilities, if the elastic policy sizes it. `per_node` of its ranks fit on the largest node."""
     if claim.curve is None:
         return None
-    return compute_scaling(
-        claim.curve, len(claim.staying), len(set(claim.staying)) == 1, 0 if claim.apart else per_node
-    )
+    is_on_one_node = len(set(claim.staying)) == 1
+    # A job that spreads its ranks is never moved to one node.
+    return compute_scaling(claim.curve, len(claim.staying), is_on_one_node, 0 if claim.apart else per_node)
 
 
 @lru_cache(maxsize=8192)
 def compute_scaling(curve: Curve, have: int, is_on_one_node: bool, per_node: int) -> UtilityCurve:
     """Return the utilities of a job that has `have` ranks."""
-    seconds = dict[int, float]()
-    one_node = set[int]()
+    seconds: dict[int, float] = {}
+    one_node: set[int] = set()
     may_move = curve.is_settled and curve.rescales < RESCALE_BUDGET
     for size in curve.sizes:
         is_faster = may_move and size.on_one_node <= size.across_nodes * (1 - ONE_NODE_GAIN)
         if 1 < size.ranks <= per_node and is_faster:
             one_node.add(size.ranks)
-        is_local = size.ranks in one_node or (is_on_one_node and size.ranks <= have)
+        stays_on_one_node = is_on_one_node and size.ranks <= have
+        is_local = size.ranks in one_node or stays_on_one_node
         seconds[size.ranks] = size.on_one_node if is_local else size.across_nodes
     slowest = seconds[curve.sizes[0].ranks]
     useful = _drop_useless(seconds, have, curve.least_gain)
@@ -82,12 +83,16 @@ def _add_hysteresis(speedups: Mapping[int, float], curve: Curve, have: int, disc
     """Return the utilities of a running job. Larger sizes share the bonus, so that it does not block growth."""
     base = max(value for ranks, value in speedups.items() if ranks <= have)
     best = max(speedups.values())
-    bonus = base * STAYING_BONUS * (2 ** min(MAX_DOUBLINGS, curve.rescales / RESCALES_PER_DOUBLING) - 1)
+    doublings = min(MAX_DOUBLINGS, curve.rescales / RESCALES_PER_DOUBLING)
+    bonus = base * STAYING_BONUS * (2**doublings - 1)
+    # During a cooldown, the job grows only to sizes with at least this speedup.
     worthwhile = min(best, base + best * GAIN_PER_RESCALE * curve.rescales) if curve.rescales < RESCALE_BUDGET else inf
     values = {}
     for ranks, value in speedups.items():
-        if ranks <= have:
-            values[ranks] = value * (1 + STAYING_BONUS) + bonus if ranks == have else value
+        if ranks < have:
+            values[ranks] = value
+        elif ranks == have:
+            values[ranks] = value * (1 + STAYING_BONUS) + bonus
         elif curve.cooldown_size is None or ranks <= curve.cooldown_size or value >= worthwhile:
             values[ranks] = base + (value - base) * discount + bonus
     return values
@@ -97,7 +102,8 @@ def _drop_useless(seconds: Mapping[int, float], have: int, least_gain: float) ->
     """Return the sizes that are faster than all smaller ones. The current size needs only half the gain."""
     useful: list[int] = []
     for ranks, time in seconds.items():
-        if not useful or time < seconds[useful[-1]] * (1 - (least_gain / 2 if ranks == have else least_gain)):
+        required_gain = least_gain / 2 if ranks == have else least_gain
+        if not useful or time < seconds[useful[-1]] * (1 - required_gain):
             useful.append(ranks)
     return useful
 
