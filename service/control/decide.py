@@ -70,11 +70,11 @@ def decide(snapshot: Snapshot, offer: Offer, seen: Seen, now: datetime, secret: 
         draft.job = replace(draft.job, node_class=offer.node_class)
     match draft.job.phase:
         case Phase.WAITING:
-            _waiting(draft, offer, secret)
+            _reconcile_waiting(draft, offer, secret)
         case Phase.LAUNCHING:
-            _launching(draft, offer)
+            _reconcile_launching(draft, offer)
         case Phase.RUNNING | Phase.REGROUPING:
-            _running(draft, offer, secret)
+            _reconcile_running(draft, offer, secret)
         case Phase.DRAINING:
             finish_draining(draft)
         case Phase.SUCCEEDED | Phase.FAILED | Phase.CANCELLED:
@@ -86,7 +86,7 @@ def decide(snapshot: Snapshot, offer: Offer, seen: Seen, now: datetime, secret: 
     return Decision(draft.job, draft.generation, draft.hosts, events, draft.requeue_time, draft.next, closed)
 
 
-def _waiting(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
+def _reconcile_waiting(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
     job = draft.job
     if draft.seen.result is not None:
         draft.move(Phase.SUCCEEDED, Reason.of("ended_unwatched"), **result_of(draft.seen.result))
@@ -105,24 +105,26 @@ def _waiting(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
 
 def _start_or_queue(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
     job = draft.job
-    replica = draft.job.spec.layout.ranks
+    replica = job.spec.layout.ranks
     count = min(job.target, len(offer.nodes)) // replica * replica
     if count < job.least:
-        cut = degrade_job(job, len(offer.nodes))
-        if cut is None:
-            draft.job = replace(job, queued_at=draft.now) if offer.is_head and job.queued_at is None else job
+        degraded = degrade_job(job, len(offer.nodes))
+        if degraded is None:
+            if offer.is_head and job.queued_at is None:  # the job gets its ticket (see scheduling/ordering.py)
+                draft.job = replace(job, queued_at=draft.now)
             draft.explain("WAITING", Reason.of("needs", ranks=job.least, room=offer.text))
             return
-        draft.job = cut
-        count = cut.spec.layout.ranks
+        draft.job = degraded
+        count = degraded.spec.layout.ranks
         draft.emit("LAYOUT", Reason.of("cut_smaller", ranks=in_ranks(count), whole=replica))
-    _plan(draft, offer.nodes[:count], secret())
+    _launch_generation(draft, offer.nodes[:count], secret())
 
 
-def _plan(draft: Draft, nodes: tuple[str, ...], secret: str) -> None:
+def _launch_generation(draft: Draft, nodes: tuple[str, ...], secret: str) -> None:
     job = draft.job
     number = draft.next_number
-    if job.spec.script or (needs_grid(len(nodes)) and not job.spec.redundancy):
+    is_hierarchical = needs_grid(len(nodes)) and not job.spec.redundancy
+    if job.spec.script or is_hierarchical:
         nodes = tuple(sorted(nodes))  # HCCL and hierarchical all-reduce need consecutive ranks on each node
     if job.spec.goal == "plan":
         nodes = tuple(dict.fromkeys(nodes))  # profiling needs only one rank per node
@@ -143,7 +145,7 @@ def _plan(draft: Draft, nodes: tuple[str, ...], secret: str) -> None:
     draft.move(Phase.LAUNCHING, reason, generation=number, not_before=None)
 
 
-def _launching(draft: Draft, offer: Offer) -> None:
+def _reconcile_launching(draft: Draft, offer: Offer) -> None:
     if finish_or_cancel(draft):
         return
     # Check this first: while the controller was down, the ranks may have trained and some may have died since.
@@ -162,7 +164,8 @@ def _launching(draft: Draft, offer: Offer) -> None:
     have_all_reported = len(reports) == len(draft.live.hosts)
     latest = [get_last_report(draft.seen, number) for number in draft.live.hosts]
     reason = describe_startup(draft.job, draft.live.number, latest)
-    if kind_of(reason) in DETAILED or (have_all_reported and kind_of(draft.job.reason) in DETAILED):
+    is_detail_outdated = have_all_reported and kind_of(draft.job.reason) in DETAILED
+    if kind_of(reason) in DETAILED or is_detail_outdated:
         draft.job = replace(draft.job, reason=reason)
     deadline = get_startup_deadline(draft.job, draft.start_timeout(draft.live.planned_at), latest)
     if not draft.awaits(deadline) and not awaits_first_report(draft):
@@ -209,9 +212,9 @@ def _commit_addresses(draft: Draft, reports: list[RankReport]) -> None:
     numeric_class = draft.job.numeric_class or reports[0].numeric_class
     before = replace(draft.job, probe=probe, numeric_class=numeric_class)
     draft.job = adopt_numerics_version(before, reports[0])
-    was = find_numeric_mismatch(before, reports[0])
-    if was is not None and find_numeric_mismatch(draft.job, reports[0]) is None:
-        draft.emit("UPGRADED", Reason.of("by_new_rules", why=was))
+    mismatch_before = find_numeric_mismatch(before, reports[0])
+    if mismatch_before is not None and find_numeric_mismatch(draft.job, reports[0]) is None:
+        draft.emit("UPGRADED", Reason.of("by_new_rules", why=mismatch_before))
     if (refusal := _explain_mismatch(draft.job, reports)) is not None:
         fail(draft, Cause("STARTUP", refusal, -1))
         return
@@ -221,11 +224,13 @@ def _commit_addresses(draft: Draft, reports: list[RankReport]) -> None:
 
 def _refuse_old_hosts(draft: Draft) -> bool:
     """Fail the launch if a host's release is too old, which may also be why its rank failed. Return whether it is."""
-    reasons = (find_missing_support(draft.job, draft.seen, host) for host in draft.live.hosts)
-    if draft.live.addresses or (why := next(filter(None, reasons), None)) is None:
+    if draft.live.addresses:
         return False
-    fail(draft, Cause("STARTUP", why, -1))
-    return True
+    for host in draft.live.hosts:
+        if why := find_missing_support(draft.job, draft.seen, host):
+            fail(draft, Cause("STARTUP", why, -1))
+            return True
+    return False
 
 
 def _explain_mismatch(job: Job, reports: list[RankReport]) -> Reason | None:
@@ -251,8 +256,9 @@ def _go_live(draft: Draft, reports: list[RankReport]) -> None:
         return
     restored = reports[0].restored
     assert restored is not None, "a rank that trains has reported its restored step"
-    for note in reports[0].notes if draft.snapshot.before is None else ():  # report program notes once per job
-        draft.emit("NOTE", Reason.recognize(note))
+    if draft.snapshot.before is None:  # report program notes once per job
+        for note in reports[0].notes:
+            draft.emit("NOTE", Reason.recognize(note))
     for skipped in restored.skipped:
         draft.emit("CHECKPOINT_SKIPPED", Reason.recognize(skipped))
     from_step = restored.step
@@ -280,7 +286,7 @@ def _go_live(draft: Draft, reports: list[RankReport]) -> None:
     _update_progress(draft, reports)
 
 
-def _running(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
+def _reconcile_running(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
     promote_next_generation(draft)
     reports = [report for number in draft.live.hosts if (report := get_last_report(draft.seen, number)) is not None]
     _update_progress(draft, reports)
@@ -305,10 +311,10 @@ def _running(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
 
 def _update_progress(draft: Draft, reports: list[RankReport]) -> None:
     """Copy the ranks' progress to the job. The reported step never decreases."""
-    mine = [report for report in reports if report.generation == draft.live.number]
-    if not mine:
+    current = [report for report in reports if report.generation == draft.live.number]
+    if not current:
         return
-    newest = max(mine, key=lambda report: report.step)
+    newest = max(current, key=lambda report: report.step)
     job = draft.job
     if newest.step < job.step:
         return

@@ -84,18 +84,20 @@ def required_effects(snapshot: Snapshot, seen: Seen, term: int) -> tuple[Effect,
     generation = snapshot.generation
     # Commands come first: ranks stall until they receive their plan, and terminating a host can be slow.
     effects = [] if generation is None else _commands(snapshot, generation, seen, term)
-    settled = _previously_ready_hosts(snapshot)
+    previously_ready = _previously_ready_hosts(snapshot)
     for host in snapshot.hosts:
         observed = seen.host(host.number)
-        if host.state is HostState.WANTED and isinstance(observed, Unknown) and host.number not in settled:
+        is_unlaunched = isinstance(observed, Unknown) and host.number not in previously_ready
+        is_cleaned_up = isinstance(observed, Dead) and observed.is_cleaned_up
+        if host.state is HostState.WANTED and is_unlaunched:
             is_newcomer = job.phase is not Phase.LAUNCHING
-            peer = _peer(generation, seen) if is_newcomer and generation is not None else ""
+            peer = _find_peer_address(generation, seen) if is_newcomer and generation is not None else ""
             earlier = _hosts_to_clean_up(host, snapshot.hosts)
             layout = _layout_ahead(host) if host.is_ahead else None
             effects.append(
                 LaunchHost(job.id, host.number, host.node, earlier, is_newcomer, peer, host.mesh_position, layout)
             )
-        if host.state is HostState.DOOMED and not (isinstance(observed, Dead) and observed.is_cleaned_up):
+        if host.state is HostState.DOOMED and not is_cleaned_up:
             effects.append(EndHost(job.id, host.number, host.node))
     return tuple(effects)
 
@@ -105,10 +107,10 @@ def _layout_ahead(host: Host) -> Layout | None:
     return None if host.next_layout is None else host.next_layout.wire
 
 
-def _standbys(snapshot: Snapshot, generation: Generation, seen: Seen, term: int) -> list[Effect]:
+def _standby_commands(snapshot: Snapshot, generation: Generation, seen: Seen, term: int) -> list[Effect]:
     """Return the commands that start or stop standby ranks to match the host rows."""
     job = snapshot.job
-    commands = list[Effect]()
+    commands: list[Effect] = []
     for host in snapshot.hosts:
         report = get_host_report(seen, host.number)
         if report is None or Feature.STANDBY not in report.features or host.is_ahead:
@@ -142,10 +144,9 @@ def _commands(snapshot: Snapshot, generation: Generation, seen: Seen, term: int)
         case Phase.LAUNCHING if generation.addresses:
             return _send_plan(job.id, generation, seen, plan_of(snapshot, generation, term))
         case Phase.RUNNING | Phase.REGROUPING:
-            commands = _standbys(snapshot, generation, seen, term)
-            commands += [
-                SendCommand(job.id, *asked) for asked in plan_measurements(snapshot, generation, seen, term).items()
-            ]
+            commands = _standby_commands(snapshot, generation, seen, term)
+            for host, command in plan_measurements(snapshot, generation, seen, term).items():
+                commands.append(SendCommand(job.id, host, command))
             wanted = _wanted_save(snapshot, generation)
             if job.phase is Phase.RUNNING and wanted > _newest_save(generation, seen):
                 commands.append(SendCommand(job.id, generation.hosts[0], SaveCommand(generation.number, term, wanted)))
@@ -154,7 +155,7 @@ def _commands(snapshot: Snapshot, generation: Generation, seen: Seen, term: int)
             return []
 
 
-def _peer(generation: Generation, seen: Seen) -> str:
+def _find_peer_address(generation: Generation, seen: Seen) -> str:
     """Return the address of a live member, for a joining rank's connectivity check."""
     for number, address in zip(generation.hosts, generation.addresses, strict=False):
         if get_host_report(seen, number) is not None:
@@ -242,7 +243,7 @@ def plan_of(snapshot: Snapshot, generation: Generation, term: int) -> Plan:
     job = snapshot.job
     before = snapshot.generation
     given_in = Layout()
-    givers = tuple[Member, ...]()
+    givers: tuple[Member, ...] = ()
     if before is not None and generation == snapshot.next and needs_handover(job, snapshot.hosts, before, generation):
         given_in = job.layout_in(before).wire
         givers = _select_senders(snapshot, before, generation)
@@ -265,10 +266,11 @@ def plan_of(snapshot: Snapshot, generation: Generation, term: int) -> Plan:
 
 def _select_senders(snapshot: Snapshot, before: Generation, after: Generation) -> tuple[Member, ...]:
     """Return the remaining members of the previous generation that send the state, as full replicas."""
-    counted_on = (*after.hosts, *after.leaving)
-    there = {member.host: member for member in _members(snapshot, before) if member.host in counted_on}
+    available = (*after.hosts, *after.leaving)
+    remaining = {member.host: member for member in _members(snapshot, before) if member.host in available}
     mesh_positions = {host.number: host.mesh_position for host in snapshot.hosts}
-    return tuple(there[host] for host in group_replicas(there, mesh_positions, snapshot.job.layout_in(before).ranks))
+    senders = group_replicas(remaining, mesh_positions, snapshot.job.layout_in(before).ranks)
+    return tuple(remaining[host] for host in senders)
 
 
 def _members(snapshot: Snapshot, generation: Generation) -> tuple[Member, ...]:

@@ -55,9 +55,9 @@ def next_profile_action(
     capable = [report for report in members if Feature.PROFILING in report.features]
     if members and not capable:
         return EndProfile(Reason.of("profile_old", job=job.id))
-    left = [report for report in capable if report.rank.profiled < profile.id]
-    if capable and not left:
+    pending = [report for report in capable if report.rank.profiled < profile.id]
+    if capable and not pending:
         return EndProfile()
-    if len(left) < len(capable) or not capable:
+    if len(pending) < len(capable) or not capable:
         return None
-    return StartProfile(left[0].host, ProfileCommand(snapshot.last, term, profile.id, profile.steps))
+    return StartProfile(pending[0].host, ProfileCommand(snapshot.last, term, profile.id, profile.steps))

@@ -29,7 +29,7 @@ def reconcile_script(draft: Draft, offer: Offer, secret: Callable[[], str]) -> N
     if mark_evictions(draft):
         return
     _record_resume_step(draft)
-    causes = find_causes(draft.live, draft.live.hosts, draft.seen) or _deadlocked(draft)
+    causes = find_causes(draft.live, draft.live.hosts, draft.seen) or _find_deadlock(draft)
     if causes:
         draft.record_faults(causes)
         cause = select_most_severe(causes.values(), draft.snapshot.past)
@@ -40,7 +40,7 @@ def reconcile_script(draft: Draft, offer: Offer, secret: Callable[[], str]) -> N
         since = draft.start_timeout(draft.next.planned_at)
         if not draft.awaits(since + timedelta(seconds=draft.job.spec.limits.stop)):
             end_stopped_generation(draft, draft.next.why)
-    elif reasons := list(_reasons(draft, offer)):
+    elif reasons := list(_list_stop_reasons(draft, offer)):
         plan_generation(draft, draft.live.hosts, secret, Reason.all(reasons), is_closing=True)
     else:
         report_missing_capacity(draft, draft.job.target - len(draft.live.hosts), offer)
@@ -53,18 +53,19 @@ def _record_resume_step(draft: Draft) -> None:
         draft.generation = replace(draft.live, from_step=report.entered)
 
 
-def _deadlocked(draft: Draft) -> dict[int, Cause]:
+def _find_deadlock(draft: Draft) -> dict[int, Cause]:
     """Report a deadlock once all ranks have stalled for `limits.step` seconds."""
     members = draft.live.hosts
-    now = draft.now
-    stuck = {
-        number: here.report.stuck
-        for number in members
-        if isinstance(here := draft.seen.host(number), Reporting)
-        and here.report.stuck is not None
-        and not here.report.rank.trouble
-    }
-    since = None if len(stuck) < len(members) else draft.live.symptom_at or now
+    stuck = {}
+    for number in members:
+        observed = draft.seen.host(number)
+        if not isinstance(observed, Reporting):
+            continue
+        if observed.report.stuck is not None and not observed.report.rank.trouble:
+            stuck[number] = observed.report.stuck
+    since = None
+    if len(stuck) >= len(members):
+        since = draft.live.symptom_at or draft.now
     if since != draft.live.symptom_at:
         draft.generation = replace(draft.live, symptom_at=since)
     if since is None or draft.awaits(since + timedelta(seconds=draft.job.spec.limits.step)):
@@ -75,7 +76,7 @@ def _deadlocked(draft: Draft) -> dict[int, Cause]:
     }
 
 
-def _reasons(draft: Draft, offer: Offer) -> Iterator[Reason]:
+def _list_stop_reasons(draft: Draft, offer: Offer) -> Iterator[Reason]:
     """Yield why all ranks must save and stop."""
     job = draft.job
     live = draft.live

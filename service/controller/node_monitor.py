@@ -46,7 +46,7 @@ class NodeMonitor:
         self._healths: dict[str, Health] = {}
         self._recorded: dict[str, set[int]] = {}
         self._is_convicted: dict[tuple[str, str], bool | None] = {}
-        """For each job and suspected node, whether the job passed its next audit without the node, once it has."""
+        """By job and suspected node: whether the job's next passed audit ran without the node. None until it passes."""
 
     def refresh_cordons(self, capacity: Capacity, now: datetime) -> Capacity:
         """Return the nodes with their cordons applied. Raises StoreUnavailable if the database is unavailable."""
@@ -73,16 +73,17 @@ class NodeMonitor:
     def record_audits(self, snapshot: Snapshot) -> None:
         """Convict or clear the nodes that a job suspects, once it has passed an audit."""
         for (job, node), is_convicted in self._is_convicted.items():
-            if job == snapshot.job.id and is_convicted is None and (audited := find_audited_nodes(snapshot)):
+            if job != snapshot.job.id or is_convicted is not None:
+                continue
+            if audited := find_audited_nodes(snapshot):
                 self._is_convicted[job, node] = node not in audited
                 self.invalidate()
 
     def _find_convicted(self, outcomes: tuple[HostOutcome, ...]) -> dict[str, Reason]:
         self._is_convicted = {suspect: self._is_convicted.get(suspect) for suspect in find_suspects(outcomes)}
         convicted = (suspect for suspect, is_convicted in self._is_convicted.items() if is_convicted)
-        return {node: Reason.of("outvoted_node", job=job) for job, node in convicted} | find_miscomputing_nodes(
-            outcomes
-        )
+        outvoted = {node: Reason.of("outvoted_node", job=job) for job, node in convicted}
+        return outvoted | find_miscomputing_nodes(outcomes)
 
     def record_health_checks(self, job: str, seen: Seen) -> None:
         """Record, once per host, the node health check that it ran before starting its rank."""
@@ -112,16 +113,16 @@ class NodeMonitor:
         A device's own fault report leaves no such doubt, and jobs should wait instead of failing on it.
         """
         nodes = apply_cordons(capacity.nodes, self._store.list_active(), now)
-        there = {node.id: node for node in nodes if node.is_alive}
-        self._healths = {node: health for node, health in self._healths.items() if node in there}
+        alive = {node.id: node for node in nodes if node.is_alive}
+        self._healths = {node: health for node, health in self._healths.items() if node in alive}
         outcomes = self._store.list_host_outcomes(now)
         convicted = self._find_convicted(outcomes)
         unhealthy = find_failing_nodes(outcomes) | find_unhealthy_nodes(self._healths) | convicted
-        new = [there[node] for node in unhealthy if node in there and not there[node].closed]
-        if len(new) >= sum(node.is_schedulable for node in there.values()):
+        new = [alive[node] for node in unhealthy if node in alive and not alive[node].closed]
+        if len(new) >= sum(node.is_schedulable for node in alive.values()):
             new = []
-        faulty = find_faulty_devices(node for node in there.values() if not node.closed)
-        new = [node for node in new if node.id not in faulty] + [there[node] for node in faulty]
+        faulty = find_faulty_devices(node for node in alive.values() if not node.closed)
+        new = [node for node in new if node.id not in faulty] + [alive[node] for node in faulty]
         unhealthy |= faulty
         if new:
             ends = {node.id: None if node.id in convicted else now + QUARANTINE_DURATION for node in new}

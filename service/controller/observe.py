@@ -111,8 +111,10 @@ def _may_be_over(snapshot: Snapshot, members: list[HostSeen]) -> bool:
 def _waits_for_disk(observed: HostSeen) -> bool:
     if not isinstance(observed, Reporting) or not observed.is_reachable or observed.report.exit is not None:
         return False
+    if names_disk(observed.report.rank.trouble):
+        return True
     standby = observed.report.standby
-    return names_disk(observed.report.rank.trouble) or (standby is not None and names_disk(standby.rank.trouble))
+    return standby is not None and names_disk(standby.rank.trouble)
 
 
 def _has_finished(observed: HostSeen) -> bool:

@@ -32,7 +32,9 @@ class Profiles:
         """Advance the job's profiling request, if any."""
         job = snapshot.job.id
         profile = self._profiles.get(job)
-        match None if profile is None else next_profile_action(profile, snapshot, seen, self._term):
+        if profile is None:
+            return
+        match next_profile_action(profile, snapshot, seen, self._term):
             case StartProfile(host, command):
                 self._cluster.send_command(HostName(job, host), command)
             case EndProfile(said):

@@ -139,7 +139,7 @@ class Reconciler:
 
     def _turn(self, woken: frozenset[str]) -> None:
         now = self._now()
-        if self._last_turn is not None and now < self._last_turn:
+        if self._last_turn is not None and now < self._last_turn:  # the clock was set back
             self._queue.reset(self._cache.known)
             self._sweep_queue.reset(())
             self._cache.claims.clear()
@@ -169,8 +169,9 @@ class Reconciler:
         self._stores.capacity_history.record_nodes(capacity.nodes, now)
 
     def _advance_sweeps(self, now: datetime) -> None:
-        for sweep in self._stores.sweeps.list_active() if self._sweeping.begin_if_due(now) else ():
-            self._advance_sweep(sweep, now)
+        if self._sweeping.begin_if_due(now):
+            for sweep in self._stores.sweeps.list_active():
+                self._advance_sweep(sweep, now)
 
     def _advance_sweep(self, sweep: Json, now: datetime) -> None:
         if self._sweep_queue.is_in_backoff(sweep["id"], now):
@@ -190,7 +191,8 @@ class Reconciler:
 
     def _reconcile_all(self, due: Collection[str], capacity: Capacity, now: datetime) -> None:
         """Reconcile these jobs, oldest first, except those in error backoff."""
-        for job in [job for job in self._cache.known if job in due and job not in self._cache.stale]:
+        jobs = [job for job in self._cache.known if job in due and job not in self._cache.stale]
+        for job in jobs:
             if not self._queue.is_in_backoff(job, now):
                 self._reconcile_isolated(job, capacity, now)
 
@@ -202,7 +204,8 @@ class Reconciler:
     def _resync(self, visited: Collection[str], capacity: Capacity, now: datetime) -> None:
         """Resync idle jobs, longest waiting first, within a time budget that keeps the loop responsive."""
         until = self._now() + ROUND
-        for job in [job for job in self._queue.due_resyncs(now) if job not in visited]:
+        jobs = [job for job in self._queue.due_resyncs(now) if job not in visited]
+        for job in jobs:
             self._reconcile_all((job,), capacity, now)
             if self._now() > until:
                 return
@@ -232,7 +235,7 @@ class Reconciler:
                     cache.stale.add(job)
                     if known is None:
                         cache.unread[job] = claim_of_unreadable(job, *self._stores.jobs.held(job))
-        cache.known = {job: cache.known[job] for job in versions if job in cache.known}  # first come, first served
+        cache.known = {job: cache.known[job] for job in versions if job in cache.known}  # oldest job first
         return changed
 
     def _evict_job(self, job: str) -> None:
@@ -358,5 +361,5 @@ class Reconciler:
 def _is_progress_only(before: Snapshot, after: Snapshot) -> bool:
     """Return whether only the job's progress changed, which needs no further decision."""
     job = after.job
-    numbers = {name: getattr(job, name) for name in ("step", "epoch", "samples", "metrics", "replaying_from")}
-    return replace(before, job=replace(before.job, **numbers)) == after
+    progress = {name: getattr(job, name) for name in ("step", "epoch", "samples", "metrics", "replaying_from")}
+    return replace(before, job=replace(before.job, **progress)) == after

@@ -46,18 +46,18 @@ class Records:
         self._stores = stores
         self._cluster = cluster
         self._on_checkpoint = on_checkpoint
-        self._taking: dict[str, IntervalTimer] = {}
+        self._collection_timers: dict[str, IntervalTimer] = {}
         self._unstored: dict[str, list[Event]] = {}
         """By job: the events of acknowledged records, until the database has accepted them."""
 
     def forget(self, job: str) -> None:
         """Discard the cached state of a job that has ended."""
-        self._taking.pop(job, None)
+        self._collection_timers.pop(job, None)
         self._unstored.pop(job, None)
 
     def take_due(self, snapshot: Snapshot, seen: Seen, now: datetime) -> None:
         """Periodically collect the pending records of every host."""
-        if not self._taking.setdefault(snapshot.job.id, IntervalTimer(RECORDS_INTERVAL)).begin_if_due(now):
+        if not self._collection_timers.setdefault(snapshot.job.id, IntervalTimer(RECORDS_INTERVAL)).begin_if_due(now):
             return
         self._store_events(snapshot.job, now)
         observations = seen.hosts
@@ -98,11 +98,13 @@ class Records:
         """
         job = snapshot.job
         ended = snapshot.generation
-        trusted = int(ended.seconds["cause_step"]) if ended is not None and ended.outcome == CORRUPTION else None
-        if trusted is not None:
+        trusted = None
+        if ended is not None and ended.outcome == CORRUPTION:
+            trusted = int(ended.seconds["cause_step"])
             self._stores.bulk.rewind(job.id, trusted)
         clean_up = partial(_clean_up_and_read_lineage, self._stores.storage, snapshot, trusted)
-        for entry in select_valid_checkpoints(self._stores.tasks.poll(job.id, "cleanup", job.generation, clean_up)):
+        lineage = self._stores.tasks.poll(job.id, "cleanup", job.generation, clean_up)
+        for entry in select_valid_checkpoints(lineage):
             if isinstance(entry, Checkpoint):
                 published = Record("checkpoint", entry.generation, entry.step, "", float(entry.number))
                 store_embedded_records(self._stores, job, entry, now, published)

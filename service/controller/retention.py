@@ -41,7 +41,7 @@ class Retention:
     def __init__(self, stores: Stores, background: Executor) -> None:
         self._stores = stores
         self._background = background
-        self._readings: dict[str, Verification] = {}
+        self._verifications: dict[str, Verification] = {}
         self._deletions: dict[tuple[str, int], Future[None]] = {}
 
     def start_verification(self, snapshot: Snapshot) -> None:
@@ -49,23 +49,24 @@ class Retention:
         job = snapshot.job.id
         keep = snapshot.job.spec.checkpoint.keep
         stored = [number for number, _ in self._stores.bulk.checkpoints(job)]
-        if len(stored) > keep and job not in self._readings:
+        if len(stored) > keep and job not in self._verifications:
             found = self._background.submit(verify_latest, self._stores.storage, job, stored[-keep:])
-            self._readings[job] = Verification(snapshot, stored[-1], found)
+            self._verifications[job] = Verification(snapshot, stored[-1], found)
 
     def prune(self, now: datetime) -> None:
         """Delete old checkpoints of the jobs whose check has ended."""
-        for job, reading in [(job, reading) for job, reading in self._readings.items() if reading.found.done()]:
-            del self._readings[job]
+        finished = [job for job, verification in self._verifications.items() if verification.found.done()]
+        for job in finished:
+            verification = self._verifications.pop(job)
             try:
-                self._retire(reading.snapshot, *reading.found.result(), now)
+                self._retire(verification.snapshot, *verification.found.result(), now)
             except (LeaseLost, StoreUnavailable):
                 raise
             except Exception as error:  # it must not hold up other jobs; the job's next checkpoint tries again
                 log.warning("checkpoint cleanup failed", job=job, why=repr(error))
             # A checkpoint may have been published during the verification, or the job deleted.
-            if any(number > reading.newest for number, _ in self._stores.bulk.checkpoints(job)):
-                self.start_verification(reading.snapshot)
+            if any(number > verification.newest for number, _ in self._stores.bulk.checkpoints(job)):
+                self.start_verification(verification.snapshot)
         self._retry_deletions()
 
     def _start_deletion(self, job: str, number: int) -> None:
@@ -73,24 +74,25 @@ class Retention:
 
     def _retry_deletions(self) -> None:
         """Repeat the deletions that met an outage. Their rows are gone, so no later verification would."""
-        for job, number in [name for name, deletion in self._deletions.items() if deletion.done()]:
+        finished = [name for name, deletion in self._deletions.items() if deletion.done()]
+        for job, number in finished:
             error = self._deletions.pop((job, number)).exception()
             if isinstance(error, StorageUnavailable):
                 self._start_deletion(job, number)
             elif error is not None:
                 log.warning("checkpoint cleanup failed", job=job, why=repr(error))
 
-    def _retire(self, snapshot: Snapshot, whole: int | None, stored: list[Checkpoint], now: datetime) -> None:
+    def _retire(self, snapshot: Snapshot, verified: int | None, stored: list[Checkpoint], now: datetime) -> None:
         """Delete surplus checkpoints older than the verified one: first each row, then its files."""
         job = snapshot.job
         old = self._stores.bulk.checkpoints(job.id)[: -job.spec.checkpoint.keep]
-        if whole is None:
+        if verified is None:
             kept = Event("CHECKPOINT_KEPT", Reason.of("none_verifies"))
             self._stores.jobs.add_events(job.id, job.generation, [kept], now)
             return
         entries = {item.number: item for item in stored}
         started_from = snapshot.generation.from_step if snapshot.generation is not None else None
-        surplus = {number for number, _ in old if number < whole}
+        surplus = {number for number, _ in old if number < verified}
         surplus -= select_kept(stored, entries.keys() - surplus, job.spec.checkpoint.keep_every)
         for number, step in old:
             # A rank may still read the checkpoint from which the generation started.

@@ -48,8 +48,10 @@ class Scheduler:
         self._avoided: dict[str, tuple[str, ...]] = {}
         """The names of the nodes that each job avoids after a failed audit."""
         self._demand: tuple[object, ...] = ()
+        """The capacity, settings and user requests of the last pass. A change resets the damping history."""
         self._history = DampingHistory()
         self._is_outdated = False
+        """Whether a review has changed the approval since the last pass."""
         self._approval = Approval()
         self._review_timer = IntervalTimer(REVIEW_INTERVAL)
         self._allocation = Allocation({}, ())
@@ -88,10 +90,13 @@ class Scheduler:
 
         The offers of a pass are compatible, so an offer stays valid while other jobs follow theirs.
         """
-        if self._inputs is None or self._inputs[1:3] != (capacity, self.config):
+        if self._inputs is None:
+            return set()
+        last_claims, last_capacity, last_config, _ = self._inputs
+        if (last_capacity, last_config) != (capacity, self.config):
             return set()
         known = self._cache.known
-        scheduled = (claim for claim in self._inputs[0] if claim.job in jobs and claim.job in known)
+        scheduled = (claim for claim in last_claims if claim.job in jobs and claim.job in known)
         return {claim.job for claim in scheduled if claim == self._get_claim(known[claim.job], now)}
 
     def update_offers(self, capacity: Capacity, unserved: Container[str] | None, now: datetime) -> set[str]:
@@ -135,9 +140,9 @@ class Scheduler:
             self._approval = Approval()
             self._reviewed = None
         elif inputs != self._reviewed and self._review_timer.begin_if_due(now):
-            approval = approve_suspensions(
-                AllocationProblem(damp_cycles(self._history, inputs[0]), *inputs[1:], now.timestamp())
-            )
+            claims, capacity, config, past = inputs
+            damped = damp_cycles(self._history, claims)
+            approval = approve_suspensions(AllocationProblem(damped, capacity, config, past, now.timestamp()))
             self._is_outdated |= approval != self._approval
             self._approval = approval
             self._reviewed = inputs
@@ -145,20 +150,24 @@ class Scheduler:
     def _get_claim(self, item: Versioned, now: datetime) -> Claim:
         """Return a job's claim: the cached one if its rows are the same, and time has not changed it."""
         job = item.snapshot.job
-        claims = self._cache.claims
-        known = claims.get(job.id)
-        if known is None or known[0] is not item or (known[1].expires is not None and now >= known[1].expires):
-            claim = claim_of(item.snapshot, self.config, now)
-            if avoided := self._avoided.get(job.id):
-                excluded = (*claim.constraint.excluded, *avoided)
-                claim = replace(claim, constraint=claim.constraint._replace(excluded=excluded))
-            known = (item, claim)
-            claims[job.id] = known
-        return known[1]
+        if (cached := self._cache.claims.get(job.id)) is not None:
+            rows, claim = cached
+            has_expired = claim.expires is not None and now >= claim.expires
+            if rows is item and not has_expired:
+                return claim
+        claim = claim_of(item.snapshot, self.config, now)
+        if avoided := self._avoided.get(job.id):
+            excluded = (*claim.constraint.excluded, *avoided)
+            claim = replace(claim, constraint=claim.constraint._replace(excluded=excluded))
+        self._cache.claims[job.id] = item, claim
+        return claim
 
     def _mark_awaiting(self, claim: Claim, unserved: Container[str]) -> Claim:
         """Return the claim with `awaits_workers` set. A new job awaits workers until a plan has considered it."""
-        if claim.is_waiting and claim.awaits_workers != (awaits := claim.job not in unserved):
+        if not claim.is_waiting:
+            return claim
+        awaits = claim.job not in unserved
+        if claim.awaits_workers != awaits:
             claim = replace(claim, awaits_workers=awaits)
             self._cache.claims[claim.job] = self._cache.known[claim.job], claim
         return claim
@@ -171,9 +180,12 @@ class Scheduler:
         entries = [(claim.job, amend_hold(claim.job, hold)) for claim, hold in self._allocation.queue]
         queued = {job for job, _ in entries}
         entries += [(job, "backoff") for job in backoffs if job not in queued]
-        if entries != self._shown or (entries and self._estimate_timer.begin_if_due(now)):
-            self._stores.jobs.show_queue(self._build_rows(entries, backoffs, now))
-            self._shown = entries
+        if entries == self._shown:
+            needs_new_estimates = bool(entries) and self._estimate_timer.begin_if_due(now)
+            if not needs_new_estimates:
+                return
+        self._stores.jobs.show_queue(self._build_rows(entries, backoffs, now))
+        self._shown = entries
 
     def _find_backoffs(self, now: datetime) -> dict[str, datetime | None]:
         jobs = (item.snapshot.job for item in self._cache.known.values())

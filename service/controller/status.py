@@ -11,7 +11,7 @@ from service.store.jobs import JobStore, RankRow
 NODE_STATUS_INTERVAL = timedelta(seconds=2)
 """Interval for rewriting unchanged node rows. Their timestamp is the controller's heartbeat."""
 
-NOTHING = 0.0, 0.0, 0.0, 0
+NO_MEASUREMENTS = 0.0, 0.0, 0.0, 0
 """Measurements of a rank that has not reported."""
 
 
@@ -77,10 +77,12 @@ def _usage(seen: Seen) -> dict[str, tuple[float, int]]:
 
 def _list_scratch_disks(seen: Seen) -> dict[str, tuple[int, int]]:
     """Return the size and the free bytes of the scratch disk of each node on which a job's ranks run."""
-    reports = (report for report in seen.reports(seen.hosts) if report.exit is None)
-    return {
-        each.node: (usage.disk_size, usage.disk_free) for each in reports if (usage := each.usage) and usage.disk_size
-    }
+    disks = {}
+    for report in seen.reports(seen.hosts):
+        usage = report.usage
+        if report.exit is None and usage and usage.disk_size:
+            disks[report.node] = usage.disk_size, usage.disk_free
+    return disks
 
 
 def _rank_rows(snapshot: Snapshot, seen: Seen) -> list[RankRow]:
@@ -113,9 +115,9 @@ def _get_rank_status(observed: HostSeen) -> tuple[str, int, tuple[float, float, 
             state = rank.state if report.exit is None else "ended"
             return state, rank.pid, (_rounded(rank.shard_seconds), *shares, memory)
         case Dead():
-            return "dead", 0, NOTHING
+            return "dead", 0, NO_MEASUREMENTS
         case _:
-            return "starting", 0, NOTHING
+            return "starting", 0, NO_MEASUREMENTS
 
 
 def _rounded(value: float) -> float:

@@ -52,7 +52,8 @@ class StorageTasks:
         """
         tasks = self._tasks.setdefault(job, {})
         task = tasks.get(name)
-        if task is None or (task.version != version and task.future.done()):
+        is_outdated = task is not None and task.version != version and task.future.done()
+        if task is None or is_outdated:
             task = Task(version, self.executor.submit(run))
             tasks[name] = task
             if not task.future.done():

@@ -16,7 +16,7 @@ class ReconcileBackoff:
     """A reconciliation error, with the duration and end of its backoff."""
 
     why: str
-    rest: timedelta
+    delay: timedelta
     until: datetime
 
 
@@ -40,16 +40,16 @@ class WorkQueue:
 
     def add_at(self, job: str, moment: datetime | None, resync: datetime | None) -> None:
         """Set the job's timer (`moment`) and its next resync (`resync`). None clears either."""
-        for kept, when in ((self._timers, moment), (self._resyncs, resync)):
+        for times_by_job, when in ((self._timers, moment), (self._resyncs, resync)):
             if when is None:
-                kept.pop(job, None)
+                times_by_job.pop(job, None)
             else:
-                kept[job] = when
+                times_by_job[job] = when
 
     def back_off(self, job: str, why: str, now: datetime, most: timedelta = MAX_BACKOFF) -> bool:
         """Double the job's backoff after an error, up to `most`. Return whether the error is new."""
         before = self._backoffs.get(job)
-        delay = INITIAL_BACKOFF if before is None else min(most, before.rest * 2)
+        delay = INITIAL_BACKOFF if before is None else min(most, before.delay * 2)
         self._backoffs[job] = ReconcileBackoff(why, delay, now + delay)
         self.add_at(job, now + delay, None)
         return before is None or before.why != why
@@ -76,9 +76,9 @@ class WorkQueue:
         """Return the time until the next job is due, capped at `most`. Resyncs wait at least `min_resync_wait`."""
         if self._now:
             return timedelta(0)
-        moments = [when - now for when in self._timers.values()]
-        rounds = [max(min_resync_wait, when - now) for when in self._resyncs.values()]
-        return max(timedelta(0), min([most, *moments, *rounds]))
+        timers = [when - now for when in self._timers.values()]
+        resyncs = [max(min_resync_wait, when - now) for when in self._resyncs.values()]
+        return max(timedelta(0), min([most, *timers, *resyncs]))
 
     def reset(self, jobs: Collection[str]) -> None:
         """Enqueue all jobs after a backward clock jump, which invalidates the timers."""
@@ -89,5 +89,5 @@ class WorkQueue:
     def forget(self, job: str) -> None:
         """Remove a job that has ended."""
         self._now.discard(job)
-        for kept in (self._timers, self._resyncs, self._backoffs):
-            kept.pop(job, None)
+        for times_by_job in (self._timers, self._resyncs, self._backoffs):
+            times_by_job.pop(job, None)

@@ -73,8 +73,9 @@ class FaultOutcome:
 
 def is_over(strike: Strike, snapshot: Snapshot, term: int, now: datetime) -> bool:
     """Return whether the job has recovered from the fault, or the fault was skipped or has timed out."""
-    # The next audit may be far away.
-    if strike.said or (now >= strike.at + MAX_WAIT_FOR_OUTCOME and strike.fault != "corrupt"):
+    # A corruption has no timeout, since only the next audit detects it.
+    has_timed_out = strike.fault != "corrupt" and now >= strike.at + MAX_WAIT_FOR_OUTCOME
+    if strike.said or has_timed_out:
         return True
     if snapshot.job.phase is not Phase.RUNNING or snapshot.next is not None:
         return False
@@ -94,10 +95,13 @@ def plan_next_fault(drill: Drill, snapshot: Snapshot, term: int, now: datetime, 
     if snapshot.next is not None or snapshot.job.phase is not Phase.RUNNING:
         return None
     since = live.live_at or now
-    if drill.strikes and (last := drill.strikes[-1].noticed or drill.strikes[-1].at) <= now:  # or the clock went back
-        since = max(since, last)
-    is_whole = len(live.hosts) >= snapshot.job.target
-    if now < since + (FAULT_INTERVAL if is_whole else MAX_WAIT_FOR_RANKS):
+    if drill.strikes:
+        last_fault_at = drill.strikes[-1].noticed or drill.strikes[-1].at
+        if last_fault_at <= now:  # otherwise the clock was set back
+            since = max(since, last_fault_at)
+    has_all_ranks = len(live.hosts) >= snapshot.job.target
+    wait = FAULT_INTERVAL if has_all_ranks else MAX_WAIT_FOR_RANKS
+    if now < since + wait:
         return None
     victim = live.hosts[int(chance * len(live.hosts))]
     fault = drill.faults[number]
@@ -106,19 +110,20 @@ def plan_next_fault(drill: Drill, snapshot: Snapshot, term: int, now: datetime, 
     return Strike(number, fault, victim, live.number, term, now, why_not)
 
 
-def _find_skip_reason(fault: str, victim: int, members: Sequence[Host], each: int) -> str:
+def _find_skip_reason(fault: str, victim: int, members: Sequence[Host], replica_size: int) -> str:
     """Return why the fault would destroy the last copy of the state and must be skipped, or ""."""
     if fault in ("drain", "controller"):
         return ""
     if len(members) == 1:
         return Reason.of("only_rank")
     if fault == "corrupt":
-        return "" if len(members) >= 2 * each and len(members) % each == 0 else Reason.of("drill_no_witness")
+        has_several_full_replicas = len(members) >= 2 * replica_size and len(members) % replica_size == 0
+        return "" if has_several_full_replicas else Reason.of("drill_no_witness")
     if fault in NODE_FAULTS and len({host.node for host in members}) < 2:
         return Reason.of("one_node")
     nodes = {host.node for host in members if host.number == victim} if fault in NODE_FAULTS else set()
-    left = {host.number for host in members if host.number != victim and host.node not in nodes}
-    if not has_full_state(members, left, each):
+    survivors = {host.number for host in members if host.number != victim and host.node not in nodes}
+    if not has_full_state(members, survivors, replica_size):
         return Reason.of("last_holder")
     return ""
 
@@ -129,8 +134,15 @@ def has_passed(results: Iterable[FaultOutcome], phase: Phase, proofs: Collection
     if not injected or None in proofs:
         return None
     trains_again = all(outcome.back is not None for outcome in injected) or phase is Phase.SUCCEEDED
-    is_handled = all(each.found is not None if each.fault == "corrupt" else not each.redone for each in injected)
-    return phase is not Phase.FAILED and trains_again and all(proofs) and is_handled
+    has_recovered = phase is not Phase.FAILED and trains_again
+    return has_recovered and all(proofs) and all(map(_is_handled, injected))
+
+
+def _is_handled(outcome: FaultOutcome) -> bool:
+    """Return whether a corruption was detected, or any other fault cost no committed step."""
+    if outcome.fault == "corrupt":
+        return outcome.found is not None
+    return not outcome.redone
 
 
 def outcomes(drill: Drill, generations: Iterable[Generation]) -> tuple[FaultOutcome, ...]:

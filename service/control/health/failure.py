@@ -43,9 +43,11 @@ class Cause:
     @property
     def outvoted_hosts(self) -> list[int]:
         """The hosts that failed their first audit. A controller of 0.3.0 would quarantine `faulty_hosts` at once."""
+        if self.kind != CORRUPTION:
+            return []
         messages = (message for message in walk(self.text.parts) if message["kind"] == "corruption_suspected")
         names = (name for message in messages for name in str(message["values"].get("hosts")).split(", "))
-        return [int(name) for name in names if name.isdecimal()] if self.kind == CORRUPTION else []
+        return [int(name) for name in names if name.isdecimal()]
 
 
 def find_causes(
@@ -55,14 +57,13 @@ def find_causes(
 
     `holders`: the hosts whose ranks hold the state, by default all members.
     """
-    was_there = bool(generation.addresses)
+    was_ready = bool(generation.addresses)
     members = tuple(members)
     rank = generation.hosts.index
-    causes = {number: _of_host(rank(number), number, seen, was_there) for number in members}
+    causes = {number: _diagnose_host(rank(number), number, seen, was_ready) for number in members}
     failures = {number: cause for number, cause in causes.items() if cause is not None}
-    hung = find_hung_ranks(
-        generation, [number for number in members if number not in failures], seen, holders or members
-    )
+    alive = [number for number in members if number not in failures]
+    hung = find_hung_ranks(generation, alive, seen, holders or members)
     return failures | {
         number: Cause("HANG", describe_hang(rank(number), stuck), stuck.step, stuck.stack)
         for number, stuck in hung.items()
@@ -100,10 +101,10 @@ def symptoms(generation: Generation, seen: Seen) -> Reason | None:
     return Reason.all(texts) if texts else None
 
 
-def _of_host(rank: int, number: int, seen: Seen, was_there: bool) -> Cause | None:
+def _diagnose_host(rank: int, number: int, seen: Seen, was_ready: bool) -> Cause | None:
     match seen.host(number):
         case Reporting(report):
-            return _of_rank(rank, report.rank, report.exit)
+            return _diagnose_rank(rank, report.rank, report.exit)
         case Unknown() | Dead() if number in seen.displaced:
             # Ray still lists nodes that it lost. A node it does not list belongs to a cluster that was taken down.
             return Cause("PREEMPTED", Reason.of("cluster_down", rank=rank), -1)
@@ -112,7 +113,7 @@ def _of_host(rank: int, number: int, seen: Seen, was_there: bool) -> Cause | Non
         case Dead(why, node_lost, _):
             kind = "NODE_LOST" if node_lost else "RANK_CRASH"
             return Cause(kind, Reason.of("host_gone", rank=rank, why=Reason.recognize(why)), -1)
-        case Unknown() if was_there:
+        case Unknown() if was_ready:
             return Cause("NODE_LOST", Reason.of("host_unknown", rank=rank), -1)
         case Unknown() | Starting():
             return None
@@ -120,7 +121,7 @@ def _of_host(rank: int, number: int, seen: Seen, was_there: bool) -> Cause | Non
             assert_never(never)
 
 
-def _of_rank(rank: int, report: RankReport, end: Exit | None) -> Cause | None:
+def _diagnose_rank(rank: int, report: RankReport, end: Exit | None) -> Cause | None:
     failure = report.failure
     if failure is not None and failure.kind == "corruption":  # all ranks report it, so it names the faulty ones
         return Cause(CORRUPTION, Reason.recognize(failure.summary), failure.step, faulty_hosts=failure.faulty_hosts)
@@ -142,8 +143,8 @@ def _of_rank(rank: int, report: RankReport, end: Exit | None) -> Cause | None:
 
 def _classify_repeat(cause: Cause, past: tuple[PastFailure, ...]) -> Cause:
     """Reclassify a failure that repeats at the same step as a user error."""
-    again = [item for item in past if item.step == cause.step and cause.step >= 0]
-    is_same = any(identify(item.cause, rank=None) == identify(cause.text, rank=None) for item in again)
+    at_same_step = [item for item in past if item.step == cause.step and cause.step >= 0]
+    is_same = any(identify(item.cause, rank=None) == identify(cause.text, rank=None) for item in at_same_step)
     if cause.kind == "STEP":
         return Cause("USER", cause.text, cause.step, cause.traceback, is_final=is_same)
     if cause.kind in ("MUSTER", "STORAGE", "RENDEZVOUS"):
@@ -156,12 +157,13 @@ def _classify_repeat(cause: Cause, past: tuple[PastFailure, ...]) -> Cause:
 
 def _may_be_external(text: Reason) -> bool:
     """Return whether a crash or hang may have an external cause, even if it repeats at the same step."""
-    return any(
-        message["kind"] in EXTERNAL_HANGS
-        or (message["kind"] == "by_signal" and int(message["values"]["number"]) in EXTERNAL_SIGNALS)
-        or (message["kind"] == "hangs_in" and message["values"]["phase"] == "save")  # blocked on the storage
-        for message in walk(text.parts)
-    )
+    for message in walk(text.parts):
+        kind = message["kind"]
+        is_killed = kind == "by_signal" and int(message["values"]["number"]) in EXTERNAL_SIGNALS
+        is_blocked_on_storage = kind == "hangs_in" and message["values"]["phase"] == "save"
+        if kind in EXTERNAL_HANGS or is_killed or is_blocked_on_storage:
+            return True
+    return False
 
 
 def within_budget(spec: JobSpec, kind: str, past: Iterable[PastFailure]) -> bool:
@@ -180,8 +182,12 @@ def _has_stalled(snapshot: Snapshot, kind: str) -> bool:
 
 def is_last(snapshot: Snapshot, cause: Cause) -> bool:
     """Return whether this failure ends the job. Injected faults do not count against the retry budget."""
-    is_spent = _has_stalled(snapshot, cause.kind) or not within_budget(snapshot.job.spec, cause.kind, snapshot.past)
-    return cause.is_final or (is_spent and not snapshot.is_struck)
+    is_budget_spent = _has_stalled(snapshot, cause.kind) or not within_budget(
+        snapshot.job.spec, cause.kind, snapshot.past
+    )
+    if cause.is_final:
+        return True
+    return is_budget_spent and not snapshot.is_struck
 
 
 def delay(spec: JobSpec, kind: str, past: Iterable[PastFailure], more: int = 0) -> timedelta:

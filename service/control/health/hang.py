@@ -25,42 +25,43 @@ def find_hung_ranks(
     - State holders are never all declared hung together, and a sole holder only on conclusive evidence.
     """
     members = tuple(members)
-    blamed = _find_suspects(generation, members, seen)
+    suspects = _find_suspects(generation, members, seen)
     holding = [number for number in members if number in holders]
-    if not set(holding) <= blamed.keys():
-        return blamed
-    is_alone = len(holding) == 1
-    return {
-        number: stuck for number, stuck in blamed.items() if number not in holding or (is_alone and stuck.is_certain)
-    }
+    if not set(holding) <= suspects.keys():
+        return suspects
+    if len(holding) == 1 and suspects[holding[0]].is_certain:
+        return suspects
+    return {number: stuck for number, stuck in suspects.items() if number not in holding}
 
 
 def _find_suspects(generation: Generation, members: Sequence[int], seen: Seen) -> dict[int, Stuck]:
-    stalled, waits, silent = _evidence(generation, members, seen)
+    stalled, waits, silent = _classify_members(generation, members, seen)
     # Blame an unresponsive host only if all other members wait. Otherwise they may be waiting for a busy rank.
     if waits and len(waits) + len(silent) == len(members):
         return {number: Stuck("silent", waits[0].phase, waits[0].step, waits[0].seconds) for number in silent}
     are_few = 2 * len(stalled) <= len(members)
     has_witness = bool(waits) or len(members) == 1  # a single rank has no peer that could wait for it
-    return {
-        number: stuck
-        for number, stuck in stalled.items()
-        if stuck.how == "stopped" or (has_witness and (are_few or stuck.is_certain))
-    }
+    suspects = {}
+    for number, stuck in stalled.items():
+        is_culprit = are_few or stuck.is_certain
+        blocks_others = has_witness and is_culprit
+        if stuck.how == "stopped" or blocks_others:
+            suspects[number] = stuck
+    return suspects
 
 
 def describe_stall(generation: Generation, seen: Seen) -> Reason:
     """Describe a stall of most members that no single rank explains; empty while training makes progress."""
-    stalled, _, _ = _evidence(generation, generation.hosts, seen)
+    stalled, _, _ = _classify_members(generation, generation.hosts, seen)
     if 2 * len(stalled) <= len(generation.hosts):
         return NOTHING
-    first = next(iter(stalled.values()))
+    number, first = next(iter(stalled.items()))
     if first.how == "stopped":
-        return Reason.of("standstill_stopped", why=describe_hang(generation.hosts.index(next(iter(stalled))), first))
+        return Reason.of("standstill_stopped", why=describe_hang(generation.hosts.index(number), first))
     return Reason.of("standstill", phase=first.phase, step=first.step)
 
 
-def _evidence(
+def _classify_members(
     generation: Generation, members: Iterable[int], seen: Seen
 ) -> tuple[dict[int, Stuck], list[Stuck], list[int]]:
     """Return the stalled members, the evidence of members that wait for peers, and the unresponsive hosts."""
@@ -75,9 +76,12 @@ def _evidence(
             continue
         stuck = observed.report.stuck
         if observed.is_silent:  # stale report: a rank that was waiting for its peers is not the one they wait for
-            silent += [number] if stuck is None or stuck.how != "waiting" else []
-        elif stuck is None or (stuck.how != "stopped" and observed.report.rank.generation != generation.number):
-            continue  # making progress, or the evidence is from the previous generation
+            if stuck is None or stuck.how != "waiting":
+                silent.append(number)
+        elif stuck is None:
+            continue  # the rank makes progress
+        elif stuck.how != "stopped" and observed.report.rank.generation != generation.number:
+            continue  # the evidence is from the previous generation
         elif stuck.how == "waiting":
             waits.append(stuck)
         else:

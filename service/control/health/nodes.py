@@ -71,9 +71,9 @@ def apply_cordons(nodes: Iterable[Node], cordons: Iterable[Cordon], now: datetim
     """Apply cordons to the nodes. A cordon also applies to a node that restarted under the same name."""
     nodes = tuple(nodes)
     cordons = tuple(cordons)
-    there = {node.id for node in nodes if node.is_alive}
+    alive = {node.id for node in nodes if node.is_alive}
     return tuple(
-        _cordon_node(node, [item for item in cordons if _applies_to(item, node, there)], now) for node in nodes
+        _cordon_node(node, [item for item in cordons if _applies_to(item, node, alive)], now) for node in nodes
     )
 
 
@@ -83,8 +83,10 @@ def close_mismatched(nodes: Iterable[Node], *, is_isolated: bool) -> tuple[Node,
     return tuple(node if (ISOLATION_KEY in node.labels) == is_isolated else replace(node, closed=why) for node in nodes)
 
 
-def _applies_to(item: Cordon, node: Node, there: set[str]) -> bool:
-    return item.node == node.id or (item.name == node.name and item.node not in there and item.kind != RELEASE)
+def _applies_to(item: Cordon, node: Node, alive: set[str]) -> bool:
+    is_restarted_node = item.name == node.name and item.node not in alive
+    inherits_cordon = is_restarted_node and item.kind != RELEASE
+    return item.node == node.id or inherits_cordon
 
 
 def _cordon_node(node: Node, cordons: Iterable[Cordon], now: datetime) -> Node:
@@ -115,11 +117,13 @@ def find_obsolete_cordons(
     nodes = tuple(nodes)
     alive = {node.id for node in nodes if node.is_alive}
     terminated = {node.id for node in nodes if not node.is_alive and provider.get_group_name(node)}
-    return [
-        item
-        for item in cordons
-        if item.node in terminated or (item.kind == RELEASE and (item.node not in alive or (item.by or now) <= now))
-    ]
+
+    def is_ended_release(item: Cordon) -> bool:
+        if item.kind != RELEASE:
+            return False
+        return item.node not in alive or (item.by or now) <= now
+
+    return [item for item in cordons if item.node in terminated or is_ended_release(item)]
 
 
 def _with_cause(what: str, why: str) -> Reason:
@@ -129,13 +133,15 @@ def _with_cause(what: str, why: str) -> Reason:
 def find_unhealthy_nodes(healths: Mapping[str, Health]) -> dict[str, Reason]:
     """Return the nodes that compute wrong results or are far slower than the others, with their measurements."""
     unhealthy = {node: Reason.recognize(health.wrong) for node, health in healths.items() if health.wrong}
-    for part, (times, least) in SLOW_THRESHOLDS.items():
+    for part, (factor, min_seconds) in SLOW_THRESHOLDS.items():
         for node, health in healths.items():
             others = [getattr(other, part) for name, other in healths.items() if name != node and not other.wrong]
-            mine = getattr(health, part)
-            if node not in unhealthy and others and mine > max(least, times * median(others)):
-                usual = f"{median(others):.3g}"
-                unhealthy[node] = Reason.of("slow_node", part=part, mine=f"{mine:.3g}", usual=usual)
+            if node in unhealthy or not others:
+                continue
+            seconds = getattr(health, part)
+            usual = median(others)
+            if seconds > max(min_seconds, factor * usual):
+                unhealthy[node] = Reason.of("slow_node", part=part, mine=f"{seconds:.3g}", usual=f"{usual:.3g}")
     return unhealthy
 
 
@@ -164,7 +170,9 @@ def find_audited_nodes(snapshot: Snapshot) -> set[str]:
     has_trained = job.replaying_from is None and job.step > generation.from_step
     has_peers = len(generation.whole) > job.layout_in(generation).wire.network
     nodes = [host.node for host in snapshot.hosts if host.number in generation.hosts]
-    return set(nodes) if is_healthy and has_trained and has_peers and len(nodes) == len(generation.hosts) else set()
+    has_passed_audit = is_healthy and has_trained and has_peers
+    are_all_nodes_known = len(nodes) == len(generation.hosts)
+    return set(nodes) if has_passed_audit and are_all_nodes_known else set()
 
 
 def find_failing_nodes(outcomes: Iterable[HostOutcome]) -> dict[str, Reason]:
@@ -179,7 +187,7 @@ def find_failing_nodes(outcomes: Iterable[HostOutcome]) -> dict[str, Reason]:
         if not lost_elsewhere and any(other == job for other, _ in lived):
             jobs.setdefault(node, set()).add(job)
     return away | {
-        node: Reason.of("deadly_node", count=len(its), jobs=", ".join(sorted(its)[:5]))
-        for node, its in jobs.items()
-        if len(its) >= MIN_JOBS_AFFECTED
+        node: Reason.of("deadly_node", count=len(affected), jobs=", ".join(sorted(affected)[:5]))
+        for node, affected in jobs.items()
+        if len(affected) >= MIN_JOBS_AFFECTED
     }

@@ -57,7 +57,8 @@ class Draft:
         """Change the job's phase and emit an event. Raises InvalidTransition if MOVES does not allow the transition."""
         if phase not in MOVES[self.job.phase]:
             raise InvalidTransition(f"job {self.job.id} cannot go from {self.job.phase} to {phase} ({reason})")
-        changes |= {"is_suspended": False} if phase.is_terminal else {}
+        if phase.is_terminal:
+            changes["is_suspended"] = False
         self.job = replace(self.job, phase=phase, reason=reason, **changes)
         self.emit(phase.value, reason)
 
@@ -67,8 +68,10 @@ class Draft:
         A change in free capacity alone emits no event, because a job may be queued for days.
         """
         is_new = not is_repeat(reason, self.job.reason)
-        if is_new and FREE_CAPACITY_CODE in (kinds := kinds_in(reason)):
-            is_new = kinds != kinds_in(self.job.reason)
+        if is_new:
+            kinds = kinds_in(reason)
+            if FREE_CAPACITY_CODE in kinds:
+                is_new = kinds != kinds_in(self.job.reason)
         self.job = replace(self.job, reason=reason)  # even if equal: earlier releases stored no message arguments
         if is_new:
             self.emit(kind, reason)
@@ -89,7 +92,9 @@ class Draft:
 
     def awaits_backoff(self) -> bool:
         """Return whether the job is in backoff, and requeue it for the end if so."""
-        return self.job.not_before is not None and self.job.is_in_backoff(self.now) and self.awaits(self.job.not_before)
+        if self.job.not_before is None or not self.job.is_in_backoff(self.now):
+            return False
+        return self.awaits(self.job.not_before)
 
     @property
     def next_number(self) -> int:

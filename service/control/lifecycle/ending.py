@@ -19,16 +19,16 @@ from service.control.health.failure import (
 from service.control.health.nodes import UNREACHABLE
 from service.control.lifecycle.draft import Draft
 from service.control.state.job import GenerationState, Host, HostState, Job, Phase
-from service.control.state.observation import Dead, Reporting
+from service.control.state.observation import Dead, HostSeen, Reporting
 from workers.common.messages.reason import Reason, in_ranks
 from workers.common.wire.reports import StepCounts
 
 MAX_WAIT_FOR_CAUSE = timedelta(seconds=1)
 MAX_EVIDENCE_CHARACTERS = 8000
 """Maximum length of a lost rank's stack trace and last output in an event."""
+# Outcomes of a generation stopped by the user or the scheduler. They count neither as failures nor as stalls.
 PAUSED = "PAUSED"
 SUSPENDED = "SUSPENDED"
-"""Outcomes of a generation stopped by the user or the scheduler. They count neither as failures nor as stalls."""
 
 
 def finish_or_cancel(draft: Draft) -> bool:
@@ -69,21 +69,21 @@ def _finish(draft: Draft, result: Mapping[str, Any]) -> None:
 
     Ranks that have not reported completion get a grace period to flush their last records to their hosts.
     """
-    late = [
-        number
-        for number in draft.live.hosts
-        if isinstance(here := draft.seen.host(number), Reporting)
-        and here.is_reachable
-        and here.report.exit is None
-        and here.report.rank.result is None
-    ]
-    due = _grace_deadline(draft)
-    if late and draft.awaits(due):
+    has_unfinished_rank = any(_may_report_result(draft.seen.host(number)) for number in draft.live.hosts)
+    deadline = _grace_deadline(draft)
+    if has_unfinished_rank and draft.awaits(deadline):
         return
     if (first := draft.seen.report(draft.live.hosts[0])) is not None:
-        clock = {name: value for name, value in first.rank.seconds.items() if name.startswith(("step_", "checkpoint_"))}
-        draft.generation = replace(draft.live, seconds=draft.live.seconds | clock)
+        times = {name: value for name, value in first.rank.seconds.items() if name.startswith(("step_", "checkpoint_"))}
+        draft.generation = replace(draft.live, seconds=draft.live.seconds | times)
     drain(draft, Phase.SUCCEEDED, "FINISHED", _describe_success(result), **result_of(result))
+
+
+def _may_report_result(observed: HostSeen) -> bool:
+    """Return whether a reachable host's rank still runs, and has not reported its result yet."""
+    if not isinstance(observed, Reporting) or not observed.is_reachable:
+        return False
+    return observed.report.exit is None and observed.report.rank.result is None
 
 
 def _describe_success(result: Mapping[str, Any]) -> Reason:

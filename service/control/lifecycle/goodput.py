@@ -51,20 +51,22 @@ def summarize_goodput(generations: Iterable[Generation], until: datetime) -> Goo
             paused += _gap_seconds(before, after)
         else:
             stalled += _gap_seconds(before, after)
-        if (again := (before.ended_step or 0) - (after.from_step or 0)) > 0:
+        repeated = (before.ended_step or 0) - (after.from_step or 0)
+        if repeated > 0:
             speed = _measure_generation(after)
-            redone += again
-            redone_seconds += again * (speed.seconds / speed.steps) if speed.steps > 0 else 0.0
+            redone += repeated
+            if speed.steps > 0:
+                redone_seconds += repeated * (speed.seconds / speed.steps)
     # A generation that lost members stalls until the next one is live, which can take a long time.
     planned = [item.planned_at for item in generations if item.number > last.number and last.outcome]
-    stands_since = last.ended_at or last.parked_at or min(planned, default=None)
+    stalled_since = last.ended_at or last.parked_at or min(planned, default=None)
     if last.outcome in (PAUSED, SUSPENDED) and last.ended_at is not None:
         paused += (until - last.ended_at).total_seconds()
-    elif stands_since is not None and last.outcome != "FINISHED":
-        stalled += max(0.0, (until - stands_since).total_seconds())
+    elif stalled_since is not None and last.outcome != "FINISHED":
+        stalled += max(0.0, (until - stalled_since).total_seconds())
     end = last.ended_at if last.ended_at is not None and last.outcome == "FINISHED" else until
-    whole = (end - lived[0].live_at).total_seconds() - paused
-    goodput = None if whole <= 0 else min(1.0, max(0.0, 1 - (stalled + redone_seconds) / whole))
+    elapsed = (end - lived[0].live_at).total_seconds() - paused
+    goodput = None if elapsed <= 0 else min(1.0, max(0.0, 1 - (stalled + redone_seconds) / elapsed))
     faults, rescaled_at = find_disruptions(generations)
     return GoodputSummary(goodput, stalled, redone, faults, len(rescaled_at))
 
@@ -72,21 +74,25 @@ def summarize_goodput(generations: Iterable[Generation], until: datetime) -> Goo
 def find_disruptions(generations: Iterable[Generation]) -> tuple[int, tuple[datetime, ...]]:
     """Return the number of recovered faults, and the time of each rescale. Replacing a lost rank is not a rescale."""
     faults = 0
-    rescaled_at = list[datetime]()
+    rescaled_at: list[datetime] = []
     size = 0
-    met = set[str]()
+    failure_causes: set[str] = set()
     is_counted = False  # the restart after a closing generation repeats that generation's reason
     for item in generations:
         if item.live_at is not None:
-            is_struck = bool(met) or bool(EVICTION_CODES & kinds_in(item.why))
-            faults += len(met) or (is_struck and not is_counted)
-            is_counted = is_struck and item.is_closing
-            if not is_struck:
-                rescaled_at += [item.live_at] if size not in (0, len(item.hosts)) else []
+            follows_fault = bool(failure_causes) or bool(EVICTION_CODES & kinds_in(item.why))
+            if failure_causes:
+                faults += len(failure_causes)
+            elif follows_fault and not is_counted:  # an eviction
+                faults += 1
+            is_counted = follows_fault and item.is_closing
+            if not follows_fault:
+                if size not in (0, len(item.hosts)):
+                    rescaled_at.append(item.live_at)
                 size = len(item.hosts)
-            met = set()
+            failure_causes = set()
         if item.outcome in FAILURES:  # one fault may end two generations: the live one, and the planned one after it
-            met.add(item.cause)
+            failure_causes.add(item.cause)
     return faults, tuple(rescaled_at)
 
 
@@ -110,21 +116,23 @@ def measure_generations(generations: Iterable[Generation]) -> tuple[GenerationSp
 
 def _measure_generation(item: Generation) -> GenerationSpeed:
     assert item.live_at is not None, "it trained"
-    is_over = item.ended_at is not None
-    return GenerationSpeed(
-        len(item.hosts),
-        (item.ended_step or 0) - (item.from_step or 0) if is_over else 0,
-        0.0 if item.ended_at is None else (item.ended_at - item.live_at).total_seconds(),
-        sum(float(item.seconds.get(name, 0.0)) for name in STALL) if item.is_in_place else 0.0,
-        sum(float(item.seconds.get(name, 0.0)) for name in JOINING),
-        item.layout,
-        frozenset(item.seconds),
-    )
+    steps = 0
+    seconds = 0.0
+    if item.ended_at is not None:
+        steps = (item.ended_step or 0) - (item.from_step or 0)
+        seconds = (item.ended_at - item.live_at).total_seconds()
+    stall = _sum_seconds(item, STALL) if item.is_in_place else 0.0
+    start = _sum_seconds(item, JOINING)
+    return GenerationSpeed(len(item.hosts), steps, seconds, stall, start, item.layout, frozenset(item.seconds))
+
+
+def _sum_seconds(generation: Generation, phases: Iterable[str]) -> float:
+    return sum(float(generation.seconds.get(name, 0.0)) for name in phases)
 
 
 def _gap_seconds(before: Generation, after: Generation) -> float:
     """Return the seconds without a step between two generations that trained."""
     if after.is_in_place:
-        return sum(float(after.seconds.get(name, 0.0)) for name in STALL)
+        return _sum_seconds(after, STALL)
     assert after.live_at is not None, "it trained"
     return 0.0 if before.ended_at is None else max(0.0, (after.live_at - before.ended_at).total_seconds())

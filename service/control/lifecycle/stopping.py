@@ -20,7 +20,9 @@ def accept_suspension(draft: Draft, offer: Offer) -> None:
     """Record the scheduler's decision to suspend the job. It stands until the job has released its hosts."""
     job = draft.job
     if offer.suspends and not job.is_suspended:
-        draft.job = replace(job, is_suspended=True, suspensions=job.suspensions + (job.phase is not Phase.LAUNCHING))
+        interrupts_training = job.phase is not Phase.LAUNCHING
+        suspensions = job.suspensions + 1 if interrupts_training else job.suspensions
+        draft.job = replace(job, is_suspended=True, suspensions=suspensions)
         draft.emit(SUSPENDED, offer.why)
 
 
@@ -56,7 +58,8 @@ def exclude_downtime(draft: Draft) -> None:
     """Backdate the loss of ranks that went down with the whole cluster to the job's last update."""
     job = draft.job
     until = draft.snapshot.changed
-    if until is None or not (lost := draft.seen.displaced):
+    lost = draft.seen.displaced
+    if until is None or not lost:
         return
     until = min(until, draft.now)
     draft.update_hosts(replace(host, lost_at=host.lost_at or until) for host in draft.select_hosts(lost))

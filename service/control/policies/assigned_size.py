@@ -18,11 +18,18 @@ def follow_offer(draft: Draft, offer: Offer) -> None:
     """Release the hosts that the scheduler reclaims, and raise the target to the ranks that it assigns."""
     job = draft.job
     if not job.is_resizable:
-        draft.job = job if job.aim is None else replace(job, aim=None)
-    elif offer.released and (released := (draft.wanted() - draft.evicted()).intersection(offer.released)):
-        _release(draft, released)
-        _set_aim(draft, offer.ranks, offer.why)
-    elif (ranks := offer.ranks if offer.is_sized else min(offer.ranks, job.own)) > job.wanted:
+        if job.aim is not None:
+            draft.job = replace(job, aim=None)
+        return
+    if offer.released:
+        released = (draft.wanted() - draft.evicted()).intersection(offer.released)
+        if released:
+            _release(draft, released)
+            _set_aim(draft, offer.ranks, offer.why)
+            return
+    # Unless the elastic policy sizes the job, its autoscaler decides on the ranks beyond the request.
+    ranks = offer.ranks if offer.is_sized else min(offer.ranks, job.own)
+    if ranks > job.wanted:
         _set_aim(draft, ranks, Reason.of("assigned_more", have=job.wanted, ranks=in_ranks(ranks)))
 
 
@@ -41,7 +48,10 @@ def _set_aim(draft: Draft, ranks: int, why: Reason) -> None:
 
 def record_step_time(draft: Draft) -> None:
     """Store the current step time with the job's size and node count."""
-    if not is_steady(draft) or draft.live.smaller is not None or (timings := measure_timings(draft)) is None:
+    if not is_steady(draft) or draft.live.smaller is not None:
+        return
+    timings = measure_timings(draft)
+    if timings is None:
         return
     members = set(draft.live.hosts)
     nodes = {host.node for host in draft.hosts if host.number in members}

@@ -21,10 +21,10 @@ from workers.common.wire.costs import Survey
 
 USABLE_MEMORY_SHARE = 0.9
 """Fraction of a node's memory available to ranks. The rest is reserved for other processes."""
+# Keys in `Generation.seconds` that record when an event was emitted, so that it is emitted only once.
 MEASURED = "measure_begun"
 UNMEASURED = "measure_failed"
 WEIGHED = "weighed"
-"""Keys in `Generation.seconds` that record when an event was emitted, so that it is emitted only once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,33 +46,36 @@ def propose_layout(draft: Draft, free_ranks: int) -> Job | None:
     `free_ranks` is the number of additional ranks that could start now.
     """
     job = draft.job
-    layout = draft.job.spec.layout
+    layout = job.spec.layout
     if not job.may_choose_layout or job.refused_layout is not None or not can_reshard(draft):
         return None
     for host in hosts_with_standby(draft):  # do not reevaluate a change in progress
-        if host.next_layout is not None and (host.is_ahead or host.number in draft.live.whole):
+        prepares_full_replica = host.is_ahead or host.number in draft.live.whole
+        if host.next_layout is not None and prepares_full_replica:
             return job.in_layout(host.next_layout)
     ranks = min(job.in_full_layout().wanted, len(draft.live.hosts) + free_ranks)
     survey = _await_cost_profile(draft)
     step = _measure_step(draft)
-    # Let full replicas join or leave first.
-    if survey is None or step is None or max(layout.ranks, ranks - ranks % layout.ranks) != len(draft.live.whole):
+    if survey is None or step is None:
         return None
-    options = [*_options(draft, survey, ranks, step)]
-    most = _memory_budget(draft, survey)
-    options.sort(key=lambda each: (each.holders == 1, each.seconds))
-    best = next((each for each in options if each.memory <= most), None)
+    in_full_replicas = max(layout.ranks, ranks - ranks % layout.ranks)
+    if in_full_replicas != len(draft.live.whole):
+        return None  # let full replicas join or leave first
+    options = list(_options(draft, survey, ranks, step))
+    memory_budget = _memory_budget(draft, survey)
+    options.sort(key=lambda option: (option.holders == 1, option.seconds))  # fault tolerance outranks speed
+    best = next((option for option in options if option.memory <= memory_budget), None)
     if best is None or best.layout.even == layout.even or not _should_switch(draft, ranks, step, best):
         if ranks > 1 and _is_first(draft, WEIGHED):
             _report_kept_layout(draft, ranks, step, best)
-            _report_memory_limit(draft, options[0], most)
+            _report_memory_limit(draft, options[0], memory_budget)
         return None
     arguments = {"now": layout.cli_syntax, "then": best.layout.cli_syntax, "ranks": in_ranks(ranks)}
     why = Reason.of("suits_ranks", **arguments)
     if ranks >= layout.ranks:
         why = Reason.of("chose_layout", faster=f"{1 - best.seconds / step:.0%}", **arguments)
     draft.emit("LAYOUT", why)
-    _report_memory_limit(draft, options[0], most)
+    _report_memory_limit(draft, options[0], memory_budget)
     return job.in_layout(best.layout)
 
 
@@ -126,20 +129,20 @@ def _is_first(draft: Draft, what: str) -> bool:
 def _options(draft: Draft, survey: Survey, ranks: int, step: float) -> Iterator[LayoutOption]:
     """Yield the candidate layouts for `ranks` ranks, with predictions calibrated against the current step time."""
     job = draft.job
-    layout = draft.job.spec.layout
-    now = len(draft.live.hosts)
+    layout = job.spec.layout
+    have = len(draft.live.hosts)
     known = {
         item.layout.even.wire: item.seconds / item.steps
         for item in draft.snapshot.lived
         if item.layout and item.ranks == ranks and item.steps >= MIN_STEPS_MEASURED
     }
-    if ranks == now:
+    if ranks == have:
         known[layout.even.wire] = step
-    repeating = 1 + job.spec.redundancy  # with redundancy, half of the ranks are hot standbys
+    copies = 1 + job.spec.redundancy  # with redundancy, half of the ranks are hot standbys
     nodes = len({host.node for host in draft.select_hosts(draft.live.hosts)})
-    predicted = {_layout(job, each).wire: each.seconds for each in _choices(survey, max(1, now // repeating), nodes)}
+    predicted = {_layout(job, each).wire: each.seconds for each in _choices(survey, max(1, have // copies), nodes)}
     calibration = step / predicted.get(layout.even.wire, step)
-    for choice in _choices(survey, max(1, ranks // repeating), nodes):
+    for choice in _choices(survey, max(1, ranks // copies), nodes):
         option = _layout(job, choice)
         seconds = known.get(option.wire, choice.seconds * calibration)
         yield LayoutOption(option, seconds, choice.memory, ranks // option.ranks)
@@ -186,10 +189,14 @@ def _report_kept_layout(draft: Draft, ranks: int, step: float, best: LayoutOptio
         draft.emit("LAYOUT", Reason.of("keeps_layout", faster=faster, then=best.layout.cli_syntax, **arguments))
 
 
-def _report_memory_limit(draft: Draft, wanted: LayoutOption, most: float) -> None:
+def _report_memory_limit(draft: Draft, wanted: LayoutOption, memory_budget: float) -> None:
     """Emit an event if the preferred layout exceeds the memory budget."""
-    if wanted.memory > most:
-        arguments = {"layout": wanted.layout.cli_syntax, "needs": _gigabytes(wanted.memory), "there": _gigabytes(most)}
+    if wanted.memory > memory_budget:
+        arguments = {
+            "layout": wanted.layout.cli_syntax,
+            "needs": _gigabytes(wanted.memory),
+            "there": _gigabytes(memory_budget),
+        }
         draft.emit("LAYOUT", Reason.of("layout_too_large", **arguments))
 
 

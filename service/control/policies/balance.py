@@ -4,6 +4,7 @@ The assignment never affects the numerical result.
 """
 
 from collections.abc import Sequence
+from math import ceil
 from statistics import median
 
 from service.control.lifecycle.draft import Draft
@@ -18,7 +19,7 @@ from workers.numerics.sampling import split_by_cost, split_evenly
 def assign_by_speed(draft: Draft, wanted: Sequence[int]) -> tuple[int, ...]:
     """Return the number of micro-batches per data-parallel replica for the next generation's members."""
     copies = _split_replicas(draft.job.spec, wanted)
-    seconds = [_seconds(draft, copy) for copy in copies]
+    seconds = [_time_per_micro_batch(draft, copy) for copy in copies]
     return assign_micro_batches(draft.job.spec, [len(copy) for copy in copies], seconds)
 
 
@@ -39,12 +40,13 @@ def assign_micro_batches(spec: JobSpec, ranks: Sequence[int], seconds: Sequence[
 
     `ranks` holds each replica's size, and `seconds` its time per micro-batch (0 if unknown).
     """
-    busy = -(-spec.computing(sum(ranks)) // spec.layout.network)
-    known = [one if spec.balance == "measured" else 0.0 for one in seconds[:busy]]
+    busy = ceil(spec.computing(sum(ranks)) / spec.layout.network)  # the other replicas are hot standbys
+    known = [time if spec.balance == "measured" else 0.0 for time in seconds[:busy]]
     if any(known) or min(ranks) < max(ranks):
         # An unmeasured replica is assumed to have the median speed, scaled by its size.
-        usual = median([one * count for one, count in zip(known, ranks, strict=False) if one] or [1.0])
-        costs = [one or usual / count for one, count in zip(known, ranks, strict=False)]
+        rank_seconds = [time * size for time, size in zip(known, ranks, strict=False) if time]
+        usual = median(rank_seconds or [1.0])
+        costs = [time or usual / size for time, size in zip(known, ranks, strict=False)]
         shares = split_by_cost(spec.micro_batch_count, costs)
     elif busy == len(ranks):
         return ()
@@ -60,16 +62,17 @@ def propose_rebalance(draft: Draft) -> Reason | None:
     if job.spec.balance == "even" or live.live_at is None or hosts_with_standby(draft):
         return None  # a pending layout change reassigns the micro-batches anyway
     # Hot standbys come last and have no measured speed.
-    each = job.spec.layout.network
-    shares = [end - begin for begin, end in live.ranges(job.spec.micro_batch_count, each)[::each] if begin < end]
-    seconds = [_seconds(draft, copy) for copy in _split_replicas(job.spec, live.hosts)[: len(shares)]]
+    ranks_per_copy = job.spec.layout.network
+    ranges = live.ranges(job.spec.micro_batch_count, ranks_per_copy)[::ranks_per_copy]
+    shares = [end - begin for begin, end in ranges if begin < end]
+    seconds = [_time_per_micro_batch(draft, copy) for copy in _split_replicas(job.spec, live.hosts)[: len(shares)]]
     if len(seconds) < 2 or min(seconds) <= 0:
         return None
     if not has_stabilized(draft, live.live_at):
         return None
     proposed = split_by_cost(job.spec.micro_batch_count, seconds)
-    now = _slowest(shares, seconds)
-    then = _slowest(proposed, seconds)
+    now = _estimate_step_time(shares, seconds)
+    then = _estimate_step_time(proposed, seconds)
     if not is_accepted(draft, Proposal(now, then, is_rebalance=True)):
         schedule_reevaluation(draft)
         return None
@@ -77,12 +80,12 @@ def propose_rebalance(draft: Draft) -> Reason | None:
     return Reason.of("dealt_anew", before=before, after=after, then=f"{then:.3g}", now=f"{now:.3g}")
 
 
-def _seconds(draft: Draft, copy: Sequence[int]) -> float:
+def _time_per_micro_batch(draft: Draft, copy: Sequence[int]) -> float:
     """Return the time per micro-batch of a replica's slowest rank, or 0 unless all ranks have reported."""
     reports = [get_rank_report(draft.seen, number) for number in copy]
     times = [0.0 if report is None else report.shard_seconds for report in reports]
     return max(times) if min(times) > 0 else 0.0
 
 
-def _slowest(shares: Sequence[int], seconds: Sequence[float]) -> float:
+def _estimate_step_time(shares: Sequence[int], seconds: Sequence[float]) -> float:
     return max(count * each for count, each in zip(shares, seconds, strict=True))

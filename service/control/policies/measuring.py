@@ -41,15 +41,19 @@ def find_unmeasured_link(hosts: Iterable[Host], generation: Generation, seen: Se
     if _completeness(get_cost_profile(generation, seen)) != 1:
         return ()
     first = next(number for number, report in capable.items() if isinstance(report.survey, Survey))
-    other = next(
-        (number for number, report in capable.items() if report.listens and nodes.get(number) != nodes.get(first)), None
-    )
-    return () if other is None or not capable[first].listens else (first, other)
+    if not capable[first].listens:
+        return ()
+    for other, report in capable.items():
+        if report.listens and nodes.get(other) != nodes.get(first):
+            return first, other
+    return ()
 
 
 def _completeness(profile: Survey | str | None) -> int:
     """Rank a profile by completeness: 0 if missing or failed, 1 with cell costs, 2 with the link as well."""
-    return 0 if not isinstance(profile, Survey) else 1 if profile.link is None else 2
+    if not isinstance(profile, Survey):
+        return 0
+    return 1 if profile.link is None else 2
 
 
 def _capable_hosts(generation: Generation, seen: Seen) -> dict[int, HostReport]:

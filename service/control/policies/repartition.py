@@ -21,8 +21,10 @@ FASTEST = 10
 def propose_repartition(draft: Draft) -> Job | None:
     """Return the job repartitioned by measured rank speeds, or None to keep the current partitioning."""
     job = draft.job
-    layout = draft.job.spec.layout
-    if job.spec.balance == "even" or layout.network == 1 or draft.live.smaller is not None or not can_reshard(draft):
+    layout = job.spec.layout
+    if job.spec.balance == "even" or layout.network == 1:
+        return None
+    if draft.live.smaller is not None or not can_reshard(draft):
         return None
     if job.desired_layout is not None and job.desired_layout.speeds is not None:
         return None  # the operator has set the speeds explicitly
@@ -57,17 +59,17 @@ def _layout_for_speeds(draft: Draft, layout: Layout) -> Layout | None:
     return layout.model_copy(update={"speeds": text})
 
 
-def _measure_speeds(draft: Draft, each: int) -> list[tuple[float, float]]:
+def _measure_speeds(draft: Draft, ranks_per_copy: int) -> list[tuple[float, float]]:
     """Return the share of compute and the slowest rank's speed for each position in a data-parallel replica.
 
     The result is empty until all ranks have reported. Hot standbys are ignored.
     """
     live = draft.live
-    measurements = list[tuple[float, float]]()
-    ranges = live.ranges(draft.job.spec.micro_batch_count, each)
-    for place in range(each):
-        busy = [number for number, (begin, end) in zip(live.hosts, ranges, strict=True) if begin < end][place::each]
-        ranks = [get_rank_report(draft.seen, number) for number in busy]
+    measurements: list[tuple[float, float]] = []
+    ranges = live.ranges(draft.job.spec.micro_batch_count, ranks_per_copy)
+    busy = [number for number, (begin, end) in zip(live.hosts, ranges, strict=True) if begin < end]
+    for position in range(ranks_per_copy):
+        ranks = [get_rank_report(draft.seen, number) for number in busy[position::ranks_per_copy]]
         known = [
             (rank.load, rank.load / rank.shard_seconds)
             for rank in ranks

@@ -79,10 +79,12 @@ def _evaluate_scaling(draft: Draft, offer: Offer, have: int) -> None:
     since = draft.live.live_at or draft.now
     measured = measure_timings(draft)
     # The step time of a shorter generation is not remembered, so the job would scale up again and again.
-    is_old = has_stabilized(draft, since) and draft.generation_steps >= MIN_STEPS_MEASURED
-    if is_old and measured and have > job.own and (aim := propose_scale_down(job, have, measured)) is not None:
-        _set_target(draft, aim)
-        return
+    is_long_enough = has_stabilized(draft, since) and draft.generation_steps >= MIN_STEPS_MEASURED
+    if is_long_enough and measured and have > job.own:
+        smaller = propose_scale_down(job, have, measured)
+        if smaller is not None:
+            _set_target(draft, smaller)
+            return
     most = min(job.spec.most_ranks, have + len(offer.nodes))
     if most <= have:
         if job.room_since is not None:
@@ -113,11 +115,11 @@ def _set_target(draft: Draft, target: ScalingTarget) -> None:
 def measure_timings(draft: Draft) -> Timings | None:
     """Collect step times from the live ranks and rescale costs from the history; None until all ranks report."""
     reports = [report for number in draft.live.hosts if (report := get_rank_report(draft.seen, number)) is not None]
-    mine = [report for report in reports if report.generation == draft.live.number and report.step_seconds > 0]
-    if len(mine) < len(draft.live.hosts):
+    timed = [report for report in reports if report.generation == draft.live.number and report.step_seconds > 0]
+    if len(timed) < len(draft.live.hosts):
         return None
-    step = max(report.step_seconds for report in mine)
-    micro_batch = max(report.shard_seconds for report in mine)
+    step = max(report.step_seconds for report in timed)
+    micro_batch = max(report.shard_seconds for report in timed)
     return Timings(
         step, micro_batch, estimate_stall(draft), estimate_startup(draft.snapshot.lived), step_by_ranks(draft)
     )
@@ -138,9 +140,8 @@ def predict_step_time(job: Job, have: int, ranks: int, measured: Timings) -> flo
         return measured.step
     if ranks in measured.step_by_ranks:
         return measured.step_by_ranks[ranks]
-    return extrapolate_step_time(
-        StepDivision.of(job.spec), StepTime(have, 1, measured.step, measured.micro_batch), ranks
-    )
+    current = StepTime(have, 1, measured.step, measured.micro_batch)
+    return extrapolate_step_time(StepDivision.of(job.spec), current, ranks)
 
 
 def propose_scale_down(job: Job, have: int, measured: Timings) -> ScalingTarget | None:

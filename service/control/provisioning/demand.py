@@ -8,6 +8,7 @@ beyond a job's request are never counted. Ranks beyond a team's quota are, since
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
+from math import inf
 from typing import Literal
 
 from service.control.provisioning.fleet import Bin, Fleet, Packing, count_ranks, subtract
@@ -45,15 +46,15 @@ class Admission:
         self._bins = {item.node: item for item in fleet.bins}
         self._quotas = {name: to_units(team.quota) for name, team in config.teams.items()}
         self._limits = {name: to_units(team.limits) for name, team in config.teams.items()}
-        self._used = defaultdict[str, Counter[str]](Counter)
-        self._unserved = defaultdict[tuple[str, int], Counter[str]](Counter)
+        self._used: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        self._unserved: defaultdict[tuple[str, int], Counter[str]] = defaultdict(Counter)
         """The running, requested ranks that `_used` does not include yet, by team and priority."""
-        self._guaranteed = set[str]()
+        self._guaranteed: set[str] = set()
         self._fits_ever: dict[tuple[Needs, int], bool] = {}
         self._too_many: dict[Needs, int] = {}
         """Minimum sizes that are known not to fit."""
         self.bottlenecks: dict[str, Bottleneck] = {}
-        self.heads = set[str]()
+        self.heads: set[str] = set()
         """Jobs at the head of their queue that have no ticket."""
 
     def run(self, claims: Iterable[Claim], past: PastShares) -> None:
@@ -68,9 +69,12 @@ class Admission:
         for claim in filter(_is_immovable, queue):
             self._keep_minimum(claim)
         tiers = groupby(queue, key=lambda claim: (claim.job in self._guaranteed, claim.priority))
-        for tier in (order_running_first(list(tier), self._is_backfill) for _, tier in tiers):
-            for admitted in [admitted for claim in tier if (admitted := self._admit_minimum(claim))]:
-                self._admit_request(admitted)
+        for _, tier in tiers:
+            ordered = order_running_first(list(tier), self._is_backfill)
+            # All minimum sizes of a tier are admitted before any requested size.
+            admitted = [self._admit_minimum(claim) for claim in ordered]
+            for claim in filter(None, admitted):
+                self._admit_request(claim)
         held = (claim for claim in queue if self.bottlenecks.get(claim.job) in ("workers", "limit", "maximum"))
         self.heads = select_new_heads(claim for claim in held if claim.is_waiting)
 
@@ -93,41 +97,45 @@ class Admission:
         """Admit a job's minimum size as a whole. Return its claim in the chosen numeric class, or None."""
         if not _is_immovable(claim):
             self._keep_minimum(claim)
-        if (missing := claim.least - len(claim.staying)) <= 0:
+        missing = claim.least - len(claim.staying)
+        if missing <= 0:
             return claim
         if not self._can_ever_fit(claim):
             self.bottlenecks[claim.job] = "cluster"
-        elif find_exceeded(self._limits.get(claim.team, {}), self._used[claim.team], claim.needs, missing):
+            return None
+        if find_exceeded(self._limits.get(claim.team, {}), self._used[claim.team], claim.needs, missing):
             self.bottlenecks[claim.job] = "limit"
-        elif options := [(option, packing) for option in self._list_options(claim) if (packing := self._pack(option))]:
-            claim, packing = min(options, key=lambda option: sum(not item.node for item, _ in option[1]))
-            self._commit(claim, packing, is_minimum=True)
-            add_usage(self._used[claim.team], claim.needs, claim.least - len(claim.staying))
-            return claim
-        else:
+            return None
+        options = [(option, packing) for option in self._list_options(claim) if (packing := self._pack(option))]
+        if not options:
             self.bottlenecks[claim.job] = "maximum"
-        return None
+            return None
+        chosen, packing = min(options, key=lambda option: _count_new_workers(option[1]))
+        self._commit(chosen, packing, is_minimum=True)
+        add_usage(self._used[chosen.team], chosen.needs, chosen.least - len(chosen.staying))
+        return chosen
 
     def _pack(self, claim: Claim) -> Packing:
         """Pack a whole gang or nothing. At the maximum, it gets the workers with which it can preempt others."""
         ranks = claim.least - len(claim.staying) + self._count_headroom(claim)
-        if ranks < self._too_many.get(claim.needs, ranks + 1):
+        if ranks < self._too_many.get(claim.needs, inf):
             for may_reclaim in (False, True):
-                if count_ranks(packing := self._fleet.pack(claim.needs, ranks, may_reclaim=may_reclaim)) == ranks:
+                packing = self._fleet.pack(claim.needs, ranks, may_reclaim=may_reclaim)
+                if count_ranks(packing) == ranks:
                     return packing
             self._too_many[claim.needs] = ranks
         return []
 
     def _count_headroom(self, claim: Claim) -> int:
-        """Return the other teams' idle quota in ranks. A job that cannot be suspended starts only beside it."""
+        """Return the other teams' idle quota in ranks. A job that cannot be suspended must leave that much free."""
         if claim.is_preemptible or not claim.is_waiting or claim.job in self._guaranteed:
             return 0
         others = [(quota, self._used[team]) for team, quota in self._quotas.items() if team != claim.team]
-        idle = [
-            (sum(max(0, quota.get(name, 0) - used[name]) for quota, used in others), units)
-            for name, units in claim.needs
-        ]
-        return max((-(-amount // units) for amount, units in idle), default=0)
+        headroom = 0
+        for name, units in claim.needs:
+            idle = sum(max(0, quota.get(name, 0) - used[name]) for quota, used in others)
+            headroom = max(headroom, (idle + units - 1) // units)  # rounded up; bytes are too large for a float
+        return headroom
 
     def _admit_request(self, claim: Claim) -> None:
         """Admit as much of a job's requested size as its limit and the maximum allow."""
@@ -140,7 +148,8 @@ class Admission:
         limits = self._limits.get(claim.team, {})
         taken = used + self._unserved[claim.team, claim.priority]
         allowed = [(limits[name] - taken[name]) // units for name, units in claim.needs if name in limits]
-        if (wanted := min([self._get_useful_size(claim) - have, *allowed])) <= 0:
+        wanted = min([self._get_useful_size(claim) - have, *allowed])
+        if wanted <= 0:
             return
         size = have + count_ranks(self._fleet.pack(claim.needs, wanted))
         if claim.is_script and claim.staying:
@@ -156,13 +165,16 @@ class Admission:
         if claim.curve is None or not claim.curve.is_settled:
             return claim.own
         scaling = scaling_of(claim, self._fleet.count_per_node(claim.needs))
-        if scaling is None or not (scaling.is_confined or scaling.is_often_rescaled):
+        if scaling is None:
             return claim.own
-        return max(ranks for ranks, _ in scaling.options if ranks <= claim.own)
+        if scaling.is_confined or scaling.is_often_rescaled:
+            return max(ranks for ranks, _ in scaling.options if ranks <= claim.own)
+        return claim.own
 
     def _commit(self, claim: Claim, packing: Packing, *, is_minimum: bool) -> None:
         self._fleet.commit(packing, claim.needs, is_minimum=is_minimum)
-        if (is_minimum or not claim.is_waiting) and any(not item.node for item, _ in packing):
+        waits_for_these_ranks = is_minimum or not claim.is_waiting
+        if waits_for_these_ranks and _count_new_workers(packing):
             self.bottlenecks[claim.job] = "workers"
 
     def _list_options(self, claim: Claim) -> Sequence[Claim]:
@@ -179,4 +191,8 @@ class Admission:
 
 
 def _is_immovable(claim: Claim) -> bool:
-    return bool(claim.staying) and (claim.is_protected or not claim.is_preemptible)
+    return bool(claim.staying) and not claim.is_suspendable
+
+
+def _count_new_workers(packing: Packing) -> int:
+    return sum(not item.node for item, _ in packing)

@@ -44,12 +44,15 @@ def explain_waits(
     is_too_large: dict[str, bool] = {}
     explanations = {}
     for claim in claims:
-        if (bottleneck := plan.bottlenecks.get(claim.job)) is None or (offer := offers.get(claim.job)) is None:
+        bottleneck = plan.bottlenecks.get(claim.job)
+        offer = offers.get(claim.job)
+        if bottleneck is None or offer is None:
             continue
         if offer.text not in is_too_large:
             is_too_large[offer.text] = bool(SMALL_CLUSTER_CODES & kinds_in(offer.text))
         if bottleneck == "workers" or is_too_large[offer.text]:
-            if (key := (bottleneck, claim.needs, claim.team)) not in shared:
+            key = bottleneck, claim.needs, claim.team
+            if key not in shared:
                 shared[key] = _explain(bottleneck, claim.needs, get_team(config, claim.team), plan.max_workers, problem)
             is_head = claim.job in plan.heads and is_too_large[offer.text]
             explanations[claim.job] = shared[key]._replace(is_head=True) if is_head else shared[key]

@@ -23,7 +23,7 @@ class Bin:
     free: dict[str, int]
     """Capacity that no requested rank takes. Opportunistic ranks take none."""
     reclaimable: dict[str, int]
-    """The same if jobs later in the queue are suspended, and earlier ones shrunk to their minimum size."""
+    """The free capacity if jobs later in the queue are suspended, and earlier ones shrunk to their minimum size."""
     jobs: list[tuple[Claim, int]] = field(default_factory=list)
     """The jobs whose requested ranks run here, with their number."""
     is_needed: bool = False
@@ -70,15 +70,17 @@ class Fleet:
         self.addable = Counter(addable)
         self.total = total
         self._templates = [(node.name, to_units(node.total)) for node in templates]
-        self._first = defaultdict[tuple[Needs, bool], int](int)
+        self._first: defaultdict[tuple[Needs, bool], int] = defaultdict(int)
         """The first bin that may have capacity for a shape. Capacity only decreases."""
 
     def pack(self, needs: Needs, ranks: int, *, may_reclaim: bool = False) -> Packing:
         """Propose nodes for as many of the ranks as fit. Nothing is taken until `commit`."""
         packing: Packing = []
         for item, fitting in self._list_usable(needs, may_reclaim):
-            packing.append((item, min(ranks, fitting)))
-            if not (ranks := ranks - packing[-1][1]):
+            packed = min(ranks, fitting)
+            packing.append((item, packed))
+            ranks -= packed
+            if not ranks:
                 return packing
         templates = self._select_templates(needs)
         added = self._add_workers(templates, needs, ranks)
@@ -122,14 +124,16 @@ class Fleet:
         """Return the templates that hold a rank. Accelerators are not bought for a job that can avoid them."""
         unused = set(ACCELERATORS) - {name for name, _ in needs}
         usable = [(group, total) for group, total in self._templates if count_fitting(total, needs)]
-        return [(group, total) for group, total in usable if not any(total.get(name) for name in unused)] or usable
+        preferred = [(group, total) for group, total in usable if not any(total.get(name) for name in unused)]
+        return preferred or usable
 
     def _add_workers(self, templates: Iterable[tuple[str, dict[str, int]]], needs: Needs, ranks: int) -> Packing:
         packing: Packing = []
-        added = Counter[str]()
+        added: Counter[str] = Counter()
         for group, total in templates:
             while ranks and added[group] < self.addable[group] and len(packing) < self.total:
-                packing.append((Bin.of("", group, total), min(ranks, count_fitting(total, needs))))
-                ranks -= packing[-1][1]
+                packed = min(ranks, count_fitting(total, needs))
+                packing.append((Bin.of("", group, total), packed))
+                ranks -= packed
                 added[group] += 1
         return packing

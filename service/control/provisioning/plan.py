@@ -118,7 +118,7 @@ def _select_alive(capacity: Capacity) -> list[Node]:
 
 
 def _keep_ranks_on(claim: Claim, nodes: set[str]) -> Claim:
-    """Ranks on dead or draining nodes count as missing."""
+    """Return the claim with only its ranks on these nodes, so that those on dead or draining nodes count as missing."""
     if nodes.issuperset(claim.staying):
         return claim
     return replace(claim, staying=tuple(node for node in claim.staying if node in nodes))
@@ -145,7 +145,8 @@ def _fill_groups(fleet: Fleet, groups: Sequence[str], count: int) -> None:
     workers = [item for item in fleet.bins if item.group in groups]
     spare = [item for item in workers if not item.is_needed]
     spare.sort(key=lambda item: (not item.jobs, groups.index(item.group)))
-    for item in spare[: max(0, count - len(workers) + len(spare))]:
+    needed = len(workers) - len(spare)
+    for item in spare[: max(0, count - needed)]:
         item.is_needed = True
     missing = count - len(workers)
     for group in groups:
@@ -157,7 +158,7 @@ def _fill_groups(fleet: Fleet, groups: Sequence[str], count: int) -> None:
 def _select_excess(workers: Sequence[Bin], provider: Provider, most: int) -> frozenset[str]:
     """Return the least used workers beyond the maximum. Those of a job that would repeat steps stay until it ends."""
     counts = Counter(item.group for item in workers if item.node)
-    excess = set[str]()
+    excess: set[str] = set()
     if counts.total() <= most:
         return frozenset()
     minimums = {group.name: group.min_workers for group in provider.groups}
@@ -173,14 +174,21 @@ def consolidate(bins: Sequence[Bin]) -> None:
     """Mark the workers whose ranks all fit on other kept nodes as not needed, and reserve that capacity."""
     kept = sorted((item for item in bins if item.is_needed and item.node), key=lambda item: (item.load, item.node))
     movable = [item for item in kept if item.group and all(_can_move(claim) for claim, _ in item.jobs)]
-    for item in [item for item in movable if not item.is_promised][:MAX_CANDIDATES]:
-        if not item.is_promised and _move_jobs(item, [other for other in reversed(kept) if other is not item]):
+    candidates = [item for item in movable if not item.is_promised][:MAX_CANDIDATES]
+    for item in candidates:
+        if item.is_promised:  # it has become the target of an earlier candidate's ranks
+            continue
+        fullest_first = [other for other in reversed(kept) if other is not item]
+        if _move_jobs(item, fullest_first):
             item.is_needed = False
             kept.remove(item)
 
 
 def _can_move(claim: Claim) -> bool:
-    """A script would have to restart, and a redundant job wants its replicas on different nodes."""
+    """Return whether a job's ranks may move to another node.
+
+    A script would have to restart, and a redundant job needs its replicas on different nodes.
+    """
     return not (claim.is_script or claim.is_protected or claim.apart or claim.joining)
 
 

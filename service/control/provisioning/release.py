@@ -40,12 +40,13 @@ def build_request(
 ) -> WorkerRequest:
     """Return the request for the new workers, and for the current ones that are schedulable or still have hosts."""
     counts = Counter(plan.new)
-    excluded = set[str]()
+    excluded: set[str] = set()
     for node in nodes:
         if node.is_alive and (group := provider.get_group_name(node)):
             # The autoscaler does not count a preempted node, and would add a second replacement.
             is_preempted = node.notice is not None and kind_of(node.notice.why) == "node_told"
-            if is_preempted or (node.closed and node.id not in occupied):
+            is_drained = bool(node.closed) and node.id not in occupied
+            if is_preempted or is_drained:
                 excluded.add(node.id)
             else:
                 counts[group] += 1

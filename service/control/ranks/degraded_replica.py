@@ -31,60 +31,54 @@ StandbyTargets = dict[int, tuple[Layout, int]]
 def prepare_survivors(draft: Draft, offer: Offer) -> None:
     """Assign standby ranks to the hosts outside full replicas, according to the available capacity."""
     job = draft.job
-    layout = draft.job.spec.layout
+    layout = job.spec.layout
     is_steady = draft.next is None and job.phase is Phase.RUNNING and not job.is_in_backoff(draft.now)
-    is_steady &= job.supports_standby
-    if not is_steady or layout.ranks == 1 or job.whole is not None or job.spec.redundancy or draft.live.is_grid:
+    if not is_steady or not job.supports_standby:
+        return
+    has_divisible_replicas = layout.ranks > 1 and job.whole is None
+    if not has_divisible_replicas or job.spec.redundancy or draft.live.is_grid:
         return
     _note_refusal(draft)
     members = draft.live.whole
-    others = [
-        host
-        for host in draft.hosts
-        if host.state is HostState.WANTED and not host.leaves and not host.is_ahead and host.number not in members
-    ]
-    copies = (len(others) + len(offer.nodes)) // layout.ranks
-    mesh_positions = (
-        _place_in_full_replicas(others, copies, layout) if copies else _place_in_degraded_replica(draft, others)
-    )
-    draft.update_hosts(assign_standby(draft, host, *mesh_positions.get(host.number, (None, None))) for host in others)
+    staying = [host for host in draft.hosts if host.state is HostState.WANTED and not host.leaves]
+    others = [host for host in staying if not host.is_ahead and host.number not in members]
+    if copies := (len(others) + len(offer.nodes)) // layout.ranks:
+        targets = _place_in_full_replicas(others, copies, layout)
+    else:
+        targets = _place_in_degraded_replica(draft, others)
+    draft.update_hosts(assign_standby(draft, host, *targets.get(host.number, (None, None))) for host in others)
 
 
 def _place_in_full_replicas(others: Iterable[Host], copies: int, layout: Layout) -> StandbyTargets:
     """Return the mesh position changes needed for these hosts and the joining ones to form full replicas."""
-    left = Counter(dict.fromkeys(range(layout.ranks), copies))
-    changes = StandbyTargets()
-    without = list[Host]()
+    vacancies = Counter(dict.fromkeys(range(layout.ranks), copies))
+    changes: StandbyTargets = {}
+    unplaced: list[Host] = []
     for host in others:
-        if left[host.mesh_position] > 0:
-            left[host.mesh_position] -= 1
+        if vacancies[host.mesh_position] > 0:
+            vacancies[host.mesh_position] -= 1
         else:
-            without.append(host)
-    for host in sorted(without, key=lambda host: host.next_layout != layout):  # keep existing standbys
-        mesh_position = (
-            host.next_mesh_position if host.next_layout == layout and host.next_mesh_position is not None else -1
-        )
-        mesh_position = (
-            mesh_position
-            if left[mesh_position] > 0
-            else next((mesh_position for mesh_position in range(layout.ranks) if left[mesh_position] > 0), -1)
-        )
-        if mesh_position >= 0:
-            left[mesh_position] -= 1
+            unplaced.append(host)
+    for host in sorted(unplaced, key=lambda host: host.next_layout != layout):  # keep existing standbys
+        mesh_position = host.next_mesh_position if host.next_layout == layout else None
+        if mesh_position is None or vacancies[mesh_position] <= 0:
+            mesh_position = next((position for position in range(layout.ranks) if vacancies[position] > 0), None)
+        if mesh_position is not None:
+            vacancies[mesh_position] -= 1
             changes[host.number] = layout, mesh_position
     return changes
 
 
 def _place_in_degraded_replica(draft: Draft, others: list[Host]) -> StandbyTargets:
     """Return the hosts' mesh positions in a new degraded replica; empty if they already form one or cannot form one."""
-    cut = find_degraded_layout(draft.job, len(others))
+    degraded = find_degraded_layout(draft.job, len(others))
     copies = len(draft.live.whole) // draft.job.spec.layout.network
-    if cut is None or copies >= draft.job.spec.micro_batch_count:
+    if degraded is None or copies >= draft.job.spec.micro_batch_count:
         return {}
-    there = [host.number for host in others]
-    if draft.live.smaller == cut and set(draft.live.rest) <= set(there):
+    numbers = [host.number for host in others]
+    if draft.live.smaller == degraded and set(draft.live.rest) <= set(numbers):
         return {}
-    return {number: (cut, mesh_position) for mesh_position, number in enumerate(there[: cut.ranks])}
+    return {number: (degraded, mesh_position) for mesh_position, number in enumerate(numbers[: degraded.ranks])}
 
 
 def _note_refusal(draft: Draft) -> None:
@@ -110,15 +104,14 @@ def get_available_positions(draft: Draft) -> dict[int, int]:
 
 def promote_standbys(draft: Draft, after: Generation) -> None:
     """Update the mesh positions of the hosts that entered the generation with their standby ranks."""
-    each = draft.job.spec.layout.ranks
-    rest = after.rest
-    draft.update_hosts(
-        replace(
-            assign_standby(draft, host, None),
-            mesh_position=(host.next_mesh_position or 0) + (each if host.number in rest else 0),
-        )
-        for host in hosts_to_promote(draft, after)
-    )
+    degraded_hosts = after.rest
+    promoted = []
+    for host in hosts_to_promote(draft, after):
+        mesh_position = host.next_mesh_position or 0
+        if host.number in degraded_hosts:
+            mesh_position += draft.job.spec.layout.ranks
+        promoted.append(replace(assign_standby(draft, host, None), mesh_position=mesh_position))
+    draft.update_hosts(promoted)
 
 
 def discard_standbys(draft: Draft, why: Reason) -> None:
@@ -158,4 +151,6 @@ def select_degraded_replica(
     if may_change and is_full and all(get_ready_standby(draft, host, layout) for host in ahead):
         selected = tuple(host.number for host in ahead)
         smaller = layout
-    return (selected, smaller) if selected and len(taken) + len(selected) <= draft.job.target else ((), None)
+    if not selected or len(taken) + len(selected) > draft.job.target:
+        return (), None
+    return selected, smaller

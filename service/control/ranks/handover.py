@@ -34,7 +34,7 @@ def failed_handover(draft: Draft) -> Reason | None:
     after = draft.next
     assert after is not None, "a handover is planned"
     failures = [get_failure_reason(draft.seen.host(number)) for number in after.hosts if number not in draft.live.hosts]
-    failures += [_find_abort_reason(rank, after) for rank in _ranks(draft)]
+    failures += [_find_abort_reason(rank, after) for rank in _list_rank_reports(draft)]
     failures += [get_unready_reason(draft, host) for host in hosts_to_promote(draft, after)]
     deadline = after.planned_at + timedelta(seconds=draft.job.spec.limits.step)
     draft.requeue_at(deadline)
@@ -46,10 +46,10 @@ def failed_handover(draft: Draft) -> Reason | None:
 def has_lost_peer(draft: Draft) -> bool:
     """Return whether a rank reports that it lost a peer during the handover."""
     after = draft.next
-    return after is not None and any(_find_abort_reason(rank, after) is not None for rank in _ranks(draft))
+    return after is not None and any(_find_abort_reason(rank, after) is not None for rank in _list_rank_reports(draft))
 
 
-def _ranks(draft: Draft) -> list[RankReport]:
+def _list_rank_reports(draft: Draft) -> list[RankReport]:
     """Return the reports of all ranks in the handover, including standbys."""
     numbers = {*draft.live.hosts, *(draft.next.hosts if draft.next is not None else ())}
     reports = draft.seen.reports(sorted(numbers))

@@ -57,13 +57,12 @@ def admit_joining_hosts(draft: Draft) -> tuple[int, ...]:
     ready = []
     is_waiting = False
     rows = {host.number: host for host in draft.hosts}
-    each = draft.job.spec.layout.ranks
-    whole = draft.job.spec.layout
+    layout = draft.job.spec.layout
     for number in joining_hosts(draft):
-        ahead = get_ready_standby(draft, rows[number], whole)
-        if ahead is None and rows[number].mesh_position >= each:
+        standby = get_ready_standby(draft, rows[number], layout)
+        if standby is None and rows[number].mesh_position >= layout.ranks:
             continue  # it was in a degraded replica, and has no rank for a full one yet
-        report = ahead or get_rank_report(draft.seen, number)
+        report = standby or get_rank_report(draft.seen, number)
         too_old = find_missing_support(draft.job, draft.seen, number)
         why = rows[number].leaves or too_old or get_failure_reason(draft.seen.host(number))
         # A joining rank is parked if it was part of a plan that never went live.
@@ -113,30 +112,30 @@ def reject_host(draft: Draft, number: int, why: str) -> None:
 def launch_joining_hosts(draft: Draft, offer: Offer) -> None:
     """Launch hosts up to the target rank count and the offered capacity. Terminate surplus joining hosts."""
     newest_plan = draft.next or draft.live
-    asked = draft.evicted()
-    staying = [number for number in newest_plan.hosts if number in draft.wanted() and number not in asked]
-    coming = joining_hosts(draft)
-    surplus = len(staying) + len(coming) - draft.job.target
+    evicted = draft.evicted()
+    staying = [number for number in newest_plan.hosts if number in draft.wanted() and number not in evicted]
+    joining = joining_hosts(draft)
+    surplus = len(staying) + len(joining) - draft.job.target
     if surplus > 0:
-        draft.terminate(*coming[max(0, len(coming) - surplus) :])
+        draft.terminate(*joining[max(0, len(joining) - surplus) :])
         return
     if surplus == 0:
         report_missing_capacity(draft, 0, offer)
         return
     if draft.awaits(_earliest_launch(draft)):
         return
-    nodes = draft.select_unused(offer.nodes)[:-surplus]
+    missing = -surplus
+    nodes = draft.select_unused(offer.nodes)[:missing]
     if not nodes:
-        report_missing_capacity(draft, -surplus, offer)
+        report_missing_capacity(draft, missing, offer)
         return
     layout = draft.job.spec.layout
-    there = draft.select_hosts({*staying, *coming})
-    taken = [
-        (host.node, (host.next_mesh_position or 0) if host.next_layout == layout else host.mesh_position)
-        for host in there
-    ]
-    evicted = [host.mesh_position for host in draft.hosts if host.number in asked and host.number in newest_plan.hosts]
-    draft.launch(newest_plan.number, assign_mesh_positions(nodes, taken, layout.ranks, evicted))
+    taken = []
+    for host in draft.select_hosts({*staying, *joining}):
+        mesh_position = (host.next_mesh_position or 0) if host.next_layout == layout else host.mesh_position
+        taken.append((host.node, mesh_position))
+    vacated = [host.mesh_position for host in draft.select_hosts(evicted) if host.number in newest_plan.hosts]
+    draft.launch(newest_plan.number, assign_mesh_positions(nodes, taken, layout.ranks, vacated))
     draft.emit("JOINING", Reason.of("joining", ranks=in_ranks(len(nodes)), others=len(staying)))
 
 
@@ -155,11 +154,12 @@ def report_missing_capacity(draft: Draft, missing: int, offer: Offer) -> None:
 
     Running below the spec's preferred rank count is not reported.
     """
-    # The live generation of a parked job still lists its lost ranks.
     job = draft.job
+    # The live generation of a parked job still lists its lost ranks.
     have = in_ranks(len(draft.wanted() & draft.live.hosts))
     is_parked = job.phase is Phase.REGROUPING and draft.next is None
-    if missing > 0 and (job.desired_ranks is not None or is_parked):
+    needs_ranks = job.desired_ranks is not None or is_parked
+    if missing > 0 and needs_ranks:
         reason = Reason.of(MISSING, ranks=have, wanted=job.target, missing=missing, room=offer.text)
         draft.explain("RESCALE", reason)
     elif kind_of(job.reason) == MISSING:  # the missing ranks have joined or are no longer requested

@@ -29,8 +29,10 @@ def mark_evictions(draft: Draft) -> bool:
     """Mark the hosts that have an eviction request or notice. Return whether any mark is new."""
     before = draft.hosts
     for host in draft.hosts:
-        notice = _notice_to(draft, host.number) if host.number in draft.wanted() else None
-        if notice is None or (host.leaves and not _is_sooner(notice, host)):
+        notice = _find_notice(draft, host.number) if host.number in draft.wanted() else None
+        if notice is None:
+            continue
+        if host.leaves and not _is_sooner(notice, host):
             continue
         draft.mark_for_eviction(host.number, notice)
         reason = Reason.of("newcomer_leaves", host=host.number, why=notice.why)
@@ -41,7 +43,7 @@ def mark_evictions(draft: Draft) -> bool:
     return draft.hosts != before
 
 
-def _notice_to(draft: Draft, number: int) -> Notice | None:
+def _find_notice(draft: Draft, number: int) -> Notice | None:
     """Return the host's eviction notice with the earliest deadline, or None."""
     report = get_rank_report(draft.seen, number)
     notices = [draft.seen.notices[number]] if number in draft.seen.notices else []
@@ -56,7 +58,9 @@ def _notice_to(draft: Draft, number: int) -> Notice | None:
 
 def _is_sooner(notice: Notice, host: Host) -> bool:
     """Return whether the notice moves the host's eviction deadline earlier."""
-    return notice.by is not None and (host.leaves_by is None or notice.by < host.leaves_by)
+    if notice.by is None:
+        return False
+    return host.leaves_by is None or notice.by < host.leaves_by
 
 
 def finish_evictions(draft: Draft) -> None:
@@ -67,7 +71,8 @@ def finish_evictions(draft: Draft) -> None:
         report = get_host_report(draft.seen, number)
         is_running = report is not None and report.rank.state != "stopped"
         is_unreported = isinstance(draft.seen.host(number), Starting)  # this controller may be new
-        if not ((is_running or is_unreported) and draft.awaits(deadline)):
+        may_be_running = is_running or is_unreported
+        if not may_be_running or not draft.awaits(deadline):
             draft.terminate(number)
 
 
@@ -75,21 +80,23 @@ def reason_to_close(
     draft: Draft, newest_plan: Generation, staying: Sequence[int], least: int, offer: Offer
 ) -> Reason | None:
     """Return why the ranks must checkpoint and release their hosts, or None. Once begun, this is not cancelled."""
-    if newest_plan.is_closing or draft.live.is_closing:
-        return newest_plan.why if newest_plan.is_closing else draft.live.why
+    if newest_plan.is_closing:
+        return newest_plan.why
+    if draft.live.is_closing:
+        return draft.live.why
     if (stop := find_stop_reason(draft)) is not None:
         return stop
-    asked = sorted(draft.evicted() & set(staying))
-    if asked and len(asked) == len(staying) and draft.job.spec.busy_ranks == 1:
+    evicted = sorted(draft.evicted() & set(staying))
+    are_all_evicted = bool(evicted) and len(evicted) == len(staying)
+    if are_all_evicted and draft.job.spec.busy_ranks == 1:
         return Reason.of("only_rank_leaves")
-    if (late := _check_eviction_deadline(draft, asked, len(staying), least)) is not None:
+    if (late := _check_eviction_deadline(draft, evicted, len(staying), least)) is not None:
         return late
-    coming = joining_hosts(draft)
-    if draft.live.parked_at is not None and draft.next is None and _count_usable(draft, {*staying, *coming}) < least:
+    joining = joining_hosts(draft)
+    if draft.live.parked_at is not None and draft.next is None and _count_usable(draft, {*staying, *joining}) < least:
         return _check_parking_timeout(draft, draft.live.parked_at, staying, least)
-    if coming:
-        return None
-    return None if offer.nodes or draft.job.is_in_backoff(draft.now) else _no_successor(draft, staying, asked, least)
+    expects_replacement = joining or offer.nodes or draft.job.is_in_backoff(draft.now)
+    return None if expects_replacement else _check_indispensable_hosts(draft, staying, evicted, least)
 
 
 def _count_usable(draft: Draft, numbers: Iterable[int]) -> int:
@@ -106,22 +113,27 @@ def _check_parking_timeout(draft: Draft, since: datetime, staying: Sequence[int]
     return Reason.of("parked_long", count=count, least=in_ranks(least), seconds=f"{limit.total_seconds():g}")
 
 
-def _no_successor(draft: Draft, staying: Sequence[int], asked: Sequence[int], least: int) -> Reason | None:
+def _check_indispensable_hosts(
+    draft: Draft, staying: Sequence[int], evicted: Sequence[int], least: int
+) -> Reason | None:
     """Return why evicted hosts are indispensable when no replacement can start, or None."""
-    ranks = ", ".join(str(draft.live.hosts.index(number)) for number in asked if number in draft.live.hosts)
-    each = draft.job.spec.layout.ranks
-    if asked and each > 1 and not has_full_state(draft.hosts, set(staying) & set(draft.live.hosts) - set(asked), each):
+    if not evicted:
+        return None
+    ranks = ", ".join(str(draft.live.hosts.index(number)) for number in evicted if number in draft.live.hosts)
+    replica_size = draft.job.spec.layout.ranks
+    other_holders = (set(staying) & set(draft.live.hosts)) - set(evicted)
+    if replica_size > 1 and not has_full_state(draft.hosts, other_holders, replica_size):
         return Reason.of("only_holders", ranks=ranks)
-    if asked and len(staying) - len(asked) < least:
+    if len(staying) - len(evicted) < least:
         return Reason.of("no_successor", ranks=ranks, least=least)
     return None
 
 
-def _check_eviction_deadline(draft: Draft, asked: Sequence[int], count: int, least: int) -> Reason | None:
+def _check_eviction_deadline(draft: Draft, evicted: Sequence[int], count: int, least: int) -> Reason | None:
     """Return a reason to checkpoint now if indispensable ranks are close to their eviction deadline."""
-    if not asked or count - len(asked) >= max(1, least):
+    if not evicted or count - len(evicted) >= max(1, least):
         return None
-    times = [host.leaves_by for host in draft.hosts if host.number in asked and host.leaves_by is not None]
+    times = [host.leaves_by for host in draft.hosts if host.number in evicted and host.leaves_by is not None]
     due = min(times, default=None)
     if due is None or draft.awaits(due - SAVE_BEFORE_DEADLINE):
         return None

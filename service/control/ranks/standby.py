@@ -9,7 +9,6 @@ from dataclasses import replace
 from service.control.lifecycle.draft import Draft
 from service.control.state.job import Generation, Host, HostState
 from service.control.state.membership import get_exit_reason, get_failure_reason
-from service.control.state.observation import Reporting
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import Layout
 from workers.common.wire.reports import RankReport, Standby
@@ -20,16 +19,15 @@ def standby_of(draft: Draft, host: Host) -> Standby | None:
     assert host.next_layout is not None, "the host is assigned a standby"
     layout = host.next_layout.wire
     mesh_position = host.next_mesh_position or 0
-    match draft.seen.host(host.number):
-        case Reporting(report) if host.is_ahead:
-            return Standby(layout, mesh_position, report.rank, report.exit)
-        case Reporting(report) if report.standby and (report.standby.layout, report.standby.mesh_position) == (
-            layout,
-            mesh_position,
-        ):
-            return report.standby
-        case _:
-            return None
+    report = draft.seen.report(host.number)
+    if report is None:
+        return None
+    if host.is_ahead:  # its only rank is built for the upcoming layout
+        return Standby(layout, mesh_position, report.rank, report.exit)
+    standby = report.standby
+    if standby is None or (standby.layout, standby.mesh_position) != (layout, mesh_position):
+        return None
+    return standby
 
 
 def get_ready_standby(draft: Draft, host: Host, layout: Layout | None) -> RankReport | None:
@@ -52,12 +50,13 @@ def hosts_with_standby(draft: Draft) -> list[Host]:
 
 def hosts_to_promote(draft: Draft, after: Generation) -> list[Host]:
     """Return the hosts that enter the generation with their standby ranks."""
-    return [
-        host
-        for host in hosts_with_standby(draft)
-        if (host.next_layout == after.layout and host.number in after.whole)
-        or (host.next_layout == after.smaller and host.number in after.rest)
-    ]
+    promoted = []
+    for host in hosts_with_standby(draft):
+        enters_full_replica = host.next_layout == after.layout and host.number in after.whole
+        enters_degraded_replica = host.next_layout == after.smaller and host.number in after.rest
+        if enters_full_replica or enters_degraded_replica:
+            promoted.append(host)
+    return promoted
 
 
 def get_refusal_reason(draft: Draft, host: Host) -> Reason | None:

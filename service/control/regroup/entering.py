@@ -17,11 +17,15 @@ def promote_next_generation(draft: Draft) -> None:
     The previous generation ends at the step at which the new one started.
     """
     after = draft.next
-    if after is None or not (trained := find_trained_ranks(after, draft.seen)):
+    if after is None:
+        return
+    trained = find_trained_ranks(after, draft.seen)
+    if not trained:
         return
     before = draft.live
     step = trained[0].entered
-    outcome, cause = (before.outcome, before.cause) if before.outcome else ("RESCALE", after.why)
+    outcome = before.outcome or "RESCALE"
+    cause = before.cause if before.outcome else after.why
     draft.closed.append(
         replace(before, state=GenerationState.ENDED, ended_at=draft.now, ended_step=step, outcome=outcome, cause=cause)
     )

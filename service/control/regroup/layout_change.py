@@ -40,8 +40,8 @@ PENDING_CHANGE_CODES = ("layout_prepared", "layout_waits")
 def change_layout(draft: Draft, staying: Sequence[int], offer: Offer, secret: Callable[[], str]) -> Reason | None:
     """Advance a running job toward its target layout. Return why it must checkpoint and restart, or None."""
     _adopt_equivalent_layout(draft)
-    aimed = _choose_target(draft.job, len(_eligible_hosts(draft)) + len(offer.nodes))
-    job = aimed or propose_layout(draft, len(offer.nodes)) or propose_repartition(draft)
+    requested = _choose_target(draft.job, len(_eligible_hosts(draft)) + len(offer.nodes))
+    job = requested or propose_layout(draft, len(offer.nodes)) or propose_repartition(draft)
     target = None if job is None else job.spec.layout
     _cancel_other_standbys(draft, target)
     if job is None or target is None or _is_refused(draft, target):
@@ -52,34 +52,34 @@ def change_layout(draft: Draft, staying: Sequence[int], offer: Offer, secret: Ca
         if draft.job.supports_standby:
             return Reason.of("layout_unknown")
         return Reason.of("device_graph_restart", kind=draft.job.device.upper())
-    if (ended := _find_failed_standby(draft)) is not None:
-        host, why = ended
-        if aimed is None:  # an automatic change must never cost a step
+    if (failed := _find_failed_standby(draft)) is not None:
+        host, why = failed
+        if requested is None:  # an automatic change must never cost a step
             _refuse(draft, target, why)
             return None
         return Reason.of("standby_ended", host=host, why=why)
-    each = job.spec.layout.ranks
-    most = min(job.target, job.spec.busy_ranks) // each * each
-    there = sorted(_eligible_hosts(draft), key=lambda host: host.is_ahead)[:most]
-    there += _launch_ahead(draft, offer, there, most, target)
-    if len(there) < max(job.least, each):
+    replica_size = job.spec.layout.ranks
+    most = min(job.target, job.spec.busy_ranks) // replica_size * replica_size
+    selected = sorted(_eligible_hosts(draft), key=lambda host: host.is_ahead)[:most]
+    selected += _launch_ahead(draft, offer, selected, most, target)
+    if len(selected) < max(job.least, replica_size):
         if offer.text:  # otherwise the missing capacity is computed in the next iteration
-            draft.explain("LAYOUT", Reason.of("layout_waits", missing=most - len(there), room=offer.text))
+            draft.explain("LAYOUT", Reason.of("layout_waits", missing=most - len(selected), room=offer.text))
         return None
-    whole = len(there) // each * each
-    draft.explain("LAYOUT", Reason.of("layout_prepared", ranks=in_ranks(whole)))
-    _assign_standbys(draft, [host.number for host in there[:whole]], target)
+    in_full_replicas = len(selected) // replica_size * replica_size
+    draft.explain("LAYOUT", Reason.of("layout_prepared", ranks=in_ranks(in_full_replicas)))
+    _assign_standbys(draft, [host.number for host in selected[:in_full_replicas]], target)
     return _hand_over(draft, job, secret)
 
 
 def _adopt_equivalent_layout(draft: Draft) -> None:
     """Adopt a requested layout that needs no resharding, such as one that pins the automatic choice."""
     job = draft.job
-    now = draft.job.spec.layout
+    current = job.spec.layout
     if job.desired_layout is None or not job.has_layout_request or job.whole is not None:
         return
-    target = job.desired_layout.model_copy(update={"speeds": job.desired_layout.speeds or now.speeds})
-    if target.wire == now.wire:
+    target = job.desired_layout.model_copy(update={"speeds": job.desired_layout.speeds or current.speeds})
+    if target.wire == current.wire:
         draft.job = replace(job, spec=job.spec.in_layout(target))
         draft.generation = replace(draft.live, layout=target)
 
@@ -103,8 +103,9 @@ def _choose_target(job: Job, ranks: int) -> Job | None:
         return None
     if ranks >= whole.least:
         return whole
-    cut = degrade_job(whole, ranks)
-    return cut if cut is not None and cut.spec.layout.ranks > job.spec.layout.ranks else None
+    degraded = degrade_job(whole, ranks)
+    is_larger = degraded is not None and degraded.spec.layout.ranks > job.spec.layout.ranks
+    return degraded if is_larger else None
 
 
 def _cancel_other_standbys(draft: Draft, target: Layout | None) -> None:
@@ -149,39 +150,36 @@ def _find_failed_standby(draft: Draft) -> tuple[int, Reason] | None:
     return None
 
 
-def _launch_ahead(draft: Draft, offer: Offer, there: Sequence[Host], most: int, target: Layout) -> list[Host]:
+def _launch_ahead(draft: Draft, offer: Offer, selected: Sequence[Host], most: int, target: Layout) -> list[Host]:
     """Launch the additional hosts that the new layout needs, as far as capacity allows."""
-    if len(there) >= most or draft.awaits_backoff():
+    if len(selected) >= most or draft.awaits_backoff():
         return []
-    nodes = offer.nodes[: most - len(there)]
-    each = target.ranks
-    taken = assign_mesh_positions([host.node for host in there], (), each)
-    return draft.launch(draft.live.number, assign_mesh_positions(nodes, taken, each), ahead=target)
+    nodes = offer.nodes[: most - len(selected)]
+    taken = assign_mesh_positions([host.node for host in selected], (), target.ranks)
+    return draft.launch(draft.live.number, assign_mesh_positions(nodes, taken, target.ranks), ahead=target)
 
 
 def _assign_standbys(draft: Draft, numbers: Sequence[int], target: Layout) -> None:
     """Distribute the new layout's mesh positions evenly over these hosts, and clear the standbys of all others."""
-    each = target.ranks
+    replicas = len(numbers) // target.ranks
     hosts = {host.number: host for host in draft.hosts if host.number in numbers}
-    mesh_positions = dict[int, int]()
-    is_recut = target.even == draft.job.spec.layout.even  # speeds are per mesh position
+    mesh_positions: dict[int, int] = {}
+    is_repartition = target.even == draft.job.spec.layout.even  # speeds are per mesh position
     for host in sorted(hosts.values(), key=lambda host: not host.is_ahead):
         # Keep an existing standby, unless the loss of a host has made its mesh position oversubscribed.
-        mesh_position = host.mesh_position if is_recut and host.next_mesh_position is None else host.next_mesh_position
-        if mesh_position is not None and [*mesh_positions.values()].count(mesh_position) < len(numbers) // each:
+        mesh_position = host.next_mesh_position
+        if mesh_position is None and is_repartition:
+            mesh_position = host.mesh_position
+        if mesh_position is not None and list(mesh_positions.values()).count(mesh_position) < replicas:
             mesh_positions[host.number] = mesh_position
     taken = [(hosts[number].node, mesh_position) for number, mesh_position in mesh_positions.items()]
-    left = [host for host in hosts.values() if host.number not in mesh_positions]
-    for node, mesh_position in assign_mesh_positions([host.node for host in left], taken, each):
-        host = next(host for host in left if host.node == node and host.number not in mesh_positions)
+    unassigned = [host for host in hosts.values() if host.number not in mesh_positions]
+    for node, mesh_position in assign_mesh_positions([host.node for host in unassigned], taken, target.ranks):
+        host = next(host for host in unassigned if host.node == node and host.number not in mesh_positions)
         mesh_positions[host.number] = mesh_position
-    draft.terminate(
-        *(
-            number
-            for number in numbers
-            if hosts[number].is_ahead and hosts[number].next_mesh_position != mesh_positions[number]
-        )
-    )
+    # A host that was launched in advance is built for one mesh position, and cannot change it.
+    ahead = [number for number in numbers if hosts[number].is_ahead]
+    draft.terminate(*(number for number in ahead if hosts[number].next_mesh_position != mesh_positions[number]))
     draft.hosts = tuple(
         assign_standby(draft, host, target if host.number in mesh_positions else None, mesh_positions.get(host.number))
         for host in draft.hosts
@@ -197,12 +195,12 @@ def _hand_over(draft: Draft, job: Job, secret: Callable[[], str]) -> Reason | No
     if len(ready) < len(hosts):
         return None
     for number, rank in ready.items():
-        if text := find_missing_support(job, draft.seen, number) or find_numeric_mismatch(job, rank):
-            return text
+        refusal = find_missing_support(job, draft.seen, number) or find_numeric_mismatch(job, rank)
+        if refusal:
+            return refusal
         job = replace(job, probe=job.probe | rank.probe)
-    members = group_replicas(
-        ready, {host.number: host.next_mesh_position or 0 for host in hosts}, job.spec.layout.ranks
-    )
+    next_positions = {host.number: host.next_mesh_position or 0 for host in hosts}
+    members = group_replicas(ready, next_positions, job.spec.layout.ranks)
     if not members:
         return None  # a host with a duplicate mesh position was terminated: wait for its replacement
     others = {*joining_hosts(draft), *(host.number for host in hosts if host.is_ahead)}
@@ -239,7 +237,9 @@ def abort_handover(draft: Draft, why: Reason) -> Reason | None:
     if affects_only_survivors(draft):
         discard_standbys(draft, reason)
         return None
-    if after.layout is None or job.layout_in(after) == job.layout_in(draft.live) or job.in_full_layout() is not job:
+    if after.layout is None or job.layout_in(after) == job.layout_in(draft.live):
+        return reason
+    if job.in_full_layout() is not job:  # the change was requested, or restores the full layout
         return reason
     draft.close_next("SUPERSEDED", reason)  # an automatic change must never cost a step
     _refuse(draft, after.layout, why)
@@ -264,19 +264,17 @@ def enter_layout(draft: Draft, after: Generation) -> None:
     draft.hosts = tuple(_adopt_next_position(host, after.hosts) for host in draft.hosts)
     probe = {name: digest for rank in ranks for name, digest in rank.probe.items()}
     layout = draft.job.layout_in(after)
-    is_cut = draft.job.whole is not None
-    job = draft.job.in_full_layout().degrade_to(layout) if is_cut else draft.job.in_layout(layout)
+    is_degraded = draft.job.whole is not None
+    job = draft.job.in_full_layout().degrade_to(layout) if is_degraded else draft.job.in_layout(layout)
     # A layout chosen automatically for the current ranks must not change the target rank count.
-    is_kept = layout.ranks == draft.job.spec.layout.ranks or layout.choice == "auto"
-    draft.job = replace(job, probe=probe, aim=draft.job.aim if is_kept else None)
+    keeps_target = layout.ranks == draft.job.spec.layout.ranks or layout.choice == "auto"
+    draft.job = replace(job, probe=probe, aim=draft.job.aim if keeps_target else None)
 
 
 def _adopt_next_position(host: Host, members: Container[int]) -> Host:
-    mesh_position = (
-        host.next_mesh_position
-        if host.number in members and host.next_mesh_position is not None
-        else host.mesh_position
-    )
+    mesh_position = host.mesh_position
+    if host.number in members and host.next_mesh_position is not None:
+        mesh_position = host.next_mesh_position
     return replace(
         host, mesh_position=mesh_position, next_layout=None, next_mesh_position=None, next_since=None, is_ahead=False
     )

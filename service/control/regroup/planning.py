@@ -29,13 +29,16 @@ def plan_generation(
 
     `why` overrides the reason derived from the membership change. `is_broken` means that the live ranks lost peers.
     """
-    rest, smaller = ((), None) if is_closing else select_degraded_replica(draft, members, may_change=not is_broken)
-    all_hosts = (*members, *rest)
+    degraded_hosts: tuple[int, ...] = ()
+    smaller = None
+    if not is_closing:
+        degraded_hosts, smaller = select_degraded_replica(draft, members, may_change=not is_broken)
+    all_hosts = (*members, *degraded_hosts)
     layout = draft.job.spec.layout
-    addresses = _addresses(draft, dict.fromkeys(members, layout) | dict.fromkeys(rest, smaller))
+    addresses = _collect_addresses(draft, dict.fromkeys(members, layout) | dict.fromkeys(degraded_hosts, smaller))
     if not all(addresses):
         return  # wait until every joining rank has reported to this controller
-    leaving = _leaving(draft, all_hosts)
+    leaving = _select_leaving_hosts(draft, all_hosts)
     why = why or describe_change(draft, all_hosts, leaving)
     draft.close_next("SUPERSEDED", why)
     draft.next = Generation(
@@ -55,18 +58,18 @@ def plan_generation(
         is_grid=forms_grid(all_hosts, draft.seen),
     )
     draft.emit("REGROUP", Reason.of("planned", number=draft.next_number, why=why))
-    if smaller is not None and rest != draft.live.rest:
-        draft.emit("LAYOUT", Reason.of("cut_rest", ranks=in_ranks(len(rest))))
+    if smaller is not None and degraded_hosts != draft.live.rest:
+        draft.emit("LAYOUT", Reason.of("cut_rest", ranks=in_ranks(len(degraded_hosts))))
 
 
 def save_from_degraded_replica(draft: Draft, secret: Callable[[], str], why: Reason) -> None:
     """Checkpoint from the degraded replica when it alone holds the full state. The job then restarts."""
-    each = draft.job.spec.layout.ranks
+    replica_size = draft.job.spec.layout.ranks
     smaller = draft.live.smaller
     assert smaller is not None, "the generation has a degraded replica"
     draft.terminate(*(number for number in draft.wanted() if number not in draft.live.rest))
     draft.update_hosts(
-        replace(host, mesh_position=host.mesh_position - each) for host in draft.select_hosts(draft.live.rest)
+        replace(host, mesh_position=host.mesh_position - replica_size) for host in draft.select_hosts(draft.live.rest)
     )
     draft.job = draft.job.degrade_to(smaller)
     plan_generation(draft, draft.live.rest, secret, why, is_closing=True)
@@ -74,26 +77,24 @@ def save_from_degraded_replica(draft: Draft, secret: Callable[[], str], why: Rea
         draft.move(Phase.REGROUPING, why)
 
 
-def _leaving(draft: Draft, members: tuple[int, ...]) -> tuple[int, ...]:
+def _select_leaving_hosts(draft: Draft, members: tuple[int, ...]) -> tuple[int, ...]:
     """Return the hosts that must exit, including those that an abandoned plan had already excluded."""
-    here = {*(draft.next or draft.live).hosts, *draft.live.hosts} & set(draft.wanted())
-    return tuple(sorted(here - set(members) - set(find_incomplete_replica_hosts(draft, here, members))))
+    current = {*(draft.next or draft.live).hosts, *draft.live.hosts} & set(draft.wanted())
+    return tuple(sorted(current - set(members) - set(find_incomplete_replica_hosts(draft, current, members))))
 
 
-def _addresses(draft: Draft, members: Mapping[int, Layout | None]) -> tuple[str, ...]:
+def _collect_addresses(draft: Draft, members: Mapping[int, Layout | None]) -> tuple[str, ...]:
     """Return the address of each member's rank or ready standby for the given layout.
 
     A live rank keeps its address while its host is unresponsive, because its peers will report if it is lost.
     """
     known = dict(zip(draft.live.hosts, draft.live.addresses, strict=False))
-    rows = {h.number: h for h in draft.hosts}
-    ranks = [
-        get_ready_standby(draft, rows[number], layout) or get_rank_report(draft.seen, number)
-        for number, layout in members.items()
-    ]
-    return tuple(
-        known.get(number, "") if rank is None else rank.address for number, rank in zip(members, ranks, strict=True)
-    )
+    rows = {host.number: host for host in draft.hosts}
+    addresses = []
+    for number, layout in members.items():
+        rank = get_ready_standby(draft, rows[number], layout) or get_rank_report(draft.seen, number)
+        addresses.append(known.get(number, "") if rank is None else rank.address)
+    return tuple(addresses)
 
 
 def select_members(draft: Draft, staying: Sequence[int], ready: Sequence[int], least: int) -> tuple[int, ...]:
@@ -102,22 +103,24 @@ def select_members(draft: Draft, staying: Sequence[int], ready: Sequence[int], l
     Evicted hosts are kept only as far as the minimum `least` requires. At least one member must be live, because
     joining ranks and members of an abandoned plan hold no state.
     """
-    asked = draft.evicted()
+    evicted = draft.evicted()
     job = draft.job
     holders = draft.live.hosts
     layout = job.spec.layout
+    candidates = (*staying, *ready)
+    free = [number for number in candidates if number not in evicted]
     if layout.ranks > 1:
         mesh_positions = get_available_positions(draft)
-        stays, leaves = ([n for n in (*staying, *ready) if (n in asked) is is_asked] for is_asked in (False, True))
+        leaving = [number for number in candidates if number in evicted]
         bounds = SizeBounds(layout.ranks, least, min(job.target, job.spec.busy_ranks))
-        return select_replicas(stays, leaves, holders, mesh_positions, bounds)
-    free = [number for number in (*staying, *ready) if number not in asked]
-    is_held = any(number in holders and number not in asked for number in staying)
-    needed = max(least - len(free), 0 if is_held else 1)
-    kept = sorted((number for number in staying if number in asked), key=lambda number: number not in holders)[:needed]
+        return select_replicas(free, leaving, holders, mesh_positions, bounds)
+    has_free_holder = any(number in holders and number not in evicted for number in staying)
+    needed = max(least - len(free), 0 if has_free_holder else 1)
+    leaving = [number for number in staying if number in evicted]
+    kept = sorted(leaving, key=lambda number: number not in holders)[:needed]
     most = min(job.target, job.spec.busy_ranks - len(kept))
-    among = {*free[:most], *kept}
-    return tuple(number for number in (*staying, *ready) if number in among)
+    selected = {*free[:most], *kept}
+    return tuple(number for number in candidates if number in selected)
 
 
 def describe_change(draft: Draft, members: tuple[int, ...], leaving: tuple[int, ...]) -> Reason:
@@ -130,12 +133,12 @@ def describe_change(draft: Draft, members: tuple[int, ...], leaving: tuple[int, 
         parts.append(Reason.of("without", ranks=ranks, why=draft.live.outcome or "lost"))
     if joined:
         parts.append(Reason.of("more", ranks=in_ranks(len(joined))))
-    asked = draft.evicted() - {host.number for host in draft.hosts if kind_of(host.leaves) == RECLAIMED}
+    evicted = draft.evicted() - {host.number for host in draft.hosts if kind_of(host.leaves) == RECLAIMED}
     for number in leaving:
-        if number in asked and number in draft.live.hosts:
+        if number in evicted and number in draft.live.hosts:
             leaves = next(host.leaves for host in draft.hosts if host.number == number)
             parts.append(Reason.of("leaves", rank=draft.live.hosts.index(number), why=leaves))
-    less = sum(number not in asked for number in leaving)
-    if less:
-        parts.append(Reason.of("less", ranks=in_ranks(less)))
+    scaled_down = sum(number not in evicted for number in leaving)
+    if scaled_down:
+        parts.append(Reason.of("less", ranks=in_ranks(scaled_down)))
     return Reason.all(parts or [Reason.of("lost_each_other")])

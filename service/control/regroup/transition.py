@@ -49,53 +49,65 @@ def regroup(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
     if mark_evictions(draft):
         return  # capacity for replacements is computed in the next iteration, which follows immediately
 
-    # During a handover the live ranks still hold the state, so the receivers do not count as members yet.
-    newest_plan = draft.live if is_handover(draft) else draft.next or draft.live
+    newest_plan = _get_newest_plan(draft)
     if not _handle_failures(draft, newest_plan, secret):
         return
-    failed = None
-    if is_broken := is_handover(draft):
+    handover_failure = None
+    is_broken = False
+    if is_handover(draft):
         if (why := failed_handover(draft)) is None:
-            return
-        failed = abort_handover(draft, why)
+            return  # the handover is in progress
+        handover_failure = abort_handover(draft, why)
+        is_broken = True
     drop_late_hosts(draft)
-    staying = _staying(draft, newest_plan)
+    staying = _select_survivors(draft, newest_plan)
     # A broken connection also breaks the generation, even if all members are alive.
     is_broken |= staying != newest_plan.hosts or collect_peer_losses(newest_plan, staying, draft.seen) is not None
     least = min(draft.job.target, draft.job.spec.least_ranks)
-    closing = failed or reason_to_close(draft, newest_plan, staying, least, offer)
+    closing = handover_failure or reason_to_close(draft, newest_plan, staying, least, offer)
     # Exclude lost members first, unless the survivors are parked: they may suffice for another layout.
-    if closing is None and draft.next is None and (not is_broken or draft.live.parked_at is not None):
+    may_change_layout = not is_broken or draft.live.parked_at is not None
+    if closing is None and draft.next is None and may_change_layout:
         closing = change_layout(draft, staying, offer, secret)
     if closing is not None:
-        if is_broken or (draft.next is None and not newest_plan.is_closing):
-            _close(draft, newest_plan, staying, secret, closing)
+        needs_closing_plan = draft.next is None and not newest_plan.is_closing
+        if is_broken or needs_closing_plan:
+            _plan_closing_generation(draft, newest_plan, staying, secret, closing)
     elif not is_handover(draft):
         _update_membership(draft, newest_plan, staying, offer, secret, is_broken=is_broken)
     if is_broken:
         _enter_regrouping(draft)
 
 
+def _get_newest_plan(draft: Draft) -> Generation:
+    """Return the generation whose hosts count as members: the planned one, if any, or else the live one."""
+    # During a handover the live ranks still hold the state, so the receivers do not count as members yet.
+    if draft.next is None or is_handover(draft):
+        return draft.live
+    return draft.next
+
+
 def _enter_regrouping(draft: Draft) -> None:
     """Enter REGROUPING if this iteration planned a recovery, since training stalls until the plan is live."""
     after = draft.next
-    if after is not None and after.number == draft.next_number and draft.job.phase is Phase.RUNNING:
+    if after is None or after.number != draft.next_number:
+        return
+    if draft.job.phase is Phase.RUNNING:
         draft.move(Phase.REGROUPING, after.why)
 
 
-def _close(
+def _plan_closing_generation(
     draft: Draft, newest_plan: Generation, staying: tuple[int, ...], secret: Callable[[], str], why: Reason
 ) -> None:
     """Plan a closing generation in which the full replicas save a checkpoint and release their hosts."""
-    staying, cut = _reachable(draft, newest_plan, staying)
-    if _fail_if_state_is_lost(draft, staying, cut):
+    staying, partition = _resolve_partition(draft, newest_plan, staying)
+    if _fail_if_state_is_lost(draft, staying, partition):
         return
-    each = draft.job.spec.layout.ranks
-    if each > 1:
+    replica_size = draft.job.spec.layout.ranks
+    if replica_size > 1:
         mesh_positions = {host.number: host.mesh_position for host in draft.hosts}
-        staying = group_replicas(
-            sorted(staying, key=lambda number: number not in draft.live.hosts), mesh_positions, each
-        )
+        holders_first = sorted(staying, key=lambda number: number not in draft.live.hosts)
+        staying = group_replicas(holders_first, mesh_positions, replica_size)
     plan_generation(draft, staying, secret, why, is_closing=True)
 
 
@@ -112,21 +124,23 @@ def _update_membership(
     # `staying` already includes the joining ranks of a plan that never went live.
     ready = tuple(number for number in admit_joining_hosts(draft) if number not in staying)
     if is_broken or draft.next is None:
-        staying, cut = _reachable(draft, newest_plan, staying)
-        if _fail_if_state_is_lost(draft, staying, cut):
+        staying, partition = _resolve_partition(draft, newest_plan, staying)
+        if _fail_if_state_is_lost(draft, staying, partition):
             return
-        _change_members(draft, staying, ready, secret, cut, is_broken=is_broken)
+        _change_members(draft, staying, ready, secret, partition, is_broken=is_broken)
     if not draft.job.has_layout_request and draft.job.whole is None:
         prepare_survivors(draft, offer)
         launch_joining_hosts(draft, offer)
 
 
-def _fail_if_state_is_lost(draft: Draft, staying: tuple[int, ...], cut: Reason | None) -> bool:
+def _fail_if_state_is_lost(draft: Draft, staying: tuple[int, ...], partition: Reason | None) -> bool:
     """Fail the generation if a network partition has left part of the state without a holder. Return whether it has."""
-    each = draft.job.spec.layout.ranks
-    if not cut or each == 1 or has_full_state(draft.hosts, set(staying) & set(draft.live.hosts), each):
+    replica_size = draft.job.spec.layout.ranks
+    if not partition or replica_size == 1:
         return False
-    fail(draft, Cause("NODE_LOST", cut, -1))
+    if has_full_state(draft.hosts, set(staying) & set(draft.live.hosts), replica_size):
+        return False
+    fail(draft, Cause("NODE_LOST", partition, -1))
     return True
 
 
@@ -135,7 +149,7 @@ def _change_members(
     staying: tuple[int, ...],
     ready: tuple[int, ...],
     secret: Callable[[], str],
-    cut: Reason | None,
+    partition: Reason | None,
     *,
     is_broken: bool,
 ) -> None:
@@ -144,51 +158,56 @@ def _change_members(
     next_members = select_members(draft, staying, ready, least)
     if len(next_members) < least:
         _park(draft, staying)
-    elif (
-        is_broken
-        or (*next_members, *select_degraded_replica(draft, next_members, may_change=True)[0]) != draft.live.hosts
-    ):
-        plan_generation(draft, next_members, secret, cut, is_broken=is_broken)
+    elif is_broken or _changes_hosts(draft, next_members):
+        plan_generation(draft, next_members, secret, partition, is_broken=is_broken)
     elif (uneven := propose_rebalance(draft)) is not None:
         plan_generation(draft, next_members, secret, uneven)
+
+
+def _changes_hosts(draft: Draft, members: tuple[int, ...]) -> bool:
+    """Return whether these members, with their degraded replica, differ from the live generation's hosts."""
+    degraded_hosts, _ = select_degraded_replica(draft, members, may_change=True)
+    return (*members, *degraded_hosts) != draft.live.hosts
 
 
 def _handle_failures(draft: Draft, newest_plan: Generation, secret: Callable[[], str]) -> bool:
     """Exclude lost members. Return False while it is unclear which are lost, or if the loss ends the generation."""
     causes = _find_lost_members(draft, newest_plan)
-    if causes:
-        cause = select_most_severe(causes.values(), draft.snapshot.past)
-        is_over = is_last(draft.snapshot, cause) or cause.kind == CORRUPTION
-        members = {*newest_plan.hosts, *_waiting(draft, newest_plan)}
-        holders = members & set(draft.live.hosts) & set(draft.wanted()) - set(causes)
-        if is_over or not has_full_state(draft.hosts, holders, draft.job.spec.layout.ranks):
-            if draft.next is None and not is_over and draft.live.rest and holders >= set(draft.live.rest):
-                _exclude_members(draft, causes, cause)
-                save_from_degraded_replica(draft, secret, cause.text)
-                return False
-            draft.record_faults(causes)
-            # Part of the state is lost or the failure is final: restart from the latest checkpoint, or fail.
-            fail(draft, cause)
+    if causes is None:
+        return False
+    if not causes:
+        return True
+    cause = select_most_severe(causes.values(), draft.snapshot.past)
+    ends_generation = is_last(draft.snapshot, cause) or cause.kind == CORRUPTION
+    if not ends_generation:
+        members = {*newest_plan.hosts, *_find_parked_holders(draft, newest_plan)}
+        holders = (members & set(draft.live.hosts) & set(draft.wanted())) - set(causes)
+        if has_full_state(draft.hosts, holders, draft.job.spec.layout.ranks):
+            _exclude_members(draft, causes, cause)
+            return True
+        is_degraded_replica_intact = bool(draft.live.rest) and holders >= set(draft.live.rest)
+        if draft.next is None and is_degraded_replica_intact:
+            _exclude_members(draft, causes, cause)
+            save_from_degraded_replica(draft, secret, cause.text)
             return False
-        _exclude_members(draft, causes, cause)
-    return causes is not None
+    # Part of the state is lost or the failure is final: restart from the latest checkpoint, or fail.
+    draft.record_faults(causes)
+    fail(draft, cause)
+    return False
 
 
-def _staying(draft: Draft, newest_plan: Generation) -> tuple[int, ...]:
+def _select_survivors(draft: Draft, newest_plan: Generation) -> tuple[int, ...]:
     """Return the surviving members of the latest plan, plus the state holders it excluded if it was abandoned."""
     staying = tuple(number for number in newest_plan.hosts if number in draft.wanted())
-    is_given_up = draft.next is None and newest_plan.number > draft.live.number
-    return (*staying, *_waiting(draft, newest_plan)) if is_given_up else staying
+    is_abandoned = draft.next is None and newest_plan.number > draft.live.number
+    return (*staying, *_find_parked_holders(draft, newest_plan)) if is_abandoned else staying
 
 
-def _waiting(draft: Draft, newest_plan: Generation) -> tuple[int, ...]:
+def _find_parked_holders(draft: Draft, newest_plan: Generation) -> tuple[int, ...]:
     """Return the hosts that still hold state, but that the plan excludes because their replica is incomplete."""
-    others = set(draft.live.hosts) & set(draft.wanted()) - {*newest_plan.hosts, *newest_plan.leaving}
-    return tuple(
-        number
-        for number in sorted(others)
-        if (rank := get_rank_report(draft.seen, number)) is not None and rank.state == "parked"
-    )
+    others = (set(draft.live.hosts) & set(draft.wanted())) - {*newest_plan.hosts, *newest_plan.leaving}
+    ranks = {number: get_rank_report(draft.seen, number) for number in sorted(others)}
+    return tuple(number for number, rank in ranks.items() if rank is not None and rank.state == "parked")
 
 
 def _find_lost_members(draft: Draft, newest_plan: Generation) -> dict[int, Cause] | None:
@@ -204,7 +223,8 @@ def _find_lost_members(draft: Draft, newest_plan: Generation) -> dict[int, Cause
     silent = [number for number in losses.silent if number in members and number not in causes] if losses else []
     if losses is None or not silent:
         # Aborting a handover takes a restart, which the survivors of a crash can avoid once the crash is reported.
-        if not causes and is_handover(draft) and has_lost_peer(draft) and _wait_for_reports(draft):
+        is_unexplained_loss = not causes and is_handover(draft) and has_lost_peer(draft)
+        if is_unexplained_loss and _wait_for_reports(draft):
             return None
         if draft.live.symptom_at is not None and not draft.live.is_closing:
             draft.generation = replace(draft.live, symptom_at=None)  # reset the grace period
@@ -213,10 +233,13 @@ def _find_lost_members(draft: Draft, newest_plan: Generation) -> dict[int, Cause
         return None
     for number in silent:
         text = Reason.of("lost_by_peers", rank=newest_plan.hosts.index(number), said=losses.text)
-        accusers = {who for who, of in losses.cuts if of == number}
+        reporters = {reporter for reporter, peer in losses.cuts if peer == number}
         # If only joining ranks cannot reach a state holder, exclude the joining ranks instead.
-        is_theirs = number in draft.live.hosts and accusers and not accusers & set(draft.live.hosts)
-        lost = accusers if is_theirs else {number, *_find_unresponsive_on_node(draft, number, members)}
+        only_joining_report = bool(reporters) and reporters.isdisjoint(draft.live.hosts)
+        if number in draft.live.hosts and only_joining_report:
+            lost = reporters
+        else:
+            lost = {number, *_find_unresponsive_on_node(draft, number, members)}
         causes |= {each: Cause("NODE_LOST", text, -1) for each in lost if each not in causes}
     return causes
 
@@ -254,7 +277,8 @@ def _find_blocking_failures(draft: Draft, after: Generation, known: Container[in
 
 def _has_missed_plan(observed: HostSeen, plan: Generation) -> bool:
     """Return whether a host is unresponsive and has not received the plan."""
-    return _is_silent(observed) and not (isinstance(observed, Reporting) and observed.report.generation >= plan.number)
+    has_plan = isinstance(observed, Reporting) and observed.report.generation >= plan.number
+    return _is_silent(observed) and not has_plan
 
 
 def _is_silent(observed: HostSeen) -> bool:
@@ -278,7 +302,7 @@ def _exclude_members(draft: Draft, causes: Mapping[int, Cause], cause: Cause) ->
     draft.generation = replace(draft.live, symptom_at=None)
 
 
-def _reachable(
+def _resolve_partition(
     draft: Draft, newest_plan: Generation, staying: tuple[int, ...]
 ) -> tuple[tuple[int, ...], Reason | None]:
     """Resolve a network partition: return a fully connected subset of the members, and the broken links.
@@ -286,16 +310,18 @@ def _reachable(
     Live members that only saw closed connections are retried together once.
     """
     losses = collect_peer_losses(newest_plan, staying, draft.seen)
-    if losses is None or (draft.next is None and not losses.are_cut):
+    if losses is None:
+        return staying, None
+    if draft.next is None and not losses.are_cut:
         return staying, None
     # State holders come first: joining ranks that reach only each other have no state to train on.
     holders = [number for number in staying if number in draft.live.hosts]
     kept = largest_connected(holders or staying, losses.cuts)
-    apart = {frozenset(pair) for pair in losses.cuts}
+    broken_links = {frozenset(pair) for pair in losses.cuts}
     joining = [
         number
         for number in staying
-        if number not in draft.live.hosts and not any(frozenset((number, other)) in apart for other in kept)
+        if number not in draft.live.hosts and not any(frozenset((number, other)) in broken_links for other in kept)
     ]
     together = tuple(number for number in staying if number in (*kept, *largest_connected(joining, losses.cuts)))
     left_out = [number for number in staying if number not in together]

@@ -4,6 +4,7 @@ A replica is the smallest group of ranks that holds the full training state: ten
 optimizer shards. A mesh position is a rank's index within its replica.
 """
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from enum import StrEnum
@@ -148,11 +149,11 @@ class Generation:
 
     def ranges(self, micro_batch_count: int, each: int = 1) -> tuple[tuple[int, int], ...]:
         """Return each rank's micro-batch range [begin, end). The `each` ranks of a data-parallel replica share one."""
-        assigned = (
-            pairwise(accumulate(self.shares, initial=0))
-            if self.shares
-            else split_evenly(micro_batch_count, len(self.hosts) // each)
-        )
+        assigned: Iterable[tuple[int, int]]
+        if self.shares:
+            assigned = pairwise(accumulate(self.shares, initial=0))
+        else:
+            assigned = split_evenly(micro_batch_count, len(self.hosts) // each)
         return tuple(part for part in assigned for _ in range(each))
 
     @property
@@ -266,14 +267,18 @@ class Job:
     @property
     def wanted(self) -> int:
         """The desired number of ranks, before rounding to full replicas."""
-        return self.own if self.desired_ranks is not None or self.aim is None else self.aim
+        if self.desired_ranks is not None or self.aim is None:
+            return self.own
+        return self.aim
 
     @property
     def target(self) -> int:
         """The target rank count, rounded down to full replicas if the layout is automatic or about to change."""
-        may_not_suit = self.may_choose_layout or self.has_layout_request
-        rest = self.wanted % self.spec.layout.ranks if may_not_suit else 0
-        return max(self.spec.layout.ranks, self.wanted - rest) if rest else self.wanted
+        needs_rounding = self.may_choose_layout or self.has_layout_request
+        remainder = self.wanted % self.spec.layout.ranks if needs_rounding else 0
+        if not remainder:
+            return self.wanted
+        return max(self.spec.layout.ranks, self.wanted - remainder)
 
     @property
     def own(self) -> int:
@@ -308,7 +313,8 @@ class Job:
 
     def runtime_at(self, now: datetime) -> float:
         """Return the seconds for which the job has held ranks."""
-        return self.runtime + (0.0 if self.started_at is None else max(0.0, (now - self.started_at).total_seconds()))
+        since_start = 0.0 if self.started_at is None else (now - self.started_at).total_seconds()
+        return self.runtime + max(0.0, since_start)
 
     def layout_in(self, generation: Generation) -> Layout:
         """Return a generation's layout, falling back to the spec for rows of earlier releases."""
@@ -341,8 +347,9 @@ class Job:
         whole = self.whole or self.spec
         if layout == whole.layout:
             return self.in_layout(layout)
-        few = {"ranks": Ranks(initial=layout.ranks, min=layout.ranks)}
-        return replace(self, spec=whole.in_layout(layout).model_copy(update=few), whole=whole, probe={}, aim=None)
+        one_replica = Ranks(initial=layout.ranks, min=layout.ranks)
+        spec = whole.in_layout(layout).model_copy(update={"ranks": one_replica})
+        return replace(self, spec=spec, whole=whole, probe={}, aim=None)
 
     def is_in_backoff(self, now: datetime) -> bool:
         """Return whether the job is in backoff.

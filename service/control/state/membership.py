@@ -80,11 +80,12 @@ def find_trained_ranks(generation: Generation, seen: Seen) -> list[RankReport]:
     Ranks of older releases report only that they are training, not the last generation in which they trained.
     """
     reports = [report for number in generation.hosts if (report := get_last_report(seen, number)) is not None]
-    return [
-        report
-        for report in reports
-        if report.lived == generation.number or (report.generation == generation.number and report.state in TRAINS)
-    ]
+    return [report for report in reports if _has_trained_in(report, generation.number)]
+
+
+def _has_trained_in(report: RankReport, generation: int) -> bool:
+    trains_now = report.generation == generation and report.state in TRAINS
+    return report.lived == generation or trains_now
 
 
 def get_last_report(seen: Seen, number: int) -> RankReport | None:
@@ -107,31 +108,32 @@ def collect_peer_losses(generation: Generation, members: Iterable[int], seen: Se
             continue
         parked.add(number)
         if report.lost is not None:
-            mine = [(number, generation.hosts[rank]) for rank in report.lost.ranks if rank < len(generation.hosts)]
-            pairs += mine
-            cuts += mine if report.lost.is_cut else []
+            reported = [(number, generation.hosts[rank]) for rank in report.lost.ranks if rank < len(generation.hosts)]
+            pairs += reported
+            if report.lost.is_cut:
+                cuts += reported
             texts.append(
                 Reason.of("of_rank", rank=generation.hosts.index(number), why=Reason.recognize(report.lost.why))
             )
     if not pairs:
         return None
-    silent = tuple(sorted({of for _, of in pairs} - parked))
+    silent = tuple(sorted({peer for _, peer in pairs} - parked))
     return PeerLosses(tuple(cuts or pairs), silent, Reason.all(texts), bool(cuts))
 
 
 def largest_connected(members: Sequence[int], cuts: Iterable[tuple[int, int]]) -> tuple[int, ...]:
     """Return the largest fully connected subset of the members, preferring earlier members on ties."""
-    apart = {frozenset(pair) for pair in cuts}
+    broken_links = {frozenset(pair) for pair in cuts}
     if len(members) <= MAX_MEMBERS_SEARCHED:
         for size in range(len(members), 0, -1):
             for subset in combinations(members, size):
-                if not any(frozenset(pair) in apart for pair in combinations(subset, 2)):
+                if not any(frozenset(pair) in broken_links for pair in combinations(subset, 2)):
                     return subset
         return ()
     kept: list[int] = []
-    fewest_first = sorted(members, key=lambda member: (sum(member in pair for pair in apart), members.index(member)))
-    for member in fewest_first:
-        if not any(frozenset((member, other)) in apart for other in kept):
+    # The sort is stable, so earlier members win ties.
+    for member in sorted(members, key=lambda member: sum(member in pair for pair in broken_links)):
+        if not any(frozenset((member, other)) in broken_links for other in kept):
             kept.append(member)
     return tuple(member for member in members if member in kept)
 
@@ -156,10 +158,10 @@ def find_numeric_mismatch(job: Job, report: RankReport) -> Reason | None:
         ("class_differs", _required_class(job), _with_defaults(report.numeric_class)),
         ("probe_differs", _required_probe(job), report.probe),
     )
-    for kind, mine, theirs in pairs:
-        if parts := _differing_keys(mine, theirs):
+    for kind, required, actual in pairs:
+        if parts := _differing_keys(required, actual):
             part = parts[0]
-            values = {"part": part, "its": repr(theirs.get(part)), "wanted": repr(mine.get(part))}
+            values = {"part": part, "its": repr(actual.get(part)), "wanted": repr(required.get(part))}
             return Reason.of(kind, parts=", ".join(parts), **values)
     return None
 
@@ -184,9 +186,12 @@ def _with_defaults(numeric_class: Json) -> Json:
 def format_requirements(job: Job, report: RankReport) -> str:
     """Return the pip requirements that would make a rank match the job, or "" if more than packages differ."""
     parts = _differing_keys(_required_class(job), report.numeric_class)
-    return " ".join(f"{part}=={job.numeric_class[part]}" for part in parts) if INSTALLED.issuperset(parts) else ""
+    if not INSTALLED.issuperset(parts):
+        return ""
+    return " ".join(f"{part}=={job.numeric_class[part]}" for part in parts)
 
 
-def _differing_keys(mine: Json, theirs: Json) -> list[str]:
+def _differing_keys(required: Json, actual: Json) -> list[str]:
     """Return the common keys whose values differ. Older releases report fewer keys."""
-    return sorted(part for part in mine.keys() & theirs.keys() - {RULES} if mine[part] != theirs[part])
+    common = (required.keys() & actual.keys()) - {RULES}
+    return sorted(part for part in common if required[part] != actual[part])

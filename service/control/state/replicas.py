@@ -36,21 +36,16 @@ def assign_mesh_positions(
     if ranks == 1:
         return tuple((node, 0) for node in nodes)
     held = set(taken)
-    there = Counter(mesh_position for _, mesh_position in taken)
-    choices = Counter(node for node, _ in held)
-    counts = Counter(nodes)
+    occupancy = Counter(mesh_position for _, mesh_position in taken)
+    held_by_node = Counter(node for node, _ in held)
+    new_by_node = Counter(nodes)
     assigned = []
-    for node in sorted(nodes, key=lambda node: (-choices[node], -counts[node], node)):
+    for node in sorted(nodes, key=lambda node: (-held_by_node[node], -new_by_node[node], node)):
         mesh_position = min(
             range(ranks),
-            key=lambda mesh_position: (
-                there[mesh_position],
-                evicted.count(mesh_position),
-                (node, mesh_position) in held,
-                mesh_position,
-            ),
+            key=lambda position: (occupancy[position], evicted.count(position), (node, position) in held, position),
         )
-        there[mesh_position] += 1
+        occupancy[mesh_position] += 1
         held.add((node, mesh_position))
         assigned.append((node, mesh_position))
     return tuple(assigned)
@@ -58,7 +53,8 @@ def assign_mesh_positions(
 
 def has_full_state(hosts: Iterable[Host], numbers: Container[int], ranks: int) -> bool:
     """Return whether the given hosts cover every mesh position, and therefore hold the full state."""
-    return len({host.mesh_position for host in hosts if host.number in numbers and host.mesh_position < ranks}) == ranks
+    covered = {host.mesh_position for host in hosts if host.number in numbers and host.mesh_position < ranks}
+    return len(covered) == ranks
 
 
 def locate_partition(rank: int, count: int, layout: Layout, smaller: Layout | None) -> tuple[int, int]:
@@ -66,9 +62,8 @@ def locate_partition(rank: int, count: int, layout: Layout, smaller: Layout | No
 
     The last of the `count` ranks may form a degraded replica.
     """
-    border = count if smaller is None else count - smaller.ranks
-    if smaller is not None and rank >= border:
-        rank = rank - border
+    if smaller is not None and rank >= count - smaller.ranks:
+        rank -= count - smaller.ranks
         layout = smaller
     return divmod(rank % layout.network, layout.tensor)
 
@@ -83,12 +78,13 @@ def needs_handover(job: Job, hosts: Collection[Host], before: Generation, after:
     staying = set(before.hosts) & set(after.hosts)
     if set(after.hosts) <= set(before.rest):
         return False  # the degraded replica holds the full state
-    if job.spec.execution != "graph" and any(
-        host.next_layout == layout and host.number in after.whole for host in hosts
-    ):
+    reshards_in_process = job.spec.execution != "graph"
+    if reshards_in_process and any(host.next_layout == layout and host.number in after.whole for host in hosts):
         return True
-    has_new_rest = bool(after.rest) and (after.rest, after.smaller) != (before.rest, before.smaller)
-    return has_new_rest or job.layout_in(after) != layout or not has_full_state(hosts, staying, layout.ranks)
+    has_new_degraded_replica = bool(after.rest) and (after.rest, after.smaller) != (before.rest, before.smaller)
+    if has_new_degraded_replica or job.layout_in(after) != layout:
+        return True
+    return not has_full_state(hosts, staying, layout.ranks)
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +119,7 @@ def select_replicas(
         # State holders come first, so that the selection never consists of joining ranks alone.
         pool = sorted((*free, *asked[:count]), key=lambda number: number not in holders)
         members = group_replicas(pool, mesh_positions, bounds.ranks)[: bounds.most]
-        if members and (len(members) >= bounds.least or count == len(asked)):
+        is_sufficient_or_last = len(members) >= bounds.least or count == len(asked)
+        if members and is_sufficient_or_last:
             return members
     return ()

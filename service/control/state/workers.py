@@ -52,7 +52,8 @@ class WorkerBounds:
         """Return the minimum and maximum that apply within the provider's bounds."""
         most = provider.max_workers if self.max_workers is None else min(self.max_workers, provider.max_workers)
         most = max(most, provider.min_workers)
-        return min(max(self.min_workers or 0, provider.min_workers), most), most
+        least = max(self.min_workers or 0, provider.min_workers)
+        return min(least, most), most
 
 
 @dataclass(frozen=True, slots=True)
