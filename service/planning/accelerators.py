@@ -68,98 +68,103 @@ class ClusterSpec:
         return LINKS * device.near * ((group - 1) / (device.each - 1) if device.mesh else 1.0)
 
 
-def step_seconds(model: Transformer, of: Spread, cut: Cut, cluster: ClusterSpec) -> float:
+def step_seconds(model: Transformer, spread: Spread, cut: Cut, cluster: ClusterSpec) -> float:
     """Return the predicted step time."""
-    hop = hop_seconds(model, of, cluster) * cut.runs
-    kinds = {kind: layer_seconds(model, of, kind, cluster) for kind in set(cut.recompute)}
-    times = np.array([layers * kinds[kind] + hop for layers, kind in zip(cut.layers, cut.recompute, strict=True)])
-    times[-1] += head_seconds(model, of, cluster)
-    passes = float(pipelined(times, of.micro_batch_count, cut.runs))
+    hop = hop_seconds(model, spread, cluster) * cut.runs
+    per_layer = {mode: layer_seconds(model, spread, mode, cluster) for mode in set(cut.recompute)}
+    times = np.array([layers * per_layer[mode] + hop for layers, mode in zip(cut.layers, cut.recompute, strict=True)])
+    times[-1] += head_seconds(model, spread, cluster)
+    passes = float(pipelined(times, spread.micro_batch_count, cut.runs))
     if cluster.host is None:
-        return passes + update_seconds(model, of, cut.layers[0], cluster)
+        return passes + update_seconds(model, spread, cut.layers[0], cluster)
     # Through the host, a later stage's update can outlast its head start, the earlier stages' last backward passes.
     head_starts = BACKWARD_SHARE * (times.cumsum() - times) / cut.runs
-    updates = [update_seconds(model, of, layers, cluster, stage) for stage, layers in enumerate(cut.layers)]
+    updates = [update_seconds(model, spread, layers, cluster, stage) for stage, layers in enumerate(cut.layers)]
     return passes + float(max(updates - head_starts))
 
 
-def hop_seconds(model: Transformer, of: Spread, cluster: ClusterSpec) -> float:
+def hop_seconds(model: Transformer, spread: Spread, cluster: ClusterSpec) -> float:
     """Return the time to send a micro-batch's activations to the next stage and their gradients back."""
-    if of.stages == 1:
+    if spread.stages == 1:
         return 0.0
     if cluster.host is not None:
-        whole = ELEMENT_BYTES * of.samples * model.length * model.hidden  # Muster has no sequence parallelism
+        # Muster has no sequence parallelism, so each rank sends the whole tensor.
+        size: float = ELEMENT_BYTES * spread.samples * model.length * model.hidden
         # Muster gives the stages of a replica consecutive ranks.
-        return 2 * cluster.host.send_seconds(whole, of.stages, of.tensor, cluster.device.each)
-    size = 4 * of.samples * model.length * model.hidden / of.tensor
-    return size / cluster.link(of.stages, of.tensor * of.copies)
+        return 2 * cluster.host.send_seconds(size, spread.stages, spread.tensor, cluster.device.each)
+    size = 4 * spread.samples * model.length * model.hidden / spread.tensor
+    return size / cluster.link(spread.stages, spread.tensor * spread.copies)
 
 
-def update_seconds(model: Transformer, of: Spread, layers: int, cluster: ClusterSpec, stage: int = 0) -> float:
+def update_seconds(model: Transformer, spread: Spread, layers: int, cluster: ClusterSpec, stage: int = 0) -> float:
     """Return the gradient all-reduce and optimizer time of a stage; by default the first, which starts them last."""
-    weights = count_parameters(model, of, stage, layers)
-    applying = 16 * weights / cluster.device.bandwidth
+    weights = count_parameters(model, spread, stage, layers)
+    optimizer_seconds = 16 * weights / cluster.device.bandwidth
     if cluster.host is not None:
-        return applying + _host_gradient_seconds(model, of, stage, layers, cluster, cluster.host)
-    if of.copies == 1:
-        return applying
-    return applying + 4 * weights * (of.copies - 1) / of.copies / cluster.link(of.copies, of.tensor)
+        return optimizer_seconds + _host_gradient_seconds(model, spread, stage, layers, cluster, cluster.host)
+    if spread.copies == 1:
+        return optimizer_seconds
+    return optimizer_seconds + 4 * weights * (spread.copies - 1) / spread.copies / cluster.link(
+        spread.copies, spread.tensor
+    )
 
 
 def _host_gradient_seconds(
-    model: Transformer, of: Spread, stage: int, layers: int, cluster: ClusterSpec, host: HostPath
+    model: Transformer, spread: Spread, stage: int, layers: int, cluster: ClusterSpec, host: HostPath
 ) -> float:
     """Return the time that a stage's gradients spend outside the backward pass, on their way through the host.
 
     They accumulate on the device, and cross PCIe once per step in each direction. A layer's download overlaps with the
     last micro-batch's backward pass; that of the embedding or the output head is assumed not to.
     """
-    size, embedding = (ELEMENT_BYTES * count_parameters(model, of, stage, count) for count in (layers, 0))
-    backward = BACKWARD_SHARE * layer_seconds(model, of, "none", cluster)
-    exposed = max(0.0, host.download_seconds(ELEMENT_BYTES * model.of_layer / of.tensor) - backward)
+    size = ELEMENT_BYTES * count_parameters(model, spread, stage, layers)
+    embedding = ELEMENT_BYTES * count_parameters(model, spread, stage, 0)
+    backward = BACKWARD_SHARE * layer_seconds(model, spread, "none", cluster)
+    exposed = max(0.0, host.download_seconds(ELEMENT_BYTES * model.of_layer / spread.tensor) - backward)
     transfers = layers * exposed + host.download_seconds(embedding) + host.upload_seconds(size)
-    if of.copies == 1:
+    if spread.copies == 1:
         return transfers
-    return transfers + host.all_reduce_seconds(size, of.copies, of.tensor * of.stages, cluster.device.each)
+    return transfers + host.all_reduce_seconds(size, spread.copies, spread.tensor * spread.stages, cluster.device.each)
 
 
-def head_seconds(model: Transformer, of: Spread, cluster: ClusterSpec) -> float:
+def head_seconds(model: Transformer, spread: Spread, cluster: ClusterSpec) -> float:
     """Return the forward and backward time of the output head per micro-batch."""
-    logits = of.samples * model.length * model.words / of.tensor
+    logits = spread.samples * model.length * model.words / spread.tensor
     products = cluster.product_seconds(2 * logits * model.hidden, model.hidden)
     return 3 * (products + cluster.moving_seconds(6 * logits))
 
 
-def layer_seconds(model: Transformer, of: Spread, recompute: Recompute, cluster: ClusterSpec) -> float:
+def layer_seconds(model: Transformer, spread: Spread, recompute: Recompute, cluster: ClusterSpec) -> float:
     """Return a layer's time per micro-batch: forward, backward (twice the forward work) and recomputation."""
-    tokens = of.samples * model.length
+    tokens = spread.samples * model.length
     width = model.head * model.heads
-    scores = cluster.product_seconds(4 * tokens * model.length * width / of.tensor)
+    scores = cluster.product_seconds(4 * tokens * model.length * width / spread.tensor)
     if not model.flash:
-        scores += cluster.moving_seconds(10 * tokens * model.heads * model.length / of.tensor)
+        scores += cluster.moving_seconds(10 * tokens * model.heads * model.length / spread.tensor)
     scores *= model.full_share
-    depth = 2 * model.hidden + (width + model.active_inner) / of.tensor
+    depth = 2 * model.hidden + (width + model.active_inner) / spread.tensor
     operations = 2 * model.products + (1 - model.full_share) * model.linear.operations
-    products = cluster.product_seconds(tokens * operations / of.tensor, depth)
+    products = cluster.product_seconds(tokens * operations / spread.tensor, depth)
     # A micro-batch reads every expert's weights, although each token is multiplied by only a few.
-    products += cluster.moving_seconds(WEIGHT * model.inactive / model.layers / of.tensor)
+    products += cluster.moving_seconds(WEIGHT * model.inactive / model.layers / spread.tensor)
     # Memory traffic of norms and residuals, and of the elementwise operators between the partitioned matmuls.
-    whole = 22 * model.hidden / (of.tensor if of.sequence else 1)
-    between = (12 * model.hidden + count_feed_forward_bytes(model)) / of.tensor
-    forward = products + scores + cluster.moving_seconds(tokens * (whole + between))
-    again = {"none": scores / 2 if model.flash else 0.0, "selective": scores, "full": forward}[recompute]
-    sums, passes = (6, 4) if recompute == "full" else (4, 3)
-    busy = 3 * forward + again + sums * _all_reduce_seconds(model, of, cluster)
-    floor = passes / 4 * cluster.reached.floor * (1 + cluster.reached.more * (of.tensor - 1))
+    norm_bytes = 22 * model.hidden / (spread.tensor if spread.sequence else 1)
+    elementwise_bytes = (12 * model.hidden + count_feed_forward_bytes(model)) / spread.tensor
+    forward = products + scores + cluster.moving_seconds(tokens * (norm_bytes + elementwise_bytes))
+    recomputation = {"none": scores / 2 if model.flash else 0.0, "selective": scores, "full": forward}[recompute]
+    all_reduces = 6 if recompute == "full" else 4
+    passes = 4 if recompute == "full" else 3
+    busy = 3 * forward + recomputation + all_reduces * _all_reduce_seconds(model, spread, cluster)
+    floor = passes / 4 * cluster.reached.floor * (1 + cluster.reached.more * (spread.tensor - 1))
     return float((busy**8 + floor**8) ** (1 / 8))  # soft maximum: kernel launches overlap with compute
 
 
-def _all_reduce_seconds(model: Transformer, of: Spread, cluster: ClusterSpec) -> float:
+def _all_reduce_seconds(model: Transformer, spread: Spread, cluster: ClusterSpec) -> float:
     """Return the time of one tensor-parallel all-reduce."""
-    if of.tensor == 1:
+    if spread.tensor == 1:
         return 0.0
     if cluster.host is not None:
-        whole = ELEMENT_BYTES * of.samples * model.length * model.hidden
-        return cluster.host.partial_sum_seconds(whole, of.tensor, cluster.device.each)
-    size = 4 * of.samples * model.length * model.hidden * (of.tensor - 1) / of.tensor
-    return size / cluster.link(of.tensor, 1) + LATENCY
+        size: float = ELEMENT_BYTES * spread.samples * model.length * model.hidden
+        return cluster.host.partial_sum_seconds(size, spread.tensor, cluster.device.each)
+    size = 4 * spread.samples * model.length * model.hidden * (spread.tensor - 1) / spread.tensor
+    return size / cluster.link(spread.tensor, 1) + LATENCY

@@ -13,6 +13,7 @@ MAX_BUBBLE_SHARE = 0.2
 MICRO_BATCHES_PER_STAGE = 4
 """Micro-batches per stage at which the pipeline bubble is about 20% of a step."""
 UNEVEN = 1.5
+"""Ratio of the slowest to the fastest rank's micro-batch time above which a rank is a straggler."""
 
 
 def advice(ranks: Sequence[Mapping[str, Any]], balance: str) -> list[Reason]:
@@ -20,7 +21,7 @@ def advice(ranks: Sequence[Mapping[str, Any]], balance: str) -> list[Reason]:
     busy = [rank for rank in ranks if rank["shard_seconds"] > 0 and rank["first_shard"] < rank["end_shard"]]
     if len(busy) < 2:
         return []
-    suggestions = list[Reason]()
+    suggestions: list[Reason] = []
     times = [rank["shard_seconds"] for rank in busy]
     if max(times) > UNEVEN * min(times) and balance == "even":
         # A straggler inflates the others' all-reduce and bubble times, so no other advice is reliable.
@@ -28,14 +29,12 @@ def advice(ranks: Sequence[Mapping[str, Any]], balance: str) -> list[Reason]:
         return [Reason.of("advise_balance", rank=slowest, times=f"{max(times) / min(times):.2g}")]
     stages = 1 + max(rank["stage"] for rank in busy)
     micro_batch_count = max(rank["end_shard"] - rank["first_shard"] for rank in busy)
-    waiting = median(rank["bubble_share"] for rank in busy)
-    if waiting > MAX_BUBBLE_SHARE and micro_batch_count < MICRO_BATCHES_PER_STAGE * stages:
-        suggestions.append(
-            Reason.of(
-                "advise_shards", share=f"{waiting:.0%}", now=micro_batch_count, wanted=MICRO_BATCHES_PER_STAGE * stages
-            )
-        )
-    adding = median(rank["reduce_share"] for rank in busy)
-    if adding > MAX_ALL_REDUCE_SHARE:
-        suggestions.append(Reason.of("advise_batch", share=f"{adding:.0%}"))
+    bubble_share = median(rank["bubble_share"] for rank in busy)
+    wanted = MICRO_BATCHES_PER_STAGE * stages
+    if bubble_share > MAX_BUBBLE_SHARE and micro_batch_count < wanted:
+        share = f"{bubble_share:.0%}"
+        suggestions.append(Reason.of("advise_shards", share=share, now=micro_batch_count, wanted=wanted))
+    all_reduce_share = median(rank["reduce_share"] for rank in busy)
+    if all_reduce_share > MAX_ALL_REDUCE_SHARE:
+        suggestions.append(Reason.of("advise_batch", share=f"{all_reduce_share:.0%}"))
     return suggestions

@@ -161,12 +161,13 @@ def _find_untested(config: Config, text: Config, fields: Config) -> str:
 
 def _build_shape(fields: Config, length: int, *, gated: bool) -> Transformer:
     """Return the model with its matrices; biases and norms are those of GPT-2 or Llama."""
-    layers, hidden, heads, vocabulary = (
-        _get_size(fields, name) for name in ("num_hidden_layers", "hidden_size", "num_attention_heads", "vocab_size")
-    )
-    inner, kv_heads, head_dim = (
-        0 if fields.get(name) is None else _get_size(fields, name) for name in (INNER, KV_HEADS, HEAD_DIM)
-    )
+    layers = _get_size(fields, "num_hidden_layers")
+    hidden = _get_size(fields, "hidden_size")
+    heads = _get_size(fields, "num_attention_heads")
+    vocabulary = _get_size(fields, "vocab_size")
+    inner = _get_optional_size(fields, INNER)
+    kv_heads = _get_optional_size(fields, KV_HEADS)
+    head_dim = _get_optional_size(fields, HEAD_DIM)
     if not head_dim and hidden % heads:
         raise ValueError(f"hidden_size {hidden} is not divisible by num_attention_heads {heads}")
     if fields.get("multi_query") is not None and not _get_flag(fields, "new_decoder_architecture"):
@@ -191,23 +192,29 @@ def _build_exact(fields: Config, length: int, family: FamilyDefaults) -> Transfo
     model = replace(model, output_gate=family.output_gate, experts=experts, linear=linear)
     norm = model.hidden * (1 if family.gated else 2)
     norms = model.layers * _count_norms(fields, family) * norm
-    norms += (model.layers - linear.layers) * 2 * model.head * family.qk_norm
+    if family.qk_norm:
+        norms += (model.layers - linear.layers) * 2 * model.head
+    outer_norms = 2 if family.embedding_norm else 1
     positions = _get_size(fields, POSITIONS) if family.learned_positions else 0
     return replace(
         model,
         vectors=norms + _count_biases(fields, family, model) + linear.layers * linear.vectors,
-        outer_parameters=(1 + family.embedding_norm) * norm + positions * model.hidden,
+        outer_parameters=outer_norms * norm + positions * model.hidden,
     )
 
 
 def _read_experts(fields: Config, layers: int) -> Experts:
-    if "num_experts" not in fields or (fields["num_experts"] == 0 and INNER in fields):
+    if "num_experts" not in fields:
+        return Experts()
+    if fields["num_experts"] == 0 and INNER in fields:  # all layers are dense
         return Experts()
     step = _get_size({"decoder_sparse_step": 1, **fields}, "decoder_sparse_step")
     dense = [] if fields.get("mlp_only_layers") is None else fields["mlp_only_layers"]
     if not isinstance(dense, list) or not all(isinstance(index, int) for index in dense):
         raise ValueError(f"mlp_only_layers is {dense!r}; it must be a list of layer indices")
-    sparse = layers // step - sum(index in range(step - 1, layers, step) for index in set(dense))
+    # Every `step`-th layer has experts, unless it is listed as dense.
+    exempt = sum(index in range(step - 1, layers, step) for index in set(dense))
+    sparse = layers // step - exempt
     experts = Experts(sparse, *(_get_size(fields, name) for name in EXPERT_SIZES if name in fields))
     if experts.active > experts.count:
         raise ValueError(f"num_experts_per_tok is {experts.active}; it must be at most num_experts, {experts.count}")
@@ -238,13 +245,18 @@ def _count_norms(fields: Config, family: FamilyDefaults) -> int:
 def _count_biases(fields: Config, family: FamilyDefaults, model: Transformer) -> int:
     """Return the number of bias parameters in the projections of all layers."""
     full = model.layers - model.linear.layers
-    queries = (1 + model.output_gate) * model.heads
+    queries = 2 * model.heads if model.output_gate else model.heads
     sizes: list[tuple[Bias, int]] = [
         (family.qkv_bias or family.attention_bias, full * model.head * (queries + 2 * model.groups)),
         (family.attention_bias, full * model.hidden),
         (family.mlp_bias, model.layers * ((2 if model.gated else 1) * model.inner + model.hidden)),
     ]
-    return sum(size for bias, size in sizes if (_get_flag(fields, bias) if isinstance(bias, str) else bias))
+    return sum(size for bias, size in sizes if _has_bias(fields, bias))
+
+
+def _has_bias(fields: Config, bias: Bias) -> bool:
+    """Resolve a family's bias setting, which is a constant or the name of a config field."""
+    return _get_flag(fields, bias) if isinstance(bias, str) else bias
 
 
 def _get_size(fields: Config, name: str, remedy: str = "") -> int:
@@ -255,6 +267,11 @@ def _get_size(fields: Config, name: str, remedy: str = "") -> int:
         shown = "missing" if value is None else repr(value)
         raise ValueError(f"{name} is {shown}; it must be a positive integer: {remedy or f'--set {name}=NUMBER'}")
     return value
+
+
+def _get_optional_size(fields: Config, name: str) -> int:
+    """Return a size, or 0 if the config leaves it to be derived from the others."""
+    return 0 if fields.get(name) is None else _get_size(fields, name)
 
 
 def _get_flag(fields: Config, name: str) -> bool:

@@ -44,30 +44,31 @@ class _Cores:
     def __init__(self, slowed: Slowed) -> None:
         self._slowed = slowed
         self._now = 0.0
-        self._each = 0.0
-        """Virtual time: the uncontended compute seconds that a continuously busy rank has received."""
+        self._virtual_time = 0.0
+        """The uncontended compute seconds that a continuously busy rank has received."""
         self._busy = 0
-        self._computing = list[tuple[float, int, Rank]]()
+        self._computing: list[tuple[float, int, Rank]] = []
         """Heap of running tasks, ordered by virtual finish time."""
-        self._later = list[tuple[float, int, Callable[[Rank], None], Rank]]()
-        self._arrival_times = dict[Hashable, float]({None: 0.0})
-        self._waiting = dict[Hashable, Rank]()
-        self._numbers = count()
+        self._events: list[tuple[float, int, Callable[[Rank], None], Rank]] = []
+        """Heap of scheduled callbacks, ordered by real time."""
+        self._arrival_times: dict[Hashable, float] = {None: 0.0}
+        self._waiting: dict[Hashable, Rank] = {}
+        self._tiebreakers = count()
 
     def run(self, ranks: Sequence[Rank]) -> float:
         """Return when the last rank is done."""
         for rank in ranks:
             self._schedule_next(rank)
-        while self._later or self._computing:
+        while self._events or self._computing:
             slowed = self._slowed(self._busy)
-            ends = self._now + (self._computing[0][0] - self._each) * slowed if self._computing else inf
-            if self._later and self._later[0][0] <= ends:
-                when, _, act, rank = heappop(self._later)
-                self._each += (when - self._now) / slowed
+            ends = self._now + (self._computing[0][0] - self._virtual_time) * slowed if self._computing else inf
+            if self._events and self._events[0][0] <= ends:
+                when, _, act, rank = heappop(self._events)
+                self._virtual_time += (when - self._now) / slowed
                 self._now = when
                 act(rank)
             else:
-                self._each, _, rank = heappop(self._computing)
+                self._virtual_time, _, rank = heappop(self._computing)
                 self._now = ends
                 self._pause(rank)
         return self._now
@@ -83,7 +84,7 @@ class _Cores:
 
     def _compute(self, rank: Rank) -> None:
         self._busy += rank.alike
-        heappush(self._computing, (self._each + rank.turns[-1].computing, next(self._numbers), rank))
+        heappush(self._computing, (self._virtual_time + rank.turns[-1].computing, next(self._tiebreakers), rank))
 
     def _pause(self, rank: Rank) -> None:
         self._busy -= rank.alike
@@ -97,4 +98,4 @@ class _Cores:
         self._schedule_next(rank)
 
     def _call(self, when: float, act: Callable[[Rank], None], rank: Rank) -> None:
-        heappush(self._later, (when, next(self._numbers), act, rank))
+        heappush(self._events, (when, next(self._tiebreakers), act, rank))

@@ -33,8 +33,12 @@ class DeviceSpec:
                 f"must have the fields {', '.join(wanted)}, and may have mesh and source; it has {_format_keys(raw)}"
             )
         for name in wanted:
-            if not _is_number(raw[name]) or (name == "each" and raw[name] != int(raw[name])):
-                kind = "an integer" if name == "each" else "a number"
+            is_count = name == "each"
+            is_valid = _is_number(raw[name])
+            if is_valid and is_count:
+                is_valid = raw[name] == int(raw[name])
+            if not is_valid:
+                kind = "an integer" if is_count else "a number"
                 raise ValueError(f"has {name}: {raw[name]!r}, which must be {kind} above 0, without a unit")
         if not isinstance(raw.get("mesh", False), bool):
             raise ValueError(f"has mesh: {raw['mesh']!r}, which must be true or false")
@@ -42,7 +46,8 @@ class DeviceSpec:
 
 
 def _format_keys(raw: object) -> str:
-    return (", ".join(map(str, raw)) if isinstance(raw, Mapping) else "") or "none"
+    keys = ", ".join(map(str, raw)) if isinstance(raw, Mapping) else ""
+    return keys or "none"
 
 
 def _is_number(value: Any) -> bool:

@@ -4,6 +4,7 @@ docs/decisions/planner.md gives the source of each default. None was measured on
 """
 
 from dataclasses import dataclass
+from math import ceil
 from typing import Final
 
 ELEMENT_BYTES: Final = 4
@@ -59,4 +60,5 @@ class HostPath:
 
 def _count_remote(group: int, stride: int, node: int) -> int:
     """Return the number of a group's members on other nodes than a given member."""
-    return max(0, group - -(-node // stride))
+    on_same_node = ceil(node / stride)
+    return max(0, group - on_same_node)

@@ -31,8 +31,9 @@ from workers.numerics.stage_partition import StageRanges, partition_stages
 SCHEDULES: Final[tuple[Schedule, ...]] = ("1f1b", "interleaved")
 """GPipe is omitted: it is never faster, and needs more memory."""
 COPIES = 2
+"""Copies of the state in graph mode. Its startup probe needs more than a streaming checkpoint."""
 GRADIENTS = 4
-"""Copies of the state and of the gradients in graph mode. Its startup probe needs more than a streaming checkpoint."""
+"""Copies of the gradients in graph mode."""
 
 
 Slow = tuple[float, ...]
@@ -69,7 +70,7 @@ class CostedCut:
     borders: StageRanges
     slow: Sequence[Slow]
     """One entry per data-parallel replica."""
-    ways: Topology
+    topology: Topology
     profile: BlockProfile | None = None
     """None in graph mode."""
 
@@ -90,37 +91,41 @@ def choices(survey: Survey, ranks: int, speeds: Sequence[int] = (), nodes: int =
     the assignment of cells and micro-batches. `nodes` applies only if the inter-node link was measured. In blocks
     and eager mode, stage boundaries are those of a job whose `resources.memory` is `limit`, if that is given.
     """
-    candidates = list[Choice]()
+    candidates: list[Choice] = []
     slow = [max(speeds) / speed for speed in speeds] or [1.0] * ranks
-    ways = build_topology(survey, ranks, nodes)
-    for cut in _cut_blocks(survey, slow, ways, limit) if survey.blocks else _cuts(survey, ranks, slow, ways):
+    topology = build_topology(survey, ranks, nodes)
+    cuts = _cut_blocks(survey, slow, topology, limit) if survey.blocks else _cuts(survey, ranks, slow, topology)
+    for cut in cuts:
         copies = len(cut.slow)
-        computing = dict[StageRanges, float]()
-        for optimizer in (each for each in range(1, copies + 1) if copies % each == 0):
+        computing: dict[StageRanges, float] = {}
+        divisors = [count for count in range(1, copies + 1) if copies % count == 0]
+        for optimizer in divisors:
             if survey.sharding_obstacle and cut.tensor * cut.stages * optimizer > 1:
                 continue
-            of, each = _estimate_memory(cut, survey, optimizer, nodes)
-            if of.borders not in computing:
-                computing[of.borders] = _computing_seconds(of, survey)
-            seconds = computing[of.borders] + _ending_seconds(of, survey, optimizer)
-            peaks = [needs.total for needs in each]
-            needs = each[peaks.index(max(peaks))]
+            fitted, rank_needs = _estimate_memory(cut, survey, optimizer, nodes)
+            if fitted.borders not in computing:
+                computing[fitted.borders] = _computing_seconds(fitted, survey)
+            seconds = computing[fitted.borders] + _update_seconds(fitted, survey, optimizer)
+            peaks = [needs.total for needs in rank_needs]
+            needs = rank_needs[peaks.index(max(peaks))]
             candidates.append(
-                Choice(of.tensor, of.stages, of.schedule, optimizer, copies, seconds, max(peaks), needs, peaks)
+                Choice(
+                    fitted.tensor, fitted.stages, fitted.schedule, optimizer, copies, seconds, max(peaks), needs, peaks
+                )
             )
     return sorted(candidates, key=lambda choice: (choice.seconds, choice.memory))
 
 
 def listed(candidates: Iterable[Choice], limit: int) -> list[dict[str, Any]]:
     """Serialize layouts for the API and CLI, those that fit first. `limit` is bytes per rank; 0 means unlimited."""
-    each = [asdict(choice) | {"fits": not limit or choice.memory <= limit} for choice in candidates]
-    return sorted(each, key=lambda choice: not choice["fits"])
+    serialized = [asdict(choice) | {"fits": not limit or choice.memory <= limit} for choice in candidates]
+    return sorted(serialized, key=lambda choice: not choice["fits"])
 
 
-def _cuts(survey: Survey, ranks: int, slow: Sequence[float], ways: Topology) -> Iterator[CostedCut]:
+def _cuts(survey: Survey, ranks: int, slow: Sequence[float], topology: Topology) -> Iterator[CostedCut]:
     """Yield a partition for each valid tensor-parallel degree, pipeline-parallel degree and schedule."""
     for tensor in range(1, min(survey.parts, ranks) + 1):
-        cost = _shared(survey, tensor)
+        cost = _interpolate_cost(survey, tensor)
         rows = [max(slow[begin : begin + tensor]) for begin in range(0, ranks, tensor)]
         seconds = [cell.forward for cell in cost.cells]
         has_weights = [cell.weights + cell.frozen > 0 for cell in cost.cells]
@@ -128,16 +133,15 @@ def _cuts(survey: Survey, ranks: int, slow: Sequence[float], ways: Topology) -> 
             copies, rest = divmod(ranks, tensor * stages)
             if rest or copies > survey.shards:
                 continue
-            each = [tuple(rows[begin : begin + stages]) for begin in range(0, len(rows), stages)]
-            speeds = [1 / max(stage) for stage in zip(*each, strict=True)]
-            for schedule in SCHEDULES if stages > 1 else SCHEDULES[:1]:
-                if (
-                    borders := partition_stages(seconds, has_weights, speeds * count_virtual_stages(schedule))
-                ) is not None:
-                    yield CostedCut(cost, tensor, schedule, borders, each, ways)
+            replicas = [tuple(rows[begin : begin + stages]) for begin in range(0, len(rows), stages)]
+            speeds = [1 / max(stage) for stage in zip(*replicas, strict=True)]
+            for schedule in _list_schedules(stages):
+                borders = partition_stages(seconds, has_weights, speeds * count_virtual_stages(schedule))
+                if borders is not None:
+                    yield CostedCut(cost, tensor, schedule, borders, replicas, topology)
 
 
-def _cut_blocks(survey: Survey, slow: Sequence[float], ways: Topology, limit: int) -> Iterator[CostedCut]:
+def _cut_blocks(survey: Survey, slow: Sequence[float], topology: Topology, limit: int) -> Iterator[CostedCut]:
     """Like `_cuts`, for blocks and eager mode."""
     profile = BlockProfile.from_json(survey.blocks)
     ranks = len(slow)
@@ -149,101 +153,101 @@ def _cut_blocks(survey: Survey, slow: Sequence[float], ways: Topology, limit: in
             copies, rest = divmod(ranks, tensor * stages)
             if rest or copies > survey.shards:
                 continue
-            each = [tuple(rows[begin : begin + stages]) for begin in range(0, len(rows), stages)]
-            for schedule in SCHEDULES if stages > 1 else SCHEDULES[:1]:
+            replicas = [tuple(rows[begin : begin + stages]) for begin in range(0, len(rows), stages)]
+            for schedule in _list_schedules(stages):
                 with suppress(ProgramError):  # the network cannot have this many stages
                     borders = choose_stages(profile.trace, Mesh(Layout(tensor, stages, schedule)))
-                    yield CostedCut(cost, tensor, schedule, borders, each, ways, profile)
+                    yield CostedCut(cost, tensor, schedule, borders, replicas, topology, profile)
 
 
-def _estimate_memory(of: CostedCut, survey: Survey, optimizer: int, nodes: int) -> tuple[CostedCut, list[Needs]]:
+def _list_schedules(stages: int) -> tuple[Schedule, ...]:
+    """Return the pipeline schedules to compare. With one stage, the schedule makes no difference."""
+    return SCHEDULES if stages > 1 else SCHEDULES[:1]
+
+
+def _estimate_memory(cut: CostedCut, survey: Survey, optimizer: int, nodes: int) -> tuple[CostedCut, list[Needs]]:
     """Return the partition with the boundaries that the ranks would choose, and the memory of each rank."""
-    if of.profile is None:
-        stages = [_needs(of, stage, optimizer, survey) for stage in range(of.stages)]
-        return of, [needs for needs in stages for _ in range(of.tensor)] * len(of.slow)
-    speeds = tuple(ceil(1000 / max(stage)) for stage in zip(*of.slow, strict=True) for _ in range(of.tensor))
-    layout = Layout(of.tensor, of.stages, of.schedule, optimizer, speeds if len(set(speeds)) > 1 else ())
-    borders = fit_stages(of.profile, layout)
-    ranks = estimate_ranks(of.profile, layout, borders, layout.network * len(of.slow), is_one_node=nodes == 1)
+    if cut.profile is None:
+        stages = [_needs(cut, stage, optimizer, survey) for stage in range(cut.stages)]
+        return cut, [needs for needs in stages for _ in range(cut.tensor)] * len(cut.slow)
+    speeds = tuple(ceil(1000 / max(stage)) for stage in zip(*cut.slow, strict=True) for _ in range(cut.tensor))
+    layout = Layout(cut.tensor, cut.stages, cut.schedule, optimizer, speeds if len(set(speeds)) > 1 else ())
+    borders = fit_stages(cut.profile, layout)
+    ranks = estimate_ranks(cut.profile, layout, borders, layout.network * len(cut.slow), is_one_node=nodes == 1)
     parts = [((rank.weights, rank.gradients, rank.optimizer, rank.activations), rank.peak) for rank in ranks]
-    return replace(of, borders=borders), [Needs(*each, peak - sum(each)) for each, peak in parts]
+    return replace(cut, borders=borders), [Needs(*each, peak - sum(each)) for each, peak in parts]
 
 
-def _computing_seconds(of: CostedCut, survey: Survey) -> float:
+def _computing_seconds(cut: CostedCut, survey: Survey) -> float:
     """Return the forward and backward time for all micro-batches."""
-    runs = _runs(of, survey)
-    by_slowness = dict[Slow, Counter[int]]()
-    for slow, micro_batch_count in zip(of.slow, _shares(of, runs, survey.shards), strict=True):
+    runs = _estimate_stage_costs(cut, survey)
+    by_slowness: dict[Slow, Counter[int]] = {}
+    for slow, micro_batch_count in zip(cut.slow, _assign_micro_batches(cut, runs, survey.shards), strict=True):
         by_slowness.setdefault(slow, Counter())[micro_batch_count] += 1
-    return max(
-        pipeline_seconds(
-            of.schedule,
-            [
-                replace(run, forward=run.forward * many, backward=run.backward * many)
-                for run, many in zip(runs, slow * count_virtual_stages(of.schedule), strict=True)
-            ],
-            copies,
-            _slowed(of, survey, copies.total()),
-        )
-        for slow, copies in by_slowness.items()
-    )
+    times = []
+    for slow, copies in by_slowness.items():
+        slowed_runs = [
+            replace(run, forward=run.forward * slowdown, backward=run.backward * slowdown)
+            for run, slowdown in zip(runs, slow * count_virtual_stages(cut.schedule), strict=True)
+        ]
+        times.append(pipeline_seconds(cut.schedule, slowed_runs, copies, _slowed(cut, survey, copies.total())))
+    return max(times)
 
 
-def _runs(of: CostedCut, survey: Survey) -> list[StageCost]:
+def _estimate_stage_costs(cut: CostedCut, survey: Survey) -> list[StageCost]:
     """Return each virtual stage's cost per micro-batch on the profiled machine."""
-    cost = of.cost
-    cells = of.cost.cells
+    cost = cut.cost
+    cells = cut.cost.cells
     forward = sum(cell.forward for cell in cells)
     given = max(cell.gives for cell in cells)
-    adding = cost.sums * of.ways.adding(of.tensor, given) if of.tensor > 1 else 0.0
-    shares = [sum(cell.forward for cell in cells[begin:end]) / forward for begin, end in of.borders]
-    pause = survey.pause / of.tensor / len(shares)
-    backward = cost.micro_batch - cost.loss + adding
+    all_reduce_seconds = cost.sums * cut.topology.adding(cut.tensor, given) if cut.tensor > 1 else 0.0
+    shares = [sum(cell.forward for cell in cells[begin:end]) / forward for begin, end in cut.borders]
+    pause = survey.pause / cut.tensor / len(shares)
+    backward = cost.micro_batch - cost.loss + all_reduce_seconds
     sent = given / 2 if survey.has_half_activations else given
-    hops = of.ways.hops(of.tensor, of.stages, sent) * count_virtual_stages(of.schedule)
+    hops = cut.topology.hops(cut.tensor, cut.stages, sent) * count_virtual_stages(cut.schedule)
     runs = [
-        StageCost((forward + adding / 3) * share, backward * share, pause, hop)
+        StageCost((forward + all_reduce_seconds / 3) * share, backward * share, pause, hop)
         for share, hop in zip(shares, hops, strict=True)
     ]
-    if of.profile is not None:  # stages keep their activations, and the simulation fuses the last one's passes
-        backwards = [sum(cell.backward for cell in cells[begin:end]) for begin, end in of.borders]
+    if cut.profile is not None:  # stages keep their activations, and the simulation fuses the last one's passes
+        backwards = [sum(cell.backward for cell in cells[begin:end]) for begin, end in cut.borders]
         backwards[-1] += runs[-1].forward
         pairs = zip(runs, backwards, shares, strict=True)
-        return [replace(run, backward=seconds + adding * share * 2 / 3) for run, seconds, share in pairs]
+        return [replace(run, backward=seconds + all_reduce_seconds * share * 2 / 3) for run, seconds, share in pairs]
     runs[-1] = replace(runs[-1], backward=runs[-1].backward + cost.loss)
     return runs
 
 
-def _shares(of: CostedCut, runs: Sequence[StageCost], micro_batch_count: int) -> Sequence[int]:
+def _assign_micro_batches(cut: CostedCut, runs: Sequence[StageCost], micro_batch_count: int) -> Sequence[int]:
     """Return the number of micro-batches per data-parallel replica."""
-    if len(set(of.slow)) == 1:
-        return [end - begin for begin, end in split_evenly(micro_batch_count, len(of.slow))]
-    loads = [sum(run.backward for run in runs[stage :: of.stages]) for stage in range(of.stages)]
-    return split_by_cost(
-        micro_batch_count, [max(load * many for load, many in zip(loads, slow, strict=True)) for slow in of.slow]
-    )
+    if len(set(cut.slow)) == 1:
+        return [end - begin for begin, end in split_evenly(micro_batch_count, len(cut.slow))]
+    loads = [sum(run.backward for run in runs[stage :: cut.stages]) for stage in range(cut.stages)]
+    bottlenecks = [max(load * slowdown for load, slowdown in zip(loads, slow, strict=True)) for slow in cut.slow]
+    return split_by_cost(micro_batch_count, bottlenecks)
 
 
-def _slowed(of: CostedCut, survey: Survey, copies: int) -> Slowed:
+def _slowed(cut: CostedCut, survey: Survey, copies: int) -> Slowed:
     """Return the CPU contention function for the cores available to `copies` replicas."""
-    cores = survey.cores * copies / len(of.slow)
-    return cache(lambda rows: slowness(of.cost, rows * of.tensor / cores) if cores else 1.0)
+    cores = survey.cores * copies / len(cut.slow)
+    return cache(lambda rows: slowness(cut.cost, rows * cut.tensor / cores) if cores else 1.0)
 
 
-def _ending_seconds(of: CostedCut, survey: Survey, optimizer: int) -> float:
+def _update_seconds(cut: CostedCut, survey: Survey, optimizer: int) -> float:
     """Return the time of the gradient all-reduce and the optimizer step."""
-    cost = of.cost
-    cells = of.cost.cells
-    copies = len(of.slow)
-    most = max(_weights(of, stage) for stage in range(of.stages))
+    cost = cut.cost
+    cells = cut.cost.cells
+    copies = len(cut.slow)
+    most = max(_weights(cut, stage) for stage in range(cut.stages))
     weights = sum(cell.weights for cell in cells)
-    exchange = of.ways.exchange(of.tensor * of.stages, most)
-    update = cost.update * most / max(1, weights) / optimizer * max(map(max, of.slow))
-    return _slowed(of, survey, copies)(copies * of.stages) * (exchange + update)
+    exchange = cut.topology.exchange(cut.tensor * cut.stages, most)
+    update = cost.update * most / max(1, weights) / optimizer * max(map(max, cut.slow))
+    return _slowed(cut, survey, copies)(copies * cut.stages) * (exchange + update)
 
 
-def _weights(of: CostedCut, stage: int) -> int:
-    return sum(of.cost.cells[cell].weights for cell in of.cells_of(stage))
+def _weights(cut: CostedCut, stage: int) -> int:
+    return sum(cut.cost.cells[cell].weights for cell in cut.cells_of(stage))
 
 
 def slowness(cost: Cost, each: float) -> float:
@@ -257,32 +261,32 @@ def slowness(cost: Cost, each: float) -> float:
     raise AssertionError("the last point is above")
 
 
-def _needs(of: CostedCut, stage: int, optimizer: int, survey: Survey) -> Needs:
+def _needs(cut: CostedCut, stage: int, optimizer: int, survey: Survey) -> Needs:
     """Return the memory breakdown of a stage's rank in graph mode."""
-    cost = of.cost
-    cells = of.cost.cells
-    mine = [cells[cell] for cell in of.cells_of(stage)]
+    cost = cut.cost
+    cells = cut.cost.cells
+    stage_cells = [cells[cell] for cell in cut.cells_of(stage)]
     weights = sum(cell.weights for cell in cells)
-    own = sum(cell.weights for cell in mine)
-    frozen = sum(cell.frozen for cell in mine)
+    own = sum(cell.weights for cell in stage_cells)
+    frozen = sum(cell.frozen for cell in stage_cells)
     states = (cost.state - weights - sum(cell.frozen for cell in cells)) * own / max(1, weights) / optimizer
-    kept = cost.kept * sum(cell.forward for cell in mine) / sum(cell.forward for cell in cells)
-    waiting = 2 * (of.stages - 1 - stage) * max(cell.gives for cell in cells)
+    kept = cost.kept * sum(cell.forward for cell in stage_cells) / sum(cell.forward for cell in cells)
+    waiting = 2 * (cut.stages - 1 - stage) * max(cell.gives for cell in cells)
     rest = survey.process + (COPIES - 1) * (own + frozen + states) + (GRADIENTS - 1) * own
     return Needs(own + frozen, own, round(states), round(kept + waiting), round(rest))
 
 
-def _shared(survey: Survey, tensor: int) -> Cost:
+def _interpolate_cost(survey: Survey, tensor: int) -> Cost:
     """Return the cost per rank at tensor-parallel degree `tensor`, interpolated from the profile."""
     if tensor == 1 or survey.part is None:
         return survey.whole
-    share = (-(-survey.parts // tensor) - 1) / (survey.parts - 1)
+    share = (ceil(survey.parts / tensor) - 1) / (survey.parts - 1)
 
     def between(part: float, whole: float) -> float:
         return part + (whole - part) * share
 
-    one = survey.part
-    all_ = survey.whole
+    split = survey.part
+    unsplit = survey.whole
     cells = tuple(
         CellCost(
             between(a.forward, b.forward),
@@ -290,15 +294,15 @@ def _shared(survey: Survey, tensor: int) -> Cost:
             a.gives,
             round(between(a.frozen, b.frozen)),
         )
-        for a, b in zip(one.cells, all_.cells, strict=True)
+        for a, b in zip(split.cells, unsplit.cells, strict=True)
     )
     return Cost(
         cells,
-        between(one.micro_batch, all_.micro_batch),
-        between(one.update, all_.update),
-        round(between(one.state, all_.state)),
-        round(between(one.kept, all_.kept)),
-        one.sums,
-        between(one.loss, all_.loss),
-        one.crowd,
+        between(split.micro_batch, unsplit.micro_batch),
+        between(split.update, unsplit.update),
+        round(between(split.state, unsplit.state)),
+        round(between(split.kept, unsplit.kept)),
+        split.sums,
+        between(split.loss, unsplit.loss),
+        split.crowd,
     )

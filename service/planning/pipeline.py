@@ -32,12 +32,12 @@ def pipeline_seconds(
     contention.
     """
     ranks = len(stages) // count_virtual_stages(schedule)
-    all_ = [
+    simulated = [
         Rank(alike, [*_generate_tasks(schedule, stages, micro_batch_count, rank)][::-1])
         for micro_batch_count, alike in copies.items()
         for rank in range(ranks)
     ]
-    return simulate_makespan(all_, slowed)
+    return simulate_makespan(simulated, slowed)
 
 
 def _generate_tasks(
@@ -46,23 +46,20 @@ def _generate_tasks(
     """Yield one rank's tasks in schedule order."""
     ranks = len(stages) // count_virtual_stages(schedule)
     last = len(stages) - 1
-    for each in schedule_passes(schedule, ranks, rank, range(micro_batch_count)):
-        number = each.run * ranks + rank
-        is_backward = isinstance(each, Backward)
+    for turn in schedule_passes(schedule, ranks, rank, range(micro_batch_count)):
+        number = turn.run * ranks + rank
+        is_backward = isinstance(turn, Backward)
         cost = stages[number]
         back = stages[number - 1].travel
-        before, after = ((micro_batch_count, False, other, each.micro_batch) for other in (number - 1, number))
+        # A tensor's key is the replica's micro-batch count, whether it is a gradient, its stage and its micro-batch.
+        activation_in = (micro_batch_count, False, number - 1, turn.micro_batch) if number else None
+        activation_out = micro_batch_count, False, number, turn.micro_batch
+        gradient_in = micro_batch_count, True, number + 1, turn.micro_batch
+        gradient_out = micro_batch_count, True, number, turn.micro_batch
         if number == last:  # the last stage fuses its forward and backward passes
             if is_backward:
-                yield RankTask(
-                    before if last else None,
-                    cost.backward,
-                    cost.pause,
-                    (micro_batch_count, True, number, each.micro_batch),
-                    back,
-                )
+                yield RankTask(activation_in, cost.backward, cost.pause, gradient_out, back)
         elif is_backward:
-            needed, given = ((micro_batch_count, True, other, each.micro_batch) for other in (number + 1, number))
-            yield RankTask(needed, cost.backward, cost.pause * (1 - FORWARD), given, back)
+            yield RankTask(gradient_in, cost.backward, cost.pause * (1 - FORWARD), gradient_out, back)
         else:
-            yield RankTask(before if number else None, cost.forward, cost.pause * FORWARD, after, cost.travel)
+            yield RankTask(activation_in, cost.forward, cost.pause * FORWARD, activation_out, cost.travel)

@@ -35,6 +35,7 @@ SEARCHES: Final[Mapping[str, Search]] = {
     "genetic": genetic,
 }
 Ways = tuple[Recompute, ...]
+"""The recomputation modes from which a stage may choose."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,25 +59,27 @@ def plans(
     return sorted(candidates, key=lambda plan: (not plan.fits, plan.seconds))
 
 
-def _best(model: Transformer, of: Spread, cluster: ClusterSpec, search: Search, ways: Ways) -> ParallelismPlan:
+def _best(model: Transformer, spread: Spread, cluster: ClusterSpec, search: Search, ways: Ways) -> ParallelismPlan:
     """Return the fastest partition that fits, or else the even partition with the lowest memory use."""
-    cuts = list(_cuts(model, of, cluster, search, ways)) or [Cut.even(model, of.stages, ways[-1])]
-    timed = [(step_seconds(model, of, cut, cluster), cut) for cut in cuts]
+    cuts = list(_cuts(model, spread, cluster, search, ways)) or [Cut.even(model, spread.stages, ways[-1])]
+    timed = [(step_seconds(model, spread, cut, cluster), cut) for cut in cuts]
     seconds, cut = min(timed, key=lambda each: each[0])
-    memory = needs(model, of, cut)
-    return ParallelismPlan(of, cut, seconds, memory, memory.total <= USABLE_MEMORY_SHARE * cluster.device.memory)
+    memory = needs(model, spread, cut)
+    return ParallelismPlan(spread, cut, seconds, memory, memory.total <= USABLE_MEMORY_SHARE * cluster.device.memory)
 
 
-def _cuts(model: Transformer, of: Spread, cluster: ClusterSpec, search: Search, ways: Ways) -> Iterator[Cut]:
+def _cuts(model: Transformer, spread: Spread, cluster: ClusterSpec, search: Search, ways: Ways) -> Iterator[Cut]:
     """Yield the best partition for 1F1B, and an even partition for each valid number of virtual stages."""
-    if (partition := search(stages_of(model, of, cluster, ways))) is not None:
+    if (partition := search(stages_of(model, spread, cluster, ways))) is not None:
         yield _cut(partition, ways)
-    each, rest = divmod(model.layers, of.stages)
-    if of.stages == 1 or rest or of.micro_batch_count % of.stages:
+    per_stage, rest = divmod(model.layers, spread.stages)
+    if spread.stages == 1 or rest or spread.micro_batch_count % spread.stages:
         return
-    for runs in (runs for runs in range(2, each + 1) if each % runs == 0):
-        stages = stages_of(model, of, cluster, ways, runs)
-        even = stages.deal((each,) * of.stages)
+    for runs in range(2, per_stage + 1):
+        if per_stage % runs:
+            continue
+        stages = stages_of(model, spread, cluster, ways, runs)
+        even = stages.deal((per_stage,) * spread.stages)
         if np.isfinite(stages.step(even)):
             yield _cut(even, ways, runs)
 
@@ -85,29 +88,32 @@ def _cut(partition: Partition, ways: Ways, runs: int = 1) -> Cut:
     return Cut(tuple(layers for layers, _ in partition), tuple(ways[way] for _, way in partition), runs)
 
 
-def stages_of(model: Transformer, of: Spread, cluster: ClusterSpec, ways: Ways = RECOMPUTE, runs: int = 1) -> Stages:
+def stages_of(
+    model: Transformer, spread: Spread, cluster: ClusterSpec, ways: Ways = RECOMPUTE, runs: int = 1
+) -> Stages:
     """Tabulate each stage's time per micro-batch for every layer count that fits in memory."""
     layers = np.arange(model.layers + 1)
-    seconds = np.full((of.stages, model.layers + 1, len(ways)), np.inf)
-    hop = hop_seconds(model, of, cluster) * runs
+    seconds = np.full((spread.stages, model.layers + 1, len(ways)), np.inf)
+    hop = hop_seconds(model, spread, cluster) * runs
     for way, recompute in enumerate(ways):
-        each = layer_seconds(model, of, recompute, cluster)
-        count_bytes = build_stage_memory(model, of, recompute, runs)
-        for stage in range(of.stages):
-            none = count_bytes(stage, 0)
-            one = count_bytes(stage, 1)
-            most = int((USABLE_MEMORY_SHARE * cluster.device.memory - none) // (one - none))
-            seconds[stage, 1 : most + 1, way] = layers[1 : most + 1] * each + hop if most > 0 else np.inf
-    seconds[-1] += head_seconds(model, of, cluster)
+        per_layer = layer_seconds(model, spread, recompute, cluster)
+        count_bytes = build_stage_memory(model, spread, recompute, runs)
+        for stage in range(spread.stages):
+            empty_bytes = count_bytes(stage, 0)
+            one_layer_bytes = count_bytes(stage, 1)
+            most = int((USABLE_MEMORY_SHARE * cluster.device.memory - empty_bytes) // (one_layer_bytes - empty_bytes))
+            seconds[stage, 1 : most + 1, way] = layers[1 : most + 1] * per_layer + hop if most > 0 else np.inf
+    seconds[-1] += head_seconds(model, spread, cluster)
     if cluster.host is None:
-        return Stages(seconds, _tabulate_update(model, of, cluster, 0), of.micro_batch_count, runs)
+        return Stages(seconds, _tabulate_update(model, spread, cluster, 0), spread.micro_batch_count, runs)
     # Through the host, the update of any stage can be the bottleneck, so the search spreads it over the micro-batches.
-    for stage in range(of.stages):
-        seconds[stage] += _tabulate_update(model, of, cluster, stage)[:, None] / of.micro_batch_count
-    return Stages(seconds, np.zeros(model.layers + 1), of.micro_batch_count, runs)
+    for stage in range(spread.stages):
+        seconds[stage] += _tabulate_update(model, spread, cluster, stage)[:, None] / spread.micro_batch_count
+    return Stages(seconds, np.zeros(model.layers + 1), spread.micro_batch_count, runs)
 
 
-def _tabulate_update(model: Transformer, of: Spread, cluster: ClusterSpec, stage: int) -> Floats:
+def _tabulate_update(model: Transformer, spread: Spread, cluster: ClusterSpec, stage: int) -> Floats:
     """Return a stage's update time for every layer count."""
-    none, one = (update_seconds(model, of, many, cluster, stage) for many in (0, 1))
-    return none + np.arange(model.layers + 1) * (one - none)
+    fixed = update_seconds(model, spread, 0, cluster, stage)
+    per_layer = update_seconds(model, spread, 1, cluster, stage) - fixed
+    return fixed + np.arange(model.layers + 1) * per_layer

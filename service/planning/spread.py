@@ -16,10 +16,10 @@ Recompute = Literal["none", "selective", "full"]
 RECOMPUTE: Final[tuple[Recompute, ...]] = get_args(Recompute)
 SIZES: Final = (1, 2, 4, 8, 16)
 """Candidate micro-batch sizes."""
+# Bytes per parameter.
 WEIGHT = 2
 GRADIENT = 4
 ADAM = 12
-"""Bytes per parameter."""
 STATE = WEIGHT + GRADIENT + ADAM
 
 
@@ -73,28 +73,30 @@ def _common_divisors(one: int, other: int) -> list[int]:
     return [each for each in range(1, min(one, other) + 1) if one % each == other % each == 0]
 
 
-def count_parameters(model: Transformer, of: Spread, stage: int, layers: int) -> float:
+def count_parameters(model: Transformer, spread: Spread, stage: int, layers: int) -> float:
     """Return the number of parameters per device of a stage."""
-    tables = (stage == 0) + (stage == of.stages - 1)
-    if of.stages == 1 and model.tied:
-        tables = 1
-    return (model.of_layer * layers + model.table * tables) / of.tensor
+    # The first stage has the embedding table, and the last one the output head.
+    tables = 1 if stage in (0, spread.stages - 1) else 0
+    if spread.stages == 1 and not model.tied:
+        tables = 2
+    return (model.of_layer * layers + model.table * tables) / spread.tensor
 
 
-def activation_bytes(model: Transformer, of: Spread, recompute: Recompute) -> float:
+def activation_bytes(model: Transformer, spread: Spread, recompute: Recompute) -> float:
     """Return the bytes of activations saved per device, layer and micro-batch."""
-    tokens = of.samples * model.length
-    apart = of.tensor if of.sequence else 1
+    tokens = spread.samples * model.length
+    sequence_parts = spread.tensor if spread.sequence else 1
     if recompute == "full":
-        return 2 * tokens * model.hidden / apart
+        return 2 * tokens * model.hidden / sequence_parts
     # Replicated: both norms, both block inputs and their dropout masks. The rest is tensor-parallel.
-    whole = (8 if model.gated else 10) * model.hidden
-    attention = 4 * model.head * ((1 + model.output_gate) * model.heads + model.groups)
-    shared = model.full_share * attention + (1 - model.full_share) * 2 * model.linear.activations
-    shared += count_feed_forward_bytes(model)
+    replicated = (8 if model.gated else 10) * model.hidden
+    query_heads = 2 * model.heads if model.output_gate else model.heads
+    attention = 4 * model.head * (query_heads + model.groups)
+    partitioned = model.full_share * attention + (1 - model.full_share) * 2 * model.linear.activations
+    partitioned += count_feed_forward_bytes(model)
     # Attention scores per token: softmax and dropout.
     scores = 0 if model.flash or recompute == "selective" else 5 * model.heads * model.length * model.full_share
-    return tokens * (whole / apart + (shared + scores) / of.tensor)
+    return tokens * (replicated / sequence_parts + (partitioned + scores) / spread.tensor)
 
 
 def count_feed_forward_bytes(model: Transformer) -> float:
@@ -102,35 +104,41 @@ def count_feed_forward_bytes(model: Transformer) -> float:
     return (6 if model.gated else 4) * model.active_inner + 4 * model.sparse_share * model.experts.active * model.hidden
 
 
-def count_in_flight(of: Spread, stage: int, runs: int = 1) -> float:
+def count_in_flight(spread: Spread, stage: int, runs: int = 1) -> float:
     """Return a stage's peak number of in-flight micro-batches."""
-    ahead = of.stages - stage
-    return min(of.micro_batch_count, ahead if runs == 1 else (2 * ahead - 1 + (runs - 1) * of.stages) / runs)
+    ahead = spread.stages - stage
+    in_flight = ahead if runs == 1 else (2 * ahead - 1 + (runs - 1) * spread.stages) / runs
+    return min(spread.micro_batch_count, in_flight)
 
 
-def build_stage_memory(model: Transformer, of: Spread, recompute: Recompute, runs: int) -> Callable[[int, int], float]:
+def build_stage_memory(
+    model: Transformer, spread: Spread, recompute: Recompute, runs: int
+) -> Callable[[int, int], float]:
     """Return the bytes that a device needs, as a function of its stage and layer count. The search calls it often."""
-    saved = activation_bytes(model, of, recompute)
-    again = activation_bytes(model, of, "none") - saved  # the layer being recomputed
+    saved = activation_bytes(model, spread, recompute)
+    recomputed = activation_bytes(model, spread, "none") - saved  # the layer being recomputed
 
     def count_bytes(stage: int, layers: int) -> float:
-        logits = 6 * of.samples * model.length * model.words / of.tensor if stage == of.stages - 1 else 0.0
-        activations = count_in_flight(of, stage, runs) * layers * saved
-        return STATE * count_parameters(model, of, stage, layers) + activations + max(again, logits)
+        logits = 6 * spread.samples * model.length * model.words / spread.tensor if stage == spread.stages - 1 else 0.0
+        activations = count_in_flight(spread, stage, runs) * layers * saved
+        return STATE * count_parameters(model, spread, stage, layers) + activations + max(recomputed, logits)
 
     return count_bytes
 
 
-def needs(model: Transformer, of: Spread, cut: Cut) -> Needs:
+def needs(model: Transformer, spread: Spread, cut: Cut) -> Needs:
     """Return the memory breakdown of the most loaded device."""
     stages = enumerate(zip(cut.layers, cut.recompute, strict=True))
     total, weights = max(
-        (build_stage_memory(model, of, again, cut.runs)(stage, layers), count_parameters(model, of, stage, layers))
-        for stage, (layers, again) in stages
+        (
+            build_stage_memory(model, spread, mode, cut.runs)(stage, layers),
+            count_parameters(model, spread, stage, layers),
+        )
+        for stage, (layers, mode) in stages
     )
     return Needs(*map(round, (WEIGHT * weights, GRADIENT * weights, ADAM * weights, total - STATE * weights)))
 
 
-def memory(model: Transformer, of: Spread, cut: Cut) -> int:
+def memory(model: Transformer, spread: Spread, cut: Cut) -> int:
     """Return the peak memory of the most loaded device, in bytes."""
-    return needs(model, of, cut).total
+    return needs(model, spread, cut).total

@@ -31,8 +31,8 @@ class Topology:
     def adding(self, tensor: int, size: float) -> float:
         """Return the time of an all-reduce of `size` bytes across `tensor` adjacent ranks."""
         rows = (self.nodes[begin : begin + tensor] for begin in range(0, len(self.nodes), tensor))
-        away = max(here * (tensor - here) for row in rows for here in Counter(row).values())
-        return self._inter_node_seconds(away * size) or (tensor - 1) * size / self.speed + INTRA_NODE_LATENCY
+        remote_pairs = max(here * (tensor - here) for row in rows for here in Counter(row).values())
+        return self._inter_node_seconds(remote_pairs * size) or (tensor - 1) * size / self.speed + INTRA_NODE_LATENCY
 
     def hops(self, tensor: int, stages: int, size: float) -> list[float]:
         """Return the transfer time from each stage to the next, wrapping around from the last to the first.
@@ -52,14 +52,18 @@ class Topology:
     def exchange(self, network: int, size: float) -> float:
         """Return the time to all-reduce `size` bytes of gradients across replicas of `network` ranks each."""
         copies = len(self.nodes) // network
-        away = Counter[int]()
+        remote_pairs: Counter[int] = Counter()
         for place in range(network):
             column = Counter(self.nodes[place::network])
-            away.update({node: here * (copies - here) for node, here in column.items()})
+            remote_pairs.update({node: here * (copies - here) for node, here in column.items()})
         # Reduce-scatter, then all-gather.
-        there_and_back = 2 * size / copies
-        far = self._inter_node_seconds(max(away.values()) * there_and_back * self._compute_traffic_ratio(copies))
-        return far + self.link.turn if far and self.link else (copies - 1) * there_and_back / self.speed
+        bytes_per_peer = 2 * size / copies
+        inter_node_seconds = self._inter_node_seconds(
+            max(remote_pairs.values()) * bytes_per_peer * self._compute_traffic_ratio(copies)
+        )
+        if inter_node_seconds and self.link:
+            return inter_node_seconds + self.link.turn
+        return (copies - 1) * bytes_per_peer / self.speed
 
     def _compute_traffic_ratio(self, copies: int) -> float:
         """Return the inter-node gradient traffic relative to float32."""

@@ -26,7 +26,8 @@ class Experts:
     @property
     def projected(self) -> int:
         """Matmul parameters per layer and hidden unit, including the router and the shared expert's gate."""
-        return 3 * (self.count * self.inner + self.shared_inner) + self.count + bool(self.shared_inner)
+        shared_gate = 1 if self.shared_inner else 0
+        return 3 * (self.count * self.inner + self.shared_inner) + self.count + shared_gate
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,13 +146,15 @@ class Transformer:
     @property
     def weights(self) -> int:
         """Total number of parameters."""
-        norm, positions = (1, 0) if self.gated else (2, self.length)
+        norm = 1 if self.gated else 2
+        positions = 0 if self.gated else self.length
         outer = (norm + positions) * self.hidden if self.outer_parameters is None else self.outer_parameters
         return self._count_matrices() + self._count_vectors() + self.table * (1 if self.tied else 2) + outer
 
     def _count_matrices(self) -> int:
         """Return the number of matmul parameters in all layers."""
-        attention = self.head * ((2 + self.output_gate) * self.heads + 2 * self.groups)
+        projections = 3 if self.output_gate else 2  # query, output and gate; key and value have `groups` heads
+        attention = self.head * (projections * self.heads + 2 * self.groups)
         rows = (self.layers - self.linear.layers) * attention + self.linear.layers * self.linear.projected
         rows += (self.layers - self.experts.layers) * (3 if self.gated else 2) * self.inner
         return self.hidden * (rows + self.experts.layers * self.experts.projected)
