@@ -60,12 +60,14 @@ def format_traceback(error: BaseException, code: str | Path, *, is_script: bool 
     trace = traceback.TracebackException.from_exception(error)
     full = "".join(trace.format())
     # MindSpore's errors from a compiled graph name the user's file in their message only.
-    is_from_user_code = (is_script or folder in full) and not isinstance(error, WorkerError)
-    is_users = (
-        isinstance(error, ProgramError)
-        or (is_from_user_code and not _is_own_crash(trace, folder))
-        or (_is_from_builtin_cell(trace) and not isinstance(error, WorkerError))
-    )
+    involves_user_code = is_script or folder in full
+    if isinstance(error, ProgramError):
+        is_users = True
+    elif isinstance(error, WorkerError):
+        is_users = False
+    else:
+        is_from_user_code = involves_user_code and not _is_own_crash(trace, folder)
+        is_users = is_from_user_code or _is_from_builtin_cell(trace)
     if os.environ.get(DEBUG_VARIABLE) or not is_users:
         return full
     while isinstance(error, ProgramError) and not any(frame.filename.startswith(folder) for frame in trace.stack):

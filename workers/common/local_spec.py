@@ -102,9 +102,11 @@ def _validate_fields(fields: Json) -> tuple[JobFields, list[Json]]:
         exceeds_limit = kind.startswith("less_than") and name != "redundancy"
         # A fraction of a device may be finer than Ray can count.
         is_fraction = name in ("resources.npu", "resources.gpu") and isinstance(value, float)
+        is_restricted = name in RESTRICTED_FIELDS or is_fraction
+        violates_restriction = kind == "value_error" and is_restricted
         if SERVICE_FIELDS & {name, path[0]}:
             tolerated.add(path)
-        elif exceeds_limit or (kind == "value_error" and (name in RESTRICTED_FIELDS or is_fraction)):
+        elif exceeds_limit or violates_restriction:
             spec = _replace(spec, path, jobfile.as_text(value) if name in ("environment", "python") else value)
             tolerated.add(path)
     fatal = [item for item in items if item["loc"][:2] not in tolerated or item["type"] == "extra_forbidden"]

@@ -25,7 +25,8 @@ def prepare_kernel_cache(env: Mapping[str, str]) -> dict[str, str]:
 
     Nodes may share a home directory, whereas CANN supports a cache only within one node and version.
     """
-    if env.get(DEVICE_VARIABLE) != "npu" or not (env.get(CACHE_VARIABLE) or env.get("ASCEND_HOME_PATH")):
+    has_cann = env.get(CACHE_VARIABLE) or env.get("ASCEND_HOME_PATH")
+    if env.get(DEVICE_VARIABLE) != "npu" or not has_cann:
         return {}
     name = re.sub(r"[^\w.-]", "_", f"{socket.gethostname()}-{read_cann_version(env)}", flags=re.ASCII)
     home = env.get("HOME") or os.path.expanduser("~")

@@ -29,9 +29,9 @@ class CostProfiler:
 
     def __init__(self, work: Work, here: Callable[[], LaunchContext], notify: Callable[[Survey | str], None]) -> None:
         self._work = work
-        self._here = here
+        self._get_launch_context = here
         self._notify = notify
-        self._found: Survey | str | None = None
+        self._profile: Survey | str | None = None
         self._paired: Plan | None = None
         """The host pair of the last link measurement."""
         self._listener: Listener | None = None
@@ -45,26 +45,27 @@ class CostProfiler:
 
     def begin(self, asked: Measure) -> None:
         """Start the requested measurement, unless it is complete or another is running."""
-        is_done = self._found is not None if asked.pair is None else asked.pair == self._paired
+        has_profile = self._profile is not None
+        is_done = has_profile if asked.pair is None else asked.pair == self._paired
         if not is_done and self._busy.acquire(blocking=False):
             threading.Thread(target=self._measure, args=(asked.pair,), name="survey", daemon=True).start()
 
     def _measure(self, pair: Plan | None) -> None:
-        before = self._found
+        before = self._profile
         try:
             if pair is None:
-                self._found = self._cells()
+                self._profile = self._profile_cells()
             elif self._listener is not None:
                 self._measure_link(pair, self._listener)
         finally:
             self._busy.release()
-        if self._found is not None and self._found is not before:
-            self._notify(self._found)
+        if self._profile is not None and self._profile is not before:
+            self._notify(self._profile)
 
-    def _cells(self) -> Survey | str:
+    def _profile_cells(self) -> Survey | str:
         """Return the stored cost profile, or run the profiler."""
         try:
-            work, environment, python = self._here()
+            work, environment, python = self._get_launch_context()
             if (known := open_host_storage(work.storage).read(survey_key(work.job))) is not None:
                 return msgspec.json.decode(known, type=Survey)
             if work.device != "cpu":
@@ -73,7 +74,7 @@ class CostProfiler:
         except (OSError, WorkerError) as error:
             return Reason.from_error(error)
         if isinstance(found, Survey):
-            self._keep(found)
+            self._store_profile(found)
         return found
 
     def _measure_link(self, pair: Plan, listener: Listener) -> None:
@@ -81,11 +82,11 @@ class CostProfiler:
         if (link := time_link(pair, self._work.host, listener)) is None:
             return
         self._paired = pair
-        if isinstance(self._found, Survey):
-            self._found = msgspec.structs.replace(self._found, link=link)
-            self._keep(self._found)
+        if isinstance(self._profile, Survey):
+            self._profile = msgspec.structs.replace(self._profile, link=link)
+            self._store_profile(self._profile)
 
-    def _keep(self, found: Survey) -> None:
+    def _store_profile(self, found: Survey) -> None:
         """Replace the stored cost profile. If this fails, other hosts profile again."""
         storage = open_host_storage(self._work.storage)
         key = survey_key(self._work.job)

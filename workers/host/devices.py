@@ -34,8 +34,8 @@ def wait_free(visible: str, limit: timedelta = timedelta(seconds=30), files: Pat
 
 def count(names: str, visible: str | None, files: Path = Path("/dev")) -> int:
     """Count the device files that match `names`, limited to the ids in `visible` unless that is None."""
-    there = len(list(files.glob(names)))
-    return there if visible is None else min(there, len([number for number in visible.split(",") if number]))
+    present = len(list(files.glob(names)))
+    return present if visible is None else min(present, len([number for number in visible.split(",") if number]))
 
 
 def list_visible(kind: DeviceKind, environment: Mapping[str, str], files: Path = Path("/dev")) -> list[str]:
@@ -47,8 +47,12 @@ def list_visible(kind: DeviceKind, environment: Mapping[str, str], files: Path =
 
 def list_device_files(visible: str, files: Path = Path("/dev"), kind: DeviceKind = "npu") -> set[str]:
     """Map logical ids to device files. Drivers number from 0, so a container's only device, davinci4, is NPU 0."""
-    there = sorted(files.glob(DEVICE_FILES[kind]), key=lambda file: (len(file.name), file.name))
-    return {str(there[int(number)]) for number in visible.split(",") if number.isdecimal() and int(number) < len(there)}
+    device_files = sorted(files.glob(DEVICE_FILES[kind]), key=lambda file: (len(file.name), file.name))
+    return {
+        str(device_files[int(number)])
+        for number in visible.split(",")
+        if number.isdecimal() and int(number) < len(device_files)
+    }
 
 
 def find_users(files: set[str]) -> Iterator[int]:

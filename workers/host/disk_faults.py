@@ -24,7 +24,9 @@ CONCLUSIVE_KINDS = "corruption", "muster"
 def probe_job_disks(work: Work, scratch: Path) -> Reason:
     """Return why a rank's scratch folder or its storage folder accepts no writes, or an empty message."""
     is_folder = os.path.isdir(work.storage)
-    return probe_disk(scratch) or (probe_disk(Path(work.storage)) if is_folder else NOTHING)
+    if problem := probe_disk(scratch):
+        return problem
+    return probe_disk(Path(work.storage)) if is_folder else NOTHING
 
 
 def attribute_failure(failure: Failure, problem: Reason, *, is_own_write: bool) -> Failure:

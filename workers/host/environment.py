@@ -85,7 +85,9 @@ def environment(
 ) -> dict[str, str]:
     """Merge the host's variables (`outer`), the spec's, Muster's own and the marker into a rank's environment."""
     # USER lets `getpass` work for a uid without an account. Unlike the others, a secret may have this name.
-    names = (*ALLOWED, "USER", *HUB_SETTINGS, *(() if device == "cpu" else ACCELERATOR_SETTINGS))
+    names = [*ALLOWED, "USER", *HUB_SETTINGS]
+    if device != "cpu":
+        names += ACCELERATOR_SETTINGS
     kept = {name: value for name, value in outer.items() if name in names or name.startswith(ALLOWED_PREFIXES)}
     kept |= HubAccess({**outer, **spec_env}).mirror_variables
     reserved = (*NO_ACCELERATORS, DEVICE_VARIABLE, SIMULATION_VARIABLE)
@@ -102,7 +104,8 @@ def _expose_device(outer: Mapping[str, str], device: DeviceKind) -> dict[str, st
     simulation = {SIMULATION_VARIABLE: "1", "MUSTER_ROAD": "copied"} if is_simulated(outer) else {}
     # By default CUDA numbers the fastest GPU first, whereas `nvidia-smi` and the health checks follow the PCI bus.
     order = {"CUDA_DEVICE_ORDER": "PCI_BUS_ID"} if device == "gpu" else {}
-    return hidden | ({own: outer[own]} if own in outer else {}) | order | simulation | {DEVICE_VARIABLE: device}
+    visible = {own: outer[own]} if own in outer else {}
+    return hidden | visible | order | simulation | {DEVICE_VARIABLE: device}
 
 
 def python_path(outer: Mapping[str, str], spec_env: Mapping[str, str]) -> dict[str, str]:

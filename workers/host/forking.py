@@ -28,9 +28,9 @@ from workers.common.wire.forks import GROUP_FILE, MARK_PADDING, PROGRAM, SOCKET,
 from workers.common.wire.protocol import encode
 from workers.host.environment import LATE
 
+# Files in a fork server's directory. Only the lock holder may start the server.
 LOCK = "lock"
 LOG = "log"
-"""Files in a fork server's directory. Only the lock holder may start the server."""
 MAX_MARK_LENGTH = 200
 ATTEMPTS = 3
 """A request can race with the server's idle shutdown."""
@@ -119,10 +119,9 @@ def _read_log(place: Path) -> str:
 def get_server_folder(servers: ForkServers, early: Mapping[str, str]) -> Path:
     """Return the matching server's directory. The key includes the machine, since the file system may be shared."""
     machine = (socket.gethostname(), os.stat("/proc/self/ns/net").st_ino)
-    named = repr(
-        (machine, servers.kind, servers.python, _list_code_mtimes(servers.python), sorted(early.items()))
-    ).encode()
-    return servers.folder / f"forks-{hashlib.sha256(named).hexdigest()[:12]}"
+    key = machine, servers.kind, servers.python, _list_code_mtimes(servers.python), sorted(early.items())
+    digest = hashlib.sha256(repr(key).encode()).hexdigest()
+    return servers.folder / f"forks-{digest[:12]}"
 
 
 def _list_code_mtimes(python: str) -> list[tuple[str, int]]:
@@ -134,11 +133,11 @@ def _list_code_mtimes(python: str) -> list[tuple[str, int]]:
 
 def connect(place: Path) -> socket.socket | None:
     """Return a connection to a server, or None when it is not up."""
-    made = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with contextlib.suppress(OSError), shorten_address(place / SOCKET) as address:
-        made.connect(address)
-        return made
-    made.close()
+        connection.connect(address)
+        return connection
+    connection.close()
     return None
 
 
@@ -160,6 +159,6 @@ def _start(place: Path, early: Mapping[str, str], servers: ForkServers) -> socke
             return other
         # The server daemonizes, because Ray kills the children of a host that exits.
         subprocess.run(command, cwd=place, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=False)
-        if (made := connect(place)) is None:
+        if (connection := connect(place)) is None:
             raise ForkFailed(Reason.of("fork_server_failed", why=_read_log(place)))
-        return made
+        return connection

@@ -52,7 +52,9 @@ def is_allowed(work: Work, method: str, key: str) -> bool:
         return method in READS
     if work.replay_of and key == report_key(work.replay_of, work.job):
         return method in ("read", "replace")
-    if (name := key.removeprefix(f"{folder(work.job)}/")) == key or not NAME.fullmatch(name):
+    name = key.removeprefix(f"{folder(work.job)}/")
+    is_in_job_folder = name != key
+    if not is_in_job_folder or not NAME.fullmatch(name):
         return False
     if re.match(r"files(/|\Z)", name):  # a script may have left links there before it was isolated
         return False
@@ -144,7 +146,9 @@ class Gateway:
     def _read(self, key: str) -> tuple[bytes | None, Iterable[Chunk]]:
         if (size := self._storage.size(key)) is None:
             return None, ()
-        return (self._storage.read(key), ()) if size <= CHUNK_BYTES else (b"", self._storage.read_stream(key, 0, size))
+        if size <= CHUNK_BYTES:
+            return self._storage.read(key), ()
+        return b"", self._storage.read_stream(key, 0, size)
 
     def _put(self, key: str, chunks: Iterator[bytes]) -> bool:
         head = [*islice(chunks, 2)]
@@ -166,7 +170,8 @@ class Gateway:
     def _limit(self, key: str, chunks: Iterator[bytes]) -> Iterator[bytes]:
         size = 0
         for chunk in chunks:
-            self._check_size(key, size := size + len(chunk))
+            size += len(chunk)
+            self._check_size(key, size)
             yield chunk
 
     def _check_size(self, key: str, size: int) -> None:

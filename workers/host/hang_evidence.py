@@ -21,9 +21,9 @@ from workers.host.process import RankProcess
 TICKS_PER_SECOND = 100
 """The clock ticks of /proc, the same on every Linux."""
 STACK_TIMEOUT_SECONDS = 2.0
+# Size limits for the reported stack and output tail.
 MAX_STACK_CHARACTERS = 6000
 MAX_OUTPUT_CHARACTERS = 1000
-"""Size limits for the reported stack and output tail."""
 IN_STEPS = ("training", "evaluating", "saving")
 """The rank states in which the activity page is meaningful."""
 
@@ -44,8 +44,8 @@ class HangWatcher:
     def __init__(self, process: RankProcess, patience: float) -> None:
         self._process = process
         self._patience = patience
-        self._standing: SampleHistory | None = None
-        self._usual = 0.0
+        self._history: SampleHistory | None = None
+        self._step_seconds = 0.0
         self._stuck: Stuck | None = None
 
     def sample(self, report: RankReport, tree: ProcessTree, *, is_compiling: bool) -> Stuck | None:
@@ -59,14 +59,18 @@ class HangWatcher:
         if names_disk(report.trouble):  # any activity may wait for the disk, and a replacement would too
             phase = Activity.IDLE
         if phase is Activity.SAVE:  # a thread writes the checkpoint
-            phase = Activity.IDLE if report.trouble else phase  # no timeout during a storage outage
-            state = "D" if _waits_for_disk(self._process.pid) else state
+            if report.trouble:  # no timeout during a storage outage
+                phase = Activity.IDLE
+            if _waits_for_disk(self._process.pid):
+                state = "D"
         sample = ProcessSample(time.monotonic(), state, tree.cpu_seconds, phase, step, is_compiling)
-        self._standing = add_sample(self._standing, sample)
-        self._usual = report.step_seconds or self._usual
-        found = detect_hang(self._standing, self._usual, self._patience)
-        if _kind(found) != _kind(self._stuck):
-            self._stuck = found if found is None or found.how == "waiting" else self._with_evidence(found)
+        self._history = add_sample(self._history, sample)
+        self._step_seconds = report.step_seconds or self._step_seconds
+        found = detect_hang(self._history, self._step_seconds, self._patience)
+        if _get_diagnosis(found) != _get_diagnosis(self._stuck):
+            if found is not None and found.how != "waiting":
+                found = self._with_evidence(found)
+            self._stuck = found
         return self._stuck
 
     def _with_evidence(self, stuck: Stuck) -> Stuck:
@@ -76,7 +80,7 @@ class HangWatcher:
         return msgspec.structs.replace(stuck, stack=stack)
 
 
-def _kind(stuck: Stuck | None) -> tuple[str, int, bool] | None:
+def _get_diagnosis(stuck: Stuck | None) -> tuple[str, int, bool] | None:
     return None if stuck is None else (stuck.how, stuck.step, stuck.is_certain)
 
 

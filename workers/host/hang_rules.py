@@ -86,32 +86,33 @@ def add_sample(before: SampleHistory | None, sample: ProcessSample) -> SampleHis
     return SampleHistory(sample, entered, sample if is_alive else before.lived, stopped, compiled)
 
 
-def detect_hang(standing: SampleHistory, usual: float, patience: float) -> Stuck | None:
+def detect_hang(history: SampleHistory, usual: float, patience: float) -> Stuck | None:
     """Return the suspected hang, or None.
 
     `usual` is the typical step time in seconds, or 0 if unknown. `patience` is the spec's `limits.step`.
     """
-    now = standing.last.at
-    phase = standing.last.phase
-    step = standing.last.step
+    now = history.last.at
+    phase = history.last.phase
+    step = history.last.step
 
-    def since(how: str, begin: float, limit: float) -> Stuck | None:
-        lasts = now - begin
-        return Stuck(how, phase.name.lower(), step, lasts, lasts >= CERTAIN_FROM * limit) if lasts >= limit else None
+    def check_timeout(how: str, begin: float, limit: float) -> Stuck | None:
+        seconds = now - begin
+        is_certain = seconds >= CERTAIN_FROM * limit
+        return Stuck(how, phase.name.lower(), step, seconds, is_certain) if seconds >= limit else None
 
-    if standing.stopped is not None:
-        return since("stopped", standing.stopped, STOPPED_SECONDS)
-    # Before the first steps it is not known how long one takes.
-    least = MAX_USUAL_STEPS * usual if usual else IDLE_SHARES[Activity.COMPILE] * patience
+    if history.stopped is not None:
+        return check_timeout("stopped", history.stopped, STOPPED_SECONDS)
+    # Until the step time is known, every activity gets the timeout of a compilation.
+    min_timeout = MAX_USUAL_STEPS * usual if usual else IDLE_SHARES[Activity.COMPILE] * patience
     if phase in (Activity.SEND, Activity.GATHER):
-        return since("waiting", standing.entered, max(WAITING_SHARE * patience, least))
+        return check_timeout("waiting", history.entered, max(WAITING_SHARE * patience, min_timeout))
     if phase not in IDLE_SHARES:
         return None
     # Operator compilation restarts the activity's timeout, until the timeout of a compilation has passed.
     return (
-        since("idle", standing.lived.at, max(IDLE_SHARES[phase] * patience, least))
-        or since("busy", standing.compiled, max(BUSY_SHARES[phase] * patience, least))
-        or since("busy", standing.entered, max(BUSY_SHARES[Activity.COMPILE] * patience, least))
+        check_timeout("idle", history.lived.at, max(IDLE_SHARES[phase] * patience, min_timeout))
+        or check_timeout("busy", history.compiled, max(BUSY_SHARES[phase] * patience, min_timeout))
+        or check_timeout("busy", history.entered, max(BUSY_SHARES[Activity.COMPILE] * patience, min_timeout))
     )
 
 
@@ -137,7 +138,8 @@ class StartupClock:
     def observe_cpu(self, cpu_seconds: float, now: float, *, compiles_operators: bool = False) -> None:
         """Count CPU use as progress while a compiler runs, since one graph can take minutes without any report."""
         progress = self._report.progress
-        is_compiling = compiles_operators or (progress is not None and progress.phase == "compiling")
+        compiles_graph = progress is not None and progress.phase == "compiling"
+        is_compiling = compiles_operators or compiles_graph
         is_busy = cpu_seconds - self._cpu_seconds >= MIN_CPU_SECONDS
         if is_busy and is_compiling and now - self._reported_at < self._compile_timeout:
             self._cpu_seconds = cpu_seconds

@@ -25,16 +25,16 @@ COPIED_BYTES = 16 << 20
 WRITTEN_BYTES = 1 << 20
 
 CONNECT_TIMEOUT_SECONDS = 5.0
+# Minimum duration and repetitions of each benchmark.
 MIN_RUN_SECONDS = 0.05
 MIN_RUNS = 8
-"""Minimum duration and repetitions of each benchmark."""
 
 
 def examine(folder: Path, storage: Storage, nonce: str, peer: str) -> Health:
     """Check this node. `nonce` is the value expected in storage, and `peer` is a rank's host:port or empty."""
     compute, memory, is_right = _calculate()
     wrong = "" if is_right else Reason.of("computes_wrong")
-    away = ""
+    storage_error = ""
     began = time.perf_counter()
     _write(folder / "health")
     written = time.perf_counter()
@@ -42,11 +42,11 @@ def examine(folder: Path, storage: Storage, nonce: str, peer: str) -> Health:
         if nonce and not wrong and storage.read("nonce") != nonce.encode():
             wrong = Reason.of("storage_mismatch")
     except StorageError as error:  # the outage may affect all nodes
-        away = Reason.from_error(error)
+        storage_error = Reason.from_error(error)
     read = time.perf_counter()
     # The duration of a failed read says nothing about the node, and neither does that of retried requests.
-    seconds = 0.0 if away or storage.is_remote else read - written
-    return Health(compute, memory, written - began, seconds, wrong, away or _unreachable(peer))
+    seconds = 0.0 if storage_error or storage.is_remote else read - written
+    return Health(compute, memory, written - began, seconds, wrong, storage_error or _unreachable(peer))
 
 
 def _calculate() -> tuple[float, float, bool]:
@@ -70,12 +70,12 @@ def _fastest(work: Callable[[], Array]) -> tuple[float, Array]:
     least = float("inf")
     result = work()
     until = time.monotonic() + MIN_RUN_SECONDS
-    left = MIN_RUNS
-    while left > 0 or time.monotonic() < until:
+    runs_left = MIN_RUNS
+    while runs_left > 0 or time.monotonic() < until:
         began = time.thread_time()
         result = work()
         least = min(least, time.thread_time() - began)
-        left = left - 1
+        runs_left -= 1
     return least, result
 
 

@@ -140,7 +140,8 @@ class Host(ABC):
     def _update_report(self, *, is_update: bool = True, **changes: object) -> None:
         # Locked, since reports and commands change it in different threads.
         with self._changed:
-            self._report = msgspec.structs.replace(self._report, seq=self._report.seq + is_update, **changes)
+            seq = self._report.seq + 1 if is_update else self._report.seq
+            self._report = msgspec.structs.replace(self._report, seq=seq, **changes)
             if is_update:
                 self._changed.notify_all()
 
@@ -168,4 +169,6 @@ def _require_secrets(work: Work) -> None:
     """Raise an error if the controller could not provide a secret. Only an unreadable key file is retried."""
     if work.secret_errors:
         why = Reason.all([Reason.of(code, name=name) for name, code in work.secret_errors.items()])
-        raise (StorageError if "secret_key_unreadable" in work.secret_errors.values() else ProgramError)(why)
+        if "secret_key_unreadable" in work.secret_errors.values():
+            raise StorageError(why)
+        raise ProgramError(why)

@@ -43,8 +43,9 @@ RELAYED = "rank", "exit", "stuck", "usage", "standby", "survey", "listens"
 MAX_PENDING_BYTES = 256 << 20
 """The team's half waits while the controller has not collected this much."""
 SAMPLE_SECONDS = 0.5
+"""The shortest interval between two checks."""
 SAMPLING_LOAD = 0.05
-"""The shortest interval of a check, and the fraction of a core that it may take."""
+"""The fraction of a core that the checks may take."""
 MAX_SAMPLE_SECONDS = 10.0
 
 
@@ -90,14 +91,16 @@ class IsolatedHost(Host):
         self._commands.put_nowait(frame)
 
     def _launch(self, earlier: list[str]) -> Callable[[], None]:
-        if not (work := self._work).team:
+        work = self._work
+        if not work.team:
             raise CannotIsolate(Reason.of("isolation_old_controller"))
         box = open_sandbox(self._isolation, work.team)
         self._box = box
         for mark in list_leases(box).keys() & earlier:
             end_lease(box, mark)
         self._check_node_health()
-        if isinstance(storage := open_storage(work.storage), FolderStorage):
+        storage = open_storage(work.storage)
+        if isinstance(storage, FolderStorage):
             storage.make_private()
             convert_workspace(storage, work.job, work.code)
         with self._launching:
@@ -134,7 +137,8 @@ class IsolatedHost(Host):
     def _read(self, channel: socket.socket) -> None:
         seq = 0
         while not self._is_over.is_set() and (frame := read_frame(channel)) is not None:
-            if isinstance(message := unpack_untrusted(frame), HostReport):
+            message = unpack_untrusted(frame)
+            if isinstance(message, HostReport):
                 self._relay(message, is_update=message.seq != seq)
                 seq = message.seq
             else:
@@ -143,10 +147,12 @@ class IsolatedHost(Host):
                 pass
 
     def _relay(self, report: HostReport, *, is_update: bool) -> None:
-        has_failed = report.rank.failure is not None or (report.exit is not None and report.exit.code != 0)
+        has_crashed = report.exit is not None and report.exit.code != 0
+        has_failed = report.rank.failure is not None or has_crashed
         if has_failed and (why := self._limits.explain_failure()):
             self._terminate(why)
-        if (failure := report.rank.failure) and "Permission denied" in failure.summary:
+        failure = report.rank.failure
+        if failure and "Permission denied" in failure.summary:
             summary = Reason.of("isolation_denied", why=failure.summary)
             report = replace(report, rank=replace(report.rank, failure=replace(failure, summary=summary)))
         with self._changed:

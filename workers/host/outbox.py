@@ -9,9 +9,9 @@ from itertools import islice
 
 from workers.common.wire.reports import Batch, Record
 
+# Batch limits, chosen so that any batch fits in one frame.
 MAX_BATCH_RECORDS = 5000
 MAX_BATCH_CHARACTERS = 2_000_000
-"""Batch limits, chosen so that any batch fits in one frame."""
 
 
 class Outbox:
@@ -36,14 +36,14 @@ class Outbox:
             while self._records and self._first <= last:
                 self.size -= _measure(self._records.popleft())
                 self._first += 1
-            handed = list[Record]()
+            batch: list[Record] = []
             characters = 0
             for record in islice(self._records, MAX_BATCH_RECORDS):
                 characters += len(record.name)
-                if handed and characters > MAX_BATCH_CHARACTERS:
+                if batch and characters > MAX_BATCH_CHARACTERS:
                     break
-                handed.append(record)
-            return Batch(self._first + len(handed) - 1, tuple(handed), len(handed) == len(self._records))
+                batch.append(record)
+            return Batch(self._first + len(batch) - 1, tuple(batch), len(batch) == len(self._records))
 
     def __len__(self) -> int:
         with self._lock:

@@ -70,7 +70,8 @@ class Output:
         except FileNotFoundError:
             return
         with file:
-            if (size := os.fstat(file.fileno()).st_size) < self._taken:  # opening /dev/stdout for writing truncates it
+            size = os.fstat(file.fileno()).st_size
+            if size < self._taken:  # opening /dev/stdout for writing truncates it
                 self._taken = 0
                 yield "[Some output may be lost here: the program overwrote /dev/stdout. Open it for appending]"
             begin = self._taken
@@ -102,7 +103,9 @@ class Output:
         """Consume the next block. Return no lines if only the start of one has been written."""
         data = os.pread(file, min(READ_BYTES + self._redactor.longest, size - self._taken), self._taken)
         is_last = is_over and self._taken + len(data) == size
-        if not (data := data if is_last else data[: self._measure_ready(data)]):
+        if not is_last:
+            data = data[: self._measure_ready(data)]
+        if not data:
             return []
         self._taken += len(data)
         masked = self._mask(data, is_truncated=self._is_after_gap or is_last)

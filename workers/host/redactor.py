@@ -54,7 +54,8 @@ class Redactor:
             return text
         data = _encode(text)
         masked = self.mask_bytes(data, is_truncated=len(data) >= MIN_TRUNCATED_BYTES).decode(errors="replace")
-        return Reason(masked, self._mask_arguments(parts)) if (parts := parts_of(text)) else masked
+        parts = parts_of(text)
+        return Reason(masked, self._mask_arguments(parts)) if parts else masked
 
     def mask_report(self, report: RankReport) -> RankReport:
         """Mask a report's failure, notes and other messages."""

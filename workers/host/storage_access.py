@@ -33,7 +33,8 @@ def open_host_storage(root: str) -> Storage:
 
 def export_access(root: str) -> dict[str, str]:
     """Return the environment variables that a rank needs to open the storage. They contain no keys."""
-    if not is_s3(root) or not (path := os.environ.get(CONFIG_VARIABLE)):
+    path = os.environ.get(CONFIG_VARIABLE)
+    if not is_s3(root) or not path:
         return {}
     config = load_config(Path(path))
     names = INSTANCE_VARIABLES if config is not None and config.instance_credentials else ()

@@ -121,10 +121,10 @@ class SupervisedRank:
             step = read_activity(self.process.folder / "phase")[1]
             self.report = msgspec.structs.replace(self.report, applied=max(self.report.applied, step))
         self.process.close()
-        if self.report.state not in FINAL_STATES and (
-            failure := attribute_crash(ended, probe_job_disks(self.work, self.process.folder), self.report.applied)
-        ):
-            self.report = msgspec.structs.replace(self.report, state="failed", failure=failure)
+        if self.report.state not in FINAL_STATES:
+            disk_problem = probe_job_disks(self.work, self.process.folder)
+            if failure := attribute_crash(ended, disk_problem, self.report.applied):
+                self.report = msgspec.structs.replace(self.report, state="failed", failure=failure)
         self.exit = ended
         self._notify(self, True)
 

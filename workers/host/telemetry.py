@@ -59,7 +59,7 @@ class AcceleratorInfo:
 def discover_accelerators() -> dict[str, AcceleratorInfo]:
     """Return this node's accelerators by kind. A kind whose tool is missing or fails is left out."""
     known = [device for device in read_devices() if device.model]
-    found = dict[str, AcceleratorInfo]()
+    found: dict[str, AcceleratorInfo] = {}
     for kind in VISIBLE_VARIABLES:
         if devices := [device for device in known if device.kind == kind]:
             models = {device.model for device in devices}
@@ -84,7 +84,8 @@ def resolve_device_ids(kind: DeviceKind, ids: Sequence[str], timeout: float = TO
     is the tool's index, because ranks run with CUDA_DEVICE_ORDER=PCI_BUS_ID.
     """
     indices = {each: int(each) for each in ids if each.isdecimal()}
-    if kind == "gpu" and (uuids := [each for each in ids if each not in indices]):
+    uuids = [each for each in ids if each not in indices]
+    if kind == "gpu" and uuids:
         for index, entry in re.findall(r"^GPU (\d+): (.*(?:\n .*)*)", _read_tool(("nvidia-smi", "-L"), timeout), re.M):
             indices |= {uuid: int(index) for uuid in uuids if f"(UUID: {uuid}" in entry}
     return indices
@@ -98,8 +99,8 @@ def encode_devices(kinds: Sequence[DeviceKind]) -> bytes:
 def parse_npu_smi(text: str) -> list[DeviceStatus]:
     """Parse `npu-smi info`, which has two rows per chip. CANN numbers the chips in this order."""
     version = re.search(r"Version:\s*([^\s|]+)", text)
-    devices = list[DeviceStatus]()
-    card = list[str]()
+    devices: list[DeviceStatus] = []
+    card: list[str] = []
     for line in text.partition("Process id")[0].splitlines():
         cells = [cell.strip() for cell in line.strip().strip("|").split("|")]
         if len(cells) < 3:
@@ -161,7 +162,11 @@ def _parse_gpu(cells: Sequence[str], fault: str) -> DeviceStatus:
     if not fault and _parse_number(errors):
         fault = f"{GPU_FIELDS[-1]}={errors}"
     warning = GPU_QUERY_ERROR if GPU_QUERY_ERROR in cells else ""
-    health: DeviceHealth = "failed" if fault else "warning" if warning else "ok"
+    health: DeviceHealth = "ok"
+    if fault:
+        health = "failed"
+    elif warning:
+        health = "warning"
     used_bytes, total_bytes = (int(size) * MIB if size.isdecimal() else None for size in (used, total))
     return DeviceStatus(
         "gpu",

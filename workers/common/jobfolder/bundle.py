@@ -179,7 +179,12 @@ def check_script(data: bytes, words: Sequence[str]) -> None:
     """Raise BundleError unless the entry point of a parsed launch command is valid Python."""
     is_module = words[0] == "-m"
     is_shell = words[0] == "bash"
-    wanted = f"{words[1].replace('.', '/')}.py" if is_module else words[1] if is_shell else words[0]
+    if is_module:
+        wanted = f"{words[1].replace('.', '/')}.py"
+    elif is_shell:
+        wanted = words[1]
+    else:
+        wanted = words[0]
     name, source, listed = _read_first(data, wanted)
     if name is None and is_module:  # it may be installed, or on PYTHONPATH
         return
@@ -287,7 +292,9 @@ def check_name(name: str) -> None:
     if UNNAMEABLE.search(name):
         raise BundleError(Reason.of("file_name_characters", file=name))
     parts = set(name.split("/"))
-    if name.startswith("/") or ".." in parts or "\\" in name or parts <= {"", "."}:
+    leaves_folder = name.startswith("/") or ".." in parts
+    is_folder_itself = parts <= {"", "."}
+    if leaves_folder or is_folder_itself or "\\" in name:
         raise BundleError(Reason.of("file_name_outside", file=name))
     if len(name.encode()) > 1024 or max(map(len, name.encode().split(b"/"))) > 255:
         raise BundleError(Reason.of("file_name_too_long", file=name[:80]))

@@ -20,9 +20,9 @@ MSRUN_IGNORED = re.compile(
     "|tail_worker_log)"
 )
 """Placement, rendezvous and logging options, which Muster manages itself."""
+# Limits of the words before the script, and of the interpreter's options. Parsing them takes quadratic time.
 MAX_LAUNCHER_WORDS = 256
 MAX_PYTHON_OPTIONS = 32
-"""Limits of the words before the script, and of the interpreter's options. Parsing them takes quadratic time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,9 @@ def parse_command(words: Sequence[str]) -> Command:
         word = rest.pop(0)
         name = posixpath.basename(word)
         # `lr=0.1.py` is a file, but `CONFIG=base.py python ...` is an assignment.
-        if (found := ASSIGNMENT.fullmatch(word)) and (not word.endswith(".py") or _has_launcher(rest)):
+        found = ASSIGNMENT.fullmatch(word)
+        is_script_name = found is not None and word.endswith(".py") and not _has_launcher(rest)
+        if found and not is_script_name:
             command = _set_variable(command, found[1], found[2])
         elif word.endswith(".py"):
             return replace(command, words=(posixpath.normpath(word), *rest))
@@ -85,7 +87,8 @@ def apply_command(fields: dict[str, Any], command: Command) -> dict[str, Any]:
         section, _, name = path.rpartition(".")
         target = (merged.get(section) or {}) if section else merged
         current = target.get(name) if isinstance(target, dict) else target
-        if not isinstance(target, dict) or (current is not None and str(current) != str(value)):
+        has_other_value = current is not None and str(current) != str(value)
+        if not isinstance(target, dict) or has_other_value:
             raise ValueError(Reason.of("command_conflict", field=path, value=value, wanted=str(current)))
         merged |= {section: target | {name: value}} if section else {name: value}
     return merged

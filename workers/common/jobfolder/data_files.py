@@ -74,10 +74,16 @@ def parse_data_field(value: Any, folder: Path) -> tuple[dict[str, Path], dict[st
 
     The field is a path, a list of paths, or a mapping from names. Relative paths start at `folder`.
     """
-    given = value if isinstance(value, Mapping | list | tuple) else [] if value is None else [value]
-    paths = dict[str, Path]()
-    digests = dict[str, str]()
-    for key, item in given.items() if isinstance(given, Mapping) else ((None, item) for item in given):
+    entries: list[tuple[Any, Any]]
+    if isinstance(value, Mapping):
+        entries = list(value.items())
+    elif isinstance(value, list | tuple):
+        entries = [(None, item) for item in value]
+    else:
+        entries = [] if value is None else [(None, value)]
+    paths: dict[str, Path] = {}
+    digests: dict[str, str] = {}
+    for key, item in entries:
         if not isinstance(item, str | os.PathLike) or not str(item):
             raise BundleError(f"data contains {item!r}; give the path of a file or folder")
         if key is not None and isinstance(item, str) and re.fullmatch("[0-9a-f]{64}", item):
@@ -98,10 +104,11 @@ def name_files(value: Any, folder: Path) -> dict[str, Path]:
     paths, _ = parse_data_field(value, folder)
     if not isinstance(value, list | tuple):
         return paths
-    named = dict[str, Path]()
-    counts = Counter[str]()
+    named: dict[str, Path] = {}
+    counts: Counter[str] = Counter()
     for item in value:
-        counts[name := _derive_name(folder.resolve() / os.path.expanduser(item), folder)] += 1
+        name = _derive_name(folder.resolve() / os.path.expanduser(item), folder)
+        counts[name] += 1
         named[name if counts[name] == 1 else f"copy-{counts[name]}/{name}"] = paths[name]
     return named
 
@@ -160,7 +167,7 @@ def _group_files(folder: Path, files: list[Path]) -> dict[str, DataSource]:
     """Make one upload of each large file, and one of the remaining files of each top-level folder."""
     largest = sorted(map(DataSource, files), key=lambda source: -source.size)[:MAX_SINGLE_FILES]
     singles = {item.path.relative_to(folder).as_posix(): item for item in largest if item.size >= MIN_SINGLE_BYTES}
-    groups = defaultdict[str, list[Path]](list)
+    groups: defaultdict[str, list[Path]] = defaultdict(list)
     for path in files:
         if (name := path.relative_to(folder).as_posix()) not in singles:
             groups[name.partition("/")[0] if "/" in name else "."].append(path)

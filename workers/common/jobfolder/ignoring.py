@@ -57,6 +57,7 @@ def _expression(part: re.Match[str]) -> str:
 def is_ignored(rules: tuple[Pattern, ...], path: str, *, is_folder: bool) -> bool | None:
     """Return whether the last matching pattern ignores the path, or None if no pattern matches."""
     for rule in reversed(rules):
-        if (is_folder or not rule.is_for_folders) and rule.places.fullmatch(path):
+        applies = is_folder or not rule.is_for_folders
+        if applies and rule.places.fullmatch(path):
             return rule.ignores
     return None

@@ -90,9 +90,9 @@ def spec_from_command(words: Sequence[str], ranks: int | None, code: Path | None
         folder = (code or Path()).resolve()
     else:
         # A full command line keeps its working directory, which its relative paths depend on.
-        keeps_directory = Path(entry).resolve(strict=True).is_relative_to(Path.cwd()) and len(words) > len(
-            command.words
-        )
+        is_below_cwd = Path(entry).resolve(strict=True).is_relative_to(Path.cwd())
+        has_launcher = len(words) > len(command.words)
+        keeps_directory = is_below_cwd and has_launcher
         spec, folder = of_script(Path(entry), arguments, ranks, code or (Path() if keeps_directory else None))
     variables = dict(command.environment)
     if "PYTHONPATH" in variables:
@@ -116,7 +116,8 @@ def find_unbundled_paths(arguments: Iterable[str], folder: Path) -> list[str]:
         with suppress(OSError, ValueError):  # not a valid path
             there = (folder / place).resolve()
             is_bundled = there.is_relative_to(folder.resolve()) and there.exists()
-            if place.name and not place.is_absolute() and place.exists() and not is_bundled:
+            is_relative = bool(place.name) and not place.is_absolute()
+            if is_relative and place.exists() and not is_bundled:
                 found.append(str(place))
     return found
 

@@ -10,10 +10,10 @@ Fields = Mapping[str, Sequence[str]]
 """Each top-level spec field, with the names of its nested fields."""
 SYNONYMS = {"batch_size": "shard_batch", "batch": "shard_batch", "env": "environment", "workers": "ranks"}
 """Names from other tools that fuzzy matching would miss."""
+# Similarity cutoffs. They are stricter outside a section, where a name may be a misplaced program parameter.
 WITHIN = 0.6
 OUTSIDE = 0.7
 ANYWHERE = 0.85
-"""Similarity cutoffs. They are stricter outside a section, where a name may be a misplaced program parameter."""
 
 
 def did_you_mean(name: str, there: Iterable[str]) -> str:

@@ -49,7 +49,9 @@ class Selection:
         """Return warnings about files that the program may miss."""
         if not self.left_out:
             return []
-        named = ", ".join(self.left_out[:MAX_PATHS_NAMED]) + ", …" * (len(self.left_out) > MAX_PATHS_NAMED)
+        named = ", ".join(self.left_out[:MAX_PATHS_NAMED])
+        if len(self.left_out) > MAX_PATHS_NAMED:
+            named += ", …"
         return [
             f"excluded by {GITIGNORE}: {named}; add !NAME to {MUSTERIGNORE} to upload a file that the program needs"
         ]
@@ -120,7 +122,8 @@ class Walk:
         if result is not None:
             return result
         # A link cannot be in a bundle, so git's rules always count for it.
-        if not (self.uses_gitignore or path.is_symlink()) or not gits.ignore(path, is_folder=is_folder):
+        follows_git = self.uses_gitignore or path.is_symlink()
+        if not follows_git or not gits.ignore(path, is_folder=is_folder):
             return False
         self.left_out.append(path.relative_to(self.folder).as_posix() + "/" * is_folder)
         return True

@@ -117,8 +117,10 @@ def load(text: str, texts: frozenset[str] | None = frozenset(), max_nodes: float
     loader.max_nodes = max_nodes
     try:
         node = loader.get_single_node()
-        for key, value in node.value if isinstance(node, yaml.MappingNode) else ():
-            if texts is None or (isinstance(key, yaml.ScalarNode) and key.value in texts):
+        fields = node.value if isinstance(node, yaml.MappingNode) else ()
+        for key, value in fields:
+            is_listed = texts is not None and isinstance(key, yaml.ScalarNode) and key.value in texts
+            if texts is None or is_listed:
                 _keep_text(value)
         return None if node is None else loader.construct_document(node)
     finally:

@@ -49,7 +49,8 @@ def _number_or_string(kind: str, pattern: str, below: int = MAX_NUMBER, **bound:
 def to_checkpoint_step(value: Any) -> Any:
     """Convert a step number or `best`. Raises ValueError for anything else."""
     step = to_int(value)
-    if step != "best" and not (type(step) is int and 0 <= step < MAX_NUMBER):
+    is_step_number = type(step) is int and 0 <= step < MAX_NUMBER
+    if step != "best" and not is_step_number:
         raise ValueError(Reason.of("resume_step_invalid"))
     return step
 
@@ -126,7 +127,8 @@ def check_variables(value: dict[str, str]) -> dict[str, str]:
             if text != "scheduler":
                 raise ValueError(Reason.of("variable_rendezvous", name=name, value=text))
             continue
-        if (name in FIXED and name != "PYTHONPATH") or name.startswith("MUSTER_"):
+        is_fixed = name in FIXED and name != "PYTHONPATH"
+        if is_fixed or name.startswith("MUSTER_"):
             raise ValueError(Reason.of("variable_reserved", name=name))
         if len(text) > MAX_VARIABLE_CHARACTERS:
             raise ValueError(Reason.of("variable_too_long", name=name, most=MAX_VARIABLE_CHARACTERS))

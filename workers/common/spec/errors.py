@@ -10,9 +10,9 @@ from workers.common.messages.reason import Reason
 Json = dict[str, Any]
 CROSS_FIELD = "(whole)"
 """The field name of an error that involves several fields."""
+# Limits of the errors that are reported at once.
 MAX_ERRORS = 25
 MAX_LISTED_CHARACTERS = 16_000
-"""Limits of the errors that are reported at once."""
 MAX_QUOTED_CHARACTERS = 200
 MAX_PROBLEM_CHARACTERS = 2000
 

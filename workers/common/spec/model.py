@@ -240,7 +240,9 @@ class Resources(Section):
     @property
     def device(self) -> DeviceKind:
         """The kind of device that computes."""
-        return "npu" if self.npu else "gpu" if self.gpu else "cpu"
+        if self.npu:
+            return "npu"
+        return "gpu" if self.gpu else "cpu"
 
     def wanted(self) -> dict[str, float]:
         """Return the nonzero amounts, keyed by Ray resource name."""
@@ -406,7 +408,9 @@ PROGRAM_ONLY_FIELDS = (
 
 def _to_switch(value: Any) -> Any:
     """YAML 1.1 reads on and off as booleans."""
-    return ("on" if value else "off") if isinstance(value, bool) else value
+    if isinstance(value, bool):
+        return "on" if value else "off"
+    return value
 
 
 def _require_program_or_script(schema: dict[str, Any]) -> None:
@@ -660,7 +664,8 @@ def check_replica_multiple(ranks: int, each: int) -> Reason | None:
     """Return an error with the nearest valid counts if `ranks` is not a multiple of the replica size `each`."""
     if ranks % each == 0:
         return None
-    near = Reason.of("either_count", first=lower, second=lower + each) if (lower := ranks - ranks % each) else each
+    lower = ranks - ranks % each
+    near = Reason.of("either_count", first=lower, second=lower + each) if lower else each
     return Reason.of("ranks_not_multiple", each=each, near=near)
 
 
@@ -682,7 +687,8 @@ def _script_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reason
     for name in (*SCRIPT_ARGUMENT_FIELDS, *PROGRAM_ONLY_FIELDS):
         value = getattr(spec, name)
         is_default = value in (PROGRAM_FIELDS.get(name), getattr(usual, name, None))
-        if is_default or (name == "shards" and value == spec.most_ranks):
+        is_implied = name == "shards" and value == spec.most_ranks
+        if is_default or is_implied:
             continue
         if name in SCRIPT_ARGUMENT_FIELDS:
             entry = " ".join(spec.script[: 1 if spec.script[0].endswith(".py") else 2])

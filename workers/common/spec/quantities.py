@@ -64,7 +64,8 @@ def to_bytes(value: Any) -> Any:
 def parse_memory_limit(value: str) -> int:
     """Return a memory limit in bytes, or 0 for "". Raises ValueError for an invalid size or a missing unit."""
     found = to_bytes(value or 0)
-    if not isinstance(found, int) or found < 0 or (value.isdecimal() and 0 < found < MIN_MEMORY_BYTES):
+    lacks_unit = isinstance(found, int) and 0 < found < MIN_MEMORY_BYTES and value.isdecimal()
+    if not isinstance(found, int) or found < 0 or lacks_unit:
         raise ValueError(Reason.of("size_needs_unit"))
     return found
 

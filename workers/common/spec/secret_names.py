@@ -32,7 +32,9 @@ def find_name_problem(name: str) -> Reason | None:
 
 def parse_names(value: Any) -> list[str]:
     """Return the distinct names in a list, or in a string that separates them with commas or spaces."""
-    names = value.replace(",", " ").split() if isinstance(value, str) else [] if value is None else value
+    names = [] if value is None else value
+    if isinstance(value, str):
+        names = value.replace(",", " ").split()
     # Unlike other errors, an AliasError chooses the value that the response shows.
     if not isinstance(names, list | tuple) or not all(isinstance(name, str) for name in names):
         problem = Reason.of("secret_names_invalid")

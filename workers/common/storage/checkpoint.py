@@ -73,12 +73,12 @@ class Save:
 def assign(sizes: Mapping[str, int], writers: int) -> list[list[str]]:
     """Assign tensors to writers, largest first, each to the least loaded writer."""
     loads = [0] * writers
-    dealt: list[list[str]] = [[] for _ in range(writers)]
+    assigned: list[list[str]] = [[] for _ in range(writers)]
     for name in sorted(sizes, key=lambda name: (-sizes[name], name)):
         writer = loads.index(min(loads))
         loads[writer] += sizes[name]
-        dealt[writer].append(name)
-    return dealt
+        assigned[writer].append(name)
+    return assigned
 
 
 def write_piece(storage: Storage, save: Save, snapshot: StagedTensors, frozen: FrozenStore) -> Json:
@@ -214,13 +214,15 @@ class Saver:
         """Wait until the state may be modified. `poll` is polled and may raise."""
         while self._snapshot is not None and not self._snapshot.try_detach():
             poll()
-            if not (self._storage.is_remote and self._snapshot.spill_tensor()):
+            has_spilled = self._storage.is_remote and self._snapshot.spill_tensor()
+            if not has_spilled:
                 time.sleep(POLL_SECONDS)
         self._snapshot = None
 
     def is_busy(self, poll: Callable[[], None] = lambda: None) -> bool:
         """Wait briefly for the current saves. If one is still running, report that the next one is delayed."""
-        deadline = self._began_at + (MAX_WAIT_SECONDS if self._last_seconds < MAX_WAIT_SECONDS else 0.0)
+        are_saves_fast = self._last_seconds < MAX_WAIT_SECONDS
+        deadline = self._began_at + MAX_WAIT_SECONDS if are_saves_fast else self._began_at
         while self._thread is not None and self._tasks and time.monotonic() < deadline:
             self._thread.join(POLL_SECONDS)
             poll()
@@ -274,7 +276,7 @@ class Saver:
             task = self._tasks[0]
             try:
                 self._write(task)
-            except Exception as error:  # noqa: BLE001 - a save that ended unseen would be waited for, or believed in
+            except Exception as error:  # noqa: BLE001 - the trainer must learn of every failed save
                 self._error = error
             finally:
                 task.snapshot.close()
@@ -294,7 +296,9 @@ class Saver:
 
     def _set_warning(self, why: str) -> None:
         """Report the first error, or with "" its end. Requires the lock."""
-        if why != self._warning and (not why or is_vague(self._warning)):
+        if why == self._warning:
+            return
+        if not why or is_vague(self._warning):
             self._warning = why
             self._warn(why)
 

@@ -103,7 +103,8 @@ class S3Config:
         if self.instance_credentials and keys:
             raise StorageRefused(Reason.of("s3_two_credentials"))
         # Without keys, the client would contact the metadata address, which nobody has configured.
-        if not self.instance_credentials and not (self.access_key_id and self.secret_access_key):
+        has_both_keys = bool(self.access_key_id and self.secret_access_key)
+        if not self.instance_credentials and not has_both_keys:
             raise StorageRefused(Reason.of("s3_no_credentials", url=self.url))
         if not KEY.fullmatch(keys):
             raise StorageRefused(Reason.of("s3_key_characters"))

@@ -152,7 +152,8 @@ class FolderStorage:
         """See Storage.read_stream. The kernel reads ahead."""
         buffer = memoryview(bytearray(min(size, CHUNK_BYTES)))
         for begin in range(0, size, CHUNK_BYTES):
-            self.read_into(key, offset + begin, chunk := buffer[: size - begin])
+            chunk = buffer[: size - begin]
+            self.read_into(key, offset + begin, chunk)
             yield chunk
 
     def _look_up(self, key: str, access: Callable[[Path], Found]) -> Found | None:
@@ -187,7 +188,7 @@ class FolderStorage:
                 raise StorageError(Reason.of("refused_list", key=prefix, why=error)) from error
 
         # Use strings: creating a Path for each of thousands of files is ten times slower.
-        found = list[str]()
+        found: list[str] = []
         root = f"{self._root}/"
         for folder, _, names in os.walk(self._path(prefix), onerror=refuse):
             found += [f"{folder}/{name}".removeprefix(root) for name in names if not name.startswith(".")]

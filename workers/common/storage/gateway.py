@@ -19,9 +19,9 @@ from workers.common.messages.reason import Json, Reason
 from workers.common.storage.interface import CHUNK_BYTES, Chunk, StoredObject
 from workers.common.wire.frames import LENGTH
 
+# The prefixes of a gateway's socket path, which tell whether its ranks behave as with an object store.
 LOCAL = "gateway:"
 REMOTE = "gateway-remote:"
-"""The prefixes of a gateway's socket path, which tell whether its ranks behave as with an object store."""
 Size = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 
 
@@ -105,7 +105,7 @@ class GatewayStorage:
     def _call(self, method: str, key: str, chunks: Iterable[Chunk] = (), source: str = "") -> Any:
         """Return a call's result. That of `read` arrives in chunks."""
         stream = self._stream(GatewayRequest(method, key, source), chunks)
-        received = list[bytes]()
+        received: list[bytes] = []
         try:
             while True:
                 received.append(next(stream))
@@ -130,7 +130,8 @@ class GatewayStorage:
 
     def read(self, key: str) -> bytes | None:
         """See Storage.read."""
-        return None if (data := self._call("read", key)) is None else bytes(data)
+        data = self._call("read", key)
+        return None if data is None else bytes(data)
 
     def read_into(self, key: str, offset: int, buffer: memoryview) -> None:
         """See Storage.read_into."""
@@ -144,11 +145,13 @@ class GatewayStorage:
 
     def size(self, key: str) -> int | None:
         """See Storage.size."""
-        return None if (size := self._call("size", key)) is None else int(size)
+        size = self._call("size", key)
+        return None if size is None else int(size)
 
     def digest(self, key: str) -> tuple[int, str] | None:
         """See Storage.digest."""
-        return None if (found := self._call("digest", key)) is None else (found[0], found[1])
+        found = self._call("digest", key)
+        return None if found is None else (found[0], found[1])
 
     def list(self, prefix: str) -> builtins.list[str]:
         """See Storage.list."""

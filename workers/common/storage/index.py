@@ -83,7 +83,8 @@ class TensorReader:
     def read_chunks(self, size: int) -> Iterator[memoryview]:
         """Yield the next `size` bytes. Each chunk is valid until the next is requested."""
         for chunk in self._storage.read_stream(self._tensor.key, self._tensor.offset + self._position, size):
-            self.consume(view := memoryview(chunk))
+            view = memoryview(chunk)
+            self.consume(view)
             yield view
 
 
@@ -122,12 +123,12 @@ def build_header(
         if spec.dtype not in DTYPES:
             raise ProgramError(Reason.of("checkpoint_dtype", name=name, dtype=spec.dtype, known=", ".join(DTYPES)))
     entries: Json = {"__metadata__": dict(metadata)} if metadata else {}
-    offsets = dict[str, int]()
+    offsets: dict[str, int] = {}
     end = 0
     # Wide dtypes come first, so that every tensor is aligned.
     for name, spec in sorted(specs.items(), key=lambda item: (-DTYPES[item[1].dtype][1], item[0])):
         offsets[name] = end
-        end = end + spec.nbytes
+        end += spec.nbytes
         entries[name] = {"dtype": DTYPES[spec.dtype][0], "shape": spec.shape, "data_offsets": [offsets[name], end]}
     text = json.dumps(entries, separators=(",", ":")).encode()
     text += b" " * (-len(text) % PREFIX_BYTES)

@@ -177,14 +177,18 @@ def _entry(storage: Storage, job: str, number: int) -> Entry | None:
 
 def read_lineage(storage: Storage, job: str, below: int | None = None) -> list[Entry]:
     """Return the entries in order, only those below number `below`. A missing entry above the oldest one is Broken."""
-    return [*_newest_first(storage, job, _numbers(storage, job), below)][::-1]
+    return list(_newest_first(storage, job, _numbers(storage, job), below))[::-1]
 
 
 def _newest_first(storage: Storage, job: str, numbers: Mapping[int, bool], below: int | None = None) -> Iterator[Entry]:
     """Yield entries, newest first. Retired ones are skipped unread, since a long job has thousands."""
     last = max(numbers, default=0) if below is None else below - 1
-    for number in range(last, min(numbers, default=last + 1) - 1, -1):
-        if numbers.get(number, True) and (entry := _entry(storage, job, number)) is not None:
+    first = min(numbers, default=last + 1)
+    for number in reversed(range(first, last + 1)):
+        is_retired = number in numbers and not numbers[number]
+        if is_retired:
+            continue
+        if (entry := _entry(storage, job, number)) is not None:
             yield entry
 
 
@@ -195,10 +199,12 @@ def select_valid_checkpoints(entries: list[Entry]) -> list[Entry]:
     """
     ends = {entry.generation: entry.ended for entry in entries if isinstance(entry, Seal)}
 
-    def is_valid(entry: Checkpoint) -> bool:
+    def is_selected(entry: Entry) -> bool:
+        if not isinstance(entry, Checkpoint):
+            return isinstance(entry, Broken)
         return all(entry.step <= ended for generation, ended in ends.items() if generation > entry.generation)
 
-    return [each for each in entries if isinstance(each, Broken) or (isinstance(each, Checkpoint) and is_valid(each))]
+    return [entry for entry in entries if is_selected(entry)]
 
 
 def publish(storage: Storage, job: str, body: Json) -> int | None:
@@ -210,7 +216,8 @@ def publish(storage: Storage, job: str, body: Json) -> int | None:
     data = json.dumps(body, sort_keys=True).encode()
     while True:
         numbers = _numbers(storage, job)
-        if (known := _published(_newest_first(storage, job, numbers), body["generation"], body["step"])) != 0:
+        known = _published(_newest_first(storage, job, numbers), body["generation"], body["step"])
+        if known != 0:  # published already, or superseded
             return known
         number = max(numbers, default=0) + 1
         # If another entry took the number meanwhile, it may be such a later step: check again.
@@ -268,7 +275,9 @@ def seal(storage: Storage, job: str, generation: int, reported: int, *, is_rewin
         published = [entry.step for entry in select_valid_checkpoints(entries) if isinstance(entry, Checkpoint)]
         ended = reported if is_rewind else max([reported, *published])
         number = max(numbers, default=0) + 1
-        body = {"kind": "seal", "generation": generation, "ended": ended} | ({"is_rewind": True} if is_rewind else {})
+        body: Json = {"kind": "seal", "generation": generation, "ended": ended}
+        if is_rewind:
+            body["is_rewind"] = True
         # If a checkpoint took the number meanwhile, the seal may have to end at its step: check again.
         if storage.put(key(job, number), json.dumps(body, sort_keys=True).encode()):
             return Seal(number, generation, ended, is_rewind)
@@ -290,8 +299,10 @@ def select_kept(checkpoints: Sequence[Checkpoint], recent: Container[int], keep_
     steps = {pin.step for entry in kept.values() for pin in entry.pins if pin.reason in RESTART_PINS}
 
     def is_periodic(entry: Checkpoint) -> bool:
+        if keep_every <= 0:
+            return False
         is_branch = entry.generation == 0
-        return keep_every > 0 and (is_branch or entry.step % keep_every == 0)
+        return is_branch or entry.step % keep_every == 0
 
     return {*kept, *(entry.number for entry in checkpoints if entry.step in steps or is_periodic(entry))}
 

@@ -61,7 +61,8 @@ def load_newest(
     Raises RestoreError if checkpoints exist but all fail verification.
     """
     skipped: list[str] = []
-    for entry in reversed(select_valid_checkpoints(read_lineage(storage, job, below)) if below > 1 else []):
+    entries = select_valid_checkpoints(read_lineage(storage, job, below)) if below > 1 else []
+    for entry in reversed(entries):
         if isinstance(entry, Broken):
             skipped.append(entry.why)
         elif isinstance(entry, Checkpoint):
@@ -91,14 +92,15 @@ def _load(storage: Storage, checkpoint: Checkpoint, targets: Mapping[str, Array]
 
 def _load_in_parallel(storage: Storage, checkpoint: Checkpoint, targets: Mapping[str, Array]) -> None:
     """Read the targets and nothing else, with one range read per run of adjacent tensors."""
-    small = list[Callable[[], None]]()
-    large = list[Callable[[], None]]()
+    small: list[Callable[[], None]] = []
+    large: list[Callable[[], None]] = []
     for piece in checkpoint.manifest["pieces"]:
         stored = locate_tensors(storage, piece) if piece["tensors"] else {}
         arrays = {tensor: targets[name] for name, tensor in stored.items() if name in targets}
         for run in group_adjacent(arrays):
             is_small = sum(tensor.spec.nbytes for tensor in run) <= MAX_PARALLEL_READ_BYTES
-            (small if is_small else large).append(partial(_load_run, storage, checkpoint, piece, run, arrays))
+            loads = small if is_small else large
+            loads.append(partial(_load_run, storage, checkpoint, piece, run, arrays))
     with ThreadPoolExecutor(PARALLEL_READS) as pool:  # after an error, this waits until no thread writes to a target
         results = pool.map(lambda load: load(), small)
         for load in large:
@@ -121,7 +123,8 @@ def _load_run(
 
 def _load_piece(storage: Storage, piece: Json, targets: Mapping[str, Array], *, verify_all: bool) -> None:
     names = [name for name in piece["tensors"] if name in targets]
-    if verify_all or (names and not is_indexed(piece)):
+    reads_unchecked_tensors = bool(names) and not is_indexed(piece)  # earlier releases have only a checksum per file
+    if verify_all or reads_unchecked_tensors:
         verify_piece(storage, piece)
     else:
         verify_size(storage, piece)

@@ -30,7 +30,8 @@ class ObjectUploads:
 
     def fetch(self, digest: str, folder: Path, limit: int) -> Path | None:
         """See UploadStore.fetch."""
-        if (size := self._storage.size(data_key(digest))) is None or size > limit:
+        size = self._storage.size(data_key(digest))
+        if size is None or size > limit:
             return None
         with (folder / digest).open("wb") as file:
             file.writelines(self._storage.read_stream(data_key(digest), 0, size))

@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import folder
 
+# The two kinds of trace per rank.
 MUSTER = "muster"
 MINDSPORE = "mindspore"
-"""The two kinds of trace per rank."""
 
 
 def _folder(job: str, number: int) -> str:

@@ -62,7 +62,7 @@ def list_reports(storage: Storage, source: str) -> list[Json]:
 def summarize_verification(reports: Sequence[Json], step: int) -> Json:
     """Return the verdict of all verifications on the steps up to `step`."""
     reports = [report for report in reports if report["kind"] == "verify"]
-    ranges = list[list[int]]()
+    ranges: list[list[int]] = []
     for start, end in sorted((each["start"], each["step"]) for each in reports if each["outcome"] == "confirmed"):
         if ranges and start <= ranges[-1][1]:
             ranges[-1][1] = max(ranges[-1][1], end)

@@ -263,7 +263,8 @@ def locate_client() -> dict[str, str]:
 
 def _import_client() -> None:
     """Import the host's client if this Python has none. It has no dependencies, and uses Python's stable ABI."""
-    if importlib.util.find_spec(CLIENT) is not None or not (origin := os.environ.get(CLIENT_VARIABLE)):
+    origin = os.environ.get(CLIENT_VARIABLE)
+    if importlib.util.find_spec(CLIENT) is not None or not origin:
         return
     spec = importlib.util.spec_from_file_location(CLIENT, origin)
     if spec is not None and spec.loader is not None:  # otherwise `open_storage` reports the missing client

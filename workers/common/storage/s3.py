@@ -37,7 +37,7 @@ MAX_SERVER_COPY_BYTES = 4 << 30
 """S3 copies at most 5 GB in one request."""
 MAX_DELETE_KEYS = 1000
 MAX_CLIENTS = 4
-"""With and without a response timeout, and with and without a vendor's put-if-absent header."""
+"""One client for each combination: with and without a response timeout, and a vendor's put-if-absent header."""
 CONFLICT_DELAY_SECONDS = 0.1
 WRITE_ID = "muster-write"
 """The metadata field by which a retried write recognizes its own object."""
@@ -86,7 +86,8 @@ class S3Storage:
 
     def _put_if_absent(self, key: str, data: bytes, write_id: str) -> bool:
         # obstore sends If-None-Match in the mode "create". Any other header must be a default of the client.
-        header = "" if (condition := self.config.put_condition) == IF_NONE_MATCH else condition
+        condition = self.config.put_condition
+        header = "" if condition == IF_NONE_MATCH else condition
         client = self._select_client(is_upload=len(data) > SMALL_PUT_BYTES, header=header)
         with translate_errors(self.config, key), suppress(AlreadyExistsError):
             obstore.put(
@@ -104,7 +105,8 @@ class S3Storage:
         return found == write_id
 
     def _read_write_id(self, key: str) -> str | None:
-        return None if (found := self._read_headers(key)) is None else found.attributes.get(WRITE_ID, "")
+        found = self._read_headers(key)
+        return None if found is None else found.attributes.get(WRITE_ID, "")
 
     def _read_headers(self, key: str) -> "GetResult | None":
         """Return the response to a HEAD request, or None if the object is missing.
@@ -126,7 +128,7 @@ class S3Storage:
         """
         _check_key(key)
         copies = _copy_chunks(chunks)
-        head = list[bytes]()
+        head: list[bytes] = []
         size = 0
         for chunk in copies:
             head.append(chunk)
@@ -196,7 +198,8 @@ class S3Storage:
         """See Storage.copy. The store copies the bytes, except those of very large objects."""
         if self.size(target) is not None:
             return
-        if (size := self.size(source)) is not None and size > MAX_SERVER_COPY_BYTES:
+        size = self.size(source)
+        if size is not None and size > MAX_SERVER_COPY_BYTES:
             self.put_stream(target, self.read_stream(source, 0, size))
             return
         if size is not None:
@@ -249,7 +252,8 @@ class S3Storage:
 
     def size(self, key: str) -> int | None:
         """See Storage.size."""
-        return None if (found := self._read_headers(_check_key(key))) is None else found.meta["size"]
+        found = self._read_headers(_check_key(key))
+        return None if found is None else found.meta["size"]
 
     def digest(self, key: str) -> tuple[int, str] | None:
         """See Storage.digest."""

@@ -117,7 +117,8 @@ def _parse_failure(text: str) -> RequestFailure:
     if undeleted := UNDELETED_KEY.search(message):
         return RequestFailure(f"a key of a bulk delete failed ({undeleted[1]})", 200, undeleted[1])
     if status := STATUS.search(message):
-        code = found[1] if (found := ERROR_CODE.search(message)) else ""
+        found = ERROR_CODE.search(message)
+        code = found[1] if found else ""
         return RequestFailure(status[1] + status[2] + (f" ({code})" if code else ""), int(status[1]), code)
     if "redirect without LOCATION" in message:  # obstore omits this response's status and body
         return RequestFailure("a redirect without a location", 301, "PermanentRedirect")

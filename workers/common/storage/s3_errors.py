@@ -45,7 +45,8 @@ def classify_failure(config: S3Config, url: str, failure: RequestFailure) -> Sto
 
 def _has_expired(config: S3Config, failure: RequestFailure) -> bool:
     # MinIO and Aliyun OSS forget a temporary access key after its expiry.
-    return failure.code in EXPIRY_CODES or (failure.code == "InvalidAccessKeyId" and bool(config.session_token))
+    is_forgotten_key = failure.code == "InvalidAccessKeyId" and bool(config.session_token)
+    return failure.code in EXPIRY_CODES or is_forgotten_key
 
 
 def _is_permanent(failure: RequestFailure) -> bool:

@@ -25,7 +25,7 @@ MIN_FROZEN_BYTES = 64 << 10
 REVERIFY_SECONDS = 600.0
 """The interval at which a frozen weight's file is read back. Every save checks its size."""
 REMOTE_REVERIFY_SECONDS = 6 * 3600.0
-"""The same on an object store, where a check downloads the whole base model and delays the checkpoint."""
+"""The interval on an object store, where a check downloads the whole base model and delays the checkpoint."""
 
 
 def write_file(
@@ -41,7 +41,8 @@ def write_file(
             checksum = xxhash.xxh3_128()
             for values in snapshot.read_chunks(name):
                 check(name, values)
-                checksum.update(data := values.view(np.uint8).data)
+                data = values.view(np.uint8).data
+                checksum.update(data)
                 yield data
             tensors[name] = describe_tensor(snapshot.specs[name], offset, checksum.hexdigest())
             snapshot.mark_written(name)

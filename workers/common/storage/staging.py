@@ -142,7 +142,9 @@ class LazySnapshot:
 
     def _find_needed(self) -> set[str]:
         """Return the tensors in live memory that must be preserved before it is modified."""
-        return self._live if self._must_stay_whole or self._fits(self._live) else self._live - self._written
+        if self._must_stay_whole or self._fits(self._live):
+            return self._live
+        return self._live - self._written
 
     def _fits(self, names: set[str]) -> bool:
         return sum(self._flat[name].nbytes for name in names) <= STAGING_BYTES

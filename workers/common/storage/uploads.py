@@ -129,7 +129,8 @@ class FolderUploads:
                     _publish(path, digest, hashlib.file_digest(file, "sha256").hexdigest())
 
     def _check_space(self, needed: int) -> None:
-        if needed > (free := max(0, shutil.disk_usage(self._pending).free - RESERVED_BYTES)):
+        free = max(0, shutil.disk_usage(self._pending).free - RESERVED_BYTES)
+        if needed > free:
             raise UploadRejected(Reason.of("upload_disk_full", size=needed, free=free))
 
     def retain(self, digest: str) -> None:

@@ -86,8 +86,10 @@ def find_intermediate(storage: Storage, job: str) -> list[int]:
 
 def find(storage: Storage, job: str, step: int | Literal["best"] | None) -> Checkpoint | None:
     """Return the latest valid, verified checkpoint, optionally of a given step or the best one, or None."""
-    if step == "best" and (step := find_best_step(storage, job)) is None:
-        return None
+    if step == "best":
+        step = find_best_step(storage, job)
+        if step is None:
+            return None
     for entry in reversed(select_valid_checkpoints(read_lineage(storage, job))):
         if isinstance(entry, Checkpoint) and step in (None, entry.step) and why_broken(storage, entry) is None:
             return entry

@@ -18,9 +18,11 @@ from workers.common.storage.interface import Chunk, Storage
 from workers.common.storage.lineage import workspace_folder
 
 FILES = "files"
+"""The top-level folder of the working directory."""
 RESUME = "resume"
+"""The top-level folder of retained file versions."""
 CONFLICTS = "conflicts"
-"""The top-level folders: the working directory, retained file versions, and the versions that lost a merge."""
+"""The top-level folder of the versions that lost a merge."""
 MAX_INDEX_READS = 100
 
 
@@ -49,12 +51,14 @@ def merge_changes(base: Index, changes: Mapping[int, Index]) -> Index:
     """
 
     def is_new(name: str, entry: WorkspaceEntry) -> bool:
-        return entry.kind != "deleted" and not (entry.digest and name in base and base[name].digest == entry.digest)
+        is_unchanged = bool(entry.digest) and name in base and base[name].digest == entry.digest
+        return entry.kind != "deleted" and not is_unchanged
 
     merged: Index = {}
     for rank, index in sorted(changes.items()):
         for name, entry in index.items():
-            if name not in merged or (is_new(name, entry) and not is_new(name, merged[name])):
+            supersedes = name in merged and is_new(name, entry) and not is_new(name, merged[name])
+            if name not in merged or supersedes:
                 merged[name] = entry
             elif entry.kind == "file" and is_new(name, entry) and entry.digest != merged[name].digest:
                 merged[f"{CONFLICTS}/rank-{rank}/{name.partition('/')[2]}"] = entry

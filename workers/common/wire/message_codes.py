@@ -34,7 +34,8 @@ def _find_messages(value: object) -> Iterator[Reason]:
     if isinstance(value, Reason) and value.parts:
         yield value
     elif isinstance(value, Struct | tuple):
-        for item in astuple(value) if isinstance(value, Struct) else value:
+        items = astuple(value) if isinstance(value, Struct) else value
+        for item in items:
             yield from _find_messages(item)
 
 

@@ -43,9 +43,9 @@ class Layout(msgspec.Struct, frozen=True):
         return self.network * self.optimizer
 
 
+# The defaults of the limits that a retention rule can change.
 LOG_MIB_PER_HOUR = 32
 PROFILE_EVENTS = 200_000
-"""The defaults of the limits that a retention rule can change."""
 SPEEDS = r"[1-9][0-9]{0,3}(-[1-9][0-9]{0,3})*"
 """The job spec's syntax for `Layout.speeds`, such as 2-1."""
 
@@ -325,7 +325,9 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def device(self) -> DeviceKind:
         """The kind of device that computes."""
-        return "npu" if self.npu else "gpu" if self.gpu else "cpu"
+        if self.npu:
+            return "npu"
+        return "gpu" if self.gpu else "cpu"
 
     @property
     def device_share(self) -> float:

@@ -55,10 +55,12 @@ def check_fields(value: Any, name: str = "", depth: int = 0) -> None:
         for field in value.__struct_fields__:
             check_fields(getattr(value, field), field, depth + 1)
     elif name.endswith("_parts") and value is not None:
-        for parts in value.values() if name == "message_parts" else [value]:
+        messages = value.values() if name == "message_parts" else [value]
+        for parts in messages:
             _check_message(parts)
     elif isinstance(value, tuple | list | dict):
-        for item in value.values() if isinstance(value, dict) else value:
+        items = value.values() if isinstance(value, dict) else value
+        for item in items:
             check_fields(item, name, depth + 1)
 
 
@@ -67,7 +69,8 @@ def _check_message(parts: Any, depth: int = 0) -> None:
     _require(isinstance(parts["kind"], str) and isinstance(parts["values"], dict), "message")
     for name, argument in parts["values"].items():
         _require(isinstance(name, str), "message")
-        for item in argument if isinstance(argument, list) else [argument]:
+        items = argument if isinstance(argument, list) else [argument]
+        for item in items:
             if not isinstance(item, str | int):
                 _check_message(item, depth + 1)
 

@@ -112,7 +112,9 @@ def _run_uv(requirements: Requirements, arguments: Sequence[str], lines: Sequenc
     )
     if ended.returncode == 0:
         return ended.stderr
-    is_transient = ended.returncode < 0 or (TRANSIENT.search(ended.stderr) and "peer certificate" not in ended.stderr)
+    was_killed = ended.returncode < 0
+    is_network_error = bool(TRANSIENT.search(ended.stderr)) and "peer certificate" not in ended.stderr
+    is_transient = was_killed or is_network_error
     details = _shorten(requirements.redact(ended.stderr)) or f"uv exited with code {ended.returncode}"
     if "not found in the package registry" in details:  # uv prints the same message for HTTP 401 and 403
         details += " Check the package name, and the index URL and credentials in pip's configuration."

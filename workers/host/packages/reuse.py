@@ -20,7 +20,7 @@ PLACEHOLDER = "MUSTER_PLACEHOLDER"
 
 def find_installed(names: Iterable[str]) -> dict[str, Distribution]:
     """Return the named packages of this interpreter and their dependencies, by canonical name."""
-    found = dict[str, Distribution]()
+    found: dict[str, Distribution] = {}
     pending = list(names)
     while pending:
         if (name := canonical_name(pending.pop())) in found:
@@ -34,7 +34,11 @@ def find_installed(names: Iterable[str]) -> dict[str, Distribution]:
 
 def add_placeholder(package: Distribution, site: Path) -> None:
     """Make a package appear installed. conda and system packages are not relocatable, and are skipped."""
-    if (package.read_text("INSTALLER") or "").strip() not in ("pip", "uv") or not (info := _info_folder(package)):
+    installer = (package.read_text("INSTALLER") or "").strip()
+    if installer not in ("pip", "uv"):
+        return
+    info = _info_folder(package)
+    if not info:
         return
     contents = {name: package.read_text(name) or "" for name in ("METADATA", "WHEEL", PLACEHOLDER)}
     contents["RECORD"] = "".join(f"{info}/{name},,\n" for name in (*contents, "RECORD"))
