@@ -133,7 +133,8 @@ class Settings(BaseModel):
         """Ray's session directory: in the first writable temporary directory with a short enough path."""
         usual = find_temporary_folder()
         name = f"muster-ray-{service_mark(self.home)}"
-        name += "/r" if self.isolation else ""  # Ray opens its directory to all users, so it needs a private parent
+        if self.isolation:  # Ray opens its directory to all users, so it needs a private parent
+            name += "/r"
         places = [
             Path(place, name) for place in (usual, "/tmp", os.environ.get("XDG_RUNTIME_DIR"), "/var/tmp") if place
         ]

@@ -101,7 +101,8 @@ def _merge_amounts(field: str, old: Amounts, written: Mapping[str, Any] | None) 
 
 
 def _parse_resource(name: str) -> str:
-    if not name or name != name.strip() or len(name) > MAX_RESOURCE_CHARACTERS or not name.isprintable():
+    has_valid_length = 0 < len(name) <= MAX_RESOURCE_CHARACTERS
+    if not has_valid_length or name != name.strip() or not name.isprintable():
         raise ValueError(Reason.of("quota_resource_invalid", most=MAX_RESOURCE_CHARACTERS))
     return STANDARD_RESOURCES.get(name.lower(), name)
 
@@ -112,7 +113,8 @@ def _parse_amount(resource: str, value: Any) -> float:
     with suppress(ArithmeticError, TypeError):  # NaN fails the range check below
         parsed = to_bytes(value) if is_memory else to_float(value)
         amount = math.nan if isinstance(parsed, bool | str) else float(parsed)
-    if is_memory and not (amount == 0 or MIN_MEMORY_BYTES <= amount <= MAX_BYTES):
+    is_valid_memory = amount == 0 or MIN_MEMORY_BYTES <= amount <= MAX_BYTES
+    if is_memory and not is_valid_memory:
         raise ValueError(Reason.of("quota_memory_invalid"))
     if not is_memory and not 0 <= amount <= MAX_AMOUNT:
         raise ValueError(Reason.of("quota_amount_invalid", most=format(MAX_AMOUNT, ".0f")))

@@ -22,7 +22,8 @@ def detect_labels() -> dict[str, str]:
     accelerators = {kind: info.numeric_class for kind, info in discover_accelerators().items()}
     cpu = numeric_cpu(environment(os.environ, {}, mark=""))
     labels = build_labels(cpu, accelerators, {name: _read_version(name) for name in PACKAGES})
-    labels |= {ISOLATION_KEY: "teams"} if read_node_isolation() else {}
+    if read_node_isolation():
+        labels[ISOLATION_KEY] = "teams"
     group = os.environ.get("RAY_NODE_TYPE_NAME", "")  # set by Ray's autoscaler and by KubeRay
     return labels | ({GROUP_LABEL: group} if re.fullmatch(NAME, group) else {})
 

@@ -13,7 +13,7 @@ class Observations:
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
-        self._seen = defaultdict[str, dict[int, HostSeen]](dict)
+        self._seen: defaultdict[str, dict[int, HostSeen]] = defaultdict(dict)
         """Indexed by job, then host number, because the loop queries each of up to a thousand jobs separately."""
         self._updated_jobs: set[str] = set()
 
@@ -21,7 +21,9 @@ class Observations:
         """Store an observation. A dead host stays dead, since its number is never used again."""
         with self._changed:
             known = self._seen[name.job].get(name.number)
-            if isinstance(known, Dead) and (known.is_cleaned_up or not isinstance(observed, Dead)):
+            is_final = isinstance(known, Dead) and known.is_cleaned_up
+            would_revive = isinstance(known, Dead) and not isinstance(observed, Dead)
+            if is_final or would_revive:
                 return
             self._seen[name.job][name.number] = observed
             if is_update:

@@ -56,7 +56,8 @@ def compare_jobs(back: Backend, first: str, second: str) -> Json:
         text = Reason.of("diff_weights" if len(hashes) > 1 else "diff_none", count=count)
     else:
         text = Reason.of("diff_no_steps")
-    if not causes and (step is not None or len(hashes) > 1):
+    results_differ = step is not None or len(hashes) > 1
+    if not causes and results_differ:
         causes["computation"] = Reason.of("diff_computation")
     listed = [{"kind": kind, **describe(why)} for kind, why in causes.items()]
     return {
@@ -112,12 +113,16 @@ def _locate(back: Backend, first: str, second: str, step: int) -> tuple[list[int
 def _read_fields(job: Job) -> Json:
     fields = {"shards": job.spec.micro_batch_count}
     for name, value in job.spec.model_dump(mode="json", include=RESULT_FIELDS).items():
-        fields |= {f"{name}.{key}": item for key, item in value.items()} if isinstance(value, dict) else {name: value}
+        if isinstance(value, dict):
+            fields |= {f"{name}.{key}": item for key, item in value.items()}
+        else:
+            fields[name] = value
     return fields
 
 
 def _read_files(back: Backend, job: Job) -> Mapping[str, bytes]:
-    return bundle.files(data) if (data := read_bundle(job.spec.bundle, back)) else {}
+    data = read_bundle(job.spec.bundle, back)
+    return bundle.files(data) if data else {}
 
 
 def _list_changed(one: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:

@@ -112,7 +112,8 @@ def plan_replay(source: ReplaySource, step: int) -> Segment:
     """Return the segment that ends with `step`, which may be the one in which the job failed."""
     job = source.job
     reached = max([job.step, *source.checkpoints, (job.failure or {}).get("step", 0) - 1])
-    _check_step("step", step, 1, min(reached + (job.phase is not Phase.SUCCEEDED), job.steps_total))
+    last_begun = reached if job.phase is Phase.SUCCEEDED else reached + 1
+    _check_step("step", step, 1, min(last_begun, job.steps_total))
     return Segment(source.find_start("step", step), step, inspects=True)
 
 
@@ -204,11 +205,8 @@ def list_files(back: Backend, source: ReplaySource, segment: Segment, job: str) 
 def _build_request(back: Backend, source: ReplaySource, segment: Segment) -> ReplayRequest:
     job = source.job
     end = source.checkpoints.get(segment.step)
-    tensors = {
-        name: entry
-        for piece in (end.manifest["pieces"] if end else ())
-        for name, entry in piece.get("tensors", {}).items()
-    }
+    pieces = end.manifest["pieces"] if end else ()
+    tensors = {name: entry for piece in pieces for name, entry in piece.get("tensors", {}).items()}
     nodes = {
         host: node for row in source.generations for host, node in zip(row["hosts"], row["nodes"], strict=True) if node
     }

@@ -59,9 +59,9 @@ def _ray_command(settings: Settings, *, is_head: bool) -> list[str]:
         command += ["--head", "--port", str(port), "--no-monitor", "--temp-dir", str(settings.ray_folder)]
     else:
         command += ["--address", settings.ray_address]
-    if not is_head and (
-        settings.joined or settings.isolation
-    ):  # the default is the head's path, which this node's supervisor would not clean up
+    # Ray's default is the head's path, which this node's supervisor would not clean up.
+    needs_own_folder = settings.joined or settings.isolation
+    if not is_head and needs_own_folder:
         command += ["--temp-dir", str(settings.ray_folder)]
     if settings.is_one_machine:
         command += ["--node-ip-address", LOOPBACK]

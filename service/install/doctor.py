@@ -66,7 +66,8 @@ def _check_disks(settings: Settings) -> Iterator[Finding]:
     free = measure_disk(settings.home)[1]
     problem = probe_disk(settings.home)
     yield "disk", free >= MIN_FREE_DISK_BYTES and not problem, problem or f"{free >> 30} GiB free in {settings.home}"
-    for folder in () if problem else (settings.storage, settings.scratch, settings.ray_folder):
+    other_folders = () if problem else (settings.storage, settings.scratch, settings.ray_folder)
+    for folder in other_folders:
         if other := probe_disk(folder):
             yield "disk", False, other
 
@@ -135,10 +136,10 @@ def _check_contents(settings: Settings) -> Iterator[Finding]:
         if settings.isolation is None and (count := len(TeamStore(engine).load_config().teams)) > 1:
             text = "any job can read all teams' data and the operator's token; restart with `--isolation teams`"
             yield "isolation", None, f"warning: {count} teams share one OS user, so {text}"
-        if settings.isolation and (
-            unknown := {*settings.isolation.accounts} - {*TeamStore(engine).load_config().teams}
-        ):
-            yield "isolation", None, f"warning: --team-account names no existing team: {', '.join(sorted(unknown))}"
+        if settings.isolation:
+            unknown = {*settings.isolation.accounts} - {*TeamStore(engine).load_config().teams}
+            if unknown:
+                yield "isolation", None, f"warning: --team-account names no existing team: {', '.join(sorted(unknown))}"
         yield from _check_secrets(ReferenceStore(engine), settings)
         yield from _check_files(ReferenceStore(engine), settings)
     except ServiceError as error:

@@ -25,8 +25,10 @@ def prepare(settings: Settings) -> Settings:
     create_home(settings.home)
     for role in (*ROLES, "ray"):
         path = settings.home / f"{role}.token"
+        if is_mounted(path):
+            continue
         # A full disk may have left an empty file.
-        if not is_mounted(path) and (not path.exists() or path.stat().st_size == 0):
+        if not path.exists() or path.stat().st_size == 0:
             write_private(path, secrets.token_hex(32))
     settings = settings.model_copy(
         update={

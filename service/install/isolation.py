@@ -65,7 +65,8 @@ def list_isolation_warnings(settings: Settings) -> Iterator[str]:
     """Yield the settings that the operator must complete, because jobs keep the node's network access."""
     if settings.isolation is None:
         return
-    if (s3 := load_config(settings.home / CONFIG_FILE)) is not None and s3.instance_credentials:
+    s3 = load_config(settings.home / CONFIG_FILE)
+    if s3 is not None and s3.instance_credentials:
         yield "jobs can get this machine's storage role from the metadata service, unless a firewall limits it to root"
     if settings.database and not urlsplit(settings.database).password:
         yield "the database URL has no password; make sure that PostgreSQL does not trust connections from the nodes"

@@ -143,7 +143,7 @@ def list_job_folders(storage: Storage, deadline: float = math.inf) -> tuple[set[
     if isinstance(storage, FolderStorage):  # a script may have written millions of files
         folders = (path.name for path in storage.place(JOBS_PREFIX).glob("[!.]*") if path.is_dir())
         return {job for job in folders if next(storage.scan(folder(job)), None)}, True
-    found = set[str]()
+    found: set[str] = set()
     for item in storage.scan(JOBS_PREFIX):
         if monotonic() >= deadline:
             return found, False

@@ -121,7 +121,8 @@ def _move_home(settings: Settings, home: Path) -> Settings:
 def _choose_database(settings: Settings, staging: Path, options: RestoreOptions, is_new_home: bool) -> Settings:
     """Apply --database. The backup's own URL is never the default, so that a trial cannot overwrite production."""
     is_postgres = (staging / DUMP).exists()
-    url = options.database if options.database is not None else "" if is_new_home else settings.database
+    default_url = "" if is_new_home else settings.database
+    url = default_url if options.database is None else options.database
     if is_postgres and not url:
         origin = f" of {hide_password(settings.database)}" if is_new_home and settings.database else ""
         raise Unsupported(f"this is a PostgreSQL backup{origin}; name the database to overwrite with --database URL")
@@ -140,7 +141,8 @@ def _choose_storage(home: Path, staging: Path, given: StorageOptions) -> Storage
             f"the backup's files are in {bucket['url']} at {bucket['endpoint'] or 'Amazon S3'}; pass that URL or a "
             "copy's to --storage, with the keys in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
         )
-    (ca := staging / "ca.pem").write_text(bucket["ca_certificate"])
+    ca = staging / "ca.pem"
+    ca.write_text(bucket["ca_certificate"])
     return replace(
         given,
         endpoint=bucket["endpoint"],
@@ -222,7 +224,7 @@ def reconcile(
     engine = open_engine(settings.database_url)
     bulk = open_engine(settings.metrics_url)
     store = ReferenceStore(engine)
-    report = list[Section]()
+    report: list[Section] = []
     with disposing(engine), disposing(bulk), report_as_unsupported():
         storage = open_home_storage(settings.home)
         catch_up(store, storage, now)

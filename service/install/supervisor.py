@@ -41,8 +41,9 @@ LOCKS = Path("/tmp")
 GRACE = 10.0
 TEAM_POLL_SECONDS = 2.0
 STOPPED = 20.0
+"""Heartbeat timeout of a controller that a signal has stopped, in seconds."""
 HUNG = 120.0
-"""Controller heartbeat timeouts in seconds: when stopped by a signal, and otherwise."""
+"""Heartbeat timeout of any other controller, in seconds."""
 DRAIN_SECONDS = 20.0
 """Node drain timeout on shutdown, in seconds. Together with GRACE it equals Kubernetes' grace period."""
 KUBERAY = "KUBERAY_GEN_RAY_START_CMD"
@@ -103,7 +104,8 @@ class Supervisor:
         return int(self.has_failed)
 
     def _prepare_isolation(self) -> None:
-        if (node := self.settings.node_isolation) is None or not {*self.parts} & RAY:
+        node = self.settings.node_isolation
+        if node is None or not {*self.parts} & RAY:
             return
         end_all_leases(node)
         protect_node_folders(self.settings)
@@ -148,9 +150,10 @@ class Supervisor:
                     self.is_ending = True
                     self.has_failed = True
                     return
-        if now >= service.not_before and (
-            service.name not in ("node", *RAY_CLIENTS) or answers(self.settings.ray_endpoint)
-        ):
+        if now < service.not_before:
+            return
+        needs_ray = service.name in ("node", *RAY_CLIENTS)
+        if not needs_ray or answers(self.settings.ray_endpoint):
             if service.name == "controller":
                 with contextlib.suppress(OSError):  # missing, or on a read-only disk
                     self.settings.beat.unlink()  # until this one leads

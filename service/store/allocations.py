@@ -1,6 +1,7 @@
 """Queries for the capacity allocated to jobs, in total and per node."""
 
 from collections.abc import Collection
+from math import ceil
 from typing import Any
 
 import sqlalchemy as sa
@@ -28,7 +29,7 @@ def holders(connection: Connection) -> list[Holder]:
 def _min_ranks(row: Any) -> int:
     """Return a job's minimum rank count, rounded up to full replicas."""
     replica = Layout.model_construct(**(row.layout or {})).ranks
-    return -(-int(row.spec["min"]) // replica) * replica
+    return ceil(int(row.spec["min"]) / replica) * replica
 
 
 def jobs_by_node(connection: Connection) -> dict[str, list[dict[str, Any]]]:

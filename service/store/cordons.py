@@ -81,7 +81,9 @@ class CordonStore(Repository):
 
 def _counts(lost: datetime | None, lifted: datetime | None, now: datetime) -> bool:
     """Return whether a failure is recent and happened after its node was last uncordoned."""
-    return lost is not None and lost > now - LOSS_WINDOW and (lifted is None or lost > lifted)
+    if lost is None or lost <= now - LOSS_WINDOW:
+        return False
+    return lifted is None or lost > lifted
 
 
 def _known(connection: Connection, node: str) -> tuple[str, str]:

@@ -48,7 +48,8 @@ class DiskMonitor:
 
     def holds_jobs(self, purpose: Purpose) -> bool:
         """Return whether a folder holds the rows or the files of all jobs."""
-        return purpose == "storage" or (purpose == "home" and self._is_database_in_home)
+        holds_database = purpose == "home" and self._is_database_in_home
+        return purpose == "storage" or holds_database
 
     @property
     def problem(self) -> Reason:
@@ -71,7 +72,10 @@ def mark_etag(etag: str, problem: Reason) -> str:
 def add_disk_problem(status: dict[str, Any], problem: Reason) -> dict[str, Any]:
     """Return a job's status with a disk's problem, which the controller may have been unable to store."""
     status = status | {"etag": mark_etag(status["etag"], problem)}
-    if not problem or Phase(status["phase"]).is_terminal or names_disk(reason := message_from(status, "reason")):
+    if not problem or Phase(status["phase"]).is_terminal:
+        return status
+    reason = message_from(status, "reason")
+    if names_disk(reason):
         return status
     shown = columns_of("reason", Reason.of("disk_status", cause=problem, why=reason))
     return status | shown | {"steps_per_second": None, "seconds_left": None}

@@ -27,7 +27,8 @@ def put_fingerprints(connection: Connection, job: str, records: Sequence[Record]
     rows = dict(stored)
     differing = []
     for record in records:
-        if (known := rows.get(record.step)) and known["text"] == record.name:
+        known = rows.get(record.step)
+        if known and known["text"] == record.name:
             continue
         parsed = Fingerprint.from_text(record.name)
         if known and known["gradients"] != parsed.gradients:

@@ -15,9 +15,9 @@ from service.store.teams import TEAM_NAMES, require_team
 from service.store.tokens import TeamRole, TokenStore, lock_user
 from workers.common.messages.reason import Json, Reason
 
+# The user names of the shared tokens.
 SHARED_USER = "user"
 SHARED_OPERATOR = "operator"
-"""The user names of the shared tokens."""
 
 
 class IdentityStore:

@@ -124,7 +124,8 @@ def _sort_by_column(connection: sa.Connection, query: sa.Select[Any], listing: L
         return -kind if is_descending else kind, key, position[1]
 
     after = build_key(_decode_cursor(listing)) if listing.cursor else None
-    follows, take = (operator.lt, heapq.nlargest) if is_descending else (operator.gt, heapq.nsmallest)
+    follows = operator.lt if is_descending else operator.gt
+    take = heapq.nlargest if is_descending else heapq.nsmallest
     group = SWEEP if listing.groups_sweeps else sa.null().label("sweep")
     query = query.add_columns(group, *SOURCES[name.partition(".")[0]]).execution_options(yield_per=SCAN_ROWS)
     members = ((row["sweep"], (read_column(row, name), row["id"])) for row in connection.execute(query).mappings())

@@ -63,13 +63,14 @@ def refuse_misplaced(*files: Path) -> None:
 
     The old file is not adopted, since it lies outside the home directory and may belong to another installation.
     """
-    copies = [
-        shlex.join(["cp", f"{old}{suffix}", f"{file}{suffix}"])
-        for file in files
-        for old in [Path(unquote(str(file).partition("?")[0]))]
-        for suffix in ("", "-wal")
-        if old != file and not _has_data(file) and _has_data(old) and Path(f"{old}{suffix}").exists()
-    ]
+    copies = []
+    for file in files:
+        old = Path(unquote(str(file).partition("?")[0]))
+        if old == file or _has_data(file) or not _has_data(old):
+            continue
+        for suffix in ("", "-wal"):
+            if Path(f"{old}{suffix}").exists():
+                copies.append(shlex.join(["cp", f"{old}{suffix}", f"{file}{suffix}"]))
     if copies:
         raise Unsupported(
             f"{files[0].parent} has no database, because earlier releases put it elsewhere if the path has ? or %; "

@@ -31,7 +31,7 @@ class Repository:
 def load_generations(connection: Connection, ids: Sequence[str] | sa.Select[Any]) -> defaultdict[str, list[Generation]]:
     """Return the generations of these jobs, oldest first, by job."""
     wanted = sa.select(generations).where(generations.c.job.in_(ids)).order_by(generations.c.number)
-    by_job = defaultdict[str, list[Generation]](list)
+    by_job: defaultdict[str, list[Generation]] = defaultdict(list)
     for row in connection.execute(wanted).mappings():
         by_job[row["job"]].append(generation_from(row))
     return by_job

@@ -132,7 +132,8 @@ class UsageStore:
                 usage[tuple(key)][resource] = seconds
             for live in _load_reservations(connection, now):
                 overlap = min(end, now.timestamp()) - max(start, live.started)
-                if overlap > 0 and (teams is None or live.team in teams):
+                is_selected = teams is None or live.team in teams
+                if overlap > 0 and is_selected:
                     group = usage[tuple(getattr(live, name) for name in GROUP_COLUMNS[by])]
                     group[live.resource] = group.get(live.resource, 0.0) + live.amount * overlap
         return dict(usage)

@@ -124,7 +124,8 @@ def _lock_subscribers(connection: Connection, team: str, event: str, *, with_cha
     """Return the subscribed webhooks. The lock keeps a concurrent removal from violating a foreign key."""
     wanted = sa.select(webhooks.c.id, webhooks.c.events, webhooks.c.format).where(webhooks.c.team == team)
     rows = connection.execute(wanted.with_for_update(read=True, key_share=True))
-    return [row.id for row in rows if event in row.events and (with_chats or row.format == "standard")]
+    subscribed = [row for row in rows if event in row.events]
+    return [row.id for row in subscribed if with_chats or row.format == "standard"]
 
 
 def _insert_deliveries(connection: Connection, subscribed: list[str], content: Json, subject: str, reason: str) -> None:
@@ -212,7 +213,8 @@ class DeliveryOutbox(Repository):
 def _update_webhook(connection: Connection, attempt: DeliveryAttempt, outcome: Outcome) -> None:
     """Apply an outcome to the whole webhook. Its row is locked before any delivery's, as in a removal."""
     is_own = webhooks.c.id == attempt.webhook
-    if outcome.disables_webhook or (attempt.is_disabled and outcome.state == "delivered"):
+    enables_webhook = attempt.is_disabled and outcome.state == "delivered"
+    if outcome.disables_webhook or enables_webhook:
         connection.execute(sa.update(webhooks).where(is_own).values(is_disabled=outcome.disables_webhook))
     if outcome.delays_webhook:
         connection.execute(sa.select(webhooks.c.id).where(is_own).with_for_update(key_share=True))

@@ -107,11 +107,12 @@ def _name_backup(backup: Grants) -> str:
 
 def extend_periods(old: Row | None, new: Row | None) -> dict[str, int | None]:
     """Return the retention rule that deletes only what both rules delete."""
-    return dict(old or {}) | {
-        name: None if days is None or (other := (new or {}).get(name)) is None else max(days, other)
-        for name, days in (old or {}).items()
-        if name in PERIODS
-    }
+    rule = dict(old or {})
+    for name in rule.keys() & PERIODS:
+        old_days = rule[name]
+        new_days = (new or {}).get(name)
+        rule[name] = None if old_days is None or new_days is None else max(old_days, new_days)
+    return rule
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,7 +230,9 @@ class Withdrawals:
     def _withdraw_secrets(self) -> Iterator[Change]:
         yield from self._delete_removed("secrets", "deleted secrets")
         for old, new in self._pair("secrets"):
-            if old["ciphertext"] != new["ciphertext"] and (self.is_complete or new["updated"] > old["updated"]):
+            if old["ciphertext"] == new["ciphertext"]:
+                continue
+            if self.is_complete or new["updated"] > old["updated"]:
                 self._update("secrets", old, new)
                 yield "replaced secrets", name_row("secrets", old)
 

@@ -122,7 +122,9 @@ class Tracker:
             return
         is_over = job.phase in TERMINAL
         # Skip the latest step of a running job, since some of its metrics may not be stored yet.
-        last = self.store.newest(job.id) - (not is_over)
+        last = self.store.newest(job.id)
+        if not is_over:
+            last -= 1
         while copy.step < last:
             until = min(copy.step + STEPS_PER_COPY, last)
             points = self.store.points(job, copy.step, until)

@@ -49,7 +49,8 @@ class BotResult:
     @property
     def is_transient(self) -> bool:
         """Whether the same message can succeed later."""
-        return self.code in TRANSIENT_CODES or (self.code == FEISHU_BAD_REQUEST and "too many" in self.text.lower())
+        is_feishu_rate_limit = self.code == FEISHU_BAD_REQUEST and "too many" in self.text.lower()
+        return self.code in TRANSIENT_CODES or is_feishu_rate_limit
 
 
 def classify_response(response: Response, format: str, url: str, secret: str, now: datetime) -> AttemptResult:
@@ -69,7 +70,8 @@ def classify_response(response: Response, format: str, url: str, secret: str, no
     elif codes.is_success(status):
         # Relays of Slack's format reply in various ways, but not with a page such as a proxy's sign-in form.
         is_page = response.body.lstrip().startswith(b"<")
-        if result is not None or service == STANDARD or (service == "slack" and not is_page):
+        is_slack_relay = service == "slack" and not is_page
+        if result is not None or service == STANDARD or is_slack_relay:
             return AttemptResult("accepted", reason)
         reason = Reason.of("webhook_unconfirmed", status=status, format=service)
     elif service == "slack" and SLACK_ERROR.fullmatch(response.body):
