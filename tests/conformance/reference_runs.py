@@ -7,10 +7,12 @@ from pathlib import Path
 
 import msgspec
 
+from workers.common.collector import freeze_imports
 from workers.common.local_spec import validate, work_of
 from workers.common.storage.folder import FolderStorage
 from workers.common.wire.forks import FIXED
 from workers.common.wire.reports import Verdict
+from workers.compute.internals.lazy_imports import deferring_scipy
 from workers.conformance.recordings import ReferenceRequest, list_recordings
 from workers.host.environment import QUIET
 
@@ -30,7 +32,8 @@ def run_references(requests, folder):
 
 
 def main():
-    import workers.conformance.reference.verdicts  # noqa: F401
+    with freeze_imports(), deferring_scipy():  # as in the reference process
+        import workers.conformance.reference.verdicts  # noqa: F401
     from workers.conformance.__main__ import check, compare
 
     for name, request in msgspec.msgpack.decode(sys.stdin.buffer.read(), type=dict[str, ReferenceRequest]).items():

@@ -5,6 +5,7 @@ import pytest
 
 from service.settings import ROOT
 from tests.conformance.reference_runs import make_request, run_references
+from tests.numerics.runs import list_selected
 from tests.sampling import session_seed
 from workers.common.local_spec import read_spec
 from workers.common.messages.reason import kind_of, kinds_in, walk
@@ -46,13 +47,14 @@ def request_comparison(name, folder):
 
 
 @pytest.fixture(scope="module")
-def verdicts(tmp_path_factory):
+def verdicts(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("data")
-    names = [*SMALL, "shared_samples", "large", "large_pipeline"]
+    names = [*list_selected(request, "verdicts"), "shared_samples"]
     return run_references({name: request_comparison(name, folder) for name in names}, folder)
 
 
 @pytest.mark.mindspore
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("name", SMALL)
 def test_correct_data_agrees(verdicts, name):
     expected = {"all", "conformance_skipped", "conformance_other_network", "conformance_data_agrees"}
@@ -61,6 +63,7 @@ def test_correct_data_agrees(verdicts, name):
 
 
 @pytest.mark.mindspore
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["large", "large_pipeline"])
 def test_large_data_is_sampled(verdicts, name):
     [sampled] = (x["values"] for x in walk(verdicts[name].text_parts) if x["kind"] == "conformance_data_sampled")

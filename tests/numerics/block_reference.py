@@ -56,6 +56,7 @@ def compute_reference(case, weights, arrays):
 
 def compare(page, execution, case, recompute="none", stages="1"):
     """Return each tensor's error, relative to the largest value of the reference or to 1, or the refusal."""
+    gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
     code = PROGRAMS / ("architectures" if case.isdigit() else "idioms")
     params = {"number": int(case), "dropout": 0.0} if case.isdigit() else {"case": case}
     fields = {"execution": execution, "recompute": recompute, "params": params, "layout": {"stages": int(stages)}}
@@ -82,7 +83,6 @@ def compare(page, execution, case, recompute="none", stages="1"):
 
 
 if __name__ == "__main__":
-    gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
     with tempfile.TemporaryDirectory() as scratch:
         activity = ActivityPage(Path(scratch) / "phase")
         Path(sys.argv[1]).write_text(json.dumps({case: compare(activity, *case.split(":")) for case in sys.argv[2:]}))

@@ -91,6 +91,7 @@ def train(options, overflowed):
 
 
 if __name__ == "__main__":
+    ms.runtime.launch_blocking()  # or the dispatch threads spin
     found = [train(*case) for case in pickle.loads(Path(sys.argv[1]).read_bytes())]
     assert not any(name.partition(".")[0] in ("workers", "service", "api") for name in sys.modules)
     Path(sys.argv[2]).write_bytes(pickle.dumps(found))

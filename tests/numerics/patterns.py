@@ -11,6 +11,7 @@ import numpy as np
 
 from service.settings import ROOT
 from tests.messages import pattern
+from tests.numerics.forked import run_module
 
 TOLERANCE = 2e-5
 LAYOUTS = {
@@ -32,21 +33,27 @@ class Case:
     """For each layout that may be refused, the acceptable error codes."""
 
 
-def run_module(name, given, folder):
-    (folder / "given").write_bytes(pickle.dumps(given))
-    command = [sys.executable, "-m", f"tests.numerics.{name}", "given", "found"]
+def train_plainly(programs, folder):
+    (folder / "given").write_bytes(pickle.dumps(programs))
+    command = [sys.executable, "-m", "tests.numerics.plain_training", "given", "found"]
     subprocess.run(command, cwd=folder, env=os.environ | {"PYTHONPATH": str(ROOT)}, check=True)
+    return pickle.loads((folder / "found").read_bytes())
+
+
+def simulate_layouts(cases, folder):
+    (folder / "given").write_bytes(pickle.dumps(cases))
+    run_module("tests.numerics.simulated_layouts", "given", "found", folder=folder)
     return pickle.loads((folder / "found").read_bytes())
 
 
 def find_failures(cases, folder):
     """Return a line for each run that differs from plain MindSpore, or in any bit from its program's other runs."""
     programs = {str(case.params): case.params for case in cases}
-    expected = dict(zip(programs, run_module("plain_training", [*programs.values()], folder), strict=True))
+    expected = dict(zip(programs, train_plainly([*programs.values()], folder), strict=True))
     given = [(case.params, case.mode, [LAYOUTS[name] for name in case.layouts]) for case in cases]
     failures = []
     firsts = {}
-    for case, outcomes in zip(cases, run_module("simulated_layouts", given, folder), strict=True):
+    for case, outcomes in zip(cases, simulate_layouts(given, folder), strict=True):
         for layout, found in zip(case.layouts, outcomes, strict=True):
             if isinstance(found, str):
                 why = "" if any(re.search(pattern(code), found) for code in case.refusals.get(layout, ())) else found

@@ -51,6 +51,7 @@ def write(parameters, arrays):
 
 
 if __name__ == "__main__":
+    ms.runtime.launch_blocking()  # or the dispatch threads spin
     found = [train(params) for params in pickle.loads(Path(sys.argv[1]).read_bytes())]
     assert not any(name.split(".")[0] == "workers" for name in sys.modules)
     Path(sys.argv[2]).write_bytes(pickle.dumps(found))

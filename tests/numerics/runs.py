@@ -3,6 +3,8 @@
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from service.settings import ROOT
 from tests.fork_servers import SERVERS
 from workers.common.local_spec import read_spec
@@ -13,6 +15,13 @@ DIGITS = ROOT / "examples" / "digits"
 GPT = ROOT / "examples" / "topics_gpt"
 WRAPPED = ROOT / "tests" / "programs" / "wrapped"
 SPREAD = ROOT / "tests" / "programs" / "spread"
+
+
+def list_selected(request: pytest.FixtureRequest, fixture: str) -> list[Any]:
+    """Return the parameters of this session's tests that use a fixture of the requesting module."""
+    items = (item for item in request.session.items if item.path == request.path and fixture in item.fixturenames)
+    cases = (item.callspec for item in items if hasattr(item, "callspec"))
+    return [value for case in cases for value in case.params.values()]
 
 
 def train(code: Path, ranks: int, scratch: Path, **changes: Any) -> LocalResult:

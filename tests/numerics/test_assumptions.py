@@ -1,17 +1,13 @@
 """Programs that pass the startup probe and break reproducibility later are refused, corrected or warned about."""
 
 import json
-import os
-import subprocess
-import sys
 
 import pytest
 
 from service.settings import ROOT
 from tests.messages import pattern
-from tests.numerics.runs import train
-from workers.common.wire.forks import FIXED
-from workers.host.environment import QUIET
+from tests.numerics.forked import run_module
+from tests.numerics.runs import list_selected, train
 from workers.local import LocalFailed
 
 pytestmark = pytest.mark.mindspore
@@ -28,13 +24,15 @@ REPRODUCIBLE = ["Clean", "NoiseForEachShape"]
 
 
 @pytest.fixture(scope="module")
-def outcomes(tmp_path_factory):
-    command = [sys.executable, "-m", "tests.numerics.resume_in_process", FOLDER, *REPRODUCIBLE, *REPORTED]
+def outcomes(request, tmp_path_factory):
+    cases = list_selected(request, "outcomes")
     folder = tmp_path_factory.mktemp("assumptions")
-    return json.loads(subprocess.check_output(command, cwd=folder, env=os.environ | FIXED | QUIET))
+    return json.loads(run_module("tests.numerics.resume_in_process", FOLDER, *cases, folder=folder))
 
 
-@pytest.mark.parametrize("case", REPORTED)
+@pytest.mark.parametrize(
+    "case", [pytest.param(case, marks=pytest.mark.sample(1, group=texts[0])) for case, texts in REPORTED.items()]
+)
 def test_a_violation_is_reported_with_its_cause(case, outcomes):
     assert all(expected in outcomes[case] for expected in REPORTED[case]), outcomes[case]
 

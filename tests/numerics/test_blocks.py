@@ -1,21 +1,20 @@
 """Property tests of the block executor over seeded random architectures and layouts."""
 
 import json
-import os
 import random
 import re
-import subprocess
-import sys
 
 import pytest
 
 from service.settings import ROOT
 from tests.messages import pattern
-from tests.numerics.runs import train
+from tests.numerics.forked import run_module
+from tests.numerics.runs import list_selected, train
 
 pytestmark = [pytest.mark.mindspore]
 CODE = ROOT / "tests" / "programs" / "architectures"
 MAX_RANKS = 4
+EAGER_SAMPLE = pytest.mark.sample(1, group="eager architectures")
 TRAINED_IDIOMS = "CustomGradient", "Jitted", "Padded", "DynamicShape", "Routed", "Teacher", "Toggled", "GradientHooks"
 REFUSED_IDIOMS = {
     "eager:Auxiliary:none:2": "blocks_side_channel",
@@ -39,8 +38,7 @@ def longer(*values):
 
 
 def run_cases(cases, folder):
-    command = [sys.executable, "-m", "tests.numerics.block_reference", "found.json", *cases]
-    subprocess.run(command, cwd=folder, env=os.environ | {"PYTHONPATH": str(ROOT)}, check=True)
+    run_module("tests.numerics.block_reference", "found.json", *cases, folder=folder)
     return json.loads((folder / "found.json").read_text())
 
 
@@ -51,10 +49,9 @@ def find_errors(found, cases):
 @pytest.mark.parametrize(
     "cases",
     [
-        pytest.param(
-            [*(f"eager:{number}" for number in range(5)), "eager:2:all", "blocks:1"], marks=pytest.mark.sample(1)
-        ),
-        pytest.param([*(f"eager:{number}" for number in range(5, 10)), "blocks:3:all"], marks=pytest.mark.sample(1)),
+        *(pytest.param([f"eager:{number}", f"eager:{number + 5}"], marks=EAGER_SAMPLE) for number in range(5)),
+        pytest.param(["eager:2:all", "blocks:1"], marks=pytest.mark.sample(1)),
+        pytest.param(["blocks:3:all"], marks=pytest.mark.sample(1)),
         longer([f"blocks:{number}" for number in range(30)]),
     ],
 )
@@ -62,15 +59,28 @@ def test_gradients_and_buffers_match_plain_mindspore(cases, tmp_path):
     assert find_errors(run_cases(cases, tmp_path), cases) == {}
 
 
-def test_pynative_idioms_are_trained_correctly_or_refused(tmp_path):
-    trained = [f"{mode}:{case}" for mode in ("eager", "blocks") for case in TRAINED_IDIOMS]
-    trained += ["eager:Uncompilable", "eager:Auxiliary", "eager:SameArgument", "eager:StockAttention:all"]
-    trained += ["blocks:CapturedOwnWeight", "blocks:CapturedByFrozen", "blocks:Auxiliary"]
-    found = run_cases([*trained, *REFUSED_IDIOMS], tmp_path)
-    assert find_errors(found, trained) == {}
-    assert {
-        case: found[case] for case, code in REFUSED_IDIOMS.items() if not re.search(pattern(code), str(found[case]))
-    } == {}
+@pytest.fixture(scope="module")
+def idioms(request, tmp_path_factory):
+    """The results of the selected idioms. One process trains them all."""
+    return run_cases(list_selected(request, "idioms"), tmp_path_factory.mktemp("idioms"))
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        *(f"eager:{name}" for name in TRAINED_IDIOMS),
+        *(pytest.param(f"blocks:{name}", marks=pytest.mark.sample(3)) for name in TRAINED_IDIOMS),
+        *("eager:Uncompilable", "eager:Auxiliary", "eager:SameArgument", "eager:StockAttention:all"),
+        *("blocks:CapturedOwnWeight", "blocks:CapturedByFrozen", "blocks:Auxiliary"),
+    ],
+)
+def test_pynative_idioms_are_trained_correctly(case, idioms):
+    assert find_errors(idioms, [case]) == {}
+
+
+@pytest.mark.parametrize("case", REFUSED_IDIOMS)
+def test_unsupported_pynative_idioms_are_refused(case, idioms):
+    assert re.search(pattern(REFUSED_IDIOMS[case]), str(idioms[case])), idioms[case]
 
 
 def test_a_dependency_outside_the_tape_crosses_stages(tmp_path):

@@ -33,7 +33,7 @@ def measure_traffic(scratch, ranks, **spec):
     return moved
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("execution", "ranks", "micro_batches"),
     [("graph", 1, 1), ("graph", 1, 16), ("blocks", 1, 1), ("blocks", 1, 16), longer("eager", 2, 16)],

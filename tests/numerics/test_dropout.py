@@ -1,14 +1,10 @@
 """Dropout masks match their reference hash and pass statistical checks."""
 
-import os
-import subprocess
-import sys
-
 import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from service.settings import ROOT
+from tests.numerics.forked import run_module
 
 pytestmark = [pytest.mark.mindspore]
 
@@ -24,8 +20,7 @@ def murmur(key: int, count: int) -> NDArray[np.uint32]:
 @pytest.fixture(scope="module")
 def drawn(tmp_path_factory: pytest.TempPathFactory) -> dict[str, NDArray[np.float32]]:
     target = tmp_path_factory.mktemp("dropout") / "masks.npz"
-    script = [sys.executable, "-m", "tests.numerics.dropout_check", str(target)]
-    subprocess.run(script, check=True, cwd=ROOT, env=os.environ | {"GLOG_v": "3"})
+    run_module("tests.numerics.dropout_check", target, folder=target.parent)
     with np.load(target) as found:
         return {name: found[name] for name in found.files}
 

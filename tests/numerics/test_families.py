@@ -3,15 +3,13 @@
 import os
 import shutil
 import signal
-import subprocess
-import sys
 
 import numpy as np
 import pytest
 from safetensors import safe_open
 
-from service.settings import ROOT
 from tests.fork_servers import SERVERS
+from tests.numerics.forked import run_module
 from tests.numerics.runs import train
 from tests.numerics.test_export import open_checkpoint, slow
 from tests.numerics.test_finetune import FIXTURES, LORA, PROGRAM, describe_job
@@ -31,8 +29,7 @@ SPARSE = pytest.mark.sample(1, group="sparse families")
 
 
 def test_logits_match_transformers(tmp_path):
-    command = [sys.executable, "-m", "tests.numerics.finetune.logits", tmp_path, *REFERENCES]
-    subprocess.run(command, cwd=ROOT, check=True)
+    run_module("tests.numerics.finetune.logits", tmp_path, *REFERENCES, folder=tmp_path)
     for model, rank in REFERENCES.items():
         with np.load(FIXTURES / f"{model}-{rank}.npz") as expected:
             logits = np.load(tmp_path / f"{model}.npy")

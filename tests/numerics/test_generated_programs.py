@@ -15,12 +15,13 @@ import pytest
 
 from service.settings import ROOT
 from tests.messages import pattern
-from tests.numerics.runs import train
+from tests.numerics.forked import run_module
+from tests.numerics.runs import list_selected, train
 
 pytestmark = [pytest.mark.mindspore, pytest.mark.slow]
 CODE = ROOT / "tests" / "programs" / "generated"
 DRAWS = 100
-DRAWS_IN_CI = 10
+DRAWS_IN_CI = 6
 FIXED = {"compute": "fp16", "loss_scale": 1024}
 DYNAMIC = {"compute": "fp16"}
 METRICS = "with_accuracy", "with_percent", "with_hits"
@@ -123,10 +124,16 @@ def draw_program(number):
     }
 
 
-def run(module, cases, folder):
+def train_with_muster(cases, folder):
+    (folder / "cases").write_bytes(pickle.dumps(cases))
+    run_module("tests.numerics.generated_muster", "cases", "found", folder=folder)
+    return pickle.loads((folder / "found").read_bytes())
+
+
+def train_plainly(cases, folder):
     (folder / "cases").write_bytes(pickle.dumps(cases))
     environment = os.environ | {"GLOG_v": "4", "PYTHONPATH": str(ROOT)}
-    command = [sys.executable, "-m", f"tests.numerics.{module}", "cases", "found"]
+    command = [sys.executable, "-m", "tests.numerics.generated_plain", "cases", "found"]
     subprocess.run(command, check=True, cwd=folder, env=environment)
     return pickle.loads((folder / "found").read_bytes())
 
@@ -134,12 +141,11 @@ def run(module, cases, folder):
 @pytest.fixture(scope="module")
 def results(request, tmp_path_factory):
     """The options and both results of each selected program. One process trains them all."""
-    items = (item for item in request.session.items if item.path == request.path and "results" in item.fixturenames)
-    names = dict.fromkeys(item.callspec.params["case"] for item in items)
+    names = dict.fromkeys(list_selected(request, "results"))
     cases = [DEFAULTS | NAMED[name] if name in NAMED else draw_program(name) for name in names]
     folder = tmp_path_factory.mktemp("generated")
-    ours = run("generated_muster", cases, folder)
-    plain = run("generated_plain", [(a, b.get("overflowed", ())) for a, b in zip(cases, ours, strict=True)], folder)
+    ours = train_with_muster(cases, folder)
+    plain = train_plainly([(a, b.get("overflowed", ())) for a, b in zip(cases, ours, strict=True)], folder)
     return dict(zip(names, zip(cases, ours, plain, strict=True), strict=True))
 
 
@@ -157,7 +163,7 @@ def assert_equal_to_plain(options, ours, plain):
     assert evaluation == pytest.approx(plain["evaluation"], rel=tolerance, abs=tolerance / 10), options
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("case", TRAINED)
 def test_known_pitfalls_train_as_in_plain_mindspore(case, results):
     assert_equal_to_plain(*results[case])

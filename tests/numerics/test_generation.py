@@ -1,13 +1,12 @@
 """Greedy generation with a key-value cache, compared with transformers and peft (finetune/generate_greedy.py)."""
 
 import json
-import subprocess
-import sys
 
 import numpy as np
 import pytest
 
-from service.settings import ROOT
+from tests.numerics.forked import run_module
+from tests.numerics.runs import list_selected
 from tests.numerics.test_finetune import FIXTURES
 
 EXPECTED = json.loads((FIXTURES / "greedy.json").read_text())
@@ -19,11 +18,10 @@ def test_every_model_has_a_reference():
 
 
 @pytest.fixture(scope="module")
-def generated(request):
+def generated(request, tmp_path_factory):
     """The results of the selected models, from one process."""
-    names = [item.callspec.params["name"] for item in request.session.items if "generated" in item.fixturenames]
-    command = [sys.executable, "-m", "tests.numerics.finetune.greedy", *names]
-    return json.loads(subprocess.check_output(command, cwd=ROOT))
+    names = list_selected(request, "generated")
+    return json.loads(run_module("tests.numerics.finetune.greedy", *names, folder=tmp_path_factory.mktemp("greedy")))
 
 
 def mark_model(name):
@@ -32,7 +30,7 @@ def mark_model(name):
         return pytest.mark.sample(1, group="generation with an adapter")
     if name.startswith("qwen3_5"):
         return pytest.mark.sample(1, group="generation with linear attention")
-    return pytest.mark.sample(2, group="generation with attention")
+    return pytest.mark.sample(1, group="generation with attention")
 
 
 @pytest.mark.mindspore

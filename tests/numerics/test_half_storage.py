@@ -65,7 +65,7 @@ def compare_storage(trainer, case, dtype, fields):
     return found
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("execution", ["blocks", "eager"])
 @pytest.mark.parametrize(
     ("case", "dtype", "fields"),

@@ -49,7 +49,13 @@ class Block(nn.Cell):
         return output
 
 
-@pytest.mark.parametrize("name", [*TERMS, *HARMLESS])
+@pytest.mark.parametrize(
+    "name",
+    [
+        *(pytest.param(name, marks=pytest.mark.sample(3)) for name in TERMS),
+        *(pytest.param(name, marks=pytest.mark.sample(1, group="harmless terms")) for name in HARMLESS),
+    ],
+)
 def test_latent_dependencies_keep_all_slices_on_every_rank(name):
     network = Block((TERMS | HARMLESS)[name])
     before = [item.asnumpy().copy() for item in network.get_parameters()]

@@ -51,6 +51,7 @@ GRAPH_FEATURES = (
 PYTHON_FEATURES = "lengths", "numpy", "branch", "count", "items", "no grad", "rare skip", "rare weight", "cache"
 PIPELINES = [name for name, fields in LAYOUTS.items() if "stages" in fields]
 BATCH = 50
+SAMPLED_SEEDS = range(1010, 1013), range(1013, 1016), range(1016, 1020)
 
 
 def draw_program(choice, mode):
@@ -110,7 +111,7 @@ def draw_cases(seed):
 @pytest.mark.parametrize(
     "seeds",
     [
-        *(pytest.param(range(n, n + 5), id=f"sample-{n}", marks=pytest.mark.sample(1)) for n in (1010, 1015)),
+        *(pytest.param(seeds, id=f"sample-{seeds.start}", marks=pytest.mark.sample(1)) for seeds in SAMPLED_SEEDS),
         *(pytest.param(range(n, n + BATCH), id=f"from-{n}", marks=pytest.mark.endurance) for n in range(0, 300, BATCH)),
     ],
 )

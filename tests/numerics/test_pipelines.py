@@ -1,11 +1,9 @@
 """Data flow, buffers and repeated calls across pipeline stages, compared with plain MindSpore."""
 
-import subprocess
-import sys
-
 import pytest
 
 from service.settings import ROOT
+from tests.numerics.forked import run_module
 from tests.numerics.patterns import Case, find_failures
 from tests.numerics.runs import train
 
@@ -34,10 +32,8 @@ def test_programs_match_plain_mindspore(tmp_path):
 
 
 @pytest.mark.parametrize("part", ["expressions", pytest.param("operators", marks=pytest.mark.endurance)])
-def test_data_flow_is_followed_exactly(part):
-    command = [sys.executable, "-m", "tests.numerics.flow_check", part]
-    found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert found.returncode == 0, found.stderr[-2000:]
+def test_data_flow_is_followed_exactly(part, tmp_path):
+    run_module("tests.numerics.flow_check", part, folder=tmp_path)
 
 
 @pytest.mark.parametrize(

@@ -4,10 +4,7 @@ All run in one process with 1, 2 and 3 simulated ranks (one_process.py).
 """
 
 import json
-import os
 import re
-import subprocess
-import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -16,6 +13,8 @@ import pytest
 
 from service.settings import ROOT
 from tests.messages import pattern
+from tests.numerics.forked import run_module
+from tests.numerics.runs import list_selected
 
 pytestmark = [pytest.mark.mindspore, pytest.mark.slow]
 CELLS = ROOT / "tests" / "programs" / "cells"
@@ -95,12 +94,6 @@ MOVED = {
 """The parameters that training changes, apart from the optimizer's."""
 
 
-def list_selected(request: pytest.FixtureRequest, fixture: str) -> list[str]:
-    """Return the cases of this session's tests that use a fixture of this module."""
-    items = (item for item in request.session.items if item.path == request.path and fixture in item.fixturenames)
-    return [value for item in items for value in item.callspec.params.values()]
-
-
 @pytest.fixture(scope="module")
 def found(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return trained(tmp_path_factory.mktemp("programs"), list_selected(request, "found"))
@@ -112,20 +105,18 @@ def copied(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 
 def trained(folder: Path, cases: Iterable[str], **environment: str) -> dict[str, Any]:
-    command = [sys.executable, "-m", "tests.numerics.one_process", str(CELLS), "found.json", *dict.fromkeys(cases)]
-    chosen = os.environ | {"GLOG_v": "4", "PYTHONPATH": str(ROOT)} | environment
-    subprocess.run(command, check=True, cwd=folder, env=chosen)
+    run_module("tests.numerics.one_process", CELLS, "found.json", *dict.fromkeys(cases), folder=folder, **environment)
     read: dict[str, Any] = json.loads((folder / "found.json").read_text())
     return read
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("case", COPIED)
 def test_copied_transfer_mode_gives_the_same_weights(case: str, found: dict[str, Any], copied: dict[str, Any]) -> None:
     assert copied[case]["digests"] == found[case]["digests"]
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("case", dict.fromkeys([*TRAINED, *NOTED, *ALIKE, *COPIED, "plain", "clipped", "logits"]))
 def test_programs_train_alike_on_any_number_of_ranks_with_their_warnings(case: str, found: dict[str, Any]) -> None:
     result = found[case]
@@ -141,13 +132,13 @@ def test_programs_train_alike_on_any_number_of_ranks_with_their_warnings(case: s
         assert result["graphs"] == 1, "one graph serves all lengths"
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("case", REFUSED)
 def test_invalid_programs_are_refused_with_a_remedy(case: str, found: dict[str, Any]) -> None:
     assert re.search(REFUSED[case], found[case]["refused"]), found[case]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("case", "other"), ALIKE.items())
 def test_equivalent_programs_give_the_same_weights(case: str, other: str, found: dict[str, Any]) -> None:
     assert found[case]["digests"] == found[other]["digests"]

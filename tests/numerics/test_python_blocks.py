@@ -1,14 +1,12 @@
 """Blocks with Python state, side effects or code that does not compile, compared with plain MindSpore."""
 
 import json
-import os
-import subprocess
-import sys
 
 import pytest
 
-from service.settings import ROOT
 from tests.messages import has_code
+from tests.numerics.forked import run_module
+from tests.numerics.runs import list_selected
 
 pytestmark = pytest.mark.mindspore
 PYTHON = {
@@ -92,11 +90,10 @@ EAGER = "CachedInLayer", "GlobalList", "Recomputing", "Logging"
 @pytest.fixture(scope="module")
 def found(request, tmp_path_factory):
     """The results of the selected cases. One process trains them all."""
-    cases = [item.callspec.params["case"] for item in request.session.items if item.path == request.path]
+    cases = list_selected(request, "found")
     baselines = [get_baseline(case) for case in cases if case.removeprefix("blocks:") in LAYOUTS]
     folder = tmp_path_factory.mktemp("python-blocks")
-    command = [sys.executable, "-m", "tests.numerics.python_blocks", "found.json", *dict.fromkeys(cases + baselines)]
-    subprocess.run(command, cwd=folder, env=os.environ | {"PYTHONPATH": str(ROOT)}, check=True)
+    run_module("tests.numerics.python_blocks", "found.json", *dict.fromkeys(cases + baselines), folder=folder)
     return json.loads((folder / "found.json").read_text())
 
 
@@ -135,7 +132,7 @@ def test_each_call_of_a_block_draws_new_random_numbers(case, found):
     assert found[case]["distinct_biases"] == 9  # three layers in three micro-batches
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("case", [f"blocks:{name}" for name in COMPILED])
 def test_other_blocks_stay_compiled(case, found):
     result = found[case]

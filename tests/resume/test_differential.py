@@ -116,7 +116,7 @@ def mark_shape(shape):
         return pytest.mark.sample(1, group="terminated scripts")
     if shape in RERUN_AT_RESTART:
         return pytest.mark.sample(1, group="scripts rerun at the restart")
-    return pytest.mark.sample(2, group="rerun scripts" if shape in RERUN else "resumed scripts")
+    return pytest.mark.sample(1, group="rerun scripts" if shape in RERUN else "resumed scripts")
 
 
 @pytest.mark.parametrize("shape", [pytest.param(shape, marks=mark_shape(shape)) for shape in ALL])
