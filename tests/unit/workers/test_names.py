@@ -38,6 +38,11 @@ def main():
     assert Feed.__module__ == Feed.fetch.__module__ == "muster_workers.data.feed"
     given = with_samples(Program(None, list, ds.NumpySlicesDataset(np.arange(3), ["x"])))
     assert Feed(given.dataset, given, 0).fetch(np.array([2]), 0).arrays[0].tolist() == [2]
+    from muster_workers.compute.blocks.reachable import is_user_module
+    from muster_workers.compute.optimizers.eager.value_hasher import is_builtin
+    shift = build(None)[0]
+    assert is_user_module(shift.__module__) and not is_user_module(Feed.__module__)
+    assert is_builtin(Feed) and not is_builtin(shift)
     print("all its own")
 
 if __name__ == "__main__":

@@ -8,17 +8,18 @@ from typing import Any
 
 from mindspore import Parameter, Tensor, nn
 
+from workers import get_package_name
 from workers.program import Context
 
-LIBRARIES = "workers.compute.", "mindspore."
 ENDS = "RETURN_", "RAISE_", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD"
 """Prefixes of the instructions after which the next one does not run."""
 
 
 def list_live_values(frame: FrameType | None, outermost: CodeType) -> Iterator[Any]:
     """Yield the local variables that user code may read after its present call, up to the frame of `outermost`."""
+    libraries = f"{get_package_name()}.compute.", "mindspore."
     while frame is not None and frame.f_code is not outermost:
-        if not frame.f_globals.get("__name__", "").startswith(LIBRARIES):
+        if not frame.f_globals.get("__name__", "").startswith(libraries):
             code = frame.f_code
             yield from (value for name, value in frame.f_locals.items() if _is_live(code, frame.f_lasti, name))
         frame = frame.f_back

@@ -20,6 +20,7 @@ from typing import Any
 import numpy as np
 from mindspore import Parameter, Tensor, nn
 
+from workers import get_package_name
 from workers.compute.blocks.kinds import BOOKKEEPING
 from workers.compute.blocks.python_state import (
     MAX_ITEMS,
@@ -57,7 +58,7 @@ def is_user_module(name: str | None) -> bool:
     if package in sys.stdlib_module_names:  # a file of the program may have such a name
         path = getattr(sys.modules.get(package), "__file__", None)
         return path is not None and not path.startswith(os.path.dirname(os.__file__))
-    return package not in ("mindspore", "numpy", "workers")
+    return package not in ("mindspore", "numpy", get_package_name())
 
 
 class _Fields:

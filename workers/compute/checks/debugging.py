@@ -11,6 +11,7 @@ from typing import Any
 
 from mindspore import Tensor, nn
 
+from workers import get_package_name
 from workers.compute.cells.graphs import make_loss_function
 from workers.compute.device.arrays import make_tensor, read_tensor
 from workers.compute.device.runtime import set_graph_mode
@@ -73,7 +74,7 @@ def stopping_in(step: Step, folder: str) -> Iterator[None]:
     cells = (cell for root in step.model.network.roots for _, cell in root.cells_and_names())
     methods = {code for cell in cells if (code := getattr(cell.construct, "__code__", None))}
     wanted = {code for code in methods if code.co_filename.startswith(folder)} or methods
-    debugger = pdb.Pdb(skip=["workers.*"])
+    debugger = pdb.Pdb(skip=[f"{get_package_name()}.*"])
 
     def wait(frame: FrameType, event: str, argument: object) -> Any:
         if frame.f_code not in wanted:

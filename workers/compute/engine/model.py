@@ -6,6 +6,7 @@ from contextlib import contextmanager
 import numpy as np
 from mindspore import Parameter
 
+from workers import get_package_name
 from workers.collectives.tied import TiedWeight
 from workers.common.messages.reason import Reason
 from workers.common.wire.headers import MicroBatchRecord
@@ -136,7 +137,7 @@ class Model:
     @property
     def has_custom_update(self) -> bool:
         """Whether user code sees the gradients before they reach the weights."""
-        is_stock = type(self.optimizer).__module__.startswith(("mindspore.", "workers.compute."))
+        is_stock = type(self.optimizer).__module__.startswith(("mindspore.", f"{get_package_name()}.compute."))
         return self.program.on_gradients is not None or not is_stock
 
     def has_overflowing_buffer(self) -> bool:

@@ -19,6 +19,7 @@ import numpy as np
 import xxhash
 from mindspore import Parameter, Tensor, nn
 
+from workers import get_package_name
 from workers.compute.internals.cells import get_buffers, get_children, get_own_parameters
 from workers.snapshot.nodes import nested_code
 
@@ -81,7 +82,7 @@ def _describe_array(value: Any) -> object:
 
 def is_builtin(value: Any) -> bool:
     """Return whether MindSpore or Muster defines a function, a class or the class of an object."""
-    return str(getattr(value, "__module__", "")).partition(".")[0] in ("mindspore", "workers")
+    return str(getattr(value, "__module__", "")).partition(".")[0] in ("mindspore", get_package_name())
 
 
 def list_members(value: Any) -> Mapping[str, Any]:
@@ -127,7 +128,7 @@ def _list_variables(function: FunctionType) -> Iterator[tuple[str, Any]]:
 
 @cache
 def _is_library(module: str) -> bool:
-    if module.partition(".")[0] in {"mindspore", "numpy", "workers", *sys.stdlib_module_names}:
+    if module.partition(".")[0] in {"mindspore", "numpy", get_package_name(), *sys.stdlib_module_names}:
         return True
     return "-packages/" in str(getattr(sys.modules.get(module), "__file__", ""))
 
