@@ -91,7 +91,7 @@ def required_effects(snapshot: Snapshot, seen: Seen, term: int) -> tuple[Effect,
         is_cleaned_up = isinstance(observed, Dead) and observed.is_cleaned_up
         if host.state is HostState.WANTED and is_unlaunched:
             is_newcomer = job.phase is not Phase.LAUNCHING
-            peer = _find_peer_address(generation, seen) if is_newcomer and generation is not None else ""
+            peer = _find_peer_address(snapshot, generation, seen) if is_newcomer and generation is not None else ""
             earlier = _hosts_to_clean_up(host, snapshot.hosts)
             layout = _layout_ahead(host) if host.is_ahead else None
             effects.append(
@@ -155,10 +155,11 @@ def _commands(snapshot: Snapshot, generation: Generation, seen: Seen, term: int)
             return []
 
 
-def _find_peer_address(generation: Generation, seen: Seen) -> str:
-    """Return the address of a live member, for a joining rank's connectivity check."""
+def _find_peer_address(snapshot: Snapshot, generation: Generation, seen: Seen) -> str:
+    """Return the address of a live member that stays, for a joining rank's connectivity check."""
+    leaving = {host.number for host in snapshot.hosts if host.leaves}
     for number, address in zip(generation.hosts, generation.addresses, strict=False):
-        if get_host_report(seen, number) is not None:
+        if number not in leaving and get_host_report(seen, number) is not None:
             return address
     return ""
 

@@ -31,6 +31,12 @@ def test_previously_ready_host_is_never_relaunched() -> None:
     assert effects(job(Phase.RUNNING, generation=1), live(), (host(1), host(2)), {1: report(1)}) == []
 
 
+def test_a_replacement_does_not_check_its_connection_to_an_evicted_rank() -> None:
+    hosts = (replace(host(1), leaves="an operator asks"), host(2), host(3))
+    found = effects(job(Phase.RUNNING, generation=1), live(), hosts, {1: report(1), 2: report(2)})
+    assert [effect.peer for effect in found if isinstance(effect, LaunchHost)] == ["127.0.0.1:1002"]
+
+
 def test_plan_is_resent_until_acknowledged() -> None:
     planned = generation(seal=1, addresses=("x:1", "y:2"))
     found = effects(launching(), planned, (host(1), host(2)), {1: report(1, received=0), 2: report(2, received=1)})
