@@ -288,7 +288,7 @@ class AnomalyLimits(Section):
     gradient_factor: NonNegative = 5
     """A gradient norm above this multiple of the window's highest norm is a spike. 0 disables the test."""
     rollback_steps: PositiveInt = 100
-    """Interval of the checkpoints for rollbacks, in steps. A rollback returns to the last but one."""
+    """Interval of the checkpoints for rollbacks, in steps. A rollback returns to the older of the last two."""
 
     @field_validator("loss_factor", "gradient_factor")
     @classmethod
@@ -463,7 +463,7 @@ class JobFields(Section):
     """
     conformance: Annotated[protocol.Conformance, BeforeValidator(_to_switch)] = "auto"
     """Compare the first steps with plain MindSpore beside training, and fail the job if they differ. auto skips the
-    unmodified fine-tuning, BERT and ResNet examples, which on checks too. Does not change the weights.
+    unmodified fine-tuning, BERT and ResNet examples on CPUs, which on checks too. Does not change the weights.
     """
     precision: Precision = Precision()
     """Mixed precision settings."""
