@@ -117,7 +117,7 @@ class Checkpointer(Hook):
             time.sleep(POLL_SECONDS)
             self._rank_state.checkpointing.raise_error()
             headers = generation.gather_headers(save=self._rank_state.has_storage_error)
-            generation.commit(headers)
+            generation.report_committed_steps(headers)
             is_delayed = any(header.save for header in headers)
         return not self._saving.queue.steps
 

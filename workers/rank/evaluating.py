@@ -156,4 +156,4 @@ def report_metrics(generation: Generation) -> None:
     headers = generation.gather_headers(records=records if groups.reports_loss else ())
     rank_state.evaluation = aggregate_metrics(collect_records(headers), prefix=EVALUATION_PREFIX)
     rank_state.record_metrics(generation.plan, rank_state.evaluation)
-    generation.commit(headers)
+    generation.report_committed_steps(headers)

@@ -77,7 +77,7 @@ class Generation:
             self.rank_state.state.step, micro_batches, self.rank_state.page, self.group.poll, arrays
         )
 
-    def commit(self, headers: tuple[Header, ...]) -> None:
+    def report_committed_steps(self, headers: tuple[Header, ...]) -> None:
         """Report the steps that all members have applied, and read their profile requests."""
         self.rank_state.profiling.read_requests(headers)
         self.rank_state.reporting.commit(headers, self.plan.generation, self.rank_state.state.step)
@@ -111,7 +111,7 @@ class Generation:
 
     def barrier(self) -> None:
         """Wait for all members, and report the steps that they have applied."""
-        self.commit(self.gather_headers())
+        self.report_committed_steps(self.gather_headers())
 
     def fence(self) -> None:
         """Wait until the current checkpoint no longer reads the state."""

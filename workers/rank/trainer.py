@@ -4,23 +4,27 @@
 this order, and ranks of 0.3.0 share it:
 
     before_step      RungGate waits at a sweep's rung; Auditor recomputes the next replica's micro-batches
-    passes           forward and backward, which ConformanceRecorder and Auditor observe
+    passes           forward and backward, which ConformanceRecorder and Auditor observe. Across nodes, the exchange
+                     of gradient buckets may begin here.
     fence            waits until no checkpoint reads the state that the update will modify
     all-reduce       1. all-gather of the headers, with the losses, the newest plan and the requests for a checkpoint,
                         and the exchange of partial gradient sums. Earlier steps are now committed, and are reported.
                      2. all-gather of the reduced slices, and then the sum of tied gradients across pipeline stages
-                     3. with model parallelism, a second all-gather of headers: all members have their gradients
+                     3. if the model or the optimizer is partitioned, a second all-gather of headers: all members have
+                        their gradients
     after_reduce     Auditor compares gradients; AnomalyGuard checks the step, and explains a bad one; Checkpointer
                      notes a requested checkpoint
     update           the optimizer step, a skip or a rollback; then the all-gather of ZeRO-1 weights, the increment of
                      `state.step` and, across numeric classes, the synchronization of the replicas
     after_update     Auditor compares states
-    before_leave     only for a newer plan: Auditor may ask for one more step; Checkpointer secures pending saves
+    before_leave     only for a newer plan: Auditor may ask for one more step; Checkpointer secures pending saves;
+                     an all-gather of headers commits the step, and the generation ends
     after_step       AnomalyGuard adds a restore point; Evaluator evaluates; Checkpointer saves
 
-A generation begins with `reconcile` and then `after_step`. Members that leave for a newer plan skip `after_step`, which
-the next generation therefore runs for them. A lost peer raises an exception that ends the generation and leaves the
-state at the last applied step.
+A step is committed once all members have applied it. A generation begins with `reconcile` and then `after_step`, unless
+it only saves the state of a job that stops. Members that leave for a newer plan skip `after_step`, which the next
+generation therefore runs for them. A lost peer raises an exception that ends the generation. `reconcile` then brings
+all members to the latest applied step, and completes one that only some partitions have applied.
 
 `rank_state.state.step` counts the completed steps, so it is also the zero-based `index` of the step in progress.
 `rank_state.step` is the `Step` object that runs the passes and the optimizer.
@@ -174,7 +178,7 @@ class Trainer:
             return
         if follows_update:  # only new headers show that all members have applied the step
             headers = generation.gather_headers()
-        generation.commit(headers)
+        generation.report_committed_steps(headers)
         raise _Left
 
     def _enter(self) -> None:
@@ -236,7 +240,7 @@ class Trainer:
         header = rank_state.step_monitor.annotate_header(header, generation.plan, step.model, computed.digests)
         rank_state.page.enter(Activity.SEND, index)
         totals = reduce.collect(header, rank_state.count_micro_batches(), computed.sums)
-        generation.commit(totals.headers)  # reports the earlier steps, which all members have applied
+        generation.report_committed_steps(totals.headers)
         records = collect_records(totals.headers)
         rank_state.step_monitor.begin(generation.plan, totals.headers, records)
         # The AnomalyGuard handles a non-finite loss, unless some members run a release without fingerprints.

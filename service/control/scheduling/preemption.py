@@ -226,6 +226,7 @@ def _find_cause_within_team(request: Preemptor, other: Grant) -> Cause | None:
     # A running job is not suspended for a job that node autoscaling may serve.
     is_spared = claim.awaits_workers and not theirs.is_waiting
     is_yielding = is_long_borrower and not is_spared
+    # A job without measurements counts as short, so a new job can suspend a long one of equal priority.
     if request.passes_long_jobs and is_yielding and claim.least <= theirs.least:
         return "suspended_for_short_job"
     if not request.reclaims_backfill or yields_to(claim, theirs):
