@@ -5,6 +5,7 @@ Hashes depend on the CPU, so none is stored: the release's own code resumes the 
 
 import sqlite3
 import zipfile
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
@@ -26,6 +27,7 @@ from workers.isolation.sandbox import list_sandboxes
 pytestmark = [pytest.mark.release, pytest.mark.ray, pytest.mark.mindspore]
 USUAL = ("graph", "blocks", "eager", "one-bit", "lora", "script")
 SAMPLED = pytest.mark.sample(1, group="paused jobs")
+"""Marks a comparison with the latest release, which must run the same job in a service of its own."""
 CPUS = 4
 Machines = dict[str, tuple[str, str, str]]
 """What each job has recorded about the machine that it trains on, by job id."""
@@ -55,7 +57,7 @@ def install(stored: Path, home: Path, machines: Machines) -> None:
         database.executemany("UPDATE jobs SET probe = ?, numeric_class = ?, node_class = ? WHERE id = ?", rows)
 
 
-def resume_jobs(muster: Muster, names: tuple[str, ...], *, with_sweeps: bool = False) -> Outcome:
+def resume_jobs(muster: Muster, names: Sequence[str], *, with_sweeps: bool = False) -> Outcome:
     """Resume the named jobs, and wait for their end. `new-NAME` is a clone of NAME that trains from scratch."""
     client = muster.client
     stored = {job["name"]: job["id"] for job in client.jobs()}
@@ -80,99 +82,147 @@ def wait_for_job(muster: Muster, job: str) -> Json:
     return {**ended, "generations": lived(muster, job), "kinds": muster.kinds(job), "losses": losses}
 
 
-def resume_in_both(stored: Path, folder: Path, resume, tree: Path = ROOT, python: Path = PYTHON) -> tuple:
-    """Return what `resume` returns for the release's service, and then for this tree's.
+def resume_in_both(stored: Path, folder: Path, released, current, tree: Path = ROOT, python: Path = PYTHON) -> tuple:
+    """Return what `released` returns for the release's service, and what `current` then returns for this tree's.
 
-    This tree's ranks must match the probes that the release has just recorded.
+    This tree's ranks must match the probes that the release has just recorded. If `released` is None, the release
+    does not run.
     """
-    machines: Machines = {}
-    outcomes = []
     options = ("--local", str(folder)) if stored.name == "isolated" else ()  # the teams' folders outlive the service
-    for name, code in (("released", extract_release(stored.parent.name, folder)), ("current", tree)):
+
+    def serve(name: str, code: Path, resume, machines: Machines) -> Outcome:
         install(stored, folder / name, machines)
         with run_service(code, folder / name, CPUS, *options, python=python) as muster:
-            outcomes.append(resume(muster))
-        machines = read_machines(folder / name)
-    return tuple(outcomes)
+            return resume(muster)
+
+    if released is None:
+        return None, serve("current", tree, current, {})
+    expected = serve("released", extract_release(stored.parent.name, folder), released, {})
+    return expected, serve("current", tree, current, read_machines(folder / "released"))
 
 
-def check_resumed(job: Json, released: Json) -> None:
+def check_resumed(job: Json) -> None:
     paused, resumed, *_ = job["generations"]
     assert 0 < paused["ended_step"] == resumed["from_step"] < job["step"] == job["steps_total"]
     assert not {"RERUN", "DIVERGENCE"} & set(job["kinds"])
+
+
+def check_same_end(job: Json, released: Json) -> None:
+    check_resumed(job)
     assert select_pinned(job["result"]) == select_pinned(released["result"])
     assert job["losses"] == released["losses"]
 
 
-@pytest.fixture(scope="module")
-def latest(request, tmp_path_factory) -> tuple[Outcome, Outcome]:
-    """The outcomes in the release and in this tree. Of the sampled jobs, only those of selected tests run."""
+def list_compared(request: pytest.FixtureRequest) -> set[str]:
+    """Return the names that the selected tests compare with the release, which resumes nothing else."""
     cases = [item.callspec for item in request.session.items if item.path == request.path and hasattr(item, "callspec")]
-    sampled = [name for name in (*USUAL, "new-script") if any(case.params.get("name") == name for case in cases)]
-    resume = partial(resume_jobs, names=(*sampled, "rollback", "audit"), with_sweeps=True)
-    return resume_in_both(KEPT / LATEST / "paused", tmp_path_factory.mktemp("paused"), resume)
+    return {case.params["compared"] for case in cases if "compared" in case.params}
 
 
-@pytest.mark.parametrize(
-    "name", [*(pytest.param(name, marks=SAMPLED) for name in USUAL), "rollback", "audit", "winner"]
-)
-def test_paused_job_ends_as_in_the_release(name, latest):
-    released, current = latest
-    check_resumed(current.jobs[name], released.jobs[name])
+@pytest.fixture(scope="module")
+def latest(request, tmp_path_factory) -> tuple[Outcome | None, Outcome]:
+    """The outcomes in the release and in this tree, which always resumes the rollback, the audit and the sweep."""
+    compared = list_compared(request) - {"isolated"}
+    names = sorted(compared - {"sweep"})
+    released = partial(resume_jobs, names=names, with_sweeps="sweep" in compared) if compared else None
+    current = partial(resume_jobs, names=sorted({*names, "rollback", "audit"}), with_sweeps=True)
+    return resume_in_both(KEPT / LATEST / "paused", tmp_path_factory.mktemp("paused"), released, current)
 
 
 @SAMPLED
-@pytest.mark.parametrize("name", ["new-script"])
-def test_new_job_ends_as_in_the_release(name, latest):
+@pytest.mark.parametrize("compared", [*USUAL, "rollback"])
+def test_paused_job_ends_as_in_the_release(compared, latest):
+    released, current = latest
+    check_same_end(current.jobs[compared], released.jobs[compared])
+
+
+@SAMPLED
+@pytest.mark.parametrize("compared", ["new-script"])
+def test_new_job_ends_as_in_the_release(compared, latest):
     """Scripts need a service, so test_pinned_results.py cannot train them."""
-    released, current = (select_pinned(outcome.jobs[name]["result"]) for outcome in latest)
+    released, current = (select_pinned(outcome.jobs[compared]["result"]) for outcome in latest)
     assert current == released
 
 
 def test_rollback_returns_to_a_checkpoint_of_the_release(latest):
     job = latest[1].jobs["rollback"]
+    check_resumed(job)
     assert job["kinds"].count("ANOMALY") == 2
     assert job["kinds"].index("ANOMALY") < job["kinds"].index("PAUSE")
     assert 40 <= job["generations"][0]["ended_step"] < 47
 
 
-def test_audited_job_keeps_its_best_evaluation(latest):
-    released, current = (outcome.jobs["audit"] for outcome in latest)
-    assert current["result"]["best"] == released["result"]["best"] is not None
-    assert current["faults"] == 0
+def test_audited_job_resumes_without_a_fault(latest):
+    job = latest[1].jobs["audit"]
+    check_resumed(job)
+    assert job["result"]["best"] is not None
+    assert job["faults"] == 0
 
 
-def test_paused_sweep_ranks_its_trials_as_in_the_release(latest):
+@SAMPLED
+@pytest.mark.parametrize("compared", ["audit"])
+def test_audited_job_keeps_its_best_evaluation(compared, latest):
+    released, current = (outcome.jobs[compared] for outcome in latest)
+    check_same_end(current, released)
+    assert current["result"]["best"] == released["result"]["best"]
+
+
+def test_paused_sweep_finishes_only_its_winner(latest):
+    check_resumed(latest[1].jobs["winner"])
+    [sweep] = latest[1].sweeps
+    assert [trial["state"] for trial in sweep["trials"]] == ["finished", "stopped", "stopped"]
+
+
+@SAMPLED
+@pytest.mark.parametrize("compared", ["sweep"])
+def test_paused_sweep_ranks_its_trials_as_in_the_release(compared, latest):
+    check_same_end(latest[1].jobs["winner"], latest[0].jobs["winner"])
     [released], [current] = (outcome.sweeps for outcome in latest)
     released_fields = released["trials"][0].keys()
     assert [{name: trial[name] for name in released_fields} for trial in current["trials"]] == released["trials"]
-    assert [trial["state"] for trial in current["trials"]] == ["finished", "stopped", "stopped"]
+
+
+def resume_team_jobs(muster: Muster) -> Outcome:
+    """Resume the jobs of the isolated installation, and check that they have their team's sandbox and files."""
+    outcome = resume_jobs(muster, ("program", "script"))
+    assert [box.team for box in list_sandboxes(load_settings(muster.home).node_isolation)] == [TEAM]
+    export = muster.home / "script.zip"
+    muster.client.export(outcome.jobs["script"]["id"], export)
+    assert zipfile.Path(export, "files/starts.txt").read_text() == 2 * "started\n"
+    return outcome
+
+
+@pytest.fixture(scope="module")
+def isolated(request) -> tuple[Outcome | None, Outcome]:
+    """The outcomes of the isolated installation in the release and in this tree."""
+    released = resume_team_jobs if "isolated" in list_compared(request) else None
+    with pytest.MonkeyPatch.context() as patch, public_folder() as folder:
+        patch.delenv(CONFORMANCE_VARIABLE)
+        python, tree = create_environment(folder)
+        return resume_in_both(KEPT / LATEST / "isolated", folder, released, resume_team_jobs, tree, python)
 
 
 @needs_root
-def test_isolated_installation_stays_isolated_and_ends_its_jobs_as_in_the_release(monkeypatch):
+def test_isolated_installation_stays_isolated(isolated):
     """The program was paused before its conformance verdict, so the stored evidence is checked now."""
-    monkeypatch.delenv(CONFORMANCE_VARIABLE)
+    jobs = isolated[1].jobs
+    for job in jobs.values():
+        check_resumed(job)
+    assert [verdict["outcome"] for verdict in jobs["program"]["result"]["conformance"]] == ["passed"]
 
-    def resume(muster: Muster) -> Outcome:
-        outcome = resume_jobs(muster, ("program", "script"))
-        assert [box.team for box in list_sandboxes(load_settings(muster.home).node_isolation)] == [TEAM]
-        export = muster.home / "script.zip"
-        muster.client.export(outcome.jobs["script"]["id"], export)
-        assert zipfile.Path(export, "files/starts.txt").read_text() == 2 * "started\n"
-        return outcome
 
-    with public_folder() as folder:
-        python, tree = create_environment(folder)
-        released, current = resume_in_both(KEPT / LATEST / "isolated", folder, resume, tree, python)
+@needs_root
+@SAMPLED
+@pytest.mark.parametrize("compared", ["isolated"])
+def test_isolated_jobs_end_as_in_the_release(compared, isolated):
+    released, current = isolated
     for name, job in current.jobs.items():
-        check_resumed(job, released.jobs[name])
-    assert [verdict["outcome"] for verdict in current.jobs["program"]["result"]["conformance"]] == ["passed"]
+        check_same_end(job, released.jobs[name])
 
 
 @OLDER_RELEASE
-@pytest.mark.parametrize("names", [USUAL[:2], USUAL[2:4], USUAL[4:]], ids="-".join)
-def test_paused_jobs_of_0_2_0_end_as_in_that_release(names, tmp_path):
-    released, current = resume_in_both(KEPT / "bac0e278" / "paused", tmp_path, partial(resume_jobs, names=names))
-    for name in names:
-        check_resumed(current.jobs[name], released.jobs[name])
+@pytest.mark.parametrize("name", USUAL)
+def test_paused_job_of_0_2_0_ends_as_in_that_release(name, tmp_path):
+    resume = partial(resume_jobs, names=[name])
+    released, current = resume_in_both(KEPT / "bac0e278" / "paused", tmp_path, resume, resume)
+    check_same_end(current.jobs[name], released.jobs[name])

@@ -85,7 +85,11 @@ def list_cases(programs: dict, *marks) -> list:
 
 @pytest.mark.parametrize(
     ("code", "changes"),
-    [*list_cases(PROGRAMS), *list_cases(OTHER_MODES, pytest.mark.sample(1)), *list_cases(PAUSED_PROGRAMS, ALSO_PAUSED)],
+    [
+        *list_cases(PROGRAMS, pytest.mark.sample(3, group="pinned programs")),
+        *list_cases(OTHER_MODES, pytest.mark.sample(1)),
+        *list_cases(PAUSED_PROGRAMS, ALSO_PAUSED),
+    ],
 )
 def test_program_ends_as_in_the_release(code, changes, train_released, train_current):
     assert train_current(code, changes) == train_released(code, changes)
