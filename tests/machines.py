@@ -36,6 +36,8 @@ class Machines:
     folder: Path
     addresses: dict[str, str]
     running: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
+    cpus: int = 2
+    """The CPUs of each node that `resize` starts."""
 
     @property
     def home(self) -> Path:
@@ -87,6 +89,19 @@ class Machines:
         client = self.muster.client
         eventually(lambda: client.is_ready() and sum(row["is_alive"] for row in client.nodes()) == count, 300)
 
+    def resize(self, count: int) -> None:
+        """Start or stop nodes until the given number runs beside the head, and wait until they are ready."""
+        self.wait_nodes(len(self.running))
+        nodes = [name for name in self.running if name != HEAD]
+        for name in nodes[count:]:
+            self.down(name)
+        stopped = [name for name in self.addresses if name not in self.running]
+        # Start them sequentially, because concurrent starts on two cores exceed Ray's timeouts.
+        for name in stopped[: max(0, count - len(nodes))]:
+            self.up(name, self.cpus)
+            self.wait_nodes(len(self.running))
+        self.wait_nodes(count + 1)
+
     def kill(self, name: str) -> None:
         """Kill all processes of a machine at once, as in a power failure."""
         for pid in self._pids(name):
@@ -136,15 +151,11 @@ def machines(folder: Path, nodes: int = 3, cpus: int = 2) -> Iterator[Machines]:
     """Start a head and the given number of nodes, and wait until they are ready."""
     names = [f"node-{number}" for number in range(1, nodes + 1)]
     with switched([HEAD, *names]) as addresses:
-        made = Machines(folder, addresses)
+        made = Machines(folder, addresses, cpus=cpus)
         made.configure()
         try:
             made.up(HEAD)
-            # Start them sequentially, because concurrent starts on two cores exceed Ray's timeouts.
-            for number, name in enumerate(names, 1):
-                made.wait_nodes(number)
-                made.up(name, cpus)
-            made.wait_nodes(nodes + 1)
+            made.resize(nodes)
             yield made
         finally:
             made.muster.client.close()

@@ -1,7 +1,11 @@
-"""Recovery from node loss, network partition, drain and preemption, with a network namespace per node."""
+"""Recovery from node loss, network partition, drain and preemption, with a network namespace per node.
+
+Each test needs no more nodes than the previous one leaves, because starting a node takes seconds of CPU time.
+"""
 
 import signal
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import pairwise
@@ -14,13 +18,13 @@ import pytest
 
 from api.client import of_script
 from service.settings import ROOT, load_settings
-from tests.e2e.jobs import held, lived, undisturbed, wait_gone, wait_ranks, wait_step
+from tests.e2e.jobs import ONE, held, lived, undisturbed, wait_gone, wait_ranks, wait_step
 from tests.eventually import eventually
 from tests.machines import HEAD, Machines, machines
 from tests.messages import has_code, pattern
 from tests.network import ip, needs_root, slow_down, space_of
 from tests.numerics.runs import SPREAD
-from tests.service_fixture import TINY, Muster
+from tests.service_fixture import TINY, Json, Muster
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import Checkpoint, read_lineage, survey_key
 from workers.common.wire.activity import read_activity
@@ -28,8 +32,9 @@ from workers.common.wire.costs import Link, Survey
 from workers.host.process import folder_of
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, pytest.mark.cluster, needs_root]
-LONG: dict[str, Any] = {"epochs": None, "steps": 1000}
-SHORT: dict[str, Any] = {"epochs": None, "steps": 250}
+LONG: dict[str, Any] = {"epochs": None, "steps": 450}
+"""Lasts ten minutes while it is held, and the faults take about two on an idle machine."""
+SHORT: dict[str, Any] = {"epochs": None, "steps": 150}
 RANKS = 3
 
 
@@ -73,6 +78,13 @@ def places(cluster: Machines, muster: Muster, job: str) -> list[str]:
     return [cluster.machine_of(row["node"]) for row in muster.client.rows(job, "ranks")]
 
 
+def find_lone_rank(muster: Muster, job: str) -> Json:
+    """Return a rank of the node that has the fewest, so that a fault there replaces only one."""
+    ranks = muster.client.rows(job, "ranks")
+    counts = Counter(row["node"] for row in ranks)
+    return min(ranks, key=lambda row: counts[row["node"]])
+
+
 def back(muster: Muster, job: str, steps: int = 3) -> float:
     """Return the seconds until the given number of further steps is committed."""
     began = time.monotonic()
@@ -86,14 +98,14 @@ def get_events(muster: Muster, job: str) -> str:
 
 def cut_off(cluster: Machines, muster: Muster, job: str) -> None:
     """Disconnect a rank's node for longer than Ray's timeout. The rank must commit no step, and exit."""
-    victim = muster.client.rows(job, "ranks")[0]
+    victim = find_lone_rank(muster, job)
     minority = cluster.machine_of(victim["node"])
     # Ranks use the scratch path that the controller sends, which is the head's on every machine.
     page = folder_of(load_settings(cluster.folder / HEAD).scratch, job, victim["host"]) / "phase"
     cluster.plug(minority, is_in=False)
     wait_gone(muster, job, victim["host"])
     stood = read_activity(page)[1]
-    back(muster, job, 10)
+    back(muster, job, 5)
     nodes = muster.client.nodes
     eventually(lambda: not next(node for node in nodes() if node["id"] == victim["node"])["is_alive"], 30)
     assert read_activity(page)[1] in (stood, 0), "it made no step of its own; its folder may be gone with it"
@@ -106,7 +118,7 @@ def cut_off(cluster: Machines, muster: Muster, job: str) -> None:
 
 def end_ray(cluster: Machines, muster: Muster, job: str, number: int) -> str:
     """Terminate Ray on a rank's node, which kills its ranks without notice. Return the machine."""
-    victim = muster.client.rows(job, "ranks")[0]
+    victim = find_lone_rank(muster, job)
     machine = cluster.machine_of(victim["node"])
     next(item for item in cluster.processes(machine, "raylet") if item.name() == "raylet").send_signal(number)
     wait_gone(muster, job, victim["host"])
@@ -115,8 +127,9 @@ def end_ray(cluster: Machines, muster: Muster, job: str, number: int) -> str:
 
 def test_node_faults_preserve_the_weights(cluster: Machines, tmp_path: Path) -> None:
     muster = cluster.muster
-    job = muster.submit(params=held(tmp_path, 0.04), ranks={"initial": RANKS, "min": 1, "max": RANKS}, **LONG)
-    wait_step(muster, job, 10)
+    cluster.resize(RANKS)
+    job = muster.submit(params=held(tmp_path), ranks={"initial": RANKS, "min": 1, "max": RANKS}, **LONG)
+    wait_step(muster, job, 3)
 
     cut = places(cluster, muster, job)[0]
     cluster.plug(cut, is_in=False)
@@ -144,20 +157,25 @@ def test_node_faults_preserve_the_weights(cluster: Machines, tmp_path: Path) -> 
         cluster.up(name)
     wait_ranks(muster, job, RANKS)
 
-    drained = places(cluster, muster, job)[0]
+    drained = cluster.machine_of(find_lone_rank(muster, job)["node"])
     muster.client.wish_node(cluster.addresses[drained], "drain", "new disks", 60)
     eventually(lambda: drained not in places(cluster, muster, job), 30)
     wait_ranks(muster, job, RANKS)
     assert has_code(get_events(muster, job), "because", what=pattern("node_drains"), why="new disks")
     muster.client.wish_node(cluster.addresses[drained], "uncordon")
 
-    gone = places(cluster, muster, job)[0]
-    cluster.down(gone)
+    cluster.down(cluster.machine_of(find_lone_rank(muster, job)["node"]))
     assert has_code(get_events(muster, job), "node_told")
-    cluster.up(gone)
     wait_ranks(muster, job, RANKS)
 
+    # From here on the ranks need both remaining nodes, so they return only if the lost node does.
     end_ray(cluster, muster, job, signal.SIGKILL)
+    wait_ranks(muster, job, RANKS)
+
+    # `ray start --block` treats SIGTERM as intended, so the node returns only with a new supervisor.
+    terminated = end_ray(cluster, muster, job, signal.SIGTERM)
+    cluster.down(terminated)
+    cluster.up(terminated)
     wait_ranks(muster, job, RANKS)
 
     cut_off(cluster, muster, job)
@@ -175,10 +193,32 @@ def test_node_faults_preserve_the_weights(cluster: Machines, tmp_path: Path) -> 
     assert {name: ended["result"][name] for name in alone} == alone
 
 
+def test_sole_replica_checkpoints_before_its_node_is_removed(cluster: Machines, tmp_path: Path) -> None:
+    """There is no capacity elsewhere, and the deadline is 20 seconds."""
+    muster = cluster.muster
+    cluster.resize(2)
+    job = muster.submit(params=held(tmp_path), ranks=ONE, shards=2, **SHORT)
+    wait_step(muster, job, 2)
+    (mine,) = places(cluster, muster, job)
+    (other,) = cluster.running.keys() - {HEAD, mine}
+    muster.client.wish_node(cluster.addresses[other], "cordon")
+    began = time.monotonic()
+    muster.client.wish_node(cluster.addresses[mine], "drain", "it is sold", 20)
+    eventually(lambda: muster.client.job(job)["phase"] == "WAITING", 30)
+    assert time.monotonic() - began < 20
+    muster.client.wish_node(cluster.addresses[other], "uncordon")
+    (tmp_path / "held").unlink()
+    ended = muster.client.wait(job, 300)
+    assert (ended["phase"], ended["steps_redone"]) == ("SUCCEEDED", 0), ended["reason"]
+    assert len(lived(muster, job)) == 3, "the first, the one that saved, and the one that went on"
+    muster.client.wish_node(cluster.addresses[mine], "uncordon")
+    eventually(lambda: not any(row["is_alive"] and row["closed"] for row in muster.client.nodes()), 30)
+
+
 def test_two_node_script_survives_rank_and_node_loss(cluster: Machines) -> None:
     """Losing the node of rank 0 is the worst case, because it hosts the rendezvous."""
     muster = cluster.muster
-    cluster.wait_nodes(4)
+    cluster.resize(2)
     script = ROOT / "tests" / "programs" / "scripts" / "callbacks" / "train.py"
     spec, folder = of_script(script, ("6", "0.03"), 2, None)
     job: str = muster.client.submit(spec | {"checkpoint": {"every_steps": 10, "every_seconds": 0}}, folder)["id"]
@@ -187,10 +227,8 @@ def test_two_node_script_survives_rank_and_node_loss(cluster: Machines) -> None:
     psutil.Process(muster.client.rows(job, "ranks")[1]["pid"]).kill()
     eventually(lambda: len(lived(muster, job)) == 2, 60)
     wait_step(muster, job, 45)
-    lost = places(cluster, muster, job)[0]
-    cluster.kill(lost)
+    cluster.kill(places(cluster, muster, job)[0])
     ended = muster.client.wait(job, 240)
-    cluster.up(lost)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     first, second, third = lived(muster, job)
     assert (first["outcome"], second["outcome"], third["outcome"]) == ("RANK_CRASH", "NODE_LOST", "FINISHED")
@@ -202,6 +240,7 @@ def test_two_node_script_survives_rank_and_node_loss(cluster: Machines) -> None:
 @pytest.fixture
 def slow(cluster: Machines) -> Iterator[float]:
     """Limit the nodes' bandwidth, and provide it in bytes per second."""
+    cluster.resize(3)
     nodes = [space_of(name) for name in cluster.addresses if name != HEAD]
     for space in nodes:
         slow_down(space, "eth0", 100)
@@ -220,7 +259,6 @@ def way_of(cluster: Machines, job: str) -> Link | None:
 def test_cost_profile_includes_the_inter_node_link(cluster: Machines, slow: float) -> None:
     """Covers both the two ranks of a planning job and the hosts of a training job."""
     muster = cluster.muster
-    cluster.wait_nodes(4)
     asked = muster.submit(SPREAD, goal="plan", ranks={"initial": 4})
     trains = muster.submit(SPREAD, epochs=None, steps=100_000, ranks={"initial": 2}, layout="auto", pace_ms=20)
     assert muster.client.wait(asked, 120)["phase"] == "SUCCEEDED"
@@ -236,11 +274,11 @@ def test_cost_profile_includes_the_inter_node_link(cluster: Machines, slow: floa
 def test_head_loss_is_reported_and_the_job_resumes_from_a_checkpoint(cluster: Machines, tmp_path: Path) -> None:
     """The job must neither restart from step 0 nor use the state of the lost cluster."""
     muster = cluster.muster
-    cluster.wait_nodes(4)
+    cluster.resize(1)
     job = muster.submit(
         params=held(tmp_path), ranks={"initial": 2, "min": 1, "max": 2}, checkpoint={"every_steps": 10}, **SHORT
     )
-    before = wait_step(muster, job, 15)["step"]
+    before = wait_step(muster, job, 12)["step"]
     cluster.kill(HEAD)
     time.sleep(2)
     cluster.up(HEAD)
@@ -254,40 +292,3 @@ def test_head_loss_is_reported_and_the_job_resumes_from_a_checkpoint(cluster: Ma
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     alone = undisturbed(TINY, **SHORT)
     assert {name: ended["result"][name] for name in alone} == alone
-
-
-def test_node_recovers_with_its_supervisor_after_ray_is_terminated(cluster: Machines, tmp_path: Path) -> None:
-    """`ray start --block` treats SIGTERM as intended, and does not restart the node."""
-    muster = cluster.muster
-    cluster.wait_nodes(4)
-    job = muster.submit(params=held(tmp_path), ranks={"initial": RANKS, "min": 1, "max": RANKS}, **SHORT)
-    wait_step(muster, job, 2)
-    machine = end_ray(cluster, muster, job, signal.SIGTERM)
-    cluster.down(machine)
-    cluster.up(machine)
-    (tmp_path / "held").unlink()
-    ended = muster.client.wait(job, 300)
-    assert (ended["phase"], ended["steps_redone"]) == ("SUCCEEDED", 0), ended["reason"]
-
-
-def test_sole_replica_checkpoints_before_its_node_is_removed(cluster: Machines, tmp_path: Path) -> None:
-    """There is no capacity elsewhere, and the deadline is 20 seconds."""
-    muster = cluster.muster
-    cluster.wait_nodes(4)
-    job = muster.submit(params=held(tmp_path), ranks={"initial": 1, "min": 1, "max": 1}, shards=2, **SHORT)
-    wait_step(muster, job, 2)
-    (mine,) = places(cluster, muster, job)
-    others = [address for name, address in cluster.addresses.items() if name not in (HEAD, mine)]
-    for address in others:
-        muster.client.wish_node(address, "cordon")
-    began = time.monotonic()
-    muster.client.wish_node(cluster.addresses[mine], "drain", "it is sold", 20)
-    eventually(lambda: muster.client.job(job)["phase"] == "WAITING", 30)
-    assert time.monotonic() - began < 20
-    muster.client.wish_node(others[0], "uncordon")
-    (tmp_path / "held").unlink()
-    ended = muster.client.wait(job, 300)
-    assert (ended["phase"], ended["steps_redone"]) == ("SUCCEEDED", 0), ended["reason"]
-    assert len(lived(muster, job)) == 3, "the first, the one that saved, and the one that went on"
-    for address in (mine, *others[1:]):
-        muster.client.wish_node(cluster.addresses.get(address, address), "uncordon")
