@@ -1,17 +1,21 @@
 """Browser test helpers: the web UI served from an empty store, without a cluster."""
 
+import os
 import shutil
+import socket
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import httpx
+import pytest
 import uvicorn
+from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from service.clock import utc_now
-from service.install.home import free_port
+from service.settings import ROOT
 from tests.eventually import eventually
 from tests.unit.api.bench import Bench
 
@@ -21,16 +25,26 @@ EXPECT_TIMEOUT_MS = 60_000
 """A page may take longer than Playwright's default of 5 s to load beside other tests."""
 QUIET = ("--disable-background-networking", "--disable-component-update", "--disable-sync", "--no-first-run")
 """Flags that disable Chromium's background network access."""
+NO_GPU = ("--disable-gpu", "--disable-software-rasterizer")
+"""Flags that disable the emulation of a GPU, which no page needs."""
+
+
+def listen() -> socket.socket:
+    """Open a listening socket on a free port."""
+    listener = socket.create_server(("127.0.0.1", 0))
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return listener
 
 
 @contextmanager
-def served(folder: Path) -> Iterator[tuple[Bench, str]]:
-    """Serve an API over a new store; yields it and its URL for `chromium`."""
-    host = f"{NAME}:{free_port()}"
+def served(folder: Path, listener: socket.socket | None = None) -> Iterator[tuple[Bench, str]]:
+    """Serve an API over a new store; yields it and its URL for `chromium`. The server closes `listener`."""
+    listener = listener or listen()
+    host = f"{NAME}:{listener.getsockname()[1]}"
     bench = Bench(folder, host=host)
     bench.now = utc_now()
-    server = uvicorn.Server(uvicorn.Config(bench.app, port=int(host.partition(":")[2]), log_level="warning"))
-    thread = threading.Thread(target=server.run, daemon=True)
+    server = uvicorn.Server(uvicorn.Config(bench.app, log_level="warning"))
+    thread = threading.Thread(target=server.run, args=([listener],), daemon=True)
     thread.start()
     eventually(lambda: server.started, 20)
     try:
@@ -52,7 +66,7 @@ def chromium() -> Iterator[Browser]:
     expect.set_options(timeout=EXPECT_TIMEOUT_MS)
     with sync_playwright() as playwright:
         rule = f"--host-resolver-rules=MAP {NAME} 127.0.0.1"
-        browser = playwright.chromium.launch(executable_path=path, args=[*QUIET, rule])
+        browser = playwright.chromium.launch(executable_path=path, args=[*QUIET, *NO_GPU, rule])
         yield browser
         browser.close()
 
@@ -66,8 +80,74 @@ def choose_action(page: Page, name: str) -> None:
 
 
 def enter(page: Page, client: httpx.Client, url: str) -> Page:
-    """Sign in at `url` with the role of `client`."""
+    """Give a page a session at `url` with the role of `client`, without loading anything."""
     page.set_default_navigation_timeout(90_000)  # the job page took over 30 s to load beside other tests
-    page.goto(url + client.post("/v1/links").json()["path"])
-    page.wait_for_url(f"{url}/")
+    cookies = client.get(client.post("/v1/links").json()["path"]).raise_for_status().cookies
+    client.cookies.clear()
+    options = {"url": url, "httpOnly": True, "sameSite": "Strict"}
+    page.context.add_cookies([{"name": name, "value": value, **options} for name, value in cookies.items()])
     return page
+
+
+def save_screenshot(page: Page, name: str) -> None:
+    """Save a screenshot in .artefacts if `TEST_SCREENSHOTS` is set."""
+    if os.environ.get("TEST_SCREENSHOTS"):
+        page.screenshot(path=ROOT / ".artefacts" / f"{name}.png", full_page=True)
+
+
+def assert_accessible(page: Page, name: str) -> None:
+    """Assert that axe finds no WCAG violation. `name` is that of the screenshot."""
+    save_screenshot(page, name)
+    found = Axe().run(page, options={"reporter": "no-passes"})
+    assert found.violations_count == 0, found.generate_report()
+
+
+class Tabs:
+    """A browser whose tabs, and the port of whose server, are reused by consecutive tests.
+
+    A tab takes more than a CPU second to compile Plotly, and keeps the result only for the same URL.
+    """
+
+    def __init__(self, browser: Browser, listener: socket.socket) -> None:
+        self.browser = browser
+        self._listener = listener
+        self._idle: list[tuple[str, Page]] = []
+        self._busy: list[tuple[str, Page]] = []
+
+    @contextmanager
+    def serve(self, folder: Path) -> Iterator[tuple[Bench, str]]:
+        """Serve an API over a new store. At the end, reset the open tabs."""
+        with served(folder, self._listener.dup()) as site:
+            try:
+                yield site
+            finally:
+                self._release()
+
+    def open(self, client: httpx.Client, url: str, locale: str = "en") -> Page:
+        """Return a blank tab that is signed in with the role of `client`."""
+        if tab := next((each for each in self._idle if each[0] == locale), None):
+            self._idle.remove(tab)
+        else:
+            tab = locale, self.browser.new_page(locale=locale, reduced_motion="reduce")
+        self._busy.append(tab)
+        page = tab[1]
+        page.set_viewport_size({"width": 1280, "height": 800})
+        return enter(page, client, url)
+
+    def _release(self) -> None:
+        while self._busy:
+            locale, page = self._busy.pop()
+            page.goto("about:blank")
+            page.unroute_all(behavior="ignoreErrors")
+            page.context.clear_cookies()
+            session = page.context.new_cdp_session(page)
+            session.send("Network.clearBrowserCache")  # the next store repeats the job ids and their ETags
+            session.detach()
+            self._idle.append((locale, page))
+
+
+@pytest.fixture(scope="module")
+def tabs() -> Iterator[Tabs]:
+    """One browser for a module. It cannot outlive the module, because Playwright occupies the thread's event loop."""
+    with chromium() as browser, listen() as listener:
+        yield Tabs(browser, listener)

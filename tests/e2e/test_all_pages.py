@@ -14,7 +14,7 @@ from tests.e2e.test_team_pages import check_page, open_site
 from tests.eventually import eventually
 
 pytestmark = [pytest.mark.browser]
-browser = test_team_pages.browser
+tabs = test_team_pages.tabs
 ROUTES = [route.path for router in PAGE_ROUTERS for route in router.routes if "GET" in route.methods]
 ROUTES.remove("/static/{name}")
 ROUTES.append("/nowhere")
@@ -52,8 +52,8 @@ VIEW_BUTTONS = "#view input[type=checkbox], #group, [role=tab], #jobs th button,
 
 
 @pytest.fixture(scope="module")
-def site(browser, tmp_path_factory):
-    with open_site(browser, tmp_path_factory.mktemp("populated")) as made:
+def site(tabs, tmp_path_factory):
+    with open_site(tabs, tmp_path_factory.mktemp("populated")) as made:
         made.content = populate(made)
         yield made
 
@@ -64,7 +64,7 @@ class Visitor:
     def __init__(self, site, locale):
         self.site = site
         self.errors = []
-        self.page = site.browser.new_page(
+        self.page = site.tabs.browser.new_page(
             locale=locale, viewport={"width": 1440, "height": 900}, reduced_motion="reduce"
         )
         self.page.add_init_script(TRACK_REQUESTS)
@@ -119,12 +119,12 @@ def visitors(site):
 
 @pytest.fixture
 def visitor(visitors, request):
-    """The tab in the test's `locale`. It is left blank, so that no page polls during the other tests."""
-    found = visitors[request.getfixturevalue("locale") if "locale" in request.fixturenames else "en"]
-    yield found
-    found.page.goto("about:blank")
-    found.page.set_viewport_size({"width": 1440, "height": 900})
-    found.errors.clear()
+    """The tab in the test's `locale`. All tabs are left blank, so that no page polls during the other tests."""
+    yield visitors[request.getfixturevalue("locale") if "locale" in request.fixturenames else "en"]
+    for each in visitors.values():
+        each.page.goto("about:blank")
+        each.page.set_viewport_size({"width": 1440, "height": 900})
+        each.errors.clear()
 
 
 def list_paths(route, content):
@@ -141,12 +141,16 @@ def list_paths(route, content):
     return examples.get(route, [route])
 
 
-@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize("route", [pytest.param(each, marks=pytest.mark.sample(1, group=each)) for each in ROUTES])
 @pytest.mark.parametrize("locale", ["en", "zh-CN"])
-def test_every_page_and_view_opens_without_an_error(site, visitor, route, locale):
-    page = visitor.open(list_paths(route, site.content)[0])
-    assert page.locator("html").get_attribute("lang") == locale[:2]
-    visitor.try_views()
+def test_every_page_and_view_opens_without_an_error(site, visitors, visitor, route, locale):
+    """Opens the page in both languages, and tries its views in `locale`."""
+    for language, each in visitors.items():
+        page = each.open(list_paths(route, site.content)[0])
+        assert page.locator("html").get_attribute("lang") == language[:2]
+        if language == locale:
+            each.try_views()
+        page.goto("about:blank")
 
 
 @pytest.mark.sample(1)

@@ -18,7 +18,7 @@ from workers.common.messages.reason import Reason
 from workers.common.wire.reports import Record
 
 pytestmark = [pytest.mark.browser]
-browser = test_team_pages.browser
+tabs = test_team_pages.tabs
 site = test_team_pages.site
 
 

@@ -9,8 +9,8 @@ from service.clock import utc_now
 from service.control.lifecycle.draft import Decision
 from service.control.lifecycle.startup import describe_startup
 from service.control.state.job import Phase
-from tests.e2e.served import chromium, enter, served
-from tests.e2e.test_page import assert_accessible
+from tests.e2e import served
+from tests.e2e.served import assert_accessible
 from tests.tiny_chat_model import ANSWER, write_chats, write_model
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.storage.completions import put_completions
@@ -18,15 +18,16 @@ from workers.common.wire.progress import Progress
 from workers.common.wire.reports import RankReport
 
 pytestmark = pytest.mark.browser
+tabs = served.tabs
 TIMEOUT_MS = 40_000
 
 
-@pytest.fixture(scope="module")
-def site(tmp_path_factory):
-    with served(tmp_path_factory.mktemp("site")) as (bench, url), chromium() as browser:
+@pytest.fixture
+def site(tabs, tmp_path_factory):
+    with tabs.serve(tmp_path_factory.mktemp("site")) as (bench, url):
 
         def open_page(locale, path):
-            page = enter(browser.new_page(locale=locale), bench.user, url)
+            page = tabs.open(bench.user, url, locale)
             page.goto(url + path)
             return page
 
@@ -52,7 +53,6 @@ def test_the_form_previews_and_submits_an_uploaded_file(site, tmp_path):
     params = bench.user.get(f"/v1/jobs/{job}").json()["spec"]["params"]
     assert params.pop("validation_data") == "validation_data/held.jsonl"
     assert params == {"model": model, "data": ["my 对话.jsonl"], "lora": 8, "learning_rate": 1e-4, "pack": False}
-    page.close()
 
 
 def test_a_bad_record_is_reported_in_chinese(site, tmp_path):
@@ -62,7 +62,6 @@ def test_a_bad_record_is_reported_in_chinese(site, tmp_path):
     page.get_by_role("button", name="开始微调").click()
     expect(page.locator("#answer")).to_contain_text("第 21 行", timeout=TIMEOUT_MS)
     expect(page.get_by_label("数据文件", exact=True)).to_have_attribute("aria-invalid", "true")
-    page.close()
 
 
 def test_the_job_page_follows_startup_progress(site):
@@ -97,4 +96,3 @@ def test_the_job_page_shows_answers_as_text(site):
     assert_accessible(page, "answers")
     page.locator("#answers-step").select_option("0")
     expect(page.locator("#answers td")).to_have_text(["<i>Q</i>", "before"])
-    page.close()

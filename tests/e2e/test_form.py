@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Browser, Dialog, Page, Route, expect
 
 from api.client import read_spec
@@ -16,9 +15,8 @@ from service.clock import utc_now
 from service.control.lifecycle.draft import Decision
 from service.control.state.job import Phase
 from service.control.state.observation import Node
-from service.settings import ROOT
 from service.store.jobs import RankRow
-from tests.e2e.served import chromium, enter, served
+from tests.e2e.served import assert_accessible, chromium, enter, served
 from tests.unit.api.bench import Bench
 from tests.unit.api.test_uploads import install, read_tree
 from workers.common.jobfolder import bundle, packing
@@ -309,10 +307,7 @@ def test_the_form_is_accessible_and_fits(
     expect(page.locator("#answer li")).to_have_count(1)
     page.evaluate("document.querySelectorAll('details').forEach((part) => (part.open = true))")
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), "horizontal overflow"
-    (ROOT / ".artefacts").mkdir(exist_ok=True)
-    page.screenshot(path=ROOT / ".artefacts" / f"form-{theme}-{width}.png", full_page=True)
-    found = Axe().run(page)
-    assert found.violations_count == 0, found.generate_report()
+    assert_accessible(page, f"form-{theme}-{width}")
     if language != "en":
         hints = page.locator("#new small").all_inner_texts()
         assert [text for text in hints if text and not re.search("[一-鿿]", text)] == []
@@ -332,8 +327,7 @@ def test_the_cluster_page_shows_node_usage_and_waiting_jobs(page: Page, site: tu
     expect(big.locator("li")).to_have_text(re.compile("trains.*2 ranks.*CPU 3.8 · Memory 3 GiB"))
     expect(page.locator("section", has_text="lab-2")).to_contain_text("unschedulable")
     expect(page.locator("#waits li", has=page.locator(f"a[href$='{waits}']"))).to_contain_text("submitted")
-    found = Axe().run(page)
-    assert found.violations_count == 0, found.generate_report()
+    assert_accessible(page, "cluster")
 
 
 @pytest.mark.parametrize("size", [1000, pytest.param(bundle.MAX_BYTES, marks=pytest.mark.endurance)])

@@ -2,7 +2,6 @@
 
 import re
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 from playwright.sync_api import expect
@@ -10,10 +9,10 @@ from playwright.sync_api import expect
 from service.clock import utc_now
 from service.control.lifecycle.draft import Decision
 from service.control.state.job import Phase
-from service.settings import ROOT
 from service.store.jobs import RankRow
 from tests.builders import live
-from tests.e2e.served import choose_action, chromium, enter, served
+from tests.e2e import served
+from tests.e2e.served import choose_action, enter, save_screenshot
 from tests.unit.api.test_diagnosis import train
 from tests.unit.api.test_model_export import create_job
 from tests.unit.api.test_non_finite_metrics import store_metrics
@@ -26,11 +25,12 @@ from workers.rank.trace import Mark, StepSpan, clock_events
 from workers.weights.huggingface.declaration import HuggingFace
 
 pytestmark = [pytest.mark.browser]
+tabs = served.tabs
 
 
-def test_an_operator_changes_the_layout_on_the_jobs_page(tmp_path: Path) -> None:
-    with served(tmp_path) as (bench, url), chromium() as browser:
-        page = enter(browser.new_page(locale="en"), bench.operator, url)
+def test_an_operator_changes_the_layout_on_the_jobs_page(tabs, tmp_path):
+    with tabs.serve(tmp_path) as (bench, url):
+        page = tabs.open(bench.operator, url)
         job = bench.submit(layout={"stages": 2}, ranks={"initial": 4, "max": 4}).json()["id"]
         page.goto(f"{url}/jobs/{job}")
         choose_action(page, "Parallelism")
@@ -43,10 +43,10 @@ def test_an_operator_changes_the_layout_on_the_jobs_page(tmp_path: Path) -> None
         assert (wished["tensor"], wished["stages"]) == (2, 2)
 
 
-def test_only_supported_model_formats_have_links(tmp_path: Path) -> None:
+def test_only_supported_model_formats_have_links(tabs, tmp_path):
     (tmp_path / "config.json").write_text("{}")
-    with served(tmp_path) as (bench, url), chromium() as browser:
-        page = enter(browser.new_page(locale="en"), bench.user, url)
+    with tabs.serve(tmp_path) as (bench, url):
+        page = tabs.open(bench.user, url)
         job = create_job(bench, HuggingFace(tmp_path, lora_alpha=1), changed=["norm.weight"])
         checkpoints = {"items": [{"number": 1, "step": 4, "at": utc_now().isoformat()}]}
         page.route("**/checkpoints", lambda route: route.fulfill(json=checkpoints))
@@ -57,9 +57,9 @@ def test_only_supported_model_formats_have_links(tmp_path: Path) -> None:
         expect(page.locator("#export-peft")).to_be_hidden()
 
 
-def test_non_finite_metrics_are_named_and_terminal_colors_are_stripped(tmp_path: Path) -> None:
-    with served(tmp_path) as (bench, url), chromium() as browser:
-        page = enter(browser.new_page(locale="en"), bench.user, url)
+def test_non_finite_metrics_are_named_and_terminal_colors_are_stripped(tabs, tmp_path):
+    with tabs.serve(tmp_path) as (bench, url):
+        page = tabs.open(bench.user, url)
         job = store_metrics(bench)
         other = store_metrics(bench, {"up": "1.0"})
         stores = bench.lead()
@@ -81,9 +81,9 @@ def test_non_finite_metrics_are_named_and_terminal_colors_are_stripped(tmp_path:
         expect(page.locator("#compared td.number")).to_have_text(["3", "-inf", "nan", "inf", "–", "–", "–", "1"])
 
 
-def test_a_paused_job_is_shown_as_paused(tmp_path: Path) -> None:
-    with served(tmp_path) as (bench, url), chromium() as browser:
-        page = enter(browser.new_page(locale="en"), bench.user, url)
+def test_a_paused_job_is_shown_as_paused(tabs, tmp_path):
+    with tabs.serve(tmp_path) as (bench, url):
+        page = tabs.open(bench.user, url)
         job = bench.submit().json()["id"]
         bench.user.post(f"/v1/jobs/{job}/pause")
         for path in ("/", f"/jobs/{job}"):
@@ -93,9 +93,9 @@ def test_a_paused_job_is_shown_as_paused(tmp_path: Path) -> None:
         expect(page.locator(".pill")).to_have_text("waiting")
 
 
-def test_an_early_stop_and_the_best_checkpoint_are_shown(tmp_path):
-    with served(tmp_path) as (bench, url), chromium() as browser:
-        page = enter(browser.new_page(locale="en"), bench.user, url)
+def test_an_early_stop_and_the_best_checkpoint_are_shown(tabs, tmp_path):
+    with tabs.serve(tmp_path) as (bench, url):
+        page = tabs.open(bench.user, url)
         job = bench.submit(early_stopping={"patience": 2}).json()["id"]
         stores = bench.lead()
         result = {"stopped_early": True, "best": {"step": 12345, "metric": "eval_loss", "value": 0.25}}
@@ -110,9 +110,9 @@ def test_an_early_stop_and_the_best_checkpoint_are_shown(tmp_path):
         expect(page.locator("#checkpoints")).to_contain_text("12345 (best)")
 
 
-def test_profile_is_requested_drawn_and_downloaded_on_the_job_page(tmp_path: Path) -> None:
-    with served(tmp_path) as (bench, url), chromium() as browser:
-        page = enter(browser.new_page(locale="en"), bench.operator, url)
+def test_profile_is_requested_drawn_and_downloaded_on_the_job_page(tabs, tmp_path):
+    with tabs.serve(tmp_path) as (bench, url):
+        page = tabs.open(bench.operator, url)
         job = running(bench)
         page.goto(f"{url}/jobs/{job}")
         choose_action(page, "Profile")
@@ -125,16 +125,15 @@ def test_profile_is_requested_drawn_and_downloaded_on_the_job_page(tmp_path: Pat
         drawing = page.get_by_role("img", name="Time breakdown of step 7 on 2 ranks")
         expect(drawing.locator("rect")).to_have_count(4)
         expect(page.locator("#profile p")).to_have_text(re.compile("fetch 100 ms.*compute 300 ms"))
-        (ROOT / ".artefacts").mkdir(exist_ok=True)
-        page.locator("#profiled").screenshot(path=ROOT / ".artefacts" / "profile.png")
+        save_screenshot(page, "profile")
         with page.expect_download() as download:
             page.get_by_role("link", name="Download trace").click()
         assert download.value.suggested_filename == f"{job}-1.trace.json"
 
 
-def test_advice_is_refetched_only_when_rank_timings_change(tmp_path: Path) -> None:
-    with served(tmp_path) as (bench, url), chromium() as browser:
-        page = enter(browser.new_page(locale="en"), bench.operator, url)
+def test_advice_is_refetched_only_when_rank_timings_change(tabs, tmp_path):
+    with tabs.serve(tmp_path) as (bench, url):
+        page = tabs.open(bench.operator, url)
         job = running(bench)
         asked = list[str]()
         page.on("request", lambda request: asked.append(request.url.rpartition("/")[2]))
@@ -154,9 +153,9 @@ def test_advice_is_refetched_only_when_rank_timings_change(tmp_path: Path) -> No
         assert asked.count("advice") == 1
 
 
-def test_the_page_of_a_script_states_its_recovery_guarantee(tmp_path: Path) -> None:
-    with served(tmp_path) as (bench, url), chromium() as browser:
-        page = enter(browser.new_page(locale="en"), bench.operator, url)
+def test_the_page_of_a_script_states_its_recovery_guarantee(tabs, tmp_path):
+    with tabs.serve(tmp_path) as (bench, url):
+        page = tabs.open(bench.operator, url)
         others = dict.fromkeys(("program", "shards", "shard_batch", "steps"))
         job = bench.submit(script="program.py --rate 1", **others).json()["id"]
         jobs = bench.lead().jobs
@@ -174,9 +173,9 @@ def test_the_page_of_a_script_states_its_recovery_guarantee(tmp_path: Path) -> N
         assert [page.evaluate(drawn, phase) for phase in ("RUNNING", "SUCCEEDED")] == [0, 1], "nobody knows its length"
 
 
-def test_api_errors_are_shown_in_the_ui_language(tmp_path: Path) -> None:
-    with served(tmp_path) as (bench, url), chromium() as browser:
-        page = enter(browser.new_page(locale="zh-CN"), bench.operator, url)
+def test_api_errors_are_shown_in_the_ui_language(tabs, tmp_path):
+    with tabs.serve(tmp_path) as (bench, url):
+        page = tabs.open(bench.operator, url, "zh-CN")
         job = bench.submit(layout={"stages": 2}, ranks={"initial": 4, "max": 4}).json()["id"]
         page.goto(f"{url}/jobs/{job}")
         for text, message in (("tensr=2", "是否想写 tensor？"), ("tensor=3", "layout：只有新作业才能这样设置")):
@@ -187,12 +186,11 @@ def test_api_errors_are_shown_in_the_ui_language(tmp_path: Path) -> None:
         expect(page.locator("#notice")).to_contain_text("一个副本有 3 个 rank")
 
 
-def test_browser_clock_skew_causes_no_stale_data_warning(tmp_path: Path) -> None:
+def test_browser_clock_skew_causes_no_stale_data_warning(tabs, tmp_path):
     """Clocks diverge when Muster runs in a virtual machine whose host was suspended."""
-    with served(tmp_path) as (bench, url), chromium() as browser:
-        page = browser.new_page(locale="en")
+    with tabs.serve(tmp_path) as (bench, url), tabs.browser.new_page(locale="en") as page:
         page.add_init_script("const real = Date.now; Date.now = () => real() + 3600e3;")
-        enter(page, bench.user, url)
+        enter(page, bench.user, url).goto(url)
         look = """async (seconds) => {
           const { request, warnIfStale } = await import("/static/muster.js");
           await request("/v1/jobs");
@@ -203,9 +201,9 @@ def test_browser_clock_skew_causes_no_stale_data_warning(tmp_path: Path) -> None
         assert "No controller update for 5 min" in page.evaluate(look, 300)
 
 
-def test_a_drill_whose_baseline_was_cancelled_is_inconclusive(tmp_path: Path) -> None:
-    with served(tmp_path) as (bench, url), chromium() as browser:
-        page = enter(browser.new_page(locale="en"), bench.operator, url)
+def test_a_drill_whose_baseline_was_cancelled_is_inconclusive(tabs, tmp_path):
+    with tabs.serve(tmp_path) as (bench, url):
+        page = tabs.open(bench.operator, url)
         job, twin = (bench.submit().json()["id"] for _ in range(2))
         jobs = bench.lead().jobs
         for each in (job, twin):
@@ -230,9 +228,9 @@ def test_a_drill_whose_baseline_was_cancelled_is_inconclusive(tmp_path: Path) ->
         expect(page.locator(".pill")).to_have_text("waiting")
 
 
-def test_bad_steps_replays_and_differences_are_shown(tmp_path):
-    with served(tmp_path) as (bench, url), chromium() as browser:
-        page = enter(browser.new_page(locale="zh-CN"), bench.user, url)
+def test_bad_steps_replays_and_differences_are_shown(tabs, tmp_path):
+    with tabs.serve(tmp_path) as (bench, url):
+        page = tabs.open(bench.user, url, "zh-CN")
         job = train(bench)
         page.goto(f"{url}/jobs/{job}")
         expect(page.locator("#events")).to_contain_text(

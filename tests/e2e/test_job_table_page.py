@@ -13,7 +13,7 @@ from tests.unit.api.ended_jobs import end, list_ids, submit
 from workers.common.spec.model import JobSpec
 
 pytestmark = [pytest.mark.browser]
-browser = test_team_pages.browser
+tabs = test_team_pages.tabs
 site = test_team_pages.site
 WORDS = {key: texts for path in (WEB / "words").glob("*.json") for key, texts in json.loads(path.read_bytes()).items()}
 LONG = "qwen3-lora-rank-16-warmup-cosine"

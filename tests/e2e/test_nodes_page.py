@@ -1,13 +1,12 @@
 """The cluster page's accelerators, labels, disks, hidden jobs and suspended jobs, in both languages."""
 
 import pytest
-from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect
 
 from service.clock import utc_now
 from service.control.state.observation import Node
 from service.store.disks import SCRATCH_KEY
-from tests.e2e.served import chromium, enter, served
+from tests.e2e.served import assert_accessible, chromium, enter, served
 from tests.fakes.device_tools import ASCEND_910B
 from workers.common.wire.devices import DeviceStatus
 from workers.host.telemetry import parse_npu_smi
@@ -32,7 +31,9 @@ def patch_response(page, path, change):
     page.route(f"**{path}*", handle)
 
 
-def test_devices_and_labels_are_shown(tmp_path):
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("locale", TEXTS)
+def test_devices_and_labels_are_shown(tmp_path, locale):
     hidden = {"job": "", "name": "other teams", "ranks": 2, "resources": {"NPU": 2}, "cpu": None, "memory": None}
     devices = (*parse_npu_smi(ASCEND_910B.format(health="Alarm")), DeviceStatus("gpu", None, detail="<b>no tool</b>"))
     with served(tmp_path) as (bench, url), chromium() as browser:
@@ -40,23 +41,22 @@ def test_devices_and_labels_are_shown(tmp_path):
         node = Node("a1", "big", {"CPU": 8.0, "NPU": 2.0}, labels={"rack": "r7"}, devices=devices)
         bench.lead().jobs.show_nodes([node], utc_now(), {"a1": {SCRATCH_KEY: (200 << 30, 0)}})
         bench.backend.disks.refresh()
-        for locale, (failed, usage, others, suspended) in TEXTS.items():
-            page = enter(browser.new_page(locale=locale), bench.operator, url)
-            page.bench = bench
-            patch_response(page, "/v1/nodes", lambda body: body["items"][0]["jobs"].append(hidden))
-            patch_response(page, "/v1/jobs", lambda body: body["jobs"][0].update(is_suspended=True))
-            page.goto(f"{url}/cluster")
-            device = page.locator("li", has_text="NPU 1 · 910B3")
-            expect(device.locator(".pill")).to_have_text(failed)
-            expect(device).to_contain_text(usage)
-            expect(page.locator("li", has_text="GPU")).to_contain_text("<b>no tool</b>")
-            expect(page.locator(".node")).to_contain_text("rack=r7")
-            expect(page.locator(".node li", has_text=others)).to_be_visible()
-            expect(page.locator(".node a")).to_have_count(0)
-            expect(page.locator("#waits li")).to_contain_text(suspended)
-            expect(page.locator("#disks progress")).to_have_count(3)
-            expect(page.locator("#disks")).to_contain_text(str(tmp_path / "storage"))
-            for text in DISK_TEXTS[locale]:
-                expect(page.locator("#disks > div").last).to_contain_text(text)
-            assert (found := Axe().run(page)).violations_count == 0, found.generate_report()
-            page.close()
+        failed, usage, others, suspended = TEXTS[locale]
+        page = enter(browser.new_page(locale=locale), bench.operator, url)
+        page.bench = bench
+        patch_response(page, "/v1/nodes", lambda body: body["items"][0]["jobs"].append(hidden))
+        patch_response(page, "/v1/jobs", lambda body: body["jobs"][0].update(is_suspended=True))
+        page.goto(f"{url}/cluster")
+        device = page.locator("li", has_text="NPU 1 · 910B3")
+        expect(device.locator(".pill")).to_have_text(failed)
+        expect(device).to_contain_text(usage)
+        expect(page.locator("li", has_text="GPU")).to_contain_text("<b>no tool</b>")
+        expect(page.locator(".node")).to_contain_text("rack=r7")
+        expect(page.locator(".node li", has_text=others)).to_be_visible()
+        expect(page.locator(".node a")).to_have_count(0)
+        expect(page.locator("#waits li")).to_contain_text(suspended)
+        expect(page.locator("#disks progress")).to_have_count(3)
+        expect(page.locator("#disks")).to_contain_text(str(tmp_path / "storage"))
+        for text in DISK_TEXTS[locale]:
+            expect(page.locator("#disks > div").last).to_contain_text(text)
+        assert_accessible(page, f"nodes-{locale}")

@@ -9,27 +9,24 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Page, Route, expect
 
-from service.settings import ROOT, read_token
+from service.settings import read_token
 from tests.e2e.jobs import held, wait_step
-from tests.e2e.served import choose_action, chromium
+from tests.e2e.served import assert_accessible, choose_action, chromium, save_screenshot
 from tests.eventually import eventually
 from tests.service_fixture import TINY, Muster
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.browser]
-SHOTS = ROOT / ".artefacts"
 LIMIT = 60_000
 
 
 @pytest.fixture(scope="module")
 def page(muster: Muster) -> Iterator[Page]:
     """A page signed in through a one-time link."""
-    SHOTS.mkdir(exist_ok=True)
     with chromium() as browser:
         made = browser.new_context(
-            viewport={"width": 1280, "height": 900}, color_scheme="light", locale="en"
+            viewport={"width": 1280, "height": 900}, color_scheme="light", locale="en", reduced_motion="reduce"
         ).new_page()
         errors: list[str] = []
         made.on("pageerror", lambda error: errors.append(str(error)))
@@ -38,13 +35,6 @@ def page(muster: Muster) -> Iterator[Page]:
         made.wait_for_url(str(muster.client._http.base_url.join("/")))  # the login link redirects here
         yield made
     assert errors == []
-
-
-def assert_accessible(page: Page, name: str) -> None:
-    """Save a screenshot and assert that axe finds no WCAG violation."""
-    page.screenshot(path=SHOTS / f"{name}.png", full_page=True)
-    found = Axe().run(page)
-    assert found.violations_count == 0, found.generate_report()
 
 
 def test_job_lifecycle_from_the_submission_form(muster: Muster, page: Page, tmp_path: Path) -> None:
@@ -169,7 +159,7 @@ def test_not_found_pages_do_not_poll(muster: Muster, page: Page) -> None:
     expect(page.locator("h1")).to_have_text("Page not found")
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("width", [1280, 390], ids=["wide", "phone"])
 @pytest.mark.parametrize("theme", ["light", "dark"])
 def test_the_lists_fit_and_are_accessible(muster: Muster, page: Page, width: int, theme: str) -> None:
@@ -189,7 +179,7 @@ def test_web_ui_is_translated_to_chinese(muster: Muster, page: Page) -> None:
     page.goto(str(muster.client._http.base_url))
     page.locator("#language").click()
     expect(page.locator("h1")).to_have_text("作业")
-    page.screenshot(path=SHOTS / "jobs-zh.png", full_page=True)
+    save_screenshot(page, "jobs-zh")
     page.locator("#language").click()
     expect(page.locator("h1")).to_have_text("Jobs")
 

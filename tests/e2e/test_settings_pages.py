@@ -7,7 +7,7 @@ from tests.e2e import test_team_pages
 from tests.e2e.test_team_pages import LOCALES, MARKUP, check_page
 
 pytestmark = [pytest.mark.browser]
-browser = test_team_pages.browser
+tabs = test_team_pages.tabs
 site = test_team_pages.site
 
 

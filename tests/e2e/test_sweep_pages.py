@@ -12,7 +12,7 @@ from tests.unit.api.test_sweeps import post
 from workers.common.wire.reports import Record
 
 pytestmark = [pytest.mark.browser]
-browser = test_team_pages.browser
+tabs = test_team_pages.tabs
 site = test_team_pages.site
 
 
@@ -59,7 +59,8 @@ def test_an_ended_sweep_shows_its_winner_its_failures_and_its_actions(site, loca
     page = site.open(site.bench.operator, "/sweeps", locale)
     expect(page.locator("#sweeps tbody td")).to_contain_text(["100 %", "8", "0.0005", "user"])
     check_page(page, f"sweeps-ended-{locale}")
-    page = site.open(site.bench.operator, f"/sweeps/{sweep}", locale)
+    page.set_viewport_size({"width": 1280, "height": 800})
+    page.goto(f"{site.url}/sweeps/{sweep}")
     expect(page.locator("#winner dd")).to_have_text(["0.003", "1"])
     expect(page.locator("#space dd")).to_have_text(["0.003, 0.2, 7, nan", "1, 64"])
     expect(page.locator("#exports a").first).to_have_attribute("href", f"/v1/jobs/{winner}/weights")

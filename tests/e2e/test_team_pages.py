@@ -7,19 +7,18 @@ from datetime import timedelta
 from random import Random
 
 import pytest
-from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect
 
-from service.settings import ROOT
 from tests.control_plane.run import Run
-from tests.e2e.served import choose_action, chromium, enter, served
+from tests.e2e import served
+from tests.e2e.served import assert_accessible, choose_action, save_screenshot
 from tests.e2e.test_form import folder, press
 from tests.fakes.world import World
 from tests.unit.api.ended_jobs import end, submit
 
 pytestmark = [pytest.mark.browser]
+tabs = served.tabs
 MARKUP = "<b>模型&amp;<img src=x>"
-SHOTS = ROOT / ".artefacts"
 ENDLESS = {"steps": 1_000_000, "checkpoint": {"every_steps": 0, "every_seconds": 0}}
 TWO = {"initial": 2, "min": 2, "max": 2}
 LOCALES = ["en", pytest.param("zh-CN", marks=pytest.mark.endurance)]
@@ -28,8 +27,8 @@ LOCALES = ["en", pytest.param("zh-CN", marks=pytest.mark.endurance)]
 class Site:
     """An API with two teams, and the real reconciler on a fake node with two CPUs."""
 
-    def __init__(self, browser, bench, url, path):
-        self.browser = browser
+    def __init__(self, tabs, bench, url, path):
+        self.tabs = tabs
         self.bench = bench
         self.url = url
         self.errors = []
@@ -48,31 +47,23 @@ class Site:
             self.run.turn()
 
     def open(self, client, path, locale="en"):
-        page = self.browser.new_page(locale=locale, viewport={"width": 1280, "height": 800})
+        page = self.tabs.open(client, self.url, locale)
         page.on("pageerror", lambda error: self.errors.append(str(error)))
-        enter(page, client, self.url).goto(self.url + path)
+        page.goto(self.url + path)
         return page
 
 
-@pytest.fixture(scope="module")
-def browser():
-    with chromium() as made:
-        yield made
-
-
 @pytest.fixture
-def site(browser, tmp_path):
-    with open_site(browser, tmp_path) as made:
+def site(tabs, tmp_path):
+    with open_site(tabs, tmp_path) as made:
         yield made
 
 
 @contextmanager
-def open_site(browser, path):
-    with served(path) as (bench, url):
-        made = Site(browser, bench, url, path)
+def open_site(tabs, path):
+    with tabs.serve(path) as (bench, url):
+        made = Site(tabs, bench, url, path)
         yield made
-        for context in browser.contexts:
-            context.close()
         if made.run.controller is not None:
             made.run.controller.close()
         made.run.engine.dispose()
@@ -80,17 +71,14 @@ def open_site(browser, path):
 
 
 def check_page(page, name):
-    """Check accessibility, escaping and the phone layout, and save screenshots."""
-    SHOTS.mkdir(exist_ok=True)
-    page.screenshot(path=SHOTS / f"{name}.png", full_page=True)
-    found = Axe().run(page)
-    assert found.violations_count == 0, found.generate_report()
+    """Check accessibility, escaping and the phone layout."""
+    assert_accessible(page, name)
     assert page.locator("main img").count() == 0
     assert not re.search("undefined|NaN|null", page.locator("main").inner_text())
     page.set_viewport_size({"width": 375, "height": 700})
     for chart in page.locator(".chart:visible").all():  # Plotly resizes asynchronously
         expect(chart.locator(".main-svg").first).to_have_attribute("width", re.compile(r"^3\d\d\b"))
-    page.screenshot(path=SHOTS / f"{name}-phone.png", full_page=True)
+    save_screenshot(page, f"{name}-phone")
     assert page.evaluate("document.documentElement.scrollWidth") <= 375
 
 
@@ -205,7 +193,7 @@ def test_a_suspension_and_a_timeout_are_not_shown_as_rank_failures(site):
     site.reconcile(20)
     page = site.open(site.carol, "/")
     expect(page.locator("#jobs tr", has_text=MARKUP).locator("td")).to_contain_text(["suspended", "alicevision", "low"])
-    page.screenshot(path=SHOTS / "jobs-teams.png")
+    save_screenshot(page, "jobs-teams")
     page.locator("#team").select_option("nlp")
     expect(page.locator("#empty")).to_contain_text("No jobs match")
     site.carol.post(f"/v1/jobs/{other}/cancel").raise_for_status()
@@ -215,7 +203,7 @@ def test_a_suspension_and_a_timeout_are_not_shown_as_rank_failures(site):
     expect(page.locator("#marks")).to_contain_text(re.compile("suspended at step .* Resumed after"))
     expect(page.locator("#timeline .left")).to_have_count(4)
     expect(page.locator("#timeline .lost")).to_have_count(0)
-    page.screenshot(path=SHOTS / "job-timeout.png")
+    save_screenshot(page, "job-timeout")
 
 
 def read_submitted(page, site):
