@@ -12,8 +12,8 @@ NPM_FLAGS := --ignore-scripts --no-audit --no-fund --no-update-notifier --includ
 # Debian's npm conflicts with other builds of Node.js, which bring their own.
 DEBIAN_PACKAGES = $(shell cat deploy/apt.txt) $(if $(shell command -v npm),,npm)
 SHELL := /bin/bash
-# Folders without quick tests, skipped because importing MindSpore and MLflow takes seconds.
-SLOW_IMPORTS := tests/numerics tests/e2e tests/nodes
+# Folders that `make check` skips, because importing MindSpore and MLflow takes seconds.
+SLOW_IMPORTS := tests/numerics tests/e2e tests/nodes tests/conformance
 # `make check`, the rest of `make test`, and `make test-mechanisms` divide the tests of CI by their markers.
 RANKS := mindspore or ray or cluster or release
 SLOW := slow or postgres or browser

@@ -3,9 +3,12 @@
 import gc
 import os
 from collections.abc import Iterator
+from functools import cache
 
 import pytest
+from typer.main import get_command
 
+from api.cli.overview import CompactHelp
 from service.proxies import bypass_proxies
 from tests.claims import CLAIM_TESTS, list_selectors
 from tests.durations import DurationRecorder, get_file, order_files, read_durations
@@ -17,7 +20,7 @@ os.environ.update(bypass_proxies(os.environ))
 # The conformance check would add a process to each of several hundred jobs. tests/conformance turns it on.
 os.environ.setdefault("MUSTER_CONFORMANCE", "off")
 
-SLOW_FOLDERS = ("tests/numerics/", "tests/e2e/", "tests/nodes/")
+SLOW_FOLDERS = ("tests/numerics/", "tests/e2e/", "tests/nodes/", "tests/conformance/")
 """`make check` does not collect these, because importing MindSpore and MLflow takes seconds."""
 RECORDED = read_durations()
 YOUNG_OBJECTS = 20_000
@@ -76,6 +79,22 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 @pytest.fixture(scope="session", autouse=True)
 def _private_data_cache(tmp_path_factory):
     os.environ["MUSTER_DATA_CACHE"] = str(tmp_path_factory.mktemp("data-cache"))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _reuse_cli_parser():
+    """Build the CLI's parser once, instead of for each `CliRunner.invoke`. Printing help changes it, so drop it."""
+    build = cache(get_command)
+    format_help = CompactHelp.format_help
+
+    def format_and_drop(*arguments):
+        build.cache_clear()
+        format_help(*arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("typer.testing._get_command", build)
+        patch.setattr(CompactHelp, "format_help", format_and_drop)
+        yield
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -8,14 +8,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from functools import cache
 from itertools import pairwise
 from pathlib import Path
 from random import Random
 from typing import Any, cast
 
 import sqlalchemy as sa
-from sqlalchemy import Dialect, Engine
+from sqlalchemy import Engine
 
 from service.__main__ import log_to_stderr
 from service.cluster.names import HostName
@@ -28,10 +27,11 @@ from service.controller.stores import Stores
 from service.errors import ClusterUnavailable, Conflict, LeaseLost
 from service.store import tables as t
 from service.store.bulk_tables import points as bulk_points
-from service.store.engine import open_engine, reading
+from service.store.engine import reading
 from service.store.lease import new_term
 from service.store.requests import RequestStore
 from tests.builders import NOW
+from tests.databases import connect
 from tests.fakes.world import FakeCluster, World
 from workers.common.messages import reason
 from workers.common.storage.folder import FolderStorage
@@ -50,21 +50,6 @@ MESSAGES = (
 )
 FIXED = {english for english, _ in reason.MESSAGES.values()}
 """Messages that are recognized by their English text."""
-
-
-@cache
-def compiled() -> tuple[Dialect, dict[Any, Any]]:
-    """Return the objects shared by all engines, so each statement compiles once. Cache keys include the dialect."""
-    engine = open_engine("sqlite://", "OFF")
-    engine.connect().close()
-    return engine.dialect, {}
-
-
-def connect(path: Path) -> Engine:
-    """A fresh connection to a database file."""
-    engine = open_engine(f"sqlite:///{path}", "OFF")
-    engine.dialect, statements = compiled()
-    return engine.execution_options(compiled_cache=statements)
 
 
 class Crash(BaseException):

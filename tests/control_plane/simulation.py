@@ -202,7 +202,8 @@ def databases() -> Iterator[Path]:
         yield Path(name)
 
 
-def _one(seed: int) -> str | None:
+def run_seed(seed: int) -> str | None:
+    """Run the random schedule of a seed and one of the four special kinds. Return the broken invariant, if any."""
     try:
         with databases() as folder:
             run_schedule(folder, seed)
@@ -228,7 +229,7 @@ def run_many(first: int, count: int) -> list[str]:
     seeds = range(first, first + count)
     broken = []
     with multiprocessing.get_context("spawn").Pool(os.cpu_count()) as pool:
-        for seed, text in zip(seeds, pool.imap(_one, seeds), strict=True):
+        for seed, text in zip(seeds, pool.imap(run_seed, seeds), strict=True):
             broken += [text] if text else []
             if text or seed % 50 == 49:
                 sys.stderr.write(f"{text or f'seeds {first} to {seed}: {len(broken)} broken'}\n")

@@ -145,6 +145,7 @@ def test_unsupported_input_is_reported(config: object, device: str, text: str, t
     assert text in " ".join(output.split())
 
 
+@pytest.mark.slow
 def test_flash_attention_fits_longer_sequences(tmp_path: Path) -> None:
     usual, flash = (
         json.loads(run_plan(tmp_path, LLAMA3, "--device", "A100", "--recompute", "none", "--json", *more)[1])[0]

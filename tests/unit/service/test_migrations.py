@@ -1,5 +1,6 @@
 """Databases of every release migrate to the current schema without data loss."""
 
+import shutil
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -26,11 +27,22 @@ from workers.common.storage.loading import load_newest
 SCHEMAS: dict[str, Schema] = {"muster.db": "truth", "metrics.db": "bulk"}
 
 
-@pytest.fixture(params=RELEASES, ids=lambda path: path.name)
-def files(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    """Copies of a release's files."""
-    bring(request.param, tmp_path)
-    return tmp_path
+@pytest.fixture(scope="module", params=RELEASES, ids=lambda path: path.name)
+def files(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Copies of a release's files, which the tests only read."""
+    folder = tmp_path_factory.mktemp("release")
+    bring(request.param, folder)
+    return folder
+
+
+@pytest.fixture(scope="module")
+def migrated(files: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A release's SQLite files in the current schema, which the tests copy."""
+    folder = tmp_path_factory.mktemp("migrated")
+    for path in files.glob("*.db*"):
+        shutil.copy(path, folder)
+    renew(folder)
+    return folder
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +52,7 @@ def templates() -> dict[str, str]:
 
 
 @pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.postgres)])
-def kept(request: pytest.FixtureRequest, files: Path, templates: dict[str, str]) -> Iterator[Databases]:
+def kept(request: pytest.FixtureRequest, files: Path, templates: dict[str, str], tmp_path: Path) -> Iterator[Databases]:
     """Provide a release's rows, migrated to the current schema, in SQLite or PostgreSQL."""
     url = None
     if request.param == "postgres":
@@ -52,8 +64,8 @@ def kept(request: pytest.FixtureRequest, files: Path, templates: dict[str, str])
             templates[release] = sa.make_url(template).database
         url = postgres.fresh(templates[release])
     else:
-        renew(files)
-    databases = Databases(files, url)
+        shutil.copytree(request.getfixturevalue("migrated"), tmp_path, dirs_exist_ok=True)
+    databases = Databases(tmp_path, url)
     yield databases
     databases.close()
 

@@ -104,6 +104,7 @@ def test_braces_in_a_value_are_text() -> None:
     assert Reason.of("failed", outcome="USER", why="{why} {0}") == "USER: {why} {0}"
 
 
+@pytest.mark.slow
 def test_the_kinds_of_events_and_failures_have_names() -> None:
     emitted = {
         node.args[0].value
