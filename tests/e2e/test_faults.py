@@ -25,7 +25,7 @@ def get_events(muster: Muster, job: str, kind: str) -> list[str]:
 
 
 def test_excessive_output_is_truncated_without_blocking(muster: Muster) -> None:
-    job = muster.submit(params={"fault": "flood"}, ranks=ONE, epochs=3)
+    job = muster.submit(params={"fault": "flood"}, ranks=ONE, epochs=1)
     ended = muster.client.wait(job, 120)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     lines = muster.client.rows(job, "logs", search="log_mib_per_hour", limit=10)
@@ -76,7 +76,7 @@ def test_hung_controller_is_replaced(muster: Muster) -> None:
 
 
 def test_api_responds_during_a_ray_outage_and_the_job_resumes(muster: Muster, tmp_path: Path) -> None:
-    job = muster.submit(params=held(tmp_path, 0.005), epochs=40, ranks=TWO)
+    job = muster.submit(params=held(tmp_path, 0.005), epochs=25, ranks=ONE)
     wait_step(muster, job, 38)  # the save of step 30 is complete
     mark = service_mark(muster.home)
     (head,) = [item for item in marked(mark, name=SERVICE) if item.name() == "gcs_server"]

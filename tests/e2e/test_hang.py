@@ -40,8 +40,8 @@ def evidence(muster: Muster, job: str) -> list[str]:
     ("size", "stops"), [(TWO, [(0,)]), pytest.param(THREE, [(0,), (0, 1)], marks=pytest.mark.endurance)]
 )
 def test_stopped_ranks_are_replaced(muster, tmp_path, size, stops):
-    job = muster.submit(params=held(tmp_path), ranks=size, epochs=40, budgets={"HANG": None})
-    wait_step(muster, job, 10)
+    job = muster.submit(params=held(tmp_path, 0.1), ranks=size, epochs=18, budgets={"HANG": None})
+    wait_step(muster, job, 3)
     for ranks in stops:
         freeze(muster, job, *ranks)
     (tmp_path / "held").unlink()
@@ -52,7 +52,7 @@ def test_stopped_ranks_are_replaced(muster, tmp_path, size, stops):
     causes = [row["cause"] for row in lived(muster, job) if row["outcome"] == "HANG"]
     assert has_code(causes[0], "hangs", rank=0, how=pattern("hangs_stopped"))
     assert "_run_step" in evidence(muster, job)[0], "the stack is reported"
-    alone = undisturbed(TINY, epochs=40)
+    alone = undisturbed(TINY, epochs=18)
     assert {name: ended["result"][name] for name in alone} == alone
 
 

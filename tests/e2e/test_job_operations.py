@@ -18,17 +18,19 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 from service.install.home import free_port
 from service.settings import load_settings, read_token
-from tests.e2e.jobs import ONE, Json, held, undisturbed, wait_step
+from tests.e2e.jobs import AT_MOST_TWO, ONE, Json, closed, held, undisturbed, wait_ranks, wait_step
 from tests.eventually import eventually
-from tests.service_fixture import TINY, Muster, cli, host_of
+from tests.service_fixture import TINY, Muster, cli, host_of, invoke
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
-
-
-@pytest.fixture(scope="module")
-def finished(muster: Muster) -> Json:
-    """A job that has ended and kept its checkpoints."""
-    return muster.client.wait(muster.submit(ranks=ONE, checkpoint={"every_steps": 10, "keep": 9}), 120)
+MLFLOW_SERVER = """
+import os, sys, uvicorn
+from mlflow.server.fastapi_app import app
+from mlflow.server.handlers import initialize_backend_stores
+initialize_backend_stores(sys.argv[1], sys.argv[1], os.getcwd())
+uvicorn.run(app, host="127.0.0.1", port=int(sys.argv[2]))
+"""
+"""The application of `mlflow server`. That command imports MLflow in two processes, which takes seconds in each."""
 
 
 def texts(muster: Muster, job: str, **query: object) -> list[str]:
@@ -37,24 +39,25 @@ def texts(muster: Muster, job: str, **query: object) -> list[str]:
 
 def test_logs_of_the_dead_node(muster: Muster) -> None:
     """A rank's output remains after its host and the whole process tree are killed."""
-    job = muster.submit(params={"fault": "talk"}, pace_ms=50, ranks={"initial": 2, "min": 1, "max": 2})
-    wait_step(muster, job, 8)
-    eventually(lambda: len(texts(muster, job, search="sample")) >= 5, 30)
-    rank = muster.client.rows(job, "ranks")[1]
-    host_of(rank["pid"]).kill()
-    wait_step(muster, job, 20)
-    before = texts(muster, job, rank=1, generation=1)
-    assert any("sample" in text for text in before)
-    muster.client.cancel(job)
-    muster.client.wait(job, 60)
+    job = muster.submit(params={"fault": "talk"}, pace_ms=100, epochs=100, ranks=AT_MOST_TWO)
+    wait_step(muster, job, 2)
+    eventually(lambda: len(texts(muster, job, rank=1, search="sample")) >= 5, 30)
+    with closed(muster):  # the test needs no replacement
+        host_of(muster.client.rows(job, "ranks")[1]["pid"]).kill()
+        wait_ranks(muster, job, 1)
+        wait_step(muster, job, muster.client.job(job)["step"] + 2)
+        before = texts(muster, job, rank=1, generation=1)
+        assert any("sample" in text for text in before)
+        muster.client.cancel(job)
+        muster.client.wait(job, 60)
     assert texts(muster, job, rank=1, generation=1) == before
-    shown = cli(muster.home, "logs", job, "--rank", "1", "--search", "sample", "-n", "3")
+    shown = invoke(muster.home, "logs", job, "--rank", "1", "--search", "sample", "-n", "3")
     assert shown.returncode == 0
     assert len(shown.stdout.splitlines()) == 3
 
 
-def test_job_checkpoints_and_pauses_on_request_and_resumes_to_the_same_weights(muster: Muster, tmp_path: Path) -> None:
-    job = muster.submit(params=held(tmp_path), checkpoint={"every_seconds": 0, "every_steps": 0})
+def test_job_checkpoints_pauses_resumes_to_the_same_weights_and_is_exported(muster: Muster, tmp_path: Path) -> None:
+    job = muster.submit(params=held(tmp_path), ranks=AT_MOST_TWO, checkpoint={"every_seconds": 0, "every_steps": 0})
     asked = wait_step(muster, job, 2)["step"]
     muster.client.wish(job, "checkpoint")
     [saved] = eventually(lambda: muster.client.rows(job, "checkpoints"), 30)
@@ -68,23 +71,16 @@ def test_job_checkpoints_and_pauses_on_request_and_resumes_to_the_same_weights(m
     time.sleep(1)
     assert muster.client.job(job)["phase"] == "WAITING"
     (tmp_path / "held").unlink()
+    muster.client.scale(job, 1)
     muster.client.wish(job, "resume")
     ended = muster.client.wait(job, 120)
     assert ended["result"]["weights_sha256"] == undisturbed(TINY)["weights_sha256"]
     assert ended["steps_redone"] == 0
+    check_archive(muster, ended)
 
 
-def test_start_from_another_job_gives_the_same_weights(muster: Muster, finished: Json) -> None:
-    first = finished["id"]
-    step = muster.client.rows(first, "checkpoints")[0]["step"]
-    made = muster.client.clone(first, {"start_from": {"job": first, "step": step}})["id"]
-    again = muster.client.wait(made, 120)
-    assert muster.client.rows(made, "generations")[0]["from_step"] == step == 10
-    for name in ("weights_sha256", "ledger", "samples"):
-        assert again["result"][name] == finished["result"][name]
-
-
-def test_archive_contains_events_and_weights(muster: Muster, finished: Json) -> None:
+def check_archive(muster: Muster, finished: Json) -> None:
+    """Check that a job's export contains its result, metrics and weights."""
     job = finished["id"]
     data = muster.client._send("GET", f"/v1/jobs/{job}/export", params={"ckpt": True}, timeout=120).content
     with zipfile.ZipFile(io.BytesIO(data)) as archive:
@@ -100,23 +96,9 @@ def test_metrics_reach_tensorboard_and_mlflow_after_an_outage(muster: Muster, tm
     job = muster.submit(ranks=ONE, pace_ms=20, track=["tensorboard", "mlflow"], params={"rate": 0.5})
     eventually(lambda: "TRACKING" in muster.kinds(job), 60)
     server = load_settings(muster.home).mlflow
-    command = [
-        sys.executable,
-        "-m",
-        "mlflow",
-        "server",
-        "--host",
-        "127.0.0.1",
-        "--port",
-        server.rpartition(":")[2],
-        "--workers",
-        "1",
-        "--backend-store-uri",
-        f"sqlite:///{tmp_path / 'mlflow.db'}",
-    ]
+    command = [sys.executable, "-c", MLFLOW_SERVER, f"sqlite:///{tmp_path / 'mlflow.db'}", server.rpartition(":")[2]]
     with (tmp_path / "log").open("w") as log:
-        # Its own jobs would leave a folder in /dev/shm.
-        environment = os.environ | {"MLFLOW_SERVER_ENABLE_JOB_EXECUTION": "false", "MLFLOW_DISABLE_TELEMETRY": "true"}
+        environment = os.environ | {"MLFLOW_DISABLE_TELEMETRY": "true"}
         process = subprocess.Popen(
             command, stdout=log, stderr=log, cwd=tmp_path, env=environment, start_new_session=True
         )

@@ -8,7 +8,7 @@ from tests.e2e.jobs import ONE, held, lived, undisturbed, wait_step
 from tests.eventually import eventually
 from tests.messages import has_code
 from tests.numerics.runs import SPREAD
-from tests.service_fixture import Muster, cli
+from tests.service_fixture import Muster, invoke
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 STEPS: dict[str, Any] = {"epochs": None, "steps": 100}
@@ -16,11 +16,13 @@ STEPS: dict[str, Any] = {"epochs": None, "steps": 100}
 
 @pytest.mark.cluster
 def test_job_continues_in_a_new_layout(muster: Muster, tmp_path) -> None:
-    job = muster.submit(SPREAD, **STEPS, ranks=ONE, params=held(tmp_path, 0.02))
+    short = {"epochs": None, "steps": 80, "shards": 4}
+    job = muster.submit(SPREAD, **short, ranks=ONE, params=held(tmp_path, 0.04))
     wait_step(muster, job, 1)
-    asked = cli(muster.home, "layout", job, "stages=2")
+    asked = invoke(muster.home, "layout", job, "stages=2")
     assert asked.returncode == 0, asked.stderr
     eventually(lambda: lived(muster, job)[-1]["layout"]["stages"] == 2, 60)
+    eventually(lambda: any(0 < (row["bubble_share"] or 0) < 1 for row in muster.client.rows(job, "ranks")), 30)
     muster.client.leave(job, 1)  # it is the sole holder of its stage, so a new rank takes over
     eventually(lambda: len(lived(muster, job)) == 3, 60)
     (tmp_path / "held").unlink()
@@ -29,7 +31,7 @@ def test_job_continues_in_a_new_layout(muster: Muster, tmp_path) -> None:
     first, *others = lived(muster, job)
     assert all(generation["is_in_place"] for generation in others), "it never stood still for a start"
     assert [len(generation["hosts"]) for generation in (first, *others)] == [1, 2, 2]
-    alone = undisturbed(SPREAD, **STEPS)
+    alone = undisturbed(SPREAD, **short)
     assert {name: ended["result"][name] for name in alone} == alone
 
 

@@ -3,7 +3,6 @@
 import os
 import signal
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -15,20 +14,17 @@ from tests.service_fixture import Muster
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.cluster]
 
 
-@pytest.mark.parametrize(
-    ("ranks", "layout"),
-    [(4, {"stages": 2}), pytest.param(8, {"tensor": 2, "stages": 2}, marks=pytest.mark.endurance)],
-    ids=str,
-)
-def test_replacement_copies_its_partition_from_a_peer_replica(
-    muster: Muster, ranks: int, layout: dict[str, Any], tmp_path: Path
-) -> None:
+@pytest.mark.endurance
+def test_replacement_copies_its_partition_from_a_peer_replica(muster: Muster, tmp_path: Path) -> None:
+    """test_degraded_replica.py does the same with four ranks."""
+    ranks = 8
+    layout = {"tensor": 2, "stages": 2}
     training = Job(muster, tmp_path, ranks, "eager", cpus=0.25, layout=layout)
     job = training.id
     wait_step(muster, job, 10)
     rows = muster.client.rows(job, "ranks")
     assert {(row["stage"], row["part"]) for row in rows} == {
-        (stage, part) for stage in range(layout["stages"]) for part in range(layout.get("tensor", 1))
+        (stage, part) for stage in range(layout["stages"]) for part in range(layout["tensor"])
     }
     eventually(lambda: all(row["memory"] for row in muster.client.rows(job, "ranks")), 30)
     rows = muster.client.rows(job, "ranks")

@@ -9,29 +9,30 @@ from tests.e2e.draws import PROGRAM
 from tests.e2e.jobs import undisturbed
 from tests.messages import has_code
 from tests.numerics.test_diagnosis import FAULTY, sample_of
-from tests.service_fixture import cli
+from tests.service_fixture import invoke
 from workers.common.local_spec import read_spec
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 
 
 def test_the_winner_has_the_weights_of_its_spec_run_alone(muster, tmp_path):
+    """test_combined_features.py pauses a trial of several ranks at its rung."""
     space = f"{{params.bad: [[[nan, {sample_of(2)}]], [[spike, {sample_of(8)}]], []]}}"
     (tmp_path / "sweep.yaml").write_text(f"job: {FAULTY}\nspace: {space}\nmethod: halving\nrungs: 2\nmetric: loss")
-    options = "--set=ranks.initial=2", "--set=name=search", "params.faultt=1"
-    done = cli(muster.home, "sweep", "submit", str(tmp_path / "sweep.yaml"), *options)
+    options = "--set=name=search", "params.faultt=1"
+    done = invoke(muster.home, "sweep", "submit", str(tmp_path / "sweep.yaml"), *options)
     assert done.returncode == 0, done.stderr
     sweep = muster.client.wait_sweep(done.stdout.strip(), 240)
     found = [(each["number"], each["state"], each["steps"]) for each in sweep["trials"]]
     assert found == [(2, "finished", [8, 24]), (1, "stopped", [8]), (0, "failed", [1])]
     assert muster.client.job(sweep["winner"])["result"]["weights_sha256"] == undisturbed(FAULTY)["weights_sha256"]
     assert any(has_code(row["text"], "trial_paused", step=8) for row in muster.client.rows(sweep["winner"], "events"))
-    assert sweep["winner"] in cli(muster.home, "sweep", "status", sweep["id"]).stdout.splitlines()[2]
+    assert sweep["winner"] in invoke(muster.home, "sweep", "status", sweep["id"]).stdout.splitlines()[2]
     for reference in (sweep["id"], "search"):
-        assert cli(muster.home, "export", reference, str(path := tmp_path / f"{reference}.zip")).returncode == 0
+        assert invoke(muster.home, "export", reference, str(path := tmp_path / f"{reference}.zip")).returncode == 0
         assert json.loads(zipfile.Path(path, "job.json").read_text())["id"] == sweep["winner"]
     assert any(has_code(text, "heard_note_meant") for text in sweep["warnings"])
-    assert cli(muster.home, "edit", sweep["winner"], "--label", "keep").returncode == 0
+    assert invoke(muster.home, "edit", sweep["winner"], "--label", "keep").returncode == 0
     muster.client.delete_sweep(sweep["id"])
     assert [job["id"] for job in muster.client.jobs(label=[f"sweep={sweep['id']}"])] == [sweep["winner"]]
 

@@ -4,7 +4,7 @@ import pytest
 
 from tests.e2e.jobs import closed
 from tests.eventually import eventually
-from tests.service_fixture import Muster, cli
+from tests.service_fixture import Muster, invoke
 from tests.webhook_receiver import Receiver
 
 pytestmark = pytest.mark.ray
@@ -16,7 +16,7 @@ def test_a_cancelled_job_is_reported(muster: Muster) -> None:
         client.allow_webhook_prefix(receiver.url)
         webhook = client.add_webhook(f"{receiver.url}/hook?token=hidden-token", ["cancelled"])
         try:
-            tested = cli(muster.home, "webhook", "test", webhook["id"])
+            tested = invoke(muster.home, "webhook", "test", webhook["id"])
             assert tested.returncode == 0, tested.stdout + tested.stderr
             job = muster.submit()
             client.cancel(job)
