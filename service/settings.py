@@ -186,14 +186,14 @@ def in_url(address: str) -> str:
 
 def write_private(path: Path, text: str) -> None:
     """Write a file atomically with mode 0600."""
-    made = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
-    handle = os.open(made, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    staging = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+    handle = os.open(staging, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with os.fdopen(handle, "w") as file:
             file.write(text)
-        made.replace(path)
+        staging.replace(path)
     finally:
-        made.unlink(missing_ok=True)
+        staging.unlink(missing_ok=True)
 
 
 def load_settings(home: Path) -> Settings:

@@ -32,10 +32,12 @@ def read_small_file(path: Path) -> bytes:
 def parse_certificates(data: bytes) -> list[str]:
     """Return each certificate of a PEM or DER file as PEM, or an empty list if there is none or one is damaged."""
     with suppress(ValueError, ssl.SSLError):
-        bodies = CERTIFICATE.findall(text := decode_text(data))
+        text = decode_text(data)
+        bodies = CERTIFICATE.findall(text)
         if len(bodies) != text.count("BEGIN CERTIFICATE-"):
             return []
-        encoded = [data] if not bodies and data.startswith(DER_PREFIX) else map(base64.b64decode, bodies)
+        is_der = not bodies and data.startswith(DER_PREFIX)
+        encoded = [data] if is_der else map(base64.b64decode, bodies)
         certificates = [ssl.DER_cert_to_PEM_cert(item) for item in encoded]
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata="".join(certificates))
         return certificates

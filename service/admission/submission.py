@@ -118,24 +118,24 @@ def _find_source_checkpoint(start: StartFrom, can_see: Callable[[str], bool], ba
 def _check_sampling_matches(draft: SpecDraft, start: Checkpoint) -> Iterator[Json]:
     """Yield errors for fields that must match the source job."""
     spec = draft.fields
-    terms = start.manifest["head"].get("sampling")
-    if (terms is None) != bool(spec.script):
-        text = Reason.of("resume_from_script") if terms is None else Reason.of("resume_from_program")
+    source_sampling = start.manifest["head"].get("sampling")
+    if (source_sampling is None) != bool(spec.script):
+        text = Reason.of("resume_from_script") if source_sampling is None else Reason.of("resume_from_program")
         yield field_error("start_from.job", spec.start_from and spec.start_from.job, text)
-    if terms is None or spec.script:
+    if source_sampling is None or spec.script:
         return
-    mine = {
+    own_sampling = {
         "shards": spec.micro_batch_count,
         "shard_batch": spec.shard_batch,
         "seed": spec.seed,
         "shuffle": spec.shuffle,
     }
-    terms = {"shuffle": True} | terms  # checkpoints omit the default
-    for field, value in mine.items():
+    source_sampling = {"shuffle": True} | source_sampling  # checkpoints omit the default
+    for field, value in own_sampling.items():
         # The default of shards depends on ranks.
         is_known = draft.knows(field, "ranks") if field == "shards" else draft.knows(field)
-        if is_known and terms[field] != value:
-            text = Reason.of("resume_sampling_changed", wanted=terms[field])
+        if is_known and source_sampling[field] != value:
+            text = Reason.of("resume_sampling_changed", wanted=source_sampling[field])
             yield field_error(field, value, text)
 
 

@@ -76,7 +76,7 @@ class Range:
     high: float
 
     def interpolate(self, fraction: float) -> float:
-        """Return a value. Rounding hides the differences between math libraries."""
+        """Return the value at a fraction of the range. Rounding hides the differences between math libraries."""
         if self.scale == "int":
             return min(int(self.high), int(self.low) + int(fraction * (self.high - self.low + 1)))
         if self.scale == "log":
@@ -84,7 +84,7 @@ class Range:
         return float(f"{self.low * (1 - fraction) + self.high * fraction:.9g}")
 
 
-def _refuse(field: str, value: Any, code: str, **arguments: object) -> InvalidFields:
+def _make_field_error(field: str, value: Any, code: str, **arguments: object) -> InvalidFields:
     return InvalidFields(field_error(field, value, Reason.of(code, **arguments)))
 
 
@@ -97,10 +97,10 @@ def _parse_dimension(name: str, given: Any) -> list[Any] | Range:
             given = changed({}, [f"list={bracketed}"])["list"]
         check_storable(given)
     except (ValueError, TypeError) as error:
-        raise _refuse(f"space.{name}", given, "sweep_dimension") from error
+        raise _make_field_error(f"space.{name}", given, "sweep_dimension") from error
     has_values = isinstance(given, list) and given
     if not has_values or any(RANGE_START.match(str(item)) for item in given):
-        raise _refuse(f"space.{name}", given, "sweep_dimension")
+        raise _make_field_error(f"space.{name}", given, "sweep_dimension")
     return list(given)
 
 
@@ -126,7 +126,7 @@ def list_trials(sweep: SweepSpec) -> list[Json]:
     size = len(json.dumps([sweep.job, sweep.space]))
     max_jobs = min(MAX_JOBS, MAX_CHARACTERS // size, MAX_VALUES // len(space))
     if count * sweep.repeats > max_jobs:
-        raise _refuse("space", None, "sweep_too_large", count=count * sweep.repeats, most=max_jobs)
+        raise _make_field_error("space", None, "sweep_too_large", count=count * sweep.repeats, most=max_jobs)
     if grid:
         return [dict(zip(space, values, strict=True)) for values in product(*grid)]
     return [{name: _draw(space[name], f"{sweep.seed} {number} {name}") for name in space} for number in range(count)]
@@ -146,26 +146,26 @@ def find_space_warnings(trials: Sequence[Json]) -> Iterator[Reason]:
 
 def _check_options(sweep: SweepSpec) -> None:
     if len(json.dumps(sweep.space)) > MAX_SPACE_CHARACTERS:
-        raise _refuse("space", None, "sweep_space_too_long", most=MAX_SPACE_CHARACTERS)
+        raise _make_field_error("space", None, "sweep_space_too_long", most=MAX_SPACE_CHARACTERS)
     if sweep.method != "halving":
         needs_trials = sweep.method == "random"
         if needs_trials != (sweep.trials is not None):
-            raise _refuse("trials", sweep.trials, "sweep_trials")
+            raise _make_field_error("trials", sweep.trials, "sweep_trials")
         for name in {"rungs", "factor"} & sweep.model_fields_set:
-            raise _refuse(name, getattr(sweep, name), "sweep_halving_only")
+            raise _make_field_error(name, getattr(sweep, name), "sweep_halving_only")
     if sweep.mode is None and not sweep.metric.lower().endswith("loss"):
-        raise _refuse("mode", None, "sweep_mode", name=sweep.metric)
+        raise _make_field_error("mode", None, "sweep_mode", name=sweep.metric)
     for name in sweep.space:
         is_option_without_script = name.startswith("-") and not sweep.job.get("script")
         if name in FIXED_FIELDS or "=" in name or is_option_without_script:
-            raise _refuse(f"space.{name}", None, "sweep_field")
+            raise _make_field_error(f"space.{name}", None, "sweep_field")
 
 
 def _list_points(name: str, values: list[Any] | Range) -> list[Any]:
     if isinstance(values, list):
         return values
     if values.scale != "int" or values.high - values.low >= MAX_JOBS:
-        raise _refuse(f"space.{name}", None, "sweep_grid_range")
+        raise _make_field_error(f"space.{name}", None, "sweep_grid_range")
     return [*range(int(values.low), int(values.high) + 1)]
 
 
@@ -192,7 +192,8 @@ def build_jobs(sweep: SweepSpec, base: JobSpec, number: int, values: Json) -> It
         fields["scaling"]["patience"] = min(spec.scaling.patience, GROWTH_SECONDS)
     for repeat in range(sweep.repeats):
         suffix = f"-{number}-seed{repeat}" if sweep.repeats > 1 else f"-{number}"
-        name = base.name.encode()[: MAX_NAME_BYTES - len(suffix)].decode(errors="ignore")[: 63 - len(suffix)]
+        within_byte_limit = base.name.encode()[: MAX_NAME_BYTES - len(suffix)].decode(errors="ignore")
+        name = within_byte_limit[: 63 - len(suffix)]
         yield _validate(fields | {"name": name + suffix, "seed": spec.seed + repeat})
 
 
@@ -212,15 +213,15 @@ def _validate(fields: Json) -> JobSpec:
 def _check_job(sweep: SweepSpec, base: JobSpec, spec: JobSpec) -> None:
     for name in UNSUPPORTED_FIELDS:
         if getattr(spec, name) is not None:
-            raise _refuse(name, None, "sweep_unsupported")
+            raise _make_field_error(name, None, "sweep_unsupported")
     if spec.goal != "train":
-        raise _refuse("goal", None, "sweep_field")
+        raise _make_field_error("goal", None, "sweep_field")
     if spec.resources.device != base.resources.device:
-        raise _refuse("resources", None, "sweep_field")
+        raise _make_field_error("resources", None, "sweep_field")
     if spec.script and sweep.method == "halving":
-        raise _refuse("method", None, "sweep_script")
+        raise _make_field_error("method", None, "sweep_script")
     if spec.script and sweep.repeats > 1:
-        raise _refuse("repeats", None, "sweep_script")
+        raise _make_field_error("repeats", None, "sweep_script")
 
 
 def estimate_fraction(schedule: HalvingSchedule, trials: int) -> float:

@@ -75,7 +75,9 @@ def apply_settings(team: Team, settings: TeamSettings) -> Team:
             changes[field], found = _merge_amounts(field, getattr(team, field), changes[field])
             errors += found
     changed = replace(team, **changes)
-    if errors := errors or list(_check_quota_within_limits(changed)):
+    if not errors:
+        errors = list(_check_quota_within_limits(changed))
+    if errors:
         raise InvalidFields(*errors)
     return changed
 
@@ -159,15 +161,15 @@ def check_priority(priority: Priority, team: Team) -> list[Json]:
 def check_minimum_size(spec: JobFields, team: Team) -> Iterator[Json]:
     """Yield an error for each resource of which the job's smallest size exceeds the team's limit."""
     ranks = spec.least_ranks
-    for resource, each in spec.resources.wanted().items():
+    for resource, per_rank in spec.resources.wanted().items():
         limit = team.limits.get(resource)
-        if limit is not None and round(each * UNIT) * ranks > round(limit * UNIT):
+        if limit is not None and round(per_rank * UNIT) * ranks > round(limit * UNIT):
             field = f"custom.{resource}" if resource in spec.resources.custom else format_resource(resource)
             problem = Reason.of(
                 "resource_above_limit",
                 count=ranks,
-                each=format_amount(resource, each),
+                each=format_amount(resource, per_rank),
                 team=team.name,
                 most=format_amount(resource, limit),
             )
-            yield field_error(f"resources.{field}", each if each % 1 else int(each), problem)
+            yield field_error(f"resources.{field}", per_rank if per_rank % 1 else int(per_rank), problem)

@@ -193,7 +193,8 @@ def _check_ray_fields(config: ProviderConfig) -> None:
         for name, value in (section.model_extra or {}).items():
             if name not in known:
                 raise ValueError(f"{place}{name} is an unknown field; {did_you_mean(name, known)}correct or remove it")
-            rule = schema["definitions"].get(known[name].get("$ref", "").rpartition("/")[2], known[name])
+            referenced = known[name].get("$ref", "").rpartition("/")[2]
+            rule = schema["definitions"].get(referenced, known[name])
             kind, form = SCHEMA_TYPES.get(str(rule.get("type")), (object, ""))
             if not isinstance(value, kind):  # the value is not shown: it may contain a credential
                 raise ValueError(f"{place}{name} must be {form}; see docs/guides/autoscaling.md")
@@ -206,9 +207,8 @@ def _check_config(config: ProviderConfig) -> None:
         raise ValueError("available_node_types has no worker type; add one besides head_node_type")
     provider = config.describe()
     for group in provider.groups:
-        _check_group(
-            group, has_maximum=(config.max_workers, config.worker_types[group.name].max_workers) != (None,) * 2
-        )
+        has_maximum = config.max_workers is not None or config.worker_types[group.name].max_workers is not None
+        _check_group(group, has_maximum=has_maximum)
     if provider.min_workers > provider.max_workers:
         raise ValueError(f"max_workers is {provider.max_workers}; raise it to the sum of min_workers")
 

@@ -31,7 +31,7 @@ class _Config(AutoscalingConfig, IConfigReader):  # type: ignore[misc]
         return self
 
     def refresh_cached_autoscaling_config(self) -> None:
-        """The controller reads the file only at startup too, and both must agree."""
+        """Do nothing: the controller reads the config only at startup, and the autoscaler must use the same one."""
 
     def get_cloud_node_config(self, ray_node_type: str) -> Any:
         return self._insert_token(super().get_cloud_node_config(ray_node_type))
@@ -45,7 +45,7 @@ class _Config(AutoscalingConfig, IConfigReader):  # type: ignore[misc]
 
 
 def ignore_head() -> None:
-    """Keep the head out of the autoscaler's hands, since the provider did not start it.
+    """Hide the head node from the autoscaler, since the provider did not start it.
 
     Ray would wait for the provider to list a running head, or terminate a listed one that never reports its instance.
     """

@@ -57,9 +57,9 @@ def _check_node(node: Mapping[str, Any], storage: str, key: str, expected: bytes
     is_shared = data == expected
     yield name, is_shared, "storage is readable" if is_shared else f"storage is not shared; mount it at {storage}"
     yield from check_clock(name, clock - (sent + time.time()) / 2)
-    for kind, there in devices.items():
-        if (counted := int(node["Resources"].get(kind, 0))) != there:
-            text = f"Ray reports {counted} {kind}, but /dev has {there}; restart Ray with the devices visible"
+    for kind, present in devices.items():
+        if (reported := int(node["Resources"].get(kind, 0))) != present:
+            text = f"Ray reports {reported} {kind}, but /dev has {present}; restart Ray with the devices visible"
             yield name, False, text
 
 

@@ -80,9 +80,8 @@ class RayCluster:
         self._lock = threading.Lock()
         self._is_closed = threading.Event()
         # Separate, large pools: each attempt to terminate a host on an unresponsive node blocks for a minute.
-        self._command_pool, self._termination_pool = (
-            ThreadPoolExecutor(most, name) for most, name in ((16, "tell"), (64, "end"))
-        )
+        self._command_pool = ThreadPoolExecutor(16, "tell")
+        self._termination_pool = ThreadPoolExecutor(64, "end")
         self._nodes_listed_at = 0.0
         self._devices = DevicePoller()
         self._workers = WorkerRequests()
@@ -102,7 +101,7 @@ class RayCluster:
 
     def names(self) -> tuple[HostName, ...]:
         """See Cluster.names."""
-        self.capacity()
+        self.capacity()  # raises if Ray has stopped responding, in which case the listing would block
         return listed()
 
     def launch(self, order: LaunchRequest) -> None:
@@ -157,8 +156,8 @@ class RayCluster:
         observed = self._observations.get(name)
         if handle is None or not isinstance(observed, Reporting):
             return "the target host no longer exists"
-        mine = self._addresses.get(observed.report.node)
-        others = sorted({address for address in self._addresses.values() if address != mine})
+        target_address = self._addresses.get(observed.report.node)
+        others = sorted({address for address in self._addresses.values() if address != target_address})
         try:
             return str(ray.get(handle.strike.remote(fault=fault, others=others), timeout=DRAIN_TIMEOUT_SECONDS))
         except RayError:
@@ -257,7 +256,7 @@ class RayCluster:
             except (ActorDiedError, ActorUnschedulableError, OutOfMemoryError) as error:
                 self._record_death(name, str(error), is_full=isinstance(error, OutOfMemoryError))
                 break
-            except Exception as error:  # noqa: BLE001 - without this thread a dead host would seem well
+            except Exception as error:  # noqa: BLE001 - if this thread ended, the host's death would go unnoticed
                 log.warning("report failed", host=str(name), error=repr(error))
                 self._is_closed.wait(REPORT_WAIT_SECONDS)
             else:
@@ -275,8 +274,8 @@ class RayCluster:
                 return
             observed = self._observations.get(name)
             node = observed.report.node if isinstance(observed, Reporting) else self._placements.get(name)
-            has_lost_node = node is not None and not is_alive(node)
-            self._observations.record(name, Dead(summarize_actor_error(why), has_lost_node, False, is_full))
+            is_node_lost = node is not None and not is_alive(node)
+            self._observations.record(name, Dead(summarize_actor_error(why), is_node_lost, False, is_full))
 
     def _is_cleaned_up(self, name: HostName) -> bool:
         observed = self._observations.get(name)

@@ -35,8 +35,8 @@ def draining() -> dict[str, Notice]:
     # Ray has no public function for this.
     deadlines: dict[str, int] = ray._private.state.state.get_draining_nodes()
     return {
-        node: Notice(Reason.of("node_told"), datetime.fromtimestamp(by / 1000, UTC) if by else None)
-        for node, by in deadlines.items()
+        node: Notice(Reason.of("node_told"), datetime.fromtimestamp(deadline_ms / 1000, UTC) if deadline_ms else None)
+        for node, deadline_ms in deadlines.items()
     }
 
 

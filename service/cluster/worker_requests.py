@@ -42,7 +42,7 @@ class WorkerRequests:
         self._reported_at = 0.0
 
     def sync(self) -> None:
-        """Exchange both with Ray's head. Blocks while it is down."""
+        """Send the request to Ray's head, and read the autoscaler's status. Blocks while the head is down."""
         wanted = self.wanted
         now = time.monotonic()
         if wanted is None:
@@ -56,7 +56,8 @@ class WorkerRequests:
         if state.last_seen_cluster_resource_state_version != self._version:
             self._version = state.last_seen_cluster_resource_state_version
             self._reported_at = now
-        recent = [item for item in state.failed_instance_requests if time.time() - item.failed_ts < FAILURE_SECONDS]
-        group = max(recent, key=lambda item: item.failed_ts).ray_node_type_name if recent else ""
+        failures = [item for item in state.failed_instance_requests if time.time() - item.failed_ts < FAILURE_SECONDS]
+        failed_group = max(failures, key=lambda item: item.failed_ts).ray_node_type_name if failures else ""
         is_infeasible = bool(state.infeasible_cluster_resource_constraints)
-        self.seen = AutoscalerSeen(now - self._reported_at > SILENT_SECONDS, is_infeasible, group)
+        is_silent = now - self._reported_at > SILENT_SECONDS
+        self.seen = AutoscalerSeen(is_silent, is_infeasible, failed_group)

@@ -45,13 +45,12 @@ def compare_jobs(back: Backend, first: str, second: str) -> Json:
         require_reproducible(job)
     count, step = back.fingerprints.compare(first, second)
     causes = dict(_find_causes(back, one, other))
-    micro_batches, blocks = ([], []) if step is None else _locate(back, first, second, step)
+    micro_batches, blocks = ([], []) if step is None else _locate_differences(back, first, second, step)
     hashes = {job.result["weights_sha256"] for job in (one, other) if job.result}
     if step is not None:
         text = Reason.of("diff_gradients", step=step, name=abridge(blocks) or "-")
-        text = (
-            Reason.of("diff_losses", what=text, shards=abridge([*map(str, micro_batches)])) if micro_batches else text
-        )
+        if micro_batches:
+            text = Reason.of("diff_losses", what=text, shards=abridge([*map(str, micro_batches)]))
     elif count:
         text = Reason.of("diff_weights" if len(hashes) > 1 else "diff_none", count=count)
     else:
@@ -76,12 +75,13 @@ def _find_causes(back: Backend, one: Job, other: Job) -> Iterator[tuple[str, Rea
     if fields := _list_changed(before, after):
         changes = [f"{name}: {_format(before.get(name))} → {_format(after.get(name))}" for name in fields]
         yield "spec", Reason.of("diff_spec", value=abridge(changes))
-    files = (
-        [] if one.spec.bundle == other.spec.bundle else _list_changed(_read_files(back, one), _read_files(back, other))
-    )
+    files: list[str] = []
+    if one.spec.bundle != other.spec.bundle:
+        files = _list_changed(_read_files(back, one), _read_files(back, other))
     if code := [name for name in files if name.endswith(".py")]:
         yield "code", Reason.of("diff_code", file=abridge(code))
-    if data := sorted({*files, *_list_changed(one.spec.data, other.spec.data)} - {*code, "job.yaml"}):
+    uploads = _list_changed(one.spec.data, other.spec.data)
+    if data := sorted({*files, *uploads} - {*code, "job.yaml"}):
         yield "data", Reason.of("diff_data_files", file=abridge(data))
     elif _have_other_samples(one, other):
         yield "data", Reason.of("diff_samples")
@@ -98,7 +98,7 @@ def _have_other_samples(one: Job, other: Job) -> bool:
     return not keys.isdisjoint(_list_changed(one.numeric_class, other.numeric_class))
 
 
-def _locate(back: Backend, first: str, second: str, step: int) -> tuple[list[int], list[str]]:
+def _locate_differences(back: Backend, first: str, second: str, step: int) -> tuple[list[int], list[str]]:
     """Return the micro-batches whose losses differ in a step, and the blocks whose gradients do."""
     losses = []
     blocks = []

@@ -95,7 +95,8 @@ def require_reproducible(job: Job) -> None:
 
 def load_source(back: Backend, name: str) -> ReplaySource:
     """Read what a replay needs to know. Raises NotFound or Conflict."""
-    require_reproducible(job := back.queries.load(name))
+    job = back.queries.load(name)
+    require_reproducible(job)
     if job.spec.replay_of:
         raise Conflict(Reason.of("replay_of_replay", job=job.spec.replay_of))
     if not job.steps_total:
@@ -125,11 +126,14 @@ def plan_verification(source: ReplaySource, first: int | None, last: int | None)
     begin = min(source.starts, default=0)
     if reached <= begin:
         raise Conflict(Reason.of("replay_no_checkpoint" if reached else "replay_not_started", job=source.job.id))
-    _check_step("first", first := first or begin + 1, 1, reached)
-    _check_step("last", last := last or reached, first, reached)
+    first = first or begin + 1
+    last = last or reached
+    _check_step("first", first, 1, reached)
+    _check_step("last", last, first, reached)
     bounds = [source.find_start("first", first)]
     for step in source.starts:
-        if step < last and (step - bounds[-1]) * MAX_SEGMENTS >= last - bounds[0]:
+        is_long_enough = (step - bounds[-1]) * MAX_SEGMENTS >= last - bounds[0]
+        if step < last and is_long_enough:
             bounds.append(step)
     return [Segment(start, end, inspects=False) for start, end in pairwise([*bounds, last])]
 
@@ -162,17 +166,21 @@ def choose_nodes(source: ReplaySource, segment: Segment, spec: JobSpec, capacity
     def fits(nodes: Sequence[Node]) -> bool:
         return count_fitting_ranks(spec.resources, spec.least_ranks, Capacity(tuple(nodes))) >= spec.least_ranks
 
-    wanted = source.job.node_class
+    node_class = source.job.node_class
     label = f"{spec.resources.device}-class"
     nodes = [node for node in capacity.nodes if node.is_schedulable and matches_placement(constraint_of(spec), node)]
-    if not fits(nodes := [node for node in nodes if not wanted or node.labels.get(label, wanted) == wanted]):
+    if node_class:
+        nodes = [node for node in nodes if node.labels.get(label, node_class) == node_class]
+    if not fits(nodes):
         return spec, ""
-    lived = (row for row in source.generations if row["from_step"] is not None and row["from_step"] < segment.step)
-    used = {node for row in lived if (row["ended_step"] or segment.step) >= segment.start for node in row["nodes"]}
+    started = (row for row in source.generations if row["from_step"] is not None and row["from_step"] < segment.step)
+    overlapping = (row for row in started if (row["ended_step"] or segment.step) >= segment.start)
+    used = {node for row in overlapping for node in row["nodes"]}
     if not fits([node for node in nodes if node.name not in used]):
-        return spec, wanted
+        return spec, node_class
     excluded = sorted({*spec.placement.exclude_nodes, *filter(None, used)})
-    return spec.model_copy(update={"placement": spec.placement.model_copy(update={"exclude_nodes": excluded})}), wanted
+    placement = spec.placement.model_copy(update={"exclude_nodes": excluded})
+    return spec.model_copy(update={"placement": placement}), node_class
 
 
 def list_files(back: Backend, source: ReplaySource, segment: Segment, job: str) -> Files:

@@ -25,18 +25,18 @@ def find_due(
 ) -> list[tuple[EndedJob, RetentionDecision]]:
     """Return these teams' jobs that the rules delete or prune, in the order in which they ended."""
     jobs = back.cleanup.retention.list_ended([team for team in teams if rules.resolve(team).has_periods])
-    verdicts = [(job, decide_retention(job, rules.resolve(job.team), clock)) for job in jobs]
-    return [(job, verdict) for job, verdict in verdicts if verdict.action != "keep"]
+    decisions = [(job, decide_retention(job, rules.resolve(job.team), clock)) for job in jobs]
+    return [(job, decision) for job, decision in decisions if decision.action != "keep"]
 
 
 def apply_retention(back: Backend, clock: RetentionClock, job: EndedJob) -> None:
     """Delete or prune a job. The rule is read again, so that clearing it stops a run that is in progress."""
-    verdict = decide_retention(job, back.cleanup.retention.load_rules().resolve(job.team), clock)
+    decision = decide_retention(job, back.cleanup.retention.load_rules().resolve(job.team), clock)
     try:
-        if verdict.action == "delete":
-            back.cleanup.delete_job(job.id, back.now(), verdict.reason)
-        elif verdict.action == "prune":
-            _prune_checkpoints(back, job.id, verdict.reason)
+        if decision.action == "delete":
+            back.cleanup.delete_job(job.id, back.now(), decision.reason)
+        elif decision.action == "prune":
+            _prune_checkpoints(back, job.id, decision.reason)
     except (NotFound, Conflict) as error:  # another process was first, a drill needs the job, or it now has `keep`
         log.info("retention skipped a job", job=job.id, why=str(error))
 

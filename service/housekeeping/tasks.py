@@ -36,7 +36,7 @@ def start_housekeeping(back: Backend) -> None:
 
 
 def watch_disks(back: Backend) -> None:
-    """Measure the disks, and store the audit entries that a full one has refused."""
+    """Measure the disks, and store the audit log entries that were deferred while the disk was full."""
     back.disks.refresh()
     with suppress(StoreUnwritable):  # the status reports it
         back.audit_log.flush()
@@ -54,7 +54,8 @@ def purge_deleted_jobs(back: Backend) -> None:
 def clean_up(back: Backend) -> None:
     """Apply the retention rules, collect garbage, and update the storage totals."""
     clock = back.cleanup.retention.advance_clock(back.now())
-    if clock.gaps and clock.gaps[-1][1] == clock.now:
+    has_new_gap = bool(clock.gaps) and clock.gaps[-1][1] == clock.now
+    if has_new_gap:
         start = clock.gaps[-1][0].isoformat()
         log.warning("the API was down or the clock jumped; retention does not count this time", since=start)
     rules = back.cleanup.retention.load_rules()

@@ -19,14 +19,14 @@ CRASH_LOOP_EXITS = 3
 
 def describe_crash_loop(supervisor_log: Path, since: int) -> str:
     """Describe a crash loop in the supervisor log after byte offset `since`; empty if there is none."""
-    ends: Counter[str] = Counter()
+    exits: Counter[str] = Counter()
     with supervisor_log.open("rb") as file:
         file.seek(since)
         for line in file.read().decode("utf-8", "replace").splitlines():
-            event = _event(line)
+            event = _parse_event(line)
             if "service" in event and "why" in event:
-                ends[event["service"]] += 1
-                if ends[event["service"]] >= CRASH_LOOP_EXITS:
+                exits[event["service"]] += 1
+                if exits[event["service"]] >= CRASH_LOOP_EXITS:
                     return f"{event['service']} keeps exiting: {event['why']}"
     return ""
 
@@ -46,7 +46,7 @@ def read_last_error(log: Path) -> str:
 
 def _extract_message(line: str) -> str:
     """Return the message or exception of a structured log line. Other lines are returned as they are."""
-    event = _event(line)
+    event = _parse_event(line)
     if "event" not in event:
         return line.strip()
     for raised in event.get("exception") or ():
@@ -55,7 +55,7 @@ def _extract_message(line: str) -> str:
     return str(event["event"]) + (f": {why}" if why else "")
 
 
-def _event(line: str) -> dict[str, Any]:
+def _parse_event(line: str) -> dict[str, Any]:
     """Parse a structured log line. Other lines yield an empty dict."""
     try:
         event = json.loads(line)

@@ -73,8 +73,9 @@ def _check_disks(settings: Settings) -> Iterator[Finding]:
 
 
 def _check_tokens(settings: Settings) -> Finding:
-    paths = [settings.home / name for name in (*(() if settings.joined else ROLE_TOKENS), RAY_TOKEN)]
-    if not (paths := [path for path in paths if not is_mounted(path)]):
+    names = (RAY_TOKEN,) if settings.joined else (*ROLE_TOKENS, RAY_TOKEN)
+    paths = [settings.home / name for name in names if not is_mounted(settings.home / name)]
+    if not paths:
         return "tokens", True, f"mounted from {(settings.home / RAY_TOKEN).readlink().parent}"
     missing = [path.name for path in paths if not path.exists()]
     if missing:
@@ -111,8 +112,8 @@ def _check_storage(settings: Settings, *, sees_nodes: bool) -> Iterator[Finding]
     storage = open_home_storage(settings.home, SERVICE_TIMEOUTS)
     try:
         storage.put(key, nonce)
-        is_well = storage.read(key) == nonce
-        yield "storage", is_well, f"write and read test in {root}"
+        is_intact = storage.read(key) == nonce
+        yield "storage", is_intact, f"write and read test in {root}"
         if sees_nodes and not any(process.name() == "raylet" for process in psutil.process_iter()):
             text = "Ray is not running on this machine; run `muster doctor` on a machine that serves `ray` or `node`"
             yield "nodes", False, text
@@ -183,13 +184,13 @@ def _check_database(settings: Settings) -> Iterator[Finding]:
     try:
         with reading(engine) as connection:
             connection.exec_driver_sql("SELECT 1")
-            ahead = 0.0
+            skew_seconds = 0.0
             if engine.dialect.name == "postgresql":
-                ahead = (clock(connection) - datetime.now(UTC)).total_seconds()
+                skew_seconds = (clock(connection) - datetime.now(UTC)).total_seconds()
         yield "database", True, engine.url.render_as_string()
-        yield from check_clock("database", ahead)
-        beat = Queries(engine, engine).heartbeat()
-        age = None if beat is None else (datetime.now(UTC) - beat).total_seconds()
+        yield from check_clock("database", skew_seconds)
+        heartbeat = Queries(engine, engine).heartbeat()
+        age = None if heartbeat is None else (datetime.now(UTC) - heartbeat).total_seconds()
         text = "no heartbeat yet" if age is None else f"last heartbeat {age:.0f} s ago"
         yield "controller", age is not None and age < MAX_HEARTBEAT_AGE_SECONDS, text
     except ServiceError as error:

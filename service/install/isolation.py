@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+import stat
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -58,7 +59,8 @@ def describe_isolation(node: NodeIsolation) -> str:
     absent = "no Landlock, which needs Linux 5.19 with that security module" if node.options.landlock else "no Landlock"
     version = node.options.landlock and find_landlock_version()
     limits = f"the cgroup {node.options.cgroup}" if node.options.cgroup else "sampling"
-    return f"one uid per team; {f'Landlock ABI {version}' if version else absent}; limits by {limits}"
+    landlock = f"Landlock ABI {version}" if version else absent
+    return f"one uid per team; {landlock}; limits by {limits}"
 
 
 def list_isolation_warnings(settings: Settings) -> Iterator[str]:
@@ -76,7 +78,7 @@ def list_isolation_warnings(settings: Settings) -> Iterator[str]:
 
 
 def protect_node_folders(settings: Settings) -> None:
-    """Close the scratch directory to the teams, and Ray's, whose Unix sockets need no token."""
+    """Deny the teams access to the scratch directory, and to Ray's directory, whose Unix sockets need no token."""
     if settings.isolation is not None:
         for folder in (settings.scratch, settings.ray_folder.parent):
             if folder.exists() and folder.lstat().st_uid:  # left by the service's former user
@@ -103,7 +105,7 @@ def _probe(box: Sandbox, settings: Settings) -> None:
     )
     if done.returncode:
         needed = (Path(path).resolve() for path in (sys.base_prefix, sys.prefix, ROOT, box.node.folder))
-        closed = [each for path in needed for each in (path, *path.parents) if not each.stat().st_mode & 1]
+        closed = [each for path in needed for each in (path, *path.parents) if not each.stat().st_mode & stat.S_IXOTH]
         why = f"other users cannot enter {closed[0]}" if closed else done.stderr.strip().rpartition("\n")[2]
         raise CannotIsolate(
             f"{who} cannot run Muster's Python as uid {box.uid} ({why}); "

@@ -44,7 +44,7 @@ def pid_of(home: Path) -> int | None:
 def start_detached(home: Path, *arguments: str) -> int:
     """Start a supervisor in the background; return its process id. `arguments` are appended to its command line."""
     (home / "logs").mkdir(parents=True, exist_ok=True)
-    command, environment = _supervisor(home)
+    command, environment = _build_supervisor_command(home)
     with (home / "logs" / "supervisor.log").open("ab") as output:
         popen = subprocess.Popen(
             [*command, *arguments],
@@ -67,11 +67,11 @@ def note(home: Path, pid: int) -> None:
 def exec_supervisor(home: Path, *arguments: str) -> NoReturn:
     """Replace this process with a supervisor. `arguments` are appended to its command line."""
     os.chdir(home)
-    command, environment = _supervisor(home)
+    command, environment = _build_supervisor_command(home)
     os.execve(command[0], [*command, *arguments], environment)
 
 
-def _supervisor(home: Path) -> tuple[list[str], dict[str, str]]:
+def _build_supervisor_command(home: Path) -> tuple[list[str], dict[str, str]]:
     command = [sys.executable, "-m", "service", "supervisor", "--home", str(home)]
     dropped = {*CLI_CREDENTIALS, *(KEY_VARIABLES.values() if (home / CONFIG_FILE).exists() else ())}
     inherited = {name: value for name, value in os.environ.items() if name not in dropped}

@@ -36,7 +36,7 @@ def prepare_tls(settings: Settings) -> dict[str, str]:
 
 
 def _list_names(head: str) -> list[str]:
-    """Return this machine's addresses, and the head's, under which it may be reached through a translation."""
+    """Return the certificate's names: this machine's addresses, and the head's, which may reach it through NAT."""
     families = socket.AF_INET, socket.AF_INET6
     names = {each.address for found in psutil.net_if_addrs().values() for each in found if each.family in families}
     with suppress(OSError):  # the head has not started, so this is another machine

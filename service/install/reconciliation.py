@@ -117,7 +117,8 @@ def compare_files(store: ReferenceStore, storage: Storage, seconds: float = math
     jobs = [job for job in before.jobs.values() if job.checkpoints]
     due = takewhile(lambda _: monotonic() < start + seconds, jobs)
     check = partial(_find_missing_checkpoints, storage)
-    results = [*(map_ahead(check, due, CONCURRENT_JOBS) if storage.is_remote else map(check, due))]
+    checks = map_ahead(check, due, CONCURRENT_JOBS) if storage.is_remote else map(check, due)
+    results = list(checks)
     # The rows are read again, because the service creates files before their rows, and deletes them after.
     after = store.load()
     stable = [job for job in before.jobs.values() if job.id in after.jobs]
@@ -174,9 +175,8 @@ def catch_up(store: ReferenceStore, storage: Storage, now: datetime) -> None:
         if retired:
             store.forget_checkpoints(job.id, retired)
         if not job.phase.is_terminal and (entries := read_lineage(storage, job.id)):
-            store.add_checkpoints(
-                job.id, [item for item in select_valid_checkpoints(entries) if isinstance(item, Checkpoint)], now
-            )
+            checkpoints = [item for item in select_valid_checkpoints(entries) if isinstance(item, Checkpoint)]
+            store.add_checkpoints(job.id, checkpoints, now)
             newest = max((item.generation for item in entries if not isinstance(item, Broken)), default=0)
             store.skip_generations(job.id, newest, now)
 

@@ -61,7 +61,8 @@ def restore_backup(home: Path, source: Path, options: RestoreOptions, now: datet
     with tempfile.TemporaryDirectory(prefix="muster-restore-", dir=home) as name:
         staging = Path(name)
         extract_archive(source, staging)
-        settings = _choose_database(current or _adopt_settings(staging, home), staging, options, current is None)
+        settings = current or _adopt_settings(staging, home)
+        settings = _choose_database(settings, staging, options, is_new_home=current is None)
         check_database(settings)
         require_stopped(settings)
         if current is None or options.storage != StorageOptions():
@@ -94,7 +95,8 @@ def require_stopped(settings: Settings) -> None:
     """Raise Unsupported if the service runs on any machine, since it would keep using stale rows."""
     if lifetime.pid_of(settings.home) is not None:
         raise Unsupported("Muster is running; run `muster down` first")
-    if has_leader(settings.database) if settings.database else lifetime.is_serving(settings):
+    has_controller = has_leader(settings.database) if settings.database else lifetime.is_serving(settings)
+    if has_controller:
         raise Unsupported("a controller is active; stop every `muster serve`, and try again in 30 seconds")
 
 
@@ -119,7 +121,7 @@ def _move_home(settings: Settings, home: Path) -> Settings:
 
 
 def _choose_database(settings: Settings, staging: Path, options: RestoreOptions, is_new_home: bool) -> Settings:
-    """Apply --database. The backup's own URL is never the default, so that a trial cannot overwrite production."""
+    """Apply --database. The backup's own URL is never the default, so a test restore cannot overwrite production."""
     is_postgres = (staging / DUMP).exists()
     default_url = "" if is_new_home else settings.database
     url = default_url if options.database is None else options.database

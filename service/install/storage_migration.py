@@ -55,7 +55,8 @@ def _migrate(settings: Settings, config: S3Config, usage: StorageUsageStore, pro
         copy_workspace(source, target, job.id, job.bundle)
     if _list_idle_jobs(settings, usage) != jobs or _map_keys(source) != keys:
         raise Unsupported("the installation changed during the migration; stop Muster and run the command again")
-    usage.cache_sizes([(replace(job, version=""), Sizes({}, {})) for job in jobs])  # hard links have become copies
+    # Invalidate the cached sizes, because hard links have become copies.
+    usage.cache_sizes([(replace(job, version=""), Sizes({}, {})) for job in jobs])
     save_storage(settings.home, config)
     target.delete(MARKER)
 
@@ -73,7 +74,8 @@ def _list_idle_jobs(settings: Settings, usage: StorageUsageStore) -> Sequence[St
 
 def _claim_target(target: Storage, url: str, mark: bytes) -> None:
     """Mark an empty prefix as this installation's. Raise Unsupported if it holds anything else."""
-    if not any(not item.key.startswith(f"{PROBE_PREFIX}/") for item in target.scan("")):
+    is_empty = all(item.key.startswith(f"{PROBE_PREFIX}/") for item in target.scan(""))
+    if is_empty:
         target.put(MARKER, mark)
     if target.read(MARKER) != mark:
         raise Unsupported(f"{url} is not empty; choose a prefix that nothing else uses")

@@ -76,7 +76,8 @@ def _refuse_implicit_endpoint(environment: Mapping[str, str]) -> None:
 
 def configure_storage(home: Path, options: StorageOptions, environment: Mapping[str, str]) -> None:
     """Verify and save the storage configuration. Without --storage, keep the stored one. Raises Unsupported."""
-    if not options.url and options != StorageOptions(options.url):
+    has_other_options = options != StorageOptions(options.url)
+    if not options.url and has_other_options:
         raise Unsupported("the --storage-* options need --storage s3://BUCKET/PREFIX; add it, or remove them")
     with report_as_unsupported():
         stored = load_config(home / CONFIG_FILE)

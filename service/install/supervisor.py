@@ -80,7 +80,7 @@ class Supervisor:
     def run(self) -> int:
         """Keep the components running until SIGTERM or SIGINT, then clean up."""
         for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, self._end)
+            signal.signal(number, self._request_shutdown)
         lock = os.open(LOCKS / f"muster-{self._mark}.lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -129,7 +129,7 @@ class Supervisor:
             is_needed = True
         return (*self.parts, "autoscaler") if is_needed else self.parts
 
-    def _end(self, *_: object) -> None:
+    def _request_shutdown(self, *_: object) -> None:
         self.is_ending = True
 
     def _supervise(self, service: Service) -> None:
@@ -156,7 +156,7 @@ class Supervisor:
         if not needs_ray or answers(self.settings.ray_endpoint):
             if service.name == "controller":
                 with contextlib.suppress(OSError):  # missing, or on a read-only disk
-                    self.settings.beat.unlink()  # until this one leads
+                    self.settings.beat.unlink()  # the new controller creates it once it leads
                 service.seen = now
             service.started = now
             try:
@@ -172,16 +172,17 @@ class Supervisor:
         if service.name != "controller" or service.popen is None:
             return
         now = time.monotonic()
-        turned = _changed(self.settings.beat)
-        if turned is None or turned != service.turned:
-            service.turned = turned
+        heartbeat_mtime = _read_mtime(self.settings.beat)
+        if heartbeat_mtime is None or heartbeat_mtime != service.turned:
+            service.turned = heartbeat_mtime
             service.seen = now
             return
         with contextlib.suppress(psutil.Error):
             is_stopped = psutil.Process(service.popen.pid).status() == psutil.STATUS_STOPPED
-            if now - service.seen <= (STOPPED if is_stopped else HUNG):
+            timeout = STOPPED if is_stopped else HUNG
+            if now - service.seen <= timeout:
                 return
-            if not is_stopped and probe_disk(self.settings.logs):  # the disk may refuse the heartbeat
+            if not is_stopped and probe_disk(self.settings.logs):  # a full disk also stops the heartbeat
                 service.seen = now
             else:
                 log.warning("killing the unresponsive controller", seconds=round(now - service.seen))
@@ -268,7 +269,7 @@ def _end_session(leader: int) -> None:
                 process.kill()
 
 
-def _changed(path: Path) -> float | None:
+def _read_mtime(path: Path) -> float | None:
     try:
         return path.stat().st_mtime
     except FileNotFoundError:

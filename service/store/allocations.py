@@ -35,12 +35,12 @@ def _min_ranks(row: Any) -> int:
 def jobs_by_node(connection: Connection) -> dict[str, list[dict[str, Any]]]:
     """Return, by node, the jobs that have ranks there, how many, and which resources are reserved for them."""
     counted = sa.select(t.ranks.c.node, t.ranks.c.job, sa.func.count().label("ranks"))
-    there = counted.group_by(t.ranks.c.node, t.ranks.c.job).subquery()
-    wanted = sa.select(there, t.jobs.c.name, t.jobs.c.team, t.jobs.c.spec["resources"].label("each"))
+    rank_counts = counted.group_by(t.ranks.c.node, t.ranks.c.job).subquery()
+    wanted = sa.select(rank_counts, t.jobs.c.name, t.jobs.c.team, t.jobs.c.spec["resources"].label("each"))
     by_node: dict[str, list[dict[str, Any]]] = {}
-    for row in connection.execute(wanted.join(t.jobs, t.jobs.c.id == there.c.job).order_by(there.c.job)):
-        each = Resources.model_construct(**(row.each or {})).wanted()
-        reserved = {name: amount * row.ranks for name, amount in each.items()}
+    for row in connection.execute(wanted.join(t.jobs, t.jobs.c.id == rank_counts.c.job).order_by(rank_counts.c.job)):
+        per_rank = Resources.model_construct(**(row.each or {})).wanted()
+        reserved = {name: amount * row.ranks for name, amount in per_rank.items()}
         shown = {"job": row.job, "name": row.name, "team": row.team, "ranks": row.ranks, "resources": reserved}
         by_node.setdefault(row.node, []).append(shown)
     return by_node

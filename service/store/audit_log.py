@@ -59,7 +59,7 @@ class AuditLogStore(Repository):
         self._flushing = Lock()
 
     def record(self, entry: AuditLogEntry) -> None:
-        """Append an entry. While the disk refuses it, keep it for `flush`: a deletion succeeds even then."""
+        """Append an entry. On a full disk, defer it to `flush`, since requests such as deletions still succeed."""
         try:
             self._append(entry)
         except StoreUnwritable:
@@ -68,7 +68,7 @@ class AuditLogStore(Repository):
             self._deferred.append(entry)
 
     def flush(self) -> None:
-        """Append the entries that the disk has refused. Raises StoreUnwritable if it still does."""
+        """Append the deferred entries. Raises StoreUnwritable if the disk is still full."""
         with self._flushing:
             while self._deferred:
                 self._append(self._deferred[0])

@@ -74,7 +74,9 @@ def replace_databases(
     previous = folder / "previous"
     previous.mkdir()
     try:
-        return (_replace_postgres if settings.database else _replace_sqlite)(settings, folder, previous, amend)
+        if settings.database:
+            return _replace_postgres(settings, folder, previous, amend)
+        return _replace_sqlite(settings, folder, previous, amend)
     except sa.exc.DBAPIError as error:
         raise Unsupported(f"the backup cannot be restored: {str(error.orig).strip()[:300]}") from error
 
@@ -90,10 +92,10 @@ def find_damage(path: Path) -> str:
     """Return SQLite's first complaint about a file, or an empty string if it is intact."""
     try:
         with closing(sqlite3.connect(path)) as database:
-            verdict = str(database.execute("PRAGMA quick_check(1)").fetchone()[0])
+            result = str(database.execute("PRAGMA quick_check(1)").fetchone()[0])
     except sqlite3.Error as error:
         return str(error)
-    return "" if verdict == "ok" else " ".join(verdict.split())
+    return "" if result == "ok" else " ".join(result.split())
 
 
 def _replace_sqlite(
@@ -112,7 +114,7 @@ def _replace_sqlite(
     for path in (*previous.iterdir(), *(folder / name for name in FILES.values())):
         sync_path(path)
     metrics = _list_parts(settings.home, METRICS)
-    kept = _keep(previous, settings.home) if metrics or any(previous.iterdir()) else None
+    kept = _keep_previous(previous, settings.home) if metrics or any(previous.iterdir()) else None
     _swap_files(folder, settings.home, {part: (kept or previous) / part.name for part in metrics})
     return result, kept
 
@@ -123,7 +125,8 @@ def _swap_files(folder: Path, home: Path, old_metrics: dict[Path, Path]) -> None
     done: list[tuple[Path, Path]] = []
     try:
         for source, target in (*old_metrics.items(), (folder / METRICS, home / METRICS), *logs.items()):
-            done.append((source.replace(target), source))
+            source.replace(target)
+            done.append((target, source))
         (folder / MAIN).replace(home / MAIN)
     except OSError:
         for target, source in reversed(done):
@@ -137,8 +140,10 @@ def _list_parts(home: Path, name: str) -> list[Path]:
     return [path for suffix in ("", "-wal", "-shm", "-journal") if (path := home / f"{name}{suffix}").exists()]
 
 
-def _keep(previous: Path, home: Path) -> Path:
-    return previous.rename(next(place for number in count(1) if not (place := home / f"before-{number}").exists()))
+def _keep_previous(previous: Path, home: Path) -> Path:
+    """Move the previous databases to the first unused `before-N` directory, and return it."""
+    candidates = (home / f"before-{number}" for number in count(1))
+    return previous.rename(next(path for path in candidates if not path.exists()))
 
 
 def _replace_postgres(
@@ -159,7 +164,9 @@ def _replace_postgres(
         for schema in FILES:
             _prepare_schema(connection, schema)
         connection.execute(sa.update(lease).values(until=None))  # the backup's leader is gone
-        return amend(connection), _keep(previous, settings.home) if existing.tables else None
+        result = amend(connection)
+        kept = _keep_previous(previous, settings.home) if existing.tables else None
+        return result, kept
 
 
 def _dump_previous(url: str, target: Path) -> None:

@@ -87,11 +87,11 @@ class BulkStore:
         # All ranks report the same points: the first of each is stored, and the others are compared with it.
         events: list[Event] = []
         with writing(self._bulk) as connection:
-            known = _known(connection, job, metrics)
+            known = _load_stored_points(connection, job, metrics)
             fresh: list[dict[str, Any]] = []
             for record in metrics:
                 key = (record.name, record.step)
-                value = _stored(record.value)
+                value = _to_stored_value(record.value)
                 if key not in known:
                     known[key] = value
                     names = {"job": job, "name": record.name, "step": record.step}
@@ -130,14 +130,16 @@ class BulkStore:
             connection.execute(sa.update(t.checkpoints).where(*where).values(is_deleted=True))
 
 
-def _stored(value: float) -> float | None:
+def _to_stored_value(value: float) -> float | None:
     """Return a value as it is stored: None for NaN, infinite if it is very large."""
     if math.isnan(value):
         return None
     return value if abs(value) < INFINITE_FROM else math.copysign(math.inf, value)
 
 
-def _known(connection: Connection, job: str, metrics: Sequence[Record]) -> dict[tuple[str, int], float | None]:
+def _load_stored_points(
+    connection: Connection, job: str, metrics: Sequence[Record]
+) -> dict[tuple[str, int], float | None]:
     if not metrics:
         return {}
     low = min(item.step for item in metrics)
@@ -167,7 +169,9 @@ def _put_anomaly(connection: Connection, job: str, record: Record, now: datetime
     """
     same_step = t.events.c.text_parts["values", "step"].as_string().cast(sa.Text) == str(record.step)
     known = connection.scalars(sa.select(t.events.c.text_parts).filter_by(job=job, kind="ANOMALY").where(same_step))
-    if (record.name_parts or {}).get("values", {}).get("why") not in [parts["values"].get("why") for parts in known]:
+    cause = (record.name_parts or {}).get("values", {}).get("why")
+    known_causes = [parts["values"].get("why") for parts in known]
+    if cause not in known_causes:
         text = columns_of("text", Reason(record.name, record.name_parts))
         values = {"job": job, "generation": record.generation, "at": now, "kind": "ANOMALY"}
         connection.execute(sa.insert(t.events).values(**values, **text))

@@ -51,6 +51,6 @@ class CapacityStore:
                 for resource, amount in total.items():
                     sums[resource][index] += amount * fraction
         return {
-            resource: [value / known if known else None for value, known in zip(values, covered, strict=True)]
+            resource: [value / coverage if coverage else None for value, coverage in zip(values, covered, strict=True)]
             for resource, values in sums.items()
         }

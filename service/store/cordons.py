@@ -35,18 +35,19 @@ class CordonStore(Repository):
     def close(self, node: str, why: str, now: datetime, by: datetime | None = None, *, is_left: bool = False) -> None:
         """Cordon a node or, with `is_left`, drain it by the deadline `by`. Raises NotFound for an unknown node."""
         with writing(self._engine) as connection:
-            known, name = _known(connection, node)
+            node_id, name = _resolve_node(connection, node)
             # Replace earlier requests, so that they do not take effect again when this one is lifted.
-            _lift(connection, known, name, now, (CORDON, DRAIN))
-            _add(connection, Cordon(known, name, DRAIN if is_left else CORDON, Reason(why), by), now)
+            _lift(connection, node_id, name, now, (CORDON, DRAIN))
+            _add(connection, Cordon(node_id, name, DRAIN if is_left else CORDON, Reason(why), by), now)
 
     def open(self, node: str, now: datetime) -> None:
         """Lift all cordons, drains and quarantines of a node. Raises NotFound, or Conflict if it is being released."""
         with writing(self._engine) as connection:
-            known, name = _known(connection, node)
-            if connection.execute(ACTIVE_CORDONS.where(t.cordons.c.node == known, t.cordons.c.kind == RELEASE)).first():
+            node_id, name = _resolve_node(connection, node)
+            releases = ACTIVE_CORDONS.where(t.cordons.c.node == node_id, t.cordons.c.kind == RELEASE)
+            if connection.execute(releases).first():
                 raise Conflict(Reason.of("node_being_released", node=name))
-            _lift(connection, known, name, now, (CORDON, DRAIN, QUARANTINE))
+            _lift(connection, node_id, name, now, (CORDON, DRAIN, QUARANTINE))
 
     def add(self, cordons: Iterable[Cordon], term: int, now: datetime) -> None:
         """Store the controller's quarantines or releases."""
@@ -67,26 +68,28 @@ class CordonStore(Repository):
         """
         lifted = sa.select(t.cordons.c.node, sa.func.max(t.cordons.c.lifted).label("at")).group_by(t.cordons.c.node)
         since = lifted.subquery()
-        struck = sa.exists().where(t.strikes.c.job == t.hosts.c.job, t.strikes.c.host == t.hosts.c.number)
-        is_real = t.hosts.c.job.not_in(sa.select(t.drills.c.job)) | ((t.hosts.c.fault == MISCOMPUTES) & ~struck)
+        is_drill_target = sa.exists().where(t.strikes.c.job == t.hosts.c.job, t.strikes.c.host == t.hosts.c.number)
+        has_no_drill = t.hosts.c.job.not_in(sa.select(t.drills.c.job))
+        is_real = has_no_drill | ((t.hosts.c.fault == MISCOMPUTES) & ~is_drill_target)
         recent = sa.select(t.hosts.c.job).where(t.hosts.c.lost_at > now - LOSS_WINDOW).distinct()
         wanted = sa.select(t.hosts.c.job, t.hosts.c.node, t.hosts.c.fault, t.hosts.c.lost_at, since.c.at)
         wanted = wanted.select_from(t.hosts.outerjoin(since, since.c.node == t.hosts.c.node))
         with reading(self._engine) as connection:
             rows = connection.execute(wanted.where(t.hosts.c.job.in_(recent), is_real)).all()
         return tuple(
-            HostOutcome(row.job, row.node, row.fault if _counts(row.lost_at, row.at, now) else "") for row in rows
+            HostOutcome(row.job, row.node, row.fault if _counts_against_node(row.lost_at, row.at, now) else "")
+            for row in rows
         )
 
 
-def _counts(lost: datetime | None, lifted: datetime | None, now: datetime) -> bool:
+def _counts_against_node(lost: datetime | None, lifted: datetime | None, now: datetime) -> bool:
     """Return whether a failure is recent and happened after its node was last uncordoned."""
     if lost is None or lost <= now - LOSS_WINDOW:
         return False
     return lifted is None or lost > lifted
 
 
-def _known(connection: Connection, node: str) -> tuple[str, str]:
+def _resolve_node(connection: Connection, node: str) -> tuple[str, str]:
     """Resolve a node name or id prefix to (id, name). Raises NotFound, or Conflict if it is ambiguous."""
     rows = connection.execute(
         sa.select(t.nodes.c.id, t.nodes.c.name, t.nodes.c.is_alive)
@@ -94,7 +97,8 @@ def _known(connection: Connection, node: str) -> tuple[str, str]:
         .order_by(t.nodes.c.is_alive.desc())
     ).all()
     alive = [row for row in rows if row.is_alive]  # a restarted node shares the name of its dead entry
-    exact = [row for row in rows if row.id == node] or (alive if len(alive) == 1 else rows)
+    candidates = alive if len(alive) == 1 else rows
+    exact = [row for row in rows if row.id == node] or candidates
     if not exact or not node:
         raise NotFound(Reason.of("node_not_found", node=node))
     if len(exact) > 1:

@@ -26,23 +26,23 @@ class DrillStore(Repository):
         """Create a drill and return its id. Raises Conflict if the job already has an active one."""
         with writing(self._engine) as connection:
             lock_job(connection, job)  # serializes concurrent requests
-            if any(drill.ended is None for drill in _drills(connection, t.drills.c.job == job)):
+            if any(drill.ended is None for drill in _load_drills(connection, t.drills.c.job == job)):
                 raise Conflict(Reason.of("drill_in_progress", job=job))
             values = {"job": job, "faults": list(faults), "seed": seed, "twin": twin, "created": now}
-            made = connection.execute(sa.insert(t.drills).values(**values).returning(t.drills.c.id)).scalar_one()
+            drill_id = connection.execute(sa.insert(t.drills).values(**values).returning(t.drills.c.id)).scalar_one()
             add_event(connection, job, now, "DRILL", Reason.of("drill_begins", faults=list(faults)))
-            return int(made)
+            return int(drill_id)
 
     def list_active(self) -> dict[str, Drill]:
         """Return the open drill of each job that has not ended."""
         with reading(self._engine) as connection:
-            active = _drills(connection, IS_ACTIVE)
+            active = _load_drills(connection, IS_ACTIVE)
         return {drill.job: drill for drill in active}
 
     def of(self, job: str) -> tuple[tuple[Drill, ...], tuple[Generation, ...]]:
         """Return a job's drills, the oldest first, and its generations, both as of the same moment."""
         with reading(self._engine) as connection:
-            return _drills(connection, t.drills.c.job == job), tuple(load_generations(connection, [job])[job])
+            return _load_drills(connection, t.drills.c.job == job), tuple(load_generations(connection, [job])[job])
 
     def strike(self, drill: Drill, strike: Strike, now: datetime) -> None:
         """Record a fault before it is injected."""
@@ -66,7 +66,7 @@ class DrillStore(Repository):
             connection.execute(sa.update(t.drills).where(t.drills.c.id == drill.id).values(ended=now))
 
 
-def _drills(connection: Connection, where: sa.ColumnElement[bool]) -> tuple[Drill, ...]:
+def _load_drills(connection: Connection, where: sa.ColumnElement[bool]) -> tuple[Drill, ...]:
     phases = sa.select(t.drills, t.jobs.c.phase, t.jobs.c.changed).join(t.jobs, t.jobs.c.id == t.drills.c.job)
     rows = connection.execute(phases.where(where).order_by(t.drills.c.id)).all()
     if not rows:  # fast path: the controller polls twice a second

@@ -115,7 +115,7 @@ def _prepare_sqlite(engine: Engine, durability: Durability) -> None:
         # SQLAlchemy begins transactions itself, below; the driver must not.
         raw.isolation_level = None
         cursor = raw.cursor()
-        if _is_empty(engine.url.database or ""):  # this lets `shrink_file` work, and only a new file can get it
+        if _is_empty(engine.url.database or ""):  # `shrink_file` needs this mode, which only a new file accepts
             cursor.execute("PRAGMA auto_vacuum=INCREMENTAL")
         for pragma in ("busy_timeout=10000", "journal_mode=WAL", f"synchronous={durability}", "foreign_keys=ON"):
             cursor.execute(f"PRAGMA {pragma}")
@@ -234,7 +234,7 @@ def _find_disk_problem(error: BaseException | None, folder: Path | None) -> Reas
     return probe_disk(folder) if name.startswith(("SQLITE_IOERR", "SQLITE_READONLY", "SQLITE_CANTOPEN")) else NOTHING
 
 
-def _migrations(schema: Schema) -> Config:
+def _build_alembic_config(schema: Schema) -> Config:
     config = Config()
     scripts = Path(__file__).parent / "migrations"
     options = {"script_location": scripts, "version_locations": scripts / schema, "path_separator": "newline"}
@@ -245,9 +245,9 @@ def _migrations(schema: Schema) -> Config:
 
 def is_newer(connection: Connection, schema: Schema) -> bool:
     """Return whether a later release has migrated the database to an unknown version."""
-    known = {script.revision for script in ScriptDirectory.from_config(_migrations(schema)).walk_revisions()}
-    there = MigrationContext.configure(connection, opts={"version_table": VERSION_TABLES[schema]}).get_current_heads()
-    return not known.issuperset(there)
+    known = {script.revision for script in ScriptDirectory.from_config(_build_alembic_config(schema)).walk_revisions()}
+    current = MigrationContext.configure(connection, opts={"version_table": VERSION_TABLES[schema]}).get_current_heads()
+    return not known.issuperset(current)
 
 
 def migrate(engine: Engine, schema: Schema, revision: str = "head") -> None:
@@ -261,7 +261,7 @@ def upgrade(connection: Connection, schema: Schema, revision: str) -> None:
     """Run the migrations up to a version in the caller's transaction. A later version is left unchanged."""
     if connection.dialect.name == "postgresql":  # serialize concurrent startups
         connection.exec_driver_sql(f"SELECT pg_advisory_xact_lock({MIGRATION_LOCK})")
-    config = _migrations(schema)
+    config = _build_alembic_config(schema)
     config.attributes.update(connection=connection, schema=schema)
     command.upgrade(config, revision)
 
@@ -284,7 +284,7 @@ def _migrate_if_outdated(engine: Engine, schema: Schema) -> None:
         with reading(engine) as connection:
             context = MigrationContext.configure(connection, opts={"version_table": VERSION_TABLES[schema]})
             version = context.get_current_revision()
-        if version != ScriptDirectory.from_config(_migrations(schema)).get_current_head():
+        if version != ScriptDirectory.from_config(_build_alembic_config(schema)).get_current_head():
             raise
 
 

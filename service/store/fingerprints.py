@@ -17,7 +17,7 @@ from workers.common.wire.reports import Record
 def put_fingerprints(connection: Connection, job: str, records: Sequence[Record]) -> list[Event]:
     """Store fingerprints, and report the first step that differs from an earlier result.
 
-    The latest generation's replaces the others, because the weights descend from it.
+    The latest generation's fingerprint replaces earlier ones, because that generation produced the job's weights.
     """
     if not (records := [record for record in records if record.kind == "fingerprint"]):
         return []

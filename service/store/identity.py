@@ -120,7 +120,7 @@ class IdentityStore:
 def is_oidc_open(config: Json | None) -> bool:
     """Return whether a stored OIDC configuration creates a user for every account of the provider.
 
-    Configurations of releases before `allow_everyone` existed do.
+    A configuration from a release without `allow_everyone` counts as allowing everyone.
     """
     return config is not None and bool(config.get("create_users") and config.get("allow_everyone", True))
 

@@ -42,7 +42,8 @@ def read_column(row: Row, name: str) -> Any:
 def encode_columns(row: Row, names: Sequence[str]) -> dict[str, Any]:
     """Return the values of columns for JSON, with non-finite numbers as text."""
     values = {name: read_column(row, name) for name in names}
-    return values | {name: str(it) for name, it in values.items() if isinstance(it, float) and not math.isfinite(it)}
+    floats = {name: value for name, value in values.items() if isinstance(value, float)}
+    return values | {name: str(value) for name, value in floats.items() if not math.isfinite(value)}
 
 
 def classify_value(value: Any) -> tuple[int, float | str]:

@@ -147,12 +147,8 @@ class JobStore:
     def commit(self, before: Versioned, decision: Decision, now: datetime) -> Versioned:
         """Commit a decision if it changes anything, and return the new rows. Raises Fenced on a concurrent update."""
         old = before.snapshot
-        is_same = (decision.job, decision.generation, decision.next, decision.hosts) == (
-            old.job,
-            old.generation,
-            old.next,
-            old.hosts,
-        )
+        decided = decision.job, decision.generation, decision.next, decision.hosts
+        is_same = decided == (old.job, old.generation, old.next, old.hosts)
         is_same_code = parts_of(decision.job.reason) == parts_of(old.job.reason)  # `==` above compares only their texts
         if is_same and is_same_code and not decision.events:
             return before
@@ -267,14 +263,15 @@ class JobStore:
 
 def _load(connection: Connection, job: str, known: Sequence[Generation] = ()) -> Versioned:
     """Load a job's rows. `known` holds leading generations that need no reload."""
-    of = {"of": job}
-    row = connection.execute(JOB, of).mappings().one()
-    rest = connection.execute(GENERATIONS, of | {"first": known[-1].number + 1 if known else 0}).mappings()
+    parameters = {"of": job}
+    row = connection.execute(JOB, parameters).mappings().one()
+    first_unknown = known[-1].number + 1 if known else 0
+    rest = connection.execute(GENERATIONS, parameters | {"first": first_unknown}).mappings()
     loaded = (*known, *(generation_from(item) for item in rest))
-    alive = tuple(host_from(item) for item in connection.execute(HOSTS, of).mappings())
+    hosts = tuple(host_from(item) for item in connection.execute(HOSTS, parameters).mappings())
     current = next((item for item in reversed(loaded) if item.number == row["generation"]), None)
     planned = next((item for item in loaded if item.number > row["generation"] and item.state is PLANNED), None)
-    drilled = set(connection.scalars(DRILLED_GENERATIONS, of))
+    drilled = set(connection.scalars(DRILLED_GENERATIONS, parameters))
     highest_steps = accumulate((item.ended_step or 0 for item in loaded), max)
     failures = tuple(
         PastFailure(item.outcome, int(item.seconds.get("cause_step", -1)), item.cause, highest_step)
@@ -282,18 +279,20 @@ def _load(connection: Connection, job: str, known: Sequence[Generation] = ()) ->
         if item.outcome in FAILURES and item.number not in drilled  # a drill costs no budget
     )
     last = loaded[-1].number if loaded else 0
-    before = next((item for item in reversed(loaded) if item.number < row["generation"] and item.live_at), None)
+    previous_live = next((item for item in reversed(loaded) if item.number < row["generation"] and item.live_at), None)
+    is_script = bool(row["spec"].get("script"))
+    is_resumable = is_script and connection.scalar(LAST_RESUME_EVENT, parameters) == "RESUMABLE"
     snapshot = Snapshot(
         job_from(row),
         current,
-        alive,
+        hosts,
         failures,
         planned,
         last,
         measure_generations(loaded),
         row["generation"] in drilled,
-        before,
-        bool(row["spec"].get("script")) and connection.scalar(LAST_RESUME_EVENT, of) == "RESUMABLE",
+        previous_live,
+        is_resumable,
         row["changed"],
         find_disruptions(loaded)[1],
         row["sweep"] or "",

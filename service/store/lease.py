@@ -47,20 +47,21 @@ class ClockLease:
     def __init__(self, engine: Engine, holder: str) -> None:
         self._engine = engine
         self._holder = holder
-        self._asked = -LEASE_DURATION.total_seconds()
+        self._renewed_at = -LEASE_DURATION.total_seconds()
 
     def is_held(self) -> bool:
         """Try to acquire the lease, or renew it every few seconds, and always after the process was suspended."""
-        if time.monotonic() - self._asked < LEASE_DURATION.total_seconds() / 5:
+        if time.monotonic() - self._renewed_at < LEASE_DURATION.total_seconds() / 5:
             return True
         with writing(self._engine) as connection:
             _make_row(connection)
             row = connection.execute(sa.select(lease.c.holder, lease.c.until).with_for_update()).one()
             now = clock(connection)
-            if row.holder != self._holder and row.until is not None and row.until > now:
+            is_unexpired = row.until is not None and row.until > now
+            if row.holder != self._holder and is_unexpired:
                 return False
             connection.execute(sa.update(lease).values(holder=self._holder, until=now + LEASE_DURATION))
-        self._asked = time.monotonic()
+        self._renewed_at = time.monotonic()
         return True
 
 

@@ -72,7 +72,9 @@ def find_page(connection: sa.Connection, listing: Listing) -> tuple[list[str], s
     sort = _sort_in_database if listing.sort_column in SORT_FIELDS else _sort_by_column
     found = sort(connection, query, listing)
     page = found[: listing.limit]
-    return [job for _, job in page], _encode_cursor(listing, *page[-1]) if len(found) > len(page) else None
+    has_next_page = len(found) > len(page)
+    cursor = _encode_cursor(listing, *page[-1]) if has_next_page else None
+    return [job for _, job in page], cursor
 
 
 def build_filters(listing: Listing, dialect: str) -> Iterator[sa.ColumnElement[bool]]:
@@ -115,7 +117,7 @@ def _sort_in_database(connection: sa.Connection, query: sa.Select[Any], listing:
 
 
 def _sort_by_column(connection: sa.Connection, query: sa.Select[Any], listing: Listing) -> list[Position]:
-    """Return the same for a selectable column, from one pass over the matching jobs."""
+    """Return the positions of a page, plus one, by a selectable column. This scans the matching jobs once."""
     name = listing.sort_column
     is_descending = listing.is_descending
 
@@ -172,6 +174,8 @@ def _parse_value(column: str, value: Any) -> Any:
         return value if isinstance(value, float | str) else check_storable(value)
     if column in ("created", "changed"):
         return datetime.fromisoformat(value).astimezone(UTC)
-    if not (type(value) is int and 0 <= value < MAX_NUMBER if column == "step" else isinstance(value, str)):
+    is_step = type(value) is int and 0 <= value < MAX_NUMBER
+    is_valid = is_step if column == "step" else isinstance(value, str)
+    if not is_valid:
         raise ValueError(f"it holds no {column}")
     return check_storable(value)

@@ -42,7 +42,7 @@ def find_points(connection: Connection, job: str, series: Series) -> Rows:
     """
     # List the metrics explicitly: the key is (job, name, step), so a step range needs the name to use the index.
     names = find_names(connection, job) if series.name is None else [series.name]
-    where = [*_of(points, job, names), points.c.step > series.after]
+    where = [*_match_metrics(points, job, names), points.c.step > series.after]
     if series.until is not None:
         where.append(points.c.step <= series.until)
     if series.buckets is None:
@@ -50,10 +50,10 @@ def find_points(connection: Connection, job: str, series: Series) -> Rows:
         wanted = wanted.where(*where).order_by(points.c.step, points.c.name).limit(series.limit)
         rows = connection.execute(wanted).mappings()
         return [dict(row, value=math.nan) if row["value"] is None else dict(row) for row in rows]
-    span = _span(connection, where, names)
+    span = _find_step_range(connection, where, names)
     if span is None:
         return []
-    sums = _in_buckets(job, names, span, series.buckets).subquery()
+    sums = _select_buckets(job, names, span, series.buckets).subquery()
     at = sa.select(points.c.at).where(points.c.job == job, points.c.name == sums.c.name, points.c.step == sums.c.step)
     timed = sa.select(sums, at.scalar_subquery().label("at")).order_by(sums.c.name, sums.c.step)
     rows = connection.execute(timed).mappings()
@@ -84,7 +84,7 @@ def find_names(connection: Connection, job: str) -> list[str]:
 def last_step(connection: Connection, job: str) -> int:
     """Return the highest step that has a point, -1 if there is none."""
     names = find_names(connection, job)
-    span = _span(connection, _of(points, job, names), names)
+    span = _find_step_range(connection, _match_metrics(points, job, names), names)
     return -1 if span is None else span[1]
 
 
@@ -119,8 +119,8 @@ def _build_bucket(row: RowMapping) -> dict[str, Any]:
     valued = row["valued"]
     if not valued:
         low = math.nan
-        high = low
-        mean = low
+        high = math.nan
+        mean = math.nan
     elif math.isinf(low) or math.isinf(high):
         mean = low + high  # SQLite sums inf and -inf to NULL, which the sum over blocks then skips
     else:
@@ -129,7 +129,9 @@ def _build_bucket(row: RowMapping) -> dict[str, Any]:
     return place | {"min": low, "max": high, "mean": mean, "count": row["count"], "nan_count": row["count"] - valued}
 
 
-def _span(connection: Connection, where: list[sa.ColumnElement[bool]], names: Sequence[str]) -> tuple[int, int] | None:
+def _find_step_range(
+    connection: Connection, where: list[sa.ColumnElement[bool]], names: Sequence[str]
+) -> tuple[int, int] | None:
     """Return the first and the last step, by looking up both ends of the key for each name."""
     ends = [
         connection.scalar(sa.select(points.c.step).where(*where, points.c.name == name).order_by(order).limit(1))
@@ -140,22 +142,22 @@ def _span(connection: Connection, where: list[sa.ColumnElement[bool]], names: Se
     return (min(steps), max(steps)) if steps else None
 
 
-def _in_buckets(job: str, names: Sequence[str], span: tuple[int, int], most: int) -> sa.Select[Any]:
+def _select_buckets(job: str, names: Sequence[str], span: tuple[int, int], most: int) -> sa.Select[Any]:
     """Build a query that aggregates the inclusive step range `span` into at most `most` rows per metric."""
     first, last = span
     if last - first < most * STEPS_PER_BLOCK:
         begin = first
         width = -(-(last - first + 1) // most)
-        parts = _single(job, names, first, last).subquery()
+        parts = _select_points_as_blocks(job, names, first, last).subquery()
     else:
         low = first // STEPS_PER_BLOCK
         high = last // STEPS_PER_BLOCK
         begin = low * STEPS_PER_BLOCK
         width = STEPS_PER_BLOCK * -(-(high - low + 1) // most)
         # The first and last block may be partial, so their raw points are read.
-        head = _single(job, names, first, begin + STEPS_PER_BLOCK - 1)
-        tail = _single(job, names, high * STEPS_PER_BLOCK, last)
-        inner = sa.select(*[blocks.c[name] for name in PARTS]).where(*_of(blocks, job, names))
+        head = _select_points_as_blocks(job, names, first, begin + STEPS_PER_BLOCK - 1)
+        tail = _select_points_as_blocks(job, names, high * STEPS_PER_BLOCK, last)
+        inner = sa.select(*[blocks.c[name] for name in PARTS]).where(*_match_metrics(blocks, job, names))
         inner = inner.where(blocks.c.number > low, blocks.c.number < high)
         parts = sa.union_all(inner, head, tail).subquery()
     bucket = (parts.c.first - begin) // width
@@ -171,15 +173,15 @@ def _in_buckets(job: str, names: Sequence[str], span: tuple[int, int], most: int
     ).group_by(parts.c.name, bucket)
 
 
-def _single(job: str, names: Sequence[str], first: int, last: int) -> sa.Select[Any]:
+def _select_points_as_blocks(job: str, names: Sequence[str], first: int, last: int) -> sa.Select[Any]:
     """Return the points of these steps in the form of blocks, one for each point."""
     step = points.c.step
     value = points.c.value
     valued = sa.case((value.is_(None), 0), else_=1)
     columns = (points.c.name, step, step, value, value, value, valued, sa.literal(1))
     labels = [column.label(name) for column, name in zip(columns, PARTS, strict=True)]
-    return sa.select(*labels).where(*_of(points, job, names), step.between(first, last))
+    return sa.select(*labels).where(*_match_metrics(points, job, names), step.between(first, last))
 
 
-def _of(table: sa.Table, job: str, names: Collection[str]) -> list[sa.ColumnElement[bool]]:
+def _match_metrics(table: sa.Table, job: str, names: Collection[str]) -> list[sa.ColumnElement[bool]]:
     return [table.c.job == job, table.c.name.in_(names)]

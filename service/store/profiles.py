@@ -36,23 +36,24 @@ class ProfileStore(Repository):
                 raise Conflict(Reason.of("profile_job_ended", job=job, phase=row.phase))
             if row.phase not in TRAINS:
                 raise Conflict(Reason.of("profile_not_training", job=job, phase=row.phase))
-            if any(profile.ended is None for profile in _profiles(connection, t.profiles.c.job == job)):
+            if any(profile.ended is None for profile in _load_profiles(connection, t.profiles.c.job == job)):
                 raise Conflict(Reason.of("profile_in_progress", job=job))
             values = {"job": job, "steps": steps, "created": now}
-            made = connection.execute(sa.insert(t.profiles).values(**values).returning(t.profiles.c.id)).scalar_one()
+            insert = sa.insert(t.profiles).values(**values).returning(t.profiles.c.id)
+            profile_id = connection.execute(insert).scalar_one()
             add_event(connection, job, now, "PROFILE", Reason.of("asks_profile", steps=steps))
-            return int(made)
+            return int(profile_id)
 
     def list_active(self) -> dict[str, Profile]:
         """Return the open profile of each job that has not ended."""
         with reading(self._engine) as connection:
-            active = _profiles(connection, t.profiles.c.ended.is_(None) & t.jobs.c.phase.not_in(OVER))
+            active = _load_profiles(connection, t.profiles.c.ended.is_(None) & t.jobs.c.phase.not_in(OVER))
         return {profile.job: profile for profile in active}
 
     def of(self, job: str) -> tuple[Profile, ...]:
         """Return a job's profiles, the oldest first."""
         with reading(self._engine) as connection:
-            return _profiles(connection, t.profiles.c.job == job)
+            return _load_profiles(connection, t.profiles.c.job == job)
 
     def end(self, profile: Profile, reason: Reason, term: int, now: datetime) -> None:
         """Mark a profile as ended."""
@@ -61,7 +62,7 @@ class ProfileStore(Repository):
             connection.execute(sa.update(t.profiles).where(where).values(ended=now, **columns_of("said", reason)))
 
 
-def _profiles(connection: Connection, where: sa.ColumnElement[bool]) -> tuple[Profile, ...]:
+def _load_profiles(connection: Connection, where: sa.ColumnElement[bool]) -> tuple[Profile, ...]:
     wanted = sa.select(t.profiles, t.jobs.c.phase, t.jobs.c.changed).join(t.jobs, t.jobs.c.id == t.profiles.c.job)
     rows = connection.execute(wanted.where(where).order_by(t.profiles.c.id)).mappings()
     return tuple(

@@ -89,7 +89,8 @@ class Queries(Repository):
     def job(self, job: str) -> dict[str, Any]:
         """Return a job with its rank count. Raises NotFound for an unknown job."""
         with reading(self._engine) as connection:
-            row = connection.execute(sa.select(*_columns()).where(t.jobs.c.id == job)).mappings().one_or_none()
+            query = sa.select(*_list_status_columns()).where(t.jobs.c.id == job)
+            row = connection.execute(query).mappings().one_or_none()
             if row is None:
                 raise NotFound(Reason.of("job_not_found", job=job))
             (annotated,) = _with_holders(connection, [dict(row)])
@@ -124,19 +125,19 @@ class Queries(Repository):
         In a grouped listing, a job that represents a sweep has the sweep's summary as `group`.
         """
         with reading(self._engine) as connection:
-            ids, following = find_page(connection, listing)
-            found = connection.execute(sa.select(*_columns()).where(t.jobs.c.id.in_(ids))).mappings()
+            ids, next_cursor = find_page(connection, listing)
+            found = connection.execute(sa.select(*_list_status_columns()).where(t.jobs.c.id.in_(ids))).mappings()
             rows = {row["id"]: dict(row, columns=encode_columns(row, listing.columns)) for row in found}
             page = _with_holders(connection, [rows[job] for job in ids])
             history = load_generations(connection, ids)
             if listing.groups_sweeps:
                 page = _with_groups(connection, page, listing)
         problem = self._disks.problem
-        return [add_disk_problem(_build_status(row, history[row["id"]]), problem) for row in page], following
+        return [add_disk_problem(_build_status(row, history[row["id"]]), problem) for row in page], next_cursor
 
     def generations(self, job: str) -> Rows:
         """Return the job's generations, without their secrets, with the nodes of their hosts."""
-        rows = self._of(job, _select_of_job(t.generations, job, "secret").order_by(t.generations.c.number))
+        rows = self._read_job_rows(job, _select_of_job(t.generations, job, "secret").order_by(t.generations.c.number))
         name = sa.func.coalesce(t.hosts.c.node_name, t.hosts.c.node).label("node")
         joined = sa.select(t.hosts.c.number, name)
         nodes = {row["number"]: row["node"] for row in self._read_rows(joined.where(t.hosts.c.job == job))}
@@ -144,7 +145,7 @@ class Queries(Repository):
 
     def ranks(self, job: str) -> Rows:
         """Return the job's live ranks in order, each with its pipeline stage and tensor partition."""
-        rows = self._of(job, _ranks(job).where(t.ranks.c.rank.is_not(None)).order_by(t.ranks.c.rank))
+        rows = self._read_job_rows(job, _select_ranks(job).where(t.ranks.c.rank.is_not(None)).order_by(t.ranks.c.rank))
         is_live = sa.and_(t.generations.c.job == t.jobs.c.id, t.generations.c.number == t.jobs.c.generation)
         wanted = sa.select(t.jobs.c.spec, t.jobs.c.layout, t.generations.c.hosts, t.generations.c.smaller)
         [stored] = self._read_rows(wanted.outerjoin(t.generations, is_live).where(t.jobs.c.id == job))
@@ -155,37 +156,38 @@ class Queries(Repository):
 
     def balance(self, job: str) -> str:
         """Return the `balance` field of the job's spec."""
-        [stored] = self._of(job, sa.select(t.jobs.c.spec["balance"].label("balance")).where(t.jobs.c.id == job))
+        query = sa.select(t.jobs.c.spec["balance"].label("balance")).where(t.jobs.c.id == job)
+        [stored] = self._read_job_rows(job, query)
         return str(stored["balance"] or "even")
 
     def newcomers(self, job: str) -> Rows:
         """Return the ranks that will join the live ones once they are ready."""
-        return self._of(job, _ranks(job).where(t.ranks.c.rank.is_(None)).order_by(t.ranks.c.host))
+        return self._read_job_rows(job, _select_ranks(job).where(t.ranks.c.rank.is_(None)).order_by(t.ranks.c.host))
 
     def events(self, job: str, after: int, limit: int, kind: str | None = None) -> Rows:
         """Return events after the given id, oldest first."""
         wanted = sa.select(t.events).where(t.events.c.job == job, t.events.c.id > after)
         if kind is not None:
             wanted = wanted.where(t.events.c.kind == kind)
-        return self._of(job, wanted.order_by(t.events.c.id).limit(limit))
+        return self._read_job_rows(job, wanted.order_by(t.events.c.id).limit(limit))
 
     def checkpoints(self, job: str) -> Rows:
         """Return the job's checkpoints, oldest first."""
-        return self._of(job, _select_of_job(t.checkpoints, job).order_by(t.checkpoints.c.number))
+        return self._read_job_rows(job, _select_of_job(t.checkpoints, job).order_by(t.checkpoints.c.number))
 
     def epochs(self, job: str) -> Rows:
         """Return the ledger of each finished epoch."""
-        return self._of(job, _select_of_job(t.epochs, job).order_by(t.epochs.c.epoch))
+        return self._read_job_rows(job, _select_of_job(t.epochs, job).order_by(t.epochs.c.epoch))
 
     def metrics(self, job: str, series: Series) -> Rows:
         """Return metric points, or summaries of buckets of them, in order of step and name."""
-        self.etag(job)
+        self.etag(job)  # raises NotFound
         with reading(self._bulk) as connection:
             return find_points(connection, job, series)
 
     def lines(self, job: str, wanted: Wanted, rank: int | None, generation: int | None) -> Rows:
         """Return lines that the job's ranks wrote, each with the rank that wrote it, if its host ever had one."""
-        self.etag(job)
+        self.etag(job)  # raises NotFound
         with reading(self._engine) as connection:
             rows = connection.execute(
                 sa.select(t.generations.c.number, t.generations.c.hosts)
@@ -193,17 +195,17 @@ class Queries(Repository):
                 .order_by(t.generations.c.number)
             )
             members = {row.number: row.hosts for row in rows}
-            beside = connection.execute(sa.select(t.hosts.c.number, t.hosts.c.generation).where(t.hosts.c.job == job))
-            places = _map_hosts_to_ranks(members, {row.number: row.generation for row in beside})
+            hosts = connection.execute(sa.select(t.hosts.c.number, t.hosts.c.generation).where(t.hosts.c.job == job))
+            ranks = _map_hosts_to_ranks(members, {row.number: row.generation for row in hosts})
         if rank is not None or generation is not None:
             within: dict[int, list[int]] = {}
-            for (host, number), place in places.items():
-                if rank in (None, place) and generation in (None, number):
+            for (host, number), host_rank in ranks.items():
+                if rank in (None, host_rank) and generation in (None, number):
                     within.setdefault(host, []).append(number)
             wanted = replace(wanted, within=within)
         with reading(self._bulk) as connection:
             matches = find_lines(connection, job, wanted)
-        return [row | {"rank": places.get((row["host"], row["generation"]))} for row in matches]
+        return [row | {"rank": ranks.get((row["host"], row["generation"]))} for row in matches]
 
     def nodes(self, teams: Collection[str] | None = None) -> Rows:
         """Return the cluster's nodes as last seen, with their ranks and jobs. Jobs outside `teams` are anonymized."""
@@ -245,7 +247,8 @@ class Queries(Repository):
             latest: datetime | None = connection.scalar(LAST_HEARTBEAT)
         return latest
 
-    def _of(self, job: str, wanted: sa.Select[Any]) -> Rows:
+    def _read_job_rows(self, job: str, wanted: sa.Select[Any]) -> Rows:
+        """Run a query about a job. Raises NotFound for an unknown job."""
         self.etag(job)
         return self._read_rows(wanted)
 
@@ -255,23 +258,25 @@ def _select_of_job(table: sa.Table, job: str, *omitted: str) -> sa.Select[Any]:
     return sa.select(*(column for column in table.c if column.name not in ("job", *omitted))).where(table.c.job == job)
 
 
-def _ranks(job: str) -> sa.Select[Any]:
+def _select_ranks(job: str) -> sa.Select[Any]:
     name = sa.func.coalesce(t.nodes.c.name, t.ranks.c.node).label("node_name")
     return _select_of_job(t.ranks, job).add_columns(name).outerjoin(t.nodes, t.nodes.c.id == t.ranks.c.node)
 
 
-def _map_hosts_to_ranks(members: Mapping[int, Sequence[int]], beside: Mapping[int, int]) -> dict[tuple[int, int], int]:
+def _map_hosts_to_ranks(
+    members: Mapping[int, Sequence[int]], launch_generations: Mapping[int, int]
+) -> dict[tuple[int, int], int]:
     """Map (host, generation) to a rank.
 
     For the generation during which it was launched, a joining host gets the first rank that it later had.
     """
-    places: dict[tuple[int, int], int] = {}
+    ranks: dict[tuple[int, int], int] = {}
     for number, hosts in members.items():
         for rank, host in enumerate(hosts):
-            if host in beside:
-                places.setdefault((host, beside[host]), rank)
-            places[host, number] = rank
-    return places
+            if host in launch_generations:
+                ranks.setdefault((host, launch_generations[host]), rank)
+            ranks[host, number] = rank
+    return ranks
 
 
 def _with_holders(connection: Connection, rows: Rows) -> Rows:
@@ -301,7 +306,7 @@ def _with_groups(connection: Connection, rows: Rows, listing: Listing) -> Rows:
 def _build_status(row: dict[str, Any], generations: Sequence[Generation]) -> dict[str, Any]:
     row = with_trial(with_suspension(row))
     version = row.pop("version")
-    desired = row.pop("desired_version")
+    desired_version = row.pop("desired_version")
     summary = summarize_goodput(generations, row["changed"])
     parts = {
         "goodput": summary.goodput,
@@ -312,19 +317,19 @@ def _build_status(row: dict[str, Any], generations: Sequence[Generation]) -> dic
     }
     trouble = row.pop("trouble")
     trouble_parts = row.pop("trouble_parts")
-    per_second = None
+    steps_per_second = None
     if row["phase"] in TRAINS and trouble:  # The job cannot finish until this is resolved, so there is no estimate.
         row |= {"reason": trouble, "reason_parts": trouble_parts}
     elif row["phase"] in TRAINS and not _is_parked(generations):
-        per_second = measure_throughput(generations, row["step"], row["changed"])
-    parts["steps_per_second"] = per_second
-    is_known = per_second and row["steps_total"]  # a script with a custom loop reports no total step count
-    parts["seconds_left"] = max(0, row["steps_total"] - row["step"]) / per_second if is_known else None
+        steps_per_second = measure_throughput(generations, row["step"], row["changed"])
+    parts["steps_per_second"] = steps_per_second
+    has_estimate = steps_per_second and row["steps_total"]  # a script with a custom loop reports no total step count
+    parts["seconds_left"] = max(0, row["steps_total"] - row["step"]) / steps_per_second if has_estimate else None
     # The status of an ended job is final. Otherwise it is as fresh as the last controller heartbeat.
-    looked = row.pop("looked")
+    heartbeat = row.pop("looked")
     changed = row["changed"]
-    is_over = looked is None or Phase(row["phase"]).is_terminal
-    as_of = changed if is_over else max(looked, changed)
+    is_over = heartbeat is None or Phase(row["phase"]).is_terminal
+    as_of = changed if is_over else max(heartbeat, changed)
     row["training_seconds"] = _sum_training_seconds(generations, as_of)
     row["spec"] = spec_in_layout(row)
     row["metrics"], row["non_finite_metrics"] = split_non_finite(row["metrics"])
@@ -336,8 +341,8 @@ def _build_status(row: dict[str, Any], generations: Sequence[Generation]) -> dic
         row["desired_layout"] = None  # the request was rejected, and the ranks keep their layout
     del row["layout"]
     current = next((item for item in generations if item.number == row["generation"]), None)
-    ranks = 0 if current is None or current.state is GenerationState.ENDED else len(current.hosts)
-    return row | parts | {"ranks": ranks, "etag": f"{version}.{desired}", "as_of": as_of}
+    hosts = () if current is None or current.state is GenerationState.ENDED else current.hosts
+    return row | parts | {"ranks": len(hosts), "etag": f"{version}.{desired_version}", "as_of": as_of}
 
 
 def _sum_training_seconds(generations: Sequence[Generation], until: datetime) -> float | None:
@@ -359,6 +364,6 @@ def _is_parked(generations: Sequence[Generation]) -> bool:
     return any(item.state is GenerationState.LIVE and item.parked_at is not None for item in generations)
 
 
-def _columns() -> list[sa.ColumnElement[Any]]:
+def _list_status_columns() -> list[sa.ColumnElement[Any]]:
     looked = LAST_HEARTBEAT.scalar_subquery().label("looked")
     return [*t.jobs.c[JOB_COLUMNS], looked, TROUBLE_PARTS, *CONFORMANCE, *SUSPENSION, SWEEP, TRIAL_NUMBER]

@@ -109,7 +109,8 @@ class RequestStore(Repository):
             step = row.step
             pending = row.desired_save
             if row.replaying_from is not None and pending is not None:
-                step = max(step, pending + 1)  # ranks ignore duplicate requests, and `step` is constant in redone steps
+                # The job's step does not advance while steps are redone, and ranks ignore a repeated request.
+                step = max(step, pending + 1)
             update_desired_state(connection, job, desired_save=step)
             text = Reason.of("asks_save", step=step or 0)
             if drill is not None:
@@ -128,7 +129,8 @@ class RequestStore(Repository):
         """Request a layout change (idempotent). Raises Conflict if the job has ended."""
         desired = layout.model_dump(mode="json")
         with writing_in_turn(self._engine) as connection:
-            if _lock_open_job(connection, job, Reason.of("cannot_change_layout")).desired_layout != desired:
+            row = _lock_open_job(connection, job, Reason.of("cannot_change_layout"))
+            if row.desired_layout != desired:
                 update_desired_state(connection, job, desired_layout=desired)
                 description = "auto" if layout.choice == "auto" else layout.cli_syntax
                 add_event(connection, job, now, "LAYOUT", Reason.of("asks_layout", layout=description))
@@ -234,7 +236,9 @@ def _scope_key(key: str, owner: str) -> str:
 
 def _find_by_key(connection: Connection, key: str, owner: str, spec: JobSpec | None) -> str | None:
     # Earlier releases stored the keys of both shared tokens without a scope.
-    stored = [_scope_key(key, owner), *([key] if owner == SHARED_OPERATOR else [])]
+    stored = [_scope_key(key, owner)]
+    if owner == SHARED_OPERATOR:
+        stored.append(key)
     wanted = sa.select(t.jobs.c.id, t.jobs.c.spec, t.jobs.c.submitted_labels).where(
         t.jobs.c.idempotency_key.in_(stored)
     )

@@ -42,7 +42,7 @@ def fill_reserve(folder: Path) -> None:
     size = choose_reserve_size(folder)
     missing = size - measure_reserve(folder)
     if missing > 0 and measure_disk(folder)[1] >= 2 * missing + MIN_FREE_BYTES:
-        # A quota or a read-only disk refuses it. The status reports those, and the next call tries again.
+        # The allocation fails at a quota or on a read-only disk. The status reports both, and the next call retries.
         with suppress(OSError), (folder / RESERVE_FILE).open("ab") as file:
             os.posix_fallocate(file.fileno(), 0, size)
 

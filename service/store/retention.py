@@ -39,9 +39,8 @@ class RetentionRules:
         """Return the limits in effect. Each comes from the team's rule, else from the default, else is built in."""
         rules = (self.default, self.resolve(team))
         names = [field.name for field in fields(RetentionLimits)]
-        return RetentionLimits(
-            **{name: value for rule in rules for name in names if (value := getattr(rule, name, None))}
-        )
+        limits = {name: value for rule in rules for name in names if (value := getattr(rule, name, None))}
+        return RetentionLimits(**limits)
 
 
 class RetentionStore(Repository):
@@ -71,12 +70,12 @@ class RetentionStore(Repository):
     def read_clock(self, now: datetime) -> RetentionClock:
         """Return the clock that a housekeeping run would have now."""
         with reading(self._engine) as connection:
-            return _advance(connection.execute(sa.select(housekeeping)).one(), now)
+            return _advance_stored_clock(connection.execute(sa.select(housekeeping)).one(), now)
 
     def advance_clock(self, now: datetime) -> RetentionClock:
         """Record a housekeeping run, and return its clock."""
         with writing(self._engine) as connection:
-            clock = _advance(connection.execute(sa.select(housekeeping).with_for_update()).one(), now)
+            clock = _advance_stored_clock(connection.execute(sa.select(housekeeping).with_for_update()).one(), now)
             gaps = [[start.isoformat(), end.isoformat()] for start, end in clock.gaps]
             connection.execute(sa.update(housekeeping).values(last_run=now, gaps=gaps))
         return clock
@@ -150,6 +149,6 @@ def _parse_job(row: sa.Row[Any]) -> EndedJob:
     )
 
 
-def _advance(row: sa.Row[Any], now: datetime) -> RetentionClock:
+def _advance_stored_clock(row: sa.Row[Any], now: datetime) -> RetentionClock:
     gaps = [(datetime.fromisoformat(start), datetime.fromisoformat(end)) for start, end in row.gaps]
     return RetentionClock(row.last_run or now, gaps).advance(now)

@@ -21,7 +21,7 @@ STORED_DEFAULTS = {"conformance": "off"}
 """What a missing field means in a stored spec. An upgrade must not add a check that can fail a job."""
 
 
-def _values(thing: Job | Generation | Host) -> Row:
+def _dump_fields(thing: Job | Generation | Host) -> Row:
     values = ((field.name, getattr(thing, field.name)) for field in fields(thing))
     return {name: value.model_dump(mode="json") if isinstance(value, Layout) else value for name, value in values}
 
@@ -71,7 +71,7 @@ def job_from(row: Any) -> Job:
 
 def row_of_job(job: Job) -> Row:
     """Return the job columns that the controller owns. The API writes the spec and the desired state."""
-    values = _values(job)
+    values = _dump_fields(job)
     for name in [name for name in values if name.startswith("desired_") or name in NOT_CONTROLLER_FIELDS]:
         del values[name]
     whole = None if job.whole is None else job.whole.layout.model_dump(mode="json")
@@ -91,7 +91,7 @@ def generation_from(row: Any) -> Generation:
 
 def row_of_generation(job: str, generation: Generation) -> Row:
     """Return the row of a generation."""
-    values = _values(generation) | {"state": generation.state.value, "job": job}
+    values = _dump_fields(generation) | {"state": generation.state.value, "job": job}
     return values | columns_of("why", generation.why) | columns_of("cause", generation.cause)
 
 
@@ -104,5 +104,5 @@ def host_from(row: Any) -> Host:
 
 def row_of_host(job: str, host: Host) -> Row:
     """Return the row of a host."""
-    values = {HOST_COLUMNS.get(name, name): value for name, value in _values(host).items()}
+    values = {HOST_COLUMNS.get(name, name): value for name, value in _dump_fields(host).items()}
     return values | columns_of("leaves", host.leaves) | {"state": host.state.value, "job": job}

@@ -87,7 +87,8 @@ class SecretStore:
         except Unsupported:
             return msgspec.structs.replace(work, secret_errors=dict.fromkeys(names, "secret_key_unreadable"))
         values = {name: value for name in names if name in rows and (value := _decrypt(key, rows[name])) is not None}
-        errors = {n: "secret_undecryptable" if n in rows else "secret_missing" for n in names if n not in values}
+        unavailable = [name for name in names if name not in values]
+        errors = {name: "secret_undecryptable" if name in rows else "secret_missing" for name in unavailable}
         return msgspec.structs.replace(work, secrets={} if errors else values, secret_errors=errors)
 
 

@@ -49,28 +49,28 @@ def summarize(connection: Connection, now: datetime) -> Summary:
     """Compute the current aggregate metrics."""
     phases = connection.execute(sa.select(t.jobs.c.phase, sa.func.count()).group_by(t.jobs.c.phase))
     # Queueing time comes from events, because the job's row changes whenever free capacity does.
-    began = sa.select(sa.func.max(t.events.c.at)).where(
+    queued_at = sa.select(sa.func.max(t.events.c.at)).where(
         t.events.c.job == t.jobs.c.id, t.events.c.kind.in_(QUEUEING_EVENTS)
     )
-    waits = sa.select(sa.func.min(began.scalar_subquery())).where(
+    earliest_queued = sa.select(sa.func.min(queued_at.scalar_subquery())).where(
         t.jobs.c.phase == Phase.WAITING.value, ~t.jobs.c.desired_paused
     )
-    since = connection.scalar(waits)
-    seen = connection.scalar(sa.select(sa.func.max(t.nodes.c.seen)))
+    since = connection.scalar(earliest_queued)
+    heartbeat = connection.scalar(sa.select(sa.func.max(t.nodes.c.seen)))
     deleted = {row.counter: row.value for row in connection.execute(deleted_job_totals.select())}
     totals = {name: value + deleted[name] for name, value in _sum_counters(connection).items()}
-    count = int(totals["regroups"])
+    regroups = int(totals["regroups"])
     return Summary(
         {Phase(phase): number for phase, number in phases},
         connection.scalar(sa.select(sa.func.count(t.ranks.c.rank))) or 0,
         connection.scalar(sa.select(sa.func.count()).select_from(t.nodes).where(t.nodes.c.is_alive)) or 0,
         int(totals["steps"]),
         int(totals["checkpoints"]),
-        _goodput(connection, now),
+        _compute_mean_goodput(connection, now),
         0.0 if since is None else max(0.0, (now - since).total_seconds()),
-        float("inf") if seen is None else max(0.0, (now - seen).total_seconds()),
-        (count, totals["regroup_seconds"]),
-        (count, totals["stall_seconds"]),
+        float("inf") if heartbeat is None else max(0.0, (now - heartbeat).total_seconds()),
+        (regroups, totals["regroup_seconds"]),
+        (regroups, totals["stall_seconds"]),
     )
 
 
@@ -99,7 +99,7 @@ def _sum_counters(connection: Connection, job: str | None = None) -> dict[str, f
     return {name: float(value or 0) for row in rows for name, value in row.mappings().one().items()}
 
 
-def _goodput(connection: Connection, now: datetime) -> float:
+def _compute_mean_goodput(connection: Connection, now: datetime) -> float:
     """Return the mean goodput of the running jobs, or 1 if there are none."""
     trains = sa.select(t.jobs.c.id).where(t.jobs.c.phase.in_([Phase.RUNNING.value, Phase.REGROUPING.value]))
     newest = trains.order_by(t.jobs.c.created.desc()).limit(MAX_JOBS_MEASURED)

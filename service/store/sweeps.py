@@ -121,7 +121,7 @@ class SweepStore(Repository):
                     place = {"job": run.job, "sweep": sweep["id"], "number": run.number, "repetition": run.repetition}
                     connection.execute(sa.insert(trials), place | {"settings": run.settings, "scores": []})
         except IntegrityError:
-            self.get(sweep["id"])
+            self.get(sweep["id"])  # raises NotFound unless an earlier request has created the sweep
 
     def get(self, sweep: str) -> Json:
         """Return a sweep. Raises NotFound."""
@@ -205,7 +205,7 @@ class SweepStore(Repository):
             self._claims.pop(sweep["id"], None)
 
     def _assess_fit(self, sweep: str, runs: list[Run]) -> list[Run]:
-        """Mark the jobs that fit no node. If all have the same needs, none can be blamed or preferred."""
+        """Mark the jobs that fit no node. Skipped if all jobs need the same resources, since all then fit or none."""
         if sweep not in self._claims:
             specs = sa.select(t.jobs.c.id, t.jobs.c.spec).join(trials, trials.c.job == t.jobs.c.id)
             rows = self._read_rows(specs.where(trials.c.sweep == sweep))
@@ -239,7 +239,7 @@ class SweepStore(Repository):
         rung, alive = find_rung(schedule, runs)
         unfit = select_unfit(schedule, runs, abs(now - sweep["created"]))  # the clock may have been set back
         is_missing = is_metric_missing(runs)
-        # A rung that release 0.3.0 began to score is completed by its rule, so that its scores are comparable.
+        # Release 0.3.0 scored the last value. If it began this rung, do the same, so that the scores are comparable.
         recorded = [run.scores[rung] for run in runs if len(run.scores) > rung]
         uses_last = any(score.value is not None and score.checkpoint_step is None for score in recorded)
         for run, row in zip(runs, rows, strict=True):

@@ -54,7 +54,7 @@ class TrackStore:
         columns = t.jobs.c["id", "name", "created", "phase", "spec", "result"]
         wanted = sa.select(*columns).where(t.jobs.c.is_tracked.is_(False)).order_by(t.jobs.c.created)
         with reading(self._engine) as connection:
-            return [_tracked(row) for row in connection.execute(wanted)]
+            return [_parse_job(row) for row in connection.execute(wanted)]
 
     def newest(self, job: str) -> int:
         """Return the highest step that has a point, -1 when none has."""
@@ -84,7 +84,7 @@ class TrackStore:
                 add_event(connection, job, now, "TRACKING", Reason(text))
 
 
-def _tracked(row: sa.Row[Any]) -> Tracked:
+def _parse_job(row: sa.Row[Any]) -> Tracked:
     spec = row.spec
     return Tracked(
         row.id,

@@ -77,7 +77,7 @@ class Outcome:
 def enqueue_job_end(connection: Connection, job: Job, now: datetime) -> None:
     """Insert one delivery per subscribed webhook, in the transaction that ends the job. Idempotent.
 
-    A chat learns of a sweep's end only, and no webhook learns of a trial that its sweep has stopped.
+    Chat webhooks get no deliveries for a sweep's trials, and no webhook gets one for a trial that its sweep stopped.
     """
     trial = connection.execute(sa.select(trials.c.sweep, trials.c.cause).filter_by(job=job.id)).first()
     if trial is not None and trial.cause and job.phase is Phase.CANCELLED:

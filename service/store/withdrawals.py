@@ -30,7 +30,7 @@ RESTORE_ACTION = "restore backup"
 RESTORE_TARGET = "backup with audit entries until "
 UNCOMPARED = "; later withdrawals are unknown"
 PERIODS = ("succeeded_days", "failed_days", "cancelled_days", "checkpoint_days", "audit_days")
-"""The fields of a retention rule in which None is never."""
+"""The fields of a retention rule in which None means that nothing is deleted."""
 Change = tuple[str, str]
 """The kind of a withdrawal, and the name of what was withdrawn."""
 
@@ -265,12 +265,15 @@ class Withdrawals:
                 yield "paused jobs", name_row("jobs", old)
 
     def _stop_sweeps(self) -> Iterator[Change]:
-        """A running sweep would resume its paused jobs."""
+        """Delete, pause or cancel the sweeps too, because a running sweep would resume its paused jobs."""
         yield from self._delete_removed("sweeps", "deleted sweeps")
         for old, new in self._pair("sweeps"):
-            if not old["outcome"] and old["desired"] != "cancel" and new["desired"] not in ("run", old["desired"]):
+            was_open = not old["outcome"] and old["desired"] != "cancel"
+            is_newly_stopped = new["desired"] not in ("run", old["desired"])
+            if was_open and is_newly_stopped:
                 self._update("sweeps", old, {"desired": new["desired"]})
-                yield "paused sweeps" if new["desired"] == "pause" else "cancelled sweeps", name_row("sweeps", old)
+                kind = "paused sweeps" if new["desired"] == "pause" else "cancelled sweeps"
+                yield kind, name_row("sweeps", old)
 
     def _extend_retention(self) -> Iterator[Change]:
         """Keep a restored rule from deleting what the newer rule retains."""
@@ -284,7 +287,8 @@ class Withdrawals:
         for team in self.backup["teams"].keys() & self.newer["teams"].keys():
             old, new = (item["retention_rules"].get(team) for item in (self.backup, self.newer))
             current = old["rule"] if old else inherited
-            if (rule := extend_periods(current, new["rule"] if new else new_default)) != current:
+            rule = extend_periods(current, new["rule"] if new else new_default)
+            if rule != current:
                 self._delete("retention_rules", {"team": team})
                 self._insert("retention_rules", {"team": team, "rule": rule})
                 yield "extended retention rules", team

@@ -84,7 +84,7 @@ class Tracker:
             places = [(job.id, name) for name in dict.fromkeys(job.track)]
             for place in places:
                 if self.not_before.get(place, self.now()) <= self.now():
-                    self._guarded(job, place)
+                    self._try_export(job, place)
             if all(place in self.copies and self.copies[place].is_done for place in places):
                 self.store.close(job.id)
                 for place in places:
@@ -97,10 +97,10 @@ class Tracker:
             with suppress(Exception):  # the destination may have been deleted with the job
                 self._drop(place)
 
-    def _guarded(self, job: Tracked, place: Place) -> None:
+    def _try_export(self, job: Tracked, place: Place) -> None:
         """Export a job's points to one destination, isolating errors from other jobs and destinations."""
         try:
-            self._follow(job, place)
+            self._export_points(job, place)
             self.not_before.pop(place, None)
         except StoreUnavailable:
             raise
@@ -113,27 +113,27 @@ class Tracker:
                 self.store.add_event(job.id, text[:2000], self.now())
             self.not_before[place] = self.now() + RETRY_AFTER
 
-    def _follow(self, job: Tracked, place: Place) -> None:
-        copy = self.copies.get(place)
-        if copy is None:
-            copy = _Export(self.begin(place[1], job))
-            self.copies[place] = copy
-        if copy.is_done:
+    def _export_points(self, job: Tracked, place: Place) -> None:
+        export = self.copies.get(place)
+        if export is None:
+            export = _Export(self.begin(place[1], job))
+            self.copies[place] = export
+        if export.is_done:
             return
         is_over = job.phase in TERMINAL
         # Skip the latest step of a running job, since some of its metrics may not be stored yet.
         last = self.store.newest(job.id)
         if not is_over:
             last -= 1
-        while copy.step < last:
-            until = min(copy.step + STEPS_PER_COPY, last)
-            points = self.store.points(job, copy.step, until)
-            copy.curves.add(points)
-            copy.step = until
-            copy.count = copy.count + len(points)
-        if is_over and copy.count == self.store.count(job.id):
-            copy.curves.end(job)
-            copy.is_done = True
+        while export.step < last:
+            until = min(export.step + STEPS_PER_COPY, last)
+            points = self.store.points(job, export.step, until)
+            export.curves.add(points)
+            export.step = until
+            export.count += len(points)
+        if is_over and export.count == self.store.count(job.id):
+            export.curves.end(job)
+            export.is_done = True
         elif is_over:
             # A checkpoint supplied a lost rank's points for steps that were already exported, so start over.
             self._drop(place)

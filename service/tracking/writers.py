@@ -44,7 +44,7 @@ def _sanitize_keys(texts: Mapping[str, str]) -> dict[str, str]:
     return sanitized
 
 
-def _experiment(client: mlflow.MlflowClient) -> str:
+def _ensure_experiment(client: mlflow.MlflowClient) -> str:
     """Return the id of Muster's experiment. A deleted experiment keeps its name, so its successor gets a suffix."""
     for number in count(1):
         name = EXPERIMENT if number == 1 else f"{EXPERIMENT}-{number}"
@@ -87,7 +87,7 @@ class MlflowRun:
 
     def __init__(self, server: str, job: Tracked) -> None:
         self._client = mlflow.MlflowClient(server)
-        experiment = _experiment(self._client)
+        experiment = _ensure_experiment(self._client)
         runs = self._client.search_runs([experiment], f"tags.`muster.job` = '{job.id}'")
         if runs:
             self._run = runs[0].info.run_id

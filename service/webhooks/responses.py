@@ -96,7 +96,7 @@ def _parse_bot_result(body: bytes, service: str) -> BotResult | None:
         fields = json.loads(body)
     except (ValueError, RecursionError):
         return None
-    # Other receivers report success as {"code": 200} or {"code": 20000}, so an unknown one's code must be a bot's.
+    # Other receivers report success as {"code": 200} or {"code": 20000}, which must not be read as a bot's error.
     match fields:
         case {"errcode": int(code), "errmsg": str(text)} if service != STANDARD or code != codes.OK:
             return BotResult(code, text)

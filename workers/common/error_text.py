@@ -62,24 +62,24 @@ def format_traceback(error: BaseException, code: str | Path, *, is_script: bool 
     # MindSpore's errors from a compiled graph name the user's file in their message only.
     involves_user_code = is_script or folder in full
     if isinstance(error, ProgramError):
-        is_users = True
+        is_user_error = True
     elif isinstance(error, WorkerError):
-        is_users = False
+        is_user_error = False
     else:
-        is_from_user_code = involves_user_code and not _is_own_crash(trace, folder)
-        is_users = is_from_user_code or _is_from_builtin_cell(trace)
-    if os.environ.get(DEBUG_VARIABLE) or not is_users:
+        is_from_user_code = involves_user_code and not _is_muster_crash(trace, folder)
+        is_user_error = is_from_user_code or _is_from_builtin_cell(trace)
+    if os.environ.get(DEBUG_VARIABLE) or not is_user_error:
         return full
     while isinstance(error, ProgramError) and not any(frame.filename.startswith(folder) for frame in trace.stack):
         if error.__cause__ is None or trace.__cause__ is None:
             return ""
         error = error.__cause__
         trace = trace.__cause__
-    _drop_own_frames(trace, folder)
-    return GRAPH_FRAME.sub(lambda frame: "" if _is_own(frame[1], folder) else frame[0], "".join(trace.format()))
+    _drop_muster_frames(trace, folder)
+    return GRAPH_FRAME.sub(lambda frame: "" if _is_muster_file(frame[1], folder) else frame[0], "".join(trace.format()))
 
 
-def _is_own(file: str, folder: str) -> bool:
+def _is_muster_file(file: str, folder: str) -> bool:
     return file.startswith(OWN_FOLDER) and not file.startswith(folder)
 
 
@@ -89,23 +89,23 @@ def _is_from_builtin_cell(trace: traceback.TracebackException) -> bool:
     return bool(files) and "/mindspore/nn/" in files[-1]
 
 
-def _is_own_crash(trace: traceback.TracebackException, folder: str) -> bool:
+def _is_muster_crash(trace: traceback.TracebackException, folder: str) -> bool:
     """Return whether a statement of Muster's failed, other than a `raise` or the compilation of the user's code."""
     if not trace.stack or folder in "".join(trace.format_exception_only()):
         return False
-    return _is_own(trace.stack[-1].filename, folder) and not (trace.stack[-1].line or "").startswith("raise ")
+    return _is_muster_file(trace.stack[-1].filename, folder) and not (trace.stack[-1].line or "").startswith("raise ")
 
 
-def _drop_own_frames(trace: traceback.TracebackException, folder: str) -> None:
+def _drop_muster_frames(trace: traceback.TracebackException, folder: str) -> None:
     """Start each stack of an exception chain at its first user frame, if any, and keep only user and library frames."""
     first = next((index for index, frame in enumerate(trace.stack) if frame.filename.startswith(folder)), 0)
     trace.stack[:] = [
         frame
         for frame in trace.stack[first:]
-        if not (_is_own(frame.filename, folder) or IMPORT_MACHINERY.search(frame.filename))
+        if not (_is_muster_file(frame.filename, folder) or IMPORT_MACHINERY.search(frame.filename))
     ]
     for linked in filter(None, (trace.__cause__, trace.__context__, *(trace.exceptions or ()))):
-        _drop_own_frames(linked, folder)
+        _drop_muster_frames(linked, folder)
 
 
 def log_error(error: BaseException, code: str | Path, *, is_script: bool = False) -> str:

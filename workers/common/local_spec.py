@@ -77,9 +77,12 @@ def validate(fields: Json, warn: Callable[[str], None] = lambda text: None) -> J
     errors = [*check_resources(spec.resources), *check_clashes(spec.secrets, spec.environment)]
     for names, text in find_conflicts(spec):
         # The command line sets the rank count.
-        (warnings if {"ranks", "resume"} & {*names} else errors).append(field_error(CROSS_FIELD, None, text))
+        is_tolerated = "ranks" in names or "resume" in names
+        findings = warnings if is_tolerated else errors
+        findings.append(field_error(CROSS_FIELD, None, text))
     _refuse(errors)
-    if warnings := [*warnings, *check_labels(spec.labels)]:
+    warnings += check_labels(spec.labels)
+    if warnings:
         warn(f"`muster submit` would reject this spec: {format_errors(warnings)}")
     if "every_seconds" not in spec.checkpoint.model_fields_set:  # a local run never restarts
         spec = _replace(spec, ("checkpoint", "every_seconds"), 0)
@@ -153,7 +156,8 @@ def assign_device(kind: DeviceKind, rank: int, share: float, outer: Mapping[str,
     number = rank // max(1, int(1 / share))
     if variable not in outer:
         return {variable: str(number)}
-    if number >= len(visible := [each for each in outer[variable].split(",") if each]):
+    visible = [each for each in outer[variable].split(",") if each]
+    if number >= len(visible):
         raise LocalRefused(
             f"rank {rank} has no {kind.upper()}: {variable} lists {len(visible)}; "
             f"use fewer ranks, or let ranks share one: resources.{kind}=0.5"

@@ -27,9 +27,8 @@ def measure(python: str, argv: Sequence[str], environment: Mapping[str, str], wo
     if ended.returncode:
         with contextlib.suppress(msgspec.DecodeError):  # the process may have died before it could report
             return Reason(*msgspec.json.decode(ended.stdout, type=tuple[str, Json | None]))
-        return (ended.stdout or ended.stderr[-MAX_STDERR_BYTES:]).decode(errors="replace").strip() or Reason.of(
-            "profiler_terminated"
-        )
+        output = ended.stdout or ended.stderr[-MAX_STDERR_BYTES:]
+        return output.decode(errors="replace").strip() or Reason.of("profiler_terminated")
     return msgspec.json.decode(ended.stdout, type=Survey)
 
 

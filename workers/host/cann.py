@@ -42,7 +42,7 @@ def prepare_kernel_cache(env: Mapping[str, str]) -> dict[str, str]:
 class CompilerWatcher:
     """Detects operator compilation, by a compiler process below the rank or by a new kernel in the cache.
 
-    Samples miss short processes. The cache misses none, but it cannot tell which rank of the node compiled.
+    Process samples miss short compilations. The cache shows all of them, but not which rank of the node compiled.
     """
 
     def __init__(self, cache: str | None) -> None:

@@ -32,7 +32,7 @@ def probe_job_disks(work: Work, scratch: Path) -> Reason:
 def attribute_failure(failure: Failure, problem: Reason, *, is_own_write: bool) -> Failure:
     """Return a failure, attributed to the disk if that may have caused it. `problem` is the result of a probe.
 
-    A large write fails on a disk that passes the probe, so the error of Muster's own write also counts.
+    A large write can fail on a disk that passes the probe, so a no-space error from Muster's own write also counts.
     """
     lacked_space = names_disk(failure.summary) or any(text in failure.summary for text in NO_SPACE_TEXTS)
     if not problem and is_own_write and lacked_space:

@@ -89,7 +89,8 @@ class Gateway:
     def _accept(self) -> None:
         with suppress(OSError):  # closed
             while self._slots.acquire():
-                threading.Thread(target=self._serve, args=self._listener.accept()[:1], daemon=True).start()
+                sock, _ = self._listener.accept()
+                threading.Thread(target=self._serve, args=(sock,), daemon=True).start()
 
     def _serve(self, sock: socket.socket) -> None:
         try:
@@ -152,9 +153,10 @@ class Gateway:
 
     def _put(self, key: str, chunks: Iterator[bytes]) -> bool:
         head = [*islice(chunks, 2)]
-        if len(head) > 1 and STREAMED.match(key):  # these have a single writer
+        is_large = len(head) > 1
+        if is_large and STREAMED.match(key):  # these keys have a single writer, as `put_stream` requires
             return self._storage.put_stream(key, chain(head, chunks))
-        with self._buffering if len(head) > 1 else nullcontext():
+        with self._buffering if is_large else nullcontext():
             data = b"".join(chain(head, chunks))
             if checked := CHECKED.fullmatch(key):
                 check_object(self._work.job, key, data)

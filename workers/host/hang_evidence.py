@@ -95,12 +95,14 @@ def sample_process(pid: int) -> ProcessTree | None:
         return None
     name = head.partition("(")[2]
     fields = tail.split()
-    below = [found for child in children if (found := sample_process(int(child))) is not None]
+    subtrees = [found for child in children if (found := sample_process(int(child))) is not None]
     # Include reaped children, or the total would drop when a child exits.
     ticks = sum(int(field) for field in fields[11:15])
-    state = "R" if fields[0] != "T" and any(tree.state == "R" for tree in below) else fields[0]
-    seconds = ticks / TICKS_PER_SECOND + sum(tree.cpu_seconds for tree in below)
-    return ProcessTree(state, seconds, frozenset({name}).union(*(tree.names for tree in below)))
+    is_stopped = fields[0] == "T"
+    has_running_child = any(tree.state == "R" for tree in subtrees)
+    state = "R" if has_running_child and not is_stopped else fields[0]
+    seconds = ticks / TICKS_PER_SECOND + sum(tree.cpu_seconds for tree in subtrees)
+    return ProcessTree(state, seconds, frozenset({name}).union(*(tree.names for tree in subtrees)))
 
 
 def _waits_for_disk(pid: int) -> bool:

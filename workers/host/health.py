@@ -32,11 +32,11 @@ MIN_RUNS = 8
 
 def examine(folder: Path, storage: Storage, nonce: str, peer: str) -> Health:
     """Check this node. `nonce` is the value expected in storage, and `peer` is a rank's host:port or empty."""
-    compute, memory, is_right = _calculate()
+    compute, memory, is_right = _benchmark_cpu()
     wrong = "" if is_right else Reason.of("computes_wrong")
     storage_error = ""
     began = time.perf_counter()
-    _write(folder / "health")
+    _write_test_file(folder / "health")
     written = time.perf_counter()
     try:
         if nonce and not wrong and storage.read("nonce") != nonce.encode():
@@ -46,26 +46,27 @@ def examine(folder: Path, storage: Storage, nonce: str, peer: str) -> Health:
     read = time.perf_counter()
     # The duration of a failed read says nothing about the node, and neither does that of retried requests.
     seconds = 0.0 if storage_error or storage.is_remote else read - written
-    return Health(compute, memory, written - began, seconds, wrong, storage_error or _unreachable(peer))
+    return Health(compute, memory, written - began, seconds, wrong, storage_error or _check_peer(peer))
 
 
-def _calculate() -> tuple[float, float, bool]:
+def _benchmark_cpu() -> tuple[float, float, bool]:
     """Return the CPU seconds of a matmul and of a memory copy, and whether both results were correct."""
     left = (np.arange(MATRIX_ROWS * MATRIX_ROWS, dtype=np.int64) % 7).reshape(MATRIX_ROWS, MATRIX_ROWS)
     right = (np.arange(MATRIX_ROWS * MATRIX_ROWS, dtype=np.int64) % 11).reshape(MATRIX_ROWS, MATRIX_ROWS)
     weights = np.arange(MATRIX_ROWS, dtype=np.int64) % 13
     floats = left.astype(np.float32), right.astype(np.float32)
     # einsum does not use BLAS, whose number of threads depends on the job: nodes could not be compared.
-    compute, product = _fastest(lambda: np.einsum("ij,jk->ik", *floats))
+    compute, product = _time_fastest_run(lambda: np.einsum("ij,jk->ik", *floats))
     source = np.ones(COPIED_BYTES, np.uint8)
     target = np.zeros(COPIED_BYTES, np.uint8)
-    memory, copied = _fastest(lambda: np.add(source, 0, out=target))  # in place: only the first run touches new pages
+    # The target is reused, so that only the first run pays for page faults.
+    memory, copied = _time_fastest_run(lambda: np.add(source, 0, out=target))
     # Integers below 2^24 are exact in float32 in any summation order, so a mismatch indicates faulty hardware.
     is_right = int(weights @ product.astype(np.int64) @ weights) == int((weights @ left) @ (right @ weights))
     return compute, memory, is_right and bool(copied.all())
 
 
-def _fastest(work: Callable[[], Array]) -> tuple[float, Array]:
+def _time_fastest_run(work: Callable[[], Array]) -> tuple[float, Array]:
     """Return the minimum CPU time, which excludes frequency ramp-up, and the last result."""
     least = float("inf")
     result = work()
@@ -79,7 +80,7 @@ def _fastest(work: Callable[[], Array]) -> tuple[float, Array]:
     return least, result
 
 
-def _write(path: Path) -> None:
+def _write_test_file(path: Path) -> None:
     with path.open("wb") as file:
         file.write(bytes(WRITTEN_BYTES))
         file.flush()
@@ -87,7 +88,7 @@ def _write(path: Path) -> None:
     path.unlink()
 
 
-def _unreachable(peer: str) -> str:
+def _check_peer(peer: str) -> str:
     if not peer:
         return ""
     host, _, port = peer.rpartition(":")

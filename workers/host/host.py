@@ -1,4 +1,4 @@
-"""The controller's side of a host: its report, its records, the fencing of commands, and the node's health check."""
+"""The base class of hosts: reports and records for the controller, command fencing, and the node health check."""
 
 import os
 import threading
@@ -68,7 +68,8 @@ class Host(ABC):
         # The term check and the send must be atomic with respect to a newer controller's commands.
         with self._command_lock:
             seen = (self._report.term, self._report.generation)
-            if request.term < seen[0] or request.generation < seen[1]:
+            seen_term, seen_generation = seen
+            if request.term < seen_term or request.generation < seen_generation:
                 return encode(
                     Refused(f"term {request.term}, generation {request.generation}: this host has seen {seen}")
                 )
@@ -78,8 +79,8 @@ class Host(ABC):
                 self._deliver(request, command)
             except OSError as error:
                 return encode(Refused(f"the rank process is gone: {error}"))
-            generation = request.generation if isinstance(request, Plan) else seen[1]
-            # The other commands repeat until they are done.
+            generation = request.generation if isinstance(request, Plan) else seen_generation
+            # The controller repeats the other commands until they are done, so they must not wake it up.
             self._update_report(term=request.term, generation=generation, is_update=isinstance(request, Plan | Prepare))
         return None
 

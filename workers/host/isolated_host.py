@@ -41,7 +41,7 @@ from workers.isolation.sandbox import open_sandbox
 RELAYED = "rank", "exit", "stuck", "usage", "standby", "survey", "listens"
 """The fields of a report that the team's half decides."""
 MAX_PENDING_BYTES = 256 << 20
-"""The team's half waits while the controller has not collected this much."""
+"""Above this size of records that the controller has not collected, the team's half is made to wait."""
 SAMPLE_SECONDS = 0.5
 """The shortest interval between two checks."""
 SAMPLING_LOAD = 0.05
@@ -168,7 +168,8 @@ class IsolatedHost(Host):
                     self._terminate(why)
             except OSError as error:  # the rank must not run without its limits
                 self._terminate(Reason.of("limit_unchecked", why=error), "storage")
-            pause = min(MAX_SAMPLE_SECONDS, max(SAMPLE_SECONDS, (time.monotonic() - began) / SAMPLING_LOAD))
+            check_seconds = time.monotonic() - began
+            pause = min(MAX_SAMPLE_SECONDS, max(SAMPLE_SECONDS, check_seconds / SAMPLING_LOAD))
 
     def _terminate(self, why: Reason | None, kind: str = "user") -> None:
         """Report the rank's end before its peers notice it, and kill it."""
@@ -176,7 +177,8 @@ class IsolatedHost(Host):
             if not self._is_over.is_set():
                 self._is_over.set()
                 rank = self._report.rank
-                rank = replace(rank, state="failed", failure=Failure(kind, why, "", rank.applied)) if why else rank
+                if why:
+                    rank = replace(rank, state="failed", failure=Failure(kind, why, "", rank.applied))
                 self._update_report(rank=rank, exit=self._report.exit or Exit(None, int(signal.SIGKILL), False, ""))
         self._gateway.close()
         kill_processes(self._box, self._mark.__eq__)

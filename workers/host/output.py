@@ -117,8 +117,10 @@ class Output:
         ended = data.rfind(b"\n") + 1
         if ended or len(data) < MAX_LINE_CHARACTERS + self._redactor.longest:
             return ended
-        # Some text stays with the line break, which may be CRLF. The decoder stops before an incomplete character.
-        return codecs.utf_8_decode(data[: self._redactor.find_safe_end(data[:-2])], "replace", False)[1]
+        # Leave two bytes unread, so that the line's LF or CRLF is not later read alone, as an empty line.
+        safe_end = self._redactor.find_safe_end(data[:-2])
+        _, decoded_bytes = codecs.utf_8_decode(data[:safe_end], "replace", False)  # stops at an incomplete character
+        return decoded_bytes
 
     def _skip_to_backlog(self, file: int, size: int) -> bool:
         """Drop the unread output except for the backlog. Return whether this starts a gap in the log."""

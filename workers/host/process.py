@@ -117,25 +117,25 @@ def spawn(
     """
     folder.mkdir(parents=True, exist_ok=True)
     cache = prepare_kernel_cache(env)
-    written = folder / "output.log"
+    log_path = folder / "output.log"
     kills = count_oom_kills()
     niceness = NEWCOMER_NICENESS if gives_way and can_restore_priority() else 0
     late = {name: env[name] for name in LATE if name in env}
-    asked = Fork(f"{MARK}={mark}", str(folder.resolve()), late, niceness, os.getpid())
-    mine, theirs = socket.socketpair()
-    with theirs, contextlib.ExitStack() as undone:
-        undone.callback(mine.close)
-        page = undone.enter_context(contextlib.ExitStack())
+    request = Fork(f"{MARK}={mark}", str(folder.resolve()), late, niceness, os.getpid())
+    host_end, rank_end = socket.socketpair()
+    with rank_end, contextlib.ExitStack() as on_failure:
+        on_failure.callback(host_end.close)
+        page = on_failure.enter_context(contextlib.ExitStack())
         page.enter_context(provide_page(folder / "phase"))
-        with written.open("ab") as output:
-            forked = fork(asked, (theirs.fileno(), output.fileno()), {**env, **cache}, servers)
-        undone.callback(forked.server.close)  # the server then kills the process
+        with log_path.open("ab") as output:
+            forked = fork(request, (rank_end.fileno(), output.fileno()), {**env, **cache}, servers)
+        on_failure.callback(forked.server.close)  # the server then kills the process
         (folder / GROUP_FILE).write_text(str(forked.pid))
-        undone.pop_all()
+        on_failure.pop_all()
     low_priority_until = time.monotonic() + LOW_PRIORITY_SECONDS if niceness else None
     kernel_cache = cache.get(CACHE_VARIABLE)
-    reader = Output(written, redactor)
-    return RankProcess(mark, forked, mine, folder, reader, kills, low_priority_until, kernel_cache, page)
+    reader = Output(log_path, redactor)
+    return RankProcess(mark, forked, host_end, folder, reader, kills, low_priority_until, kernel_cache, page)
 
 
 def can_restore_priority() -> bool:

@@ -87,7 +87,7 @@ class RankHost(Host):
         self._former: SupervisedRank | None = None
         """The rank that a standby replaced, until it exits."""
         self._is_ending = False
-        self._surveying = CostProfiler(self._work, lambda: self._localize_work(self._work), self._report_cost_profile)
+        self._profiler = CostProfiler(self._work, lambda: self._localize_work(self._work), self._report_cost_profile)
         self._begin(earlier)
 
     def end(self) -> bool:
@@ -101,9 +101,9 @@ class RankHost(Host):
 
     def pass_notice(self) -> None:
         """Send a preemption notice to the rank as soon as it can handle one. May be called at any time."""
-        threading.Thread(target=self._notify, name="notice", daemon=True).start()
+        threading.Thread(target=self._signal_rank_when_ready, name="notice", daemon=True).start()
 
-    def _notify(self) -> None:
+    def _signal_rank_when_ready(self) -> None:
         with self._changed:
             # Before its first report the rank has no handler, and SIGTERM would end it.
             self._changed.wait_for(lambda: self._report.rank.pid != 0 or self._report.exit is not None)
@@ -123,7 +123,7 @@ class RankHost(Host):
             case Prepare():
                 self._prepare(request)
             case Measure():
-                self._surveying.begin(request)
+                self._profiler.begin(request)
             case SaveCommand() | ProfileCommand():
                 send_frame(self._rank.process.channel, command)
             case Plan():
@@ -132,7 +132,7 @@ class RankHost(Host):
     def _launch(self, earlier: list[str]) -> Callable[[], None]:
         kill_marked(*earlier)  # their processes may still hold devices
         self._prepare_node()
-        self._update_report(listens=self._surveying.listen(), is_update=False)
+        self._update_report(listens=self._profiler.listen(), is_update=False)
         if self._work.python.endswith(".txt"):
             self._update_report(rank=RankReport(state="installing"))
         self._rank = self._start(self._work, self._folder)
@@ -151,7 +151,7 @@ class RankHost(Host):
     def _start(self, work: Work, folder: Path) -> SupervisedRank:
         launched_at = time.monotonic()
         try:
-            here, process = self._spawn(work, folder)
+            local_work, process = self._spawn(work, folder)
         except UnfitPython as error:
             if has_started(work):  # the fault is this node's, so the job is retried
                 raise
@@ -159,19 +159,19 @@ class RankHost(Host):
         record_start(work)
         if self._is_ending:
             process.kill()
-        send_frame(process.channel, encode(here))
+        send_frame(process.channel, encode(local_work))
         return SupervisedRank(process, work, self._outbox, self._on_rank_update, launched_at)
 
     def _spawn(self, work: Work, folder: Path) -> tuple[Work, RankProcess]:
-        here, outer, python = self._localize_work(work)
+        local_work, variables, python = self._localize_work(work)
         servers = replace(self._servers, python=python)
         if work.device != "cpu" and has_own_python(work):  # no fork server imports MindSpore first
-            check_imports(python, outer)
+            check_imports(python, variables)
         try:
-            return here, spawn(self._mark, folder, outer, servers, work.is_newcomer, self._redactor)
+            return local_work, spawn(self._mark, folder, variables, servers, work.is_newcomer, self._redactor)
         except ForkFailed:
             if has_own_python(work):
-                check_imports(python, outer)
+                check_imports(python, variables)
             raise
 
     def _localize_work(self, work: Work) -> tuple[Work, dict[str, str], str]:
@@ -188,7 +188,7 @@ class RankHost(Host):
         code = unpack(storage, work.code, place)
         install_uploads(work, code, self._scratch, lambda report: self._update_report(rank=report, is_update=False))
         python = job_interpreter(work, code, self._scratch)
-        # Only the token: a job that chose the endpoint could have the node's token sent there.
+        # A job may override only the token. If it could set the endpoint, the node's token would be sent there.
         token = {name: value for name, value in work.secrets.items() if name == "HF_TOKEN"}
         hub = read_hub_access(os.environ | token)
         workspace = str(_locate_workspace(self._folder))
@@ -209,9 +209,9 @@ class RankHost(Host):
     def _prepare(self, request: Prepare) -> None:
         """Start, replace or stop the standby as requested. Idempotent."""
         known = self._report.standby
-        if (known and (known.layout, known.mesh_position)) == (
-            request.layout and (request.layout, request.mesh_position)
-        ):
+        current = None if known is None else (known.layout, known.mesh_position)
+        requested = None if request.layout is None else (request.layout, request.mesh_position)
+        if current == requested:
             return
         with self._changed:
             before = self._standby

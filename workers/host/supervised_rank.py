@@ -42,28 +42,28 @@ class Meter:
     def __init__(self, pid: int, folder: Path = Path()) -> None:
         self._pid = pid
         self._folder = folder
-        self._at = time.monotonic()
-        self._spent = 0.0
+        self._sampled_at = time.monotonic()
+        self._cpu_seconds = 0.0
         self._usage: Usage | None = None
 
     def sample(self) -> Usage | None:
         """Return the latest usage, or None before the first sample and after the process exits."""
         now = time.monotonic()
-        if now - self._at < MEASURE_SECONDS:
+        if now - self._sampled_at < MEASURE_SECONDS:
             return self._usage
         try:
-            spent, memory = _measured(psutil.Process(self._pid))
+            spent, memory = _measure_tree(psutil.Process(self._pid))
         except psutil.Error:
             return None
         # The total can drop when a child exits.
-        cores = max(0.0, spent - self._spent) / (now - self._at)
-        self._at = now
-        self._spent = spent
+        cores = max(0.0, spent - self._cpu_seconds) / (now - self._sampled_at)
+        self._sampled_at = now
+        self._cpu_seconds = spent
         self._usage = Usage(cores, memory, *measure_disk(self._folder))
         return self._usage
 
 
-def _measured(root: psutil.Process) -> tuple[float, int]:
+def _measure_tree(root: psutil.Process) -> tuple[float, int]:
     """Return a process tree's CPU seconds and proportional set size (PSS) in bytes."""
     seconds = 0.0
     memory = 0
@@ -134,7 +134,7 @@ class SupervisedRank:
             os.killpg(self.process.pid, signal.SIGKILL)
 
     def _listen(self) -> None:
-        while (frame := _frame(self.process.channel)) is not None:
+        while (frame := _try_read_frame(self.process.channel)) is not None:
             message = unpack(frame)
             if isinstance(message, RankReport):
                 self._take_report(self._attribute_failure(self._redactor.mask_report(message)))
@@ -173,11 +173,13 @@ class SupervisedRank:
             self.process.expire_low_priority()
             self._take_lines()
             self._probe_scratch()
-            before = self.stuck, self.usage
+            last_stuck = self.stuck
+            last_usage = self.usage
             self.stuck = self._sample_rank(watcher, compiler)
             self.usage = meter.sample()
-            if before != (self.stuck, self.usage):
-                self._notify(self, before[0] != self.stuck)
+            has_new_diagnosis = self.stuck != last_stuck
+            if has_new_diagnosis or self.usage != last_usage:
+                self._notify(self, has_new_diagnosis)
         self._take_lines(is_over=True)
 
     def _probe_scratch(self) -> None:
@@ -223,6 +225,7 @@ class SupervisedRank:
 
 
 def _is_routine_progress(before: RankReport, now: RankReport) -> bool:
+    """Return whether a report only advances startup or training, so that the controller need not be woken up."""
     if now.progress != before.progress:
         return now == msgspec.structs.replace(before, progress=now.progress, progress_seconds=now.progress_seconds)
     fields = [(each.generation, each.saved, each.notice, each.trouble, each.standby) for each in (before, now)]
@@ -230,7 +233,7 @@ def _is_routine_progress(before: RankReport, now: RankReport) -> bool:
     return now.state == before.state == "training" and fields[0] == fields[1] and not is_first_step
 
 
-def _frame(channel: socket.socket) -> bytes | None:
+def _try_read_frame(channel: socket.socket) -> bytes | None:
     try:
         return read_frame(channel)
     except OSError:

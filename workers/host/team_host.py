@@ -48,11 +48,13 @@ class TeamHost(RankHost):
 
     def _prepare_node(self) -> None:
         self._outbox = self._channel
-        # The ranks' servers of an earlier team server are in another Landlock domain.
+        # Do not reuse the fork servers that an earlier team server started: they are in another Landlock domain.
         self._servers = replace(self._servers, folder=self._scratch / f"servers-{os.getppid()}")
-        (temporary := self._folder / "tmp").mkdir(parents=True, exist_ok=True)
+        temporary = self._folder / "tmp"
+        temporary.mkdir(parents=True, exist_ok=True)
         # A short path, because Python's multiprocessing creates sockets there.
-        (link := self._scratch / secrets.token_hex(5)).symlink_to(temporary)
+        link = self._scratch / secrets.token_hex(5)
+        link.symlink_to(temporary)
         is_short = len(bytes(link)) <= MAX_TMPDIR_BYTES
         os.environ["TMPDIR"] = str(link) if is_short else f"/proc/{os.getpid()}/fd/{os.open(temporary, os.O_PATH)}"
 

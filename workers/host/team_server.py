@@ -38,7 +38,7 @@ TIMEOUT_SECONDS = 120.0
 
 
 def fork_team_host(box: Sandbox, mark: str) -> tuple[socket.socket, socket.socket]:
-    """Return the channel to a new host, and the connection with which it ends. Raises ForkFailed."""
+    """Return the channel to a new host, and the server connection whose closing kills it. Raises ForkFailed."""
     environ = _build_environment(box, os.environ)
     place = forking.get_server_folder(forking.ForkServers(box.folder), environ)
     late = {name: os.environ[name] for name in VISIBLE_VARIABLES.values() if name in os.environ} | {MARK: mark}
@@ -46,15 +46,15 @@ def fork_team_host(box: Sandbox, mark: str) -> tuple[socket.socket, socket.socke
     for _ in range(forking.ATTEMPTS):
         server = forking.connect(place) or _start_server(box, place, environ)
         server.settimeout(TIMEOUT_SECONDS)
-        mine, theirs = socket.socketpair()
-        with theirs, (place / forking.LOG).open("ab") as log:
+        root_end, team_end = socket.socketpair()
+        with team_end, (place / forking.LOG).open("ab") as log:
             try:
-                socket.send_fds(server, [request], (theirs.fileno(), log.fileno()))
+                socket.send_fds(server, [request], (team_end.fileno(), log.fileno()))
                 if server.recv(16):  # a process id, which is not to be trusted
-                    return mine, server
+                    return root_end, server
             except (ConnectionError, TimeoutError):
                 (place / SOCKET).unlink(missing_ok=True)
-        mine.close()
+        root_end.close()
         server.close()
     raise ForkFailed(Reason.of("fork_server_failed", why=Output(place / forking.LOG).tail()))
 
@@ -73,7 +73,7 @@ def _build_environment(box: Sandbox, outer: Mapping[str, str]) -> dict[str, str]
 
 
 def _start_server(box: Sandbox, place: Path, environ: Mapping[str, str]) -> socket.socket:
-    """Root binds the socket in its own folder, so that the team cannot redirect it to another team's server."""
+    """Start a team's fork server. Root binds its socket, so that the team cannot redirect it to another team's."""
     place.mkdir(exist_ok=True)
     place.chmod(0o755)
     with lock_folder(place), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:

@@ -111,7 +111,7 @@ def _expand_layout(layout: Any) -> Any:
 def _rename(fields: Json, alias: str, name: str, prefix: str = "") -> Json:
     rest = {key: value for key, value in fields.items() if key != alias}
     if fields.get(alias) is None:
-        return {name: None} | rest if alias in fields else rest
+        return ({name: None} | rest) if alias in fields else rest
     value = _parse_size(alias, fields[alias])
     if rest.get(name) is not None and _parse_size(prefix + name, rest[name]) != value:
         raise AliasError(alias, value, Reason.of("alias_conflict", field=prefix + name, value=rest[name]))

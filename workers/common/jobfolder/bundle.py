@@ -95,16 +95,16 @@ def digest_of(data: bytes) -> str:
 
 def archive(folder: Path, paths: Iterable[Path]) -> tuple[str, bytes]:
     """Zip the files and return the digest and bytes. Raises BundleError for an invalid file name."""
-    memory = io.BytesIO()
-    with zipfile.ZipFile(memory, "w", zipfile.ZIP_DEFLATED) as made:
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED) as zipped:
         for path in sorted(paths):
             name = path.relative_to(folder).as_posix()
             check_name(name)
             info = zipfile.ZipInfo(name, DATE)
             if path.stat().st_mode & stat.S_IXUSR:
                 info.external_attr = (stat.S_IFREG | 0o700) << 16
-            made.writestr(info, path.read_bytes())
-    data = memory.getvalue()
+            zipped.writestr(info, path.read_bytes())
+    data = buffer.getvalue()
     return digest_of(data), data
 
 
@@ -189,8 +189,8 @@ def check_script(data: bytes, words: Sequence[str]) -> None:
     if name is None and is_module:  # it may be installed, or on PYTHONPATH
         return
     if name is None:
-        there = ", ".join([item for item in listed if item.endswith(".py")][:8])
-        raise BundleError(Reason.of("bundle_no_script", file=wanted, files=there or "none"))
+        scripts = ", ".join([item for item in listed if item.endswith(".py")][:8])
+        raise BundleError(Reason.of("bundle_no_script", file=wanted, files=scripts or "none"))
     if is_shell:
         raise BundleError(Reason.of("command_shell_script", name=name))
     _inspect_module(name, source)
@@ -218,17 +218,17 @@ def unpack(storage: "Storage", digest: str, target: Path) -> Path:
         raise BundleError(f"bundle {digest} is corrupt in storage: checksum mismatch")
     target.parent.mkdir(parents=True, exist_ok=True)
     # Extract to a temporary directory and rename it, so that a crash cannot leave a partial bundle.
-    made = Path(tempfile.mkdtemp(prefix=f".{target.name}-", dir=target.parent))
+    staging = Path(tempfile.mkdtemp(prefix=f".{target.name}-", dir=target.parent))
     try:
         for name, content in files(data).items():
-            (made / name).parent.mkdir(parents=True, exist_ok=True)
-            (made / name).write_bytes(content)
+            (staging / name).parent.mkdir(parents=True, exist_ok=True)
+            (staging / name).write_bytes(content)
         for name in _list_executables(data):
             with contextlib.suppress(OSError):  # a file system may give all files one mode
-                (made / name).chmod(0o700)
-        made.rename(target)
+                (staging / name).chmod(0o700)
+        staging.rename(target)
     except OSError:
-        shutil.rmtree(made)
+        shutil.rmtree(staging)
         if not target.is_dir():  # otherwise another host was faster, with the same content
             raise
     return target
@@ -259,10 +259,10 @@ def _check_directory(data: bytes) -> list[bytes]:
     extras = []
     offset = end - size
     while 0 <= offset <= end - ENTRY_BYTES and data.startswith(ENTRY, offset):
-        name, extra, comment = struct.unpack_from("<HHH", data, offset + 28)
-        offset += ENTRY_BYTES + name + extra
-        extras.append(data[offset - extra : offset])
-        offset += comment
+        name_bytes, extra_bytes, comment_bytes = struct.unpack_from("<HHH", data, offset + 28)
+        offset += ENTRY_BYTES + name_bytes + extra_bytes
+        extras.append(data[offset - extra_bytes : offset])
+        offset += comment_bytes
     _check_sizes(len(extras), 0)
     return extras
 

@@ -124,7 +124,8 @@ def _take_python_options(command: Command, rest: list[str]) -> Command:
     """Consume interpreter options up to the script or `-m`, and convert them to environment variables."""
     count = 0
     while rest and rest[0].startswith("-") and rest[0] != "-m":
-        if (count := count + 1) > MAX_PYTHON_OPTIONS:
+        count += 1
+        if count > MAX_PYTHON_OPTIONS:
             raise ValueError(Reason.of("command_python_options", most=MAX_PYTHON_OPTIONS))
         word = rest.pop(0)
         option = word[:2]

@@ -156,8 +156,8 @@ def split_folder(
         _, name = max((item.size if is_too_large else len(item.files), name) for name, item in candidates.items())
         source = candidates.pop(name)
         sources[name] = source
-        size = size - source.size
-        count = count - len(source.files)
+        size -= source.size
+        count -= len(source.files)
     moved = {path for source in sources.values() for path in source.files}
     bundled = replace(selection, files=tuple(path for path in selection.files if path not in moved))
     return packing.require_fit(bundled), _check_sizes(sources)

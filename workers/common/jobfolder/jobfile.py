@@ -49,7 +49,9 @@ HINTS = (
 
 def read_spec(path: Path) -> tuple[dict[str, Any], Path]:
     """Read a job file, or the one in a folder, and return its fields and folder. Raises ValueError."""
-    file = next((path / name for name in NAMES if (path / name).exists()), path / NAMES[0]) if path.is_dir() else path
+    file = path
+    if path.is_dir():
+        file = next((path / name for name in NAMES if (path / name).exists()), path / NAMES[0])
     try:
         return parse_job_file(decode_text(file.read_bytes())), file.parent
     except FileNotFoundError as error:
@@ -114,8 +116,8 @@ def find_unbundled_paths(arguments: Iterable[str], folder: Path) -> list[str]:
     for word in arguments:
         place = Path(word.partition("=")[2] if word.startswith("-") else word)
         with suppress(OSError, ValueError):  # not a valid path
-            there = (folder / place).resolve()
-            is_bundled = there.is_relative_to(folder.resolve()) and there.exists()
+            in_folder = (folder / place).resolve()
+            is_bundled = in_folder.is_relative_to(folder.resolve()) and in_folder.exists()
             is_relative = bool(place.name) and not place.is_absolute()
             if is_relative and place.exists() and not is_bundled:
                 found.append(str(place))
@@ -124,10 +126,11 @@ def find_unbundled_paths(arguments: Iterable[str], folder: Path) -> list[str]:
 
 def decode_text(data: bytes) -> str:
     """Decode a file by its byte-order mark, its encoding declaration, or as UTF-8. Raises ValueError."""
-    named = next(filter(None, map(CODING.match, data.split(b"\n", 2)[:2])), None)
+    first_lines = data.split(b"\n", 2)[:2]
+    declaration = next(filter(None, map(CODING.match, first_lines)), None)
     encoding: str = json.detect_encoding(data)
-    if encoding == "utf-8" and named is not None:
-        encoding = named[1].decode()
+    if encoding == "utf-8" and declaration is not None:
+        encoding = declaration[1].decode()
     try:
         return data.decode(encoding)
     except LookupError as error:
@@ -240,8 +243,10 @@ def describe_yaml_error(text: str, error: yaml.YAMLError, trouble: str = "") -> 
 
 def _from_json(text: str, texts: frozenset[str] | None) -> Any:
     found = json.loads(text, object_pairs_hook=_reject_duplicate_keys)
-    if texts is None or not isinstance(found, dict):
-        return found if texts is not None else as_text(found)
+    if texts is None:
+        return as_text(found)
+    if not isinstance(found, dict):
+        return found
     return {name: as_text(value) if name in texts else value for name, value in found.items()}
 
 

@@ -61,7 +61,7 @@ class Selection:
         try:
             return archive(self.folder, self.files)
         except OSError as error:
-            raise _no_access(error) from error
+            raise _make_read_error(error) from error
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,28 +102,28 @@ class Walk:
         self.left_out: list[str] = []
         self.files = tuple(self._files(folder, IgnoreRules(MUSTERIGNORE), IgnoreRules(GITIGNORE)))
 
-    def _files(self, here: Path, ours: IgnoreRules, gits: IgnoreRules) -> Iterator[Path]:
+    def _files(self, here: Path, muster_rules: IgnoreRules, git_rules: IgnoreRules) -> Iterator[Path]:
         paths = sorted(path for path in here.iterdir() if path.name not in ALWAYS_EXCLUDED)
         if here != self.folder and any(path.name in ENVIRONMENTS for path in paths):
             return
-        ours = ours.below(here)
-        gits = gits.below(here)
+        muster_rules = muster_rules.below(here)
+        git_rules = git_rules.below(here)
         for path in paths:
             is_folder = path.is_dir() and not path.is_symlink()
-            if path in self._excluded or self._is_ignored(path, ours, gits, is_folder=is_folder):
+            if path in self._excluded or self._is_ignored(path, muster_rules, git_rules, is_folder=is_folder):
                 continue
             if is_folder:
-                yield from self._files(path, ours, gits)
+                yield from self._files(path, muster_rules, git_rules)
             else:
                 yield _require_regular_file(path)
 
-    def _is_ignored(self, path: Path, ours: IgnoreRules, gits: IgnoreRules, *, is_folder: bool) -> bool:
-        result = ours.ignore(path, is_folder=is_folder)
+    def _is_ignored(self, path: Path, muster_rules: IgnoreRules, git_rules: IgnoreRules, *, is_folder: bool) -> bool:
+        result = muster_rules.ignore(path, is_folder=is_folder)
         if result is not None:
             return result
         # A link cannot be in a bundle, so git's rules always count for it.
         follows_git = self.uses_gitignore or path.is_symlink()
-        if not follows_git or not gits.ignore(path, is_folder=is_folder):
+        if not follows_git or not git_rules.ignore(path, is_folder=is_folder):
             return False
         self.left_out.append(path.relative_to(self.folder).as_posix() + "/" * is_folder)
         return True
@@ -155,7 +155,7 @@ def walk_folder(folder: Path, excluded: Collection[Path] = ()) -> Selection:
         if _check_limits(walk):
             walk = Walk(folder, excluded, uses_gitignore=True)
     except OSError as error:
-        raise _no_access(error) from error
+        raise _make_read_error(error) from error
     return Selection(folder, walk.files, tuple(walk.left_out))
 
 
@@ -191,5 +191,5 @@ def _require_regular_file(path: Path) -> Path:
     return path
 
 
-def _no_access(error: OSError) -> BundleError:
+def _make_read_error(error: OSError) -> BundleError:
     return BundleError(f"{error.filename} cannot be read: {error.strerror}")

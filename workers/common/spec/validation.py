@@ -113,19 +113,19 @@ class SpecDraft:
         # Suggestions are slow, so they are made only for errors that may be reported.
         first = items[: 2 * MAX_ERRORS]
         rest = items[2 * MAX_ERRORS :]
-        wrong = {_error_path(item): item["type"] for item in first}
-        unknown = [place for place, kind in wrong.items() if kind == "extra_forbidden"]
-        meant = {path for place in unknown if (path := suggest_field(place, FIELDS))}
+        error_types = {_error_path(item): item["type"] for item in first}
+        unknown = [place for place, kind in error_types.items() if kind == "extra_forbidden"]
+        intended = {path for place in unknown if (path := suggest_field(place, FIELDS))}
         fields = keep_valid_fields(sent, items)
-        others = FIELDS.keys() & {item["loc"][0] for item in rest}
-        draft = cls(fields, frozenset(meant.union(others, (".".join(place[:2]) for place in wrong))))
+        unreported = FIELDS.keys() & {item["loc"][0] for item in rest}
+        draft = cls(fields, frozenset(intended.union(unreported, (".".join(place[:2]) for place in error_types))))
         # Do not report a misspelled field a second time as missing.
-        traces = {path for path in meant if wrong.get(tuple(path.split("."))) == "missing"}
-        alone = [each for each in map(convert_error, first) if each["field"] not in traces]
-        together = [
-            field_error(CROSS_FIELD, None, text) for rests_on, text in find_conflicts(fields) if draft.knows(*rests_on)
+        misspelled = {path for path in intended if error_types.get(tuple(path.split("."))) == "missing"}
+        field_errors = [each for each in map(convert_error, first) if each["field"] not in misspelled]
+        conflicts = [
+            field_error(CROSS_FIELD, None, text) for involved, text in find_conflicts(fields) if draft.knows(*involved)
         ]
-        return cls(fields, draft.unread, (*alone, *together))
+        return cls(fields, draft.unread, (*field_errors, *conflicts))
 
     def knows(self, *paths: str) -> bool:
         """Return whether each of these fields is valid or was deliberately omitted."""

@@ -61,9 +61,9 @@ class Save:
 
     def select_shard(self, sizes: Mapping[str, int]) -> list[str]:
         """Return the tensors that this writer saves, of those that its rank holds."""
-        place, among = self.share or (self.writer, self.writers)
+        index, count = self.share or (self.writer, self.writers)
         # Duplicates are dropped after the assignment, which must match that of ranks running an earlier release.
-        return [name for name in assign(sizes, among)[place] if name not in self.duplicates]
+        return [name for name in assign(sizes, count)[index] if name not in self.duplicates]
 
     def get_key(self, writer: int, suffix: str) -> str:
         """Return the key of a writer's shard or completion marker."""
@@ -96,7 +96,7 @@ def write_piece(storage: Storage, save: Save, snapshot: StagedTensors, frozen: F
     if save.origins is not None:
         for piece in (shard, *shared):
             piece["origins"] = {name: save.origins[name] for name in piece["tensors"] if name in save.origins}
-    return shard | {"frozen": shared} if shared else shard
+    return (shard | {"frozen": shared}) if shared else shard
 
 
 def wait_for_pieces(storage: Storage, save: Save, is_lost: Callable[[int], bool]) -> list[Json] | None:
@@ -179,8 +179,9 @@ class Saver:
     def begin(self, save: Save, state: Mapping[str, Array], poll: Callable[[], None] = lambda: None) -> None:
         """Wait for the previous saves, and write this writer's tensors from live memory in the background."""
         self.wait(poll)
-        arrays = {name: state[name] for name in save.select_shard({name: each.nbytes for name, each in state.items()})}
-        # After a failed save, training waits until this one is durable. Otherwise it might never get a checkpoint.
+        sizes = {name: array.nbytes for name, array in state.items()}
+        arrays = {name: state[name] for name in save.select_shard(sizes)}
+        # After a failed save, training waits until this save is durable. Otherwise every save might be abandoned.
         self._snapshot = LazySnapshot(arrays, save.stable, must_stay_whole=self.needs_new_save)
         self._lost = set()
         self._submit(_Task(save, self._snapshot, self._lost))
@@ -227,7 +228,7 @@ class Saver:
             self._thread.join(POLL_SECONDS)
             poll()
         with self._lock:
-            self.raise_error()  # the other writers stay busy forever
+            self.raise_error()  # after this writer's failure, the other writers would wait forever
             if self._tasks:
                 self._has_postponed = True
                 self._set_warning(SLOW)
@@ -295,7 +296,7 @@ class Saver:
             return bool(self._tasks)
 
     def _set_warning(self, why: str) -> None:
-        """Report the first error, or with "" its end. Requires the lock."""
+        """Report a warning unless a specific one is active, or clear it with "". The caller holds the lock."""
         if why == self._warning:
             return
         if not why or is_vague(self._warning):

@@ -47,7 +47,7 @@ class _Extent:
 
 @dataclass(frozen=True, slots=True)
 class LocalCopy:
-    """An immutable Snapshot, which can be written any number of times."""
+    """Immutable StagedTensors, which can be written any number of times."""
 
     specs: Mapping[str, TensorSpec]
     tensors: Mapping[str, Array | _Extent]
@@ -58,7 +58,7 @@ class LocalCopy:
         return LocalCopy({name: self.specs[name] for name in names}, self.tensors)
 
     def read_chunks(self, name: str) -> Iterator[Array]:
-        """See Snapshot.read_chunks."""
+        """See StagedTensors.read_chunks."""
         tensor = self.tensors[name]
         size = self.specs[name].nbytes
         for begin in range(0, size, CHUNK_BYTES):
@@ -72,10 +72,10 @@ class LocalCopy:
             yield chunk.view(tensor.dtype)
 
     def mark_written(self, name: str) -> None:
-        """Keep the tensor, since another writer's loss repeats the save."""
+        """Keep the tensor, because the save is repeated if another writer is lost."""
 
     def rewind(self) -> bool:
-        """See Snapshot.rewind."""
+        """See StagedTensors.rewind."""
         return True
 
     def close(self) -> None:

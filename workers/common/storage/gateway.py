@@ -57,7 +57,8 @@ def send_chunks(sock: socket.socket, chunks: Iterable[Chunk]) -> None:
     """Send chunks of any size, without copying them, and then the end marker."""
     for view in (memoryview(chunk).cast("B") for chunk in chunks if len(chunk)):
         for begin in range(0, len(view), CHUNK_BYTES):
-            sock.sendall(LENGTH.pack(len(part := view[begin : begin + CHUNK_BYTES])))
+            part = view[begin : begin + CHUNK_BYTES]
+            sock.sendall(LENGTH.pack(len(part)))
             sock.sendall(part)
     sock.sendall(LENGTH.pack(0))
 
@@ -99,7 +100,8 @@ class GatewayStorage:
         except OSError as error:
             raise errors.StorageError(Reason.of("gateway_failed", key=request.key, why=error)) from error
         if reply.error:
-            raise getattr(errors, reply.error, errors.StorageError)(Reason(reply.value, reply.parts))
+            error_class = getattr(errors, reply.error, errors.StorageError)
+            raise error_class(Reason(reply.value, reply.parts))
         return reply.value
 
     def _call(self, method: str, key: str, chunks: Iterable[Chunk] = (), source: str = "") -> Any:

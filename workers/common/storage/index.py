@@ -77,7 +77,8 @@ class TensorReader:
         self._hash.update(data)
         self._position += len(data)
         STARTUP.advance("restoring", len(data))
-        if self._position == tensor.spec.nbytes and tensor.checksum not in (None, self._hash.hexdigest()):
+        is_complete = self._position == tensor.spec.nbytes
+        if is_complete and tensor.checksum not in (None, self._hash.hexdigest()):
             raise CorruptFile(Reason.of("other_checksum"))
 
     def read_chunks(self, size: int) -> Iterator[memoryview]:
@@ -92,7 +93,9 @@ def group_adjacent(tensors: Iterable[StoredTensor]) -> list[list[StoredTensor]]:
     """Group the non-empty tensors of one file into runs without gaps, each of which takes one range read."""
     runs: list[list[StoredTensor]] = []
     for tensor in sorted((each for each in tensors if each.spec.nbytes), key=lambda each: each.offset):
-        if not runs or runs[-1][-1].offset + runs[-1][-1].spec.nbytes != tensor.offset:
+        previous = runs[-1][-1] if runs else None
+        is_adjacent = previous is not None and previous.offset + previous.spec.nbytes == tensor.offset
+        if not is_adjacent:
             runs.append([])
         runs[-1].append(tensor)
     return runs

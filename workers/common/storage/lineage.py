@@ -25,7 +25,7 @@ AUDIT = "audit"
 COMPLETIONS = "answers"
 """The completions of this step are not stored yet."""
 RESTART_PINS = RESTORE_POINT, BEST, COMPLETIONS
-"""The reasons that also hold for the pins of a pinned checkpoint, since a restart may fall back to it."""
+"""Retention also follows these pins of a checkpoint that is itself pinned, since a restart may fall back to it."""
 
 
 class Pin(NamedTuple):
@@ -150,17 +150,18 @@ def result_key(job: str) -> str:
     return f"{folder(job)}/result.json"
 
 
-def _numbers(storage: Storage, job: str) -> dict[int, bool]:
+def _list_numbers(storage: Storage, job: str) -> dict[int, bool]:
     """Map each claimed number, in order, to whether its entry exists. Retired entries do not."""
     found: dict[int, bool] = {}
     for name in storage.list(f"{folder(job)}/lineage"):
         number, _, kind = name.rpartition("/")[2].partition(".")
         if number.isdigit() and kind in ("json", "retired.json"):
-            found[int(number)] = kind == "json" or found.get(int(number), False)
+            is_entry = kind == "json"
+            found[int(number)] = is_entry or found.get(int(number), False)
     return found
 
 
-def _entry(storage: Storage, job: str, number: int) -> Entry | None:
+def _read_entry(storage: Storage, job: str, number: int) -> Entry | None:
     data = storage.read(key(job, number))
     if data is None:
         if storage.read(retired_key(job, number)) is not None:
@@ -177,7 +178,7 @@ def _entry(storage: Storage, job: str, number: int) -> Entry | None:
 
 def read_lineage(storage: Storage, job: str, below: int | None = None) -> list[Entry]:
     """Return the entries in order, only those below number `below`. A missing entry above the oldest one is Broken."""
-    return list(_newest_first(storage, job, _numbers(storage, job), below))[::-1]
+    return list(_newest_first(storage, job, _list_numbers(storage, job), below))[::-1]
 
 
 def _newest_first(storage: Storage, job: str, numbers: Mapping[int, bool], below: int | None = None) -> Iterator[Entry]:
@@ -188,7 +189,7 @@ def _newest_first(storage: Storage, job: str, numbers: Mapping[int, bool], below
         is_retired = number in numbers and not numbers[number]
         if is_retired:
             continue
-        if (entry := _entry(storage, job, number)) is not None:
+        if (entry := _read_entry(storage, job, number)) is not None:
             yield entry
 
 
@@ -215,8 +216,8 @@ def publish(storage: Storage, job: str, body: Json) -> int | None:
     """
     data = json.dumps(body, sort_keys=True).encode()
     while True:
-        numbers = _numbers(storage, job)
-        known = _published(_newest_first(storage, job, numbers), body["generation"], body["step"])
+        numbers = _list_numbers(storage, job)
+        known = _search_published(_newest_first(storage, job, numbers), body["generation"], body["step"])
         if known != 0:  # published already, or superseded
             return known
         number = max(numbers, default=0) + 1
@@ -225,7 +226,7 @@ def publish(storage: Storage, job: str, body: Json) -> int | None:
             return number
 
 
-def _published(newest_first: Iterator[Entry], generation: int, step: int) -> int | None:
+def _search_published(newest_first: Iterator[Entry], generation: int, step: int) -> int | None:
     """Return a checkpoint's number if it is published, 0 if it is not, or None if it is superseded.
 
     The search stops at an earlier step of the same or an earlier generation, usually the newest entry. A superseding
@@ -245,7 +246,7 @@ def _published(newest_first: Iterator[Entry], generation: int, step: int) -> int
 
 def number_of(storage: Storage, job: str, step: int) -> int:
     """Return the number of the newest checkpoint of a step, 0 when there is none."""
-    entries = _newest_first(storage, job, _numbers(storage, job))
+    entries = _newest_first(storage, job, _list_numbers(storage, job))
     return next((item.number for item in entries if isinstance(item, Checkpoint) and item.step == step), 0)
 
 
@@ -254,7 +255,7 @@ def find_published(storage: Storage, job: str, step: int, generation: int) -> in
 
     Unlike `number_of`, this stops at the first earlier step, because a long job has thousands of entries.
     """
-    for entry in _newest_first(storage, job, _numbers(storage, job)):
+    for entry in _newest_first(storage, job, _list_numbers(storage, job)):
         if isinstance(entry, Checkpoint) and entry.step <= step:
             return entry.number if entry.step == step and entry.generation >= generation else 0
     return 0
@@ -267,7 +268,7 @@ def seal(storage: Storage, job: str, generation: int, reported: int, *, is_rewin
     seal, the seal ends at that one's step, unless `is_rewind`.
     """
     while True:
-        numbers = _numbers(storage, job)
+        numbers = _list_numbers(storage, job)
         entries = [*_newest_first(storage, job, numbers)][::-1]
         for entry in entries:
             if isinstance(entry, Seal) and entry.generation >= generation:
@@ -309,7 +310,8 @@ def select_kept(checkpoints: Sequence[Checkpoint], recent: Container[int], keep_
 
 def branch(storage: Storage, start: Checkpoint, job: str) -> None:
     """Begin a new job's lineage with a copy of another job's checkpoint, which may be deleted later."""
-    # The pins are listed first, and `abandon` removes them last. If all pieces can be copied, no pin is missing.
+    # The source job may be deleted meanwhile. Its hub revisions are listed before its shards are copied, and `abandon`
+    # removes them after the shards. So if all shards can be copied, no revision is missing.
     manifest, files = relocate(start, job)
     for target, source in (relocate_revisions(storage, start.manifest["job"], job) | files).items():
         storage.copy(source, target)
@@ -320,8 +322,9 @@ def branch(storage: Storage, start: Checkpoint, job: str) -> None:
 
 
 def relocate_revisions(storage: Storage, source: str, job: str) -> dict[str, str]:
-    """Return the keys of a job's hub pins by their keys in another job."""
-    return {f"{revisions_folder(job)}/{pin.rpartition('/')[2]}": pin for pin in storage.list(revisions_folder(source))}
+    """Map the key that each hub revision of `source` gets in `job` to its current key."""
+    revisions = storage.list(revisions_folder(source))
+    return {f"{revisions_folder(job)}/{revision.rpartition('/')[2]}": revision for revision in revisions}
 
 
 def relocate(start: Checkpoint, job: str) -> tuple[Json, dict[str, str]]:
@@ -340,7 +343,7 @@ def relocate(start: Checkpoint, job: str) -> tuple[Json, dict[str, str]]:
 
 def is_at_branch(storage: Storage, job: str) -> bool:
     """Return whether the job's newest checkpoint is the copy of another job's."""
-    entries = _newest_first(storage, job, _numbers(storage, job))
+    entries = _newest_first(storage, job, _list_numbers(storage, job))
     return next(("source" in item.manifest.get("head", ()) for item in entries if isinstance(item, Checkpoint)), False)
 
 
@@ -352,7 +355,7 @@ def abandon(storage: Storage, job: str) -> None:
 
 def retire(storage: Storage, job: str, number: int) -> None:
     """Delete a checkpoint: write its tombstone, then remove the manifest, then the shards. Frozen weights stay."""
-    entry = _entry(storage, job, number)
+    entry = _read_entry(storage, job, number)
     storage.put(retired_key(job, number), b"{}")
     storage.delete(key(job, number))
     if isinstance(entry, Checkpoint):

@@ -82,7 +82,8 @@ def _load(storage: Storage, checkpoint: Checkpoint, targets: Mapping[str, Array]
     pieces = checkpoint.manifest["pieces"]
     verified = sum(piece["size"] for piece in pieces if verify_all and is_indexed(piece))
     with STARTUP.track("restoring", verified + sum(array.nbytes for array in targets.values())):
-        if storage.is_remote and not verify_all and all(is_indexed(piece) or not piece["tensors"] for piece in pieces):
+        prefers_range_reads = storage.is_remote and not verify_all
+        if prefers_range_reads and all(is_indexed(piece) or not piece["tensors"] for piece in pieces):
             _load_in_parallel(storage, checkpoint, targets)
             return
         for piece in pieces:
@@ -116,8 +117,9 @@ def _load_run(
             target = arrays[tensor]
             if position == 0:
                 buffer = target if target.flags.c_contiguous else np.empty(target.shape, target.dtype)
-            buffer.reshape(-1).view(np.uint8)[position : position + len(chunk)] = np.frombuffer(chunk, np.uint8)
-            if buffer is not target and position + len(chunk) == target.nbytes:
+            end = position + len(chunk)
+            buffer.reshape(-1).view(np.uint8)[position:end] = np.frombuffer(chunk, np.uint8)
+            if buffer is not target and end == target.nbytes:
                 target[...] = buffer
 
 

@@ -64,7 +64,8 @@ def _probe_put_if_absent(storage: Storage, root: str, key: str) -> None:
     try:
         storage.put(key, b"first")
     except StorageRefused as error:
-        if kind_of(why := Reason.from_error(error)) != "s3_failed":
+        why = Reason.from_error(error)
+        if kind_of(why) != "s3_failed":
             raise
         raise _NoPutIfAbsent(root, why) from error
     if storage.put(key, b"second") or storage.read(key) != b"first":
@@ -91,7 +92,8 @@ def _probe_multipart_upload(storage: Storage, key: str) -> bool:
 
 
 def _probe_range_read(storage: Storage, key: str) -> bool:
-    storage.read_into(key, 2, memoryview(buffer := bytearray(3)))
+    buffer = bytearray(3)
+    storage.read_into(key, 2, memoryview(buffer))
     return buffer == CONTENT[2:5]
 
 

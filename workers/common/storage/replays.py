@@ -49,7 +49,8 @@ def read_request(storage: Storage, job: str) -> ReplayRequest:
 
 def complete_report(storage: Storage, source: str, job: str, findings: Json) -> None:
     """Add findings to a report, unless the replayed job was deleted."""
-    if (data := storage.read(key := report_key(source, job))) is not None:
+    key = report_key(source, job)
+    if (data := storage.read(key)) is not None:
         storage.replace(key, [json.dumps(json.loads(data) | findings).encode()])
 
 

@@ -111,7 +111,7 @@ class S3Storage:
     def _read_headers(self, key: str) -> "GetResult | None":
         """Return the response to a HEAD request, or None if the object is missing.
 
-        A refused HEAD has no body, and thus no error code that would tell expired keys from wrong ones. A GET has.
+        A refused HEAD is repeated as a GET, because only a response body tells expired keys from wrong ones.
         """
         with suppress(FileNotFoundError):
             with suppress(StorageRefused), translate_errors(self.config, key):
@@ -132,8 +132,10 @@ class S3Storage:
         size = 0
         for chunk in copies:
             head.append(chunk)
-            if (size := size + len(chunk)) > PART_BYTES:
-                return self._put_multipart(key, chain((head.pop(0) for _ in range(len(head))), copies))
+            size += len(chunk)
+            if size > PART_BYTES:
+                buffered = (head.pop(0) for _ in range(len(head)))  # frees each chunk once it is sent
+                return self._put_multipart(key, chain(buffered, copies))
         return self.put(key, b"".join(head))
 
     def replace(self, key: str, chunks: Iterable[Chunk]) -> None:
@@ -175,7 +177,8 @@ class S3Storage:
         size = 0
         limit = PART_BYTES * MAX_PARTS
         for chunk in chunks:
-            if (size := size + len(chunk)) > limit:
+            size += len(chunk)
+            if size > limit:
                 raise StorageRefused(Reason.of("s3_too_large", url=f"{self.config.url}/{key}", limit=limit >> 30))
             yield chunk
 

@@ -79,7 +79,8 @@ class FrozenStore:
         for name in sorted(set(large) - self._excluded):
             piece = _describe_frozen(job, snapshot, name)
             key = piece["key"]
-            if key not in sizes and key.rpartition("-")[0] in stems:
+            has_changed = key not in sizes and key.rpartition("-")[0] in stems
+            if has_changed:
                 self._excluded.add(name)  # for example a moving average: its old versions would accumulate
                 continue
             size = sizes.get(key) if self._storage.is_remote else self._storage.size(key)

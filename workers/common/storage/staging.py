@@ -50,7 +50,7 @@ class StagedTensors(Protocol):
 
 
 class LazySnapshot:
-    """A Snapshot of live memory, shared by the trainer and the writer thread.
+    """StagedTensors in live memory, shared by the trainer and the writer thread.
 
     Tensors in `stable` do not change before `try_detach` succeeds; the others are copied immediately. With
     `must_stay_whole`, the snapshot drops no tensor before it is closed, so a failed write can always be retried.

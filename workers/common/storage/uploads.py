@@ -117,7 +117,8 @@ class FolderUploads:
                 if self.find(digest) is not None:
                     path.unlink(missing_ok=True)
                     return
-                if not (path.exists() and os.path.samestat(os.fstat(file.fileno()), path.stat())):
+                is_current_file = path.exists() and os.path.samestat(os.fstat(file.fileno()), path.stat())
+                if not is_current_file:
                     return  # discarded while this request waited for the lock
                 if file.seek(0, os.SEEK_END) == offset:
                     self._check_space(size - offset)

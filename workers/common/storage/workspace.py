@@ -102,16 +102,15 @@ class StoredWorkspace:
     def start_generation(self, generation: int, initial: Index | None = None) -> Index:
         """Return a generation's base, and delete what it does not need. The first caller decides it for all nodes."""
         stem = f"{self._indexes}/{generation:08d}"
-        # Earlier writers stop deleting before their state is read.
+        # The marker stops earlier generations from deleting blobs, so it must be written before their index is read.
         self.storage.put(f"{stem}.start", b"")
         while (data := self.storage.read(f"{stem}.base")) is None:
             self.storage.put(f"{stem}.base", encode_index(self.read_index(generation) if initial is None else initial))
         base = decode_index(data)
         used = {entry.target for entry in base.values()}
         stored = *self.storage.list(self._indexes), *self.storage.list(self._blobs)
-        self.delete_unused(
-            generation, [key for key in stored if _parse_generation(key) < generation and key not in used]
-        )
+        unused = [key for key in stored if _parse_generation(key) < generation and key not in used]
+        self.delete_unused(generation, unused)
         return base
 
     def publish_changes(self, generation: int, rank: int, number: int, changes: Index) -> str:

@@ -66,7 +66,7 @@ def _map_page(path: Path) -> mmap.mmap:
 
 
 def _map_zeros(file: int) -> mmap.mmap:
-    os.pwrite(file, bytes(PAGE.size), 0)  # unlike a sparse file, this has its block
+    os.pwrite(file, bytes(PAGE.size), 0)  # allocates the block; a sparse file would fault on a full disk
     return mmap.mmap(file, PAGE.size)
 
 

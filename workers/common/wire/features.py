@@ -52,7 +52,7 @@ LEGACY_FLAGS = {
     "knows_one_bit": {Feature.ONE_BIT},
     "knows_s3": {Feature.S3},
 }
-"""The report fields that 0.2.0 and earlier use instead, with the features of every release that sets one. Closed."""
+"""The boolean report fields of 0.2.0 and earlier, with the features that each implies. Never add to this table."""
 
 
 def list_features(work: Work) -> frozenset[str]:

@@ -51,7 +51,8 @@ class Progress(msgspec.Struct, frozen=True):
 
     def describe(self) -> Reason:
         """Return the progress as a message."""
-        done, total = (-(-size // 10**6) for size in (min(self.done, self.total), self.total))
+        done = -(-min(self.done, self.total) // 10**6)  # megabytes, rounded up
+        total = -(-self.total // 10**6)
         match self.phase:
             case "building":
                 return Reason.of("progress_building")

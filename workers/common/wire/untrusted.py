@@ -23,7 +23,8 @@ def unpack_untrusted(frame: bytes) -> HostReport | tuple[Record, ...]:
     """Decode a frame of a team's host. Raises WireError."""
     try:
         if frame[:1] == b"H":
-            check_fields(report := msgspec.msgpack.decode(frame[1:], type=HostReport))
+            report = msgspec.msgpack.decode(frame[1:], type=HostReport)
+            check_fields(report)
             unpacked: HostReport = unpack_codes(report) if report.message_parts else report
             return unpacked
         return check_records(msgspec.msgpack.decode(frame[1:], type=tuple[Record, ...]))
@@ -34,9 +35,10 @@ def unpack_untrusted(frame: bytes) -> HostReport | tuple[Record, ...]:
 def check_records(records: tuple[Record, ...]) -> tuple[Record, ...]:
     """Return the records. Raises ValueError or msgspec.DecodeError if the store could not take one."""
     for record in records:
-        _require(abs(record.generation) < 2**31 > abs(record.step), "step")
+        _require(abs(record.generation) < 2**31 and abs(record.step) < 2**31, "step")
         if record.kind not in ("metric", "reading"):
-            _require(abs(record.value) < (MAX_SECONDS if record.kind == "line" else 2**31), "value")
+            limit = MAX_SECONDS if record.kind == "line" else 2**31
+            _require(abs(record.value) < limit, "value")
         if record.name_parts is not None or record.kind == "anomaly":
             _check_message(record.name_parts)
         if record.kind == "fingerprint":
@@ -50,7 +52,8 @@ def check_fields(value: Any, name: str = "", depth: int = 0) -> None:
     if isinstance(value, int):
         _require(abs(value) < (2**31 if name in COUNTERS else 2**63), name)
     elif isinstance(value, float):
-        _require(name in METRICS or abs(value) < (MAX_SECONDS if name.endswith("_seconds") else 1e30), name)
+        limit = MAX_SECONDS if name.endswith("_seconds") else 1e30
+        _require(name in METRICS or abs(value) < limit, name)
     elif isinstance(value, msgspec.Struct):
         for field in value.__struct_fields__:
             check_fields(getattr(value, field), field, depth + 1)

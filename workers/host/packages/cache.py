@@ -55,7 +55,9 @@ def _cache_key(file: Path, digest: str, variables: Mapping[str, str]) -> str:
     is_local = depends_on_code(file, variables)
     # An environment may hold symbolic links to these packages, so it must not outlive their upgrade or move.
     reused = sorted(f"{lock_line(package)} {package.locate_file('')}" for package in find_installed(NEEDED).values())
-    inputs = [text, reused, sys.version, *([digest] if is_local else ())]
+    inputs: list[object] = [text, reused, sys.version]
+    if is_local:
+        inputs.append(digest)
     used = VARIABLE.findall(text)
     inputs += sorted(item for item in variables.items() if item[0].startswith(("PIP_", "UV_")) or item[0] in used)
     return hashlib.sha256(json.dumps(inputs).encode()).hexdigest()[:16]

@@ -118,7 +118,8 @@ def _run_uv(requirements: Requirements, arguments: Sequence[str], lines: Sequenc
     details = _shorten(requirements.redact(ended.stderr)) or f"uv exited with code {ended.returncode}"
     if "not found in the package registry" in details:  # uv prints the same message for HTTP 401 and 403
         details += " Check the package name, and the index URL and credentials in pip's configuration."
-    raise (InstallInterrupted if is_transient else UnfitPython)(Reason.of("heard_install_failed", details=details))
+    error_class = InstallInterrupted if is_transient else UnfitPython
+    raise error_class(Reason.of("heard_install_failed", details=details))
 
 
 def _shorten(output: str) -> str:

@@ -116,6 +116,10 @@ def _split_options(line: str) -> Iterator[tuple[str, str]]:
             value = token[2:].removeprefix("=")
         if name not in {*FLAGS, *REPEATABLE, *SHORT_OPTIONS.values()}:
             raise ValueError(f"unknown option {re.split('[=:]', token)[0]!r}")
-        if not (value := "true" if name in FLAGS else value or next(tokens, "")):
+        if name in FLAGS:
+            value = "true"
+        elif not value:
+            value = next(tokens, "")
+        if not value:
             raise ValueError(f"option {token} needs a value")
         yield name, value
