@@ -29,6 +29,8 @@ NOISY, TWO_FACED, FAULTS = (ROOT / "tests" / "programs" / name for name in ("noi
 ORDINARY = NOISY.with_name("ordinary")
 DATA_AND_UPDATES = {"all", "conformance_data_agrees", "conformance_training_set", "conformance_updates_agree"}
 EVALUATION = {"conformance_evaluation_agrees", "conformance_evaluation_set"}
+PACE_MS = 200
+"""Keeps an endless job from taking the CPU from its reference process, which has a lower priority."""
 
 
 def list_codes(result):
@@ -85,7 +87,7 @@ def test_graph_mode_decides_for_a_graph_job_and_warns_about_pynative_mode(tmp_pa
 def test_a_mismatch_ends_a_long_job_by_default(tmp_path):
     fields = {"conformance": "auto", "environment": {"MUSTER_CONFORMANCE": ""}, "params": {"job": "output"}}
     with pytest.raises(LocalFailed, match=pattern("conformance_mismatch")) as raised:
-        train(TWO_FACED, 1, tmp_path, steps=10**9, pace_ms=20, **fields)
+        train(TWO_FACED, 1, tmp_path, steps=10**9, pace_ms=PACE_MS, **fields)
     assert "layers.1," in str(raised.value)
 
 
@@ -137,6 +139,7 @@ def test_each_layout_is_checked_once(tmp_path):
 
 def test_muster_check_stops_at_the_verdict():
     changes = ["--set", "steps=1000000000", "--set", "conformance=off", "--set", "params.job=gradient"]
+    changes += ["--set", f"pace_ms={PACE_MS}"]
     ended = CliRunner().invoke(app, ["check", str(TWO_FACED), "--json", *changes])
     verdict = json.loads(ended.stdout)
     assert (ended.exit_code, verdict["outcome"], verdict["text_parts"]["kind"]) == (1, "failed", "conformance_mismatch")

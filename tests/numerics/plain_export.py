@@ -41,6 +41,7 @@ def evaluate(kind, folder, suffix):
 
 
 if __name__ == "__main__":
+    ms.runtime.launch_blocking()  # or the dispatch threads spin
     for line in sys.stdin:
         kind, folder = json.loads(line)
         try:

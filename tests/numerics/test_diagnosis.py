@@ -1,6 +1,7 @@
 """Fingerprints, bad steps and audits with real ranks."""
 
 import math
+from functools import cache
 
 import numpy as np
 import pytest
@@ -25,6 +26,7 @@ from workers.weights.reading import open_tensor, read_weights
 pytestmark = [pytest.mark.mindspore]
 FAULTY = ROOT / "tests" / "programs" / "faulty"
 SAMPLING = Sampling(570, 6, 4, 0)
+BAD_STEPS = {3: "nan", 7: "zero", 21: "spike"}
 
 
 def sample_of(step):
@@ -50,26 +52,42 @@ def read_history(run):
     return events, digests, found[1].schema.initial_weights, run.result.weights_sha256
 
 
-@pytest.mark.parametrize(
-    ("action", "kept", "layout"),
-    [("skip", (2, 6, 20), {"tensor": 2}), ("rollback", (0, 0, 15), {"stages": 2, "optimizer": 2})],
-)
-def test_bad_steps_are_dropped_alike_in_any_layout(tmp_path, action, kept, layout):
-    bad = {3: "nan", 7: "zero", 21: "spike"}
-    spec = {"on_anomaly": action, "anomaly": {"rollback_steps": 5}, "steps": 26}
-    spec["params"] = {"bad": [[kind, sample_of(step)] for step, kind in bad.items()]}
-    one = train(FAULTY, 1, tmp_path / "one", checkpoint={"every_steps": 1}, **spec)
-    history = read_history(one)
-    events, digests, *_ = history
-    assert ([*events], len(digests)) == ([*bad], 26)
-    for step, earlier in zip(bad, kept, strict=True):
+def train_with_bad_steps(action, ranks, scratch, **spec):
+    spec |= {"on_anomaly": action, "anomaly": {"rollback_steps": 5}, "steps": 26}
+    params = {"bad": [[kind, sample_of(step)] for step, kind in BAD_STEPS.items()]}
+    return train(FAULTY, ranks, scratch, params=params, **spec)
+
+
+@pytest.fixture(scope="module")
+def train_alone(tmp_path_factory):
+    """Return one rank's run with bad steps, and its folder, which has a checkpoint of each step."""
+
+    @cache
+    def run(action):
+        scratch = tmp_path_factory.mktemp(action)
+        return train_with_bad_steps(action, 1, scratch, checkpoint={"every_steps": 1}), scratch
+
+    return run
+
+
+@pytest.mark.parametrize(("action", "kept"), [("skip", (2, 6, 20)), ("rollback", (0, 0, 15))])
+def test_bad_steps_are_named_and_dropped(train_alone, action, kept):
+    one, scratch = train_alone(action)
+    events, digests, *_ = read_history(one)
+    dropped = [*zip(BAD_STEPS, kept, strict=True)]
+    assert ([*events], len(digests)) == ([*BAD_STEPS], 26)
+    for step, earlier in dropped:
         assert f"(micro-batch 4, dataset index {sample_of(step)})" in events[step]
-        assert read_checksums(tmp_path / "one", step) == read_checksums(tmp_path / "one", earlier)
-        assert read_checksums(tmp_path / "one", step) != read_checksums(tmp_path / "one", step + 1)
-    assert (
-        one.result.ledger == expected_ledger(SAMPLING, 26, zip(bad, kept, strict=True)) != expected_ledger(SAMPLING, 26)
-    )
-    assert read_history(train(FAULTY, 4, tmp_path / "four", layout=layout, audit=0.2, **spec)) == history
+        assert read_checksums(scratch, step) == read_checksums(scratch, earlier)
+        assert read_checksums(scratch, step) != read_checksums(scratch, step + 1)
+    assert one.result.ledger == expected_ledger(SAMPLING, 26, dropped) != expected_ledger(SAMPLING, 26)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(("action", "layout"), [("skip", {"tensor": 2}), ("rollback", {"stages": 2, "optimizer": 2})])
+def test_bad_steps_are_dropped_alike_in_any_layout(tmp_path, train_alone, action, layout):
+    four = train_with_bad_steps(action, 4, tmp_path, layout=layout, audit=0.2)
+    assert read_history(four) == read_history(train_alone(action)[0])
 
 
 def train_plainly(steps):

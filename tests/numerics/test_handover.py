@@ -69,13 +69,14 @@ def test_sole_holder_hands_its_partition_to_a_joining_rank(
 @pytest.mark.parametrize("ends_whole", [pytest.param(True, marks=pytest.mark.endurance), False])
 def test_survivor_trains_as_a_degraded_replica(ends_whole: bool, alone: Result, tmp_path: Path) -> None:
     """One rank of two two-rank replicas dies, and the survivor of that replica then holds the whole network."""
-    with crew(tmp_path, 4, 2, SPREAD, [Layout()], **fields(layout={"tensor": 2})) as made:
+    spare = 2 if ends_whole else 0
+    with crew(tmp_path, 4, spare, SPREAD, [Layout()], **fields(layout={"tensor": 2})) as made:
         made.until(3)
         made.kill(3)
         made.parked([0, 1, 2])
         made.go([0, 1])
         made.until(made.committed() + 3)
-        again = [made.add(), made.add()]
+        again = [made.add() for _ in range(spare)]
         smaller = made.add()
         made.go([0, 1, smaller], givers=[0, 1])
         made.until(made.committed() + 5)

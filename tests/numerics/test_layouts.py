@@ -9,7 +9,7 @@ import pytest
 from tests.fork_servers import SERVERS
 from tests.messages import pattern
 from tests.numerics import layout_page
-from tests.numerics.runs import WRAPPED
+from tests.numerics.runs import SPREAD, WRAPPED
 from tests.numerics.test_regroup import SPEC, crew, like
 from workers.common.jobfolder.jobfile import read_spec
 from workers.common.local_spec import LocalFailed
@@ -126,21 +126,29 @@ def test_a_step_that_overflows_is_skipped_by_all(code: Path, tmp_path: Path) -> 
     assert like(four.result, one.result)
 
 
+@pytest.fixture(scope="module")
+def small_alone(tmp_path_factory: pytest.TempPathFactory) -> Result:
+    """The baseline of a smaller program, for tests that do not concern the guide. Its ranks start much faster."""
+    return spread(SPREAD, 1, tmp_path_factory.mktemp("small"))
+
+
 @pytest.mark.parametrize("wrap", [{"chained": True}, full({"shift_dropout": True})], ids=str)
-def test_changed_summation_order_or_rng_changes_the_weights(code: Path, wrap: dict[str, Any], tmp_path: Path) -> None:
-    assert spread(code, 1, tmp_path, wrap=wrap).weights_sha256 != alone(code).weights_sha256
+def test_changed_summation_order_or_rng_changes_the_weights(
+    small_alone: Result, wrap: dict[str, Any], tmp_path: Path
+) -> None:
+    assert spread(SPREAD, 1, tmp_path, wrap=wrap).weights_sha256 != small_alone.weights_sha256
 
 
-def test_partially_applied_step_is_completed_by_all_ranks(code: Path, tmp_path: Path) -> None:
+def test_partially_applied_step_is_completed_by_all_ranks(small_alone: Result, tmp_path: Path) -> None:
     """The second rank, which is the sole holder of its partitions, aborts before it applies a step."""
     wrap = {"aborts": [["APPLY", 4]], "only": "rank-1"}
-    assert like(spread(code, 2, tmp_path, wrap=wrap, tensor=2), alone(code))
+    assert like(spread(SPREAD, 2, tmp_path, wrap=wrap, tensor=2), small_alone)
 
 
-def test_missing_zero1_weight_shards_are_resent(code: Path, tmp_path: Path) -> None:
+def test_missing_zero1_weight_shards_are_resent(small_alone: Result, tmp_path: Path) -> None:
     """Each rank updates and sends its shard. The second rank aborts before it receives the other shard."""
     wrap = {"unshared": 4, "only": "rank-1"}
-    assert like(spread(code, 2, tmp_path, wrap=wrap, optimizer=2), alone(code))
+    assert like(spread(SPREAD, 2, tmp_path, wrap=wrap, optimizer=2), small_alone)
 
 
 @pytest.mark.endurance

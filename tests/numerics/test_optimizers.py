@@ -1,5 +1,6 @@
 """In every layout, an optimizer computes what it does in plain MindSpore, or the layout is refused."""
 
+import gc
 import importlib
 import multiprocessing
 import os
@@ -27,8 +28,14 @@ def full(*values):
     return pytest.param(*values, marks=pytest.mark.endurance)
 
 
+def sampled(*values):
+    """CI runs one of the cases that have the same last value, which is the reason for a refusal."""
+    return pytest.param(*values, marks=pytest.mark.sample(1, group=f"optimizers: {values[-1]}"))
+
+
 def call_check(name, *arguments):
     modules = [importlib.import_module(f"tests.numerics.{prefix}optimizer_check") for prefix in ("", "eager_")]
+    gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
     return next(getattr(module, name) for module in modules if hasattr(module, name))(*arguments)
 
 
@@ -83,14 +90,14 @@ def test_updates_match_plain_mindspore_and_one_rank(check, optimizer, network, l
 @pytest.mark.parametrize(
     ("optimizer", "network", "layout", "reason"),
     [
-        ("Clip", "plain", {"optimizer": 6}, COUPLED),  # one parameter per rank
+        sampled("Clip", "plain", {"optimizer": 6}, COUPLED),  # one parameter per rank
         ("Clip", "sums", TENSOR, COUPLED),
-        ("LateClip", "plain", STAGES, COUPLED),
-        ("SkipSpikes", "plain", ZERO, COUPLED),
-        ("SharedState", "plain", ZERO, COUPLED),
-        ("InPlace", "plain", ZERO, COUPLED),
-        ("Trust", "sliced", TENSOR, WHOLE_TENSOR),
-        ("FanIn", "sliced", TENSOR, WHOLE_TENSOR),
+        sampled("LateClip", "plain", STAGES, COUPLED),
+        sampled("SkipSpikes", "plain", ZERO, COUPLED),
+        sampled("SharedState", "plain", ZERO, COUPLED),
+        sampled("InPlace", "plain", ZERO, COUPLED),
+        sampled("Trust", "sliced", TENSOR, WHOLE_TENSOR),
+        sampled("FanIn", "sliced", TENSOR, WHOLE_TENSOR),
         ("Position", "plain", STAGES, POSITIONAL),
         ("Loop", "plain", ZERO, "a loop whose condition is a tensor"),
         full("Clip", "sliced", TENSOR, COUPLED),
@@ -106,6 +113,7 @@ def test_layout_that_would_change_the_weights_is_refused(check, optimizer, netwo
     assert kinds_in(refusal) > {"heard_optimizer_layout"}, "the message and its reason are translated"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("optimizer", "prefix"), [("adam", "moment1"), ("Clip", "moment")])
 def test_sliced_state_keeps_its_checkpoint_names(check, optimizer, prefix):
     state = check("compare_updates", {"optimizer": optimizer, "network": "sliced"}, {})
@@ -179,7 +187,7 @@ def test_training_with_frozen_layers_or_groups(check, optimizer, network, trains
 
 
 @pytest.mark.parametrize("optimizer", ["AdamW", "decay", "layerwise", "closure", "LearningRateSchedule of your own"])
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 def test_eager_stock_optimizer_is_sharded_without_compilation(check, optimizer):
     assert not check("compare_stages", optimizer, 3)
 
@@ -215,8 +223,8 @@ def test_eager_user_optimizer_matches_compiled_mindspore(check, optimizer, stage
 @pytest.mark.parametrize(
     ("optimizer", "stages", "code"),
     [
-        ("LateClip", 2, "heard_optimizer_coupled"),
-        ("rate from weight", 2, "heard_optimizer_coupled"),
+        sampled("LateClip", 2, "heard_optimizer_coupled"),
+        sampled("rate from weight", 2, "heard_optimizer_coupled"),
         ("flags", 2, "heard_optimizer_positional"),
         ("Uncompilable", 2, "heard_optimizer_untraceable"),
         ("Pruned", 2, "optimizer_reads_values"),

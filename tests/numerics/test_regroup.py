@@ -170,7 +170,7 @@ def test_scale_up_and_down_happen_between_steps(
 
 def test_joining_rank_without_a_state_holder_fails(tmp_path: Path) -> None:
     """No previous member is alive and the plan names no checkpoint, so the rank must not train."""
-    with crew(tmp_path, 1, 1) as made:
+    with crew(tmp_path, 1, 1, params={}) as made:
         made.until(5)
         newcomer = made.add()
         made.kill(0)
