@@ -15,7 +15,7 @@ from service.control.sweep import HalvingSchedule
 from service.errors import InvalidFields
 from workers.common.jobfolder.jobfile import as_text, changed
 from workers.common.messages.reason import Json, Reason
-from workers.common.spec.coercion import MAX_NAME_BYTES, check_storable
+from workers.common.spec.coercion import check_storable, derive_job_name
 from workers.common.spec.errors import field_error
 from workers.common.spec.model import JobSpec
 from workers.common.spec.validation import SpecDraft
@@ -192,9 +192,7 @@ def build_jobs(sweep: SweepSpec, base: JobSpec, number: int, values: Json) -> It
         fields["scaling"]["patience"] = min(spec.scaling.patience, GROWTH_SECONDS)
     for repeat in range(sweep.repeats):
         suffix = f"-{number}-seed{repeat}" if sweep.repeats > 1 else f"-{number}"
-        within_byte_limit = base.name.encode()[: MAX_NAME_BYTES - len(suffix)].decode(errors="ignore")
-        name = within_byte_limit[: 63 - len(suffix)]
-        yield _validate(fields | {"name": name + suffix, "seed": spec.seed + repeat})
+        yield _validate(fields | {"name": derive_job_name(base.name, suffix), "seed": spec.seed + repeat})
 
 
 def _format_option(name: str, value: Any) -> list[str]:

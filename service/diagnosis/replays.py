@@ -15,6 +15,7 @@ from service.control.state.job import Job, Json, Phase
 from service.control.state.observation import Capacity, Node
 from service.errors import Conflict, InvalidFields
 from workers.common.messages.reason import Reason
+from workers.common.spec.coercion import derive_job_name
 from workers.common.spec.errors import field_error
 from workers.common.spec.model import JobSpec, Layout
 from workers.common.storage.lineage import (
@@ -149,7 +150,7 @@ def build_spec(source: ReplaySource, segment: Segment, layout: Layout | None) ->
     layout = (layout or spec.layout).model_copy(update={"choice": "given", "min": None})
     suffix = f"-replay-{segment.step}" if segment.inspects else f"-verify-{segment.start + 1}-{segment.step}"
     return spec.model_dump(mode="json", exclude=OMITTED_FIELDS) | {
-        "name": spec.name[: 63 - len(suffix)] + suffix,
+        "name": derive_job_name(spec.name, suffix),
         "replay_of": source.job.id,
         "team": source.job.team,
         "layout": layout.model_dump(),

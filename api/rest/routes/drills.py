@@ -18,6 +18,7 @@ from service.control.health.drill import NODE_FAULTS, Drill, FaultOutcome, has_p
 from service.control.state.job import TERMINAL, Generation, Phase
 from service.errors import Conflict
 from workers.common.messages.reason import Reason
+from workers.common.spec.coercion import derive_job_name
 from workers.common.spec.errors import field_error
 from workers.common.storage.lineage import Checkpoint, read_lineage, select_valid_checkpoints
 from workers.numerics.ledger import expected_ledger
@@ -68,7 +69,7 @@ def sample_faults(faults: Sequence[str], count: int, seed: int) -> list[str]:
 
 def _submit_baseline(row: Json, back: Backend, by: Submitter) -> str | None:
     """Clone the job from the same starting point, without `pace_ms`, which does not affect the weights."""
-    changes: dict[str, Any] = {"name": f"{row['name'][:58]}-twin", "pace_ms": 0}
+    changes: dict[str, Any] = {"name": derive_job_name(row["name"], "-twin"), "pace_ms": 0}
     if row["spec"].get("start_from"):
         step = back.queries.generations(row["id"])[0]["from_step"]
         source = row["spec"]["start_from"]["job"]

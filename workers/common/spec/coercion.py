@@ -82,6 +82,12 @@ def normalize_name(value: str) -> str:
     return value
 
 
+def derive_job_name(name: str, suffix: str) -> str:
+    """Append an ASCII suffix to a job's name, which is shortened so that the result stays within both limits."""
+    within_byte_limit = name.encode()[: MAX_NAME_BYTES - len(suffix)].decode(errors="ignore")
+    return within_byte_limit[: MAX_NAME_CHARACTERS - len(suffix)] + suffix
+
+
 def split_command(value: Any) -> Any:
     """Split a command string into arguments."""
     if not isinstance(value, str):
