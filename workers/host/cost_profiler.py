@@ -91,5 +91,4 @@ class CostProfiler:
         storage = open_host_storage(self._work.storage)
         key = survey_key(self._work.job)
         with suppress(OSError, WorkerError):
-            storage.delete(key)
-            storage.put(key, msgspec.json.encode(found))
+            storage.replace(key, [msgspec.json.encode(found)])

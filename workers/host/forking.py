@@ -153,12 +153,13 @@ def _start(place: Path, early: Mapping[str, str], servers: ForkServers) -> socke
         servers.kind.loads,
     ]
     env = {**early, MARK_PADDING: "-" * MAX_MARK_LENGTH}
-    with (place / LOCK).open("w") as lock, (place / LOG).open("w") as log:
+    with (place / LOCK).open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if (other := connect(place)) is not None:
             return other
         # The server daemonizes, because Ray kills the children of a host that exits.
-        subprocess.run(command, cwd=place, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=False)
+        with (place / LOG).open("w") as log:  # only now, or it would truncate the log of another host's server
+            subprocess.run(command, cwd=place, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=False)
         if (connection := connect(place)) is None:
             raise ForkFailed(Reason.of("fork_server_failed", why=_read_log(place)))
         return connection
