@@ -12,7 +12,7 @@ from api.client import of_script
 from service.settings import ROOT
 from tests.e2e.jobs import lived, wait_ranks, wait_step
 from tests.eventually import eventually
-from tests.service_fixture import Muster, cli
+from tests.service_fixture import Muster, cli, invoke
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 SCRIPTS = ROOT / "tests" / "programs" / "scripts"
@@ -42,7 +42,7 @@ def losses(muster: Muster, job: str) -> list[Json]:
 
 
 def test_model_train_resumes_from_the_latest_checkpoint(muster: Muster) -> None:
-    job = run(muster, "callbacks/train.py", "8", "0.05", checkpoint=OFTEN)
+    job = run(muster, "callbacks/train.py", "5", "0.1", checkpoint=OFTEN)
     wait_step(muster, job, 25)
     strike_last(muster, job)
     ended = muster.client.wait(job, 240)
@@ -51,10 +51,10 @@ def test_model_train_resumes_from_the_latest_checkpoint(muster: Muster) -> None:
     assert (first["outcome"], len(second["hosts"])) == ("RANK_CRASH", 2)
     assert second["from_step"] >= 20
     assert second["from_step"] % 10 == 0
-    assert ended["step"] == ended["steps_total"] == 8 * 20
-    assert [point["step"] for point in losses(muster, job)] == list(range(1, 161)), "a curve without a gap"
+    assert ended["step"] == ended["steps_total"] == 5 * 20
+    assert [point["step"] for point in losses(muster, job)] == list(range(1, 101)), "a curve without a gap"
     assert {"DIVERGENCE", "RESUMABLE", "RERUN"} & set(muster.kinds(job)) == {"RESUMABLE"}
-    undisturbed = muster.client.wait(run(muster, "callbacks/train.py", "8", "0"), 240)
+    undisturbed = muster.client.wait(run(muster, "callbacks/train.py", "5", "0"), 240)
     assert ended["result"]["weights_sha256"] == undisturbed["result"]["weights_sha256"] != "", "the script's own bits"
     (place,) = {line.split()[-1] for line in lines(muster, job, "trained ")}
     kept = Path(place) / "checkpoints"
@@ -62,14 +62,14 @@ def test_model_train_resumes_from_the_latest_checkpoint(muster: Muster) -> None:
 
 
 def test_custom_loop_resumes_itself_and_its_losses_are_parsed_from_logs(muster: Muster) -> None:
-    job = run(muster, "functional/train.py", "--epochs", "12", "--pause", "0.05")
+    job = run(muster, "functional/train.py", "--epochs", "8", "--pause", "0.1")
     wait_step(muster, job, 20)
     strike_last(muster, job, signal.SIGSTOP)
     ended = muster.client.wait(job, 240)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     assert [row["outcome"] for row in lived(muster, job)] == ["HANG", "FINISHED"]
     assert lines(muster, job, "go on from ckpt/net-")
-    assert [point["step"] for point in losses(muster, job)] == list(range(1, 12 * 8, 4))
+    assert [point["step"] for point in losses(muster, job)] == list(range(1, 8 * 8, 4))
 
 
 def test_run_command_shows_only_the_script_traceback(muster: Muster, tmp_path: Path) -> None:
@@ -97,13 +97,13 @@ def test_a_burst_of_10_mb_before_a_crash_reaches_the_log_whole(muster: Muster, t
     )
     job = muster.client.run(tmp_path / "burst.py")["id"]
     assert muster.client.wait(job, 240)["phase"] == "FAILED"
-    stored = cli(muster.home, "logs", job, "--generation", "1", "-n", "200000").stdout
+    stored = invoke(muster.home, "logs", job, "--generation", "1", "-n", "200000").stdout
     assert re.findall(r"burst (\d+) x{87}$", stored, re.MULTILINE) == [f"{i:06d}" for i in range(100_000)]
 
 
 def test_loop_with_step_hooks_is_checkpointed_on_preemption(muster: Muster) -> None:
     alone = {"ranks": {"initial": 1}, "checkpoint": {"every_seconds": 0}}
-    job = run(muster, "told/train.py", "120", "0.03", **alone)
+    job = run(muster, "told/train.py", "60", "0.08", **alone)
     wait_step(muster, job, 15)
     os.kill(muster.client.rows(job, "ranks")[0]["pid"], signal.SIGTERM)
     ended = muster.client.wait(job, 240)
@@ -112,8 +112,8 @@ def test_loop_with_step_hooks_is_checkpointed_on_preemption(muster: Muster) -> N
     assert first["outcome"] == "RESCALE"
     assert second["from_step"] >= 15
     assert (ended["steps_redone"], ended["faults"]) == (0, 1)
-    assert [point["step"] for point in losses(muster, job)] == list(range(1, 121))
-    undisturbed = muster.client.wait(run(muster, "told/train.py", "120", "0", **alone), 240)
+    assert [point["step"] for point in losses(muster, job)] == list(range(1, 61))
+    undisturbed = muster.client.wait(run(muster, "told/train.py", "60", "0", **alone), 240)
     assert ended["result"]["weights_sha256"] == undisturbed["result"]["weights_sha256"] != ""
 
 

@@ -14,18 +14,25 @@ pytestmark = [pytest.mark.cluster, pytest.mark.mindspore, pytest.mark.ray]
 
 # Replaces the installation section, whose block is marked `sh`. The tutorial's `until` loops have no timeout.
 # The pacing gives a reader time for the interruptions, so it ends with the last one, while the job is paused.
+# Each poll of those loops costs a second of CPU time, so they sleep three times as long.
 SETUP = """set -e
 muster() {
   [ "$1" != resume ] || PYTHONPATH="$CHECKOUT" "$PYTHON" -m tests.e2e.pacing "$MUSTER_HOME"
   PYTHONPATH="$CHECKOUT" "$PYTHON" -P -m api.cli "$@"
 }
 python() { "$PYTHON" "$@"; }
-sleep() { ((SECONDS < 900)) || exit 124; command sleep "$@"; }
+sleep() { ((SECONDS < 900)) || exit 124; command sleep $((3 * $1)); }
 """
+SHORTER = {"epochs: 40": "epochs: 16", "pace_ms=100": "pace_ms=250"}
+"""Fewer steps, which leave the same time for the interruptions."""
 
 
 def read_blocks(language):
-    return re.findall(rf"```{language}\n(.*?)```", (ROOT / "docs" / "tutorial.md").read_text("utf-8"), re.DOTALL)
+    text = (ROOT / "docs" / "tutorial.md").read_text("utf-8")
+    for old, new in SHORTER.items():
+        assert old in text
+        text = text.replace(old, new)
+    return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
 
 
 def test_the_tutorial_job_matches_its_baseline_and_exports_trained_weights(tmp_path):
