@@ -14,11 +14,13 @@ RUN apt-get update \
 WORKDIR /opt/muster
 COPY deploy/bootstrap.txt deploy/runtime.txt workers/host/packages/pip_config.py deploy/
 # For a mirror, pass `--build-arg PIP_INDEX_URL=...`, or `--secret id=pip,src=pip.conf` if it needs credentials.
+# If it has a private certificate authority, add `--secret id=cert,src=ca.pem`.
 ARG PIP_INDEX_URL
 ARG PIP_EXTRA_INDEX_URL
 ARG PIP_TRUSTED_HOST
-RUN --mount=type=secret,id=pip,target=/etc/pip.conf \
-    python -m pip install --no-cache-dir --require-hashes -r deploy/bootstrap.txt \
+RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=cert \
+    if [ -f /run/secrets/cert ]; then export PIP_CERT=/run/secrets/cert; fi \
+ && python -m pip install --no-cache-dir --require-hashes -r deploy/bootstrap.txt \
  && python -P deploy/pip_config.py --system --no-cache --require-hashes --compile-bytecode deploy/runtime.txt
 
 COPY api api
@@ -26,6 +28,8 @@ COPY service service
 COPY workers workers
 COPY muster muster
 COPY examples examples
+# COPY keeps the modes of the checkout, which may be private. Only root could cache the bytecode later.
+RUN chmod -R a+rX . && python -m compileall -q api service workers muster
 COPY --chmod=755 deploy/muster /usr/local/bin/muster
 ENV PYTHONPATH=/opt/muster MUSTER_HOME=/muster/home
 
