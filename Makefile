@@ -139,6 +139,11 @@ $(TOOLS)/aarch64/.installed: deploy/runtime.txt tests/arm/create_environment.sh 
 	tests/arm/create_environment.sh $(@D) $(BIN)/python
 	@touch $@
 
+# `system` inherits the additional packages, which CI does not need.
+test-image endurance: DEBIAN_PACKAGES += buildah debootstrap
+test-image: system setup ## build the Dockerfile with Buildah, and run the Compose services from the image; needs root and Debian 12
+	$(BIN)/pytest -q --durations=5 tests/deploy/test_built_image.py
+
 endurance: system setup tools test-arm ## run the long tests that CI omits (hours on two cores)
 	$(BIN)/pytest -q -n 2 $(BY_FILE) -m endurance
 	PYTHONPATH=. $(BIN)/python -m benchmarks.false_alarms --check
@@ -159,4 +164,4 @@ fmt: setup ## format the code and fix lint errors
 clean: ## remove the environments, the documentation site and caches
 	rm -rf $(VENV) $(DOCS_VENV) $(TOOLS) site .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
-.PHONY: help setup package lock docs demo check lint lint-js quick one system tools test test-mechanisms test-all test-release test-arm endurance bench fmt clean
+.PHONY: help setup package lock docs demo check lint lint-js quick one system tools test test-mechanisms test-all test-release test-arm test-image endurance bench fmt clean
