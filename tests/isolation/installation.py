@@ -88,7 +88,8 @@ class Installation:
             with Client.of_home(self.home) as client:
                 yield Muster(self.home, client)
         finally:
-            self.cli("down")
+            if (self.home / "settings.json").exists():  # otherwise nothing has started
+                self.cli("down")
 
     def locate_scratch(self, team):
         settings = load_settings(self.home)

@@ -28,7 +28,8 @@ from workers.isolation.processes import list_processes
 from workers.isolation.sandbox import IDS, list_sandboxes
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.cluster, needs_root]
-LONG = {"steps": 400, "epochs": None}
+LONG = {"steps": 200, "epochs": None}
+NO_RETRY = {"USER": 0, "STARTUP": 0}
 FINETUNE = {"lora": 2, "steps": 2}
 SCRIPT = """
 import os, sys, time
@@ -63,7 +64,7 @@ def converted(environment):
         with installation.running() as muster:
             client = muster.client
             tuned = client.finetune(shared / "base", shared / "chats.jsonl", **FINETUNE)["id"]
-            program = muster.submit(params=held(shared), ranks=AT_MOST_TWO, **LONG)
+            program = muster.submit(params=held(shared, 0.1), ranks=AT_MOST_TWO, **LONG)
             script = client.run(shared / "script/train.py", str(installation.home / "operator.token"))["id"]
             wait_step(muster, program, 2)
             eventually(lambda: any(row["text"] == "started" for row in client.rows(script, "logs")), 60)
@@ -85,9 +86,9 @@ def test_a_paused_job_resumes_outlives_greedy_neighbours_and_keeps_its_hash(conv
     job = converted.program
     client = converted.muster.client
     client.wish(job, "resume")
+    fields = {"team": "other", "resources": {"memory": "600MiB"}, "budgets": NO_RETRY}
     greedy = {
-        limit: muster.submit(NEIGHBOUR, team="other", params={"exceeds": limit}, resources={"memory": "600MiB"})
-        for limit in ("memory", "tasks", "scratch")
+        limit: muster.submit(NEIGHBOUR, params={"exceeds": limit}, **fields) for limit in ("memory", "tasks", "scratch")
     }
     wait_ranks(muster, job, 2)
     ranks = [row["pid"] for row in client.rows(job, "ranks")]
@@ -134,7 +135,7 @@ def test_a_package_is_built_as_the_team(converted, tmp_path):
     (code / "requirements.txt").write_text(".")
     (code / "pyproject.toml").write_text('[build-system]\nrequires = []\nbuild-backend = "b"\nbackend-path = ["."]')
     (code / "b.py").write_text(f"open('{converted.installation.home}/operator.token')")
-    job = converted.muster.submit(code, python="requirements.txt", environment={"PIP_NO_INDEX": "1"})
+    job = converted.muster.submit(code, python="requirements.txt", environment={"PIP_NO_INDEX": "1"}, budgets=NO_RETRY)
     reason = converted.muster.client.wait(job, 120)["reason"]
     assert has_code(reason, "isolation_denied")
     assert "operator.token" in reason
@@ -190,7 +191,7 @@ def test_a_job_on_s3_changes_its_layout_and_resumes_from_its_checkpoint(environm
         run_moto() as s3,
         Installation(*environment, folder, s3.environment()).running("--isolation=teams") as muster,
     ):
-        wait_step(muster, job := muster.submit(SPREAD, **LONG, ranks={"initial": 1}, pace_ms=50), 3)
+        wait_step(muster, job := muster.submit(SPREAD, **LONG, ranks={"initial": 1}, pace_ms=100), 3)
         muster.client.layout(job, stages=2)
         eventually(lambda: lived(muster, job)[-1]["layout"]["stages"] == 2, 120)
         muster.client.wish(job, "pause")
