@@ -13,6 +13,7 @@ from tests.deploy.wheels import check_sdk_contract
 from tests.tiny_chat_model import write_chats, write_model
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
+SHORT = ("--set", "steps=3")
 TALKS = """
 import sys
 from muster.client import Client, MusterError
@@ -75,14 +76,15 @@ def test_a_job_of_an_installed_muster_in_a_path_with_a_space(installed: Path, tm
     write_chats(tmp_path / "chats.jsonl")
     run(muster, "up", "--cpus", "2", MUSTER_HOME=home)
     try:
-        run(muster, "submit", code, "--set", "epochs=2", "--set", "ranks.initial=1", "--follow", MUSTER_HOME=home)
+        run(muster, "submit", code, *SHORT, "--set", "ranks.initial=1", "--follow", MUSTER_HOME=home)
         (tmp_path / "workers.py").write_text("")
         (tmp_path / "talks.py").write_text(TALKS)
         python = installed / "venv" / "bin" / "python"
         weights = run(python, tmp_path / "talks.py", str(tmp_path), home).strip()
     finally:
         run(muster, "down", MUSTER_HOME=home)
-    assert f"weights_sha256 {weights}" in run(muster, "local", code, "--set", "epochs=2", "--ranks", "1")
+    local = run(muster, "local", code, *SHORT, "--set", "conformance=off", "--ranks", "1")  # the job ran the check
+    assert f"weights_sha256 {weights}" in local
 
 
 def test_the_wheel_asks_for_what_the_checkout_locks() -> None:

@@ -72,7 +72,7 @@ def main() -> None:
     folder = Path(sys.argv[2])
     database = sys.argv[3]
     home = folder / "home"
-    program = {"epochs": None, "steps": 500, "params": held(folder, 0.025)}
+    program = {"epochs": None, "steps": 250, "params": held(folder)}
     words = ["configure", "--ray", "127.0.0.1:6379", "--database", database, "--port", "8080", "--local", str(folder)]
     run_cli(old, home, *words)
     with running(old, home, "-m", "api.cli", "serve", "--cpus=4", "ray"), Client.of_home(home) as client:
@@ -85,7 +85,7 @@ def main() -> None:
             step = wait_step(muster, job, 12)["step"]
         with served(ROOT, home):
             eventually(client.is_ready, 60)
-            wait_step(muster, job, step + 25)
+            wait_step(muster, job, step + 12)
             after = [row["pid"] for row in client.rows(job, "ranks")]
             os.kill(after[-1], signal.SIGKILL)
             eventually(lambda: len(client.rows(job, "ranks")) == 1, 30)

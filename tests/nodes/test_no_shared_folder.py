@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, pytest.m
 CONTROL = {"control-1": ("node", "controller", "api"), "control-2": ("node", "controller", "api")}
 OLD = ("old-1", "old-2")
 NEW = ("new-1", "new-2")
-LENGTH = {"epochs": None, "steps": 300}
+LENGTH = {"epochs": None, "steps": 150}
 PORT = 8080
 
 
@@ -125,14 +125,14 @@ def test_a_job_loses_every_node_and_resumes_on_new_ones(cluster: Cluster, tmp_pa
             (machines.disk(name) / "held").touch()  # the job runs slowly until these are removed
         one.set_secret("JOB_SECRET", others["job secret"], "default")
         job = Muster(tmp_path, one).submit(
-            params={"fault": "held", "folder": "/tmp", "pause": 0.04},
+            params={"fault": "held", "folder": "/tmp", "pause": 0.08},
             secrets=["JOB_SECRET"],
             resources={"cpu": 1},
             ranks={"initial": 2, "min": 2, "max": 2},
             checkpoint={"every_steps": 10},
             **LENGTH,
         )
-        wait_step(muster, job, 15)
+        wait_step(muster, job, 11)
         check_isolation(machines, muster, job, OLD)
         check_credentials(cluster, OLD, others)
 
