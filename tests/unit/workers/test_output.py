@@ -1,10 +1,13 @@
 """Line-by-line capture and rate limiting of a rank's output."""
 
 import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
+from service.settings import ROOT
 from workers.common.storage.disks import DiskFullTolerantStream
 from workers.common.wire.protocol import LOG_MIB_PER_HOUR
 from workers.host.output import MAX_LINE_CHARACTERS, Output, RateLimit
@@ -26,6 +29,20 @@ def test_a_program_may_print_though_the_disk_is_full() -> None:
         assert stream.write("so it goes") == 10
         stream.flush()
         stream.detach()
+
+
+def test_a_log_handler_outlives_the_replacement_of_its_stream() -> None:
+    code = """
+import gc, logging
+from workers.common.storage.disks import replace_output_streams
+logging.basicConfig(format="%(message)s")
+replace_output_streams()
+gc.collect()
+logging.warning("logged")
+print("printed")
+"""
+    ended = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert (ended.stdout, ended.stderr) == ("printed\n", "logged\n")
 
 
 def test_each_line_comes_once_and_whole(path: Path) -> None:

@@ -58,6 +58,9 @@ def _find_existing(folder: Path) -> Path:
 class DiskFullTolerantStream(io.TextIOWrapper):
     """A stream that drops text while the disk is full, so that a process that prints does not fail."""
 
+    original: io.TextIOWrapper | None = None
+    """The replaced stream, which log handlers may still use. It would close the shared buffer if it were freed."""
+
     def write(self, text: str) -> int:
         """See TextIOBase.write."""
         with contextlib.suppress(OSError):
@@ -73,7 +76,10 @@ class DiskFullTolerantStream(io.TextIOWrapper):
 def replace_output_streams() -> None:
     """Make this process drop the output that its disk does not accept."""
     for name in ("stdout", "stderr"):
-        stream = DiskFullTolerantStream(getattr(sys, name).detach(), "utf-8", "replace", write_through=True)
+        original = getattr(sys, name)
+        original.flush()
+        stream = DiskFullTolerantStream(original.buffer, "utf-8", "replace", write_through=True)
+        stream.original = original
         # Also as sys.__stdout__ and __stderr__: a program that replaces sys.stdout must not thereby close the stream.
         setattr(sys, name, stream)
         setattr(sys, f"__{name}__", stream)
