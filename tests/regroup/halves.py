@@ -11,7 +11,7 @@ from tests.regroup.membership import Membership, is_closed, is_whole, put
 from tests.regroup.search import Wrong
 from workers.common.errors import DivergenceError
 from workers.common.wire.headers import Header
-from workers.rank.regroup import Continue, LeaveFor, after_step, committed, find_partial_step, start_of
+from workers.rank.regroup import Continue, LeaveFor, committed, decide_next_action, find_partial_step, start_of
 
 MESH_POSITIONS = (0, 1, 0, 1)
 """Which half of the network each of the first hosts holds."""
@@ -133,7 +133,7 @@ def complete(world: World, host: int, headers: list[Header]) -> World:  # noqa: 
             return train(world, host)
         case "collect":
             after = commit(world, committed(headers), rank.generation)
-            match after_step(rank.generation, headers):
+            match decide_next_action(rank.generation, headers):
                 case LeaveFor(generation):
                     after = put(after, host, verdict=generation)
                 case Continue():

@@ -23,7 +23,7 @@ from tests.regroup.membership import (
 )
 from tests.regroup.search import Wrong, run, search
 from workers.common.wire.headers import Header
-from workers.rank.regroup import Continue, LeaveFor, after_step, committed, start_of
+from workers.rank.regroup import Continue, LeaveFor, committed, decide_next_action, start_of
 
 RANKS = 3
 NEWCOMER = 3
@@ -175,7 +175,7 @@ def complete(world: World, host: int, headers: list[Header]) -> World:  # noqa: 
             return commit(go(world, host, first_stage(world, rank.applied)), host)
         case "collect":
             after = commit(world, host, committed(headers))
-            match after_step(rank.generation, headers):
+            match decide_next_action(rank.generation, headers):
                 case LeaveFor(generation):
                     after = put(after, host, verdict=generation)
                 case Continue():

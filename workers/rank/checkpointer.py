@@ -8,7 +8,7 @@ from workers.common.messages.reason import Reason
 from workers.common.wire.headers import PendingSave
 from workers.rank.generation import Generation
 from workers.rank.hooks import Hook, ReducedStep
-from workers.rank.regroup import Continue, after_step
+from workers.rank.regroup import Continue, decide_next_action
 from workers.rank.save_queue import can_complete
 
 POLL_SECONDS = 0.05
@@ -129,7 +129,7 @@ class Checkpointer(Hook):
 
     def after_reduce(self, step: ReducedStep) -> None:
         """Note whether a member requests a checkpoint."""
-        next_action = after_step(self._generation.plan.generation, step.headers)
+        next_action = decide_next_action(self._generation.plan.generation, step.headers)
         self._is_requested = isinstance(next_action, Continue) and next_action.save
 
     def before_leave(self) -> bool:

@@ -31,7 +31,7 @@ class LeaveFor:
 NextAction = Continue | LeaveFor
 
 
-def after_step(generation: int, headers: Sequence[Header]) -> NextAction:
+def decide_next_action(generation: int, headers: Sequence[Header]) -> NextAction:
     """Decide whether to continue after a step. All members see the same headers and so reach the same decision."""
     plans = {header.plan for header in headers}
     if len(plans) == 1 and min(plans) > generation:

@@ -59,7 +59,7 @@ from workers.rank.guarding import AnomalyGuard
 from workers.rank.hooks import NO_OBSERVER, ConformanceRecorder, Hook, ReducedStep
 from workers.rank.rank_state import RankState
 from workers.rank.reconciliation import create_step_sync, reconcile
-from workers.rank.regroup import LeaveFor, after_step, committed
+from workers.rank.regroup import LeaveFor, committed, decide_next_action
 from workers.rank.replica_sync import ReplicaSync
 from workers.rank.step_times import StepWatch
 
@@ -168,7 +168,7 @@ class Trainer:
     def _leave_if_planned(self, headers: tuple[Header, ...]) -> None:
         """Raise _Left if all members have a newer plan, and the hooks agree. This is the only way to leave for one."""
         generation = self.generation
-        if not isinstance(after_step(generation.plan.generation, headers), LeaveFor):
+        if not isinstance(decide_next_action(generation.plan.generation, headers), LeaveFor):
             return
         # The headers of a step's all-reduce predate its update. Those of a waiting hook are current.
         follows_update = committed(headers) < self.rank_state.state.step

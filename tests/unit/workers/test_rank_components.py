@@ -28,7 +28,7 @@ from workers.numerics.flat_buffer import LINE, lay_out, slices
 from workers.numerics.state import EMPTY, State, ids_digest, sha256_of
 from workers.program import Context, Evaluation, Program
 from workers.rank.host_channel import HostChannel
-from workers.rank.regroup import Continue, LeaveFor, aborts_generation, after_step, committed, start_of
+from workers.rank.regroup import Continue, LeaveFor, aborts_generation, committed, decide_next_action, start_of
 from workers.rank_hooks import RankHooks
 
 
@@ -57,10 +57,12 @@ def header(**changes: Any) -> Header:
 
 def test_plan_superseded() -> None:
     """Ranks switch to a plan only when all hold it, and never to a superseded one."""
-    assert after_step(1, [header(plan=2), header(plan=2)]) == LeaveFor(2)
-    assert after_step(1, [header(plan=2), header(plan=1)]) == Continue(save=False)
-    assert after_step(1, [header(plan=2), header(plan=3)]) == Continue(save=False), "a superseded plan is not left for"
-    assert after_step(1, [header(save=True), header()]) == Continue(save=True)
+    assert decide_next_action(1, [header(plan=2), header(plan=2)]) == LeaveFor(2)
+    assert decide_next_action(1, [header(plan=2), header(plan=1)]) == Continue(save=False)
+    assert decide_next_action(1, [header(plan=2), header(plan=3)]) == Continue(save=False), (
+        "a superseded plan is not left for"
+    )
+    assert decide_next_action(1, [header(save=True), header()]) == Continue(save=True)
 
 
 def test_a_step_is_committed_when_the_last_has_applied_it() -> None:
