@@ -86,7 +86,7 @@ class Plane:
         """Reconcile until every job is running."""
         while self.training() < len(self.names):
             self.world.advance()
-            self.reconciler.turn(self.cluster.wait(timedelta(0)))
+            self.reconciler.run_once(self.cluster.wait(timedelta(0)))
 
     def training(self) -> int:
         """Return the number of running jobs."""
@@ -104,7 +104,7 @@ class Plane:
                     self.world.advance()
                     self.cluster.wait(timedelta(0))
                     moved = time.monotonic()
-            self.reconciler.turn(woken)
+            self.reconciler.run_once(woken)
             # A host event ends the wait, as it does with Ray.
             self.news.wait(self.reconciler.pause(TICK).total_seconds())
             self.news.clear()

@@ -106,7 +106,7 @@ def create_app(backend: Backend, auth: AuthConfig) -> FastAPI:
     app.add_middleware(PublicUrlMiddleware, public_url=auth.public_url)
     app.add_middleware(BodyLimitMiddleware)
     install_error_handlers(app)
-    app.add_exception_handler(404, pages.nowhere)
+    app.add_exception_handler(404, pages.handle_not_found)
     guards = [Depends(guard_job), Depends(uploads.guard_upload), Depends(known_parameters)]
     for part in RESOURCES:
         app.include_router(part.router, dependencies=guards, responses=PROBLEMS)

@@ -12,17 +12,17 @@ from workers.common.storage.lineage import Broken, Checkpoint, key, read_lineage
 from workers.common.storage.verifying import find_best_step, reporting_damage, verify_piece, verify_size
 
 
-def require_checkpoint(back: Backend, shown: dict[str, Any], choice: str | None) -> Checkpoint:
+def require_checkpoint(back: Backend, job_view: dict[str, Any], choice: str | None) -> Checkpoint:
     """Return the chosen checkpoint of a job that must have saved one."""
-    entry = select_checkpoint(back, shown, choice)
+    entry = select_checkpoint(back, job_view, choice)
     if entry is None:
-        raise Problem(404, Reason.of("export_no_checkpoint", job=shown["id"]))
+        raise Problem(404, Reason.of("export_no_checkpoint", job=job_view["id"]))
     return entry
 
 
-def select_checkpoint(back: Backend, shown: dict[str, Any], choice: str | None) -> Checkpoint | None:
+def select_checkpoint(back: Backend, job_view: dict[str, Any], choice: str | None) -> Checkpoint | None:
     """Return the checkpoint of a step, the best or the latest one, or None if the job has saved nothing yet."""
-    job = shown["id"]
+    job = job_view["id"]
     # Rows are read first, because a checkpoint is published before its row is written.
     recorded = {row["number"]: row["step"] for row in back.queries.checkpoints(job) if not row["is_deleted"]}
     entries = read_lineage(back.storage, job)
@@ -31,7 +31,7 @@ def select_checkpoint(back: Backend, shown: dict[str, Any], choice: str | None) 
         step: int | None = int(choice)
     else:
         # The latest manifest also names the best step, so both choices depend on it.
-        expected = {*recorded, (shown["result"] or {}).get("checkpoint", 0)}
+        expected = {*recorded, (job_view["result"] or {}).get("checkpoint", 0)}
         lost = expected - {entry.number for entry in entries if isinstance(entry, Checkpoint)}
         lost |= {entry.number for entry in entries if isinstance(entry, Broken)}
         newest_lost = max(lost, default=0)

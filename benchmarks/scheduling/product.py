@@ -44,7 +44,11 @@ class Muster:
                     job.version += 1
                 if offer.suspends:
                     self._record_suspension(name, _to_time(cluster.now))
-                elif job.training and offer.is_sized and (offer.released or offer.ranks > self._rows[name].wanted):
+                elif (
+                    job.training
+                    and offer.is_sized
+                    and (offer.released or offer.ranks > self._rows[name].unrounded_target)
+                ):
                     self._rows[name] = replace(self._rows[name], aim=offer.ranks)
                     job.version += 1
                 if offer.suspends or offer.released:

@@ -35,15 +35,15 @@ def check_scale_request(job: str, spec: JobSpec, ranks: int) -> Reason | None:
     """Return why the job cannot scale to `ranks` and what to do instead, or None if it can."""
     if problem := check_script_devices(spec, ranks):
         return problem
-    if spec.least_ranks <= ranks <= spec.most_ranks:
+    if spec.min_ranks <= ranks <= spec.max_ranks:
         return check_replica_multiple(ranks, spec.layout.ranks)
     if ranks > spec.busy_ranks and not spec.script:
         return Reason.of("scale_above_shards", shards=spec.micro_batch_count, job=job, count=ranks)
     name = "max"
-    why = Reason.of("above_fixed_max", most=spec.most_ranks)
-    if ranks < spec.least_ranks:
+    why = Reason.of("above_fixed_max", most=spec.max_ranks)
+    if ranks < spec.min_ranks:
         name = "min"
-        why = Reason.of("below_fixed_min", least=spec.least_ranks)
+        why = Reason.of("below_fixed_min", least=spec.min_ranks)
     if spec.script:
         return Reason.of("scale_needs_new_job", why=why, job=job, field=name, count=ranks)
     return Reason.of("scale_needs_resume", why=why, job=job, field=name, count=ranks)

@@ -160,7 +160,7 @@ def check_priority(priority: Priority, team: Team) -> list[Json]:
 
 def check_minimum_size(spec: JobFields, team: Team) -> Iterator[Json]:
     """Yield an error for each resource of which the job's smallest size exceeds the team's limit."""
-    ranks = spec.least_ranks
+    ranks = spec.min_ranks
     for resource, per_rank in spec.resources.wanted().items():
         limit = team.limits.get(resource)
         if limit is not None and round(per_rank * UNIT) * ranks > round(limit * UNIT):

@@ -32,7 +32,7 @@ from service.cluster.device_poller import DevicePoller
 from service.cluster.names import NAMESPACE, HostName
 from service.cluster.observations import Observations
 from service.cluster.port import LaunchRequest
-from service.cluster.ray_queries import find_actor, is_alive, list_nodes, listed
+from service.cluster.ray_queries import find_actor, is_alive, list_live_hosts, list_nodes
 from service.cluster.worker_requests import WorkerRequests
 from service.control.state.observation import Capacity, Dead, HostSeen, Reporting, Starting
 from service.control.state.workers import AutoscalerSeen, WorkerRequest
@@ -102,7 +102,7 @@ class RayCluster:
     def names(self) -> tuple[HostName, ...]:
         """See Cluster.names."""
         self.capacity()  # raises if Ray has stopped responding, in which case the listing would block
-        return listed()
+        return list_live_hosts()
 
     def launch(self, order: LaunchRequest) -> None:
         """See Cluster.launch."""
@@ -226,7 +226,7 @@ class RayCluster:
         excluded = self._workers.wanted.excluded if self._workers.wanted else ()
         polled = {node.id: node for node in self._devices.attach(node for node in nodes if node.id not in excluded)}
         self._nodes = tuple(polled.get(node.id, node) for node in nodes)
-        for name in listed():
+        for name in list_live_hosts():
             if name not in self._handles and (handle := find_actor(name)) is not None:
                 self._adopt(name, handle)
         self._nodes_listed_at = time.monotonic()

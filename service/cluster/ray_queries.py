@@ -15,12 +15,12 @@ from workers.common.messages.reason import Reason
 def list_nodes() -> tuple[tuple[Node, ...], dict[str, str]]:
     """Return the nodes, and the address of each by its id."""
     ray_nodes = ray.nodes()
-    leaving = draining()
+    leaving = read_drain_notices()
     nodes = tuple(
         Node(
             item["NodeID"],
             item["NodeName"],
-            own(item["Resources"]),
+            drop_internal_resources(item["Resources"]),
             item["Alive"],
             notice=leaving.get(item["NodeID"]),
             labels=decode_labels(item["Labels"]),
@@ -30,7 +30,7 @@ def list_nodes() -> tuple[tuple[Node, ...], dict[str, str]]:
     return nodes, {item["NodeID"]: item["NodeManagerAddress"] for item in ray_nodes}
 
 
-def draining() -> dict[str, Notice]:
+def read_drain_notices() -> dict[str, Notice]:
     """Return eviction notices for the nodes that a cloud provider or their own supervisor is draining."""
     # Ray has no public function for this.
     deadlines: dict[str, int] = ray._private.state.state.get_draining_nodes()
@@ -40,7 +40,7 @@ def draining() -> dict[str, Notice]:
     }
 
 
-def listed() -> tuple[HostName, ...]:
+def list_live_hosts() -> tuple[HostName, ...]:
     """Return the hosts whose actors are alive."""
     names = (parse(item) for item in ray.util.list_named_actors())
     return tuple(sorted(name for name in names if name is not None))
@@ -59,6 +59,6 @@ def is_alive(node: str) -> bool:
     return any(item["NodeID"] == node and item["Alive"] for item in ray.nodes())
 
 
-def own(resources: Mapping[str, float]) -> dict[str, float]:
+def drop_internal_resources(resources: Mapping[str, float]) -> dict[str, float]:
     """Return a node's resources without those that Ray adds for its own use."""
     return {name: amount for name, amount in resources.items() if not name.startswith(("node:", "object_store"))}

@@ -10,7 +10,7 @@ from datetime import datetime
 from math import isfinite
 from typing import assert_never
 
-from service.control.health.failure import Cause, find_causes, symptoms
+from service.control.health.failure import Cause, describe_peer_losses, find_causes
 from service.control.health.hang import describe_stall
 from service.control.lifecycle.clock_jumps import clamp_timestamps
 from service.control.lifecycle.draft import Decision, Draft
@@ -97,8 +97,8 @@ def _reconcile_waiting(draft: Draft, offer: Offer, secret: Callable[[], str]) ->
     elif job.desired_paused:
         draft.job = replace(job, queued_at=None, is_suspended=False)  # a paused job gives up its place in the queue
         draft.explain("WAITING", paused_at(job, job.step))
-    elif (whole := job.in_full_layout()) is not job:
-        draft.job = whole  # capacity is recomputed in the next iteration, which follows immediately
+    elif (full_job := job.in_full_layout()) is not job:
+        draft.job = full_job  # capacity is recomputed in the next iteration, which follows immediately
     elif not draft.awaits_backoff():
         _start_or_queue(draft, offer, secret)
 
@@ -107,12 +107,12 @@ def _start_or_queue(draft: Draft, offer: Offer, secret: Callable[[], str]) -> No
     job = draft.job
     replica = job.spec.layout.ranks
     count = min(job.target, len(offer.nodes)) // replica * replica
-    if count < job.least:
+    if count < job.min_ranks:
         degraded = degrade_job(job, len(offer.nodes))
         if degraded is None:
             if offer.is_head and job.queued_at is None:  # the job gets its ticket (see scheduling/ordering.py)
                 draft.job = replace(job, queued_at=draft.now)
-            draft.explain("WAITING", Reason.of("needs", ranks=job.least, room=offer.text))
+            draft.explain("WAITING", Reason.of("needs", ranks=job.min_ranks, room=offer.text))
             return
         draft.job = degraded
         count = degraded.spec.layout.ranks
@@ -129,7 +129,7 @@ def _launch_generation(draft: Draft, nodes: tuple[str, ...], secret: str) -> Non
     if job.spec.goal == "plan":
         nodes = tuple(dict.fromkeys(nodes))  # profiling needs only one rank per node
     hosts = draft.launch(number, assign_mesh_positions(nodes, (), job.spec.layout.ranks))
-    why = Reason.of("first_start") if draft.generation is None else draft.generation.ending
+    why = Reason.of("first_start") if draft.generation is None else draft.generation.restart_reason
     draft.generation = Generation(
         number,
         GenerationState.PLANNED,
@@ -197,7 +197,8 @@ def _stop_launch(draft: Draft, offer: Offer) -> bool:
 
 def _has_lost_member(draft: Draft) -> bool:
     """Return whether a member's host or peers report it as lost."""
-    return bool(find_causes(draft.live, draft.live.hosts, draft.seen)) or symptoms(draft.live, draft.seen) is not None
+    live = draft.live
+    return bool(find_causes(live, live.hosts, draft.seen)) or describe_peer_losses(live, draft.seen) is not None
 
 
 def _commit_addresses(draft: Draft, reports: list[RankReport]) -> None:

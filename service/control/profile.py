@@ -36,9 +36,9 @@ class StartProfile:
 
 @dataclass(frozen=True, slots=True)
 class EndProfile:
-    """Profiling has ended. `said` explains an incomplete trace."""
+    """Profiling has ended. `reason` explains an incomplete trace."""
 
-    said: Reason = NOTHING
+    reason: Reason = NOTHING
 
 
 def next_profile_action(

@@ -22,7 +22,7 @@ NO_AUTOSCALING = Provider((), 0)
 
 def build_minimum_claim(spec: JobSpec) -> Claim:
     """Return the least that a job needs to start."""
-    ranks = min(spec.least_ranks, spec.layout.min or spec.least_ranks)
+    ranks = min(spec.min_ranks, spec.layout.min or spec.min_ranks)
     return Claim("", needs_of(spec.resources), ranks, ranks, ranks, is_waiting=True, constraint=constraint_of(spec))
 
 
@@ -46,7 +46,8 @@ def assess_fit(
     def fits(claim: Claim, *, is_restored: bool) -> bool:
         in_class = replace(claim, constraint=claim.constraint._replace(node_class=node_class))
         return (
-            count_fitting_at_maximum(in_class, restored if is_restored else capacity, provider, bounds) >= claim.least
+            count_fitting_at_maximum(in_class, restored if is_restored else capacity, provider, bounds)
+            >= claim.min_ranks
         )
 
     def assess(run: Run) -> Run:

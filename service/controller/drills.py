@@ -45,7 +45,7 @@ class FireDrills:
             self._store.strike(drill, strike, now)
             self._reading.reset()
             del self._drills[drill.job]  # until it is reloaded with this fault
-            if not strike.said:
+            if not strike.skip_reason:
                 self._inject(drill, strike)
         return strike is not None
 
@@ -56,8 +56,8 @@ class FireDrills:
         last = drill.strikes[-1]
         if not is_over(last, snapshot, self._term, now):
             return False
-        if last.fault == "controller" and last.noticed is None:
-            self._store.note(drill, last.number, self._term, noticed=now)
+        if last.fault == "controller" and last.taken_over_at is None:
+            self._store.note(drill, last.number, self._term, taken_over_at=now)
         elif len(drill.strikes) == len(drill.faults):
             self._store.end(drill, self._term, now)
         else:
@@ -72,4 +72,4 @@ class FireDrills:
             os.kill(os.getpid(), signal.SIGKILL)
         skip_reason = self._cluster.strike(HostName(drill.job, strike.host), strike.fault)
         if skip_reason:
-            self._store.note(drill, strike.number, self._term, said=skip_reason)
+            self._store.note(drill, strike.number, self._term, skip_reason=skip_reason)

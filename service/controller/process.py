@@ -97,7 +97,7 @@ def run_controller(settings: Settings) -> int:
         try:
             if not lease.is_held():
                 raise LeaseLost("another controller took the lease")
-            reconciler.turn(woken)
+            reconciler.run_once(woken)
         except ClusterUnavailable as error:
             log.warning("waiting for Ray", why=str(error))
             time.sleep(1.0)

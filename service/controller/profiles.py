@@ -37,5 +37,5 @@ class Profiles:
         match next_profile_action(profile, snapshot, seen, self._term):
             case StartProfile(host, command):
                 self._cluster.send_command(HostName(job, host), command)
-            case EndProfile(said):
-                self._store.end(self._profiles.pop(job), said, self._term, now)
+            case EndProfile(reason):
+                self._store.end(self._profiles.pop(job), reason, self._term, now)

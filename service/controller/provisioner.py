@@ -46,7 +46,7 @@ class Provisioner:
         self._timer = IntervalTimer(PLAN_INTERVAL)
         self._planned: tuple[Inputs, ProvisioningPlan] | None = None
         self._unneeded_since: UnneededSince = {}
-        self._shown: tuple[WorkerStatus, Reason] | None = None
+        self._published_status: tuple[WorkerStatus, Reason] | None = None
         self._explanations: Mapping[str, Explanation] = {}
         self._is_cleared = False
         self._awaiting_since: AwaitingSince = {}
@@ -123,9 +123,9 @@ class Provisioner:
         return bool(releases)
 
     def _show_status(self, status: WorkerStatus, problem: Reason) -> None:
-        if self._shown != (status, problem):
+        if self._published_status != (status, problem):
             self._stores.autoscaling.show_status(status, problem, self._stores.jobs.term)
-            self._shown = status, problem
+            self._published_status = status, problem
 
     def _replace_explanations(self, explanations: Mapping[str, Explanation]) -> set[str]:
         before = self._explanations

@@ -97,17 +97,17 @@ class Reconciler:
         self._scheduler = Scheduler(stores, self._cache)
         self._provisioner = Provisioner(stores, cluster, self._cache, provider)
         self._orphans = IntervalTimer(ORPHAN_CHECK_INTERVAL)
-        self._sweeping = IntervalTimer(SWEEP_INTERVAL)
+        self._sweep_timer = IntervalTimer(SWEEP_INTERVAL)
         self._sweep_queue = WorkQueue()
         self._last_turn: datetime | None = None
 
-    def turn(self, woken: frozenset[str]) -> None:
+    def run_once(self, woken: frozenset[str]) -> None:
         """Reconcile each job with a host update, a changed row, a changed offer or an expired timer.
 
         Raises ClusterUnavailable, LeaseLost or StoreUnavailable.
         """
         try:
-            self._turn(woken)
+            self._run_once(woken)
         except StoreUnwritable:
             self.restart_timeouts()
             self._end_cancelled_jobs()
@@ -137,7 +137,7 @@ class Reconciler:
         finally:
             self.restart_timeouts()
 
-    def _turn(self, woken: frozenset[str]) -> None:
+    def _run_once(self, woken: frozenset[str]) -> None:
         now = self._now()
         if self._last_turn is not None and now < self._last_turn:  # the clock was set back
             self._queue.reset(self._cache.known)
@@ -169,7 +169,7 @@ class Reconciler:
         self._stores.capacity_history.record_nodes(capacity.nodes, now)
 
     def _advance_sweeps(self, now: datetime) -> None:
-        if self._sweeping.begin_if_due(now):
+        if self._sweep_timer.begin_if_due(now):
             for sweep in self._stores.sweeps.list_active():
                 self._advance_sweep(sweep, now)
 
@@ -196,10 +196,10 @@ class Reconciler:
             if not self._queue.is_in_backoff(job, now):
                 self._reconcile_isolated(job, capacity, now)
 
-    def pause(self, most: timedelta) -> timedelta:
-        """Return the time until the next job is due, capped at `most`."""
+    def pause(self, max_delay: timedelta) -> timedelta:
+        """Return the time until the next job is due, capped at `max_delay`."""
         # With a thousand jobs a resync is always due, so pause briefly between them. Host updates end the wait.
-        return self._queue.wait(self._now(), ROUND, most)
+        return self._queue.wait(self._now(), ROUND, max_delay)
 
     def _resync(self, visited: Collection[str], capacity: Capacity, now: datetime) -> None:
         """Resync idle jobs, longest waiting first, within a time budget that keeps the loop responsive."""
@@ -256,7 +256,7 @@ class Reconciler:
         except DiskUnwritable as error:
             self._observer.note_blocked(job, now)
             why = Reason.of("disk_awaited", why=error)
-            if self._queue.back_off(job, why, now, most=INITIAL_BACKOFF):
+            if self._queue.back_off(job, why, now, max_delay=INITIAL_BACKOFF):
                 self._report_trouble(job, why, now)
         except Fenced:
             # The API changed the row concurrently. The next iteration reloads it and decides again.

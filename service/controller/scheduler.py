@@ -55,7 +55,7 @@ class Scheduler:
         self._approval = Approval()
         self._review_timer = IntervalTimer(REVIEW_INTERVAL)
         self._allocation = Allocation({}, ())
-        self._shown: list[tuple[str, str]] | None = None
+        self._published_queue: list[tuple[str, str]] | None = None
         self._config_timer = IntervalTimer(CONFIG_INTERVAL)
         self._usage_timer = IntervalTimer(USAGE_INTERVAL)
         self._queue_timer = IntervalTimer(QUEUE_INTERVAL)
@@ -180,12 +180,12 @@ class Scheduler:
         entries = [(claim.job, amend_hold(claim.job, hold)) for claim, hold in self._allocation.queue]
         queued = {job for job, _ in entries}
         entries += [(job, "backoff") for job in backoffs if job not in queued]
-        if entries == self._shown:
+        if entries == self._published_queue:
             needs_new_estimates = bool(entries) and self._estimate_timer.begin_if_due(now)
             if not needs_new_estimates:
                 return
         self._stores.jobs.show_queue(self._build_rows(entries, backoffs, now))
-        self._shown = entries
+        self._published_queue = entries
 
     def _find_backoffs(self, now: datetime) -> dict[str, datetime | None]:
         jobs = (item.snapshot.job for item in self._cache.known.values())

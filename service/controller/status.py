@@ -24,7 +24,7 @@ class StatusWriter:
         self._usage: dict[str, dict[str, tuple[float, int]]] = {}
         self._scratch: dict[str, dict[str, tuple[int, int]]] = {}
         self._nodes: Capacity | None = None
-        self._showing = IntervalTimer(NODE_STATUS_INTERVAL)
+        self._node_status_timer = IntervalTimer(NODE_STATUS_INTERVAL)
 
     def forget(self, job: str) -> None:
         """Discard the cached state of a job that has ended."""
@@ -45,7 +45,7 @@ class StatusWriter:
 
     def show_nodes(self, capacity: Capacity, now: datetime) -> None:
         """Publish node status. Resource usage changes too often to trigger a write by itself."""
-        if self._showing.begin_if_due(now) or capacity != self._nodes:
+        if self._node_status_timer.begin_if_due(now) or capacity != self._nodes:
             usage: dict[str, dict[str, tuple[float, int]]] = {}
             for job, places in self._usage.items():
                 for node, used in places.items():

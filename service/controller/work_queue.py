@@ -46,10 +46,10 @@ class WorkQueue:
             else:
                 times_by_job[job] = when
 
-    def back_off(self, job: str, why: str, now: datetime, most: timedelta = MAX_BACKOFF) -> bool:
-        """Double the job's backoff after an error, up to `most`. Return whether the error is new."""
+    def back_off(self, job: str, why: str, now: datetime, max_delay: timedelta = MAX_BACKOFF) -> bool:
+        """Double the job's backoff after an error, up to `max_delay`. Return whether the error is new."""
         before = self._backoffs.get(job)
-        delay = INITIAL_BACKOFF if before is None else min(most, before.delay * 2)
+        delay = INITIAL_BACKOFF if before is None else min(max_delay, before.delay * 2)
         self._backoffs[job] = ReconcileBackoff(why, delay, now + delay)
         self.add_at(job, now + delay, None)
         return before is None or before.why != why
@@ -72,13 +72,13 @@ class WorkQueue:
         """Return the jobs whose resync is due, longest waiting first."""
         return [job for when, job in sorted((when, job) for job, when in self._resyncs.items() if when <= now)]
 
-    def wait(self, now: datetime, min_resync_wait: timedelta, most: timedelta) -> timedelta:
-        """Return the time until the next job is due, capped at `most`. Resyncs wait at least `min_resync_wait`."""
+    def wait(self, now: datetime, min_resync_wait: timedelta, max_delay: timedelta) -> timedelta:
+        """Return the time until the next job is due, capped at `max_delay`. Resyncs wait at least `min_resync_wait`."""
         if self._now:
             return timedelta(0)
         timers = [when - now for when in self._timers.values()]
         resyncs = [max(min_resync_wait, when - now) for when in self._resyncs.values()]
-        return max(timedelta(0), min([most, *timers, *resyncs]))
+        return max(timedelta(0), min([max_delay, *timers, *resyncs]))
 
     def reset(self, jobs: Collection[str]) -> None:
         """Enqueue all jobs after a backward clock jump, which invalidates the timers."""

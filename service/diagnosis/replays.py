@@ -146,7 +146,7 @@ def _check_step(field: str, step: int, low: int, high: int) -> None:
 
 def build_spec(source: ReplaySource, segment: Segment, layout: Layout | None) -> Json:
     """Return the spec of a replay job, which has one replica."""
-    spec = source.job.whole or source.job.spec
+    spec = source.job.full_spec or source.job.spec
     layout = (layout or spec.layout).model_copy(update={"choice": "given", "min": None})
     suffix = f"-replay-{segment.step}" if segment.inspects else f"-verify-{segment.start + 1}-{segment.step}"
     return spec.model_dump(mode="json", exclude=OMITTED_FIELDS) | {
@@ -165,7 +165,7 @@ def choose_nodes(source: ReplaySource, segment: Segment, spec: JobSpec, capacity
     """Prefer the job's numeric class, and nodes that did not compute these steps. Return the spec and the class."""
 
     def fits(nodes: Sequence[Node]) -> bool:
-        return count_fitting_ranks(spec.resources, spec.least_ranks, Capacity(tuple(nodes))) >= spec.least_ranks
+        return count_fitting_ranks(spec.resources, spec.min_ranks, Capacity(tuple(nodes))) >= spec.min_ranks
 
     node_class = source.job.node_class
     label = f"{spec.resources.device}-class"

@@ -47,7 +47,7 @@ def publish_totals(back: Backend) -> None:
 
 def _charge_job(sizes: Sizes, counted: set[tuple[str, str]]) -> dict[str, int]:
     """Return a job's bytes by category and in total, without the files in `counted`, to which its own are added."""
-    used = {category: sizes.own.get(category, 0) for category in CATEGORIES}
+    used = {category: sizes.exclusive.get(category, 0) for category in CATEGORIES}
     for category, files in sizes.shared.items():
         used[category] += sum(size for name, size in files.items() if (category, name) not in counted)
         counted.update((category, name) for name in files)
@@ -70,8 +70,8 @@ def _measure_jobs(back: Backend, jobs: Sequence[StoredJob]) -> list[Sizes]:
 
 def _scan_job(back: Backend, job: StoredJob) -> Sizes:
     tensorboard, prefix = locate_tensorboard(back, job.id, job.name)
-    own = {"checkpoints": 0, "files": sum(item.size for item in tensorboard.scan(prefix))}
-    own["logs"] = back.cleanup.measure_log(job.id)
+    exclusive = {"checkpoints": 0, "files": sum(item.size for item in tensorboard.scan(prefix))}
+    exclusive["logs"] = back.cleanup.measure_log(job.id)
     shared = {
         "checkpoints": {},
         "files": {},
@@ -82,7 +82,7 @@ def _scan_job(back: Backend, job: StoredJob) -> Sizes:
     for item in back.storage.scan(folder(job.id)):
         category = "checkpoints" if item.key.startswith(shards) else "files"
         if item.link is None:
-            own[category] += item.size
+            exclusive[category] += item.size
         else:
             shared[category][item.link] = item.size
-    return Sizes(own, shared)
+    return Sizes(exclusive, shared)

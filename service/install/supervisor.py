@@ -62,7 +62,7 @@ class Service:
     failures: int = 0
     started: float = 0.0
     not_before: float = 0.0
-    turned: float | None = None
+    heartbeat_mtime: float | None = None
     """Modification time of the controller's heartbeat file. `seen` is the local time when it last changed."""
     seen: float = 0.0
 
@@ -173,8 +173,8 @@ class Supervisor:
             return
         now = time.monotonic()
         heartbeat_mtime = _read_mtime(self.settings.beat)
-        if heartbeat_mtime is None or heartbeat_mtime != service.turned:
-            service.turned = heartbeat_mtime
+        if heartbeat_mtime is None or heartbeat_mtime != service.heartbeat_mtime:
+            service.heartbeat_mtime = heartbeat_mtime
             service.seen = now
             return
         with contextlib.suppress(psutil.Error):

@@ -19,17 +19,17 @@ class RankTask:
     computing: float
     pause: float
     """Sleep time after the computation, in seconds. It uses no core."""
-    gives: Hashable
-    travel: float = 0.0
+    output: Hashable
+    transfer_seconds: float = 0.0
     """Transfer time of the output to its consumer, in seconds."""
 
 
 @dataclass(slots=True)
 class Rank:
-    """One rank, or `alike` identical ranks that run in lockstep."""
+    """One rank, or `count` identical ranks that run in lockstep."""
 
-    alike: int
-    turns: list[RankTask]
+    count: int
+    tasks: list[RankTask]
     """Remaining tasks, in reverse order."""
 
 
@@ -75,25 +75,25 @@ class _Cores:
 
     def _schedule_next(self, rank: Rank) -> None:
         """Schedule the rank's next task for when its input arrives."""
-        if not rank.turns:
+        if not rank.tasks:
             return
-        if (needed := rank.turns[-1].needs) in self._arrival_times:
+        if (needed := rank.tasks[-1].needs) in self._arrival_times:
             self._call(max(self._now, self._arrival_times[needed]), self._compute, rank)
         else:
             self._waiting[needed] = rank
 
     def _compute(self, rank: Rank) -> None:
-        self._busy += rank.alike
-        heappush(self._computing, (self._virtual_time + rank.turns[-1].computing, next(self._tiebreakers), rank))
+        self._busy += rank.count
+        heappush(self._computing, (self._virtual_time + rank.tasks[-1].computing, next(self._tiebreakers), rank))
 
     def _pause(self, rank: Rank) -> None:
-        self._busy -= rank.alike
-        self._call(self._now + rank.turns[-1].pause, self._complete_task, rank)
+        self._busy -= rank.count
+        self._call(self._now + rank.tasks[-1].pause, self._complete_task, rank)
 
     def _complete_task(self, rank: Rank) -> None:
-        done = rank.turns.pop()
-        self._arrival_times[done.gives] = self._now + done.travel
-        if (other := self._waiting.pop(done.gives, None)) is not None:
+        done = rank.tasks.pop()
+        self._arrival_times[done.output] = self._now + done.transfer_seconds
+        if (other := self._waiting.pop(done.output, None)) is not None:
             self._schedule_next(other)
         self._schedule_next(rank)
 

@@ -116,7 +116,7 @@ def choices(survey: Survey, ranks: int, speeds: Sequence[int] = (), nodes: int =
     return sorted(candidates, key=lambda choice: (choice.seconds, choice.memory))
 
 
-def listed(candidates: Iterable[Choice], limit: int) -> list[dict[str, Any]]:
+def serialize_layouts(candidates: Iterable[Choice], limit: int) -> list[dict[str, Any]]:
     """Serialize layouts for the API and CLI, those that fit first. `limit` is bytes per rank; 0 means unlimited."""
     serialized = [asdict(choice) | {"fits": not limit or choice.memory <= limit} for choice in candidates]
     return sorted(serialized, key=lambda choice: not choice["fits"])
@@ -200,12 +200,12 @@ def _estimate_stage_costs(cut: CostedCut, survey: Survey) -> list[StageCost]:
     cells = cut.cost.cells
     forward = sum(cell.forward for cell in cells)
     given = max(cell.gives for cell in cells)
-    all_reduce_seconds = cost.sums * cut.topology.adding(cut.tensor, given) if cut.tensor > 1 else 0.0
+    all_reduce_seconds = cost.sums * cut.topology.estimate_tp_all_reduce(cut.tensor, given) if cut.tensor > 1 else 0.0
     shares = [sum(cell.forward for cell in cells[begin:end]) / forward for begin, end in cut.borders]
     pause = survey.pause / cut.tensor / len(shares)
     backward = cost.micro_batch - cost.loss + all_reduce_seconds
     sent = given / 2 if survey.has_half_activations else given
-    hops = cut.topology.hops(cut.tensor, cut.stages, sent) * count_virtual_stages(cut.schedule)
+    hops = cut.topology.estimate_stage_transfers(cut.tensor, cut.stages, sent) * count_virtual_stages(cut.schedule)
     runs = [
         StageCost((forward + all_reduce_seconds / 3) * share, backward * share, pause, hop)
         for share, hop in zip(shares, hops, strict=True)
@@ -241,7 +241,7 @@ def _update_seconds(cut: CostedCut, survey: Survey, optimizer: int) -> float:
     copies = len(cut.slow)
     most = max(_weights(cut, stage) for stage in range(cut.stages))
     weights = sum(cell.weights for cell in cells)
-    exchange = cut.topology.exchange(cut.tensor * cut.stages, most)
+    exchange = cut.topology.estimate_dp_all_reduce(cut.tensor * cut.stages, most)
     update = cost.update * most / max(1, weights) / optimizer * max(map(max, cut.slow))
     return _slowed(cut, survey, copies)(copies * cut.stages) * (exchange + update)
 

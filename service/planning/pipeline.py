@@ -16,7 +16,7 @@ class StageCost:
     """Includes any recomputation and, in the last stage, the forward pass."""
     pause: float = 0.0
     """Sleep time that simulates compute."""
-    travel: float = 0.0
+    transfer_seconds: float = 0.0
     """Transfer time of a tensor to or from the next stage."""
 
 
@@ -50,7 +50,7 @@ def _generate_tasks(
         number = turn.run * ranks + rank
         is_backward = isinstance(turn, Backward)
         cost = stages[number]
-        back = stages[number - 1].travel
+        back = stages[number - 1].transfer_seconds
         # A tensor's key is the replica's micro-batch count, whether it is a gradient, its stage and its micro-batch.
         activation_in = (micro_batch_count, False, number - 1, turn.micro_batch) if number else None
         activation_out = micro_batch_count, False, number, turn.micro_batch
@@ -62,4 +62,4 @@ def _generate_tasks(
         elif is_backward:
             yield RankTask(gradient_in, cost.backward, cost.pause * (1 - FORWARD), gradient_out, back)
         else:
-            yield RankTask(activation_in, cost.forward, cost.pause * FORWARD, activation_out, cost.travel)
+            yield RankTask(activation_in, cost.forward, cost.pause * FORWARD, activation_out, cost.transfer_seconds)

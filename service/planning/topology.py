@@ -28,13 +28,13 @@ class Topology:
     one_bit_micro_batches: int = 0
     """With 1-bit gradients, the micro-batches per step, each of which is sent separately. Otherwise 0."""
 
-    def adding(self, tensor: int, size: float) -> float:
+    def estimate_tp_all_reduce(self, tensor: int, size: float) -> float:
         """Return the time of an all-reduce of `size` bytes across `tensor` adjacent ranks."""
         rows = (self.nodes[begin : begin + tensor] for begin in range(0, len(self.nodes), tensor))
         remote_pairs = max(here * (tensor - here) for row in rows for here in Counter(row).values())
         return self._inter_node_seconds(remote_pairs * size) or (tensor - 1) * size / self.speed + INTRA_NODE_LATENCY
 
-    def hops(self, tensor: int, stages: int, size: float) -> list[float]:
+    def estimate_stage_transfers(self, tensor: int, stages: int, size: float) -> list[float]:
         """Return the transfer time from each stage to the next, wrapping around from the last to the first.
 
         Each rank sends to its counterpart in the next stage. The slowest data-parallel replica determines the time.
@@ -49,7 +49,7 @@ class Topology:
             times[stage] = max(times[stage], taken)
         return times
 
-    def exchange(self, network: int, size: float) -> float:
+    def estimate_dp_all_reduce(self, network: int, size: float) -> float:
         """Return the time to all-reduce `size` bytes of gradients across replicas of `network` ranks each."""
         copies = len(self.nodes) // network
         remote_pairs: Counter[int] = Counter()

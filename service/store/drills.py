@@ -16,6 +16,8 @@ from service.store.repository import Repository, load_generations, lock_job
 from service.store.requests import add_event
 from workers.common.messages.reason import Reason
 
+STRIKE_COLUMNS = {name: name for name in Strike.__slots__} | {"skip_reason": "said", "taken_over_at": "noticed"}
+"""The column of each field."""
 IS_ACTIVE = t.drills.c.ended.is_(None) & t.drills.c.job.in_(sa.select(t.jobs.c.id).where(t.jobs.c.phase.not_in(OVER)))
 
 
@@ -46,7 +48,7 @@ class DrillStore(Repository):
 
     def strike(self, drill: Drill, strike: Strike, now: datetime) -> None:
         """Record a fault before it is injected."""
-        row = {name: getattr(strike, name) for name in Strike.__slots__}
+        row = {column: getattr(strike, name) for name, column in STRIKE_COLUMNS.items()}
         with writing_as_leader(self._engine, strike.term) as connection:
             connection.execute(sa.insert(t.strikes).values(drill=drill.id, job=drill.job, **row))
             message = Reason.of("struck", fault=strike.fault, host=strike.host)
@@ -55,10 +57,11 @@ class DrillStore(Repository):
             add_event(connection, drill.job, now, "DRILL", message)
 
     def note(self, drill: Drill, number: int, term: int, **changes: object) -> None:
-        """Update a fault's outcome."""
+        """Update a fault's outcome. `changes` are fields of `Strike`."""
+        values = {STRIKE_COLUMNS[name]: value for name, value in changes.items()}
         with writing_as_leader(self._engine, term) as connection:
             where = (t.strikes.c.drill == drill.id, t.strikes.c.number == number)
-            connection.execute(sa.update(t.strikes).where(*where).values(**changes))
+            connection.execute(sa.update(t.strikes).where(*where).values(**values))
 
     def end(self, drill: Drill, term: int, now: datetime) -> None:
         """Mark a drill as ended."""
@@ -74,7 +77,8 @@ def _load_drills(connection: Connection, where: sa.ColumnElement[bool]) -> tuple
     wanted = sa.select(t.strikes).where(t.strikes.c.drill.in_([row.id for row in rows])).order_by(t.strikes.c.number)
     strikes: dict[int, list[Strike]] = {}
     for row in connection.execute(wanted).mappings():
-        strikes.setdefault(row["drill"], []).append(Strike(**{name: row[name] for name in Strike.__slots__}))
+        strike = Strike(**{name: row[column] for name, column in STRIKE_COLUMNS.items()})
+        strikes.setdefault(row["drill"], []).append(strike)
     return tuple(
         # A drill ends with its job.
         Drill(

@@ -172,7 +172,7 @@ def reading(engine: Engine) -> Iterator[Connection]:
 
 
 @contextmanager
-def asking(engine: Engine) -> Iterator[Connection]:
+def autocommit(engine: Engine) -> Iterator[Connection]:
     """Open a connection for a single read statement, which is consistent without a transaction."""
     options = {} if engine.dialect.name == "sqlite" else {"isolation_level": "AUTOCOMMIT"}
     with _translate_errors(engine), engine.connect().execution_options(**options) as connection:

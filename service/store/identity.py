@@ -7,7 +7,7 @@ import sqlalchemy as sa
 from sqlalchemy import Connection, Engine
 
 from service.errors import Conflict, NotFound
-from service.store.engine import asking, reading, reporting_conflict, writing_in_turn
+from service.store.engine import autocommit, reading, reporting_conflict, writing_in_turn
 from service.store.join_tokens import JoinTokenStore
 from service.store.tables import teams
 from service.store.tables.identity import memberships, oidc, users
@@ -51,12 +51,12 @@ class IdentityStore:
 
     def is_disabled(self, name: str) -> bool:
         """Return whether a user is disabled."""
-        with asking(self._engine) as connection:
+        with autocommit(self._engine) as connection:
             return bool(connection.scalar(sa.select(users.c.is_disabled).where(users.c.name == name)))
 
     def has_team(self, team: str) -> bool:
         """Return whether a team exists."""
-        with asking(self._engine) as connection:
+        with autocommit(self._engine) as connection:
             return connection.scalar(sa.select(teams.c.name).where(teams.c.name == team)) is not None
 
     def list_members(self, team: str) -> list[Json]:
@@ -105,7 +105,7 @@ class IdentityStore:
 
     def load_oidc(self) -> Json | None:
         """Return the OIDC configuration, or None if OIDC is off."""
-        with asking(self._engine) as connection:
+        with autocommit(self._engine) as connection:
             config: Json | None = connection.scalar(sa.select(oidc.c.config))
         return config
 

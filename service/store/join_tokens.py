@@ -12,7 +12,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from service.errors import NotFound
-from service.store.engine import asking, writing_in_turn
+from service.store.engine import autocommit, writing_in_turn
 from service.store.repository import Repository
 from service.store.tables.identity import join_tokens
 from service.store.tokens import ENDED_RETENTION, TOKEN_ID, hash_token
@@ -40,7 +40,7 @@ class JoinTokenStore(Repository):
         """Return the row of a token, even if it has expired or was revoked, or None if the token is unknown."""
         if (parts := JOIN_TOKEN.fullmatch(token)) is None:
             return None
-        with asking(self._engine) as connection:
+        with autocommit(self._engine) as connection:
             row = connection.execute(sa.select(join_tokens).where(join_tokens.c.id == parts["id"])).mappings().first()
         if row is None or not hmac.compare_digest(row["sha256"], hash_token(token)):
             return None

@@ -16,7 +16,7 @@ from service.errors import NotFound
 from service.store import tables as t
 from service.store.allocations import holders, jobs_by_node, merge_hidden_jobs
 from service.store.disks import SCRATCH_KEY, Disk, DiskMonitor, add_disk_problem, describe_scratch, mark_etag
-from service.store.engine import asking, reading
+from service.store.engine import autocommit, reading
 from service.store.job_columns import encode_columns
 from service.store.last_events import CONFORMANCE, SUSPENSION, TROUBLE_PARTS, with_suspension
 from service.store.listing import Listing, build_filters, find_page
@@ -113,7 +113,7 @@ class Queries(Repository):
     def heads(self, jobs: Sequence[str]) -> dict[str, JobHead]:
         """Return the ETags, owners and teams of these jobs; those that do not exist are left out."""
         problem = self._disks.problem
-        with asking(self._engine) as connection:
+        with autocommit(self._engine) as connection:
             return {
                 row.id: JobHead(mark_etag(f"{row.version}.{row.desired_version}", problem), row.owner, row.team)
                 for row in connection.execute(HEADS, {"jobs": jobs})

@@ -68,6 +68,6 @@ def _describe_size(row: Any) -> dict[str, Any]:
     spec = DEFAULTS.model_copy(update=sizes)
     return {
         "ranks": row.desired_ranks or spec.first_ranks,
-        "min_ranks": row.desired_ranks or spec.least_ranks,
+        "min_ranks": row.desired_ranks or spec.min_ranks,
         "resources": Resources.model_construct(**(row.spec_resources or {})).wanted(),
     }

@@ -13,7 +13,7 @@ from workers.common.messages.reason import Reason, parts_of
 from workers.common.spec.model import JobSpec, Layout
 
 Row = dict[str, Any]
-NOT_CONTROLLER_FIELDS = ("id", "spec", "created", "owner", "team", "whole")
+NOT_CONTROLLER_FIELDS = ("id", "spec", "created", "owner", "team", "full_spec")
 HOST_COLUMNS = {"mesh_position": "seat", "next_mesh_position": "next_seat"}
 LAYOUT_FIELDS = tuple(Layout.model_fields)
 _build_layout = lru_cache(maxsize=256)(Layout.model_construct)  # thousands of generations share a few layouts
@@ -21,8 +21,8 @@ STORED_DEFAULTS = {"conformance": "off"}
 """What a missing field means in a stored spec. An upgrade must not add a check that can fail a job."""
 
 
-def _dump_fields(thing: Job | Generation | Host) -> Row:
-    values = ((field.name, getattr(thing, field.name)) for field in fields(thing))
+def _dump_fields(record: Job | Generation | Host) -> Row:
+    values = ((field.name, getattr(record, field.name)) for field in fields(record))
     return {name: value.model_dump(mode="json") if isinstance(value, Layout) else value for name, value in values}
 
 
@@ -55,7 +55,7 @@ def spec_in_layout(row: Any) -> Row:
 
 def job_from(row: Any) -> Job:
     """Return the job of a row of `jobs`."""
-    values = {field.name: row[field.name] for field in fields(Job) if field.name != "whole"}
+    values = {field.name: row[field.name] for field in fields(Job) if field.name != "full_spec"}
     values |= {"spec": JobSpec.model_validate(STORED_DEFAULTS | spec_in_layout(row)), "phase": Phase(row["phase"])}
     values |= {name: message_from(row, name) for name in ("reason", "trouble")}
     values["desired_leaving"] = tuple(row["desired_leaving"])
@@ -74,8 +74,8 @@ def row_of_job(job: Job) -> Row:
     values = _dump_fields(job)
     for name in [name for name in values if name.startswith("desired_") or name in NOT_CONTROLLER_FIELDS]:
         del values[name]
-    whole = None if job.whole is None else job.whole.layout.model_dump(mode="json")
-    values |= {"layout": job.spec.layout.model_dump(mode="json"), "whole_layout": whole}
+    full_layout = None if job.full_spec is None else job.full_spec.layout.model_dump(mode="json")
+    values |= {"layout": job.spec.layout.model_dump(mode="json"), "whole_layout": full_layout}
     values |= columns_of("reason", job.reason) | {"step_times": [astuple(item) for item in job.step_times]}
     return values | {"phase": job.phase.value, "ending": job.ending.value if job.ending else None}
 

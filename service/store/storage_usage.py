@@ -23,7 +23,7 @@ CACHE_FORMAT = 2
 class Sizes:
     """A job's files in bytes."""
 
-    own: dict[str, int]
+    exclusive: dict[str, int]
     """The total of the files that only this job has, by category."""
     shared: dict[str, dict[str, int]]
     """The size of each file that other jobs may also have, by category and identity."""
@@ -83,7 +83,11 @@ class StorageUsageStore(Repository):
         """Store measurements, except those of jobs that have been deleted meanwhile."""
         for begin in range(0, len(measured), BATCH_JOBS):
             rows = {
-                job.id: {"job": job.id, "version": job.version, "sizes": {"own": sizes.own, "shared": sizes.shared}}
+                job.id: {
+                    "job": job.id,
+                    "version": job.version,
+                    "sizes": {"own": sizes.exclusive, "shared": sizes.shared},
+                }
                 for job, sizes in measured[begin : begin + BATCH_JOBS]
             }
             existing = sa.select(t.jobs.c.id).where(t.jobs.c.id.in_(rows)).order_by(t.jobs.c.created, t.jobs.c.id)

@@ -16,7 +16,7 @@ import sqlalchemy as sa
 from sqlalchemy import Connection
 
 from service.errors import Conflict, NotFound
-from service.store.engine import asking, writing_in_turn
+from service.store.engine import autocommit, writing_in_turn
 from service.store.repository import Repository
 from service.store.tables.identity import memberships, tokens, users
 from workers.common.messages.reason import Reason
@@ -81,7 +81,7 @@ class TokenStore(Repository):
     def find_grants(self, ids: Sequence[str]) -> dict[str, TokenGrant]:
         """Return the grants by token id, except those of revoked tokens and disabled users."""
         grants: dict[str, TokenGrant] = {}
-        with asking(self._engine) as connection:
+        with autocommit(self._engine) as connection:
             for row in connection.execute(GRANTS, {"ids": ids}):
                 grant = grants.setdefault(row.id, TokenGrant(row.user, row.is_operator, {}, row.expires, row.sha256))
                 if row.team is not None:

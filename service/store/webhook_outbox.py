@@ -17,7 +17,7 @@ from sqlalchemy import Connection
 from service.clock import utc_now
 from service.control.state.job import Job, Phase
 from service.control.sweep import HalvingSchedule, Run, classify_trials, describe_outcome, find_winner, rank_trials
-from service.store.engine import asking, to_json, writing
+from service.store.engine import autocommit, to_json, writing
 from service.store.lease import clock
 from service.store.repository import Repository
 from service.store.requests import add_event
@@ -168,12 +168,12 @@ class DeliveryOutbox(Repository):
         """Return the time that all deliverers share: the server's on PostgreSQL, and this machine's on SQLite."""
         if self._engine.dialect.name == "sqlite":
             return utc_now()
-        with asking(self._engine) as connection:
+        with autocommit(self._engine) as connection:
             return clock(connection)
 
     def list_due_webhooks(self, now: datetime) -> list[str]:
         """Return the ids of the webhooks that have a due delivery."""
-        with asking(self._engine) as connection:
+        with autocommit(self._engine) as connection:
             return list(connection.scalars(sa.select(deliveries.c.webhook).where(_is_due(now)).distinct()))
 
     def claim(self, webhook: str, now: datetime) -> DeliveryAttempt | None:

@@ -76,7 +76,7 @@ class Tracker:
     not_before: dict[Place, datetime] = field(default_factory=dict)
     """When to try again after a failure."""
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         """Export the new points of every job."""
         jobs = self.store.open()
         self._release_deleted({job.id for job in jobs})
@@ -158,7 +158,7 @@ def run_tracker(settings: Settings) -> int:
     tracker = Tracker(TrackStore(engine, bulk), begin, utc_now)
     while True:
         try:
-            tracker.turn()
+            tracker.run_once()
         except StoreUnavailable as error:
             log.warning("waiting for the database", why=str(error))
         time.sleep(POLL_SECONDS)

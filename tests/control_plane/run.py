@@ -164,7 +164,7 @@ class Run:
                 return
         try:
             woken = self.controller.cluster.wait(timedelta(0))
-            self.controller.reconciler.turn(woken)
+            self.controller.reconciler.run_once(woken)
         except Crash:
             self.log.append("crash")
             self.controller.close()
@@ -179,7 +179,7 @@ class Run:
             return
         before = self.rows()
         with suppress(LeaseLost, ClusterUnavailable, Crash):
-            self.sleeper.reconciler.turn(frozenset(self.jobs))
+            self.sleeper.reconciler.run_once(frozenset(self.jobs))
         if self.rows() != before:
             raise Broken("a deposed controller wrote rows")
         self.sleeper.close()

@@ -65,9 +65,9 @@ def test_capacity_stays_allocated_after_a_reconcile_error(full: Run, monkeypatch
     with monkeypatch.context() as patched:
         patched.setattr(cluster, "observe", refuse)
         full.now += timedelta(seconds=1.5)
-        reconciler.turn(frozenset())
+        reconciler.run_once(frozenset())
     full.now += timedelta(seconds=0.1)
-    reconciler.turn(frozenset({"second"}))
+    reconciler.run_once(frozenset({"second"}))
     assert hosts(full, "first") + hosts(full, "second") == PLACES
 
 

@@ -289,7 +289,9 @@ def test_a_large_cluster_suspends_jobs_after_a_separate_review(monkeypatch):
 def test_a_job_that_is_shrunk_again_and_again_stops_growing_until_the_demand_changes(monkeypatch):
     def allocate_in_a_cycle(claims, *arguments, **options):
         is_grown = any(len(claim.staying) - claim.joining == 2 for claim in claims)
-        return allocate([replace(c, own=1, most=1) if is_grown else c for c in claims], *arguments, **options)
+        return allocate(
+            [replace(c, requested_ranks=1, max_ranks=1) if is_grown else c for c in claims], *arguments, **options
+        )
 
     with shared_cluster(a=3) as cluster:
         cluster.submit("job", 2, 1)

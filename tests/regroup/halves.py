@@ -11,7 +11,14 @@ from tests.regroup.membership import Membership, is_closed, is_whole, put
 from tests.regroup.search import Wrong
 from workers.common.errors import DivergenceError
 from workers.common.wire.headers import Header
-from workers.rank.regroup import Continue, LeaveFor, committed, decide_next_action, find_partial_step, start_of
+from workers.rank.regroup import (
+    Continue,
+    LeaveFor,
+    count_committed_steps,
+    decide_next_action,
+    find_partial_step,
+    find_start,
+)
 
 MESH_POSITIONS = (0, 1, 0, 1)
 """Which half of the network each of the first hosts holds."""
@@ -132,7 +139,7 @@ def complete(world: World, host: int, headers: list[Header]) -> World:  # noqa: 
                 raise Wrong("a member is behind after the copy")
             return train(world, host)
         case "collect":
-            after = commit(world, committed(headers), rank.generation)
+            after = commit(world, count_committed_steps(headers), rank.generation)
             match decide_next_action(rank.generation, headers):
                 case LeaveFor(generation):
                     after = put(after, host, verdict=generation)
@@ -156,7 +163,7 @@ def start(world: World, host: int, headers: list[Header]) -> World:
     members = world.plans[rank.generation - 1][0]
     places = [members.index(member) for member in column(world, host)]
     try:
-        found = start_of(headers, places)
+        found = find_start(headers, places)
     except DivergenceError as error:
         raise Wrong(f"generation {rank.generation}: {error}") from error
     if found.step < world.committed and is_whole(world, rank.generation):
@@ -164,7 +171,7 @@ def start(world: World, host: int, headers: list[Header]) -> World:
     if all(header.applied == found.step for header in headers):
         return train(world, host)
     after = go(world, host, "copy")
-    if members.index(host) in found.behind:
+    if members.index(host) in found.receivers:
         return put(after, host, sources=tuple(members[place] for place in found.sources))
     return go(after, host, "confirm")
 

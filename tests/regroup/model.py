@@ -23,7 +23,7 @@ from tests.regroup.membership import (
 )
 from tests.regroup.search import Wrong, run, search
 from workers.common.wire.headers import Header
-from workers.rank.regroup import Continue, LeaveFor, committed, decide_next_action, start_of
+from workers.rank.regroup import Continue, LeaveFor, count_committed_steps, decide_next_action, find_start
 
 RANKS = 3
 NEWCOMER = 3
@@ -161,20 +161,20 @@ def complete(world: World, host: int, headers: list[Header]) -> World:  # noqa: 
         case "form":
             return go(world, host, "compare")
         case "compare":
-            start = start_of(headers)
+            start = find_start(headers)
             if start.step < world.committed and is_whole(world, rank.generation):
                 raise Wrong(f"generation {rank.generation} starts at {start.step}, {world.committed} was committed")
             after = world._replace(formed=max(world.formed, rank.generation))
-            return go(after, host, "copy" if start.behind else first_stage(world, rank.applied), at=start.step)
+            return go(after, host, "copy" if start.receivers else first_stage(world, rank.applied), at=start.step)
         case "copy":
             step = max(header.applied for header in headers)
             return go(put(world, host, applied=step), host, "confirm")
         case "confirm":
-            if start_of(headers).behind:
+            if find_start(headers).receivers:
                 raise Wrong("a member is behind after the copy")
             return commit(go(world, host, first_stage(world, rank.applied)), host)
         case "collect":
-            after = commit(world, host, committed(headers))
+            after = commit(world, host, count_committed_steps(headers))
             match decide_next_action(rank.generation, headers):
                 case LeaveFor(generation):
                     after = put(after, host, verdict=generation)

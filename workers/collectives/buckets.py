@@ -80,7 +80,7 @@ class BucketedReduce:
         """All-gather the headers and return them in rank order."""
         began = time.perf_counter()
         headers = self._reduces[0].gather_headers(header)
-        self.times.exchanging += time.perf_counter() - began
+        self.times.exchange_seconds += time.perf_counter() - began
         return headers
 
     def collect(self, header: Header, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> Totals:
@@ -93,23 +93,23 @@ class BucketedReduce:
         if not self._is_order_observed and len(self._ready) == len(self._order):
             header = msgspec.structs.replace(header, bucket_order=tuple(self._ready))
         totals = self._reduces[last].collect(header, micro_batch_count, self._cut(mine, last))
-        self.times.exchanging += time.perf_counter() - began
+        self.times.exchange_seconds += time.perf_counter() - began
         return totals
 
     def finish(self, totals: Totals, result: Floats) -> None:
         """Complete and normalize all buckets. `result` is the buffer given to `begin`."""
         began = time.perf_counter()
-        adding_before = self.times.adding
+        sum_seconds_before = self.times.sum_seconds
         last = self._order[-1]
-        bucket_adding_before = sum(reduce.times.adding for reduce in self._distinct)
+        bucket_sum_seconds_before = sum(reduce.times.sum_seconds for reduce in self._distinct)
         self._reduces[last].finish(totals, result[self._cuts[last]])
         for bucket in self._order[self._started : -1]:
             self._reduce_bucket(bucket, totals)
         for bucket in self._order[: self._started]:
             self._normalize(bucket, totals, result)
         self._adopt_order(totals.headers)
-        self.times.adding += sum(reduce.times.adding for reduce in self._distinct) - bucket_adding_before
-        self.times.exchanging += time.perf_counter() - began - (self.times.adding - adding_before)
+        self.times.sum_seconds += sum(reduce.times.sum_seconds for reduce in self._distinct) - bucket_sum_seconds_before
+        self.times.exchange_seconds += time.perf_counter() - began - (self.times.sum_seconds - sum_seconds_before)
 
     def _start_ready_buckets(self) -> None:
         if self._is_one_node:
@@ -134,7 +134,7 @@ class BucketedReduce:
         for section in self._layouts[bucket].sections:
             values = result[self._cuts[bucket]][section.begin : section.end]
             average(section.kind, values, totals.weight, totals.samples, values)
-        self.times.adding += time.perf_counter() - began
+        self.times.sum_seconds += time.perf_counter() - began
 
     def _cut(self, mine: Mapping[Subtree, Floats], bucket: int) -> dict[Subtree, Floats]:
         return {node: flat[self._cuts[bucket]] for node, flat in mine.items()}

@@ -152,7 +152,7 @@ class GridReduce:
             node: self._sum_into_shared(place, node, parts)
             for place, node in enumerate(cover(micro_batch_count, *self._span))
         }
-        self.times.adding += time.perf_counter() - began
+        self.times.sum_seconds += time.perf_counter() - began
         # Validate shared-memory reads before sending anything derived from them.
         self._group.confirm()
         return sums

@@ -100,33 +100,33 @@ class AbortSignal:
         self._writer.close()
 
 
-def run_client_handshake(plan: Plan, me: int, peer: int, place: bytes) -> HandshakeSteps:
+def run_client_handshake(plan: Plan, rank: int, peer: int, place: bytes) -> HandshakeSteps:
     """Run the client side of the handshake. Raise WireError if authentication fails."""
     nonce = secrets.token_bytes(NONCE_BYTES)
-    yield HELLO.pack(MAGIC, plan.generation, me, peer) + nonce
+    yield HELLO.pack(MAGIC, plan.generation, rank, peer) + nonce
     answer = yield NONCE_BYTES + LOCATOR.size + DIGEST_BYTES
     theirs = answer[NONCE_BYTES : NONCE_BYTES + LOCATOR.size]
     proof = answer[NONCE_BYTES + LOCATOR.size :]
-    if not hmac.compare_digest(proof, _sign(plan, peer, me, nonce + theirs)):
+    if not hmac.compare_digest(proof, _sign(plan, peer, rank, nonce + theirs)):
         raise WireError("authentication failed: the peer has the wrong secret")
-    yield place + _sign(plan, me, peer, answer[:NONCE_BYTES] + place)
+    yield place + _sign(plan, rank, peer, answer[:NONCE_BYTES] + place)
     if (yield len(ACK)) != ACK:
         raise WireError("the peer refused the handshake")
     return peer, theirs
 
 
-def run_server_handshake(plan: Plan, me: int, place: bytes) -> HandshakeSteps:
+def run_server_handshake(plan: Plan, rank: int, place: bytes) -> HandshakeSteps:
     """Run the server side of the handshake. Raise WireError if the client is not a member of the plan."""
     hello = yield HELLO.size + NONCE_BYTES
     magic, generation, peer, receiver = HELLO.unpack(hello[: HELLO.size])
-    if magic != MAGIC or generation != plan.generation or receiver != me:
+    if magic != MAGIC or generation != plan.generation or receiver != rank:
         raise WireError(f"unexpected handshake of generation {generation} for rank {receiver}")
     nonce = secrets.token_bytes(NONCE_BYTES)
-    yield nonce + place + _sign(plan, me, peer, hello[HELLO.size :] + place)
+    yield nonce + place + _sign(plan, rank, peer, hello[HELLO.size :] + place)
     answer = yield LOCATOR.size + DIGEST_BYTES
     theirs = answer[: LOCATOR.size]
     proof = answer[LOCATOR.size :]
-    if not hmac.compare_digest(proof, _sign(plan, peer, me, nonce + theirs)):
+    if not hmac.compare_digest(proof, _sign(plan, peer, rank, nonce + theirs)):
         raise WireError("authentication failed: the caller has the wrong secret")
     yield ACK
     return int(peer), theirs

@@ -108,7 +108,7 @@ class MixedReduce:
             summed = sum_subtree(slot.kind, (0, totals.micro_batch_count), self._sums[slot.name], total)
             average(slot.kind, summed, totals.weight, totals.samples, total)
             np.copyto(slot.cut(result), total)
-        self.times.adding += time.perf_counter() - began
+        self.times.sum_seconds += time.perf_counter() - began
         # Validate shared-memory reads before sending or applying anything derived from them.
         self._group.confirm()
         sent = {

@@ -114,14 +114,14 @@ class OneBitReduce:
         for slot in self._rest.slots:
             np.copyto(self._slots[slot.name].cut(result), slot.cut(rest))
         began = time.perf_counter()
-        exchanged = self.times.exchanging
+        exchanged = self.times.exchange_seconds
         self._exchange(self._routes.scatter, totals.micro_batch_count)
         for blocks in self._routes.reduces:
             self._reduce_blocks(blocks, totals)
         self._exchange(self._routes.gather, totals.micro_batch_count)
         for name in self._blocks:
             self._decode_mean(self._slots[name], result)
-        self.times.adding += time.perf_counter() - began - (self.times.exchanging - exchanged)
+        self.times.sum_seconds += time.perf_counter() - began - (self.times.exchange_seconds - exchanged)
 
     def _extract_rest(self, flat: Floats) -> Floats:
         rest = self._rest.empty()
@@ -164,7 +164,7 @@ class OneBitReduce:
                 for peer, buffers in self._list_buffers(each.sends, micro_batch_count).items()
             }
             self._group.exchange(outgoing, self._list_buffers(each.receives, micro_batch_count))
-        self.times.exchanging += time.perf_counter() - began
+        self.times.exchange_seconds += time.perf_counter() - began
 
     def _list_buffers(
         self, transfers: Sequence[CodeTransfer], micro_batch_count: int

@@ -65,9 +65,9 @@ class Totals:
 class ReduceTimes:
     """The seconds that an all-reduce has taken. One that is built on another shares its times."""
 
-    exchanging: float = 0.0
+    exchange_seconds: float = 0.0
     """Sending, receiving, and waiting for peers."""
-    adding: float = 0.0
+    sum_seconds: float = 0.0
     """Summation and normalization, including quantization."""
 
     def exchange(
@@ -76,7 +76,7 @@ class ReduceTimes:
         """Run and time an exchange."""
         began = time.perf_counter()
         received = group.exchange(outgoing, incoming)
-        self.exchanging += time.perf_counter() - began
+        self.exchange_seconds += time.perf_counter() - began
         return received
 
 
@@ -167,7 +167,7 @@ class TreeReduce:
                         self._digests |= decode(dict[int, int], arrival.header)
             # Validate shared-memory reads before sending or applying anything derived from them.
             self._group.confirm()
-            self.times.exchanging += time.perf_counter() - began
+            self.times.exchange_seconds += time.perf_counter() - began
         if totals.hasher is not None:
             totals.hasher.known |= self._digests
 
@@ -200,7 +200,7 @@ class TreeReduce:
     def _exchange(self, header: bytes, load: Load, work: Iterable[None] = ()) -> dict[int, Received]:
         """Exchange `load`, if any, and complete `work`, overlapping the two."""
         began = time.perf_counter()
-        adding_before = self.times.adding
+        sum_seconds_before = self.times.sum_seconds
         remaining_work = iter(work)
         received: dict[int, Received] = {}
         if load:
@@ -210,7 +210,7 @@ class TreeReduce:
             )
         for _ in remaining_work:
             pass
-        self.times.exchanging += time.perf_counter() - began - (self.times.adding - adding_before)
+        self.times.exchange_seconds += time.perf_counter() - began - (self.times.sum_seconds - sum_seconds_before)
         return received
 
     def _unpack_sums(
@@ -248,7 +248,7 @@ class TreeReduce:
                 while totals.hasher and unhashed and unhashed[0][1] <= end - cut.start:
                     offset, _ = unhashed.popleft()
                     self._digests[offset] = totals.hasher.hash_chunk(offset)
-                self.times.adding += time.perf_counter() - began
+                self.times.sum_seconds += time.perf_counter() - began
                 yield
 
     def _split_chunks(self, base: int, limit: int) -> Iterator[tuple[Kind, int, int]]:

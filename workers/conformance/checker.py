@@ -60,10 +60,10 @@ class Checker:
         self._next_search = 0.0
         self._search_interval = POLL_SECONDS
 
-    def enter(self, step: Step, generation: int, micro_batches: range, *, is_restart: bool) -> None:
+    def enter(self, engine: Step, generation: int, micro_batches: range, *, is_restart: bool) -> None:
         """Begin a generation, and record its first steps unless its layout has been checked."""
         self.publish()
-        mesh = step.model.mesh
+        mesh = engine.model.mesh
         self._part = mesh.mesh_position % mesh.layout.network if 0 in micro_batches else -1
         self._layout = name_layout(mesh.layout)
         announces_exemption = self._part == 0 and is_restart and self._work.conformance != "off"
@@ -76,7 +76,7 @@ class Checker:
             wait([self._submit(self._load_verdicts)], LOOKUP_SECONDS)
         if self._layout not in self._verdicts:
             spare = measure_spare_memory() // (2 * max(1, self._work.memory.node_ranks))
-            self._recorder = Recorder(step, self._inventory, spare, is_graph=self._work.execution == "graph")
+            self._recorder = Recorder(engine, self._inventory, spare, is_graph=self._work.execution == "graph")
             self._recording = recordings.locate_recording(self._work.job, mesh.layout, generation)
 
     @contextmanager

@@ -109,8 +109,8 @@ class WeightsFile:
 class Recorder(ExecutorWrapper):
     """Records the first steps of one rank. `spare_bytes` is the memory that it may use for copies of weights."""
 
-    def __init__(self, step: Step, inventory: ProgramInventory, spare_bytes: int, *, is_graph: bool) -> None:
-        super().__init__(step)
+    def __init__(self, engine: Step, inventory: ProgramInventory, spare_bytes: int, *, is_graph: bool) -> None:
+        super().__init__(engine)
         self._inventory = inventory
         self._is_graph = is_graph
         self._spare_bytes = spare_bytes
@@ -131,7 +131,7 @@ class Recorder(ExecutorWrapper):
         self._has_all_steps = False
         self._copied_bytes = 0
         self.file = WeightsFile()
-        self._updates = UpdateRecorder(step, self._indices, self.file, min(MAX_GRADIENT_BYTES, spare_bytes // 2))
+        self._updates = UpdateRecorder(engine, self._indices, self.file, min(MAX_GRADIENT_BYTES, spare_bytes // 2))
 
     @property
     def is_complete(self) -> bool:
@@ -165,7 +165,7 @@ class Recorder(ExecutorWrapper):
             yield
             return
         if not self._steps:
-            self._evaluation = record_evaluation(self._step, is_graph=self._is_graph)
+            self._evaluation = record_evaluation(self._engine, is_graph=self._is_graph)
         pieces = self._copy_weights(index)
         self._observers = {}
         with self.attached():
@@ -242,9 +242,9 @@ class Recorder(ExecutorWrapper):
 class UpdateRecorder:
     """Records consecutive calls of `Step.apply`: the gradients that they get, and how they change the weights."""
 
-    def __init__(self, step: Step, indices: Mapping[str, int], file: WeightsFile, spare_bytes: int) -> None:
-        self._step = step
-        self._model = step.model
+    def __init__(self, engine: Step, indices: Mapping[str, int], file: WeightsFile, spare_bytes: int) -> None:
+        self._engine = engine
+        self._model = engine.model
         self._indices = indices
         self._file = file
         self._spare_bytes = spare_bytes
@@ -283,7 +283,7 @@ class UpdateRecorder:
             array = self._model.transfer.read(name)
             self.state[name.removeprefix(prefix)] = StateTensor(array.shape, self._file.append(array))
         self._next_step = index
-        self._attachment.enter_context(patch.object(self._step, "apply", partial(self._apply, self._step.apply)))
+        self._attachment.enter_context(patch.object(self._engine, "apply", partial(self._apply, self._engine.apply)))
 
     def _apply(self, apply: Callable[[int, UpdateStats], None], step: int, stats: UpdateStats) -> None:
         self._next_step = step + 1
@@ -308,11 +308,11 @@ class UpdateRecorder:
         return Piece(self._indices[name], tuple(parameter.shape), *_locate(parameter), 0, start)
 
 
-def record_evaluation(step: Step, *, is_graph: bool) -> EvaluationRecord | None:
+def record_evaluation(engine: Step, *, is_graph: bool) -> EvaluationRecord | None:
     """Run the job's evaluation on a few batches. Model-parallel ranks do not, since not all of them may record."""
-    program = step.model.program
-    batch = step.sampling.shard_batch
-    if program.evaluate is None or step.model.mesh.layout.network > 1:
+    program = engine.model.program
+    batch = engine.sampling.shard_batch
+    if program.evaluate is None or engine.model.mesh.layout.network > 1:
         return None
     length = Feed(program.evaluate.dataset, program, 0, training=False).length
     count, numbers = select_evaluation_batches(length, batch)
@@ -322,14 +322,14 @@ def record_evaluation(step: Step, *, is_graph: bool) -> EvaluationRecord | None:
     digests = {}
     deadline = time.monotonic() + EVALUATION_SECONDS
     for number in numbers:
-        with step.model.restoring_buffers():
-            found = evaluate(step, count, batch, (number, number + 1))
-        if found and found[0].samples == len(step.last_batch[0]):  # a filled batch is computed in several passes
+        with engine.model.restoring_buffers():
+            found = evaluate(engine, count, batch, (number, number + 1))
+        if found and found[0].samples == len(engine.last_batch[0]):  # a filled batch is computed in several passes
             records.append(found[0])
-            digests[number] = recordings.digest_samples(step.last_batch)
+            digests[number] = recordings.digest_samples(engine.last_batch)
         if time.monotonic() > deadline:
             break
-    step.drop_metrics()
+    engine.drop_metrics()
     metrics = aggregate_metrics(tuple(records), EVALUATION_PREFIX)
     return EvaluationRecord(digests, {name.removeprefix(EVALUATION_PREFIX): value for name, value in metrics.items()})
 

@@ -63,7 +63,7 @@ class SampleHistory:
     """The latest sample."""
     entered: float
     """The start time of the current activity."""
-    lived: ProcessSample
+    last_active: ProcessSample
     """The latest sample with a sign of life."""
     stopped: float | None
     """The time at which a signal stopped the process, or None if it is running."""
@@ -80,10 +80,10 @@ def add_sample(before: SampleHistory | None, sample: ProcessSample) -> SampleHis
         stopped = before.stopped
     has_moved = (sample.phase, sample.step) != (before.last.phase, before.last.step)
     # State R: it runs, or waits for a core. State D: it waits for a disk, which is not its fault.
-    is_alive = has_moved or sample.state in "RD" or sample.cpu - before.lived.cpu >= MIN_CPU_SECONDS
+    is_alive = has_moved or sample.state in "RD" or sample.cpu - before.last_active.cpu >= MIN_CPU_SECONDS
     entered = sample.at if has_moved or sample.state == "D" else before.entered
     compiled = sample.at if sample.is_compiling else max(entered, before.compiled)
-    return SampleHistory(sample, entered, sample if is_alive else before.lived, stopped, compiled)
+    return SampleHistory(sample, entered, sample if is_alive else before.last_active, stopped, compiled)
 
 
 def detect_hang(history: SampleHistory, usual: float, patience: float) -> Stuck | None:
@@ -110,7 +110,7 @@ def detect_hang(history: SampleHistory, usual: float, patience: float) -> Stuck 
         return None
     # Operator compilation restarts the activity's timeout, until the timeout of a compilation has passed.
     return (
-        check_timeout("idle", history.lived.at, max(IDLE_SHARES[phase] * patience, min_timeout))
+        check_timeout("idle", history.last_active.at, max(IDLE_SHARES[phase] * patience, min_timeout))
         or check_timeout("busy", history.compiled, max(BUSY_SHARES[phase] * patience, min_timeout))
         or check_timeout("busy", history.entered, max(BUSY_SHARES[Activity.COMPILE] * patience, min_timeout))
     )

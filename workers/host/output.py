@@ -133,7 +133,7 @@ class Output:
         return is_new
 
 
-def shown(line: str) -> str:
+def strip_overwritten(line: str) -> str:
     """Return a line as a terminal shows it: without what a progress bar has overwritten."""
     return line.rstrip("\r").rpartition("\r")[2]
 
@@ -141,7 +141,7 @@ def shown(line: str) -> str:
 def _lines(data: bytes) -> list[str]:
     found = []
     for line in data.decode(errors="replace").removesuffix("\n").split("\n"):
-        text = shown(line)
+        text = strip_overwritten(line)
         found += [text[at : at + MAX_LINE_CHARACTERS] for at in range(0, max(1, len(text)), MAX_LINE_CHARACTERS)]
     return found
 

@@ -52,7 +52,7 @@ class Auditor(Hook):
     def after_reduce(self, step: ReducedStep) -> None:
         """Compare the two computations. Raises Corruption."""
         if self._tracer is not None:
-            self.compare((*self._tracer.entries, *summarize(step.computed)), self._recomputed)
+            self.compare((*self._tracer.entries, *digest_results(step.computed)), self._recomputed)
 
     def after_update(self) -> None:
         """Compare the updated states, and note that the audit has passed. Raises Corruption."""
@@ -83,18 +83,18 @@ class Auditor(Hook):
 
     def confirm(self, computed: Computed) -> None:
         """Raise Corruption unless another replica repeats this rank's result of a step that was not traced."""
-        claimed = summarize(computed)
+        claimed = digest_results(computed)
         self.compare(claimed, self.recompute()[-len(claimed) :])
 
     def create_tracer(self) -> TracingExecutor:
         """Return a tracer for one computation. A drill corrupts only what the tracer sees, and never the weights."""
-        return TracingExecutor(self._rank_state.step, flips=Path(CORRUPTION_FILE).exists())
+        return TracingExecutor(self._rank_state.engine, flips=Path(CORRUPTION_FILE).exists())
 
     def recompute(self, micro_batches: tuple[int, int] | None = None) -> Trace:
         """Compute micro-batches of the next step, by default the next replica's. This overwrites the gradients."""
         with (tracer := self.create_tracer()).attached():
             computed = self._generation.recompute(micro_batches or self._neighbour_micro_batches)
-        return *tracer.entries, *summarize(computed)
+        return *tracer.entries, *digest_results(computed)
 
     def compare(self, claimed: Trace, recomputed: Trace) -> None:
         """Raise Corruption unless each rank's recomputation matches the training pass of its neighbour."""
@@ -136,7 +136,7 @@ class Auditor(Hook):
     def _update_constants(self) -> Trace:
         """Run the optimizer on constants, since the inputs of the wrong update are gone. This destroys the state."""
         rank_state = self._rank_state
-        model = rank_state.step.model
+        model = rank_state.engine.model
         self._generation.fence()
         names = set(rank_state.state.names) - rank_state.list_frozen() - rank_state.state.others
         for name in names:
@@ -179,7 +179,7 @@ class Auditor(Hook):
         return Corruption(Reason.of("corruption_permanent", trusted=trusted, **facts), trusted, hosts)
 
 
-def summarize(computed: Computed) -> Trace:
+def digest_results(computed: Computed) -> Trace:
     """Return the last entries of a trace, which need no tracer: the losses and the partial sums."""
     losses = np.array([(record.loss, record.weight) for record in computed.records])
     return digest_array(losses) & ~1, add_digests(computed.digests.values()) & ~1

@@ -45,7 +45,7 @@ class Checkpointer(Hook):
 
         With `is_stale`, the step's existing checkpoint does not count. `then` runs before a durable save's barrier.
         """
-        is_missing = is_stale or not self._saving.has(self._rank_state.state.step)
+        is_missing = is_stale or not self._saving.has_save(self._rank_state.state.step)
         if guarantee is Guarantee.PERIODIC:
             if is_missing:
                 self._begin_or_postpone()
@@ -65,8 +65,8 @@ class Checkpointer(Hook):
         """Begin a save, unless it would wait for a member's upload to an object store."""
         generation = self._generation
         if self._rank_state.storage.is_remote:
-            headers = generation.gather_headers(save=self._is_busy())
-            if any(header.save for header in headers):
+            headers = generation.gather_headers(flag=self._is_busy())
+            if any(header.flag for header in headers):
                 self._saving.postpone()
                 return
         generation.begin_save()
@@ -82,8 +82,8 @@ class Checkpointer(Hook):
         copy = rank_state.checkpointing.copy_state(
             rank_state.state, rank_state.list_frozen(), generation.plan, generation.group.rank
         )
-        headers = generation.gather_headers(save=copy is None)
-        if any(header.save for header in headers):  # a member has no space for its copy
+        headers = generation.gather_headers(flag=copy is None)
+        if any(header.flag for header in headers):  # a member has no space for its copy
             why = Reason.of("save_queue_full", step=rank_state.state.step, count=len(self._saving.queue.steps))
             rank_state.channel.report_storage_error(why, QUEUE_FULL, is_urgent=True)
             return False
@@ -116,9 +116,9 @@ class Checkpointer(Hook):
         while self._saving.queue.steps and not is_delayed:
             time.sleep(POLL_SECONDS)
             self._rank_state.checkpointing.raise_error()
-            headers = generation.gather_headers(save=self._rank_state.has_storage_error)
+            headers = generation.gather_headers(flag=self._rank_state.has_storage_error)
             generation.report_committed_steps(headers)
-            is_delayed = any(header.save for header in headers)
+            is_delayed = any(header.flag for header in headers)
         return not self._saving.queue.steps
 
     def _wait(self) -> None:

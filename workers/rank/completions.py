@@ -17,8 +17,8 @@ def record_completions(generation: Generation, prompts: str, last: int, leave_if
 
     def exchange_heartbeat(*, is_busy: bool) -> bool:
         """Return whether rank 0 is busy. Without heartbeats, the wait would look like a hang, and delay a rescale."""
-        headers = generation.gather_headers(save=is_busy)
-        is_generating = headers[0].save
+        headers = generation.gather_headers(flag=is_busy)
+        is_generating = headers[0].flag
         if is_generating:
             leave_if_planned(headers)  # the next generation repeats the evaluation
         return is_generating

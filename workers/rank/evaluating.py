@@ -67,8 +67,8 @@ class Evaluator(Hook):
         has_deferred = any(step <= previous_step for step in rank_state.pending_completions)
         is_due = has_deferred and rank_state.may_end_after(rank_state.state.step)
         # After an interrupted evaluation, members may differ in both conditions, so any one of them decides.
-        headers = self._generation.gather_headers(save=is_due)
-        if any(header.save for header in headers):
+        headers = self._generation.gather_headers(flag=is_due)
+        if any(header.flag for header in headers):
             self._checkpointer.wait_pinned()
             self._generation.barrier()
             record_completions(self._generation, rank_state.prompts, previous_step, self._leave_if_planned)
@@ -92,13 +92,13 @@ class Evaluator(Hook):
         """Agree on whether this step's checkpoint is marked as best. One from a pause may predate the evaluation."""
         rank_state = self._rank_state
         step = rank_state.state.step
-        if not rank_state.saving.has(step):
+        if not rank_state.saving.has_save(step):
             return False
         rank_state.page.enter(Activity.SAVE, step)
         is_reader = self._generation.group.rank == 0  # one rank reads the storage for all
         is_missing = is_reader and find_best_step(rank_state.storage, rank_state.work.job) != step
-        headers = self._generation.gather_headers(save=is_missing)
-        return not headers[0].save
+        headers = self._generation.gather_headers(flag=is_missing)
+        return not headers[0].flag
 
 
 class RungGate(Hook):
@@ -150,9 +150,9 @@ def report_metrics(generation: Generation) -> None:
         return
     rank_state.page.enter(Activity.EVALUATE, rank_state.state.step)
     rank_state.channel.update_report(state="evaluating")
-    records = evaluate(rank_state.step, rank_state.work.shards, rank_state.work.shard_batch, groups.micro_batches)
-    rank_state.step.end_exchanges()
-    rank_state.step.drop_metrics()
+    records = evaluate(rank_state.engine, rank_state.work.shards, rank_state.work.shard_batch, groups.micro_batches)
+    rank_state.engine.end_exchanges()
+    rank_state.engine.drop_metrics()
     headers = generation.gather_headers(records=records if groups.reports_loss else ())
     rank_state.evaluation = aggregate_metrics(collect_records(headers), prefix=EVALUATION_PREFIX)
     rank_state.record_metrics(generation.plan, rank_state.evaluation)

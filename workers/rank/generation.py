@@ -59,8 +59,8 @@ class Generation:
     def gather_headers(self, **fields: Any) -> tuple[Header, ...]:
         """All-gather the headers outside an all-reduce, with `fields` replaced in this rank's header.
 
-        Callers also use the `save` field to exchange any flag, such as whether a rank is busy. The SEND activity tells
-        hang detection that this rank waits for a peer.
+        Callers set `flag` to exchange any condition, such as whether a rank is busy. The SEND activity tells hang
+        detection that this rank waits for a peer.
         """
         self.rank_state.page.enter(Activity.SEND, self.rank_state.state.step)
         headers = self.reduce.gather_headers(replace(self.make_header(), **fields))
@@ -73,7 +73,7 @@ class Generation:
 
     def recompute(self, micro_batches: tuple[int, int], arrays: Sequence[Array] | None = None) -> "Computed":
         """Compute micro-batches of the next step on this replica, without applying them. See Step.recompute."""
-        return self.rank_state.step.recompute(
+        return self.rank_state.engine.recompute(
             self.rank_state.state.step, micro_batches, self.rank_state.page, self.group.poll, arrays
         )
 
@@ -84,7 +84,7 @@ class Generation:
 
     def share_weights(self) -> None:
         """All-gather the updated weights if the optimizer is sharded."""
-        self.rank_state.step.share(self.group, self.groups, self.rank_state.page)
+        self.rank_state.engine.share(self.group, self.groups, self.rank_state.page)
 
     def hash_weights(self) -> str:
         """Return the SHA-256 of the whole model's weights."""

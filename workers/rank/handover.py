@@ -76,7 +76,7 @@ def hand_over(rank_state: "RankState", transfer: Handover, group: Group, target:
     state = rank_state.state
     is_sender = group.rank in transfer.senders
     applied = state.step if rank_state.holds_state else -1
-    headers_only = TreeReduce(group, rank_state.step.gradient_layout, ((0, 0),), aligned_zeros(0), (group.rank,))
+    headers_only = TreeReduce(group, rank_state.engine.gradient_layout, ((0, 0),), aligned_zeros(0), (group.rank,))
     generation = Generation(rank_state, transfer.source_plan if is_sender else transfer.plan, group, headers_only)
     is_resharding = target is not state
     if not is_sender or is_resharding:
@@ -93,7 +93,7 @@ def hand_over(rank_state: "RankState", transfer: Handover, group: Group, target:
     if rank_state.has_queued_saves:  # the senders may exit afterward, and their copies with them
         generation.wait_saved()
     if is_resharding:
-        rank_state.step.free_buffers()
+        rank_state.engine.free_buffers()
     extras = transfer_state(transfer, group, held, rank_state.export_extras(), target)
     if not is_sender:
         rank_state.adopt_extras(extras, state.step if held else applied)

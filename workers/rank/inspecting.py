@@ -49,7 +49,7 @@ def measure_step(generation: Generation) -> list[Measurement]:
 
 
 def _measure_locally(generation: Generation, micro_batch: int, arrays: Sequence[Array] | None = None) -> Measurement:
-    with (observer := MeasuringExecutor(generation.rank_state.step)).attached():
+    with (observer := MeasuringExecutor(generation.rank_state.engine)).attached():
         [record] = generation.recompute((micro_batch, micro_batch + 1), arrays).records
     loss, weight = (record.loss, record.weight) if generation.groups.reports_loss else (0.0, 0.0)
     return Measurement(micro_batch, loss, weight, observer.squares, observer.non_finite)
@@ -85,24 +85,24 @@ def find_samples(generation: Generation, anomaly: Anomaly, records: Sequence[Mic
 
 
 def _name_non_finite_inputs(generation: Generation, records: Sequence[MicroBatchRecord]) -> Reason:
-    step = generation.rank_state.step
+    engine = generation.rank_state.engine
     masked = generation.rank_state.step_monitor.get_masked_columns()
     micro_batch = next(each.micro_batch for each in records if not masked.issuperset(each.non_finite_columns))
-    ids = step.sampling.ids(generation.rank_state.state.step, micro_batch).tolist()
-    epoch = step.sampling.epoch_of(generation.rank_state.state.step)
-    samples = name_samples(step.feed, _select_non_finite(generation, ids), epoch, MAX_NAMED)
+    ids = engine.sampling.ids(generation.rank_state.state.step, micro_batch).tolist()
+    epoch = engine.sampling.epoch_of(generation.rank_state.state.step)
+    samples = name_samples(engine.feed, _select_non_finite(generation, ids), epoch, MAX_NAMED)
     return Reason.of("anomaly_samples", shard=micro_batch, samples=samples)
 
 
 def _select_non_finite(generation: Generation, ids: list[int]) -> list[int]:
     """Return the samples that have a non-finite value, or all if none has."""
-    step = generation.rank_state.step
-    arrays = step.feed.fetch(np.array(ids), step.sampling.epoch_of(generation.rank_state.state.step)).arrays
+    engine = generation.rank_state.engine
+    arrays = engine.feed.fetch(np.array(ids), engine.sampling.epoch_of(generation.rank_state.state.step)).arrays
     masked = generation.rank_state.step_monitor.get_masked_columns()
 
     def is_non_finite(row: int) -> bool:
         columns = [array[row : row + 1] for array in arrays]
-        return not masked.issuperset(list_non_finite(columns, step.model.precision.compute, math.nan))
+        return not masked.issuperset(list_non_finite(columns, engine.model.precision.compute, math.nan))
 
     return [index for row, index in enumerate(ids) if is_non_finite(row)] or ids
 
@@ -111,23 +111,23 @@ def name_worst(generation: Generation, measurements: Sequence[Measurement], scor
     """Name the micro-batch with the highest score, and the samples in it that cause this."""
     if len(measurements) > 1 and all(score(each) == math.inf for each in measurements):
         return Reason.of("anomaly_everywhere")
-    step = generation.rank_state.step
+    engine = generation.rank_state.engine
     worst = max(measurements, key=score)
-    feed = step.feed
-    ids = step.sampling.ids(generation.rank_state.state.step, worst.micro_batch).tolist()
+    feed = engine.feed
+    ids = engine.sampling.ids(generation.rank_state.state.step, worst.micro_batch).tolist()
     ids = _bisect(generation, feed, ids, worst, score)
     if len(ids) > 1 and score(worst) == math.inf:  # under a loss scale, a repeated clean sample may overflow too
         ids = _select_non_finite(generation, ids)
     if len(ids) == 1 and hasattr(feed.dataset, "unpack_sample"):
-        feed = Feed(feed.dataset.unpack_sample(ids[0]), step.model.program, step.sampling.seed)
+        feed = Feed(feed.dataset.unpack_sample(ids[0]), engine.model.program, engine.sampling.seed)
         ids = _bisect(generation, feed, [*range(feed.length)], worst, score)
-    epoch = step.sampling.epoch_of(generation.rank_state.state.step)
+    epoch = engine.sampling.epoch_of(generation.rank_state.state.step)
     return Reason.of("anomaly_samples", shard=worst.micro_batch, samples=name_samples(feed, ids, epoch, MAX_NAMED))
 
 
 def _bisect(generation: Generation, feed: Feed, ids: list[int], whole: Measurement, score: Score) -> list[int]:
     """Narrow down samples. A half is repeated to fill the micro-batch, whose shape is already compiled."""
-    sampling = generation.rank_state.step.sampling
+    sampling = generation.rank_state.engine.sampling
     index = generation.rank_state.state.step
 
     def score_half(half: list[int]) -> float:

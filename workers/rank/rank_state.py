@@ -63,8 +63,8 @@ class RankState:
         self.channel = channel
         self.storage = storage
         self.page = page
-        self.step = prepared.step
-        """Runs the passes and the optimizer. The number of completed steps is `state.step`."""
+        self.engine = prepared.step
+        """Runs the passes and the optimizer."""
         self.state = prepared.state
         sampling = prepared.step.sampling
         self.replay = read_request(storage, work.job) if work.replay else None
@@ -99,7 +99,7 @@ class RankState:
         numerics = self.checkpointing.numeric_class
         frozen_names = self.list_frozen() if is_at_branch(self.storage, plan.job) else ()
         frozen_digests = digest_tensors(self.state, frozen_names)
-        loaded = restore(self.state, self.storage, plan, self.step.sampling, origins, numerics, verify_all=verify_all)
+        loaded = restore(self.state, self.storage, plan, self.engine.sampling, origins, numerics, verify_all=verify_all)
         notes = *apply_settings(self.state, loaded.head, frozen_digests), *describe_numeric_changes(loaded, numerics)
         if loaded.number:
             self.saving.note_restored(loaded.step)
@@ -134,7 +134,7 @@ class RankState:
 
     def describe_checkpoint(self) -> tuple[frozenset[str], frozenset[str], Json]:
         """Return a checkpoint's stable and frozen tensors, and the metadata that `load` reads."""
-        model = self.step.model
+        model = self.engine.model
         stable = frozenset(self.state.names).difference(model.buffers)
         # An accelerator's state does not compete for host memory, so a snapshot is cheaper than waiting for storage.
         if isinstance(model.transfer, CopyTransfer):
@@ -171,13 +171,13 @@ class RankState:
     @property
     def prompts(self) -> str | None:
         """The file of prompts that the job completes at each evaluation."""
-        export = self.step.model.program.export
+        export = self.engine.model.program.export
         return str(export.eval_prompts) if export is not None and export.eval_prompts else None
 
     @property
     def has_evaluation(self) -> bool:
         """Whether the program defines an evaluation."""
-        return self.step.model.program.evaluate is not None
+        return self.engine.model.program.evaluate is not None
 
     @property
     def has_storage_error(self) -> bool:
@@ -203,11 +203,11 @@ class RankState:
 
     def count_micro_batches(self) -> int:
         """Return the number of non-empty micro-batches in the next step."""
-        return self.step.sampling.occupied(self.state.step)
+        return self.engine.sampling.occupied(self.state.step)
 
     def count_samples(self) -> int:
         """Return the number of samples in all completed steps."""
-        return self.step.sampling.samples_before(self.state.step)
+        return self.engine.sampling.samples_before(self.state.step)
 
     def format_ledger(self) -> str:
         """Return the sample ledger in hexadecimal."""
@@ -223,7 +223,7 @@ class RankState:
             return self.work.eval_on_start
         every = self.work.evaluate_every
         if not every and self.work.monitor is not None:
-            every = self.step.sampling.steps_per_epoch
+            every = self.engine.sampling.steps_per_epoch
         return every > 0 and step % every == 0
 
     def may_end_after(self, step: int) -> bool:
@@ -234,14 +234,14 @@ class RankState:
 
     def list_frozen(self) -> frozenset[str]:
         """Return the weights that training does not change."""
-        model = self.step.model
+        model = self.engine.model
         return frozenset(self.state.weights).difference(model.buffers, (item.name for item in model.weights))
 
     def switch(self, partition: Prepared) -> None:
         """Continue with another partition. One that has missed a step counts as empty."""
         self.holds_state &= partition.state.step >= self.state.step
-        partition.step.clock = self.step.clock
-        self.step = partition.step
+        partition.step.clock = self.engine.clock
+        self.engine = partition.step
         self.state = partition.state
         self.step_commit = StepCommit()
         self.checkpointing.origins = partition.origins
@@ -254,16 +254,16 @@ class RankState:
         is_sampled &= not self.work.legacy_numerics
         has_older_peers = self.is_mixed or self.work.legacy_numerics
         needs_norm = self.work.anomaly.action != "fail" or not has_older_peers
-        stats = self.step.measure_update(is_sampled=is_sampled, needs_norm=needs_norm)
+        stats = self.engine.measure_update(is_sampled=is_sampled, needs_norm=needs_norm)
         if not stats.is_finite:
             return replace(stats, is_finite=self._repairs_gradients())
-        if self.step.model.has_overflowing_buffer():
+        if self.engine.model.has_overflowing_buffer():
             return replace(stats, is_finite=False)
         return stats
 
     def _repairs_gradients(self) -> bool:
         """Return whether the program's own update, such as `nan_to_num` in on_gradients, keeps the state finite."""
-        model = self.step.model
+        model = self.engine.model
         state = self.state
         if model.scaler is not None or not model.has_custom_update:
             return False
@@ -281,7 +281,7 @@ class RankState:
 
     def check_step(self) -> Anomaly | None:
         """Decide whether `update_weights` applies the reduced gradients."""
-        return self.step_monitor.check(self.state.step + 1, self.step_commit.stats, self.step.model)
+        return self.step_monitor.check(self.state.step + 1, self.step_commit.stats, self.engine.model)
 
     def update_weights(self, plan: Plan) -> None:
         """Apply or drop the checked step, unless an interrupted call has. ZeRO-1 shards are not all-gathered yet."""
@@ -290,12 +290,12 @@ class RankState:
         if commit.is_begun:
             return
         if anomaly is None:
-            self.step.apply(self.state.step, commit.stats)
+            self.engine.apply(self.state.step, commit.stats)
         else:
-            self.step.note_update(commit.stats)
+            self.engine.note_update(commit.stats)
             if anomaly.action == "rollback":
                 self._roll_back(plan, anomaly.restore_step)
-        commit.is_begun = self.step.shares_weights
+        commit.is_begun = self.engine.shares_weights
 
     def _roll_back(self, plan: Plan, step: int) -> None:
         """Restore the tensors of a checkpoint. The step count and the data position stay."""
@@ -304,25 +304,25 @@ class RankState:
         tensors = replace(self.state)  # shares the arrays, so that `restore` changes neither the step nor the ledgers
         origins = self.checkpointing.origins
         numerics = self.checkpointing.numeric_class
-        loaded = restore(tensors, self.storage, plan, self.step.sampling, origins, numerics, verify_all=False)
+        loaded = restore(tensors, self.storage, plan, self.engine.sampling, origins, numerics, verify_all=False)
         if not loaded.number or loaded.step != step:
             raise RestoreError(Reason.of("rollback_checkpoint_lost", step=step))
         apply_settings(tensors, loaded.head, {})
 
     def complete_step(self, plan: Plan, records: tuple[MicroBatchRecord, ...]) -> None:
         """Count the step and its samples, and record its metrics."""
-        sampling = self.step.sampling
+        sampling = self.engine.sampling
         index = self.state.step
         self.step_commit.end()
         changed_counts = self.step_monitor.end()
         for entry in self.list_step_records(plan):
-            self.reporting.later(entry)
+            self.reporting.defer(entry)
         restore_step = None if self.step_monitor.anomaly is None else self.step_monitor.anomaly.restore_step
         sample_ids = tuple((each.micro_batch, each.ids) for each in records)
         epoch_ledger = self.state.feed(sample_ids, sampling.ends_epoch(index), restore_step)
         self.state.step = index + 1
         self.moved_at = time.monotonic()
-        built_in = self.step.model.metrics() | self.step.update_metrics | changed_counts
+        built_in = self.engine.model.metrics() | self.engine.update_metrics | changed_counts
         self.record_metrics(plan, built_in | aggregate_metrics(records))
         if epoch_ledger is not None:
             self.record(plan, "epoch", epoch_ledger.hex(), float(sampling.epoch_of(index)))
@@ -348,7 +348,7 @@ class RankState:
 
     def record(self, plan: Plan, kind: str, name: str, value: float) -> None:
         """Keep a record until its step is committed."""
-        self.reporting.later(Record(kind, plan.generation, self.state.step, name, value))
+        self.reporting.defer(Record(kind, plan.generation, self.state.step, name, value))
 
     def export_extras(self) -> StateExtras:
         """Return the state other than tensors, for a rank that is behind."""
@@ -375,7 +375,7 @@ class RankState:
         self.reporting.take_over(received.pending, applied)
         for record in received.unsaved:
             if record.step > applied:
-                self.saving.keep(record)
+                self.saving.add_record(record)
 
     def _announce_conformance(self, text: Reason) -> None:
         report = self.channel.report

@@ -36,10 +36,10 @@ def decide_next_action(generation: int, headers: Sequence[Header]) -> NextAction
     plans = {header.plan for header in headers}
     if len(plans) == 1 and min(plans) > generation:
         return LeaveFor(min(plans))
-    return Continue(any(header.save for header in headers))
+    return Continue(save=any(header.flag for header in headers))
 
 
-def committed(headers: Sequence[Header]) -> int:
+def count_committed_steps(headers: Sequence[Header]) -> int:
     """Return how many steps every member has applied."""
     return min(header.applied for header in headers)
 
@@ -75,11 +75,11 @@ class Start:
     step: int
     sources: tuple[int, ...]
     """Ranks that hold it."""
-    behind: tuple[int, ...]
+    receivers: tuple[int, ...]
     """Ranks that copy it from them."""
 
 
-def start_of(headers: Sequence[Header], dp_group: Sequence[int] | None = None) -> Start:
+def find_start(headers: Sequence[Header], dp_group: Sequence[int] | None = None) -> Start:
     """Select the highest applied step and find its holders among `dp_group` (default: all ranks).
 
     The ranks of `dp_group` must hold the same partition. Raises DivergenceError if none has that step, or if their
@@ -106,7 +106,7 @@ def plan_copy_rounds(start: Start, peers: Callable[[int], Container[int]]) -> It
     `peers` gives a rank's connections. One round suffices unless a receiver is not connected to any holder.
     """
     holders = start.sources
-    behind = start.behind
+    behind = start.receivers
     while behind:
         copy_round = {}
         for rank in behind:

@@ -149,7 +149,7 @@ class Replayer(Trainer):
         """Return the contributions that the schema's ranks should have made."""
         generation = self.generation
         digests = defaultdict[tuple[int, int], dict[str, int]](dict)
-        self.rank_state.step.digests_sums = True
+        self.rank_state.engine.digests_sums = True
         for micro_batches in sorted({(each.begin, each.end) for each in schema.ranks}):
             for part in generation.all_gather(dict(generation.recompute(micro_batches).digests), dict[str, int]):
                 digests[micro_batches] |= part
@@ -162,7 +162,7 @@ class Replayer(Trainer):
 
     def _measure_blocks(self) -> dict[str, float]:
         """Return the norm of each block's reduced gradients, in the order of the network's parameters."""
-        model = self.rank_state.step.model
+        model = self.rank_state.engine.model
         blocks = defaultdict[str, float](float)
         own_squares = {name: square_sum(gradient) for name, gradient in model.gradients.items()}
         parts = self.generation.all_gather(own_squares, dict[str, float])
@@ -182,14 +182,14 @@ class Replayer(Trainer):
         }
 
     def _describe_micro_batch(self, item: Measurement) -> Json:
-        step = self.rank_state.step
+        engine = self.rank_state.engine
         weight = item.weight or 1
-        ids = step.sampling.ids(self.rank_state.state.step, item.micro_batch).tolist()
+        ids = engine.sampling.ids(self.rank_state.state.step, item.micro_batch).tolist()
         values = {
             "loss": _to_json(item.loss / weight),
-            "gradient_norm": _to_json(item.norm / weight / step.model.loss_scale),
+            "gradient_norm": _to_json(item.norm / weight / engine.model.loss_scale),
         }
-        samples = name_samples(step.feed, ids, step.sampling.epoch_of(self.rank_state.state.step), MAX_LISTED)
+        samples = name_samples(engine.feed, ids, engine.sampling.epoch_of(self.rank_state.state.step), MAX_LISTED)
         return {"micro_batch": item.micro_batch, **values, **describe(samples, "samples")}
 
     def _find_non_finite(self, measurements: Sequence[Measurement], norms: dict[str, float]) -> Reason:
@@ -203,7 +203,7 @@ class Replayer(Trainer):
         block = suspect.non_finite[min(suspect.non_finite)] if suspect.non_finite else None
         if self.rank_state.work.execution == "graph" and self.generation.plan.layout.network == 1:
             try:
-                block = find_non_finite_cell(self.rank_state.step, batch)
+                block = find_non_finite_cell(self.rank_state.engine, batch)
             except Exception:  # the rest of the report is still of use
                 log.exception("the network cannot run in PyNative mode, so no block is named")
         if block is not None:  # a ReLU may hide it from the loss
@@ -214,10 +214,10 @@ class Replayer(Trainer):
         return Reason.of("replay_backward", shard=suspect.micro_batch, name=blocks[-1]) if blocks else NOTHING
 
     def _load_suspect(self) -> MicroBatch:
-        step = self.rank_state.step
+        engine = self.rank_state.engine
         index = self.rank_state.state.step
-        fed = step.feed.fetch(step.sampling.ids(index, self._suspect), step.sampling.epoch_of(index))
-        return MicroBatch((step.sampling.seed, index, self._suspect), len(fed.ids), fed.arrays)
+        fed = engine.feed.fetch(engine.sampling.ids(index, self._suspect), engine.sampling.epoch_of(index))
+        return MicroBatch((engine.sampling.seed, index, self._suspect), len(fed.ids), fed.arrays)
 
     def _report(self, findings: Json) -> Result:
         rank_state = self.rank_state
@@ -232,8 +232,8 @@ class Replayer(Trainer):
         if rank_state.work.replay == "debug":
             log.info("%s\nentering micro-batch %d of step %d", findings["text"], self._suspect, step + 1)
             batch = self._load_suspect()
-            with stopping_in(rank_state.step, rank_state.work.code):
-                run_as_python(rank_state.step, batch)
+            with stopping_in(rank_state.engine, rank_state.work.code):
+                run_as_python(rank_state.engine, batch)
         return Result(step, rank_state.count_samples(), {}, digest, rank_state.format_ledger(), number)
 
 

@@ -12,7 +12,7 @@ from workers.common.wire.headers import Header
 from workers.common.wire.reports import Record
 from workers.numerics.sampling import Sampling
 from workers.rank.host_channel import HostChannel
-from workers.rank.regroup import committed
+from workers.rank.regroup import count_committed_steps
 from workers.rank.saving import SaveScheduler
 from workers.rank.step_times import StepTimes
 
@@ -44,10 +44,10 @@ class Reporting:
         """Whether this rank is one of those that report metrics."""
         self.times = StepTimes()
 
-    def later(self, record: Record) -> None:
+    def defer(self, record: Record) -> None:
         """Keep a record until its step is committed."""
         self._pending.append((record.step, record))
-        self._saving.keep(record)
+        self._saving.add_record(record)
 
     def pending(self) -> tuple[tuple[int, Record], ...]:
         """Return the records not reported yet, each with its step."""
@@ -65,7 +65,7 @@ class Reporting:
 
     def commit(self, headers: tuple[Header, ...], generation: int, applied: int) -> None:
         """Report the steps that all members have applied, and release the records of those steps."""
-        step = committed(headers)
+        step = count_committed_steps(headers)
         self._saving.take_published(max(header.saved for header in headers))
         due = [record for record_step, record in self._pending if record_step <= step]
         self._channel.record(*(record for record in due if self._is_reporter or record.kind not in SHARED_KINDS))

@@ -55,7 +55,7 @@ class SaveRequest:
     """Tracks whether a requested checkpoint is still outstanding."""
 
     def __init__(self) -> None:
-        self._wanted = -1
+        self._requested_step = -1
         self._required_step = -1
 
     def is_outstanding(self, wanted: int, step: int, saved: int) -> bool:
@@ -64,8 +64,8 @@ class SaveRequest:
         Ranks that redo steps after a restart may be far behind `wanted`; they save their current step once. A lag of
         one step between ranks is normal and does not count as that.
         """
-        if wanted != self._wanted:
-            self._wanted = wanted
+        if wanted != self._requested_step:
+            self._requested_step = wanted
             self._required_step = wanted if step + 1 >= wanted else step
         return saved < self._required_step
 
@@ -96,7 +96,7 @@ class SaveScheduler:
         Decisions use this value so that they agree. Otherwise a rank could wait for a shard that is never written.
         """
 
-    def keep(self, record: Record) -> None:
+    def add_record(self, record: Record) -> None:
         """Put a record into the next save."""
         self._unsaved.append(record)
 
@@ -157,7 +157,7 @@ class SaveScheduler:
         every = self._cadence.every_steps
         return step > 0 and every > 0 and step % every == 0
 
-    def has(self, step: int) -> bool:
+    def has_save(self, step: int) -> bool:
         """Return whether the save of this step is begun or published. All members give the same answer."""
         is_begun = self._begun is not None and self._begun.step == step
         return is_begun or step == self._agreed or step in self.queue.steps

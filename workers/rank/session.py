@@ -123,7 +123,7 @@ class Session:
             self._activate(self._partitions.active)
 
     def _activate(self, partition: Prepared) -> None:
-        if partition.step is not self._rank_state.step:
+        if partition.step is not self._rank_state.engine:
             self._rank_state.switch(partition)
 
     def _serve_commands(self) -> None:

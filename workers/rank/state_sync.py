@@ -28,7 +28,7 @@ from workers.numerics.flat_buffer import slices
 from workers.numerics.grid import peers_of
 from workers.numerics.mesh import find_groups
 from workers.numerics.state import Array, State
-from workers.rank.regroup import plan_copy_rounds, start_of
+from workers.rank.regroup import find_start, plan_copy_rounds
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +69,7 @@ def synchronize_state(
     extras if this member was behind, and None otherwise.
     """
     state_peers = find_groups(plan, group.rank).state_peers
-    start = start_of(headers, state_peers)
+    start = find_start(headers, state_peers)
     header = headers[group.rank]
     if all(other.applied == start.step for other in headers):
         return None
@@ -81,7 +81,7 @@ def synchronize_state(
             _send_state(state, group, receivers, received or extras)
     digest = b"" if len(state_peers) == 1 else state.digest()
     updated_header = msgspec.structs.replace(header, step=state.step, applied=state.step, state=digest)
-    if start_of(reduce.gather_headers(updated_header), state_peers).behind:
+    if find_start(reduce.gather_headers(updated_header), state_peers).receivers:
         raise DivergenceError(Reason.of("refused_copy"))
     return received
 

@@ -82,7 +82,7 @@ class Profiling:
         self._agreed = max(self.announced, *(header.profile for header in headers))
         self.announced = self._agreed
 
-    def after(self, step: int, spent: "Clock", plan: Plan) -> None:
+    def after_step(self, step: int, spent: "Clock", plan: Plan) -> None:
         """Start, extend or finish a recording after `step` was applied."""
         wanted_number, step_count = self._channel.wanted_profile
         if wanted_number > self.announced[0]:

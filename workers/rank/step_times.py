@@ -31,16 +31,16 @@ class StepWatch:
         self._times = reduce.times
         self._group = group
         self._before = replace(clock)
-        self._exchanging_before = reduce.times.exchanging
-        self._adding_before = reduce.times.adding
+        self._exchanging_before = reduce.times.exchange_seconds
+        self._adding_before = reduce.times.sum_seconds
         self._waiting_before = group.waiting
         self._began = time.perf_counter()
 
     def end(self) -> Clock:
         """Count the step and return its time breakdown."""
         clock = self._clock
-        clock.exchange += self._times.exchanging - self._exchanging_before
-        clock.add += self._times.adding - self._adding_before
+        clock.exchange += self._times.exchange_seconds - self._exchanging_before
+        clock.add += self._times.sum_seconds - self._adding_before
         clock.wait += self._group.waiting - self._waiting_before
         clock.total += time.perf_counter() - self._began
         clock.steps += 1

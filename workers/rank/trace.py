@@ -29,7 +29,7 @@ class StepSpan(NamedTuple):
     step: int
     began: float
     ended: float
-    took: dict[str, float]
+    seconds: dict[str, float]
 
 
 def clock_events(host: int, rank: int, made: Sequence[StepSpan], marks: Sequence[Mark], label: str = "") -> bytes:

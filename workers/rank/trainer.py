@@ -27,7 +27,7 @@ generation therefore runs for them. A lost peer raises an exception that ends th
 all members to the latest applied step, and completes one that only some partitions have applied.
 
 `rank_state.state.step` counts the completed steps, so it is also the zero-based `index` of the step in progress.
-`rank_state.step` is the `Step` object that runs the passes and the optimizer.
+`rank_state.engine` is the `Step` object that runs the passes and the optimizer.
 """
 
 import time
@@ -59,7 +59,7 @@ from workers.rank.guarding import AnomalyGuard
 from workers.rank.hooks import NO_OBSERVER, ConformanceRecorder, Hook, ReducedStep
 from workers.rank.rank_state import RankState
 from workers.rank.reconciliation import create_step_sync, reconcile
-from workers.rank.regroup import LeaveFor, committed, decide_next_action
+from workers.rank.regroup import LeaveFor, count_committed_steps, decide_next_action
 from workers.rank.replica_sync import ReplicaSync
 from workers.rank.step_times import StepWatch
 
@@ -79,8 +79,8 @@ class Trainer:
             plan,
             group,
             find_groups(plan, group.rank),
-            rank_state.step.gradient_layout,
-            rank_state.step.allocator,
+            rank_state.engine.gradient_layout,
+            rank_state.engine.allocator,
             overlaps=rank_state.work.execution != "graph",  # a single graph returns all gradients at once
             is_one_bit=rank_state.work.precision.is_one_bit,
         )
@@ -133,7 +133,7 @@ class Trainer:
         plan = self.generation.plan
         micro_batches = range(*self.generation.groups.micro_batches)
         rank_state.conformance.enter(
-            rank_state.step, plan.generation, micro_batches, is_restart=plan.restore is not None
+            rank_state.engine, plan.generation, micro_batches, is_restart=plan.restore is not None
         )
         while True:
             # This comes first, because the previous generation may have ended before its evaluation or its save.
@@ -149,14 +149,14 @@ class Trainer:
         """Compute, reduce and apply one step. Return the headers of its all-reduce."""
         for hook in self._hooks:
             hook.before_step()
-        step = self.rank_state.step
+        engine = self.rank_state.engine
         index = self.rank_state.state.step
-        watch = StepWatch(step.clock, self.generation.reduce, self.generation.group)
+        watch = StepWatch(engine.clock, self.generation.reduce, self.generation.group)
         computed = self._compute_gradients(index)
         try:
             reduced = self._reduce_gradients(index, computed)
         finally:
-            step.release(list(computed.sums.values()))
+            engine.release(list(computed.sums.values()))
         for hook in self._hooks:
             hook.after_reduce(reduced)
         self._update(reduced.records)
@@ -171,7 +171,7 @@ class Trainer:
         if not isinstance(decide_next_action(generation.plan.generation, headers), LeaveFor):
             return
         # The headers of a step's all-reduce predate its update. Those of a waiting hook are current.
-        follows_update = committed(headers) < self.rank_state.state.step
+        follows_update = count_committed_steps(headers) < self.rank_state.state.step
         # Ranks of 0.3.0 leave a wait without an audit, so a generation that has any must do the same.
         asks_hooks = follows_update or not self.rank_state.is_mixed
         if asks_hooks and not all(hook.before_leave() for hook in self._hooks):
@@ -207,22 +207,22 @@ class Trainer:
             **rank_state.reporting.position(step),
             **rank_state.reporting.describe_step_times(),
         )
-        rank_state.step.enter(generation.group, generation.groups, rank_state.page)
-        rank_state.step.digests_sums = generation.group.size > 1 and not rank_state.work.is_relaxed
+        rank_state.engine.enter(generation.group, generation.groups, rank_state.page)
+        rank_state.engine.digests_sums = generation.group.size > 1 and not rank_state.work.is_relaxed
 
     def _compute_gradients(self, index: int) -> Computed:
         """Run this rank's micro-batches. The all-reduce may already send gradients during the backward passes."""
         generation = self.generation
-        step = self.rank_state.step
-        seed_and_step = step.sampling.seed, index
+        engine = self.rank_state.engine
+        seed_and_step = engine.sampling.seed, index
         begin_all_reduce = partial(
-            generation.reduce.begin, seed_and_step, self.rank_state.count_micro_batches(), step.model.reduced
+            generation.reduce.begin, seed_and_step, self.rank_state.count_micro_batches(), engine.model.reduced
         )
         with ExitStack() as observers:
             for hook in self._hooks:
                 if (observer := hook.observe_passes()) is not NO_OBSERVER:
                     observers.enter_context(observer)
-            return step.compute(
+            return engine.compute(
                 index, generation.groups.micro_batches, self.rank_state.page, generation.group.poll, begin_all_reduce
             )
 
@@ -230,21 +230,21 @@ class Trainer:
         """Complete the all-reduce into `model.reduced`."""
         rank_state = self.rank_state
         generation = self.generation
-        step = rank_state.step
+        engine = rank_state.engine
         reduce = generation.reduce
         self._checkpointer.fence()  # it may raise, so it precedes the exchange after which a peer may apply the step
 
         # All-gather the headers, and exchange the partial sums.
         own_records = computed.records if generation.groups.reports_loss else ()
         header = generation.make_header(own_records)
-        header = rank_state.step_monitor.annotate_header(header, generation.plan, step.model, computed.digests)
+        header = rank_state.step_monitor.annotate_header(header, generation.plan, engine.model, computed.digests)
         rank_state.page.enter(Activity.SEND, index)
         totals = reduce.collect(header, rank_state.count_micro_batches(), computed.sums)
         generation.report_committed_steps(totals.headers)
         records = collect_records(totals.headers)
         rank_state.step_monitor.begin(generation.plan, totals.headers, records)
         # The AnomalyGuard handles a non-finite loss, unless some members run a release without fingerprints.
-        defers_loss_check = rank_state.step_monitor.is_shared or step.model.may_overflow()
+        defers_loss_check = rank_state.step_monitor.is_shared or engine.model.may_overflow()
         if not defers_loss_check:
             check_finite_losses(index, records, generation.plan, generation.group.rank)
         if rank_state.work.anomaly.action == "fail":  # otherwise the loss is NaN, and the step is dropped
@@ -252,8 +252,8 @@ class Trainer:
 
         # Reduce this rank's slice, and all-gather the slices.
         rank_state.page.enter(Activity.GATHER, index)
-        reduce.finish(replace(totals, hasher=step.reset_hasher()), step.model.reduced)
-        step.sum_tied(generation.group, generation.groups)
+        reduce.finish(replace(totals, hasher=engine.reset_hasher()), engine.model.reduced)
+        engine.sum_tied(generation.group, generation.groups)
 
         # No partition of a model may apply the step until all have their gradients. See step_commit.py.
         if generation.plan.layout.ranks > 1:
@@ -289,7 +289,7 @@ class Trainer:
             rank_state.record(plan, "reading", "tokens_per_second", tokens / spent.total)
         if spent.transferred:
             rank_state.record(plan, "reading", "host_device_bytes", float(spent.transferred))
-        rank_state.profiling.after(rank_state.state.step, spent, plan)
+        rank_state.profiling.after_step(rank_state.state.step, spent, plan)
 
     def _close(self) -> Literal["stopped"]:
         """Save the state that all members hold, and end once it is published."""
@@ -308,7 +308,7 @@ class Trainer:
             raise ProgramError(why)
         stopped_early = step < rank_state.steps_total
         if stopped_early:
-            rank_state.step.verify_data()  # this step has been evaluated, but lacks a last step's data check
+            rank_state.engine.verify_data()  # this step has been evaluated, but lacks a last step's data check
         else:
             self._evaluator.evaluate()
         self._save_last_step()
@@ -345,5 +345,5 @@ class Trainer:
         self._checkpointer.save(Guarantee.DURABLE, then=conclude_check)
         rank_state.channel.report_durations(
             checkpoint_final=time.perf_counter() - began - check_seconds,
-            **rank_state.reporting.summarize_step_times(rank_state.step.clock),
+            **rank_state.reporting.summarize_step_times(rank_state.engine.clock),
         )

@@ -13,7 +13,7 @@ from typing import Any
 from workers.common.errors import StorageError
 from workers.common.storage.disks import DiskFullTolerantStream
 from workers.common.storage.lineage import folder
-from workers.host.output import shown
+from workers.host.output import strip_overwritten
 from workers.script.attempt import Attempt
 from workers.script.log_parsing import BAR, Counter, Epochs, ProgressReader
 
@@ -104,7 +104,7 @@ class CapturedStream(DiskFullTolerantStream):
         self._rest = rest[frame_start:][-MAX_UNENDED_CHARACTERS:]
         for line in lines:
             self._report_frames(line)
-            self.parser.add_line(shown(line))
+            self.parser.add_line(strip_overwritten(line))
         self._report_frames(rest)
         return super().write(text)
 

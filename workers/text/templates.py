@@ -57,16 +57,16 @@ def load_templates(folder: Path, config: Mapping[str, Any]) -> dict[str, str]:
     return {"default": entry} if isinstance(entry, str) else dict(entry)
 
 
-def select_template(template: str | None, own: Mapping[str, str], has_tools: bool, adds_bos: bool) -> str:
-    """Return the source for the `template` option, given the model's `own` templates."""
-    name = template or ("tool_use" if has_tools and "tool_use" in own else "default")
-    if name in own:
-        return own[name]
+def select_template(template: str | None, model_templates: Mapping[str, str], has_tools: bool, adds_bos: bool) -> str:
+    """Return the source for the `template` option, given the model's `model_templates` templates."""
+    name = template or ("tool_use" if has_tools and "tool_use" in model_templates else "default")
+    if name in model_templates:
+        return model_templates[name]
     if name in BUILT_IN:
         return "{{ bos_token }}" + BUILT_IN[name] if adds_bos else BUILT_IN[name]
     if _is_source(name):
         return name
-    choices = ", ".join([*own, *BUILT_IN])
+    choices = ", ".join([*model_templates, *BUILT_IN])
     if template:
         raise ProgramError(Reason.of("text_template_unknown", value=repr(template[:80]), choices=choices))
     raise ProgramError(Reason.of("text_no_template", choices=choices))

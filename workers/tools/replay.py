@@ -25,7 +25,7 @@ from workers.host.environment import environment
 from workers.local import Told, local_python
 
 
-def replay_archive(archive: Path, told: Told, *, debugs: bool) -> Json:
+def replay_archive(archive: Path, on_report: Told, *, debugs: bool) -> Json:
     """Replay an archive of `Client.replay_inputs` in its folder. Return the report, or raise LocalFailed."""
     scratch = archive.parent
     with zipfile.ZipFile(archive) as files:
@@ -46,13 +46,13 @@ def replay_archive(archive: Path, told: Told, *, debugs: bool) -> Json:
     # The rank exits when its channel closes. Its output must not mix with a JSON report.
     with subprocess.Popen(command, cwd=scratch, env=env, pass_fds=[rank_end.fileno()], stdout=sys.stderr), host_end:
         rank_end.close()
-        report = _drive(host_end, work, len(read_lineage(storage, work.job)) + 1, told)
+        report = _drive(host_end, work, len(read_lineage(storage, work.job)) + 1, on_report)
     if report.result is None:
         raise LocalFailed(report.failure.summary if report.failure else "the rank ended without a result")
     return list_reports(storage, str(spec.replay_of))[0]
 
 
-def _drive(channel: socket.socket, work: Work, below: int, told: Told) -> RankReport:
+def _drive(channel: socket.socket, work: Work, below: int, on_report: Told) -> RankReport:
     """Send the rank its work and its plan, and return its last report."""
     frames.send_frame(channel, encode(work))
     report = RankReport()
@@ -65,5 +65,5 @@ def _drive(channel: socket.socket, work: Work, below: int, told: Told) -> RankRe
             plan = Plan(work.job, 1, 1, (member,), secrets.token_hex(32), Restore(below))
             frames.send_frame(channel, encode(plan))
         report = message
-        told(report)
+        on_report(report)
     return report

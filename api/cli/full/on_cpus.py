@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from api.cli.parsers import parse_option
-from service.planning.layouts import choices, listed
+from service.planning.layouts import choices, serialize_layouts
 from service.settings import ROOT
 from workers.common.jobfolder.aliases import LAYOUT_ALIASES
 from workers.common.profiler_process import measure
@@ -24,7 +24,7 @@ def plan_on_cpus(
     rank_speeds = _parse_speeds(speeds, ranks)
     survey = _profile_program(folder, changes, cores)
     limit = limit or survey.limit
-    return listed(choices(survey, ranks, rank_speeds, limit=limit), limit), limit, _describe_obstacle(survey)
+    return serialize_layouts(choices(survey, ranks, rank_speeds, limit=limit), limit), limit, _describe_obstacle(survey)
 
 
 def _describe_obstacle(survey: Survey) -> str:

@@ -14,7 +14,7 @@ from api.rest.schemas import Rows
 from service.backend import Backend
 from service.control.scheduling.placement import FreeCapacity, needs_of, pack_ranks
 from service.errors import InvalidFields
-from service.planning.layouts import choices, listed
+from service.planning.layouts import choices, serialize_layouts
 from workers.common.messages.reason import Reason
 from workers.common.spec.errors import field_error
 from workers.common.spec.model import Resources
@@ -45,7 +45,7 @@ def layouts(
         raise InvalidFields(field_error("memory", memory, Reason.from_error(error))) from error
     count = ranks or status["ranks"] or _initial_ranks(status["spec"])
     nodes = _count_nodes(back, status["spec"], count)
-    return Rows(items=listed(choices(survey, count, nodes=nodes, limit=limit), limit))
+    return Rows(items=serialize_layouts(choices(survey, count, nodes=nodes, limit=limit), limit))
 
 
 def _count_nodes(back: Backend, spec: dict[str, Any], ranks: int) -> int:

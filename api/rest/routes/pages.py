@@ -117,7 +117,7 @@ def static(name: str) -> FileResponse:
     return FileResponse(paths[name], headers={"Cache-Control": "no-cache"})
 
 
-async def nowhere(request: Request, error: Exception) -> Response:
+async def handle_not_found(request: Request, error: Exception) -> Response:
     """Respond to an unknown path with an HTML page for browsers, or problem details otherwise."""
     if "text/html" in request.headers.get("accept", "") and not request.url.path.startswith("/v1/"):
         return render_page(request, "nowhere", 404)

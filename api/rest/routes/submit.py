@@ -283,15 +283,15 @@ def _capacity_warnings(spec: JobSpec, back: Backend) -> list[Reason]:
     matching = Capacity(tuple(node for node in capacity.nodes if matches_placement(constraint_of(spec), node)))
     if capacity.nodes and not matching.nodes:
         return [Reason.of("warning_no_matching_node")]
-    fitting = count_fitting_ranks(spec.resources, spec.least_ranks, matching)
-    if not capacity.nodes or fitting >= spec.least_ranks:
+    fitting = count_fitting_ranks(spec.resources, spec.min_ranks, matching)
+    if not capacity.nodes or fitting >= spec.min_ranks:
         return []
     return [Reason.of("warning_cluster_too_small", why=_describe_shortage(spec, fitting))]
 
 
 def _check_maximum_size(spec: JobSpec, capacity: Capacity, provider: Provider, bounds: WorkerBounds) -> list[Reason]:
     """Warn if the job exceeds the largest cluster that node autoscaling may build."""
-    ranks = spec.least_ranks
+    ranks = spec.min_ranks
     claim = Claim("", needs_of(spec.resources), ranks, ranks, ranks, is_waiting=True, constraint=constraint_of(spec))
     fitting = count_fitting_at_maximum(claim, capacity, provider, bounds)
     if fitting >= ranks:
@@ -302,7 +302,7 @@ def _check_maximum_size(spec: JobSpec, capacity: Capacity, provider: Provider, b
 
 def _describe_shortage(spec: JobSpec, fitting: int) -> Reason:
     each = ", ".join(f"{name.lower()} {amount:g}" for name, amount in spec.resources.wanted().items())
-    return Reason.of("capacity_short", count=spec.least_ranks, each=each, most=fitting)
+    return Reason.of("capacity_short", count=spec.min_ranks, each=each, most=fitting)
 
 
 def store_bundle(back: Backend, digest: str, data: bytes) -> None:

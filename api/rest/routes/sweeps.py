@@ -123,7 +123,7 @@ def _admit_runs(
     first_trials: dict[Reason, int] = {}
     for number, values in enumerate(trials):
         jobs = _build_trial(sweep, base.spec, number, values, is_finetune=is_finetune)
-        key = jobs[0].model_dump_json(include=ADMITTED_FIELDS), jobs[0].least_ranks
+        key = jobs[0].model_dump_json(include=ADMITTED_FIELDS), jobs[0].min_ranks
         if key not in admitted:
             for warning in _read_warnings(submit_draft(SpecDraft(jobs[0]), back, by, dry_run=True)):
                 first_trials.setdefault(warning, number)

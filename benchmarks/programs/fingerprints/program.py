@@ -41,8 +41,8 @@ def time_hashing():
 
 def disable_fingerprints(rank_state, stack):
     hasher = SimpleNamespace(known={}, list_chunks=lambda part: (), finish=dict)
-    stack.enter_context(patch.object(rank_state.step.model, "hasher", hasher))
-    stack.enter_context(patch.object(rank_state.step, "digests_sums", False))
+    stack.enter_context(patch.object(rank_state.engine.model, "hasher", hasher))
+    stack.enter_context(patch.object(rank_state.engine, "digests_sums", False))
     stack.enter_context(patch.object(rank_state, "list_step_records", lambda plan: []))
 
 
@@ -57,9 +57,9 @@ def build(ctx):
                 kind = "off"
                 disable_fingerprints(rank_state, stack)
             SECONDS.clear()
-            transferred, began = rank_state.step.clock.transferred, time.perf_counter()
+            transferred, began = rank_state.engine.clock.transferred, time.perf_counter()
             headers = run_step(trainer)
-            row = {"seconds": time.perf_counter() - began, "bytes": rank_state.step.clock.transferred - transferred}
+            row = {"seconds": time.perf_counter() - began, "bytes": rank_state.engine.clock.transferred - transferred}
         kind = "audited" if rank_state.step_monitor.get_audited_step() == rank_state.state.step else kind
         if trainer.generation.group.rank == 0:
             with open(log, "a") as file:

@@ -33,9 +33,9 @@ class Strike:
     term: int
     """Lease term of the controller that injected the fault."""
     at: datetime
-    said: str = ""
+    skip_reason: str = ""
     """Why the fault was skipped; empty if it was injected."""
-    noticed: datetime | None = None
+    taken_over_at: datetime | None = None
     """For a controller fault, when the next controller took over."""
 
 
@@ -75,7 +75,7 @@ def is_over(strike: Strike, snapshot: Snapshot, term: int, now: datetime) -> boo
     """Return whether the job has recovered from the fault, or the fault was skipped or has timed out."""
     # A corruption has no timeout, since only the next audit detects it.
     has_timed_out = strike.fault != "corrupt" and now >= strike.at + MAX_WAIT_FOR_OUTCOME
-    if strike.said or has_timed_out:
+    if strike.skip_reason or has_timed_out:
         return True
     if snapshot.job.phase is not Phase.RUNNING or snapshot.next is not None:
         return False
@@ -96,7 +96,7 @@ def plan_next_fault(drill: Drill, snapshot: Snapshot, term: int, now: datetime, 
         return None
     since = live.live_at or now
     if drill.strikes:
-        last_fault_at = drill.strikes[-1].noticed or drill.strikes[-1].at
+        last_fault_at = drill.strikes[-1].taken_over_at or drill.strikes[-1].at
         if last_fault_at <= now:  # otherwise the clock was set back
             since = max(since, last_fault_at)
     has_all_ranks = len(live.hosts) >= snapshot.job.target
@@ -155,9 +155,9 @@ def _outcome(strike: Strike, generations: Sequence[Generation]) -> FaultOutcome:
     def after(moment: datetime | None) -> float | None:
         return None if moment is None else max(0.0, (moment - strike.at).total_seconds())
 
-    if strike.fault == "controller" or strike.said:
-        noticed = after(strike.noticed)
-        return FaultOutcome(strike.fault, strike.host, strike.at, noticed, noticed, 0, strike.said)
+    if strike.fault == "controller" or strike.skip_reason:
+        seconds = after(strike.taken_over_at)
+        return FaultOutcome(strike.fault, strike.host, strike.at, seconds, seconds, 0, strike.skip_reason)
     if strike.fault == "corrupt":  # another failure may come before the audit
         failed = (item.number for item in generations if item.outcome == CORRUPTION and strike.host in item.hosts)
         if (number := next(failed, None)) is None:
@@ -168,4 +168,4 @@ def _outcome(strike: Strike, generations: Sequence[Generation]) -> FaultOutcome:
     redone = sum(max(0, (one.ended_step or 0) - (other.from_step or 0)) for one, other in pairwise(lived))
     found = after(later[0].planned_at) if later else None
     back = after(lived[1].live_at) if len(lived) > 1 else None
-    return FaultOutcome(strike.fault, strike.host, strike.at, found, back, redone, strike.said)
+    return FaultOutcome(strike.fault, strike.host, strike.at, found, back, redone, strike.skip_reason)

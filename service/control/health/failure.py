@@ -91,7 +91,7 @@ def select_most_severe(causes: Iterable[Cause], past: Iterable[PastFailure]) -> 
     return _classify_repeat(worst, tuple(past))
 
 
-def symptoms(generation: Generation, seen: Seen) -> Reason | None:
+def describe_peer_losses(generation: Generation, seen: Seen) -> Reason | None:
     """Return the peer losses that parked ranks report, or None."""
     texts = []
     for rank, number in enumerate(generation.hosts):

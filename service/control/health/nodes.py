@@ -168,7 +168,7 @@ def find_audited_nodes(snapshot: Snapshot) -> set[str]:
         return set()
     is_healthy = generation.state is GenerationState.LIVE or generation.outcome == "FINISHED"
     has_trained = job.replaying_from is None and job.step > generation.from_step
-    has_peers = len(generation.whole) > job.layout_in(generation).wire.network
+    has_peers = len(generation.full_replica_hosts) > job.layout_in(generation).wire.network
     nodes = [host.node for host in snapshot.hosts if host.number in generation.hosts]
     has_passed_audit = is_healthy and has_trained and has_peers
     are_all_nodes_known = len(nodes) == len(generation.hosts)

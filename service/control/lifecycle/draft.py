@@ -46,8 +46,8 @@ class Draft:
     requeue_time: datetime | None = None
     next: Generation | None = None
     closed: list[Generation] = field(default_factory=list)
-    _wanted: tuple[tuple[Host, ...], KeysView[int]] = ((), {}.keys())
-    """Cache for `wanted`: the hosts of the last call, and the result."""
+    _wanted_hosts: tuple[tuple[Host, ...], KeysView[int]] = ((), {}.keys())
+    """Cache for `wanted_hosts`: the hosts of the last call, and the result."""
 
     def emit(self, kind: str, text: Reason) -> None:
         """Add an event."""
@@ -167,12 +167,12 @@ class Draft:
         """Return the wanted hosts that are marked for eviction."""
         return frozenset(host.number for host in self.hosts if host.leaves and host.state is HostState.WANTED)
 
-    def wanted(self) -> KeysView[int]:
+    def wanted_hosts(self) -> KeysView[int]:
         """Return the numbers of the wanted hosts, in their order."""
-        if self._wanted[0] is not self.hosts:  # cached: called once per host, and there may be hundreds
+        if self._wanted_hosts[0] is not self.hosts:  # cached: called once per host, and there may be hundreds
             wanted = dict.fromkeys(host.number for host in self.hosts if host.state is HostState.WANTED)
-            self._wanted = self.hosts, wanted.keys()
-        return self._wanted[1]
+            self._wanted_hosts = self.hosts, wanted.keys()
+        return self._wanted_hosts[1]
 
     @property
     def live(self) -> Generation:
@@ -181,7 +181,7 @@ class Draft:
         return self.generation
 
     @property
-    def reached(self) -> int:
+    def committed_step(self) -> int:
         """The latest step committed by this generation, which is below the job's step while steps are redone."""
         if self.job.replaying_from is None:
             return self.job.step
@@ -192,4 +192,4 @@ class Draft:
     @property
     def generation_steps(self) -> int:
         """The number of steps that this generation has committed."""
-        return self.reached - (self.live.from_step or 0)
+        return self.committed_step - (self.live.from_step or 0)

@@ -11,10 +11,10 @@ from service.control.health.failure import (
     Cause,
     delay,
     describe_budget,
+    describe_peer_losses,
     find_causes,
     is_last,
     select_most_severe,
-    symptoms,
 )
 from service.control.health.nodes import UNREACHABLE
 from service.control.lifecycle.draft import Draft
@@ -57,7 +57,7 @@ def handle_startup_failure(draft: Draft) -> bool:
     if causes:
         draft.record_faults(causes)
         fail(draft, select_most_severe(causes.values(), draft.snapshot.past))
-    elif (text := symptoms(draft.live, draft.seen)) is not None:
+    elif (text := describe_peer_losses(draft.live, draft.seen)) is not None:
         _await_cause(draft, text)
     else:
         return False
@@ -122,7 +122,7 @@ def fail(draft: Draft, cause: Cause) -> None:
     job = draft.job
     before = draft.snapshot.before
     if cause.is_final and job.phase is Phase.LAUNCHING:
-        if job.whole is not None:  # the job then waits for capacity, or starts with even fewer ranks
+        if job.full_spec is not None:  # the job then waits for capacity, or starts with even fewer ranks
             reason = Reason.of("cut_refused", ranks=in_ranks(job.spec.layout.ranks), why=cause.text)
             _reject_layout(draft, job.in_full_layout(), reason)
             return
@@ -161,12 +161,12 @@ def drain(
         draft.live,
         state=GenerationState.ENDED,
         ended_at=draft.now,
-        ended_step=draft.reached,
+        ended_step=draft.committed_step,
         outcome=outcome,
         cause=reason if cause is None else cause.text,
         seconds=draft.live.seconds | ({"cause_step": cause.step} if cause is not None else {}),
     )
-    draft.terminate(*draft.wanted())
+    draft.terminate(*draft.wanted_hosts())
     draft.job = replace(draft.job, runtime=draft.job.runtime_at(draft.now), started_at=None)
     draft.move(Phase.DRAINING, reason, ending=ending, replaying_from=None, aim=None, room_since=None, **changes)
 

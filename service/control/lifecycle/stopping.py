@@ -41,7 +41,7 @@ def find_stop_reason(draft: Draft) -> Reason | None:
 def end_stopped_generation(draft: Draft, otherwise: Reason) -> None:
     """End a generation whose ranks have stopped. `otherwise` explains a restart that was not a stop."""
     job = draft.job
-    step = draft.reached
+    step = draft.committed_step
     is_starting = job.phase is Phase.LAUNCHING
     if is_out_of_time(draft):
         drain(draft, Phase.FAILED, TIMEOUT, describe_timeout(job), failure=build_timeout_failure(job))
@@ -63,7 +63,7 @@ def exclude_downtime(draft: Draft) -> None:
         return
     until = min(until, draft.now)
     draft.update_hosts(replace(host, lost_at=host.lost_at or until) for host in draft.select_hosts(lost))
-    if job.started_at is not None and lost >= draft.wanted():
+    if job.started_at is not None and lost >= draft.wanted_hosts():
         draft.job = replace(job, runtime=job.runtime_at(until), started_at=None)
 
 

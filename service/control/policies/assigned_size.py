@@ -22,15 +22,15 @@ def follow_offer(draft: Draft, offer: Offer) -> None:
             draft.job = replace(job, aim=None)
         return
     if offer.released:
-        released = (draft.wanted() - draft.evicted()).intersection(offer.released)
+        released = (draft.wanted_hosts() - draft.evicted()).intersection(offer.released)
         if released:
             _release(draft, released)
             _set_aim(draft, offer.ranks, offer.why)
             return
     # Unless the elastic policy sizes the job, its autoscaler decides on the ranks beyond the request.
-    ranks = offer.ranks if offer.is_sized else min(offer.ranks, job.own)
-    if ranks > job.wanted:
-        _set_aim(draft, ranks, Reason.of("assigned_more", have=job.wanted, ranks=in_ranks(ranks)))
+    ranks = offer.ranks if offer.is_sized else min(offer.ranks, job.requested_ranks)
+    if ranks > job.unrounded_target:
+        _set_aim(draft, ranks, Reason.of("assigned_more", have=job.unrounded_target, ranks=in_ranks(ranks)))
 
 
 def _release(draft: Draft, numbers: set[int]) -> None:
@@ -42,7 +42,8 @@ def _release(draft: Draft, numbers: set[int]) -> None:
 
 
 def _set_aim(draft: Draft, ranks: int, why: Reason) -> None:
-    draft.job = replace(draft.job, aim=None if ranks == draft.job.own else ranks, room_since=None, scaling="")
+    aim = None if ranks == draft.job.requested_ranks else ranks
+    draft.job = replace(draft.job, aim=aim, room_since=None, scaling="")
     draft.emit("SCALING", why)
 
 

@@ -50,16 +50,16 @@ def propose_layout(draft: Draft, free_ranks: int) -> Job | None:
     if not job.may_choose_layout or job.refused_layout is not None or not can_reshard(draft):
         return None
     for host in hosts_with_standby(draft):  # do not reevaluate a change in progress
-        prepares_full_replica = host.is_ahead or host.number in draft.live.whole
+        prepares_full_replica = host.is_ahead or host.number in draft.live.full_replica_hosts
         if host.next_layout is not None and prepares_full_replica:
             return job.in_layout(host.next_layout)
-    ranks = min(job.in_full_layout().wanted, len(draft.live.hosts) + free_ranks)
+    ranks = min(job.in_full_layout().unrounded_target, len(draft.live.hosts) + free_ranks)
     survey = _await_cost_profile(draft)
     step = _measure_step(draft)
     if survey is None or step is None:
         return None
     in_full_replicas = max(layout.ranks, ranks - ranks % layout.ranks)
-    if in_full_replicas != len(draft.live.whole):
+    if in_full_replicas != len(draft.live.full_replica_hosts):
         return None  # let full replicas join or leave first
     options = list(_options(draft, survey, ranks, step))
     memory_budget = _memory_budget(draft, survey)
@@ -93,7 +93,7 @@ def _measure_step(draft: Draft) -> float | None:
     steps = draft.generation_steps
     if began is None or steps < MIN_STEPS_MEASURED:
         return None
-    if any(item.steps for item in draft.snapshot.lived) and not has_stabilized(draft, began):
+    if any(item.steps for item in draft.snapshot.generation_speeds) and not has_stabilized(draft, began):
         return None
     return (draft.now - began).total_seconds() / steps
 
@@ -113,7 +113,7 @@ def _await_cost_profile(draft: Draft) -> Survey | None:
 
 def _emit_once(draft: Draft, what: str, why: Reason) -> None:
     """Emit an event at most once per job."""
-    if not any(what in item.parts for item in draft.snapshot.lived) and _is_first(draft, what):
+    if not any(what in item.parts for item in draft.snapshot.generation_speeds) and _is_first(draft, what):
         draft.emit("LAYOUT", why)
 
 
@@ -133,7 +133,7 @@ def _options(draft: Draft, survey: Survey, ranks: int, step: float) -> Iterator[
     have = len(draft.live.hosts)
     known = {
         item.layout.even.wire: item.seconds / item.steps
-        for item in draft.snapshot.lived
+        for item in draft.snapshot.generation_speeds
         if item.layout and item.ranks == ranks and item.steps >= MIN_STEPS_MEASURED
     }
     if ranks == have:
@@ -156,7 +156,7 @@ def _choices(survey: Survey, ranks: int, nodes: int) -> tuple[Choice, ...]:
 def _layout(job: Job, choice: Choice) -> Layout:
     """Convert a planner choice to a layout whose replicas may degrade to the job's minimum rank count."""
     ranks = choice.tensor * choice.stages * choice.optimizer
-    least = job.spec.ranks.min
+    min_ranks = job.spec.ranks.min
     changes = {
         "choice": "auto",
         "tensor": choice.tensor,
@@ -164,7 +164,7 @@ def _layout(job: Job, choice: Choice) -> Layout:
         "schedule": choice.schedule,
         "optimizer": choice.optimizer,
         "speeds": None,
-        "min": least if least < ranks else None,
+        "min": min_ranks if min_ranks < ranks else None,
     }
     return job.spec.layout.model_copy(update=changes)
 

@@ -75,7 +75,8 @@ def is_accepted(draft: Draft, proposal: Proposal) -> bool:
 
 def estimate_stall(draft: Draft) -> float:
     """Return the median stall of the job's in-place changes, in seconds."""
-    return median([item.stall for item in draft.snapshot.lived if item.stall > 0] or [ASSUMED_STALL_SECONDS])
+    stalls = [item.stall for item in draft.snapshot.generation_speeds if item.stall > 0]
+    return median(stalls or [ASSUMED_STALL_SECONDS])
 
 
 def is_steady(draft: Draft) -> bool:

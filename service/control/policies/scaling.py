@@ -58,35 +58,36 @@ def autoscale(draft: Draft, offer: Offer) -> None:
         if (job.room_since, job.scaling) != (None, ""):
             draft.job = replace(job, room_since=None, scaling="")
         return
-    members = draft.live.whole
-    have = sum(not host.leaves and host.number in members for host in draft.hosts)
-    if _can_rescale(draft, have):
-        _evaluate_scaling(draft, offer, have)
+    members = draft.live.full_replica_hosts
+    current_ranks = sum(not host.leaves and host.number in members for host in draft.hosts)
+    if _can_rescale(draft, current_ranks):
+        _evaluate_scaling(draft, offer, current_ranks)
 
 
-def _can_rescale(draft: Draft, have: int) -> bool:
+def _can_rescale(draft: Draft, current_ranks: int) -> bool:
     """Return whether the job runs in its full layout, with no membership change or backoff in progress."""
     is_waiting = draft.job.is_in_backoff(draft.now) or draft.job.in_full_layout() is not draft.job
-    return is_steady(draft) and have == len(draft.live.hosts) and not is_waiting
+    return is_steady(draft) and current_ranks == len(draft.live.hosts) and not is_waiting
 
 
-def _evaluate_scaling(draft: Draft, offer: Offer, have: int) -> None:
+def _evaluate_scaling(draft: Draft, offer: Offer, current_ranks: int) -> None:
     job = draft.job
-    if have < job.target:
-        if not offer.nodes and have >= job.own:
-            _set_target(draft, ScalingTarget(have, "room lost", Reason.of("room_lost", ranks=in_ranks(have))))
+    if current_ranks < job.target:
+        if not offer.nodes and current_ranks >= job.requested_ranks:
+            why = Reason.of("room_lost", ranks=in_ranks(current_ranks))
+            _set_target(draft, ScalingTarget(current_ranks, "room lost", why))
         return
     since = draft.live.live_at or draft.now
     measured = measure_timings(draft)
     # The step time of a shorter generation is not remembered, so the job would scale up again and again.
     is_long_enough = has_stabilized(draft, since) and draft.generation_steps >= MIN_STEPS_MEASURED
-    if is_long_enough and measured and have > job.own:
-        smaller = propose_scale_down(job, have, measured)
+    if is_long_enough and measured and current_ranks > job.requested_ranks:
+        smaller = propose_scale_down(job, current_ranks, measured)
         if smaller is not None:
             _set_target(draft, smaller)
             return
-    most = min(job.spec.most_ranks, have + len(offer.nodes))
-    if most <= have:
+    max_ranks = min(job.spec.max_ranks, current_ranks + len(offer.nodes))
+    if max_ranks <= current_ranks:
         if job.room_since is not None:
             draft.job = replace(job, room_since=None)
         return
@@ -97,7 +98,7 @@ def _evaluate_scaling(draft: Draft, offer: Offer, have: int) -> None:
     if measured is None:
         draft.requeue_at(draft.now + MIN_EVALUATION_INTERVAL)
     else:
-        _set_target(draft, propose_scale_up(job, have, most, measured))
+        _set_target(draft, propose_scale_up(job, current_ranks, max_ranks, measured))
 
 
 def _set_target(draft: Draft, target: ScalingTarget) -> None:
@@ -106,7 +107,7 @@ def _set_target(draft: Draft, target: ScalingTarget) -> None:
     is_change = target.ranks != job.target
     if is_change or target.rule != job.scaling:
         draft.emit("SCALING", target.why)
-    aim = target.ranks if target.ranks != job.own else None
+    aim = target.ranks if target.ranks != job.requested_ranks else None
     draft.job = replace(job, aim=aim, scaling=target.rule, room_since=None if is_change else draft.now)
     if not is_change:
         schedule_reevaluation(draft)
@@ -121,7 +122,11 @@ def measure_timings(draft: Draft) -> Timings | None:
     step = max(report.step_seconds for report in timed)
     micro_batch = max(report.shard_seconds for report in timed)
     return Timings(
-        step, micro_batch, estimate_stall(draft), estimate_startup(draft.snapshot.lived), step_by_ranks(draft)
+        step,
+        micro_batch,
+        estimate_stall(draft),
+        estimate_startup(draft.snapshot.generation_speeds),
+        step_by_ranks(draft),
     )
 
 
@@ -129,55 +134,63 @@ def step_by_ranks(draft: Draft) -> dict[int, float]:
     """Return the most recent step time at each other rank count, in seconds."""
     return {
         item.ranks: item.seconds / item.steps
-        for item in draft.snapshot.lived
+        for item in draft.snapshot.generation_speeds
         if item.steps >= MIN_STEPS_MEASURED and item.ranks != len(draft.live.hosts)
     }
 
 
-def predict_step_time(job: Job, have: int, ranks: int, measured: Timings) -> float:
+def predict_step_time(job: Job, current_ranks: int, ranks: int, measured: Timings) -> float:
     """Return the step time with `ranks` ranks: measured, or estimated from the busiest rank's micro-batch count."""
-    if ranks == have:
+    if ranks == current_ranks:
         return measured.step
     if ranks in measured.step_by_ranks:
         return measured.step_by_ranks[ranks]
-    current = StepTime(have, 1, measured.step, measured.micro_batch)
+    current = StepTime(current_ranks, 1, measured.step, measured.micro_batch)
     return extrapolate_step_time(StepDivision.of(job.spec), current, ranks)
 
 
-def propose_scale_down(job: Job, have: int, measured: Timings) -> ScalingTarget | None:
+def propose_scale_down(job: Job, current_ranks: int, measured: Timings) -> ScalingTarget | None:
     """Propose a scale-down if steps are no faster than they were with fewer ranks."""
-    before = {ranks: seconds for ranks, seconds in measured.step_by_ranks.items() if job.own <= ranks < have}
+    before = {
+        ranks: seconds
+        for ranks, seconds in measured.step_by_ranks.items()
+        if job.requested_ranks <= ranks < current_ranks
+    }
     if not before:
         return None
     ranks = min(before, key=lambda count: (before[count], count))
     if measured.step <= before[ranks] * (1 - job.spec.scaling.least_gain / 2):
         return None
     steps = {"now": f"{measured.step:.3g}", "then": f"{before[ranks]:.3g}"}
-    why = Reason.of("no_faster", ranks=in_ranks(have - ranks), have=have, before=ranks, **steps)
+    why = Reason.of("no_faster", ranks=in_ranks(current_ranks - ranks), have=current_ranks, before=ranks, **steps)
     return ScalingTarget(ranks, "no faster", why)
 
 
-def propose_scale_up(job: Job, have: int, most: int, measured: Timings) -> ScalingTarget:
-    """Evaluate a scale-up from `have` to at most `most` ranks.
+def propose_scale_up(job: Job, current_ranks: int, max_ranks: int, measured: Timings) -> ScalingTarget:
+    """Evaluate a scale-up from `current_ranks` to at most `max_ranks` ranks.
 
     The candidate is the smallest rank count within 2% of the best step time.
     """
     seconds = {
-        ranks: predict_step_time(job, have, ranks, measured) for ranks in range(have, most + 1, job.spec.layout.ranks)
+        ranks: predict_step_time(job, current_ranks, ranks, measured)
+        for ranks in range(current_ranks, max_ranks + 1, job.spec.layout.ranks)
     }
     fastest = min(seconds.values())
     ranks = min(count for count, value in seconds.items() if value <= fastest * 1.02)
     proposal = Proposal(measured.step, seconds[ranks], delay_steps=measured.start / measured.step)
     decision = evaluate_proposal(job, proposal, measured.stall)
     saved = proposal.estimate_savings(job)
-    if ranks == have or decision is GateDecision.GAIN_TOO_SMALL:
+    if ranks == current_ranks or decision is GateDecision.GAIN_TOO_SMALL:
         most_faster = 1 - fastest / measured.step
         wanted = f"{job.spec.scaling.least_gain:.0%}"
-        why = Reason.of("no_gain", ranks=in_ranks(have), most=most, faster=f"{most_faster:.0%}", least=wanted)
-        return ScalingTarget(have, "no gain", why)
+        why = Reason.of(
+            "no_gain", ranks=in_ranks(current_ranks), most=max_ranks, faster=f"{most_faster:.0%}", least=wanted
+        )
+        return ScalingTarget(current_ranks, "no gain", why)
     if decision is GateDecision.STALL_TOO_COSTLY:
         costs = {"saved": f"{saved:.1f}", "stall": f"{measured.stall:.2f}"}
-        return ScalingTarget(have, "no time", Reason.of("no_time", ranks=in_ranks(have), most=ranks, **costs))
+        why = Reason.of("no_time", ranks=in_ranks(current_ranks), most=ranks, **costs)
+        return ScalingTarget(current_ranks, "no time", why)
     gains = {"patience": f"{job.spec.scaling.patience:g}", "faster": f"{proposal.gain:.0%}", "saved": f"{saved:.0f}"}
-    why = Reason.of("grows", have=have, ranks=in_ranks(ranks), stall=f"{measured.stall:.2f}", **gains)
+    why = Reason.of("grows", have=current_ranks, ranks=in_ranks(ranks), stall=f"{measured.stall:.2f}", **gains)
     return ScalingTarget(ranks, "grow", why)

@@ -26,7 +26,7 @@ Bottleneck = Literal["workers", "limit", "maximum", "cluster"]
 def occupy_nodes(claims: Iterable[Claim], bins: Mapping[str, Bin]) -> None:
     """Put each job's requested ranks on the nodes where they run."""
     for claim in claims:
-        for node, ranks in Counter(claim.staying[: claim.own]).items():
+        for node, ranks in Counter(claim.staying[: claim.requested_ranks]).items():
             if (item := bins.get(node)) is not None:
                 item.jobs.append((claim, ranks))
                 item.is_needed = True
@@ -59,13 +59,14 @@ class Admission:
 
     def run(self, claims: Iterable[Claim], past: PastShares) -> None:
         """Serve all jobs."""
-        queue = order_claims((claim for claim in claims if claim.least), self._config, past)
+        queue = order_claims((claim for claim in claims if claim.min_ranks), self._config, past)
         for team in {claim.team for claim in queue if self._quotas.get(claim.team)}:
-            own = (claim for claim in queue if claim.team == team and self._can_ever_fit(claim))
-            self._guaranteed |= select_guaranteed(own, self._quotas[team], {})
+            team_claims = (claim for claim in queue if claim.team == team and self._can_ever_fit(claim))
+            self._guaranteed |= select_guaranteed(team_claims, self._quotas[team], {})
         queue.sort(key=lambda claim: claim.job not in self._guaranteed)
         for claim in queue:
-            add_usage(self._unserved[claim.team, claim.priority], claim.needs, min(claim.own, len(claim.staying)))
+            ranks = min(claim.requested_ranks, len(claim.staying))
+            add_usage(self._unserved[claim.team, claim.priority], claim.needs, ranks)
         for claim in filter(_is_immovable, queue):
             self._keep_minimum(claim)
         tiers = groupby(queue, key=lambda claim: (claim.job in self._guaranteed, claim.priority))
@@ -83,7 +84,7 @@ class Admission:
         return self._config.policy == "elastic" and has_passed(running, head) and not yields_to(head, running)
 
     def _keep_minimum(self, claim: Claim) -> None:
-        nodes = claim.staying[: claim.least]
+        nodes = claim.staying[: claim.min_ranks]
         self._charge_running(claim, len(nodes))
         for node in nodes:
             if node in self._bins:
@@ -97,7 +98,7 @@ class Admission:
         """Admit a job's minimum size as a whole. Return its claim in the chosen numeric class, or None."""
         if not _is_immovable(claim):
             self._keep_minimum(claim)
-        missing = claim.least - len(claim.staying)
+        missing = claim.min_ranks - len(claim.staying)
         if missing <= 0:
             return claim
         if not self._can_ever_fit(claim):
@@ -112,12 +113,12 @@ class Admission:
             return None
         chosen, packing = min(options, key=lambda option: _count_new_workers(option[1]))
         self._commit(chosen, packing, is_minimum=True)
-        add_usage(self._used[chosen.team], chosen.needs, chosen.least - len(chosen.staying))
+        add_usage(self._used[chosen.team], chosen.needs, chosen.min_ranks - len(chosen.staying))
         return chosen
 
     def _pack(self, claim: Claim) -> Packing:
         """Pack a whole gang or nothing. At the maximum, it gets the workers with which it can preempt others."""
-        ranks = claim.least - len(claim.staying) + self._count_headroom(claim)
+        ranks = claim.min_ranks - len(claim.staying) + self._count_headroom(claim)
         if ranks < self._too_many.get(claim.needs, inf):
             for may_reclaim in (False, True):
                 packing = self._fleet.pack(claim.needs, ranks, may_reclaim=may_reclaim)
@@ -139,10 +140,10 @@ class Admission:
 
     def _admit_request(self, claim: Claim) -> None:
         """Admit as much of a job's requested size as its limit and the maximum allow."""
-        have = max(claim.least, min(claim.own, len(claim.staying)))
+        have = max(claim.min_ranks, min(claim.requested_ranks, len(claim.staying)))
         used = self._used[claim.team]
-        self._charge_running(claim, have - claim.least)
-        if have >= claim.own:
+        self._charge_running(claim, have - claim.min_ranks)
+        if have >= claim.requested_ranks:
             return
         # Growth takes no part of the limit from running jobs of the same priority.
         limits = self._limits.get(claim.team, {})
@@ -153,7 +154,7 @@ class Admission:
             return
         size = have + count_ranks(self._fleet.pack(claim.needs, wanted))
         if claim.is_script and claim.staying:
-            size = size if size == claim.own else have
+            size = size if size == claim.requested_ranks else have
         elif not claim.uses_partial_replica:
             size -= size % claim.replica
         if size > have:
@@ -163,13 +164,13 @@ class Admission:
     def _get_useful_size(self, claim: Claim) -> int:
         """Return the requested size, unless the elastic policy would leave some of these ranks unused."""
         if claim.curve is None or not claim.curve.is_settled:
-            return claim.own
+            return claim.requested_ranks
         scaling = scaling_of(claim, self._fleet.count_per_node(claim.needs))
         if scaling is None:
-            return claim.own
+            return claim.requested_ranks
         if scaling.is_confined or scaling.is_often_rescaled:
-            return max(ranks for ranks, _ in scaling.options if ranks <= claim.own)
-        return claim.own
+            return max(ranks for ranks, _ in scaling.options if ranks <= claim.requested_ranks)
+        return claim.requested_ranks
 
     def _commit(self, claim: Claim, packing: Packing, *, is_minimum: bool) -> None:
         self._fleet.commit(packing, claim.needs, is_minimum=is_minimum)
@@ -181,9 +182,9 @@ class Admission:
         return self._alternatives.get(claim.job, (claim,))
 
     def _can_ever_fit(self, claim: Claim) -> bool:
-        if len(claim.staying) >= claim.least:
+        if len(claim.staying) >= claim.min_ranks:
             return True
-        shapes = [(option.needs, option.least) for option in self._list_options(claim)]
+        shapes = [(option.needs, option.min_ranks) for option in self._list_options(claim)]
         for needs, ranks in shapes:
             if (needs, ranks) not in self._fits_ever:
                 self._fits_ever[needs, ranks] = count_ranks(self._largest.pack(needs, ranks)) == ranks

@@ -59,7 +59,7 @@ def explain_waits(
     return explanations
 
 
-def _explain(bottleneck: Bottleneck, needs: Needs, team: Team, most: int, problem: Reason) -> Explanation:
+def _explain(bottleneck: Bottleneck, needs: Needs, team: Team, max_workers: int, problem: Reason) -> Explanation:
     match bottleneck:
         case "workers":
             causes = [Reason.of("held_by_workers"), *filter(None, [problem])]
@@ -67,8 +67,8 @@ def _explain(bottleneck: Bottleneck, needs: Needs, team: Team, most: int, proble
             limits = {name: units for name, units in to_units(team.limits).items() if name in dict(needs)}
             causes = [Reason.of("held_by_limit", team=team.name, limit=format_units(limits))]
         case "maximum":
-            causes = [Reason.of("held_by_maximum", workers=most)]
+            causes = [Reason.of("held_by_maximum", workers=max_workers)]
         case "cluster":
-            causes = [Reason.of("exceeds_max_workers", workers=most)]
+            causes = [Reason.of("exceeds_max_workers", workers=max_workers)]
     text = Reason.all([f"{{{format_units(dict(needs))}}}", *causes])
     return Explanation(text, "capacity" if bottleneck == "maximum" else bottleneck)

@@ -9,7 +9,7 @@ from service.control.provisioning.fleet import Bin, Fleet, count_fitting, count_
 from service.control.provisioning.templates import build_templates, estimate_largest_capacity
 from service.control.scheduling.claims import Claim, Offer, as_suspended
 from service.control.scheduling.constraints import bind_constraints
-from service.control.scheduling.degraded_layout import min_ranks
+from service.control.scheduling.degraded_layout import min_ranks_if_degraded
 from service.control.scheduling.ordering import PastShares, PastUsage, compute_past_shares
 from service.control.scheduling.placement import to_units
 from service.control.state.job import Job, Phase
@@ -41,12 +41,14 @@ def adjust_claim(claim: Claim, job: Job, offer: Offer | None, now: float) -> Cla
     """Return a job's claim once it has followed its offer, and finished starting."""
     if job.phase is Phase.LAUNCHING and job.spec.goal == "train" and claim.staying:
         # The scheduler freezes the size of a starting job, but the workers for its other ranks can start meanwhile.
-        claim = replace(claim, own=max(claim.own, job.own), is_protected=True)
-    elif claim.is_waiting and claim.own != job.own:  # its target may include opportunistic ranks that it had before
-        claim = replace(claim, own=max(claim.least, job.own))
-    elif not claim.least and _is_being_suspended(job):
+        claim = replace(claim, requested_ranks=max(claim.requested_ranks, job.requested_ranks), is_protected=True)
+    elif claim.is_waiting and claim.requested_ranks != job.requested_ranks:
+        # Its target may include opportunistic ranks that it had before.
+        claim = replace(claim, requested_ranks=max(claim.min_ranks, job.requested_ranks))
+    elif not claim.min_ranks and _is_being_suspended(job):
         # The scheduler sees no demand while the job saves its checkpoint, but its workers can start meanwhile.
-        return replace(as_suspended(claim, now), least=min_ranks(job), own=max(min_ranks(job), job.own))
+        minimum = min_ranks_if_degraded(job)
+        return replace(as_suspended(claim, now), min_ranks=minimum, requested_ranks=max(minimum, job.requested_ranks))
     if offer is not None and offer.suspends:
         return as_suspended(claim, now)
     if offer is not None and offer.released:
@@ -70,7 +72,7 @@ def plan_workers(
     past: PastUsage,
 ) -> ProvisioningPlan:
     """Pack the admitted, requested ranks onto as few workers as possible, within the bounds."""
-    least, most = bounds.clamp(provider)
+    min_workers, max_workers = bounds.clamp(provider)
     templates = build_templates(provider, capacity.nodes, claims)
     nodes = _select_alive(capacity)
     lasting = {node.id for node in nodes if node.notice is None}
@@ -83,16 +85,16 @@ def plan_workers(
     # Unschedulable workers count against the maximum until they are gone.
     alive = Counter(name for node in nodes if (name := provider.get_group_name(node)))
     addable = {group.name: group.max_workers - alive[group.name] for group in provider.groups}
-    fleet = Fleet(sorted(bins, key=lambda item: not item.is_needed), templates, addable, most - alive.total())
-    admission = Admission(fleet, _build_largest(nodes, templates, provider, most), config, binding.alternatives)
+    fleet = Fleet(sorted(bins, key=lambda item: not item.is_needed), templates, addable, max_workers - alive.total())
+    admission = Admission(fleet, _build_largest(nodes, templates, provider, max_workers), config, binding.alternatives)
     admission.run(binding.claims, _compute_shares(past, estimate_largest_capacity(capacity, provider, bounds)))
     consolidate(fleet.bins)
-    _fill_minimum(fleet, provider, least)
+    _fill_minimum(fleet, provider, min_workers)
     workers = [item for item in fleet.bins if item.group]
     unneeded = {item.node: frozenset(claim.job for claim, _ in item.jobs) for item in workers if not item.is_needed}
     new = Counter(item.group for item in workers if not item.node)
-    excess = _select_excess(workers, provider, most)
-    return ProvisioningPlan(new, unneeded, excess, admission.bottlenecks, frozenset(admission.heads), most)
+    excess = _select_excess(workers, provider, max_workers)
+    return ProvisioningPlan(new, unneeded, excess, admission.bottlenecks, frozenset(admission.heads), max_workers)
 
 
 def count_fitting_at_maximum(claim: Claim, capacity: Capacity, provider: Provider, bounds: WorkerBounds) -> int:
@@ -103,7 +105,7 @@ def count_fitting_at_maximum(claim: Claim, capacity: Capacity, provider: Provide
     bound = binding.capacity.nodes
     largest = _build_largest(bound[: len(nodes)], bound[len(nodes) :], provider, bounds.clamp(provider)[1])
     options = binding.alternatives.get(claim.job, binding.claims)
-    return max(count_ranks(largest.pack(option.needs, option.least)) * option.bundle for option in options)
+    return max(count_ranks(largest.pack(option.needs, option.min_ranks)) * option.bundle for option in options)
 
 
 def _compute_shares(past: PastUsage, largest: Capacity) -> PastShares:
@@ -128,17 +130,17 @@ def _open_bins(nodes: Iterable[Node], provider: Provider) -> list[Bin]:
     return [Bin.of(node.id, provider.get_group_name(node), to_units(node.total)) for node in nodes if not node.closed]
 
 
-def _build_largest(nodes: Iterable[Node], templates: Sequence[Node], provider: Provider, most: int) -> Fleet:
+def _build_largest(nodes: Iterable[Node], templates: Sequence[Node], provider: Provider, max_workers: int) -> Fleet:
     """Return a cluster without workers, which may add as many as the maximum."""
     unmanaged = [item for item in _open_bins(nodes, provider) if not item.group]
-    return Fleet(unmanaged, templates, {group.name: group.max_workers for group in provider.groups}, most)
+    return Fleet(unmanaged, templates, {group.name: group.max_workers for group in provider.groups}, max_workers)
 
 
-def _fill_minimum(fleet: Fleet, provider: Provider, least: int) -> None:
+def _fill_minimum(fleet: Fleet, provider: Provider, min_workers: int) -> None:
     """Keep or add workers until each group and the cluster have their minimum."""
     for group in provider.groups:
         _fill_groups(fleet, [group.name], group.min_workers)
-    _fill_groups(fleet, [group.name for group in provider.groups], least)
+    _fill_groups(fleet, [group.name for group in provider.groups], min_workers)
 
 
 def _fill_groups(fleet: Fleet, groups: Sequence[str], count: int) -> None:
@@ -155,16 +157,16 @@ def _fill_groups(fleet: Fleet, groups: Sequence[str], count: int) -> None:
             missing -= 1
 
 
-def _select_excess(workers: Sequence[Bin], provider: Provider, most: int) -> frozenset[str]:
+def _select_excess(workers: Sequence[Bin], provider: Provider, max_workers: int) -> frozenset[str]:
     """Return the least used workers beyond the maximum. Those of a job that would repeat steps stay until it ends."""
     counts = Counter(item.group for item in workers if item.node)
     excess: set[str] = set()
-    if counts.total() <= most:
+    if counts.total() <= max_workers:
         return frozenset()
     minimums = {group.name: group.min_workers for group in provider.groups}
     for item in sorted(workers, key=lambda item: (item.is_needed, item.load)):
         is_removable = counts[item.group] > minimums[item.group] and all(claim.is_preemptible for claim, _ in item.jobs)
-        if counts.total() > most and is_removable:
+        if counts.total() > max_workers and is_removable:
             counts[item.group] -= 1
             excess.add(item.node)
     return frozenset(excess)
@@ -189,7 +191,7 @@ def _can_move(claim: Claim) -> bool:
 
     A script would have to restart, and a redundant job needs its replicas on different nodes.
     """
-    return not (claim.is_script or claim.is_protected or claim.apart or claim.joining)
+    return not (claim.is_script or claim.is_protected or claim.preferred_ranks_per_node or claim.joining)
 
 
 def _move_jobs(source: Bin, targets: Sequence[Bin]) -> bool:

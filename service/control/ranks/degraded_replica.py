@@ -35,11 +35,11 @@ def prepare_survivors(draft: Draft, offer: Offer) -> None:
     is_steady = draft.next is None and job.phase is Phase.RUNNING and not job.is_in_backoff(draft.now)
     if not is_steady or not job.supports_standby:
         return
-    has_divisible_replicas = layout.ranks > 1 and job.whole is None
+    has_divisible_replicas = layout.ranks > 1 and job.full_spec is None
     if not has_divisible_replicas or job.spec.redundancy or draft.live.is_grid:
         return
     _note_refusal(draft)
-    members = draft.live.whole
+    members = draft.live.full_replica_hosts
     staying = [host for host in draft.hosts if host.state is HostState.WANTED and not host.leaves]
     others = [host for host in staying if not host.is_ahead and host.number not in members]
     if copies := (len(others) + len(offer.nodes)) // layout.ranks:
@@ -72,22 +72,22 @@ def _place_in_full_replicas(others: Iterable[Host], copies: int, layout: Layout)
 def _place_in_degraded_replica(draft: Draft, others: list[Host]) -> StandbyTargets:
     """Return the hosts' mesh positions in a new degraded replica; empty if they already form one or cannot form one."""
     degraded = find_degraded_layout(draft.job, len(others))
-    copies = len(draft.live.whole) // draft.job.spec.layout.network
+    copies = len(draft.live.full_replica_hosts) // draft.job.spec.layout.network
     if degraded is None or copies >= draft.job.spec.micro_batch_count:
         return {}
     numbers = [host.number for host in others]
-    if draft.live.smaller == degraded and set(draft.live.rest) <= set(numbers):
+    if draft.live.smaller == degraded and set(draft.live.degraded_replica_hosts) <= set(numbers):
         return {}
     return {number: (degraded, mesh_position) for mesh_position, number in enumerate(numbers[: degraded.ranks])}
 
 
 def _note_refusal(draft: Draft) -> None:
     """Record a degraded layout as rejected if a standby reports that the program does not support it."""
-    whole = draft.job.spec.layout
+    full_layout = draft.job.spec.layout
     for host in hosts_with_standby(draft):
         layout = host.next_layout
         why = get_refusal_reason(draft, host)
-        if layout is not None and layout != whole and why is not None:
+        if layout is not None and layout != full_layout and why is not None:
             draft.emit("LAYOUT", Reason.of("rest_refused", ranks=in_ranks(layout.ranks), why=why))
             draft.job = replace(draft.job, refused_layout=layout)
             return
@@ -95,16 +95,18 @@ def _note_refusal(draft: Draft) -> None:
 
 def get_available_positions(draft: Draft) -> dict[int, int]:
     """Return each host's mesh position in a full replica: its ready standby's, or else its current rank's."""
-    whole = draft.job.spec.layout
+    full_layout = draft.job.spec.layout
     return {
-        host.number: (host.next_mesh_position or 0) if get_ready_standby(draft, host, whole) else host.mesh_position
+        host.number: (host.next_mesh_position or 0)
+        if get_ready_standby(draft, host, full_layout)
+        else host.mesh_position
         for host in draft.hosts
     }
 
 
 def promote_standbys(draft: Draft, after: Generation) -> None:
     """Update the mesh positions of the hosts that entered the generation with their standby ranks."""
-    degraded_hosts = after.rest
+    degraded_hosts = after.degraded_replica_hosts
     promoted = []
     for host in hosts_to_promote(draft, after):
         mesh_position = host.next_mesh_position or 0
@@ -139,12 +141,12 @@ def select_degraded_replica(
         for host in draft.hosts
         if host.state is HostState.WANTED and not host.leaves and host.number not in taken
     }
-    whole = draft.job.spec.layout
+    full_layout = draft.job.spec.layout
     ahead = sorted(
-        (host for host in free.values() if host.next_layout not in (None, whole) and not host.is_ahead),
+        (host for host in free.values() if host.next_layout not in (None, full_layout) and not host.is_ahead),
         key=lambda host: host.next_mesh_position or 0,
     )
-    selected = live.rest if free.keys() >= set(live.rest) else ()
+    selected = live.degraded_replica_hosts if free.keys() >= set(live.degraded_replica_hosts) else ()
     smaller = live.smaller
     layout = ahead[0].next_layout if ahead else None
     is_full = layout is not None and len(ahead) == layout.ranks

@@ -36,7 +36,7 @@ def joining_hosts(draft: Draft) -> tuple[int, ...]:
     newest_plan = draft.next or draft.live
     known = {*newest_plan.hosts, *newest_plan.leaving, *draft.live.leaving}
     known |= {host.number for host in draft.hosts if host.is_ahead}  # those are built for another layout
-    return tuple(number for number in draft.wanted() if number not in known)
+    return tuple(number for number in draft.wanted_hosts() if number not in known)
 
 
 def find_incomplete_replica_hosts(draft: Draft, here: Iterable[int], members: tuple[int, ...]) -> tuple[int, ...]:
@@ -44,8 +44,8 @@ def find_incomplete_replica_hosts(draft: Draft, here: Iterable[int], members: tu
     if draft.job.spec.layout.ranks == 1:
         return ()
     others = [number for number in sorted(here) if number not in members and number not in draft.evicted()]
-    if set(draft.live.rest) <= set(others):  # these are still training, and exit gracefully
-        others = [number for number in others if number not in draft.live.rest]
+    if set(draft.live.degraded_replica_hosts) <= set(others):  # these are still training, and exit gracefully
+        others = [number for number in others if number not in draft.live.degraded_replica_hosts]
     return tuple(others[: max(0, draft.job.target - len(members))])
 
 
@@ -113,7 +113,7 @@ def launch_joining_hosts(draft: Draft, offer: Offer) -> None:
     """Launch hosts up to the target rank count and the offered capacity. Terminate surplus joining hosts."""
     newest_plan = draft.next or draft.live
     evicted = draft.evicted()
-    staying = [number for number in newest_plan.hosts if number in draft.wanted() and number not in evicted]
+    staying = [number for number in newest_plan.hosts if number in draft.wanted_hosts() and number not in evicted]
     joining = joining_hosts(draft)
     surplus = len(staying) + len(joining) - draft.job.target
     if surplus > 0:
@@ -156,7 +156,7 @@ def report_missing_capacity(draft: Draft, missing: int, offer: Offer) -> None:
     """
     job = draft.job
     # The live generation of a parked job still lists its lost ranks.
-    have = in_ranks(len(draft.wanted() & draft.live.hosts))
+    have = in_ranks(len(draft.wanted_hosts() & draft.live.hosts))
     is_parked = job.phase is Phase.REGROUPING and draft.next is None
     needs_ranks = job.desired_ranks is not None or is_parked
     if missing > 0 and needs_ranks:

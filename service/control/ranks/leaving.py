@@ -29,7 +29,7 @@ def mark_evictions(draft: Draft) -> bool:
     """Mark the hosts that have an eviction request or notice. Return whether any mark is new."""
     before = draft.hosts
     for host in draft.hosts:
-        notice = _find_notice(draft, host.number) if host.number in draft.wanted() else None
+        notice = _find_notice(draft, host.number) if host.number in draft.wanted_hosts() else None
         if notice is None:
             continue
         if host.leaves and not _is_sooner(notice, host):
@@ -67,7 +67,7 @@ def finish_evictions(draft: Draft) -> None:
     """Terminate leaving hosts whose ranks have exited gracefully or exceeded the stop timeout."""
     since = draft.start_timeout(draft.live.live_at or draft.now)
     deadline = since + timedelta(seconds=draft.job.spec.limits.stop)
-    for number in set(draft.live.leaving) & set(draft.wanted()):
+    for number in set(draft.live.leaving) & set(draft.wanted_hosts()):
         report = get_host_report(draft.seen, number)
         is_running = report is not None and report.rank.state != "stopped"
         is_unreported = isinstance(draft.seen.host(number), Starting)  # this controller may be new
@@ -77,7 +77,7 @@ def finish_evictions(draft: Draft) -> None:
 
 
 def reason_to_close(
-    draft: Draft, newest_plan: Generation, staying: Sequence[int], least: int, offer: Offer
+    draft: Draft, newest_plan: Generation, staying: Sequence[int], min_ranks: int, offer: Offer
 ) -> Reason | None:
     """Return why the ranks must checkpoint and release their hosts, or None. Once begun, this is not cancelled."""
     if newest_plan.is_closing:
@@ -90,13 +90,14 @@ def reason_to_close(
     are_all_evicted = bool(evicted) and len(evicted) == len(staying)
     if are_all_evicted and draft.job.spec.busy_ranks == 1:
         return Reason.of("only_rank_leaves")
-    if (late := _check_eviction_deadline(draft, evicted, len(staying), least)) is not None:
+    if (late := _check_eviction_deadline(draft, evicted, len(staying), min_ranks)) is not None:
         return late
     joining = joining_hosts(draft)
-    if draft.live.parked_at is not None and draft.next is None and _count_usable(draft, {*staying, *joining}) < least:
-        return _check_parking_timeout(draft, draft.live.parked_at, staying, least)
+    parked_at = draft.live.parked_at
+    if parked_at is not None and draft.next is None and _count_usable(draft, {*staying, *joining}) < min_ranks:
+        return _check_parking_timeout(draft, parked_at, staying, min_ranks)
     expects_replacement = joining or offer.nodes or draft.job.is_in_backoff(draft.now)
-    return None if expects_replacement else _check_indispensable_hosts(draft, staying, evicted, least)
+    return None if expects_replacement else _check_indispensable_hosts(draft, staying, evicted, min_ranks)
 
 
 def _count_usable(draft: Draft, numbers: Iterable[int]) -> int:
@@ -104,17 +105,17 @@ def _count_usable(draft: Draft, numbers: Iterable[int]) -> int:
     return len(group_replicas(numbers, get_available_positions(draft), draft.job.spec.layout.ranks))
 
 
-def _check_parking_timeout(draft: Draft, since: datetime, staying: Sequence[int], least: int) -> Reason | None:
+def _check_parking_timeout(draft: Draft, since: datetime, staying: Sequence[int], min_ranks: int) -> Reason | None:
     """Return a reason to checkpoint now if the job has been parked for `limits.park_for`."""
     limit = timedelta(seconds=draft.job.spec.limits.park_for)
     if draft.awaits(since + limit):
         return None
-    count = len(staying) if len(staying) < least else _count_usable(draft, staying)
-    return Reason.of("parked_long", count=count, least=in_ranks(least), seconds=f"{limit.total_seconds():g}")
+    count = len(staying) if len(staying) < min_ranks else _count_usable(draft, staying)
+    return Reason.of("parked_long", count=count, least=in_ranks(min_ranks), seconds=f"{limit.total_seconds():g}")
 
 
 def _check_indispensable_hosts(
-    draft: Draft, staying: Sequence[int], evicted: Sequence[int], least: int
+    draft: Draft, staying: Sequence[int], evicted: Sequence[int], min_ranks: int
 ) -> Reason | None:
     """Return why evicted hosts are indispensable when no replacement can start, or None."""
     if not evicted:
@@ -124,14 +125,14 @@ def _check_indispensable_hosts(
     other_holders = (set(staying) & set(draft.live.hosts)) - set(evicted)
     if replica_size > 1 and not has_full_state(draft.hosts, other_holders, replica_size):
         return Reason.of("only_holders", ranks=ranks)
-    if len(staying) - len(evicted) < least:
-        return Reason.of("no_successor", ranks=ranks, least=least)
+    if len(staying) - len(evicted) < min_ranks:
+        return Reason.of("no_successor", ranks=ranks, least=min_ranks)
     return None
 
 
-def _check_eviction_deadline(draft: Draft, evicted: Sequence[int], count: int, least: int) -> Reason | None:
+def _check_eviction_deadline(draft: Draft, evicted: Sequence[int], count: int, min_ranks: int) -> Reason | None:
     """Return a reason to checkpoint now if indispensable ranks are close to their eviction deadline."""
-    if not evicted or count - len(evicted) >= max(1, least):
+    if not evicted or count - len(evicted) >= max(1, min_ranks):
         return None
     times = [host.leaves_by for host in draft.hosts if host.number in evicted and host.leaves_by is not None]
     due = min(times, default=None)
@@ -146,5 +147,5 @@ def release_hosts(draft: Draft) -> bool:
     if not draft.live.is_closing or not any(report is not None and report.state == "stopped" for report in reports):
         return False
     # A rank stops only after it has seen the checkpoint published: one that stopped is enough.
-    end_stopped_generation(draft, Reason.of("saved_and_waits", why=draft.live.why, step=draft.reached))
+    end_stopped_generation(draft, Reason.of("saved_and_waits", why=draft.live.why, step=draft.committed_step))
     return True

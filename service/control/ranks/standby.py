@@ -52,8 +52,8 @@ def hosts_to_promote(draft: Draft, after: Generation) -> list[Host]:
     """Return the hosts that enter the generation with their standby ranks."""
     promoted = []
     for host in hosts_with_standby(draft):
-        enters_full_replica = host.next_layout == after.layout and host.number in after.whole
-        enters_degraded_replica = host.next_layout == after.smaller and host.number in after.rest
+        enters_full_replica = host.next_layout == after.layout and host.number in after.full_replica_hosts
+        enters_degraded_replica = host.next_layout == after.smaller and host.number in after.degraded_replica_hosts
         if enters_full_replica or enters_degraded_replica:
             promoted.append(host)
     return promoted

@@ -59,12 +59,12 @@ def change_layout(draft: Draft, staying: Sequence[int], offer: Offer, secret: Ca
             return None
         return Reason.of("standby_ended", host=host, why=why)
     replica_size = job.spec.layout.ranks
-    most = min(job.target, job.spec.busy_ranks) // replica_size * replica_size
-    selected = sorted(_eligible_hosts(draft), key=lambda host: host.is_ahead)[:most]
-    selected += _launch_ahead(draft, offer, selected, most, target)
-    if len(selected) < max(job.least, replica_size):
+    max_ranks = min(job.target, job.spec.busy_ranks) // replica_size * replica_size
+    selected = sorted(_eligible_hosts(draft), key=lambda host: host.is_ahead)[:max_ranks]
+    selected += _launch_ahead(draft, offer, selected, max_ranks, target)
+    if len(selected) < max(job.min_ranks, replica_size):
         if offer.text:  # otherwise the missing capacity is computed in the next iteration
-            draft.explain("LAYOUT", Reason.of("layout_waits", missing=most - len(selected), room=offer.text))
+            draft.explain("LAYOUT", Reason.of("layout_waits", missing=max_ranks - len(selected), room=offer.text))
         return None
     in_full_replicas = len(selected) // replica_size * replica_size
     draft.explain("LAYOUT", Reason.of("layout_prepared", ranks=in_ranks(in_full_replicas)))
@@ -76,7 +76,7 @@ def _adopt_equivalent_layout(draft: Draft) -> None:
     """Adopt a requested layout that needs no resharding, such as one that pins the automatic choice."""
     job = draft.job
     current = job.spec.layout
-    if job.desired_layout is None or not job.has_layout_request or job.whole is not None:
+    if job.desired_layout is None or not job.has_layout_request or job.full_spec is not None:
         return
     target = job.desired_layout.model_copy(update={"speeds": job.desired_layout.speeds or current.speeds})
     if target.wire == current.wire:
@@ -96,14 +96,14 @@ def _choose_target(job: Job, ranks: int) -> Job | None:
     """
     if job.in_full_layout() is job:
         return None
-    whole = replace(job.in_full_layout(), aim=None)
+    full_job = replace(job.in_full_layout(), aim=None)
     if job.has_layout_request:
-        return whole
-    if whole.spec.layout == job.refused_layout:
+        return full_job
+    if full_job.spec.layout == job.refused_layout:
         return None
-    if ranks >= whole.least:
-        return whole
-    degraded = degrade_job(whole, ranks)
+    if ranks >= full_job.min_ranks:
+        return full_job
+    degraded = degrade_job(full_job, ranks)
     is_larger = degraded is not None and degraded.spec.layout.ranks > job.spec.layout.ranks
     return degraded if is_larger else None
 
@@ -112,7 +112,7 @@ def _cancel_other_standbys(draft: Draft, target: Layout | None) -> None:
     """Cancel standbys for any other layout. ranks/degraded_replica.py manages hosts outside full replicas."""
     draft.terminate(*(host.number for host in draft.hosts if host.is_ahead and host.next_layout != target))
     others = [host for host in draft.hosts if host.next_layout not in (None, target)]
-    cancelled = [host for host in others if target is not None or host.number in draft.live.whole]
+    cancelled = [host for host in others if target is not None or host.number in draft.live.full_replica_hosts]
     draft.update_hosts(assign_standby(draft, host, None) for host in cancelled)
 
 
@@ -150,11 +150,11 @@ def _find_failed_standby(draft: Draft) -> tuple[int, Reason] | None:
     return None
 
 
-def _launch_ahead(draft: Draft, offer: Offer, selected: Sequence[Host], most: int, target: Layout) -> list[Host]:
+def _launch_ahead(draft: Draft, offer: Offer, selected: Sequence[Host], max_ranks: int, target: Layout) -> list[Host]:
     """Launch the additional hosts that the new layout needs, as far as capacity allows."""
-    if len(selected) >= most or draft.awaits_backoff():
+    if len(selected) >= max_ranks or draft.awaits_backoff():
         return []
-    nodes = offer.nodes[: most - len(selected)]
+    nodes = offer.nodes[: max_ranks - len(selected)]
     taken = assign_mesh_positions([host.node for host in selected], (), target.ranks)
     return draft.launch(draft.live.number, assign_mesh_positions(nodes, taken, target.ranks), ahead=target)
 
@@ -205,7 +205,7 @@ def _hand_over(draft: Draft, job: Job, secret: Callable[[], str]) -> Reason | No
         return None  # a host with a duplicate mesh position was terminated: wait for its replacement
     others = {*joining_hosts(draft), *(host.number for host in hosts if host.is_ahead)}
     draft.terminate(*(others - {*members}))
-    leaving = tuple(number for number in draft.live.hosts if number in draft.wanted() and number not in members)
+    leaving = tuple(number for number in draft.live.hosts if number in draft.wanted_hosts() and number not in members)
     why = _describe_change(draft.job, job.spec.layout)
     draft.next = Generation(
         draft.next_number,
@@ -250,7 +250,7 @@ def _describe_change(job: Job, layout: Layout) -> Reason:
     """Return why a job changes to a layout."""
     if job.has_layout_request:
         return Reason.of("other_layout")
-    if job.whole is not None:
+    if job.full_spec is not None:
         return Reason.of("larger_replica")
     if layout.even != job.spec.layout.even:
         return Reason.of("other_is_faster", layout=layout.cli_syntax)
@@ -264,7 +264,7 @@ def enter_layout(draft: Draft, after: Generation) -> None:
     draft.hosts = tuple(_adopt_next_position(host, after.hosts) for host in draft.hosts)
     probe = {name: digest for rank in ranks for name, digest in rank.probe.items()}
     layout = draft.job.layout_in(after)
-    is_degraded = draft.job.whole is not None
+    is_degraded = draft.job.full_spec is not None
     job = draft.job.in_full_layout().degrade_to(layout) if is_degraded else draft.job.in_layout(layout)
     # A layout chosen automatically for the current ranks must not change the target rank count.
     keeps_target = layout.ranks == draft.job.spec.layout.ranks or layout.choice == "auto"

@@ -58,7 +58,7 @@ def plan_generation(
         is_grid=forms_grid(all_hosts, draft.seen),
     )
     draft.emit("REGROUP", Reason.of("planned", number=draft.next_number, why=why))
-    if smaller is not None and degraded_hosts != draft.live.rest:
+    if smaller is not None and degraded_hosts != draft.live.degraded_replica_hosts:
         draft.emit("LAYOUT", Reason.of("cut_rest", ranks=in_ranks(len(degraded_hosts))))
 
 
@@ -67,19 +67,20 @@ def save_from_degraded_replica(draft: Draft, secret: Callable[[], str], why: Rea
     replica_size = draft.job.spec.layout.ranks
     smaller = draft.live.smaller
     assert smaller is not None, "the generation has a degraded replica"
-    draft.terminate(*(number for number in draft.wanted() if number not in draft.live.rest))
+    draft.terminate(*(number for number in draft.wanted_hosts() if number not in draft.live.degraded_replica_hosts))
     draft.update_hosts(
-        replace(host, mesh_position=host.mesh_position - replica_size) for host in draft.select_hosts(draft.live.rest)
+        replace(host, mesh_position=host.mesh_position - replica_size)
+        for host in draft.select_hosts(draft.live.degraded_replica_hosts)
     )
     draft.job = draft.job.degrade_to(smaller)
-    plan_generation(draft, draft.live.rest, secret, why, is_closing=True)
+    plan_generation(draft, draft.live.degraded_replica_hosts, secret, why, is_closing=True)
     if draft.job.phase is Phase.RUNNING:
         draft.move(Phase.REGROUPING, why)
 
 
 def _select_leaving_hosts(draft: Draft, members: tuple[int, ...]) -> tuple[int, ...]:
     """Return the hosts that must exit, including those that an abandoned plan had already excluded."""
-    current = {*(draft.next or draft.live).hosts, *draft.live.hosts} & set(draft.wanted())
+    current = {*(draft.next or draft.live).hosts, *draft.live.hosts} & set(draft.wanted_hosts())
     return tuple(sorted(current - set(members) - set(find_incomplete_replica_hosts(draft, current, members))))
 
 
@@ -97,10 +98,10 @@ def _collect_addresses(draft: Draft, members: Mapping[int, Layout | None]) -> tu
     return tuple(addresses)
 
 
-def select_members(draft: Draft, staying: Sequence[int], ready: Sequence[int], least: int) -> tuple[int, ...]:
+def select_members(draft: Draft, staying: Sequence[int], ready: Sequence[int], min_ranks: int) -> tuple[int, ...]:
     """Select the next generation's members, in the order of `staying`, then `ready`.
 
-    Evicted hosts are kept only as far as the minimum `least` requires. At least one member must be live, because
+    Evicted hosts are kept only as far as the minimum `min_ranks` requires. At least one member must be live, because
     joining ranks and members of an abandoned plan hold no state.
     """
     evicted = draft.evicted()
@@ -112,14 +113,14 @@ def select_members(draft: Draft, staying: Sequence[int], ready: Sequence[int], l
     if layout.ranks > 1:
         mesh_positions = get_available_positions(draft)
         leaving = [number for number in candidates if number in evicted]
-        bounds = SizeBounds(layout.ranks, least, min(job.target, job.spec.busy_ranks))
+        bounds = SizeBounds(layout.ranks, min_ranks, min(job.target, job.spec.busy_ranks))
         return select_replicas(free, leaving, holders, mesh_positions, bounds)
     has_free_holder = any(number in holders and number not in evicted for number in staying)
-    needed = max(least - len(free), 0 if has_free_holder else 1)
+    needed = max(min_ranks - len(free), 0 if has_free_holder else 1)
     leaving = [number for number in staying if number in evicted]
     kept = sorted(leaving, key=lambda number: number not in holders)[:needed]
-    most = min(job.target, job.spec.busy_ranks - len(kept))
-    selected = {*free[:most], *kept}
+    max_ranks = min(job.target, job.spec.busy_ranks - len(kept))
+    selected = {*free[:max_ranks], *kept}
     return tuple(number for number in candidates if number in selected)
 
 

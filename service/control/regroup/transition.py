@@ -63,8 +63,8 @@ def regroup(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
     staying = _select_survivors(draft, newest_plan)
     # A broken connection also breaks the generation, even if all members are alive.
     is_broken |= staying != newest_plan.hosts or collect_peer_losses(newest_plan, staying, draft.seen) is not None
-    least = min(draft.job.target, draft.job.spec.least_ranks)
-    closing = handover_failure or reason_to_close(draft, newest_plan, staying, least, offer)
+    min_ranks = min(draft.job.target, draft.job.spec.min_ranks)
+    closing = handover_failure or reason_to_close(draft, newest_plan, staying, min_ranks, offer)
     # Exclude lost members first, unless the survivors are parked: they may suffice for another layout.
     may_change_layout = not is_broken or draft.live.parked_at is not None
     if closing is None and draft.next is None and may_change_layout:
@@ -128,7 +128,7 @@ def _update_membership(
         if _fail_if_state_is_lost(draft, staying, partition):
             return
         _change_members(draft, staying, ready, secret, partition, is_broken=is_broken)
-    if not draft.job.has_layout_request and draft.job.whole is None:
+    if not draft.job.has_layout_request and draft.job.full_spec is None:
         prepare_survivors(draft, offer)
         launch_joining_hosts(draft, offer)
 
@@ -154,9 +154,9 @@ def _change_members(
     is_broken: bool,
 ) -> None:
     """Plan the next generation if the membership or the micro-batch assignment changes."""
-    least = min(draft.job.target, draft.job.spec.least_ranks)
-    next_members = select_members(draft, staying, ready, least)
-    if len(next_members) < least:
+    min_ranks = min(draft.job.target, draft.job.spec.min_ranks)
+    next_members = select_members(draft, staying, ready, min_ranks)
+    if len(next_members) < min_ranks:
         _park(draft, staying)
     elif is_broken or _changes_hosts(draft, next_members):
         plan_generation(draft, next_members, secret, partition, is_broken=is_broken)
@@ -181,11 +181,12 @@ def _handle_failures(draft: Draft, newest_plan: Generation, secret: Callable[[],
     ends_generation = is_last(draft.snapshot, cause) or cause.kind == CORRUPTION
     if not ends_generation:
         members = {*newest_plan.hosts, *_find_parked_holders(draft, newest_plan)}
-        holders = (members & set(draft.live.hosts) & set(draft.wanted())) - set(causes)
+        holders = (members & set(draft.live.hosts) & set(draft.wanted_hosts())) - set(causes)
         if has_full_state(draft.hosts, holders, draft.job.spec.layout.ranks):
             _exclude_members(draft, causes, cause)
             return True
-        is_degraded_replica_intact = bool(draft.live.rest) and holders >= set(draft.live.rest)
+        degraded_hosts = set(draft.live.degraded_replica_hosts)
+        is_degraded_replica_intact = bool(degraded_hosts) and holders >= degraded_hosts
         if draft.next is None and is_degraded_replica_intact:
             _exclude_members(draft, causes, cause)
             save_from_degraded_replica(draft, secret, cause.text)
@@ -198,14 +199,14 @@ def _handle_failures(draft: Draft, newest_plan: Generation, secret: Callable[[],
 
 def _select_survivors(draft: Draft, newest_plan: Generation) -> tuple[int, ...]:
     """Return the surviving members of the latest plan, plus the state holders it excluded if it was abandoned."""
-    staying = tuple(number for number in newest_plan.hosts if number in draft.wanted())
+    staying = tuple(number for number in newest_plan.hosts if number in draft.wanted_hosts())
     is_abandoned = draft.next is None and newest_plan.number > draft.live.number
     return (*staying, *_find_parked_holders(draft, newest_plan)) if is_abandoned else staying
 
 
 def _find_parked_holders(draft: Draft, newest_plan: Generation) -> tuple[int, ...]:
     """Return the hosts that still hold state, but that the plan excludes because their replica is incomplete."""
-    others = (set(draft.live.hosts) & set(draft.wanted())) - {*newest_plan.hosts, *newest_plan.leaving}
+    others = (set(draft.live.hosts) & set(draft.wanted_hosts())) - {*newest_plan.hosts, *newest_plan.leaving}
     ranks = {number: get_rank_report(draft.seen, number) for number in sorted(others)}
     return tuple(number for number, rank in ranks.items() if rank is not None and rank.state == "parked")
 
@@ -215,7 +216,7 @@ def _find_lost_members(draft: Draft, newest_plan: Generation) -> dict[int, Cause
 
     Return None during the grace period of a member that only its peers report as lost.
     """
-    members = [number for number in newest_plan.hosts if number in draft.wanted()]
+    members = [number for number in newest_plan.hosts if number in draft.wanted_hosts()]
     causes = find_causes(newest_plan, members, draft.seen, draft.live.hosts)
     if draft.next is not None:
         causes |= _find_blocking_failures(draft, draft.next, causes)
@@ -263,7 +264,7 @@ def _find_unresponsive_on_node(draft: Draft, number: int, members: Iterable[int]
 
 def _find_blocking_failures(draft: Draft, after: Generation, known: Container[int]) -> dict[int, Cause]:
     """Return the failures that keep live members from reaching the step at which the planned generation starts."""
-    staying = [number for number in draft.live.hosts if number in draft.wanted() and number not in known]
+    staying = [number for number in draft.live.hosts if number in draft.wanted_hosts() and number not in known]
     failures = {
         number: cause for number, cause in find_causes(draft.live, staying, draft.seen).items() if cause.kind == "HANG"
     }
@@ -340,5 +341,5 @@ def _park(draft: Draft, staying: tuple[int, ...]) -> None:
     if draft.live.parked_at is None:
         draft.generation = replace(draft.live, parked_at=draft.now)
     if draft.job.phase is Phase.RUNNING:
-        least = draft.job.spec.least_ranks
-        draft.move(Phase.REGROUPING, Reason.of("parked", count=len(staying), least=in_ranks(least)))
+        min_ranks = draft.job.spec.min_ranks
+        draft.move(Phase.REGROUPING, Reason.of("parked", count=len(staying), least=in_ranks(min_ranks)))

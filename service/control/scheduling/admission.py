@@ -52,15 +52,15 @@ def select_guaranteed(queue: Iterable[Claim], quota: Units, used: Units) -> set[
     for _, level in groupby(queue, key=lambda claim: claim.priority):
         covered = []
         for claim in order_running_first(list(level), has_passed):
-            if fits_quota(quota, promised, claim.needs, claim.least_later or claim.least):
+            if fits_quota(quota, promised, claim.needs, claim.usual_min_ranks or claim.min_ranks):
                 guaranteed.add(claim.job)
                 covered.append(claim)
             if claim.job in guaranteed or not claim.is_waiting:
-                add_usage(promised, claim.needs, claim.least)
+                add_usage(promised, claim.needs, claim.min_ranks)
         for claim in covered:
             # Reserve the ranks between the minimum and the requested size, as far as full replicas fit the quota.
             fitting = min((quota[name] - promised[name]) // units for name, units in claim.needs if name in quota)
-            additional = min(claim.own - claim.least, fitting - fitting % claim.replica)
+            additional = min(claim.requested_ranks - claim.min_ranks, fitting - fitting % claim.replica)
             add_usage(promised, claim.needs, max(0, additional))
     return guaranteed
 
@@ -80,7 +80,7 @@ def select_over_limit(queue: Iterable[Claim], limits: Units) -> list[Claim]:
     used: Counter[str] = Counter()
     # Jobs that cannot be suspended are counted first, since they keep their ranks in any case.
     for claim in sorted(running, key=lambda claim: claim.is_suspendable):
-        ranks = min(claim.least, len(claim.staying))
+        ranks = min(claim.min_ranks, len(claim.staying))
         if claim.is_suspendable and find_exceeded(limits, used, claim.needs, ranks):
             excess.append(claim)
         else:

@@ -98,7 +98,7 @@ def estimate_queue(
     for claim, hold in allocation.queue:
         if hold == "release":
             waits[claim.job] = 0.0
-        elif hold != "cluster" and not find_exceeded(limits.get(claim.team, {}), {}, claim.needs, claim.least):
+        elif hold != "cluster" and not find_exceeded(limits.get(claim.team, {}), {}, claim.needs, claim.min_ranks):
             queues[claim.team if hold == "limit" else None].append(claim)
     for team, waiting in queues.items():
         waits |= estimate_waits(waiting, running, totals, {} if team is None else limits, now)
@@ -144,7 +144,7 @@ def _build_empty_offers(rounds: Rounds, shortages: Shortages) -> dict[str, Offer
     offers: dict[str, Offer] = {}
     for job, grant in rounds.ledger.grants.items():
         if not (grant.nodes or grant.claim.staying):
-            text = shortages.describe(grant) if grant.claim.own else NOTHING
+            text = shortages.describe(grant) if grant.claim.requested_ranks else NOTHING
             is_sized = grant.claim.curve is not None
             is_head = job in heads
             key = id(text), is_sized, is_head
@@ -160,7 +160,7 @@ def _build_offer(plan: Assignment, nodes: tuple[str, ...], shortages: Shortages,
     if grant.suspension is not None:
         return Offer((), NOTHING, why=grant.suspension, suspends=True, node_class=node_class)
     # Only jobs with demand get a description, since a changed description triggers the job's reconciliation.
-    text = shortages.describe(grant) if len(claim.staying) < claim.own else NOTHING
+    text = shortages.describe(grant) if len(claim.staying) < claim.requested_ranks else NOTHING
     released: tuple[int, ...] = ()
     why = NOTHING
     if len(plan.kept) < len(claim.staying):
@@ -191,5 +191,5 @@ def _has_best_size(grant: Grant) -> bool:
     """Return whether a job has the largest size that speeds it up, and would not use more ranks if they were free."""
     if (scaling := grant.scaling) is None:
         return False
-    wants_no_more = scaling.is_confined or len(grant.nodes) >= grant.claim.own
+    wants_no_more = scaling.is_confined or len(grant.nodes) >= grant.claim.requested_ranks
     return wants_no_more and len(grant.nodes) >= scaling.options[-1][0]

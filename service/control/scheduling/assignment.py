@@ -44,8 +44,8 @@ def assign_nodes(ledger: Ledger, idle: FreeCapacity, policy: Policy) -> list[Ass
     granted = [plan for plan in plans if plan.grant.nodes]
     for plan in granted:
         claim = plan.grant.claim
-        plan.kept += range(min(claim.least, len(claim.staying)))
-        free.take(claim.needs, claim.staying[: claim.least])
+        plan.kept += range(min(claim.min_ranks, len(claim.staying)))
+        free.take(claim.needs, claim.staying[: claim.min_ranks])
     for plan in filter(_stays_in_place, granted):
         _keep_ranks(plan, free)
     for plan in _select_communication_heavy(granted):
@@ -64,7 +64,7 @@ def _placement_order(plan: Assignment) -> tuple[bool, float]:
     small ones, since they are harder to place.
     """
     claim = plan.grant.claim
-    is_below_minimum = 0 < len(claim.staying) < claim.least
+    is_below_minimum = 0 < len(claim.staying) < claim.min_ranks
     return not is_below_minimum, -plan.grant.cost
 
 
@@ -98,7 +98,7 @@ def _consolidate(plan: Assignment, free: FreeCapacity, idle: FreeCapacity) -> No
     size = len(plan.grant.nodes)
     fitting = free.count_by_node(claim.needs)
     score = idle.count_by_node(claim.needs).clip(max=size)
-    minimum = Counter(claim.staying[: claim.least])
+    minimum = Counter(claim.staying[: claim.min_ranks])
     for node, ranks in Counter(claim.staying).items():
         if (index := free.index.get(node)) is not None:
             fitting[index] += minimum[node]
@@ -108,7 +108,7 @@ def _consolidate(plan: Assignment, free: FreeCapacity, idle: FreeCapacity) -> No
     node = free.nodes[int(np.where(fitting >= size, score, -1).argmax())]
     if claim.joining and any(other != node for other in claim.staying[-claim.joining :]):
         return  # moving ranks that are still starting could repeat forever
-    on_node = [index for index in range(claim.least, len(claim.staying)) if claim.staying[index] == node]
+    on_node = [index for index in range(claim.min_ranks, len(claim.staying)) if claim.staying[index] == node]
     free.take(claim.needs, [node] * plan.missing)
     plan.kept += on_node[: plan.missing]
     plan.new = [node] * plan.missing
@@ -120,7 +120,7 @@ def _keep_ranks(plan: Assignment, free: FreeCapacity) -> None:
     """Keep the current ranks above the minimum size on their nodes, as far as they are granted and still fit."""
     claim = plan.grant.claim
     missing = plan.missing
-    for index in range(claim.least, len(claim.staying)):
+    for index in range(claim.min_ranks, len(claim.staying)):
         if missing and free.take_if_free(claim.needs, claim.staying[index]):
             plan.kept.append(index)
             missing -= 1
@@ -132,8 +132,8 @@ def _place_new_ranks(plan: Assignment, free: FreeCapacity, idle: FreeCapacity, p
     count = plan.missing
     current_nodes = [claim.staying[index] for index in plan.kept]
     for capacity in (idle, free):
-        if policy == "fifo" or claim.apart:
-            plan.new = spread_ranks(capacity, claim.needs, count, current_nodes, claim.apart)
+        if policy == "fifo" or claim.preferred_ranks_per_node:
+            plan.new = spread_ranks(capacity, claim.needs, count, current_nodes, claim.preferred_ranks_per_node)
         else:
             plan.new = pack_ranks(capacity, claim.needs, count, current_nodes)
         if len(plan.new) == count:

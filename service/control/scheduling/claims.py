@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 from math import ceil, log2
 from typing import NamedTuple
 
-from service.control.scheduling.degraded_layout import min_ranks
+from service.control.scheduling.degraded_layout import min_ranks_if_degraded
 from service.control.scheduling.job_length import JobLength, classify_length
 from service.control.scheduling.placement import Needs, needs_of
 from service.control.scheduling.speedup import Size, StepDivision, estimate_startup, predict_sizes
@@ -34,7 +34,7 @@ class Curve:
     steps_left: float
     startup: float
     """Seconds from a rank's launch until it trains."""
-    least_gain: float
+    min_gain: float
     is_settled: bool
     """Whether the job has trained for `scaling.patience`, after which it may exceed its request or change nodes."""
     rescales: int = 0
@@ -67,11 +67,11 @@ class Claim:
     job: str
     needs: Needs
     """Resources per rank."""
-    least: int = 0
+    min_ranks: int = 0
     """Ranks below which the job cannot be shrunk or started; 0 if it has no demand."""
-    own: int = 0
+    requested_ranks: int = 0
     """Requested ranks."""
-    most: int = 0
+    max_ranks: int = 0
     """Ranks that the job can use opportunistically."""
     staying: tuple[str, ...] = ()
     """Nodes of the current ranks. The last ones are released first."""
@@ -83,8 +83,8 @@ class Claim:
     """Nodes of the hosts that are about to exit."""
     is_waiting: bool = False
     """Whether the job is queued, and ready to start."""
-    least_later: int | None = None
-    """A resizable job's usual minimum size. `least` is larger while the job starts or changes its layout."""
+    usual_min_ranks: int | None = None
+    """A resizable job's usual minimum size. `min_ranks` is larger while the job starts or changes its layout."""
     bundle: int = 1
     """The number of actual ranks, all on one node, that each rank of this claim stands for (see constraints.py)."""
     replica: int = 1
@@ -93,7 +93,7 @@ class Claim:
     """Whether a different layout can use the ranks beyond the last full replica."""
     is_script: bool = False
     """A running script can use only all of its missing ranks at once, and its ranks use the vendor's collectives."""
-    apart: int = 0
+    preferred_ranks_per_node: int = 0
     """Soft anti-affinity: the preferred maximum number of ranks per node; 0 for no limit."""
     constraint: Constraint = field(default_factory=Constraint)
     curve: Curve | None = None
@@ -111,7 +111,7 @@ class Claim:
     """Whether the job must not be suspended right now."""
     is_short: bool = False
     """Whether the elastic policy sizes the job, and has not measured it to be long (see job_length.py)."""
-    yields: bool = False
+    yields_to_short_jobs: bool = False
     """Whether the job is long, and can be suspended for a short job of its team."""
     awaits_workers: bool = False
     """Whether the job waits, and node autoscaling may add workers for it. It then suspends no long job."""
@@ -158,7 +158,7 @@ def claim_of(snapshot: Snapshot, config: SchedulerConfig, now: datetime) -> Clai
     spec = job.spec
     staying = _order_for_retention(snapshot)
     numbers = tuple(host.number for host in staying)
-    least, own, most = _count_demand(snapshot, len(staying), now)
+    min_ranks, requested_ranks, max_ranks = _count_demand(snapshot, len(staying), now)
     leaving = () if len(staying) == len(snapshot.hosts) else set(snapshot.hosts) - set(staying)
     protected_until = _after_start(job, config.min_runtime) if job.suspensions else None
     # The elastic policy's step time model needs a fixed layout.
@@ -172,19 +172,19 @@ def claim_of(snapshot: Snapshot, config: SchedulerConfig, now: datetime) -> Clai
     claim = Claim(
         job.id,
         needs_of(spec.resources),
-        least,
-        own,
-        most,
+        min_ranks,
+        requested_ranks,
+        max_ranks,
         staying=tuple(host.node for host in staying),
         hosts=numbers,
         leaving=tuple(sorted(host.node for host in leaving)),
         joining=len(set(numbers).difference(snapshot.generation.hosts)) if snapshot.generation else 0,
-        is_waiting=job.phase is Phase.WAITING and least > 0,
-        least_later=min(least, spec.least_ranks) if job.is_resizable and staying else None,
+        is_waiting=job.phase is Phase.WAITING and min_ranks > 0,
+        usual_min_ranks=min(min_ranks, spec.min_ranks) if job.is_resizable and staying else None,
         replica=spec.layout.ranks,
         uses_partial_replica=_may_change_layout(job),
         is_script=bool(spec.script),
-        apart=max(0, job.target - spec.layout.ranks) if spreads_ranks else 0,
+        preferred_ranks_per_node=max(0, job.target - spec.layout.ranks) if spreads_ranks else 0,
         constraint=constraint_of(spec, job.node_class)._replace(device=job.device),
         team=job.team,
         owner=job.owner,
@@ -195,7 +195,7 @@ def claim_of(snapshot: Snapshot, config: SchedulerConfig, now: datetime) -> Clai
         is_preemptible=_resumes_without_loss(snapshot),
         is_protected=spec.goal == "plan" or _is_in_min_runtime(job, protected_until, now),
         is_short=length.is_short,
-        yields=length.yields_until is not None,
+        yields_to_short_jobs=length.yields_until is not None,
         max_seconds=None if spec.max_runtime is None else max(0.0, spec.max_runtime - job.runtime),
         started=None if job.started_at is None else job.started_at.timestamp(),
         seconds_left=_estimate_seconds_left(snapshot, now),
@@ -236,27 +236,27 @@ def _count_demand(snapshot: Snapshot, have: int, now: datetime) -> tuple[int, in
     job = snapshot.job
     if job.phase is Phase.WAITING:
         is_due = job.desired_run == "run" and not job.desired_paused and not job.is_in_backoff(now)
-        return (min_ranks(job), job.target, job.target) if is_due else (0, 0, 0)
+        return (min_ranks_if_degraded(job), job.target, job.target) if is_due else (0, 0, 0)
     if job.phase not in TRAINS or _is_stopping(snapshot):
         return have, have, have
     # The additional hosts of a layout change start while the current ones are still training.
     full = job.in_full_layout()
-    own = max(job.own, full.own)
+    requested_ranks = max(job.requested_ranks, full.requested_ranks)
     replica = job.spec.layout.ranks
-    least = min(job.own, job.spec.least_ranks)
+    min_ranks = min(job.requested_ranks, job.spec.min_ranks)
     is_changing_layout = full is not job or any(host.is_ahead for host in snapshot.hosts)
     if not job.is_resizable or is_changing_layout:
-        least = max(least, min(have, own))
+        min_ranks = max(min_ranks, min(have, requested_ranks))
     else:
-        in_full_replicas = ceil(least / replica) * replica
+        in_full_replicas = ceil(min_ranks / replica) * replica
         # A redundant job keeps its hot standby.
         with_standby = min(have - have % replica, replica * (1 + job.spec.redundancy))
-        least = max(in_full_replicas, with_standby)
-    most = max(own, job.spec.most_ranks) if job.is_autoscaled else own
+        min_ranks = max(in_full_replicas, with_standby)
+    max_ranks = max(requested_ranks, job.spec.max_ranks) if job.is_autoscaled else requested_ranks
     # With an automatic layout, ranks beyond the last full replica are useful only after a layout change.
     if job.may_choose_layout:
-        own -= own % full.spec.layout.ranks
-    return least, max(least, own), max(least, most)
+        requested_ranks -= requested_ranks % full.spec.layout.ranks
+    return min_ranks, max(min_ranks, requested_ranks), max(min_ranks, max_ranks)
 
 
 def _resumes_without_loss(snapshot: Snapshot) -> bool:
@@ -310,7 +310,7 @@ def _may_change_layout(job: Job) -> bool:
 
 
 def _can_resize(job: Job, claim: Claim) -> bool:
-    trains_with_minimum = job.phase in TRAINS and len(claim.staying) >= claim.least > 0
+    trains_with_minimum = job.phase in TRAINS and len(claim.staying) >= claim.min_ranks > 0
     return claim.is_waiting or trains_with_minimum
 
 
@@ -321,10 +321,10 @@ def _build_curve(snapshot: Snapshot, claim: Claim, now: datetime) -> Curve:
     is_patience_over = settles_at is None or now >= settles_at
     is_settled = not claim.is_waiting and is_measured and is_patience_over
     have = len(claim.staying) - len(claim.staying) % claim.replica
-    most = claim.most if is_settled else min(claim.most, max(claim.own, have))
-    sizes = predict_sizes(StepDivision.of(job.spec), claim.least, most, have, job.step_times)
+    max_ranks = claim.max_ranks if is_settled else min(claim.max_ranks, max(claim.requested_ranks, have))
+    sizes = predict_sizes(StepDivision.of(job.spec), claim.min_ranks, max_ranks, have, job.step_times)
     steps = _round_coarsely((job.steps_total or job.spec.steps or 0) - job.step)
-    startup = estimate_startup(snapshot.lived, ASSUMED_STARTUP_SECONDS)
+    startup = estimate_startup(snapshot.generation_speeds, ASSUMED_STARTUP_SECONDS)
     recent = [when for when in snapshot.rescaled_at if now - when < RESCALE_WINDOW]
     is_in_cooldown = bool(recent) and now - recent[-1] < len(recent) * COOLDOWN_PER_RESCALE
     return Curve(
@@ -335,7 +335,7 @@ def _build_curve(snapshot: Snapshot, claim: Claim, now: datetime) -> Curve:
         job.spec.scaling.least_gain,
         is_settled,
         rescales=len(recent),
-        cooldown_size=job.wanted if is_in_cooldown else None,
+        cooldown_size=job.unrounded_target if is_in_cooldown else None,
     )
 
 

@@ -73,7 +73,7 @@ def select_avoidable(snapshot: Snapshot, suspects: Container[str], capacity: Cap
     constraint = constraint_of(job.spec)._replace(device=job.device)
     for group in _Binder(Capacity(tuple(others))).list_groups(constraint, job.node_class):
         usable = Capacity(tuple(node for node in others if node.id in group))
-        if count_fitting_ranks(job.spec.resources, job.least, usable) == job.least:
+        if count_fitting_ranks(job.spec.resources, job.min_ranks, usable) == job.min_ranks:
             return tuple(sorted(names))
     return ()
 
@@ -128,12 +128,12 @@ class _Binder:
         """Return the claim, restricted to these nodes."""
         is_waiting_npu_script = claim.is_script and claim.is_waiting and claim.constraint.device == "npu"
         if is_waiting_npu_script and nodes & self._on_910a:
-            size = max(count for count in RANKS_PER_910A_NODE if claim.own % count == 0)
+            size = max(count for count in RANKS_PER_910A_NODE if claim.requested_ranks % count == 0)
             bundle_needs = [(name, units * size) for name, units in claim.needs]
             one_per_node = self._require_virtual(claim.job, nodes, 1 / UNIT)
             needs = (*bundle_needs, one_per_node)
-            count = claim.own // size
-            return replace(claim, needs=needs, least=count, own=count, most=count, bundle=size)
+            count = claim.requested_ranks // size
+            return replace(claim, needs=needs, min_ranks=count, requested_ranks=count, max_ranks=count, bundle=size)
         if len(nodes) == len(self._nodes):
             return claim
         return replace(claim, needs=(*claim.needs, self._require_virtual(nodes, nodes, VIRTUAL_AMOUNT)))

@@ -62,5 +62,5 @@ def damp_cycles(history: DampingHistory, claims: Sequence[Claim]) -> Sequence[Cl
 
 
 def _cap(claim: Claim, ranks: int) -> Claim:
-    most = max(claim.least, min(claim.most, ranks - ranks % claim.replica))
-    return replace(claim, own=min(claim.own, most), most=most)
+    max_ranks = max(claim.min_ranks, min(claim.max_ranks, ranks - ranks % claim.replica))
+    return replace(claim, requested_ranks=min(claim.requested_ranks, max_ranks), max_ranks=max_ranks)

@@ -18,10 +18,10 @@ def shrink_layout(layout: Layout, ranks: int) -> Layout:
     return layout.model_copy(update={"tensor": tensor, "stages": ranks // tensor, "optimizer": 1})
 
 
-def min_ranks(job: Job) -> int:
+def min_ranks_if_degraded(job: Job) -> int:
     """Return the minimum number of ranks that the job needs in any layout."""
-    least = job.spec.layout.min
-    return job.least if least is None or job.desired_ranks is not None else min(job.least, least)
+    layout_min = job.spec.layout.min
+    return job.min_ranks if layout_min is None or job.desired_ranks is not None else min(job.min_ranks, layout_min)
 
 
 def is_refusal_over(job: Job) -> bool:
@@ -41,7 +41,7 @@ def _is_degraded(layout: Layout, full: Layout) -> bool:
 
 def degrade_job(job: Job, ranks: int) -> Job | None:
     """Return the job degraded to fit `ranks` ranks, or None if it must wait for more."""
-    degraded = find_degraded_layout(job, ranks) if ranks >= min_ranks(job) else None
+    degraded = find_degraded_layout(job, ranks) if ranks >= min_ranks_if_degraded(job) else None
     return None if degraded is None else job.degrade_to(degraded)
 
 

@@ -28,12 +28,12 @@ def request_elastic(grants: Sequence[Grant], *, is_last: bool, is_shared: bool) 
     admitted = [grant for grant in grants if grant.nodes or grant.claim.staying]
     fixed = [grant for grant in admitted if grant.claim.curve is None]
     for grant in fixed:
-        yield from request_up_to(grant, grant.claim.own)
+        yield from request_up_to(grant, grant.claim.requested_ranks)
     scalings = [(grant, grant.scaling) for grant in admitted if grant.scaling is not None]
     yield from _request_by_utility(scalings, is_last, is_shared)
     for grant, scaling in scalings:
         accepts_remainder = not (scaling.is_confined or scaling.is_often_rescaled)
-        if len(grant.nodes) < grant.claim.own and accepts_remainder:
+        if len(grant.nodes) < grant.claim.requested_ranks and accepts_remainder:
             yield from _request_remainder(grant)
     if is_last:
         yield from request_opportunistic(fixed)
@@ -47,38 +47,38 @@ def _request_by_utility(
     by_work = sorted(scalings, key=lambda item: -item[1].work * item[0].cost)
     heap = []
     for longer_jobs, (grant, scaling) in enumerate(by_work):
-        most = grant.claim.most if is_last else grant.claim.own
-        if len(grant.nodes) >= most:
+        max_ranks = grant.claim.max_ranks if is_last else grant.claim.requested_ranks
+        if len(grant.nodes) >= max_ranks:
             continue
-        if increase := _find_best_increase(scaling.options, len(grant.nodes), most):
+        if increase := _find_best_increase(scaling.options, len(grant.nodes), max_ranks):
             gain, ranks = increase
             weight = (ORDER_OFFSET + longer_jobs) ** ORDER_EXPONENT / grant.cost
-            heap.append((-gain * weight, longer_jobs, ranks, weight, most))
+            heap.append((-gain * weight, longer_jobs, ranks, weight, max_ranks))
     heapify(heap)
     while heap:
-        _, longer_jobs, ranks, weight, most = heappop(heap)
+        _, longer_jobs, ranks, weight, max_ranks = heappop(heap)
         grant, scaling = by_work[longer_jobs]
         if is_shared:
             yield from (GrowthRequest(grant, size) for size, _ in scaling.options if len(grant.nodes) < size < ranks)
         yield GrowthRequest(grant, ranks)
         if len(grant.nodes) < ranks:  # the request was refused, so only smaller sizes remain
-            most = ranks - 1
-        if increase := _find_best_increase(scaling.options, len(grant.nodes), most):
+            max_ranks = ranks - 1
+        if increase := _find_best_increase(scaling.options, len(grant.nodes), max_ranks):
             gain, ranks = increase
-            heappush(heap, (-gain * weight, longer_jobs, ranks, weight, most))
+            heappush(heap, (-gain * weight, longer_jobs, ranks, weight, max_ranks))
 
 
-def _find_best_increase(options: Options, have: int, most: int) -> tuple[float, int] | None:
-    """Return the highest additional utility per rank of any size up to `most`, and that size."""
+def _find_best_increase(options: Options, current_ranks: int, max_ranks: int) -> tuple[float, int] | None:
+    """Return the highest additional utility per rank of any size up to `max_ranks`, and that size."""
     base = None
     best = None
     for ranks, value in options:
-        if ranks <= have:
+        if ranks <= current_ranks:
             base = value
-        elif base is None or ranks > most:
+        elif base is None or ranks > max_ranks:
             break
         elif value > base:
-            gain = (value - base) / (ranks - have)
+            gain = (value - base) / (ranks - current_ranks)
             if best is None or gain > best[0]:
                 best = gain, ranks
     return best
@@ -87,6 +87,7 @@ def _find_best_increase(options: Options, have: int, most: int) -> tuple[float, 
 def _request_remainder(grant: Grant) -> Iterator[GrowthRequest]:
     """Give a job the size that it requested if nobody else has a use for the capacity."""
     claim = grant.claim
-    yield from request_up_to(grant, claim.own if claim.is_waiting else min(claim.own, len(claim.staying)))
-    if len(grant.nodes) < claim.own:
-        yield GrowthRequest(grant, claim.own, is_spare_only=True)
+    ranks = claim.requested_ranks if claim.is_waiting else min(claim.requested_ranks, len(claim.staying))
+    yield from request_up_to(grant, ranks)
+    if len(grant.nodes) < claim.requested_ranks:
+        yield GrowthRequest(grant, claim.requested_ranks, is_spare_only=True)

@@ -25,8 +25,8 @@ def estimate_waits(
     typical = median(durations) if durations else None
     for claim in running:
         if not (waiting and _yields_to(claim, waiting[0])):
-            ranks = len(claim.staying) if claim.curve is None else claim.least
-            pool.occupy(claim, min(claim.own, ranks), _estimate_duration(claim, now))
+            ranks = len(claim.staying) if claim.curve is None else claim.min_ranks
+            pool.occupy(claim, min(claim.requested_ranks, ranks), _estimate_duration(claim, now))
     for claim in waiting:
         while not pool.fits(claim) and pool.ends:
             clock = max(clock, pool.release_next())
@@ -34,7 +34,7 @@ def estimate_waits(
             break
         waits[claim.job] = clock
         duration = _estimate_duration(claim, now) or typical
-        pool.occupy(claim, claim.least, None if duration is None else clock + duration)
+        pool.occupy(claim, claim.min_ranks, None if duration is None else clock + duration)
     return waits
 
 
@@ -68,10 +68,10 @@ class _Pool:
 
     def fits(self, claim: Claim) -> bool:
         """Return whether the job's minimum size fits the cluster and its team's limit."""
-        if find_exceeded(self._totals, self._used, claim.needs, claim.least):
+        if find_exceeded(self._totals, self._used, claim.needs, claim.min_ranks):
             return False
         limits = self._limits.get(claim.team, {})
-        return not find_exceeded(limits, self._by_team[claim.team], claim.needs, claim.least)
+        return not find_exceeded(limits, self._by_team[claim.team], claim.needs, claim.min_ranks)
 
     def occupy(self, claim: Claim, ranks: int, until: float | None) -> None:
         """Add a job's usage. Without `until`, it never ends."""

@@ -104,7 +104,7 @@ class Rounds:
                     fitting_in_total[needs] = min(
                         self.ledger.free.total(name, usable) // units for name, units in needs
                     )
-                grant.hold = "fragmentation" if fitting_in_total[needs] >= grant.claim.least else "capacity"
+                grant.hold = "fragmentation" if fitting_in_total[needs] >= grant.claim.min_ranks else "capacity"
 
     def _enforce_limits(self) -> None:
         for team, queue in self._queues.items():
@@ -138,7 +138,7 @@ class Rounds:
         weights = sum(
             self.ledger.accounts[team].weight
             for team, queue in self._queues.items()
-            if any(grant.guaranteed < grant.claim.own for grant in queue)
+            if any(grant.guaranteed < grant.claim.requested_ranks for grant in queue)
         )
         return max(0.0, 1 - covered) / weights if weights else 0.0
 
@@ -192,7 +192,7 @@ class Rounds:
         grant = request.grant
         claim = grant.claim
         count = request.ranks - len(grant.nodes)
-        is_minimum = len(grant.nodes) < claim.least
+        is_minimum = len(grant.nodes) < claim.min_ranks
         if count <= 0 or grant.suspension is not None:
             return
         if is_guaranteed and not fits_quota(grant.account.quota, grant.account.quota_used, claim.needs, count):
@@ -234,7 +234,7 @@ class Rounds:
         if not is_over_limit and self.ledger.grow(grant, request.ranks, is_spare_only=request.is_spare_only):
             return None
         hold: Hold = "limit" if is_over_limit else "capacity"
-        if request.is_spare_only or request.ranks > claim.own:  # opportunistic ranks never preempt
+        if request.is_spare_only or request.ranks > claim.requested_ranks:  # opportunistic ranks never preempt
             return hold
         is_queued = self._policy == "elastic" and claim.is_waiting and not grant.nodes
         may_suspend = request.ranks <= self._approval.sizes.get(claim.job, 0)
@@ -242,7 +242,15 @@ class Rounds:
         passes_long_jobs = is_queued and claim.is_short and not is_guaranteed
         rights = is_guaranteed, may_suspend, reclaims_backfill, passes_long_jobs
         # A request cannot succeed where a smaller one of the same kind has failed, so the search is skipped.
-        kind = claim.team, claim.priority, claim.needs, claim.yields, claim.awaits_workers, rights, is_over_limit
+        kind = (
+            claim.team,
+            claim.priority,
+            claim.needs,
+            claim.yields_to_short_jobs,
+            claim.awaits_workers,
+            rights,
+            is_over_limit,
+        )
         if count < self._smallest_refused.get(kind, inf):
             if self._preempt(Preemptor(grant, count, *rights, self._fair_share), request.ranks):
                 return None
@@ -278,7 +286,7 @@ class Rounds:
         self._blocked.append(grant)
         # FIFO keeps the spare capacity idle for the refused job, so that later jobs cannot starve it.
         reserves = self._policy == "fifo" and not is_guaranteed and hold != "limit"
-        if reserves and self.ledger.take_nodes(claim.needs, claim.least, is_spare_only=True):
+        if reserves and self.ledger.take_nodes(claim.needs, claim.min_ranks, is_spare_only=True):
             self.reserving.append(grant)
 
     def _may_run_unpreemptible(self, grant: Grant, count: int, is_guaranteed: bool) -> bool:
@@ -334,13 +342,13 @@ def _find_head(queue: Iterable[Grant]) -> Grant | None:
 def _is_admissible(grant: Grant, ledger: Ledger) -> bool:
     """Return whether a job has demand that could ever be met. Otherwise record what holds it."""
     claims = ledger.alternatives.get(grant.claim.job)
-    claim = max(claims, key=lambda claim: ledger.fitting[claim.needs]) if claims else grant.claim
+    claim = max(claims, key=lambda claim: ledger.max_fitting_ranks[claim.needs]) if claims else grant.claim
     grant.claim = claim
-    if claim.is_waiting and claim.least > ledger.fitting[claim.needs]:
+    if claim.is_waiting and claim.min_ranks > ledger.max_fitting_ranks[claim.needs]:
         grant.hold = "cluster"
-    elif claim.is_waiting and find_exceeded(grant.account.limits, {}, claim.needs, claim.least):
+    elif claim.is_waiting and find_exceeded(grant.account.limits, {}, claim.needs, claim.min_ranks):
         grant.hold = "limit"
-    return claim.least > 0 and grant.hold is None
+    return claim.min_ranks > 0 and grant.hold is None
 
 
 def _group_by_team(grants: Iterable[Grant]) -> dict[str, list[Grant]]:

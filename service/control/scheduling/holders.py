@@ -21,7 +21,7 @@ class Holder:
     pinned: int | None
     """The number of ranks that `muster scale` set, None for `auto`."""
     initial: int
-    least: int
+    min_ranks: int
     team: str = DEFAULT_TEAM
 
 
@@ -50,7 +50,7 @@ def _describe_holder(item: Holder) -> Reason:
     holds = Reason.of("holds" if item.pinned is None else "holds_pinned", name=item.name, job=item.job, ranks=ranks)
     if item.pinned is not None and item.ranks > item.initial:
         return Reason.of("gives_back", holds=holds, job=item.job, to="auto", ranks=in_ranks(item.ranks - item.initial))
-    if item.ranks > item.least:
-        releasable = in_ranks(item.ranks - item.least)
-        return Reason.of("gives_back", holds=holds, job=item.job, to=str(item.least), ranks=releasable)
+    if item.ranks > item.min_ranks:
+        releasable = in_ranks(item.ranks - item.min_ranks)
+        return Reason.of("gives_back", holds=holds, job=item.job, to=str(item.min_ranks), ranks=releasable)
     return Reason.of("pause_frees", holds=holds, job=item.job)

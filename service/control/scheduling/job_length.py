@@ -28,8 +28,8 @@ def classify_length(job: Job, now: datetime) -> JobLength:
     """Return the class of a job that the elastic policy sizes. It does not depend on the job's phase."""
     if not job.step_times:
         return JobLength(is_short=True)
-    least = job.spec.least_ranks
-    (size,) = predict_sizes(StepDivision.of(job.spec), least, least, 0, job.step_times)
+    min_ranks = job.spec.min_ranks
+    (size,) = predict_sizes(StepDivision.of(job.spec), min_ranks, min_ranks, 0, job.step_times)
     seconds = (job.steps_total - job.step) * size.across_nodes
     if job.spec.max_runtime is not None:
         seconds = min(seconds, job.spec.max_runtime - job.runtime_at(now))
@@ -37,7 +37,7 @@ def classify_length(job: Job, now: datetime) -> JobLength:
         return JobLength(is_short=True)
     waited = (now - job.created).total_seconds() - job.runtime_at(now)
     patience = seconds * MAX_DELAY_FRACTION - waited
-    can_grow = job.spec.most_ranks > least
+    can_grow = job.spec.max_ranks > min_ranks
     if patience < 1 or not can_grow:
         return JobLength()
     # The cap keeps a nearly endless job within the range of dates.

@@ -87,7 +87,7 @@ class Ledger:
         self.alternatives = alternatives
         shapes = {claim.needs for claim in chain(claims, *alternatives.values())}
         self.totals = {name: empty.total(name) for name in {name for needs in shapes for name, _ in needs}}
-        self.fitting = {needs: empty.count(needs) for needs in shapes}
+        self.max_fitting_ranks = {needs: empty.count(needs) for needs in shapes}
         """The number of ranks that fit in the empty cluster."""
         self.per_node = {needs: int(empty.count_by_node(needs).max(initial=0)) for needs in shapes}
         """The number of ranks that fit on the largest node."""
@@ -108,7 +108,7 @@ class Ledger:
     def _keep_minimum(self, grant: Grant) -> None:
         claim = grant.claim
         grant.scaling = scaling_of(claim, self.per_node[claim.needs])
-        grant.nodes += claim.staying[: claim.least]
+        grant.nodes += claim.staying[: claim.min_ranks]
         grant.kept += range(len(grant.nodes))
         self.free.take(claim.needs, grant.nodes)
         self.spare.take(claim.needs, claim.staying)
@@ -153,9 +153,13 @@ class Ledger:
         def availability(claim: Claim) -> tuple[bool, int, int]:
             free = self.free.count(claim.needs)
             spare = self.spare.count(claim.needs)
-            return free >= claim.least, min(spare, claim.most), min(free, claim.most)
+            return free >= claim.min_ranks, min(spare, claim.max_ranks), min(free, claim.max_ranks)
 
-        claims = [claim for claim in self.alternatives[grant.claim.job] if self.fitting[claim.needs] >= claim.least]
+        claims = [
+            claim
+            for claim in self.alternatives[grant.claim.job]
+            if self.max_fitting_ranks[claim.needs] >= claim.min_ranks
+        ]
         return sorted(claims, key=availability, reverse=True)
 
     def take_nodes(self, needs: Needs, count: int, *, is_spare_only: bool) -> list[str]:

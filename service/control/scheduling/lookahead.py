@@ -84,4 +84,4 @@ def _is_futile(suspension: Suspension, rounds: Rounds, trial: Rounds) -> bool:
         return victim_resumes and not has_ranks_next
     if not (has_ranks_now and has_ranks_next):
         return True
-    return victim_resumes and ranks > preemptor.least
+    return victim_resumes and ranks > preemptor.min_ranks

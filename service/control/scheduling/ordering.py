@@ -76,7 +76,7 @@ def has_passed(other: Claim, claim: Claim) -> bool:
 
 def yields_to(claim: Claim, other: Claim) -> bool:
     """Return whether `claim` is long and `other` is short, so that `claim` cannot preempt it as backfill."""
-    return claim.yields and other.is_short
+    return claim.yields_to_short_jobs and other.is_short
 
 
 def get_place(claim: Claim) -> float:

@@ -147,14 +147,15 @@ class FreeCapacity:
         return self._views[name]
 
 
-def pack_ranks(free: FreeCapacity, needs: Needs, count: int, there: Sequence[str]) -> list[str]:
-    """Choose nodes for up to `count` more ranks of a job, using few nodes. `there` has the node of each current rank.
+def pack_ranks(free: FreeCapacity, needs: Needs, count: int, current_nodes: Sequence[str]) -> list[str]:
+    """Choose nodes for up to `count` more ranks of a job, using few nodes.
 
-    The job's own nodes come first. Then the fullest node that takes all remaining ranks, or else the emptiest one.
+    `current_nodes` has the node of each current rank. These nodes come first. Then the fullest node that takes all
+    remaining ranks, or else the emptiest one.
     """
     counts = free.count_by_node(needs)
     placed: list[str] = []
-    own_nodes = [free.index[node] for node in reversed(dict.fromkeys(there)) if node in free.index]
+    own_nodes = [free.index[node] for node in reversed(dict.fromkeys(current_nodes)) if node in free.index]
     while len(placed) < count and len(counts):
         missing = count - len(placed)
         if own_nodes:
@@ -175,20 +176,22 @@ def _find_best_fit(counts: NDArray[np.int64], ranks: int) -> int:
     return at if counts[at] >= ranks else int(counts.argmax())
 
 
-def spread_ranks(free: FreeCapacity, needs: Needs, count: int, there: Sequence[str], apart: int) -> list[str]:
+def spread_ranks(
+    free: FreeCapacity, needs: Needs, count: int, current_nodes: Sequence[str], preferred_per_node: int
+) -> list[str]:
     """Choose nodes for up to `count` more ranks, each on the node with the most free CPUs (worst fit).
 
-    A node with `apart` or more of the job's ranks is the last resort.
+    A node with `preferred_per_node` or more of the job's ranks is the last resort.
     """
     counts = free.count_by_node(needs)
     cpus = free.view("CPU").copy()
     placed: list[str] = []
-    ranks = Counter(node for node in there if node in free.index)
+    ranks = Counter(node for node in current_nodes if node in free.index)
     cpu_per_rank = dict(needs).get("CPU", 0)
     while len(placed) < count and counts.any():
         score = np.where(counts > 0, cpus, -MAX_UNITS)
         for node, number in ranks.items():
-            if 0 < apart <= number:
+            if 0 < preferred_per_node <= number:
                 score[free.index[node]] -= MAX_UNITS // 2  # below the other nodes with capacity, above the full ones
         at = int(score.argmax())
         counts[at] -= 1

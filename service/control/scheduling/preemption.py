@@ -48,7 +48,7 @@ class VictimGroup:
     account: Account
     running: Sequence[Grant]
     """The running jobs that can be suspended, in order of preference."""
-    smallest: float
+    min_rank_share: float
     """The dominant share of the smallest rank."""
     grown: dict[str, Grant] = field(default_factory=dict)
     """The jobs that were granted ranks in this pass."""
@@ -108,7 +108,7 @@ class Preemption:
 def _order_victims(grants: Iterable[Grant]) -> list[Grant]:
     """Return the running jobs that can be suspended: the smallest first, and among those the last in the queue."""
     suspendable = (grant for grant in grants if grant.claim.is_suspendable)
-    return sorted(suspendable, key=lambda grant: (grant.claim.least * grant.cost, -get_place(grant.claim)))
+    return sorted(suspendable, key=lambda grant: (grant.claim.min_ranks * grant.cost, -get_place(grant.claim)))
 
 
 def select_victims(request: Preemptor, victims: Victims, free: FreeCapacity) -> list[Preemption]:
@@ -158,13 +158,13 @@ def _list_candidates(request: Preemptor, eligible: Sequence[VictimGroup]) -> Ite
 
     for group in eligible:
         for grant in reversed(group.grown.values()):
-            if len(grant.nodes) > grant.claim.least:
-                yield from preempt(grant, grant.claim.least, len(grant.nodes))
+            if len(grant.nodes) > grant.claim.min_ranks:
+                yield from preempt(grant, grant.claim.min_ranks, len(grant.nodes))
     admitted = (grant for group in eligible for grant in reversed(group.grown.values()) if grant.claim.is_waiting)
     running = (grant for group in eligible if request.may_suspend for grant in group.running)
     for grant in chain(admitted, running):
         if grant.nodes:
-            remaining = grant.claim.least if grant.claim.job in shrunk else len(grant.nodes)
+            remaining = grant.claim.min_ranks if grant.claim.job in shrunk else len(grant.nodes)
             yield from preempt(grant, 0, remaining)
 
 
@@ -174,9 +174,9 @@ def _select_groups(request: Preemptor, victims: Victims) -> list[VictimGroup]:
     account = request.grant.account
     preempts_same_priority = request.reclaims_backfill or request.passes_long_jobs
     highest_priority = claim.priority if preempts_same_priority else claim.priority - 1
-    own = [group for group in victims.by_team[claim.team] if group.priority <= highest_priority]
+    same_team = [group for group in victims.by_team[claim.team] if group.priority <= highest_priority]
     is_over_limit = find_exceeded(account.limits, account.used, claim.needs, request.count) is not None
-    if is_over_limit and not own:
+    if is_over_limit and not same_team:
         return []
     share_to_keep = 0.0 if _reclaims_from_other_teams(request) else _share_to_keep(request)
     others = []
@@ -187,12 +187,12 @@ def _select_groups(request: Preemptor, victims: Victims) -> list[VictimGroup]:
         if request.is_guaranteed or group.priority < claim.priority:
             others.append(group)
         elif group.priority == claim.priority:
-            borrowed_after = group.account.borrowed - group.smallest
+            borrowed_after = group.account.borrowed - group.min_rank_share
             if borrowed_after >= share_to_keep * group.account.weight - EPSILON:
                 others.append(group)
     # A team at its limit preempts its own jobs first, since only they count towards that limit.
     return sorted(
-        own + others,
+        same_team + others,
         key=lambda group: (is_over_limit and group.account is not account, group.priority, -group.account.share),
     )
 
@@ -222,12 +222,12 @@ def _find_cause_within_team(request: Preemptor, other: Grant) -> Cause | None:
     """Return why the request may preempt a job of its own team and priority."""
     claim = request.grant.claim
     theirs = other.claim
-    is_long_borrower = theirs.yields and not other.guaranteed
+    is_long_borrower = theirs.yields_to_short_jobs and not other.guaranteed
     # A running job is not suspended for a job that node autoscaling may serve.
     is_spared = claim.awaits_workers and not theirs.is_waiting
     is_yielding = is_long_borrower and not is_spared
     # A job without measurements counts as short, so a new job can suspend a long one of equal priority.
-    if request.passes_long_jobs and is_yielding and claim.least <= theirs.least:
+    if request.passes_long_jobs and is_yielding and claim.min_ranks <= theirs.min_ranks:
         return "suspended_for_short_job"
     if not request.reclaims_backfill or yields_to(claim, theirs):
         return None

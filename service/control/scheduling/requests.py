@@ -20,7 +20,7 @@ class GrowthRequest(NamedTuple):
 
 def request_minimums(grants: Iterable[Grant]) -> Iterator[GrowthRequest]:
     """Yield the minimum size of each job that does not have it."""
-    return (GrowthRequest(grant, grant.claim.least) for grant in grants if len(grant.nodes) < grant.claim.least)
+    return (GrowthRequest(grant, grant.claim.min_ranks) for grant in grants if len(grant.nodes) < grant.claim.min_ranks)
 
 
 def request_fifo(grants: Sequence[Grant], *, is_last: bool) -> Iterator[GrowthRequest]:
@@ -29,15 +29,15 @@ def request_fifo(grants: Sequence[Grant], *, is_last: bool) -> Iterator[GrowthRe
     `is_last` says that no jobs of lower priority follow, so that opportunistic ranks may be granted.
     """
     for grant in grants:  # keeps the current ranks, up to the requested size
-        yield from request_up_to(grant, min(grant.claim.own, len(grant.claim.staying)))
+        yield from request_up_to(grant, min(grant.claim.requested_ranks, len(grant.claim.staying)))
     for grant in grants:
         yield from request_minimums([grant])
-        yield from request_up_to(grant, grant.claim.own, is_spare_only=True)
+        yield from request_up_to(grant, grant.claim.requested_ranks, is_spare_only=True)
     if is_last:
         for grant in grants:  # keeps the opportunistic ranks that no minimum size needed
-            yield from request_up_to(grant, min(grant.claim.most, len(grant.claim.staying)))
+            yield from request_up_to(grant, min(grant.claim.max_ranks, len(grant.claim.staying)))
     for grant in grants:  # takes capacity from other teams and from lower priorities
-        yield from request_up_to(grant, grant.claim.own)
+        yield from request_up_to(grant, grant.claim.requested_ranks)
     if is_last:
         yield from request_opportunistic(grants)
 
@@ -61,10 +61,10 @@ def request_up_to(grant: Grant, ranks: int, *, is_spare_only: bool = False) -> I
 
 def request_opportunistic(grants: Iterable[Grant]) -> Iterator[GrowthRequest]:
     """Let jobs keep their opportunistic ranks, oldest job first, and offer more to their autoscalers in turn."""
-    candidates = [grant for grant in grants if grant.claim.own <= len(grant.nodes) < grant.claim.most]
+    candidates = [grant for grant in grants if grant.claim.requested_ranks <= len(grant.nodes) < grant.claim.max_ranks]
     for grant in candidates:
-        yield from request_up_to(grant, min(grant.claim.most, len(grant.claim.staying)))
-    while growing := [grant for grant in candidates if len(grant.nodes) < grant.claim.most]:
+        yield from request_up_to(grant, min(grant.claim.max_ranks, len(grant.claim.staying)))
+    while growing := [grant for grant in candidates if len(grant.nodes) < grant.claim.max_ranks]:
         candidates = []  # a job drops out at its first refusal
         for grant in growing:
             wanted = len(grant.nodes) + 1
@@ -79,7 +79,7 @@ def request_survivors(grants: Iterable[Grant]) -> Iterator[GrowthRequest]:
         have = len(grant.claim.staying)
         survivors = have % grant.claim.replica
         keeps_full_replicas = len(grant.nodes) == have - survivors
-        if survivors and keeps_full_replicas and have <= grant.claim.most:
+        if survivors and keeps_full_replicas and have <= grant.claim.max_ranks:
             yield GrowthRequest(grant, have)
 
 

@@ -48,7 +48,7 @@ class Shortages:
         if claim.needs not in self._free:
             self._free[claim.needs] = self._describe_free_capacity(claim.needs, claim.bundle)
             self._fitting[claim.needs] = self._idle.count(claim.needs)
-        seems_to_fit = claim.is_waiting and not grant.nodes and claim.least <= self._fitting[claim.needs]
+        seems_to_fit = claim.is_waiting and not grant.nodes and claim.min_ranks <= self._fitting[claim.needs]
         key = claim.needs, grant.hold, team, claim.job in self._reserves, seems_to_fit
         if key not in self._texts:
             self._texts[key] = Reason.all([*self._free[claim.needs], *self._describe_hold(grant, seems_to_fit)])
@@ -66,8 +66,9 @@ class Shortages:
                 return [Reason.of(HOLD_CODES[grant.hold])]
             case "capacity" if (self._reserving or seems_to_fit) and claim.job not in self._reserves:
                 # Jobs of other teams are not visible to the reader.
-                own = [other.claim.job for other in self._reserving if other.claim.team == claim.team]
-                return [Reason.of("kept_for", jobs=", ".join(own[:MAX_JOBS_LISTED])) if own else Reason.of("kept")]
+                same_team = [other.claim.job for other in self._reserving if other.claim.team == claim.team]
+                jobs = ", ".join(same_team[:MAX_JOBS_LISTED])
+                return [Reason.of("kept_for", jobs=jobs) if same_team else Reason.of("kept")]
             case _:
                 return []
 
@@ -77,7 +78,7 @@ class Shortages:
         names = [name.lower() for name in absent if not name.startswith(VIRTUAL_PREFIX)]
         if self._idle.nodes and names:
             return Reason.of("resource_absent", names=", ".join(names))
-        fitting = self._ledger.fitting[needs]
+        fitting = self._ledger.max_fitting_ranks[needs]
         if fitting or bundle > 1:
             return Reason.of("whole_cluster", ranks=fitting * bundle)
         return Reason.of("rank_too_large")
@@ -99,8 +100,8 @@ class Shortages:
             listed.append(Reason.of("less_elsewhere", count=len(order) - MAX_NODES_LISTED))
         if len(order) < len(idle.nodes):
             listed.append(Reason.of("nodes_unsuitable", count=len(idle.nodes) - len(order)))
-        nowhere = Reason.of("no_other_node" if self._closed else "no_node")
-        messages = [f"{{{format_units(real)}}}", Reason.of("free", rooms=listed or [nowhere])]
+        no_node = Reason.of("no_other_node" if self._closed else "no_node")
+        messages = [f"{{{format_units(real)}}}", Reason.of("free", rooms=listed or [no_node])]
         if bundle > 1:
             messages.append(Reason.of("held_by_910a", ranks=bundle))
         if self._closed:

@@ -65,7 +65,7 @@ def add_measurement(known: tuple[StepTime, ...], new: StepTime) -> tuple[StepTim
 
 @lru_cache(maxsize=8192)
 def predict_sizes(
-    batch: StepDivision, least: int, most: int, have: int, known: tuple[StepTime, ...]
+    batch: StepDivision, min_ranks: int, max_ranks: int, current_ranks: int, known: tuple[StepTime, ...]
 ) -> tuple[Size, ...]:
     """Return the rank counts that reduce the busiest rank's work, and the current one, in ascending order.
 
@@ -73,9 +73,9 @@ def predict_sizes(
     """
     sizes = []
     previous_count = 0
-    for ranks in range(least, most + 1, batch.replica):
+    for ranks in range(min_ranks, max_ranks + 1, batch.replica):
         count = batch.count_micro_batches(ranks)
-        if count != previous_count or ranks == have:
+        if count != previous_count or ranks == current_ranks:
             sizes.append(_predict_size(batch, ranks, known) if known else Size(ranks, count, count))
         previous_count = count
     return tuple(sizes)

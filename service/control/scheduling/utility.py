@@ -52,7 +52,9 @@ def scaling_of(claim: Claim, per_node: int) -> UtilityCurve | None:
         return None
     is_on_one_node = len(set(claim.staying)) == 1
     # A job that spreads its ranks is never moved to one node.
-    return compute_scaling(claim.curve, len(claim.staying), is_on_one_node, 0 if claim.apart else per_node)
+    return compute_scaling(
+        claim.curve, len(claim.staying), is_on_one_node, 0 if claim.preferred_ranks_per_node else per_node
+    )
 
 
 @lru_cache(maxsize=8192)
@@ -69,13 +71,13 @@ def compute_scaling(curve: Curve, have: int, is_on_one_node: bool, per_node: int
         is_local = size.ranks in one_node or stays_on_one_node
         seconds[size.ranks] = size.on_one_node if is_local else size.across_nodes
     slowest = seconds[curve.sizes[0].ranks]
-    useful = _drop_useless(seconds, have, curve.least_gain)
+    useful = _drop_useless(seconds, have, curve.min_gain)
     values = {ranks: slowest / seconds[ranks] for ranks in useful}
     if have:
         values = _add_hysteresis(values, curve, have, _discount(curve, seconds.get(have, slowest)))
-    least = curve.sizes[0].ranks
+    min_ranks = curve.sizes[0].ranks
     is_often_rescaled = curve.rescales >= MANY_RESCALES
-    work = curve.steps_left * slowest * least * (HOLDER_WORK_FACTOR if have > least else 1.0)
+    work = curve.steps_left * slowest * min_ranks * (HOLDER_WORK_FACTOR if have > min_ranks else 1.0)
     return UtilityCurve(tuple(values.items()), frozenset(one_node), useful[-1] in one_node, work, is_often_rescaled)
 
 

@@ -59,7 +59,7 @@ def _list_required_at_startup(job: Job) -> Iterator[tuple[Feature, Reason]]:
         yield Feature.RELAXED, Reason.of("relaxed_node_too_old")
     if spec.compress.gradients == "1bit":
         yield Feature.ONE_BIT, Reason.of("one_bit_node_too_old")
-    if device == "gpu" or (device == "npu" and (spec.execution != "graph" or (spec.script and spec.most_ranks > 1))):
+    if device == "gpu" or (device == "npu" and (spec.execution != "graph" or (spec.script and spec.max_ranks > 1))):
         yield Feature.DEVICES, Reason.of("device_node_too_old", kind=device.upper())
     if spec.layout.ranks > 1 and spec.goal == "train":
         yield Feature.LAYOUTS, Reason.of("knows_no_layouts")

@@ -157,17 +157,17 @@ class Generation:
         return tuple(part for part in assigned for _ in range(each))
 
     @property
-    def whole(self) -> tuple[int, ...]:
+    def full_replica_hosts(self) -> tuple[int, ...]:
         """The hosts of the full replicas."""
         return self.hosts if self.smaller is None else self.hosts[: -self.smaller.ranks]
 
     @property
-    def rest(self) -> tuple[int, ...]:
+    def degraded_replica_hosts(self) -> tuple[int, ...]:
         """The hosts of the degraded replica."""
-        return self.hosts[len(self.whole) :]
+        return self.hosts[len(self.full_replica_hosts) :]
 
     @property
-    def ending(self) -> Reason:
+    def restart_reason(self) -> Reason:
         """The generation's outcome, expressed as the reason for starting the next one."""
         match self.outcome:
             case "RESCALE":
@@ -242,7 +242,7 @@ class Job:
     """Seconds for which the job held ranks before `started_at`."""
     step_times: tuple[StepTime, ...] = ()
     """Measurements in the current layout, oldest first."""
-    whole: JobSpec | None = None
+    full_spec: JobSpec | None = None
     """The spec with the full layout, while the job runs degraded for lack of capacity; otherwise None."""
     refused_layout: Layout | None = None
     """A layout that failed to start. It is not retried until a different one is requested."""
@@ -265,23 +265,23 @@ class Job:
     failure: Json | None = None
 
     @property
-    def wanted(self) -> int:
+    def unrounded_target(self) -> int:
         """The desired number of ranks, before rounding to full replicas."""
         if self.desired_ranks is not None or self.aim is None:
-            return self.own
+            return self.requested_ranks
         return self.aim
 
     @property
     def target(self) -> int:
         """The target rank count, rounded down to full replicas if the layout is automatic or about to change."""
         needs_rounding = self.may_choose_layout or self.has_layout_request
-        remainder = self.wanted % self.spec.layout.ranks if needs_rounding else 0
+        remainder = self.unrounded_target % self.spec.layout.ranks if needs_rounding else 0
         if not remainder:
-            return self.wanted
-        return max(self.spec.layout.ranks, self.wanted - remainder)
+            return self.unrounded_target
+        return max(self.spec.layout.ranks, self.unrounded_target - remainder)
 
     @property
-    def own(self) -> int:
+    def requested_ranks(self) -> int:
         """The requested number of ranks. Ranks beyond it are opportunistic."""
         return self.desired_ranks if self.desired_ranks is not None else self.spec.first_ranks
 
@@ -325,7 +325,7 @@ class Job:
         """Whether a different layout has been requested and has not been rejected."""
         if self.desired_layout is None or self.desired_layout == self.refused_layout:
             return False
-        return not self.desired_layout.allows((self.whole or self.spec).layout)
+        return not self.desired_layout.allows((self.full_spec or self.spec).layout)
 
     @property
     def may_choose_layout(self) -> bool:
@@ -336,20 +336,21 @@ class Job:
         """Return the job in its most recently requested layout, without degradation."""
         if self.desired_layout is not None and self.has_layout_request:
             return self.in_layout(self.desired_layout)
-        return self if self.whole is None else self.in_layout(self.whole.layout)
+        return self if self.full_spec is None else self.in_layout(self.full_spec.layout)
 
     def in_layout(self, layout: Layout) -> "Job":
         """Return the job in another layout. The probe is reset, because its digests depend on the partitioning."""
-        return replace(self, spec=(self.whole or self.spec).in_layout(layout), whole=None, probe={}, step_times=())
+        spec = (self.full_spec or self.spec).in_layout(layout)
+        return replace(self, spec=spec, full_spec=None, probe={}, step_times=())
 
     def degrade_to(self, layout: Layout) -> "Job":
         """Return the job degraded to a single replica with the given layout."""
-        whole = self.whole or self.spec
-        if layout == whole.layout:
+        full_spec = self.full_spec or self.spec
+        if layout == full_spec.layout:
             return self.in_layout(layout)
         one_replica = Ranks(initial=layout.ranks, min=layout.ranks)
-        spec = whole.in_layout(layout).model_copy(update={"ranks": one_replica})
-        return replace(self, spec=spec, whole=whole, probe={}, aim=None)
+        spec = full_spec.in_layout(layout).model_copy(update={"ranks": one_replica})
+        return replace(self, spec=spec, full_spec=full_spec, probe={}, aim=None)
 
     def is_in_backoff(self, now: datetime) -> bool:
         """Return whether the job is in backoff.
@@ -358,14 +359,14 @@ class Job:
         """
         if self.not_before is None:
             return False
-        most = max([Backoff().most, *(backoff.most for backoff in self.spec.backoff.values())])
-        return now < self.not_before <= now + timedelta(seconds=most)
+        max_seconds = max([Backoff().most, *(backoff.most for backoff in self.spec.backoff.values())])
+        return now < self.not_before <= now + timedelta(seconds=max_seconds)
 
     @property
-    def least(self) -> int:
+    def min_ranks(self) -> int:
         """The minimum number of ranks required to start."""
         if self.desired_ranks is None:
-            return self.spec.least_ranks
+            return self.spec.min_ranks
         return min(self.desired_ranks, self.target)  # a pinned count need not fill the replicas of an automatic layout
 
     @property
@@ -374,7 +375,7 @@ class Job:
 
         Scripts never do, because their result depends on the rank count.
         """
-        return self.desired_ranks is None and not self.spec.script and self.spec.most_ranks > self.spec.first_ranks
+        return self.desired_ranks is None and not self.spec.script and self.spec.max_ranks > self.spec.first_ranks
 
 
 @dataclass(frozen=True, slots=True)
@@ -420,7 +421,7 @@ class Snapshot:
     """The generation planned to succeed the current one without a restart."""
     last: int = 0
     """The highest number given to a generation so far."""
-    lived: tuple[GenerationSpeed, ...] = ()
+    generation_speeds: tuple[GenerationSpeed, ...] = ()
     """Throughput of each generation that has trained."""
     is_struck: bool = False
     """Whether a drill injected a fault into the current generation."""

@@ -76,12 +76,15 @@ def needs_handover(job: Job, hosts: Collection[Host], before: Generation, after:
     """
     layout = job.layout_in(before)
     staying = set(before.hosts) & set(after.hosts)
-    if set(after.hosts) <= set(before.rest):
+    if set(after.hosts) <= set(before.degraded_replica_hosts):
         return False  # the degraded replica holds the full state
     reshards_in_process = job.spec.execution != "graph"
-    if reshards_in_process and any(host.next_layout == layout and host.number in after.whole for host in hosts):
+    if reshards_in_process and any(
+        host.next_layout == layout and host.number in after.full_replica_hosts for host in hosts
+    ):
         return True
-    has_new_degraded_replica = bool(after.rest) and (after.rest, after.smaller) != (before.rest, before.smaller)
+    is_unchanged = after.degraded_replica_hosts == before.degraded_replica_hosts and after.smaller == before.smaller
+    has_new_degraded_replica = bool(after.degraded_replica_hosts) and not is_unchanged
     if has_new_degraded_replica or job.layout_in(after) != layout:
         return True
     return not has_full_state(hosts, staying, layout.ranks)
@@ -92,8 +95,8 @@ class SizeBounds:
     """Minimum and maximum size of a generation whose replicas have `ranks` ranks each."""
 
     ranks: int
-    least: int
-    most: int
+    min_ranks: int
+    max_ranks: int
 
 
 def select_replicas(
@@ -118,8 +121,8 @@ def select_replicas(
     for count in range(len(asked) + 1):
         # State holders come first, so that the selection never consists of joining ranks alone.
         pool = sorted((*free, *asked[:count]), key=lambda number: number not in holders)
-        members = group_replicas(pool, mesh_positions, bounds.ranks)[: bounds.most]
-        is_sufficient_or_last = len(members) >= bounds.least or count == len(asked)
+        members = group_replicas(pool, mesh_positions, bounds.ranks)[: bounds.max_ranks]
+        is_sufficient_or_last = len(members) >= bounds.min_ranks or count == len(asked)
         if members and is_sufficient_or_last:
             return members
     return ()

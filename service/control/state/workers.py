@@ -50,10 +50,10 @@ class WorkerBounds:
 
     def clamp(self, provider: Provider) -> tuple[int, int]:
         """Return the minimum and maximum that apply within the provider's bounds."""
-        most = provider.max_workers if self.max_workers is None else min(self.max_workers, provider.max_workers)
-        most = max(most, provider.min_workers)
-        least = max(self.min_workers or 0, provider.min_workers)
-        return min(least, most), most
+        max_workers = provider.max_workers if self.max_workers is None else min(self.max_workers, provider.max_workers)
+        max_workers = max(max_workers, provider.min_workers)
+        min_workers = max(self.min_workers or 0, provider.min_workers)
+        return min(min_workers, max_workers), max_workers
 
 
 @dataclass(frozen=True, slots=True)

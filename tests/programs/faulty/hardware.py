@@ -25,7 +25,7 @@ def install_fault(kind, hosts, step, bits=1, once=False):
             return array
 
         if rank_state.work.host in hosts and not rank_state.work.replay:
-            KINDS[kind](rank_state.step, flip)
+            KINDS[kind](rank_state.engine, flip)
 
     Trainer._enter = install
 

@@ -62,7 +62,7 @@ def install_generation(folder):
 
     def enter_with_prompts(trainer):
         enter(trainer)
-        object.__setattr__(trainer.rank_state.step.model.program, "export", SimpleNamespace(eval_prompts="prompts"))
+        object.__setattr__(trainer.rank_state.engine.model.program, "export", SimpleNamespace(eval_prompts="prompts"))
 
     def generate(request, poll):
         while (folder / "generating").exists():

@@ -143,7 +143,7 @@ def test_a_list_of_jobs_keeps_to_one_line_a_job_however_long_a_reason_is() -> No
 
 def test_list_shows_the_demand_and_status_shows_the_holders() -> None:
     room = Reason.all(["{cpu 1}", Reason.of("free", rooms=["node-a cpu 0"])])
-    holder = Holder("j2", "digits", ranks=3, pinned=None, initial=2, least=1)
+    holder = Holder("j2", "digits", ranks=3, pinned=None, initial=2, min_ranks=1)
     reason = held_by(Reason.of("needs", ranks=2, room=room), "j1", [holder])
     job = JOB | {"reason": reason, "reason_parts": parts_of(reason), "step": 0, "steps_total": 0}
     assert job_row(job)["reason"] == "needs 2 × {cpu 1}"

@@ -51,6 +51,7 @@ RETIRED_IDENTIFIERS = {
     r"^judge": ("check, compare", None),
     r"^codec$": ("chat_tokenizer", "workers/(collectives|text)/"),
     r"(put|has|delete|record|generate) answers|unanswered": ("completions", None),
+    r"^(least|most) (ranks|later)$": ("min_ranks, max_ranks", None),
     r"steer|^counting$": ("reconcile_trials, select_valid_checkpoints", None),
     r"widen(ed|ing)?": ("upcast", None),
     r"compact": ("half_storage", "api/cli/|workers/(common/messages|script|compute/script)/"),
@@ -159,7 +160,7 @@ def test_only_the_conformance_check_defines_a_verdict():
 
 
 def test_callers_do_not_reach_through_the_rank_state():
-    """They may use a part, such as `rank_state.step`, but not a part's part. `work` is plain configuration."""
+    """They may use a part, such as `rank_state.engine`, but not a part's part. `work` is plain configuration."""
     chain = re.compile(r"rank_state\.(?!work\b)\w+\.\w+\.\w+")
     files = (ROOT / "workers").rglob("*.py")
     assert {file.name: found for file in files if (found := chain.findall(file.read_text("utf-8")))} == {}

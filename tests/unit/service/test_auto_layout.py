@@ -52,12 +52,15 @@ def job(**changes: Any) -> Job:
 
 
 def choice(
-    of: Job, observations: dict[int, HostSeen] | None = None, room: int = 0, lived: tuple[GenerationSpeed, ...] = ()
+    of: Job,
+    observations: dict[int, HostSeen] | None = None,
+    room: int = 0,
+    generation_speeds: tuple[GenerationSpeed, ...] = (),
 ) -> tuple[Layout | None, list[str]]:
     """Return the selected layout and its event messages."""
     observations = seen() if observations is None else observations
     numbers = tuple(observations)
-    snapshot = Snapshot(of, live(hosts=numbers), tuple(host(n) for n in numbers), (), None, 1, lived)
+    snapshot = Snapshot(of, live(hosts=numbers), tuple(host(n) for n in numbers), (), None, 1, generation_speeds)
     draft = Draft(of, snapshot.generation, snapshot.hosts, Seen(observations), LATER, snapshot, [])
     found = propose_layout(draft, room)
     return None if found is None else found.spec.layout, [event.text for event in draft.events]
@@ -102,8 +105,8 @@ def test_oversized_layout_is_excluded_and_reported() -> None:
 def test_measurements_override_predictions() -> None:
     """The job has had this layout, and it was slower."""
     before = GenerationSpeed(4, 100, 3000.0, 0.1, 0.0, Layout(tensor=2))
-    assert choice(job(), lived=(before,))[0] is None
-    assert choice(job(), lived=(replace(before, seconds=1500.0),))[0] is not None
+    assert choice(job(), generation_speeds=(before,))[0] is None
+    assert choice(job(), generation_speeds=(replace(before, seconds=1500.0),))[0] is not None
 
 
 def test_layout_follows_the_rank_count() -> None:
@@ -160,12 +163,15 @@ def test_two_hosts_measure_the_inter_node_link_once() -> None:
 def test_profiling_start_or_failure_is_reported_once() -> None:
     assert choice(job(), seen(survey=None)) == (None, [Reason.of("measures_cells", ranks="4 ranks")])
     before = GenerationSpeed(4, 100, 3000.0, 0.1, 0.0, parts=frozenset({"measure_begun", "measure_failed"}))
-    assert choice(job(), seen(survey=None), lived=(before,)) == (None, [])
+    assert choice(job(), seen(survey=None), generation_speeds=(before,)) == (None, [])
     _, messages = choice(job(), seen(survey="the program reads a file that is gone"))
     assert messages == [
         Reason.of("not_measured", now="tensor=1, stages=1", why="the program reads a file that is gone")
     ]
-    assert choice(job(), seen(survey="the program reads a file that is gone"), lived=(before,)) == (None, [])
+    assert choice(job(), seen(survey="the program reads a file that is gone"), generation_speeds=(before,)) == (
+        None,
+        [],
+    )
 
 
 def test_kept_layout_is_explained_once_per_generation() -> None:

@@ -94,7 +94,7 @@ def test_a_plan_has_a_rank_on_each_of_two_nodes_to_measure_the_way_between_them(
     both = turn(made)
     assert [(item.node, item.mesh_position) for item in both.hosts] == [("a", 0), ("b", 0)]
     assert len(turn(made, offer=Offer(("a", "a"), "one node")).hosts) == 1
-    assert fifo_claim(Snapshot(made, None, ()), SOON).apart == 1
+    assert fifo_claim(Snapshot(made, None, ()), SOON).preferred_ranks_per_node == 1
 
 
 def test_a_job_without_room_says_what_is_missing_once() -> None:
@@ -522,7 +522,7 @@ def test_a_paused_job_waits_without_asking_for_room() -> None:
     paused = turn(job(desired_paused=True, step=7))
     assert (paused.job.phase, paused.job.reason) == (Phase.WAITING, Reason.of("paused", step=7))
     assert turn(paused.job).events == ()
-    assert fifo_claim(Snapshot(paused.job, None, ()), SOON).most == 0
+    assert fifo_claim(Snapshot(paused.job, None, ()), SOON).max_ranks == 0
     assert turn(replace(paused.job, desired_paused=False)).job.phase is Phase.LAUNCHING
 
 

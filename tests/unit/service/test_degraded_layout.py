@@ -57,7 +57,7 @@ def test_degraded_replica_uses_as_many_ranks_as_possible(
 
 
 def test_job_starts_degraded_when_capacity_is_short() -> None:
-    assert fifo_claim(Snapshot(waiting(), None, ()), at(1)).least == 2
+    assert fifo_claim(Snapshot(waiting(), None, ()), at(1)).min_ranks == 2
     decision = turn(waiting(), room("abc"))
     assert decision.generation is not None
     assert (decision.job.phase, len(decision.hosts)) == (Phase.LAUNCHING, 3)
@@ -70,13 +70,13 @@ def test_job_starts_degraded_when_capacity_is_short() -> None:
 )
 def test_job_waits_if_a_degraded_replica_does_not_suffice(state: Job) -> None:
     decision = turn(state, room("ab"))
-    assert (decision.job.phase, decision.job.whole) == (Phase.WAITING, None)
+    assert (decision.job.phase, decision.job.full_spec) == (Phase.WAITING, None)
 
 
 def test_unsupported_degraded_layout_is_retried_with_fewer_ranks() -> None:
     started = turn(waiting(), room("abc"))
     refused = turn(started, room(""), {number: failed(number, summary="it has two cells") for number in (1, 2, 3)})
-    assert (refused.job.phase, refused.job.whole, refused.job.spec) == (Phase.DRAINING, None, waiting().spec)
+    assert (refused.job.phase, refused.job.full_spec, refused.job.spec) == (Phase.DRAINING, None, waiting().spec)
     assert has_code(refused.job.reason, "cut_refused", ranks="3 ranks")
     ended = replace(refused, job=replace(refused.job, phase=Phase.WAITING), hosts=())
     assert len(turn(ended, room("abc")).hosts) == 2
@@ -89,7 +89,7 @@ def test_degraded_job_grows_to_a_full_replica_during_training() -> None:
         started.generation, state=GenerationState.LIVE, seal=1, addresses=("x",) * 3, live_at=at(0), from_step=0
     )
     trains = replace(started, job=replace(started.job, phase=Phase.RUNNING), generation=trained)
-    assert fifo_claim(Snapshot(trains.job, trained, trains.hosts), at(1)).own == 4
+    assert fifo_claim(Snapshot(trains.job, trained, trains.hosts), at(1)).requested_ranks == 4
     assert turn(trains, room(""), new(1, 2, 3)).hosts == trains.hosts
     grows = turn(trains, room("d"), new(1, 2, 3))
     assert [host.next_mesh_position for host in grows.hosts] == [0, 1, 2, 3]
@@ -98,7 +98,7 @@ def test_degraded_job_grows_to_a_full_replica_during_training() -> None:
 
 def test_minimum_ranks_may_be_a_degraded_replica() -> None:
     ranks = {"initial": 4, "min": 2, "max": 4}
-    assert spec(layout=BOTH | {"min": 2}, ranks=ranks).least_ranks == 4
+    assert spec(layout=BOTH | {"min": 2}, ranks=ranks).min_ranks == 4
     with pytest.raises(ValueError, match=r"layout\.min is 2, and ranks\.min is 4, so a degraded replica can never"):
         spec(layout=BOTH | {"min": 2}, ranks=ranks | {"min": 4})
     with pytest.raises(ValueError, match=r"layout\.min is 5, but a replica has only 4 ranks; lower it"):

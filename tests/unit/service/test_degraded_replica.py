@@ -79,7 +79,7 @@ def test_survivor_prepares_a_degraded_replica() -> None:
     ready = turn(live(hosts=(1, 2)), decision.hosts, trains(1, 2) | beside(3, protocol.Layout()))
     after = ready.next
     assert after is not None
-    assert (after.hosts, after.smaller, after.whole, after.rest, after.addresses[2]) == (
+    assert (after.hosts, after.smaller, after.full_replica_hosts, after.degraded_replica_hosts, after.addresses[2]) == (
         (1, 2, 3),
         ALONE,
         (1, 2),

@@ -40,11 +40,11 @@ def test_last_replica_is_spared_with_a_reason() -> None:
     alone = Snapshot(TWO, live(hosts=(1,)), (host(1),))
     spared = plan_next_fault(DRILL, alone, 1, at(61), 0.0)
     assert spared is not None
-    assert has_code(spared.said, "only_rank")
+    assert has_code(spared.skip_reason, "only_rank")
     together = Snapshot(TWO, live(), HOSTS)
     spared = plan_next_fault(replace(DRILL, faults=("node",)), together, 1, at(3), 0.0)
     assert spared is not None
-    assert has_code(spared.said, "one_node")
+    assert has_code(spared.skip_reason, "one_node")
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ def test_last_holder_of_a_partition_is_spared(fault: Fault, nodes: str, is_spare
     rows = Snapshot(pairs, live(hosts=tuple(each.number for each in hosts)), hosts)
     strike = plan_next_fault(replace(DRILL, faults=(fault,)), rows, 1, at(3), 0.0)
     assert strike is not None
-    assert (has_code(strike.said, "last_holder")) is is_spared
+    assert (has_code(strike.skip_reason, "last_holder")) is is_spared
 
 
 def test_fault_ends_when_the_job_trains_without_its_target() -> None:

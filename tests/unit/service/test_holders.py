@@ -30,8 +30,8 @@ from workers.common.wire.reports import Usage
 NEEDS = Reason.of("needs", ranks=1, room="{cpu 1}")
 
 
-def holder(ranks: int, pinned: int | None = None, job: str = "a", least: int = 1) -> Holder:
-    return Holder(job, "digits", ranks, pinned, 2, least)
+def holder(ranks: int, pinned: int | None = None, job: str = "a", min_ranks: int = 1) -> Holder:
+    return Holder(job, "digits", ranks, pinned, 2, min_ranks)
 
 
 def describe(remedy, code, count, name="digits", job="a", **arguments):
@@ -44,7 +44,7 @@ def describe(remedy, code, count, name="digits", job="a", **arguments):
         (holder(3, pinned=3), describe("gives_back", "holds_pinned", 3, to="auto", ranks="1 rank")),
         (holder(2, pinned=2), describe("gives_back", "holds_pinned", 2, to=1, ranks="1 rank")),
         (holder(3), describe("gives_back", "holds", 3, to=1, ranks="2 ranks")),
-        (holder(2, least=2), describe("pause_frees", "holds", 2)),
+        (holder(2, min_ranks=2), describe("pause_frees", "holds", 2)),
     ],
 )
 def test_message_names_the_command_that_releases_capacity(found: Holder, said: str) -> None:
@@ -116,7 +116,7 @@ def test_suggestion_releases_only_full_replicas(tmp_path: Path, database: str | 
     store.commit(before, Decision(started, generation(), tuple(map(host, range(1, 5)))), NOW)
     with reading(databases.engine) as connection:
         (found,) = holders(connection)
-    assert (found.ranks, found.least) == (4, 2)
+    assert (found.ranks, found.min_ranks) == (4, 2)
     databases.close()
 
 

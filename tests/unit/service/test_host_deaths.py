@@ -57,7 +57,7 @@ def test_node_that_cannot_terminate_a_host_is_unreachable(
             raise answer
         return answer
 
-    for name, value in {"list_nodes": ((), {}), "listed": (), "find_actor": None, "is_alive": True}.items():
+    for name, value in {"list_nodes": ((), {}), "list_live_hosts": (), "find_actor": None, "is_alive": True}.items():
         monkeypatch.setattr(ray_cluster, name, lambda *_, value=value: value)
     monkeypatch.setattr(ray_cluster, "clear_host", MagicMock())
     monkeypatch.setattr(ray_cluster.ray, "get", get)
@@ -84,7 +84,7 @@ def test_pending_terminations_do_not_block_commands(monkeypatch: pytest.MonkeyPa
         answers.wait(30)
         return Dead("ended", False, True)
 
-    for name, value in {"list_nodes": ((), {}), "listed": (well,), "find_actor": MagicMock()}.items():
+    for name, value in {"list_nodes": ((), {}), "list_live_hosts": (well,), "find_actor": MagicMock()}.items():
         monkeypatch.setattr(ray_cluster, name, lambda *_, value=value: value)
     monkeypatch.setattr(ray_cluster.RayCluster, "_listen", lambda *_: None)
     monkeypatch.setattr(ray_cluster.RayCluster, "_terminate", end)
@@ -114,7 +114,7 @@ def test_monitoring_survives_any_ray_exception(monkeypatch: pytest.MonkeyPatch, 
     monkeypatch.setattr(ray_cluster, "NODES_POLL_SECONDS", 0.01)
     monkeypatch.setattr(ray_cluster, "REPORT_WAIT_SECONDS", 0.01)
     monkeypatch.setattr(ray_cluster, "list_nodes", lambda: answer(looks, ((node,), {})))
-    monkeypatch.setattr(ray_cluster, "listed", lambda: (well,))
+    monkeypatch.setattr(ray_cluster, "list_live_hosts", lambda: (well,))
     monkeypatch.setattr(ray_cluster, "find_actor", MagicMock())
     monkeypatch.setattr(ray_cluster.ray, "get", lambda ref, timeout: answer(reports, encode(report(1).report)))
     cluster = ray_cluster.RayCluster(tmp_path)

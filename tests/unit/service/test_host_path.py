@@ -69,7 +69,7 @@ def test_moving_layers_off_the_first_stage_does_not_hide_their_gradients():
 @pytest.mark.parametrize(("micro_batch_count", "messages"), [(2, 2), (7, 5)])
 def test_one_bit_gradients_cross_nodes_once_per_micro_batch(micro_batch_count, messages):
     topology = Topology([0, 1], GB, Link(turn=0.0, speed=GB), one_bit_micro_batches=micro_batch_count)
-    assert topology.exchange(1, GB) == pytest.approx(messages / 2 / COMPRESSION_RATIO)
+    assert topology.estimate_dp_all_reduce(1, GB) == pytest.approx(messages / 2 / COMPRESSION_RATIO)
 
 
 @pytest.fixture

@@ -40,8 +40,8 @@ def test_old_ranks_are_skipped_or_end_the_profile_with_a_remedy() -> None:
     )
     over = next_profile_action(PROFILE, ROWS, Seen({1: report(1), 2: report(2)}), 2)
     assert isinstance(over, EndProfile)
-    assert kind_of(over.said) == "profile_old"
-    assert "`muster pause j1`" in over.said
+    assert kind_of(over.reason) == "profile_old"
+    assert "`muster pause j1`" in over.reason
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def test_profile_waits_through_a_restart_but_not_a_pause(phase: Phase, expected:
     ending = {"ending": Phase.SUCCEEDED} if phase is Phase.DRAINING else {}
     rows = Snapshot(job(phase, generation=1, **ending), None, ())
     found = next_profile_action(PROFILE, rows, Seen(), 2)
-    assert (None if found is None else kind_of(found.said)) == expected  # type: ignore[union-attr]
+    assert (None if found is None else kind_of(found.reason)) == expected  # type: ignore[union-attr]
 
 
 def test_no_request_is_sent_before_a_rank_reports() -> None:

@@ -80,7 +80,7 @@ def test_the_plan_and_the_scheduler_agree_on_the_next_job_and_the_head_of_the_qu
 
 @pytest.mark.parametrize(
     ("running", "stopped"),
-    [({"ticket": 1.0}, {}), ({"ticket": 3.0, "is_short": True}, {"yields": True})],
+    [({"ticket": 1.0}, {}), ({"ticket": 3.0, "is_short": True}, {"yields_to_short_jobs": True})],
     ids=["started before the suspension", "short job"],
 )
 def test_a_suspended_job_gets_no_workers_while_a_job_that_it_cannot_suspend_uses_the_limit(running, stopped):
@@ -134,7 +134,9 @@ def test_unschedulable_workers_count_against_the_maximum_until_they_are_gone():
     assert (made.new, made.bottlenecks) == ({}, {"a": "maximum"})
 
 
-@pytest.mark.parametrize(("changes", "unneeded"), [({}, 1), ({"is_script": True}, 0), ({"apart": 1}, 0)])
+@pytest.mark.parametrize(
+    ("changes", "unneeded"), [({}, 1), ({"is_script": True}, 0), ({"preferred_ranks_per_node": 1}, 0)]
+)
 def test_only_movable_jobs_are_consolidated(changes, unneeded):
     claims = [claim(node, on=node, **changes) for node in "abc"]
     assert len(plan(claims, *map(worker, "abc")).unneeded) == unneeded

@@ -254,7 +254,7 @@ def test_scale_to_a_partial_replica_suggests_valid_counts() -> None:
 
 def test_default_replica_is_one_rank() -> None:
     made = spec(layout={"tensor": 2, "stages": 2}, ranks={})
-    assert (made.first_ranks, made.least_ranks, made.most_ranks) == (4, 4, 4)
+    assert (made.first_ranks, made.min_ranks, made.max_ranks) == (4, 4, 4)
 
 
 @pytest.mark.parametrize(("ranks", "near"), [(3, "2 or 4"), (5, "4 or 6")])

@@ -40,14 +40,14 @@ def turn(
     *,
     hosts: int = 2,
     pace: dict[str, float] = PACE,
-    lived: tuple[GenerationSpeed, ...] = (),
+    generation_speeds: tuple[GenerationSpeed, ...] = (),
     current: Generation | None = None,
 ) -> Decision:
     numbers = tuple(range(1, hosts + 1))
     values: dict[str, Any] = {"step": 0, "steps_total": 1000, **pace}
     seen: dict[int, HostSeen] = {number: report(number, **values) for number in numbers}
     there = tuple(host(number) for number in numbers)
-    snapshot = Snapshot(state, current or live(hosts=numbers), there, (), None, 1, lived)
+    snapshot = Snapshot(state, current or live(hosts=numbers), there, (), None, 1, generation_speeds)
     return decide(snapshot, offer, Seen(seen), at(seconds), lambda: "ab" * 32)
 
 
@@ -114,24 +114,24 @@ def test_measurements_override_predictions() -> None:
 
 def test_scale_up_without_gain_is_reverted() -> None:
     before = GenerationSpeed(2, 100, 40.0, 0.0, 8.0)
-    grown = turn(running(aim=4, step=20), NONE, 61, hosts=4, lived=(before,))
+    grown = turn(running(aim=4, step=20), NONE, 61, hosts=4, generation_speeds=(before,))
     assert grown.job.target == 2
     assert event_texts(grown) == [Reason.of("no_faster", ranks="2 ranks", now=0.4, have=4, then=0.4, before=2)]
     pace = {"step_seconds": 0.2, "shard_seconds": 0.1}
-    assert turn(running(aim=4, step=20), NONE, 61, hosts=4, lived=(before,), pace=pace).job.target == 4
+    assert turn(running(aim=4, step=20), NONE, 61, hosts=4, generation_speeds=(before,), pace=pace).job.target == 4
 
 
 def test_scale_up_is_reverted_only_once_its_step_time_will_be_remembered() -> None:
     before = GenerationSpeed(2, 100, 40.0, 0.0, 8.0)
-    assert turn(running(aim=4, step=19), NONE, 61, hosts=4, lived=(before,)).job.target == 4
+    assert turn(running(aim=4, step=19), NONE, 61, hosts=4, generation_speeds=(before,)).job.target == 4
     useless = GenerationSpeed(4, 20, 8.0, 0.0, 8.0)
-    back = turn(running(step=20, room_since=at(0)), Offer(("a", "a"), ""), 61, lived=(before, useless))
+    back = turn(running(step=20, room_since=at(0)), Offer(("a", "a"), ""), 61, generation_speeds=(before, useless))
     assert back.job.target == 3, "four ranks are predicted to be fastest, but were measured to be slow"
 
 
 def test_measured_stall_is_the_cost_of_a_change() -> None:
-    lived = (GenerationSpeed(2, 10, 4.0, 0.0, 8.0), GenerationSpeed(3, 10, 4.0, 90.0, 8.0))
-    costly = turn(running(room_since=at(0)), ROOM, 70, lived=lived)
+    generation_speeds = (GenerationSpeed(2, 10, 4.0, 0.0, 8.0), GenerationSpeed(3, 10, 4.0, 90.0, 8.0))
+    costly = turn(running(room_since=at(0)), ROOM, 70, generation_speeds=generation_speeds)
     assert event_texts(costly) == [Reason.of("no_time", ranks="2 ranks", most=8, saved=294.0, stall="90.00")]
 
 

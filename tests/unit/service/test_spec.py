@@ -170,4 +170,4 @@ def test_memory_may_have_a_unit(written: Any, size: int) -> None:
 
 def test_planning_job_needs_one_or_two_ranks_in_any_layout() -> None:
     made = spec(goal="plan", layout={"tensor": 2}, redundancy=1, ranks={"initial": 4, "max": 4})
-    assert (made.layout, made.first_ranks, made.least_ranks) == (Layout(), 2, 1)
+    assert (made.layout, made.first_ranks, made.min_ranks) == (Layout(), 2, 1)

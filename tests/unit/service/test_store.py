@@ -14,6 +14,7 @@ from alembic.migration import MigrationContext
 from sqlalchemy import Engine
 from sqlalchemy.exc import IntegrityError
 
+from service.control.health.drill import Strike
 from service.control.health.nodes import find_failing_nodes
 from service.control.lifecycle.draft import Decision
 from service.control.state.job import Event, Generation, GenerationState, Host, HostState, Job, Phase
@@ -23,6 +24,7 @@ from service.store import tables as t
 from service.store.bulk import BulkStore
 from service.store.bulk_tables import bulk_metadata
 from service.store.cordons import CordonStore
+from service.store.drills import DrillStore
 from service.store.engine import migrate, reading, writing
 from service.store.jobs import JobStore, RankRow, Versioned
 from service.store.lease import FileLease, new_term
@@ -191,7 +193,7 @@ def test_commit_reloads_only_generations_that_may_have_changed(bench: Bench, mon
         after = bench.jobs.commit(after, decision, at(number))
     assert read == [1, 2, 2, 3, 3, 4, 4, 5]
     assert after == bench.jobs.load("j1")
-    assert len(after.snapshot.lived) == 5
+    assert len(after.snapshot.generation_speeds) == 5
 
 
 def test_ended_job_shows_no_ranks_after_a_controller_crash(bench: Bench) -> None:
@@ -522,3 +524,16 @@ def test_rejected_layout_of_an_earlier_release_stays_rejected(bench):
     after = bench.commit(before, replace(before.snapshot.job, step=1))
     assert not after.snapshot.job.has_layout_request
     assert bench.queries.job("j1")["desired_layout"] is None
+
+
+def test_an_injected_fault_is_stored_in_its_released_columns(bench: Bench) -> None:
+    launched(bench)
+    drills = DrillStore(bench.engine)
+    drills.begin("j1", ["controller"], 1, None, NOW)
+    drill = drills.list_active()["j1"]
+    strike = Strike(0, "controller", 1, 1, bench.term, NOW)
+    drills.strike(drill, strike, NOW)
+    drills.note(drill, 0, bench.term, skip_reason="no standby", taken_over_at=at(5))
+    assert drills.list_active()["j1"].strikes == (replace(strike, skip_reason="no standby", taken_over_at=at(5)),)
+    with reading(bench.engine) as connection:
+        assert connection.execute(sa.select(t.strikes.c.said, t.strikes.c.noticed)).one() == ("no standby", at(5))

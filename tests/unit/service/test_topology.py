@@ -24,31 +24,45 @@ def test_adjacent_ranks_share_a_node_and_all_do_without_a_link() -> None:
 
 
 def test_tensor_parallelism_uses_the_link_only_across_nodes() -> None:
-    assert between([0, 0, 1, 1]).adding(2, MB) == between([0, 0], None).adding(2, MB)
-    assert between([0, 1]).adding(2, MB) == pytest.approx(0.001 + MB / 1e8)
-    assert between([0, 0, 1, 1]).adding(4, MB) == pytest.approx(0.001 + 4 * MB / 1e8), "two of them to two others"
-    assert between([0, 0, 0, 1]).adding(2, MB) == between([0, 1]).adding(2, MB), "the slowest row counts"
+    assert between([0, 0, 1, 1]).estimate_tp_all_reduce(2, MB) == between([0, 0], None).estimate_tp_all_reduce(2, MB)
+    assert between([0, 1]).estimate_tp_all_reduce(2, MB) == pytest.approx(0.001 + MB / 1e8)
+    assert between([0, 0, 1, 1]).estimate_tp_all_reduce(4, MB) == pytest.approx(0.001 + 4 * MB / 1e8), (
+        "two of them to two others"
+    )
+    assert between([0, 0, 0, 1]).estimate_tp_all_reduce(2, MB) == between([0, 1]).estimate_tp_all_reduce(2, MB), (
+        "the slowest row counts"
+    )
 
 
 def test_stage_uses_the_link_only_to_the_next_stage() -> None:
     near = MB / 1e10
     far = 0.001 + MB / 1e8
-    assert between([0, 0, 1, 1]).hops(1, 4, MB) == pytest.approx([near, far, near, far])
-    assert between([0, 0, 1, 1]).hops(1, 2, MB) == pytest.approx([near, near]), "each copy has a node"
-    assert between([0, 0, 1, 1]).hops(2, 2, MB) == pytest.approx([far + MB / 1e8] * 2), "two ranks at once"
+    assert between([0, 0, 1, 1]).estimate_stage_transfers(1, 4, MB) == pytest.approx([near, far, near, far])
+    assert between([0, 0, 1, 1]).estimate_stage_transfers(1, 2, MB) == pytest.approx([near, near]), (
+        "each copy has a node"
+    )
+    assert between([0, 0, 1, 1]).estimate_stage_transfers(2, 2, MB) == pytest.approx([far + MB / 1e8] * 2), (
+        "two ranks at once"
+    )
 
 
 def test_gradients_cross_the_link_once_per_rank() -> None:
-    assert between([0, 0]).exchange(1, MB) == pytest.approx(MB / 1e10)
-    assert between([0, 1]).exchange(1, MB) == pytest.approx(2 * 0.001 + MB / 1e8), "half of them there, the sums back"
-    assert between([0, 0, 1, 1]).exchange(1, MB) == pytest.approx(2 * 0.001 + 2 * MB / 1e8)
-    assert between([0, 1, 0, 1]).exchange(2, MB) == pytest.approx(2 * MB / 2 / 1e10), "those that add share a node"
+    assert between([0, 0]).estimate_dp_all_reduce(1, MB) == pytest.approx(MB / 1e10)
+    assert between([0, 1]).estimate_dp_all_reduce(1, MB) == pytest.approx(2 * 0.001 + MB / 1e8), (
+        "half of them there, the sums back"
+    )
+    assert between([0, 0, 1, 1]).estimate_dp_all_reduce(1, MB) == pytest.approx(2 * 0.001 + 2 * MB / 1e8)
+    assert between([0, 1, 0, 1]).estimate_dp_all_reduce(2, MB) == pytest.approx(2 * MB / 2 / 1e10), (
+        "those that add share a node"
+    )
 
 
 def test_compression_halves_the_inter_node_transfer_time() -> None:
     packed = Topology([0, 1], 1e10, SLOW, has_half_gradients=True)
-    assert packed.exchange(1, MB) == pytest.approx(2 * 0.001 + MB / 2 / 1e8)
-    assert packed.adding(2, MB) == between([0, 1]).adding(2, MB), "what neighbours add is no gradient of a weight"
+    assert packed.estimate_dp_all_reduce(1, MB) == pytest.approx(2 * 0.001 + MB / 2 / 1e8)
+    assert packed.estimate_tp_all_reduce(2, MB) == between([0, 1]).estimate_tp_all_reduce(2, MB), (
+        "what neighbours add is no gradient of a weight"
+    )
     plain, halved = (
         by_layout(choices(msgspec.structs.replace(survey(copied=1e9), has_half_activations=is_halved), 2))
         for is_halved in (False, True)

@@ -78,28 +78,28 @@ def bench(tmp_path: Path, database: str | None) -> Iterator[Bench]:
 
 def test_points_are_exported_during_training(bench: Bench) -> None:
     bench.report(1, 2, 3)
-    bench.tracker.turn()
+    bench.tracker.run_once()
     assert bench.begun[0].points == [("loss", 1), ("loss", 2)], "the newest step may not be complete"
     bench.report(3, name="accuracy")
     bench.report(4)
-    bench.tracker.turn()
+    bench.tracker.run_once()
     assert bench.begun[0].points[2:] == [("accuracy", 3), ("loss", 3)]
     bench.finish()
-    bench.tracker.turn()
+    bench.tracker.run_once()
     assert bench.begun[0].points[4:] == [("loss", 4)]
     assert bench.begun[0].is_over
-    bench.tracker.turn()
+    bench.tracker.run_once()
     assert len(bench.begun) == 1, "it is done"
 
 
 def test_late_points_are_exported(bench: Bench) -> None:
     """A checkpoint supplies a lost rank's points for steps that were already exported."""
     bench.report(1, 2, 5, 6)
-    bench.tracker.turn()
+    bench.tracker.run_once()
     bench.report(3, 4)
     bench.finish()
-    bench.tracker.turn()
-    bench.tracker.turn()
+    bench.tracker.run_once()
+    bench.tracker.run_once()
     assert bench.begun[-1].points == [("loss", step) for step in range(1, 7)]
     assert bench.begun[-1].is_over
 
@@ -108,20 +108,20 @@ def test_export_failure_is_reported_once_and_retried(bench: Bench) -> None:
     bench.broken = "no route"
     bench.report(1, 2)
     for _ in range(3):
-        bench.tracker.turn()
+        bench.tracker.run_once()
         bench.now += RETRY_AFTER + timedelta(seconds=1)
     events = Queries(bench.engine, bench.bulk_engine).events("j1", 0, 10)
     assert [event["kind"] for event in events] == ["SUBMITTED", "TRACKING"]
     assert "export to tensorboard failed and will be retried: no route" in events[1]["text"]
     bench.broken = ""
     bench.finish()
-    bench.tracker.turn()
+    bench.tracker.run_once()
     assert bench.begun[-1].points == [("loss", 1), ("loss", 2)]
 
 
 def test_restarted_tracker_exports_everything_again(bench: Bench) -> None:
     bench.report(1, 2, 3)
-    bench.tracker.turn()
+    bench.tracker.run_once()
     bench.tracker.copies.clear()
-    bench.tracker.turn()
+    bench.tracker.run_once()
     assert [kept.points for kept in bench.begun] == [[("loss", 1), ("loss", 2)]] * 2

@@ -14,10 +14,10 @@ def test_the_writer_of_a_deleted_job_is_closed():
     store.open.return_value = [Tracked("j1", "job", NOW, Phase.RUNNING, ["tensorboard"], {}, {}, None)]
     store.newest.return_value = -1
     tracker = Tracker(store, lambda *_: writer, lambda: NOW)
-    tracker.turn()
-    tracker.turn()
+    tracker.run_once()
+    tracker.run_once()
     writer.close.assert_not_called()
     store.open.return_value = []
-    tracker.turn()
+    tracker.run_once()
     writer.close.assert_called_once()
     assert tracker.copies == {}

@@ -65,7 +65,7 @@ def make(ranks: list[Rank], steps: range) -> None:
             rank.page.enter(Activity.COMPUTE, step - 1)
             rank.profiling.read_requests(headers)
             rank.page.enter(Activity.IDLE, step)
-            rank.profiling.after(step, SPENT, PLAN)
+            rank.profiling.after_step(step, SPENT, PLAN)
 
 
 def recorded(folder: Path, number: int = 1) -> dict[int, list[str]]:

@@ -28,7 +28,14 @@ from workers.numerics.flat_buffer import LINE, lay_out, slices
 from workers.numerics.state import EMPTY, State, ids_digest, sha256_of
 from workers.program import Context, Evaluation, Program
 from workers.rank.host_channel import HostChannel
-from workers.rank.regroup import Continue, LeaveFor, aborts_generation, committed, decide_next_action, start_of
+from workers.rank.regroup import (
+    Continue,
+    LeaveFor,
+    aborts_generation,
+    count_committed_steps,
+    decide_next_action,
+    find_start,
+)
 from workers.rank_hooks import RankHooks
 
 
@@ -62,20 +69,20 @@ def test_plan_superseded() -> None:
     assert decide_next_action(1, [header(plan=2), header(plan=3)]) == Continue(save=False), (
         "a superseded plan is not left for"
     )
-    assert decide_next_action(1, [header(save=True), header()]) == Continue(save=True)
+    assert decide_next_action(1, [header(flag=True), header()]) == Continue(save=True)
 
 
 def test_a_step_is_committed_when_the_last_has_applied_it() -> None:
-    assert committed([header(applied=5), header(applied=4)]) == 4
+    assert count_committed_steps([header(applied=5), header(applied=4)]) == 4
 
 
 def test_highest_step_wins_and_conflicting_states_fail_the_job() -> None:
-    start = start_of([header(applied=4), header(applied=5, state=b"x"), header(applied=5, state=b"x")])
-    assert (start.step, start.sources, start.behind) == (5, (1, 2), (0,))
+    start = find_start([header(applied=4), header(applied=5, state=b"x"), header(applied=5, state=b"x")])
+    assert (start.step, start.sources, start.receivers) == (5, (1, 2), (0,))
     with pytest.raises(DivergenceError, match="rank 1"):
-        start_of([header(applied=5, state=b"x"), header(applied=5, state=b"y")])
+        find_start([header(applied=5, state=b"x"), header(applied=5, state=b"y")])
     with pytest.raises(DivergenceError, match=pattern("refused_holders")):
-        start_of([header(applied=-1), header(applied=-1)])
+        find_start([header(applied=-1), header(applied=-1)])
 
 
 def planned(generation: int, *hosts: int, leaving: tuple[int, ...] = ()) -> Plan:

@@ -27,7 +27,7 @@ class Channel:
 
 def reporting() -> tuple[Reporting, Channel]:
     channel = Channel()
-    saving: Any = SimpleNamespace(keep=lambda record: None, take_published=lambda step: None, published=0)
+    saving: Any = SimpleNamespace(add_record=lambda record: None, take_published=lambda step: None, published=0)
     return Reporting(channel, saving, Sampling(100, 4, 5, 0)), channel  # type: ignore[arg-type]
 
 
@@ -49,7 +49,7 @@ def test_metric_survives_the_loss_of_its_reporters() -> None:
     """Rank 1 of a large group has seen step 7 committed, and its designated reporter is lost before reporting it."""
     rank, channel = reporting()
     rank.enter(6, 1, MANY)
-    rank.later(loss(7))
+    rank.defer(loss(7))
     rank.commit(at(7), 1, 7)
     assert channel.recorded == []
     rank.enter(7, 0, 2)
@@ -60,7 +60,7 @@ def test_metric_survives_the_loss_of_its_reporters() -> None:
 def test_metric_reported_by_others_is_discarded() -> None:
     rank, channel = reporting()
     rank.enter(6, 1, MANY)
-    rank.later(loss(7))
+    rank.defer(loss(7))
     rank.commit(at(7), 1, 7)
     rank.commit(at(8), 1, 8)
     assert (rank.pending(), channel.recorded) == ((), [])

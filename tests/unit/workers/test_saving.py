@@ -67,7 +67,7 @@ def test_writer_that_left_and_died_is_not_awaited(tmp_path: Path) -> None:
     (stays, _) = writers(tmp_path, 2)
     before = plan(1, 1, 2)
     after = plan(2, 1, leaving=(2,))
-    stays.keep(Record("metric", 1, 4, "loss", 0.5))
+    stays.add_record(Record("metric", 1, 4, "loss", 0.5))
     begin(stays, 4, before, 0)
     stays.enter(after, 6)
     assert not stays.is_due(), "it may still do its part"
@@ -88,13 +88,13 @@ def test_members_agree_on_saves_despite_different_checkpoint_knowledge(tmp_path:
         )  # a fourth writer writes nothing, so the save stays unpublished
     _, first, second = savings
     second.note_published(4)
-    assert [saving.has(4) for saving in (first, second)] == [True, True], "both have begun it"
+    assert [saving.has_save(4) for saving in (first, second)] == [True, True], "both have begun it"
     for saving in (first, second):
         saving.enter(after, 4)
-    assert [saving.has(4) for saving in (first, second)] == [False, False]
+    assert [saving.has_save(4) for saving in (first, second)] == [False, False]
     for saving in (first, second):
         saving.take_published(max(first.published, second.published))
-    assert [saving.has(4) for saving in (first, second)] == [True, True]
+    assert [saving.has_save(4) for saving in (first, second)] == [True, True]
 
 
 @pytest.mark.parametrize("order", [(2, 3), (3, 2)])
@@ -142,7 +142,7 @@ def test_finished_writer_reports_that_it_waits_for_peers(tmp_path: Path) -> None
 
     def poll() -> None:
         seen.add(read_activity(tmp_path / "phase-0"))
-        if (Activity.GATHER, 4) in seen and not other.has(4):
+        if (Activity.GATHER, 4) in seen and not other.has_save(4):
             begin(other, 4, plan(1, 1, 2), 1)
 
     publisher.wait(4, poll)

@@ -611,7 +611,7 @@ class JobFields(Section):
     @property
     def micro_batch_count(self) -> int:
         """Number of micro-batches per step. Defaults to the maximum number of ranks that compute."""
-        return self.shards if self.shards is not None else self.computing(self.most_ranks)
+        return self.shards if self.shards is not None else self.computing(self.max_ranks)
 
     def computing(self, ranks: int) -> int:
         """Return how many of `ranks` compute micro-batches. The rest are hot standbys."""
@@ -630,14 +630,14 @@ class JobFields(Section):
         return max(self.ranks.initial, self.layout.ranks)
 
     @property
-    def least_ranks(self) -> int:
+    def min_ranks(self) -> int:
         """Minimum rank count needed to train."""
         if self.goal == "plan":
             return 1
         return max(self.ranks.min, self.layout.ranks)
 
     @property
-    def most_ranks(self) -> int:
+    def max_ranks(self) -> int:
         """Maximum rank count."""
         return max(self.ranks.most, self.layout.ranks)
 
@@ -687,7 +687,7 @@ def _script_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reason
     for name in (*SCRIPT_ARGUMENT_FIELDS, *PROGRAM_ONLY_FIELDS):
         value = getattr(spec, name)
         is_default = value in (PROGRAM_FIELDS.get(name), getattr(usual, name, None))
-        is_implied = name == "shards" and value == spec.most_ranks
+        is_implied = name == "shards" and value == spec.max_ranks
         if is_default or is_implied:
             continue
         if name in SCRIPT_ARGUMENT_FIELDS:

@@ -41,8 +41,8 @@ class Header(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The number of steps applied, or -1 if the rank has no state."""
     plan: int
     """The generation of the newest plan it has."""
-    save: bool
-    """Whether it asks for a checkpoint after this step."""
+    flag: bool
+    """In a step's all-reduce, whether the rank requests a checkpoint after this step. Otherwise the caller's flag."""
     state: bytes
     """The digest of its state, when a generation begins."""
     records: tuple[MicroBatchRecord, ...]

@@ -21,11 +21,11 @@ from workers.compute.engine.step import Step
 from workers.compute.graph.executor import GraphExecutor
 
 
-def run_as_python(step: Step, batch: MicroBatch) -> None:
+def run_as_python(engine: Step, batch: MicroBatch) -> None:
     """Run a forward pass without compiled graphs. Its last bits may differ from those of training."""
-    executor: Any = step.executor
+    executor: Any = engine.executor
     if isinstance(executor, GraphExecutor):
-        _run_uncompiled(step, batch)
+        _run_uncompiled(engine, batch)
         return
     compiled = executor.blocks
     executor.blocks = replace(executor.blocks, compiles=False)
@@ -36,20 +36,20 @@ def run_as_python(step: Step, batch: MicroBatch) -> None:
         executor.blocks = compiled
 
 
-def _run_uncompiled(step: Step, batch: MicroBatch) -> None:
-    step.model.reseed(*batch.key)
+def _run_uncompiled(engine: Step, batch: MicroBatch) -> None:
+    engine.model.reseed(*batch.key)
     set_graph_mode(False)
     try:
-        with step.model.restoring_buffers():
-            compute_loss = make_loss_function(step.model.program, step.model.network.loss_readers[True])
+        with engine.model.restoring_buffers():
+            compute_loss = make_loss_function(engine.model.program, engine.model.network.loss_readers[True])
             read_tensor(compute_loss(*map(make_tensor, batch.arrays))[0])
     finally:
         set_graph_mode(True)
 
 
-def find_non_finite_cell(step: Step, batch: MicroBatch) -> str | None:
+def find_non_finite_cell(engine: Step, batch: MicroBatch) -> str | None:
     """Return the path of the first cell of a graph whose output is not finite."""
-    paths = {id(cell): path for root in step.model.network.roots for path, cell in root.cells_and_names()}
+    paths = {id(cell): path for root in engine.model.network.roots for path, cell in root.cells_and_names()}
     found: list[str] = []
     call = nn.Cell.__call__
 
@@ -62,16 +62,16 @@ def find_non_finite_cell(step: Step, batch: MicroBatch) -> str | None:
 
     nn.Cell.__call__ = watch
     try:
-        run_as_python(step, batch)
+        run_as_python(engine, batch)
     finally:
         nn.Cell.__call__ = call
     return next(iter(found), None)
 
 
 @contextmanager
-def stopping_in(step: Step, folder: str) -> Iterator[None]:
+def stopping_in(engine: Step, folder: str) -> Iterator[None]:
     """Enter pdb in the first `construct` that a folder defines. Without one, any cell of the program will do."""
-    cells = (cell for root in step.model.network.roots for _, cell in root.cells_and_names())
+    cells = (cell for root in engine.model.network.roots for _, cell in root.cells_and_names())
     methods = {code for cell in cells if (code := getattr(cell.construct, "__code__", None))}
     wanted = {code for code in methods if code.co_filename.startswith(folder)} or methods
     debugger = pdb.Pdb(skip=[f"{get_package_name()}.*"])

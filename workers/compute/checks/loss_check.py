@@ -29,12 +29,12 @@ MAX_MICRO_BATCHES_CHECKED = 4
 SUM = Reason.of("heard_note_sum")
 
 
-def settle_loss_forms(step: Step, state: State) -> list[LossForm]:
+def settle_loss_forms(engine: Step, state: State) -> list[LossForm]:
     """Decide how the loss is read in training and in an evaluation, once their graphs are compiled."""
-    readers = step.model.network.loss_readers
+    readers = engine.model.network.loss_readers
     before = state.copy() if any(reader.has_scalars for reader in readers.values()) else {}
     return [
-        settle_form(reader, LossMeter(step, state, before, is_training=is_training).measure, step.sampling)
+        settle_form(reader, LossMeter(engine, state, before, is_training=is_training).measure, engine.sampling)
         for is_training, reader in readers.items()
     ]
 
@@ -54,13 +54,13 @@ class LossCall(nn.Cell):  # type: ignore[misc]
 class LossMeter:
     """Runs this rank's last stage and the loss. `before` is the state to return to."""
 
-    def __init__(self, step: Step, state: State, before: dict[str, Array], *, is_training: bool) -> None:
-        assert isinstance(step.executor, GraphExecutor)
-        self._step = step
+    def __init__(self, engine: Step, state: State, before: dict[str, Array], *, is_training: bool) -> None:
+        assert isinstance(engine.executor, GraphExecutor)
+        self._engine = engine
         self._state = state
         self._before = before
         self._is_training = is_training
-        self._graphs = step.executor.stages[-1]
+        self._graphs = engine.executor.stages[-1]
         self._compiled: LossCall | None = None
 
     def measure(self, ids: Ids, repeats: int, nudge: float) -> Returned:
@@ -78,7 +78,7 @@ class LossMeter:
         return self._run(self._compiled, ids, repeats, nudge)
 
     def _run(self, call: Callable[..., Any], ids: Ids, repeats: int, nudge: float) -> Returned:
-        step = self._step
+        step = self._engine
         model = step.model
         arrays = [*step.feed.fetch(np.tile(ids, repeats), 0).arrays]
         if not self._graphs.stage.is_first:
@@ -97,67 +97,67 @@ class LossMeter:
             step.drop_metrics()
 
 
-def check_loss(step: Step, state: State) -> tuple[str, ...]:
+def check_loss(engine: Step, state: State) -> tuple[str, ...]:
     """Return warnings about a summed loss, and about batch shapes that cause recompilation."""
     before = state.copy()
-    ids = step.sampling.ids(0, 0)
+    ids = engine.sampling.ids(0, 0)
     try:
-        notes = (_describe_varying_shapes(step),) if step.model.program.collate is not None else ()
-        is_single_loss = _compute_mean_loss(step, ids)[1] == len(ids)
-        return (*notes, SUM if is_single_loss and _is_sum(step) else "")
+        notes = (_describe_varying_shapes(engine),) if engine.model.program.collate is not None else ()
+        is_single_loss = _compute_mean_loss(engine, ids)[1] == len(ids)
+        return (*notes, SUM if is_single_loss and _is_sum(engine) else "")
     finally:
         state.write(before)
-        step.drop_metrics()
+        engine.drop_metrics()
 
 
-def find_non_finite_buffers(step: Step, ids: Ids) -> set[str]:
+def find_non_finite_buffers(engine: Step, ids: Ids) -> set[str]:
     """Return the buffers that a training pass on these samples makes non-finite."""
     found: set[str] = set()
 
     def note_buffer(name: str, value: Value) -> None:
-        if name in step.model.buffers and not np.isfinite(to_host(value)).all():
+        if name in engine.model.buffers and not np.isfinite(to_host(value)).all():
             found.add(name)
 
-    if step.model.buffers:
-        batch = MicroBatch((step.sampling.seed, 0, 0), len(ids), step.feed.fetch(ids, 0).arrays, note_buffer)
-        for run in range(len(step.model.mesh.virtual_stages)):
-            step.executor.forward(batch, run, None)
-            step.executor.backward(batch, run, None)
-        step.drop_metrics()
+    if engine.model.buffers:
+        batch = MicroBatch((engine.sampling.seed, 0, 0), len(ids), engine.feed.fetch(ids, 0).arrays, note_buffer)
+        for run in range(len(engine.model.mesh.virtual_stages)):
+            engine.executor.forward(batch, run, None)
+            engine.executor.backward(batch, run, None)
+        engine.drop_metrics()
     return found
 
 
-def _compute_mean_loss(step: Step, ids: Ids) -> tuple[float, float]:
+def _compute_mean_loss(engine: Step, ids: Ids) -> tuple[float, float]:
     """Return the loss and its weight for some samples."""
-    output = step.compute_loss(step.feed.fetch(ids, 0).arrays)
+    output = engine.compute_loss(engine.feed.fetch(ids, 0).arrays)
     return output.loss / output.weight if output.weight else 0.0, output.weight
 
 
-def _describe_varying_shapes(step: Step) -> str:
+def _describe_varying_shapes(engine: Step) -> str:
     """Return a note if full batches of the first step have different shapes: MindSpore compiles for each shape."""
-    if step.model.program.network.get_inputs():
+    if engine.model.program.network.get_inputs():
         return ""
-    sampling = step.sampling
+    sampling = engine.sampling
     first_ids = (sampling.ids(0, index) for index in range(min(MAX_MICRO_BATCHES_CHECKED, sampling.shards)))
-    batches = [step.feed.fetch(ids, 0).arrays for ids in first_ids if len(ids) == sampling.shard_batch]
+    batches = [engine.feed.fetch(ids, 0).arrays for ids in first_ids if len(ids) == sampling.shard_batch]
     shapes = {tuple(array.shape for array in batch) for batch in batches}
     if len(shapes) < 2:
         return ""
-    columns = batches[0] if step.model.program.loss is None else batches[0][:-1]  # the label is no network input
+    columns = batches[0] if engine.model.program.loss is None else batches[0][:-1]  # the label is no network input
     inputs = ", ".join(f"Tensor(shape={[None] * array.ndim}, dtype=ms.{array.dtype})" for array in columns)
     return Reason.of("heard_note_lengths", inputs=inputs)
 
 
-def _is_sum(step: Step) -> bool:
+def _is_sum(engine: Step) -> bool:
     """Return whether the loss grows with the number of samples, as a sum does and a mean does not.
 
     It compares an epoch's last, smaller batch, which is compiled already, with a full batch of the same samples.
     """
-    last_ids = step.sampling.list_ids_of_each_size()[-1]
-    full_size = len(step.sampling.ids(0, 0))
+    last_ids = engine.sampling.list_ids_of_each_size()[-1]
+    full_size = len(engine.sampling.ids(0, 0))
     if 2 * len(last_ids) > full_size:
-        return is_sum_by_name(step.model.program.loss)
-    last_loss, full_loss = (_compute_mean_loss(step, ids)[0] for ids in (last_ids, np.resize(last_ids, full_size)))
+        return is_sum_by_name(engine.model.program.loss)
+    last_loss, full_loss = (_compute_mean_loss(engine, ids)[0] for ids in (last_ids, np.resize(last_ids, full_size)))
     return last_loss != 0 and full_loss / last_loss > 0.8 * full_size / len(last_ids)
 
 

@@ -30,38 +30,38 @@ RULES = "5"
 """The numerics version. Increment it when a release changes a program's results."""
 
 
-def probe(step: Step, state: State, page: ActivityPage) -> tuple[dict[str, str], list[str]]:
+def probe(engine: Step, state: State, page: ActivityPage) -> tuple[dict[str, str], list[str]]:
     """Run and roll back the first micro-batch.
 
     Return digests of the initial weights, sample ids, gradient and result, and notes about the update.
     """
-    model = step.model
-    executor = step.executor
+    model = engine.model
+    executor = engine.executor
     assert isinstance(executor, GraphExecutor)
     before = state.copy()
     initial = state.weights_sha256()
-    warm_up_evaluation(step, step.sampling.shard_batch)
-    step.drop_metrics()
+    warm_up_evaluation(engine, engine.sampling.shard_batch)
+    engine.drop_metrics()
     if changed := _list_changed(model, before):
         raise ProgramError(Reason.of("refused_evaluation_changes", names=", ".join(changed)))
     # The first run compiles and may relocate parameters. The next two must be bitwise identical.
-    _digest_micro_batch(step, page)
+    _digest_micro_batch(engine, page)
     executor.check_shared_generators()
     refuse_undeclared(_list_changed(model, before))
-    _compile_tail(step, page)
+    _compile_tail(engine, page)
     state.write(before)
-    first = _digest_micro_batch(step, page)
-    gradient = _digest_micro_batch(step, page)
+    first = _digest_micro_batch(engine, page)
+    gradient = _digest_micro_batch(engine, page)
     if gradient != first:
         raise ProgramError(Reason.of("refused_gradients"))
     if model.scaler is not None:  # an overflow would skip the update and its compilation
         np.nan_to_num(model.reduced, copy=False, posinf=0.0, neginf=0.0)
     reduced = model.reduced.copy()
-    step.apply()  # warmup run (see GraphExecutor)
+    engine.apply()  # warmup run (see GraphExecutor)
     model.transfer.bind()
     state.write(before)
     model.reduced[:] = reduced  # on_gradients may have overwritten it
-    step.apply()
+    engine.apply()
     if detached := model.transfer.detached():
         raise ProgramError(Reason.of("refused_detached", names=", ".join(detached)))
     executor.refuse_hidden()
@@ -69,14 +69,14 @@ def probe(step: Step, state: State, page: ActivityPage) -> tuple[dict[str, str],
     notes = _describe_changed_rates(model, before)
     state.write(before)
     model.reduced[:] = reduced
-    step.apply()
+    engine.apply()
     if sha256_of(state.arrays) != result:
         raise ProgramError(Reason.of("refused_update"))
     state.write(before)
     # Exclude the probe from the step statistics.
-    step.clock = Clock()
+    engine.clock = Clock()
     executor.is_probed = True
-    ids = hashlib.sha256(step.sampling.ids(0, 0).tobytes()).hexdigest()
+    ids = hashlib.sha256(engine.sampling.ids(0, 0).tobytes()).hexdigest()
     return {"initial_weights": initial, "sample_ids": ids, "gradient": gradient, "result": result}, notes
 
 
@@ -102,27 +102,27 @@ def mark_corrections(digests: dict[str, str], model: Model, *, has_lazy_rows: bo
     return digests | {"gradient": digests["gradient"] + marks}
 
 
-def _compile_tail(step: Step, page: ActivityPage) -> None:
+def _compile_tail(engine: Step, page: ActivityPage) -> None:
     """Run an epoch's last, smaller batch once, or its compilation would delay all ranks for seconds in training."""
-    sampling = step.sampling
+    sampling = engine.sampling
     last = sampling.steps_per_epoch - 1
     micro_batch = sampling.occupied(last) - 1
     if len(sampling.ids(last, micro_batch)) != len(sampling.ids(0, 0)):
-        step.release(list(step.compute(last, (micro_batch, micro_batch + 1), page, lambda: None).sums.values()))
+        engine.release(list(engine.compute(last, (micro_batch, micro_batch + 1), page, lambda: None).sums.values()))
 
 
-def _digest_micro_batch(step: Step, page: ActivityPage) -> str:
-    computed = step.compute(0, (0, 1), page, lambda: None)
+def _digest_micro_batch(engine: Step, page: ActivityPage) -> str:
+    computed = engine.compute(0, (0, 1), page, lambda: None)
     total = hashlib.sha256()
-    micro_batch_count = step.sampling.occupied(0)
+    micro_batch_count = engine.sampling.occupied(0)
     for node, flat in computed.sums.items():
-        np.copyto(step.model.reduced, flat)
+        np.copyto(engine.model.reduced, flat)
         total.update(repr((node, micro_batch_count)).encode() + flat.tobytes())
-    step.release(list(computed.sums.values()))
+    engine.release(list(computed.sums.values()))
     record = computed.records[0]
     # Until the loss's form is settled, the weight may be a negative logit, which would flip the padding's zeros.
-    for section in step.model.layout.sections:
-        part = step.model.reduced[section.begin : section.end]
+    for section in engine.model.layout.sections:
+        part = engine.model.reduced[section.begin : section.end]
         average(section.kind, part, abs(record.weight), float(record.samples), part)
     return total.hexdigest()
 

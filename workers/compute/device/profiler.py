@@ -16,7 +16,7 @@ class Operator(NamedTuple):
     kind: str
     place: str
     began: float
-    lasted: float
+    duration: float
     thread: int
 
 

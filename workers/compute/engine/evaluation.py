@@ -25,13 +25,13 @@ ADDITIVE_TOLERANCE = 1e-2
 log = logging.getLogger(__name__)
 
 
-def warm_up_evaluation(step: Step, batch: int) -> None:
+def warm_up_evaluation(engine: Step, batch: int) -> None:
     """Evaluate one batch of each size and discard the results, to compile and to surface errors before training."""
-    evaluation = step.model.program.evaluate
+    evaluation = engine.model.program.evaluate
     if evaluation is not None:
-        feed = Feed(evaluation.dataset, step.model.program, 0, training=False)
+        feed = Feed(evaluation.dataset, engine.model.program, 0, training=False)
         for number in sorted({0, _count_batches(feed, batch) - 1}):
-            _evaluate_batch(step, evaluation, feed, number, batch)
+            _evaluate_batch(engine, evaluation, feed, number, batch)
 
 
 def batches_of_each_size(program: Program, batch: int) -> Iterator[Sequence[Array]]:
@@ -45,19 +45,19 @@ def batches_of_each_size(program: Program, batch: int) -> Iterator[Sequence[Arra
             yield feed.fetch(ids, 0).arrays
 
 
-def evaluate(step: Step, micro_batch_count: int, batch: int, mine: tuple[int, int]) -> tuple[MicroBatchRecord, ...]:
+def evaluate(engine: Step, micro_batch_count: int, batch: int, mine: tuple[int, int]) -> tuple[MicroBatchRecord, ...]:
     """Evaluate this rank's logical workers; each record's metrics are (sum, weight) by name."""
-    evaluation = step.model.program.evaluate
+    evaluation = engine.model.program.evaluate
     if evaluation is None:
         return ()
-    feed = Feed(evaluation.dataset, step.model.program, 0, training=False)
+    feed = Feed(evaluation.dataset, engine.model.program, 0, training=False)
     assigned = split_evenly(_count_batches(feed, batch), micro_batch_count)
     records = []
     for micro_batch in range(*mine):
         sums = [0.0] * _count_sums(evaluation)
         samples = 0
         for number in range(*assigned[micro_batch]):
-            values, used = _evaluate_batch(step, evaluation, feed, number, batch)
+            values, used = _evaluate_batch(engine, evaluation, feed, number, batch)
             sums = [total + value for total, value in zip(sums, values, strict=True)]
             samples += used
         if samples:
@@ -73,19 +73,19 @@ def _count_batches(feed: Feed, batch: int) -> int:
 
 
 def _evaluate_batch(
-    step: Step, evaluation: Evaluation, feed: Feed, number: int, batch: int
+    engine: Step, evaluation: Evaluation, feed: Feed, number: int, batch: int
 ) -> tuple[tuple[float, ...], int]:
     """Return a batch's sums and its number of samples."""
 
     def compute_sums(ids: Ids) -> Array:
-        values = step.evaluate(feed.fetch(ids, 0).arrays, number)
+        values = engine.evaluate(feed.fetch(ids, 0).arrays, number)
         if values is None:
             values = (0.0,) * _count_sums(evaluation)
         check_sums(evaluation, values)
         return np.array(values, np.float64)
 
     ids = _list_ids(feed, number, batch)
-    if not _needs_filling(step.model.program, feed, ids, batch):
+    if not _needs_filling(engine.model.program, feed, ids, batch):
         return tuple(compute_sums(ids).tolist()), len(ids)
     sums = _sum_filled_batch(compute_sums, ids, batch)
     if sums is None:

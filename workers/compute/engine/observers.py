@@ -19,21 +19,21 @@ from workers.numerics.state import Array
 class ExecutorWrapper:
     """An executor that passes all calls on. See Executor."""
 
-    def __init__(self, step: Step) -> None:
-        self._step = step
-        self._executor = step.executor
-        self.model = step.model
-        self.load = step.executor.load
+    def __init__(self, engine: Step) -> None:
+        self._engine = engine
+        self._executor = engine.executor
+        self.model = engine.model
+        self.load = engine.executor.load
 
     @contextmanager
     def attached(self) -> Iterator[None]:
         """Observe the passes within the context."""
-        self._executor = self._step.executor
-        self._step.executor = self
+        self._executor = self._engine.executor
+        self._engine.executor = self
         try:
             yield
         finally:
-            self._step.executor = self._executor
+            self._engine.executor = self._executor
 
     def needs_samples(self, run: int) -> bool:
         """See Executor.needs_samples."""
@@ -65,8 +65,8 @@ class ExecutorWrapper:
 class TracingExecutor(ExecutorWrapper):
     """Records a trace (workers/numerics/voting.py). With `flips`, it sees gradients whose lowest bit is wrong."""
 
-    def __init__(self, step: Step, *, flips: bool = False) -> None:
-        super().__init__(step)
+    def __init__(self, engine: Step, *, flips: bool = False) -> None:
+        super().__init__(engine)
         self.entries: list[int] = []
         self._gradients: list[int] = []
         self._flips = flips
@@ -74,12 +74,12 @@ class TracingExecutor(ExecutorWrapper):
     @contextmanager
     def attached(self) -> Iterator[None]:
         """See ExecutorWrapper.attached."""
-        self._step.tp_group.on_arrays = self._note
+        self._engine.tp_group.on_arrays = self._note
         try:
             with super().attached():
                 yield
         finally:
-            self._step.tp_group.on_arrays = None
+            self._engine.tp_group.on_arrays = None
 
     def forward(self, batch: MicroBatch, run: int, received: Array | None) -> Array | None:
         """See Executor.forward."""
@@ -112,8 +112,8 @@ class TracingExecutor(ExecutorWrapper):
 class MeasuringExecutor(ExecutorWrapper):
     """Measures one micro-batch's gradients, and finds the calls with non-finite outputs. See also PassObserver."""
 
-    def __init__(self, step: Step) -> None:
-        super().__init__(step)
+    def __init__(self, engine: Step) -> None:
+        super().__init__(engine)
         self.squares: dict[str, float] = {}
         self.non_finite: dict[int, str] = {}
 

@@ -95,19 +95,19 @@ def probe_graphs(
     prepared: Prepared, page: ActivityPage, code: Path = Path(), *, checks_loss: bool = True
 ) -> dict[str, str]:
     """Compile the graphs, and run the reproducibility probe."""
-    step = prepared.step
+    engine = prepared.step
     model = prepared.step.model
-    assert isinstance(step.executor, GraphExecutor)
-    with explaining_pass(code, lambda: step.last_batch, step.sampling.shard_batch):
+    assert isinstance(engine.executor, GraphExecutor)
+    with explaining_pass(code, lambda: engine.last_batch, engine.sampling.shard_batch):
         attributes = read_numeric_attributes(model.program.network)
-        digests, notes = probe(step, prepared.state, page)
+        digests, notes = probe(engine, prepared.state, page)
         notes += describe_python_state(attributes, read_numeric_attributes(model.program.network))
-        notes += [form.note for form in settle_loss_forms(step, prepared.state)]
+        notes += [form.note for form in settle_loss_forms(engine, prepared.state)]
         if model.network.ignores_scalars:  # the first graphs took a returned scalar for the loss weight
-            step.executor.reset_graphs()
+            engine.executor.reset_graphs()
             model.reduced.fill(0)  # a weight of 0 leaves NaN in the padding
-            digests, _ = probe(step, prepared.state, page)
+            digests, _ = probe(engine, prepared.state, page)
         if checks_loss:
-            notes += check_loss(step, prepared.state)
+            notes += check_loss(engine, prepared.state)
     prepared.notes.extend(filter(None, dict.fromkeys(notes)))
     return mark_corrections(digests, model, has_lazy_rows=has_lazy_rows(model.optimizer, model.network.sparse_tables))

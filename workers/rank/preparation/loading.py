@@ -162,9 +162,9 @@ def assemble(
     notes = [*hooks.notes, *loaded.notes]  # the optimizer factory, which runs after `build`, also adds notes
     notes += list_data_notes(loaded.program, loaded.feed, work.shard_batch)
     pace = work.pace_seconds / model.mesh.layout.network
-    step = Step(executor, loaded.feed, loaded.sampling, hooks, pace, tp_group)
+    engine = Step(executor, loaded.feed, loaded.sampling, hooks, pace, tp_group)
     safeguards = create_safeguards(loaded.program, model.optimizer, work.memory)
-    step.loader = Loader(loaded.feed, loaded.sampling, hooks, safeguards)
+    engine.loader = Loader(loaded.feed, loaded.sampling, hooks, safeguards)
     if tp_group.ranks > 1 and tp_group.most == 1:  # the program has nothing to partition
         notes.append(Reason.of("heard_note_alike", ranks=tp_group.ranks))
     notes += compare_schedule(model.optimizer, loaded.sampling.steps_total(*work.duration))
@@ -180,7 +180,7 @@ def assemble(
     origins = find_origins(model.program, model.views, loaded.loss_names)
     origins = {key: replace(origin, is_compact=key in model.half_stored) for key, origin in origins.items()}
     return Prepared(
-        step, state, numerics, [*notes, *model.notes], origins, loaded.inventory, probe, export=loaded.export
+        engine, state, numerics, [*notes, *model.notes], origins, loaded.inventory, probe, export=loaded.export
     )
 
 

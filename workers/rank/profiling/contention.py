@@ -31,10 +31,10 @@ ROUNDS = 4
 Others = Sequence[Connection]
 
 
-def create_micro_batch_runner(step: Step) -> Callable[[], object]:
+def create_micro_batch_runner(engine: Step) -> Callable[[], object]:
     """Return a function that computes one micro-batch as in training."""
     page = ActivityPage(Path(f"phase-{os.getpid()}"))
-    return lambda: step.release([*step.compute(0, (0, 1), page, lambda: None).sums.values()])
+    return lambda: engine.release([*engine.compute(0, (0, 1), page, lambda: None).sums.values()])
 
 
 def measure_contention(others: Others, work: Work, run: Callable[[], object]) -> tuple[float, Slowdown]:

@@ -58,7 +58,7 @@ TIMING_SECONDS = 3.0
 class Variant:
     """The compiled program, either whole or as one tensor-parallel partition."""
 
-    step: Step
+    engine: Step
     work: Work
     batch: Sequence[Array]
     activation_bytes: int
@@ -138,19 +138,19 @@ def _profile_graphs(work: Work, others: Others) -> Survey:
     return msgspec.structs.replace(result, sharding_obstacle=str(obstacle), tensor_obstacle=str(tensor_obstacle))
 
 
-def _compile(step: Step, work: Work) -> Variant:
+def _compile(engine: Step, work: Work) -> Variant:
     """Compile everything that will be timed, and measure the activation memory."""
-    batch = step.feed.fetch(step.sampling.ids(0, 0), 0).arrays
-    growth = _measure_rss_growth(lambda: step.compute_loss(batch))
-    create_micro_batch_runner(step)()
-    activation_bytes = _measure_activations(step, batch, growth)
-    step.apply()
-    return Variant(step, work, batch, activation_bytes)
+    batch = engine.feed.fetch(engine.sampling.ids(0, 0), 0).arrays
+    growth = _measure_rss_growth(lambda: engine.compute_loss(batch))
+    create_micro_batch_runner(engine)()
+    activation_bytes = _measure_activations(engine, batch, growth)
+    engine.apply()
+    return Variant(engine, work, batch, activation_bytes)
 
 
 def _measure_costs(variants: Sequence[Variant], others: Others) -> list[Cost]:
     """Time the variants together: the choice of a layout depends on the ratio of their times."""
-    runs = [create_micro_batch_runner(variant.step) for variant in variants]
+    runs = [create_micro_batch_runner(variant.engine) for variant in variants]
     contention = (measure_contention(others, variant.work, run) for variant, run in zip(variants, runs, strict=True))
     means, slowdowns = zip(*contention, strict=True)
     if not slowdowns[0]:
@@ -158,46 +158,46 @@ def _measure_costs(variants: Sequence[Variant], others: Others) -> list[Cost]:
     else:  # The machine is otherwise idle, so the mean predicts a step better than the minimum.
         ratios = time_interleaved(runs, TIMING_SECONDS) if len(runs) > 1 else [1.0]
         micro_batch_seconds = [means[0] * ratio / ratios[0] for ratio in ratios]
-    updates = time_interleaved([variant.step.apply for variant in variants], 0.0)
+    updates = time_interleaved([variant.engine.apply for variant in variants], 0.0)
     return [_build_cost(*each) for each in zip(variants, micro_batch_seconds, updates, slowdowns, strict=True)]
 
 
 def _build_cost(variant: Variant, micro_batch: float, update: float, slowdown: Slowdown) -> Cost:
-    step = variant.step
-    state = sum(view.nbytes for view in step.model.views.values())
-    cells, loss = _measure_cells(step, variant.batch, micro_batch)
-    return Cost(cells, micro_batch, update, state, variant.activation_bytes, next(step.tp_group.sums), loss, slowdown)
+    engine = variant.engine
+    state = sum(view.nbytes for view in engine.model.views.values())
+    cells, loss = _measure_cells(engine, variant.batch, micro_batch)
+    return Cost(cells, micro_batch, update, state, variant.activation_bytes, next(engine.tp_group.sums), loss, slowdown)
 
 
-def _measure_activations(step: Step, arrays: Sequence[Array], first_growth: int) -> int:
+def _measure_activations(engine: Step, arrays: Sequence[Array], first_growth: int) -> int:
     """Return a micro-batch's activation memory in bytes. Fall back to the RSS growth of the first run."""
     half = [array[: (len(array) + 1) // 2] for array in arrays]
     double = [np.concatenate((item, item)) for item in arrays]
     try:
         # A half batch reuses freed activation memory, so its growth measures the overhead of one more graph.
-        graph_bytes = _measure_rss_growth(lambda: step.compute_loss(half))
-        return max(0, _measure_rss_growth(lambda: step.compute_loss(double)) - graph_bytes)
+        graph_bytes = _measure_rss_growth(lambda: engine.compute_loss(half))
+        return max(0, _measure_rss_growth(lambda: engine.compute_loss(double)) - graph_bytes)
     except Exception:  # noqa: BLE001 - MindSpore raises many error types for an unsupported batch size
         return first_growth
 
 
-def _measure_cells(step: Step, arrays: Sequence[Array], micro_batch: float) -> tuple[tuple[CellCost, ...], float]:
+def _measure_cells(engine: Step, arrays: Sequence[Array], micro_batch: float) -> tuple[tuple[CellCost, ...], float]:
     """Return each cell's cost, and the seconds spent in the loss."""
-    program = step.model.program
+    program = engine.model.program
     if not is_chain(program.network) or program.loss is None or program.on_gradients is not None:
-        return (CellCost(micro_batch, sum(item.nbytes for item in step.model.weights), 0),), 0.0
+        return (CellCost(micro_batch, sum(item.nbytes for item in engine.model.weights), 0),), 0.0
     cells = list(chain_of(program, "layout.stages").values())
     forms, seconds = profile_cells(cells, [arrays])  # in training mode, since dropout takes time
     boundaries = forms[len(arrays[0])]
-    trained = {item.name for item in step.model.weights}
-    untrained = set(step.model.weight_names()) - trained
+    trained = {item.name for item in engine.model.weights}
+    untrained = set(engine.model.weight_names()) - trained
     trained_bytes = [_count_parameter_bytes(cell, trained) for cell in cells]
     frozen_bytes = [_count_parameter_bytes(cell, untrained) for cell in cells]
     output_bytes = [int(np.prod(shape)) * np.dtype(kind).itemsize for kind, shape in boundaries[1:]]
     loss_seconds = 0.0
     if len(cells) > 1 and trained_bytes[-1]:
         batch = make_dummy_tensor({0: boundaries[-2]}, 0), *arrays[1:]
-        run = make_last_stage_runner(program, step.model.weights, batch)
+        run = make_last_stage_runner(program, engine.model.weights, batch)
         last_cell_share = seconds[-1] / sum(seconds)
         loss_seconds = max(0.0, time_fastest(run) - last_cell_share * micro_batch) / (1 - last_cell_share)
     costs = tuple(CellCost(*each) for each in zip(seconds, trained_bytes, output_bytes, frozen_bytes, strict=True))

@@ -22,21 +22,27 @@ def team(name, quota=None, limit=None, weight=1.0):
     return Team(name, {} if quota is None else {"CPU": quota}, {} if limit is None else {"CPU": limit}, weight)
 
 
-def claim(job, least=1, own=None, most=None, *, on="", resources=None, priority="normal", **changes):
+def claim(
+    job, min_ranks=1, requested_ranks=None, max_ranks=None, *, on="", resources=None, priority="normal", **changes
+):
     """Build the claim of a job with one rank on each letter of `on`. Without ranks, it is waiting."""
-    own = own or max(least, len(on))
+    requested_ranks = requested_ranks or max(min_ranks, len(on))
     needs = needs_of(Resources.model_validate(resources or {}))
     values = {"is_waiting": not on, "ticket": 0.0 if on else None, "priority": PRIORITIES.index(priority)} | changes
-    return Claim(job, needs, least, own, most or own, tuple(on), tuple(range(len(on))), **values)
+    return Claim(
+        job, needs, min_ranks, requested_ranks, max_ranks or requested_ranks, tuple(on), tuple(range(len(on))), **values
+    )
 
 
 def sized(claim, *times, steps=100_000.0, is_settled=True, **hysteresis):
     """Hand a job to the elastic policy, with one micro-batch per rank at its maximum size."""
     have = len(claim.staying) - len(claim.staying) % claim.replica
-    batch = StepDivision(claim.most // claim.replica, claim.replica, claim.replica, 0)
+    batch = StepDivision(claim.max_ranks // claim.replica, claim.replica, claim.replica, 0)
     is_settled = is_settled and bool(times) and not claim.is_waiting
-    most = claim.most if is_settled else max(claim.own, have)
-    curve = Curve(predict_sizes(batch, claim.least, most, have, times), bool(times), steps, 30.0, 0.05, is_settled)
+    max_ranks = claim.max_ranks if is_settled else max(claim.requested_ranks, have)
+    curve = Curve(
+        predict_sizes(batch, claim.min_ranks, max_ranks, have, times), bool(times), steps, 30.0, 0.05, is_settled
+    )
     return replace(claim, curve=replace(curve, **hysteresis))
 
 

@@ -40,8 +40,8 @@ def test_capacity_is_reserved_for_the_oldest_waiting_job():
     offers = offers_for(claims[:3], capacity(a=4))
     assert offers["large"].nodes == offers["small"].nodes == ()
     assert has_code(offers["small"].text, "kept_for", jobs="large")
-    urgent = [claims[0], replace(claims[1], priority=3, least=4, own=4, most=4), claims[3]]
-    foreign = offers_for([replace(urgent[0], is_protected=True, least=2), *urgent[1:]], capacity(a=4))["foreign"]
+    urgent = [claims[0], replace(claims[1], priority=3, min_ranks=4, requested_ranks=4, max_ranks=4), claims[3]]
+    foreign = offers_for([replace(urgent[0], is_protected=True, min_ranks=2), *urgent[1:]], capacity(a=4))["foreign"]
     assert has_code(foreign.text, "kept")
     assert "large" not in foreign.text, "another team's job is not named"
 
@@ -136,8 +136,14 @@ def test_claim_lists_staying_and_leaving_ranks():
     state = job(Phase.RUNNING, spec=spec(ranks={"initial": 2, "min": 1, "max": 8}, shards=8), aim=4)
     grown = Snapshot(state, live(hosts=(1, 2, 3, 4)), tuple(Host(number, 1, f"n{number}") for number in (1, 2, 3, 4)))
     found = fifo_claim(grown, at(1))
-    assert (found.least, found.own, found.most, found.hosts, found.leaving) == (1, 2, 8, (1, 2, 3, 4), ())
+    assert (found.min_ranks, found.requested_ranks, found.max_ranks, found.hosts, found.leaving) == (
+        1,
+        2,
+        8,
+        (1, 2, 3, 4),
+        (),
+    )
     shrinks = fifo_claim(replace(grown, next=live(2, (1, 2, 3), leaving=(4,))), at(1))
     assert (shrinks.staying, shrinks.leaving) == (("n1", "n2", "n3"), ("n4",))
     pinned = fifo_claim(replace(grown, job=replace(state, desired_ranks=4)), at(1))
-    assert (pinned.least, pinned.own, pinned.most) == (4, 4, 4)
+    assert (pinned.min_ranks, pinned.requested_ranks, pinned.max_ranks) == (4, 4, 4)

@@ -54,13 +54,16 @@ def draw_job(random, number, teams, is_mixed):
         priority=random.choice(PRIORITIES) if random.random() < 0.3 else "normal",
         resources=random.choice(({}, {"cpu": 2}, {"npu": 1}, {"cpu": 0.5})) if is_mixed else {},
     )
-    work = made.most // replica
-    times = (StepTime(replica, 1, work, 1.0), StepTime(made.most, 2, 1 + random.choice((0, 0.2, 2)), 1.0))
+    work = made.max_ranks // replica
+    times = (StepTime(replica, 1, work, 1.0), StepTime(made.max_ranks, 2, 1 + random.choice((0, 0.2, 2)), 1.0))
     if random.random() >= 0.8:
         return made, None
     exponent = random.randint(2, 6)
     hysteresis = {"rescales": (0, 0, 8, 16, 28)[number % 5], "cooldown_size": own if number % 3 == 2 else None}
-    return replace(made, is_short=exponent < 4, yields=exponent > 4), (times, {"steps": 10.0**exponent, **hysteresis})
+    return replace(made, is_short=exponent < 4, yields_to_short_jobs=exponent > 4), (
+        times,
+        {"steps": 10.0**exponent, **hysteresis},
+    )
 
 
 def count_usage(claims, key):
@@ -85,7 +88,7 @@ def check_guarantees(claims, settings):
     used = count_usage(claims, lambda item, _: item.team)
     for item in claims:
         unused = settings.teams[item.team].quota.get("CPU", 0) - used[item.team, "CPU"]
-        assert not item.is_waiting or item.least > unused, f"{item.job} waits within its quota"
+        assert not item.is_waiting or item.min_ranks > unused, f"{item.job} waits within its quota"
 
 
 def settle(claims, curves, cluster, now, is_deferred):
@@ -109,7 +112,7 @@ def settle(claims, curves, cluster, now, is_deferred):
         after = [follow(item, offers[item.job], now + number) for item in claims]
         check_bounds(after, capacity, settings)
         if after == claims and approval == used:
-            assert all(item.is_waiting or len(item.staying) >= item.least for item in claims)
+            assert all(item.is_waiting or len(item.staying) >= item.min_ranks for item in claims)
             return claims
         claims = [replace(item, curve=None) for item in after]
     raise AssertionError("constant demand does not reach a constant allocation")
