@@ -179,6 +179,7 @@ def test_web_ui_is_translated_to_chinese(muster: Muster, page: Page) -> None:
     page.goto(str(muster.client._http.base_url))
     page.locator("#language").click()
     expect(page.locator("h1")).to_have_text("作业")
+    page.wait_for_load_state()  # the heading appears before the script of the button has run
     save_screenshot(page, "jobs-zh")
     page.locator("#language").click()
     expect(page.locator("h1")).to_have_text("Jobs")
