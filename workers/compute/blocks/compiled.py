@@ -247,10 +247,7 @@ def _make_short_builder(children: Sequence[Builder]) -> Builder:
 
 
 def _is_tensor(value: Any) -> Any:
-    """Fail for a value that the graph gets from the interpreter, before the compiler analyzes branches on its type.
-
-    It does that in detached threads, which can abort the process after an error: they free lists without the GIL.
-    """
+    """Fail for a value that the graph gets from the interpreter, before the compiler analyzes branches on its type."""
     is_tensor = isinstance(value, Tensor)
     if not ops.isconstant(is_tensor):
         raise TypeError("the type of the result is known only at run time")

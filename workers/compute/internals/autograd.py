@@ -1,6 +1,5 @@
 """MindSpore's private autograd and JIT interfaces, on which blocks and eager mode run."""
 
-import ctypes
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -14,6 +13,7 @@ from mindspore import Parameter, Tensor, nn, ops
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.compute.internals.branch_threads import joining_branch_threads
 from workers.compute.internals.runtime import share_memory
 
 CAN_TRACK_INTEGERS = ms.__version__.startswith("2.10.")
@@ -30,8 +30,6 @@ except ImportError as error:
 
 Function: Any = _Function
 """The base class of an operation with its own `forward` and `backward`."""
-COMPILER_EXIT_MICROSECONDS = 200_000
-_sleep_with_gil = ctypes.PyDLL(None).usleep
 
 
 def get_address(tensor: Tensor) -> int:
@@ -62,14 +60,8 @@ class Graph:
         self._compiler = _JitExecutor(function, time.time_ns())
         _pynative_executor.set_jit_compile_phase("")
         out_of_place = {} if _adds_in_place() else resources.parse_object_map  # `+=` must act as in PyNative mode
-        with patch.dict(resources.parse_augassign_object_map, out_of_place):
-            try:
-                self._phase = self._compiler.compile(function.__name__, *examples)
-            except Exception:
-                # Detached threads analyze branches. After an error they free Python objects without taking the GIL,
-                # which aborts the process if no thread holds it. Waiting makes that rarer, but does not exclude it.
-                _sleep_with_gil(COMPILER_EXIT_MICROSECONDS)
-                raise
+        with patch.dict(resources.parse_augassign_object_map, out_of_place), joining_branch_threads():
+            self._phase = self._compiler.compile(function.__name__, *examples)
         self.executor = self._compiler._graph_executor
 
     def __call__(self, *tensors: Tensor) -> Any:

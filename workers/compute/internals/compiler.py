@@ -10,6 +10,7 @@ from mindspore.nn.cell import _cell_graph_executor
 from mindspore.ops.function import random_func
 
 from workers.common.wire.progress import STARTUP
+from workers.compute.internals.branch_threads import joining_branch_threads
 
 try:
     from mindspore.graph._parse.resources import convert_object_map
@@ -22,7 +23,10 @@ COMPILERS = "GraphExecutor_", "JitExecutor_"
 
 @contextmanager
 def report_compilations() -> Iterator[None]:
-    """Report each compilation within the context as startup progress. Only cache misses reach the compiler."""
+    """Report each compilation within the context as startup progress, and keep a failed one from aborting the process.
+
+    Only cache misses reach the compiler.
+    """
     compilers = [getattr(_c_expression, name) for name in COMPILERS if hasattr(_c_expression, name)]
     originals = {compiler: vars(compiler)["compile"] for compiler in compilers if "compile" in vars(compiler)}
     numbers = count(1)
@@ -37,7 +41,7 @@ def report_compilations() -> Iterator[None]:
 
 def _add_report(compile_graph: Callable[..., Any], numbers: Iterator[int]) -> Callable[..., Any]:
     def compile_and_report(*args: Any, **kwargs: Any) -> Any:
-        with STARTUP.track("compiling", done=next(numbers)):
+        with STARTUP.track("compiling", done=next(numbers)), joining_branch_threads():
             return compile_graph(*args, **kwargs)
 
     return compile_and_report

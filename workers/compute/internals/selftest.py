@@ -139,6 +139,11 @@ FEATURES = (
         },
         is_required=False,
     ),
+    Feature(
+        "avoiding an abort after a failed compilation",
+        probes={"libmindspore_frontend: ClearThreadLocal and ClearContext": "branch_threads:can_join_threads"},
+        is_required=False,
+    ),
     Feature("compilation progress", {"._c_expression": "GraphExecutor_.compile"}, is_required=False),
     Feature(
         "single-threaded operator dispatch",
