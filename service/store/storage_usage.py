@@ -112,6 +112,6 @@ class StorageUsageStore(Repository):
 
 def _parse_job(row: sa.Row[Any], last_child: str) -> StoredJob:
     version = f"{CACHE_FORMAT}:{row.kept}.{row.is_pruned:d}.{row.is_tracked}.{last_child}"
-    cached = Sizes(**row.sizes) if row.version == version else None
+    cached = Sizes(row.sizes["own"], row.sizes["shared"]) if row.version == version else None
     data = tuple((row.data or {}).values())
     return StoredJob(row.id, row.name, row.team, Phase(row.phase), row.changed, row.bundle, data, version, cached)
