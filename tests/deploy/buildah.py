@@ -3,7 +3,6 @@
 import configparser
 import json
 import os
-import re
 import shlex
 import subprocess
 from collections.abc import Mapping, Sequence
@@ -13,7 +12,7 @@ from typing import Any
 import psutil
 
 from service.settings import ROOT
-from tests.deploy.image import compose
+from tests.deploy.image import compose, interpolate
 from tests.network import space_of
 from workers.host.packages.pip_config import read_settings
 
@@ -116,11 +115,6 @@ class Buildah:
             secrets.append(f"--secret=id=cert,src={os.path.expanduser(settings['cert'])}")
         options = ["--layers", "--pull-never", "--network=host", f"--from={BASE}", f"--tag={IMAGE}"]
         return self.run("build", *options, *secrets, ROOT)
-
-
-def interpolate(text: str, variables: Mapping[str, str]) -> str:
-    """Replace `${NAME:-default}`, as Compose does."""
-    return re.sub(r"\$\{(\w+):-(\w+)\}", lambda found: variables.get(found[1], found[2]), text)
 
 
 class Project:

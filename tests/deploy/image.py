@@ -11,6 +11,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from importlib.metadata import distribution
 from pathlib import Path
@@ -29,6 +30,11 @@ def compose() -> dict[str, Any]:
     """The services of docker-compose.yml."""
     found: dict[str, Any] = yaml.safe_load((ROOT / "docker-compose.yml").read_text())["services"]
     return found
+
+
+def interpolate(text: str, variables: Mapping[str, str]) -> str:
+    """Replace `${NAME:-default}`, as Compose does."""
+    return re.sub(r"\$\{(\w+):-(\w+)\}", lambda found: variables.get(found[1], found[2]), text)
 
 
 class Image:
@@ -90,7 +96,7 @@ class Containers:
         """Run the `configure` service, which must succeed before the others start."""
         argv: list[str] = compose()["configure"]["command"]
         argv = [f"--database={self.database}" if word.startswith("--database=") else word for word in argv]
-        argv = [re.sub(r"\$\{\w+:-(\w+)\}", r"\1", word) for word in argv]
+        argv = [interpolate(word, {}) for word in argv]
         argv += [f"--share={self.folder}", f"--share={self.image.packages}", f"--local={self.folder}"]
         argv += [f"--name={name}" for name in self.names]
         done = self.image.start("configure", self.home, argv, self.folder / "configure.log")

@@ -13,7 +13,7 @@ from service.settings import ROOT
 from tests.messages import has_code
 from tests.numerics.finetune.preferences import PARAMS, list_pairs
 from tests.numerics.finetune.preferences import write_model as write_pair_model
-from tests.numerics.runs import train
+from tests.numerics.runs import list_selected, train
 from tests.numerics.test_dpo import list_values
 from tests.numerics.test_export import open_checkpoint
 from tests.numerics.test_finetune import FIXTURES, PROGRAM, fine_tune
@@ -32,7 +32,7 @@ EXPERTS = ("separate-experts", "text-only")
 @pytest.fixture(scope="module")
 def logits(request):
     """The results of the selected kinds, from one process."""
-    kinds = [item.callspec.params["kind"] for item in request.session.items if "logits" in item.fixturenames]
+    kinds = list_selected(request, "logits")
     command = [sys.executable, "-m", "tests.numerics.finetune.adapter_logits", *kinds]
     return json.loads(subprocess.check_output(command, cwd=ROOT))
 
