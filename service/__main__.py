@@ -30,7 +30,6 @@ def log_to_stderr(part: str) -> None:
             ),
             structlog.processors.JSONRenderer(),
         ],
-        cache_logger_on_first_use=True,
     )
     structlog.contextvars.bind_contextvars(part=part)
 
