@@ -42,9 +42,9 @@ def compare_generation(service: Service, workload: Workload, report: Report) -> 
 
 
 def run_muster(model: Path, threads: int) -> Json:
-    """Time Muster in a new process, because MindSpore sets its thread count once."""
+    """Time Muster in a new process, because the thread count is set once."""
     command = [sys.executable, "-m", __name__, str(model), str(threads)]
-    environment = os.environ | {"OPENBLAS_NUM_THREADS": str(threads), "GLOG_v": "3"}
+    environment = os.environ | {"GLOG_v": "3"}
     return dict(json.loads(subprocess.check_output(command, cwd=ROOT, env=environment)))
 
 

@@ -1,6 +1,7 @@
 """Greedy generation with a key-value cache, compared with transformers and peft (finetune/generate_greedy.py)."""
 
 import json
+import os
 
 import numpy as np
 import pytest
@@ -38,3 +39,11 @@ def mark_model(name):
 def test_greedy_tokens_match_transformers(generated, name):
     np.testing.assert_allclose(generated[name]["logits"], EXPECTED[name]["logits"], rtol=0, atol=1e-4)
     assert generated[name]["tokens"] == EXPECTED[name]["tokens"]
+    in_mindspore = {kind for kind, runs_in_numpy in generated[name]["runs_in_numpy"].items() if not runs_in_numpy}
+    assert in_mindspore <= {"SparseLayer"}, "add the layer's cells to workers/inference/numpy_layers.py"
+
+
+@pytest.mark.mindspore
+def test_two_threads_compute_the_products_and_no_other_thread_spins(generated):
+    assert generated["threads"]["blas"] == min(2, len(os.sched_getaffinity(0)))
+    assert generated["threads"]["pool_seconds"] < 0.02

@@ -1,21 +1,20 @@
 """A recipe's decoder outside a rank, with incremental computation of logits."""
 
+import os
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
 import numpy as np
-from mindspore import Tensor, ops
+from mindspore import Tensor
 
 from workers.compute.device.runtime import choose_device, set_mode
 from workers.compute.internals.deferral import defer_initialization
-from workers.compute.internals.thread_pools import run_kernels_inline
+from workers.compute.internals.thread_pools import MAX_THREADS, run_kernels_inline, set_blas_threads, stop_pool_spinning
 from workers.compute.operators.attention import BlockwiseAttention
-from workers.compute.operators.grouped import GroupedLinear
 from workers.compute.tensor_parallel import vocabulary
 from workers.inference.folder import ModelFiles
-from workers.inference.graphs import Compiler
 from workers.inference.loading import load_weights
 from workers.numerics.state import Array
 from workers.program import Context
@@ -35,11 +34,12 @@ PREFILL_CHUNK = 256
 
 @cache
 def start_runtime(threads: int) -> None:
-    """Select the CPU. Call this once, before loading a model."""
-    choose_device(threads)
-    if threads == 1:
-        run_kernels_inline()
+    """Select the CPU, and the thread count of the matrix products. Call this once, before loading a model."""
+    choose_device(1)  # MindSpore's threads would spin on the cores that NumPy needs
+    run_kernels_inline()
     set_mode("blocks")
+    stop_pool_spinning()
+    set_blas_threads(min(threads, MAX_THREADS, len(os.sched_getaffinity(0))))
 
 
 class LanguageModel:
@@ -47,7 +47,8 @@ class LanguageModel:
 
     def __init__(self, files: ModelFiles) -> None:
         # The recipe selects its operators by the device when it is imported.
-        from workers.inference.cells import DecoderCache, LocalSum
+        from workers.inference.cells import GroupedWeights, LocalSum, insert_states
+        from workers.inference.conversion import convert_to_numpy
         from workers.recipes.finetune.models.scope import Scope
         from workers.recipes.finetune.training import create_model
 
@@ -66,7 +67,7 @@ class LanguageModel:
             make_attention=BlockwiseAttention,
             bind_weight=bind_weight,
             vocabulary=vocabulary,
-            make_grouped_linear=GroupedLinear,
+            make_grouped_linear=GroupedWeights,
             request_half_storage=lambda parameters: None,  # upcasting them for each token would be slow
         )
         with defer_initialization():
@@ -74,24 +75,23 @@ class LanguageModel:
             # For long sequences, the decoder gives its layers positions instead of a square mask.
             network = model.create_network([max(self.context, MAX_SHORT_LENGTH + 1)])
             self._network = network
-        [self._head] = model.head
         load_weights(network, model.head, files.weights, adapter)
-        self._cache = DecoderCache(network)
+        [self._head] = (item.asnumpy() for item in model.head)
+        self._states = insert_states(network)
+        convert_to_numpy(network)
         self._seen: list[int] = []
-        self._project = ops.MatMul(transpose_b=True)
-        for number, item in enumerate(network.get_parameters()):
-            item.name = f"weight_{number}"  # a graph needs distinct names
-        vars(network)["layers"] = list(map(Compiler().compile_layer, network.layers))
 
+    @np.errstate(all="ignore")  # a sigmoid's exponential may overflow, and sampling refuses logits that are not finite
     def compute_logits(self, ids: Sequence[int]) -> Array:
         """Return the logits of the next token. If `ids` extend those of the last call, only the new ones are run."""
         extends_last_call = list(ids[:-1][: len(self._seen)]) == self._seen
         done = len(self._seen) if extends_last_call else 0
         if not done:
-            self._cache.reset()
+            for state in self._states:
+                state.reset()
         self._seen = []  # in case the pass is interrupted
         for begin in range(done, len(ids), PREFILL_CHUNK):
             chunk = np.array([ids[begin : begin + PREFILL_CHUNK]], np.int32)
             hidden = self._network(Tensor(chunk), Tensor(begin + np.arange(chunk.size, dtype=np.int32)[None]))
         self._seen = list(ids)
-        return np.array(self._project(hidden[-1:], self._head).asnumpy()[0])
+        return np.asarray(self._head @ hidden.asnumpy()[-1])

@@ -1,13 +1,22 @@
 """What the layers keep of earlier tokens, and the operators that read it, in NumPy and for one sequence."""
 
 from collections.abc import Callable, Sequence
+from typing import Protocol
 
 import numpy as np
 
 from workers.numerics.state import Array
 
-State = Callable[..., Array]
-"""Takes an operator's inputs for the next tokens, and returns its output."""
+
+class State(Protocol):
+    """An operator that keeps what it needs of the earlier tokens."""
+
+    @property
+    def __call__(self) -> Callable[..., Array]:
+        """Takes the inputs for the next tokens, and returns the output."""
+
+    def reset(self) -> None:
+        """Begin a new sequence."""
 
 
 class KeyValueCache:
@@ -19,6 +28,11 @@ class KeyValueCache:
         self._length = 0
         self._entries: Array | None = None
         """The keys and the values: (2, key-value heads, capacity, head size)."""
+
+    def reset(self) -> None:
+        """Begin a new sequence."""
+        self._length = 0
+        self._entries = None
 
     def __call__(self, queries: Array, keys: Array, values: Array, visible: Array) -> Array:
         """See `ctx.BlockwiseAttention`. `visible` counts the earlier tokens that each token attends to."""
@@ -59,6 +73,10 @@ class ConvolutionState:
     def __init__(self) -> None:
         self._earlier: Array | None = None
 
+    def reset(self) -> None:
+        """Begin a new sequence."""
+        self._earlier = None
+
     def __call__(self, x: Array, kernel: Array, positions: Array) -> Array:
         """Return the outputs for `x` of shape (tokens, channels)."""
         channels, _, taps = kernel.shape
@@ -73,6 +91,10 @@ class DeltaState:
 
     def __init__(self) -> None:
         self._matrices: Array | None = None
+
+    def reset(self) -> None:
+        """Begin a new sequence."""
+        self._matrices = None
 
     def __call__(self, queries: Array, keys: Array, values: Array, log_alpha: Array, beta: Array) -> Array:
         """Return the outputs, in the shape of `values`: (1, heads, tokens, head size)."""

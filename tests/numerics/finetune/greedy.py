@@ -1,9 +1,17 @@
-"""Prints the greedy tokens and logits of the named models and adapters of greedy.json, for test_generation.py."""
+"""Prints the greedy tokens and logits of the named models and adapters of greedy.json, for test_generation.py.
+
+The key "threads" describes the thread pools.
+"""
 
 import json
 import sys
 from pathlib import Path
 
+import psutil
+from mindspore import Tensor, ops
+from threadpoolctl import threadpool_info
+
+from tests.eventually import eventually
 from workers.inference import model
 from workers.inference.decoding import generate_tokens
 from workers.inference.folder import ModelFiles
@@ -17,12 +25,25 @@ def generate(name, prompt, count):
     loaded = model.LanguageModel(ModelFiles(FOLDER / base, FOLDER / "adapters" / base if is_adapter else None))
     tokens = list(generate_tokens(loaded, prompt, TokenSampling(count)))
     logits = [float(loaded.compute_logits(prompt + tokens[:index]).max()) for index in range(count)]  # after a reset
-    return {"tokens": tokens, "logits": logits}
+    layers = {type(layer).__name__: "construct" in vars(layer) for layer in loaded._network.layers}
+    return {"tokens": tokens, "logits": logits, "runs_in_numpy": layers}
+
+
+def describe_threads():
+    """Return NumPy's thread count, and the CPU seconds of MindSpore's pool after an operator that wakes it."""
+    threads = map(psutil.Process, (thread.id for thread in psutil.Process().threads()))
+    [worker] = (thread for thread in threads if thread.name().startswith(("ActorThread", "KernelThread")))
+    schedule = Path(f"/proc/self/task/{worker.pid}/schedstat")
+    before = int(schedule.read_text().split()[0])
+    ops.minimum(Tensor([1]), 0)
+    eventually(lambda: worker.status() == psutil.STATUS_SLEEPING)
+    [blas] = (pool["num_threads"] for pool in threadpool_info() if "numpy" in pool["filepath"])
+    return {"blas": blas, "pool_seconds": (int(schedule.read_text().split()[0]) - before) / 1e9}
 
 
 if __name__ == "__main__":
-    model.start_runtime(1)
+    model.start_runtime(2)
     model.PREFILL_CHUNK = 7  # the second chunk of the prompt attends to the cache
     cases = json.loads((FOLDER / "greedy.json").read_text())
     found = {name: generate(name, cases[name]["prompt"], len(cases[name]["tokens"])) for name in sys.argv[1:]}
-    json.dump(found, sys.stdout)
+    json.dump(found | {"threads": describe_threads()}, sys.stdout)

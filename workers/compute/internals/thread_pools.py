@@ -10,6 +10,7 @@ import platform
 from collections.abc import Callable
 
 import mindspore as ms
+from numpy.linalg import lapack_lite
 
 from workers.common.messages.reason import Reason
 from workers.compute.internals.linking import LIBC, rebind_import
@@ -22,6 +23,8 @@ CORE_COUNT_SYMBOLS = {
 }
 """The function by which libraries count cores, by the prefix of their file names."""
 ACTIVATE_POOL = b"_ZN4dnnl4impl16threadpool_utils19activate_threadpoolEPNS_18threadpool_interop16threadpool_ifaceE"
+SET_BLAS_THREADS = "openblas_set_num_threads64_", "openblas_set_num_threads"
+"""The function's name in NumPy's wheels, and in other builds of OpenBLAS."""
 FLUSH_FLAGS = {"x86_64": (7, 0x8040), "aarch64": (0, 1 << 24)}
 """The word of glibc's fenv_t that holds the control register, and the flags that flush subnormals, by machine."""
 
@@ -66,6 +69,26 @@ def run_kernels_inline() -> bool:
         return _rebind("libdnnl", ACTIVATE_POOL)
     except OSError:
         return False
+
+
+def stop_pool_spinning() -> None:
+    """Make MindSpore's pool threads sleep as soon as they are idle, which the end of any graph does.
+
+    Until then, an operator such as `Minimum` leaves a thread spinning for more than 0.1 seconds.
+    """
+
+    def negate(x: ms.Tensor) -> ms.Tensor:
+        return -x
+
+    ms.jit(negate)(ms.Tensor([0.0]))
+
+
+def set_blas_threads(threads: int) -> None:
+    """Set the thread count of NumPy's matrix products. A BLAS library other than OpenBLAS keeps its own setting."""
+    library = ctypes.CDLL(lapack_lite.__file__)  # a lookup also searches the libraries that it links
+    for name in SET_BLAS_THREADS:
+        if hasattr(library, name):
+            library[name](threads)
 
 
 def describe_thread_limit(threads: int) -> tuple[str, ...]:
