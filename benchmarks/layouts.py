@@ -5,6 +5,7 @@ thread per rank; PyTorch uses DTensor and 1F1B. Every tensor-parallel rank repea
 embedding, head and loss), which limits the speedup. In graph mode, the first pipeline stage runs its forward pass
 twice, and a single rank also uses the idle core for part of each matmul. Rows without a mode are for graph mode.
 PyTorch and blocks mode alternate for three rounds on one rank and on two stages; `--full` repeats the other rows too.
+PyTorch runs with MKL's vendor check overridden.
 
 The paced runs use tiny cells and report fractions of a step. Pipeline efficiency is compared with the theoretical bound
 in two settings. `sleep only` counts just a fixed 240 ms sleep as useful time. `paced` is easier: it sleeps for the

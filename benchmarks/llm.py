@@ -1,7 +1,8 @@
 """Fine-tuning SmolLM2-135M-Instruct, compared with transformers on PyTorch.
 
 Both train all 30 layers in fp32 with AdamW; Muster runs its own recipe as a job on a new service, and PyTorch runs
-without `torch.compile`. The frameworks alternate for three runs, or five with `--full`. Startup always has five.
+without `torch.compile`, and with MKL's vendor check overridden. The frameworks alternate for three runs, or five with
+`--full`. Startup always has five.
 
 Throughput is the median of three steps of 8 × 256 tokens per run. PyTorch is first tuned on the whole model, over
 threads or DDP and all micro-batch sizes, and keeps freed memory in its heap to avoid page faults.

@@ -3,7 +3,8 @@
 Two ranks with 32 samples each train an MLP of 5 million parameters or `examples/digits` on one node, where Muster
 all-reduces over shared memory. Peers run with their defaults and with one thread per rank. `service` rows use the full
 service, and `bare` rows (with `--full`) only Muster's training loop. `parameters copied` simulates the host-device
-transfers of an NPU. The paced runs divide four micro-batches of 50 ms among their ranks.
+transfers of an NPU. The paced runs divide four micro-batches of 50 ms among their ranks. PyTorch runs with MKL's
+vendor check overridden.
 
 Overhead is a rank's time outside graph execution, gradient accumulation, all-reduce and waiting for peers. Transfer
 time includes the peer wait.

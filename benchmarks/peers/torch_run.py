@@ -2,16 +2,22 @@
 
 PyTorch is not a dependency of Muster, so it is installed in a separate virtual environment on first use. The
 installation must not overlap with a measurement.
+
+PyTorch's BLAS, MKL, selects slower kernels on AMD CPUs than on Intel CPUs with the same instructions. Every script
+therefore runs with MKL's vendor check overridden. See docs/performance.md for the settings that do not help.
 """
 
+import atexit
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Sequence
 from datetime import timedelta
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -54,13 +60,30 @@ def python() -> Path:
     return found
 
 
+@cache
+def build_vendor_override() -> Path:
+    """Compile the library that overrides MKL's vendor check, once per process so that no timed start includes it."""
+    folder = tempfile.mkdtemp(prefix="mkl-vendor-")
+    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    library = Path(folder, "mkl_vendor.so")
+    subprocess.run(["gcc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("mkl_vendor.c")], check=True)
+    return library
+
+
+def create_environment() -> dict[str, str]:
+    """Return the environment variables of a PyTorch process."""
+    environment = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
+    environment["LD_PRELOAD"] = f"{build_vendor_override()} {environment.get('LD_PRELOAD', '')}".strip()
+    return environment
+
+
 def run_torch(script: str, ranks: int, args: Sequence[str], limit: timedelta) -> dict[str, Any]:
     """Run the script and return the JSON that rank 0 wrote to --out. Raises RuntimeError if a rank fails."""
     with tempfile.TemporaryDirectory(prefix="torch-") as name:
         folder = Path(name)
         words = [str(python()), script, *args, "--ranks", str(ranks), "--meet", str(folder / "meet")]
         words += ["--out", str(folder / "out.json")]
-        environment = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
+        environment = create_environment()
         processes = [
             subprocess.Popen(
                 [*words, "--rank", str(rank)], env=environment, cwd=folder, stderr=subprocess.PIPE, text=True
