@@ -1,8 +1,9 @@
-"""Step time of blocks mode on a small GPT, compared with PyTorch and plain MindSpore.
+"""Step time of blocks and eager mode on a small GPT, compared with PyTorch and plain MindSpore.
 
 The model and batches are those of `layouts`: four blocks of width 256, and eight micro-batches of 8 × 128 tokens per
 step. All use one rank with one thread. They alternate for three runs, or five with `--full`, and each run counts with
 its median step time. Plain MindSpore runs the same kernels as one graph, which shows what the executor adds.
+`layouts` measures graph mode. PyTorch runs with MKL's vendor check overridden.
 """
 
 import os
@@ -30,13 +31,20 @@ def main() -> int:
     chosen = options(__doc__)
     python()
     report = Report("blocks", ("framework", "ms per micro-batch", "× PyTorch"))
-    sides = {"Muster": partial(ours, GPT, {}, execution="blocks"), "PyTorch": partial(peers, *PEERS["one rank"])}
-    steps = alternate(sides | {"plain MindSpore": measure_plain_mindspore}, count_rounds(chosen.full))
+    sides = {
+        "Muster, blocks mode": partial(ours, GPT, {}, execution="blocks"),
+        "Muster, eager mode": partial(ours, GPT, {}, execution="eager"),
+        "PyTorch": partial(peers, *PEERS["one rank"]),
+        "plain MindSpore": measure_plain_mindspore,
+    }
+    steps = alternate(sides, count_rounds(chosen.full))
     runs = {name: [1000 * seconds / SPEC["shards"] for seconds in each] for name, each in steps.items()}
     for name, each in runs.items():
         report.row(name, format_runs(each), median(each) / median(runs["PyTorch"]))
-    report.compare("GPT micro-batch, one rank, blocks mode", "ms", runs["Muster"], {"PyTorch": runs["PyTorch"]})
-    ratio = median(runs["Muster"]) / median(runs["PyTorch"])
+    blocks = runs["Muster, blocks mode"]
+    report.compare("GPT micro-batch, one rank, blocks mode", "ms", blocks, {"PyTorch": runs["PyTorch"]})
+    report.figures["eager / blocks"] = median(runs["Muster, eager mode"]) / median(blocks)
+    ratio = median(blocks) / median(runs["PyTorch"])
     report.goal(f"step time at most {MAX_RATIO} × PyTorch's", ratio, ratio <= MAX_RATIO)
     return report.end(chosen.check)
 
