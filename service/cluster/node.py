@@ -7,8 +7,10 @@ import os
 import sys
 from collections.abc import Sequence
 from types import SimpleNamespace
+from typing import Any
 
-from ray._private import ray_constants
+from ray import _raylet
+from ray._private import ray_constants, services
 from ray._private.node import Node
 
 from service.cluster.labels import detect_labels
@@ -18,6 +20,14 @@ from workers.common.storage.disks import replace_output_streams
 
 UNUSED = "ray.serve.scripts", "ray.dashboard.modules.job.cli", "ray.util.state.state_cli"
 """Optional `ray` subcommands, whose imports dominate the startup time of `ray start`."""
+AGENT_OPTIONS = "--dashboard_agent_command", "--runtime_env_agent_command"
+AGENT_PORTS = (
+    _raylet.METRICS_AGENT_PORT_NAME,
+    _raylet.METRICS_EXPORT_PORT_NAME,
+    _raylet.DASHBOARD_AGENT_LISTEN_PORT_NAME,
+    _raylet.RUNTIME_ENV_AGENT_PORT_NAME,
+)
+UNUSED_PORT = -1
 
 
 def _nothing(*_: object, **__: object) -> None:
@@ -25,17 +35,44 @@ def _nothing(*_: object, **__: object) -> None:
 
 
 def disable_optional_services() -> None:
-    """Disable the dashboard and the Ray Client server, for which `ray start` has no option.
+    """Disable the dashboard, the agents and the Ray Client server, for which `ray start` has no option.
 
     At startup the dashboard queries the metadata services of three clouds and sends data to Ray's developers, even with
     usage statistics disabled. The Ray Client server binds a fixed port, and Ray exits if that port is in use.
     """
     Node.start_api_server = _nothing
     Node.start_ray_client_server = _nothing
+    _disable_agents()
+
+
+def _disable_agents() -> None:
+    """Replace the raylet's dashboard agent and runtime environment agent, which Muster does not use.
+
+    Each is a Python process that listens on a port, and the raylet aborts if they take over 15 seconds to start.
+    """
+    start_process = services.start_ray_process
+
+    def start_without_agents(command: list[str], process_type: str, **options: Any) -> Any:
+        if process_type == ray_constants.PROCESS_TYPE_RAYLET:
+            command = _replace_agents(command)
+        return start_process(command, process_type, **options)
+
+    services.start_ray_process = start_without_agents
+
+
+def _replace_agents(command: list[str]) -> list[str]:
+    """Record the agents' ports as unused, and return the raylet's command with placeholders for the agents."""
+    values = dict(word.split("=", 1) for word in command if "=" in word)
+    for name in AGENT_PORTS:
+        _raylet.persist_port(values["--session_dir"], values["--node_id"], name, UNUSED_PORT)
+    # The raylet exits when an agent does. With this setting it holds their input open, so `cat` lives as long as it.
+    os.environ["RAY_enable_pipe_based_agent_to_parent_health_check"] = "1"  # noqa: SIM112
+    kept = [word for word in command if not word.startswith(AGENT_OPTIONS)]
+    return kept + [f"{option}=cat" for option in AGENT_OPTIONS]
 
 
 def start(arguments: Sequence[str]) -> None:
-    """Run `ray start` with the node's labels, and without the dashboard and the Ray Client server."""
+    """Run `ray start` with the node's labels, and without its optional services."""
     disable_optional_services()
     for name in UNUSED:  # a None entry blocks the import
         sys.modules[name] = None  # type: ignore[assignment]

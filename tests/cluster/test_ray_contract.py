@@ -1,8 +1,6 @@
 """The Cluster contract tests, run against Ray."""
 
-import inspect
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +11,6 @@ from service.autoscaling.config import ProviderConfig
 from service.cluster.names import HostName
 from service.cluster.port import Cluster
 from service.control.state.observation import Reporting
-from service.install.home import free_port
 from service.settings import ROOT
 from tests.cluster import contract
 from tests.service_fixture import TINY, host_of
@@ -38,7 +35,7 @@ class RayStage(contract.Stage):
         config = {f"health_check_{name}": value for name, value in HEALTH.items()}
         self.folder = folder
         head = {"num_cpus": 0, "_system_config": config, **_small()}
-        self.ray = patiently(lambda: RayNodes(initialize_head=True, head_node_args=head))
+        self.ray = RayNodes(initialize_head=True, head_node_args=head)
         self.nodes: dict[str, Any] = {}
         self.storage = str(folder / "storage")
         digest, data = packing.pack(TINY)
@@ -50,7 +47,7 @@ class RayStage(contract.Stage):
         self.autoscaler: Any = None
 
     def add_node(self) -> None:
-        made = patiently(lambda: self.ray.add_node(num_cpus=2, **_small()))
+        made = self.ray.add_node(num_cpus=2, **_small())
         self.nodes[made.node_id] = made
 
     def join(self) -> Cluster:
@@ -109,37 +106,6 @@ class RayStage(contract.Stage):
         assert kill_marked("no rank's mark", below=self.folder), "fork servers wait for more ranks"
 
 
-def patiently(start: Callable[[], Any]) -> Any:
-    """Start a node with retries, because Ray's 30 s timeout is too short on a loaded machine."""
-    before = set(psutil.Process().children(recursive=True))
-    for _ in range(3):
-        try:
-            return start()
-        except Exception as error:
-            if "timed out during startup" not in str(error):
-                raise
-            for process in set(psutil.Process().children(recursive=True)) - before:
-                with suppress(psutil.NoSuchProcess):
-                    process.kill()
-    return start()
-
-
-def preset_agent_ports(patch: pytest.MonkeyPatch) -> None:
-    """Keep raylets from waiting for their agents' ports: after a fixed 15 s they abort, as on a busy machine."""
-    from ray._private import services
-    from ray._raylet import persist_port
-
-    start = services.start_raylet
-
-    def start_raylet(*arguments, **options):
-        given = inspect.signature(start).bind(*arguments, **options).arguments
-        for name in ("metrics_agent_port", "metrics_export_port", "dashboard_agent_listen_port"):
-            persist_port(given["session_dir"], given["node_id"], name, -1)  # unused, as the agent would report
-        return start(*arguments, **options | {"runtime_env_agent_port": free_port()})
-
-    patch.setattr(services, "start_raylet", start_raylet)
-
-
 def _small() -> dict[str, Any]:
     return {"object_store_memory": 80 << 20, "include_dashboard": False, "node_ip_address": "127.0.0.1"}
 
@@ -158,7 +124,6 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RayStage]:
             patch.setenv(name, value)
         # Ray reads the first variable when it is imported, which another test's module may have done before.
         patch.setattr("ray._private.ray_constants.ENABLE_RAY_CLUSTER", False)
-        preset_agent_ports(patch)
         made = RayStage(tmp_path_factory.mktemp("ray"))
         yield made
         made.close()
