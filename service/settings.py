@@ -21,8 +21,6 @@ ROLES = ("reader", "user", "operator")
 LOOPBACK = "127.0.0.1"
 WILDCARD_TO_LOOPBACK = {"0.0.0.0": LOOPBACK, "::": "::1"}  # noqa: S104 - compared with, not bound to
 """Wildcard addresses and their loopback equivalents."""
-SCRATCH_VARIABLE = "MUSTER_SCRATCH"
-"""The scratch directory of a joined node, which its hosts use instead of the path that the controller sends."""
 MAX_RAY_PATH_BYTES = 43
 """Maximum length in bytes of Ray's session directory, so that its Unix socket paths stay within 107 bytes."""
 

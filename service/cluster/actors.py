@@ -10,7 +10,7 @@ from pathlib import Path
 
 import ray
 
-from service.settings import SCRATCH_VARIABLE
+from workers.common.wire.forks import SCRATCH_VARIABLE
 from workers.host import process, rank_host
 from workers.host.isolated_host import IsolatedHost
 from workers.host.rank_host import RankHost

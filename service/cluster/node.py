@@ -4,8 +4,10 @@
 """
 
 import os
+import subprocess
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -28,6 +30,7 @@ AGENT_PORTS = (
     _raylet.RUNTIME_ENV_AGENT_PORT_NAME,
 )
 UNUSED_PORT = -1
+WORKER_SCRIPT = Path(services.RAY_PATH, "_private", "workers", "default_worker.py")
 
 
 def _nothing(*_: object, **__: object) -> None:
@@ -42,26 +45,26 @@ def disable_optional_services() -> None:
     """
     Node.start_api_server = _nothing
     Node.start_ray_client_server = _nothing
-    _disable_agents()
+    _wrap_raylet()
 
 
-def _disable_agents() -> None:
-    """Replace the raylet's dashboard agent and runtime environment agent, which Muster does not use.
-
-    Each is a Python process that listens on a port, and the raylet aborts if they take over 15 seconds to start.
-    """
+def _wrap_raylet() -> None:
+    """Make the raylet start no agents, and start its workers through service/cluster/worker.py."""
     start_process = services.start_ray_process
 
-    def start_without_agents(command: list[str], process_type: str, **options: Any) -> Any:
+    def start_wrapped(command: list[str], process_type: str, **options: Any) -> Any:
         if process_type == ray_constants.PROCESS_TYPE_RAYLET:
-            command = _replace_agents(command)
+            command = _replace_worker(_replace_agents(command))
         return start_process(command, process_type, **options)
 
-    services.start_ray_process = start_without_agents
+    services.start_ray_process = start_wrapped
 
 
 def _replace_agents(command: list[str]) -> list[str]:
-    """Record the agents' ports as unused, and return the raylet's command with placeholders for the agents."""
+    """Record the agents' ports as unused, and return the raylet's command with placeholders for the agents.
+
+    Muster uses neither agent. Each listens on a port, and the raylet aborts if one takes over 15 seconds to start.
+    """
     values = dict(word.split("=", 1) for word in command if "=" in word)
     for name in AGENT_PORTS:
         _raylet.persist_port(values["--session_dir"], values["--node_id"], name, UNUSED_PORT)
@@ -69,6 +72,11 @@ def _replace_agents(command: list[str]) -> list[str]:
     os.environ["RAY_enable_pipe_based_agent_to_parent_health_check"] = "1"  # noqa: SIM112
     kept = [word for word in command if not word.startswith(AGENT_OPTIONS)]
     return kept + [f"{option}=cat" for option in AGENT_OPTIONS]
+
+
+def _replace_worker(command: list[str]) -> list[str]:
+    script = subprocess.list2cmdline([WORKER_SCRIPT])
+    return [word.replace(script, "-P -m service.cluster.worker") for word in command]
 
 
 def start(arguments: Sequence[str]) -> None:

@@ -7,8 +7,9 @@ from typing import Literal
 
 from service.install.home import own_address
 from service.proxies import bypass_proxies
-from service.settings import LOOPBACK, ROOT, SCRATCH_VARIABLE, Settings, service_mark
+from service.settings import LOOPBACK, ROOT, Settings, service_mark
 from workers.common.storage.config import CONFIG_FILE, CONFIG_VARIABLE
+from workers.common.wire.forks import SCRATCH_VARIABLE
 from workers.isolation.config import VARIABLE as ISOLATION_VARIABLE
 
 SERVICE = "MUSTER_SERVICE"

@@ -20,7 +20,7 @@ from service.control.state.observation import Node
 from service.errors import Fenced
 from service.store import tables as t
 from service.store.cleanup import find_deleted_hosts
-from service.store.engine import reading
+from service.store.engine import autocommit, reading
 from service.store.last_events import TROUBLE_PARTS
 from service.store.lease import writing_as_leader
 from service.store.repository import lock_job_if_exists
@@ -127,7 +127,7 @@ class JobStore:
 
     def versions(self) -> dict[str, tuple[int, int]]:
         """Return (version, desired version) of each job that has not ended. Cheap: called several times a second."""
-        with reading(self._engine) as connection:
+        with autocommit(self._engine) as connection:
             return {row.id: (row.version, row.desired_version) for row in connection.execute(VERSIONS)}
 
     def load(self, job: str) -> Versioned:

@@ -1,6 +1,7 @@
 """The Cluster contract tests, run against Ray."""
 
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -135,6 +136,23 @@ def test_a_host_is_launched_once_and_adopted(stage: RayStage) -> None:
 
 def test_ranks_train_and_their_records_are_drained(stage: RayStage) -> None:
     contract.check_training_and_drain(stage)
+
+
+def test_nodes_run_no_agents_and_workers_load_no_unused_library(stage: RayStage) -> None:
+    import ray
+
+    def list_loaded() -> set[str]:
+        import sys
+
+        import service.cluster.actors  # noqa: F401
+
+        return {"ray", "requests.api", "jsonschema.validators", "pydantic", "pyarrow"} & sys.modules.keys()
+
+    with closing(stage.join()):
+        assert ray.get(ray.remote(list_loaded).remote()) == {"ray"}
+    for node in stage.nodes.values():
+        children = psutil.Process(node.all_processes["raylet"][0].process.pid).children()
+        assert [child.name() for child in children].count("cat") == 2
 
 
 def test_rank_and_host_deaths_are_observed(stage: RayStage) -> None:

@@ -15,8 +15,9 @@ from service.install.commands import service_environment
 from service.install.home import prepare
 from service.install.joining import Release
 from service.install.secret_files import ROLE_TOKENS, link_secrets
-from service.settings import SCRATCH_VARIABLE, Settings, load_settings, read_token
+from service.settings import Settings, load_settings, read_token
 from tests.unit.api.bench import Bench
+from workers.common.wire.forks import SCRATCH_VARIABLE
 
 pytestmark = pytest.mark.slow
 URL = "https://muster.example"

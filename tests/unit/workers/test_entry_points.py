@@ -12,6 +12,7 @@ from service.settings import ROOT
 PROGRAMS = (
     "service/__main__.py",  # by the supervisor
     "service/cluster/node.py",
+    "service/cluster/worker.py",  # by the raylet
     "api/finetune/isolation.py",  # by the API
     "workers/rank/fork_server.py",  # by hosts
     "workers/rank/rank_main.py",
