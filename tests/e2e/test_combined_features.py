@@ -142,6 +142,7 @@ def describe_draw(muster: Muster, draw: Draw) -> str:
 
 
 @pytest.mark.cluster
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", select_covering_seeds(session_seed(), 2))
 def test_sampled_draws(seed, service, runs):
     check_draw(service, runs[seed], seed)

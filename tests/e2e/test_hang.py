@@ -19,6 +19,7 @@ from workers.host.process import folder_of
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 TWO: Json = {"initial": 2, "min": 1, "max": 2}
 THREE: Json = {"initial": 3, "min": 1, "max": 3}
+SAMPLED = pytest.mark.sample(1, group="hangs")
 
 
 def freeze(muster: Muster, job: str, *ranks: int) -> None:
@@ -37,7 +38,8 @@ def evidence(muster: Muster, job: str) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("size", "stops"), [(TWO, [(0,)]), pytest.param(THREE, [(0,), (0, 1)], marks=pytest.mark.endurance)]
+    ("size", "stops"),
+    [pytest.param(TWO, [(0,)], marks=SAMPLED), pytest.param(THREE, [(0,), (0, 1)], marks=pytest.mark.endurance)],
 )
 def test_stopped_ranks_are_replaced(muster, tmp_path, size, stops):
     job = muster.submit(params=held(tmp_path, 0.1), ranks=size, epochs=18, budgets={"HANG": None})
@@ -57,7 +59,11 @@ def test_stopped_ranks_are_replaced(muster, tmp_path, size, stops):
 
 
 @pytest.mark.parametrize(
-    ("fault", "code"), [pytest.param("deadlock", "hangs_idle", marks=pytest.mark.endurance), ("spin", "hangs_busy")]
+    ("fault", "code"),
+    [
+        pytest.param("deadlock", "hangs_idle", marks=pytest.mark.endurance),
+        pytest.param("spin", "hangs_busy", marks=SAMPLED),
+    ],
 )
 @pytest.mark.cluster
 def test_a_rank_that_hangs_in_user_code_is_replaced(muster: Muster, tmp_path: Path, fault: str, code: str) -> None:

@@ -71,9 +71,10 @@ def find_python(version, folder):
 @pytest.fixture(params=[THIS_PYTHON, *(pytest.param(version, marks=pytest.mark.endurance) for version in OTHERS)])
 def laptop(request, muster, tmp_path):
     venv = tmp_path / "venv"
-    subprocess.run([find_python(request.param, tmp_path / "pythons"), "-m", "venv", venv], check=True)
+    subprocess.run([find_python(request.param, tmp_path / "pythons"), "-m", "venv", "--without-pip", venv], check=True)
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-    subprocess.run([venv / "bin" / "pip", "install", "--quiet", ROOT / "client"], env=environment, check=True)
+    pip = [sys.executable, "-m", "pip", "--python", venv / "bin" / "python"]  # a copy of its own takes seconds
+    subprocess.run([*pip, "install", "--quiet", ROOT / "client"], env=environment, check=True)
     return Laptop(venv, tmp_path)
 
 

@@ -15,7 +15,7 @@ from service.settings import ROOT
 from tests.e2e.jobs import lived
 from tests.e2e.pacing import remove_pacing
 from tests.migrations.kept import RELEASES, bring
-from tests.migrations.releases import LATEST, OLDER_RELEASE, extract_release
+from tests.migrations.releases import LATEST, OWN_SERVICE, extract_release
 from tests.network import needs_root
 from tests.postgres import Postgres
 from tests.service_fixture import Muster, cli
@@ -34,7 +34,7 @@ def forget_machine(database: Path) -> None:
 
 
 @pytest.mark.release
-@OLDER_RELEASE
+@OWN_SERVICE
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
 def test_job_resumes_from_a_checkpoint_of_an_earlier_release(release: Path, tmp_path: Path) -> None:
     home = tmp_path / "m"
@@ -72,7 +72,7 @@ def test_job_resumes_from_a_checkpoint_of_an_earlier_release(release: Path, tmp_
     [
         pytest.param("6bc8056", marks=pytest.mark.endurance),
         pytest.param("f36d8d5", marks=pytest.mark.endurance),
-        pytest.param("bac0e278", marks=[pytest.mark.release, OLDER_RELEASE]),
+        pytest.param("bac0e278", marks=[pytest.mark.release, OWN_SERVICE]),
         pytest.param(LATEST, marks=pytest.mark.release),
     ],
 )

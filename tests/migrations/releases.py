@@ -16,8 +16,8 @@ from tests.service_fixture import Json, Muster
 PYTHON = Path(sys.executable)
 LATEST = "3af83c1d"
 """Release 0.3.0, which reports its version as 0.2.0."""
-OLDER_RELEASE = pytest.mark.sample(1, group="older releases")
-"""Marks a case that runs a service for a release before the latest."""
+OWN_SERVICE = pytest.mark.sample(1, group="releases")
+"""Marks a case that needs a further service: that of a release, or one for the data of a release before the latest."""
 PINNED = ("weights_sha256", "evaluation", "steps", "samples", "ledger")
 
 

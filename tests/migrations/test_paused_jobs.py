@@ -19,15 +19,14 @@ from tests.e2e.pacing import remove_pacing
 from tests.isolation.installation import create_environment, needs_root, public_folder
 from tests.migrations.keep import KEPT, TEAM
 from tests.migrations.kept import bring
-from tests.migrations.releases import LATEST, OLDER_RELEASE, PYTHON, extract_release, run_service, select_pinned
+from tests.migrations.releases import LATEST, OWN_SERVICE, PYTHON, extract_release, run_service, select_pinned
 from tests.service_fixture import Json, Muster
 from workers.common.wire.protocol import CONFORMANCE_VARIABLE
 from workers.isolation.sandbox import list_sandboxes
 
 pytestmark = [pytest.mark.release, pytest.mark.ray, pytest.mark.mindspore]
 USUAL = ("graph", "blocks", "eager", "one-bit", "lora", "script")
-SAMPLED = pytest.mark.sample(1, group="paused jobs")
-"""Marks a comparison with the latest release, which must run the same job in a service of its own."""
+INSTALLATION = pytest.mark.sample(1, group="stored installations")
 CPUS = 4
 Machines = dict[str, tuple[str, str, str]]
 """What each job has recorded about the machine that it trains on, by job id."""
@@ -129,14 +128,14 @@ def latest(request, tmp_path_factory) -> tuple[Outcome | None, Outcome]:
     return resume_in_both(KEPT / LATEST / "paused", tmp_path_factory.mktemp("paused"), released, current)
 
 
-@SAMPLED
+@OWN_SERVICE
 @pytest.mark.parametrize("compared", [*USUAL, "rollback"])
 def test_paused_job_ends_as_in_the_release(compared, latest):
     released, current = latest
     check_same_end(current.jobs[compared], released.jobs[compared])
 
 
-@SAMPLED
+@OWN_SERVICE
 @pytest.mark.parametrize("compared", ["new-script"])
 def test_new_job_ends_as_in_the_release(compared, latest):
     """Scripts need a service, so test_pinned_results.py cannot train them."""
@@ -144,22 +143,31 @@ def test_new_job_ends_as_in_the_release(compared, latest):
     assert current == released
 
 
-def test_rollback_returns_to_a_checkpoint_of_the_release(latest):
-    job = latest[1].jobs["rollback"]
+@INSTALLATION
+def test_a_rollback_an_audit_and_a_sweep_resume(latest):
+    _, current = latest
+    check_rollback(current.jobs["rollback"])
+    check_audit(current.jobs["audit"])
+    check_resumed(current.jobs["winner"])
+    [sweep] = current.sweeps
+    assert [trial["state"] for trial in sweep["trials"]] == ["finished", "stopped", "stopped"]
+
+
+def check_rollback(job: Json) -> None:
+    """The second anomaly returns to a checkpoint of the release."""
     check_resumed(job)
     assert job["kinds"].count("ANOMALY") == 2
     assert job["kinds"].index("ANOMALY") < job["kinds"].index("PAUSE")
     assert 40 <= job["generations"][0]["ended_step"] < 47
 
 
-def test_audited_job_resumes_without_a_fault(latest):
-    job = latest[1].jobs["audit"]
+def check_audit(job: Json) -> None:
     check_resumed(job)
     assert job["result"]["best"] is not None
     assert job["faults"] == 0
 
 
-@SAMPLED
+@OWN_SERVICE
 @pytest.mark.parametrize("compared", ["audit"])
 def test_audited_job_keeps_its_best_evaluation(compared, latest):
     released, current = (outcome.jobs[compared] for outcome in latest)
@@ -167,13 +175,7 @@ def test_audited_job_keeps_its_best_evaluation(compared, latest):
     assert current["result"]["best"] == released["result"]["best"]
 
 
-def test_paused_sweep_finishes_only_its_winner(latest):
-    check_resumed(latest[1].jobs["winner"])
-    [sweep] = latest[1].sweeps
-    assert [trial["state"] for trial in sweep["trials"]] == ["finished", "stopped", "stopped"]
-
-
-@SAMPLED
+@OWN_SERVICE
 @pytest.mark.parametrize("compared", ["sweep"])
 def test_paused_sweep_ranks_its_trials_as_in_the_release(compared, latest):
     check_same_end(latest[1].jobs["winner"], latest[0].jobs["winner"])
@@ -203,6 +205,7 @@ def isolated(request) -> tuple[Outcome | None, Outcome]:
 
 
 @needs_root
+@INSTALLATION
 def test_isolated_installation_stays_isolated(isolated):
     """The program was paused before its conformance verdict, so the stored evidence is checked now."""
     jobs = isolated[1].jobs
@@ -212,7 +215,7 @@ def test_isolated_installation_stays_isolated(isolated):
 
 
 @needs_root
-@SAMPLED
+@OWN_SERVICE
 @pytest.mark.parametrize("compared", ["isolated"])
 def test_isolated_jobs_end_as_in_the_release(compared, isolated):
     released, current = isolated
@@ -220,7 +223,7 @@ def test_isolated_jobs_end_as_in_the_release(compared, isolated):
         check_same_end(job, released.jobs[name])
 
 
-@OLDER_RELEASE
+@OWN_SERVICE
 @pytest.mark.parametrize("name", USUAL)
 def test_paused_job_of_0_2_0_ends_as_in_that_release(name, tmp_path):
     resume = partial(resume_jobs, names=[name])

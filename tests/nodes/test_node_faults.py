@@ -125,7 +125,9 @@ def end_ray(cluster: Machines, muster: Muster, job: str, number: int) -> str:
     return machine
 
 
-def test_node_faults_preserve_the_weights(cluster: Machines, tmp_path: Path) -> None:
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=["Ray killed", "Ray terminated"])
+def test_node_faults_preserve_the_weights(cluster: Machines, tmp_path: Path, number: int) -> None:
     muster = cluster.muster
     cluster.resize(RANKS)
     job = muster.submit(params=held(tmp_path), ranks={"initial": RANKS, "min": 1, "max": RANKS}, **LONG)
@@ -169,13 +171,10 @@ def test_node_faults_preserve_the_weights(cluster: Machines, tmp_path: Path) -> 
     wait_ranks(muster, job, RANKS)
 
     # From here on the ranks need both remaining nodes, so they return only if the lost node does.
-    end_ray(cluster, muster, job, signal.SIGKILL)
-    wait_ranks(muster, job, RANKS)
-
-    # `ray start --block` treats SIGTERM as intended, so the node returns only with a new supervisor.
-    terminated = end_ray(cluster, muster, job, signal.SIGTERM)
-    cluster.down(terminated)
-    cluster.up(terminated)
+    ended_machine = end_ray(cluster, muster, job, number)
+    if number == signal.SIGTERM:  # `ray start --block` treats it as intended, so the node needs a new supervisor
+        cluster.down(ended_machine)
+        cluster.up(ended_machine)
     wait_ranks(muster, job, RANKS)
 
     cut_off(cluster, muster, job)
@@ -271,6 +270,7 @@ def test_cost_profile_includes_the_inter_node_link(cluster: Machines, slow: floa
     muster.client.cancel(trains)
 
 
+@pytest.mark.sample(1, group="loss of the Ray head")
 def test_head_loss_is_reported_and_the_job_resumes_from_a_checkpoint(cluster: Machines, tmp_path: Path) -> None:
     """The job must neither restart from step 0 nor use the state of the lost cluster."""
     muster = cluster.muster

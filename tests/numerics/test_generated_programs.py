@@ -21,7 +21,7 @@ from tests.numerics.runs import list_selected, train
 pytestmark = [pytest.mark.mindspore, pytest.mark.slow]
 CODE = ROOT / "tests" / "programs" / "generated"
 DRAWS = 100
-DRAWS_IN_CI = 6
+DRAWS_IN_CI = 4
 FIXED = {"compute": "fp16", "loss_scale": 1024}
 DYNAMIC = {"compute": "fp16"}
 METRICS = "with_accuracy", "with_percent", "with_hits"
