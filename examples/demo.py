@@ -5,11 +5,13 @@ ranks and to one. Its final weights must match those of a fault-free single-rank
 """
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
 from pathlib import Path
 
@@ -19,10 +21,12 @@ from rich.table import Table
 from api.client import Client, Generation, Job, read_spec
 from service.settings import ROOT
 
-KILL_AT = 50
-GROW_AT = 100
-SHRINK_AT = 170
-PACE_MS = 20
+EXAMPLES = ROOT / "examples"
+STEPS_PER_CHANGE = 5
+INITIAL_DELAY_SECONDS = 0.08
+"""The delay per micro-batch at the first step."""
+SHORTER = {"epochs": 10, "conformance": "off"}
+"""Changes that save time in both jobs. The comparison with plain MindSpore does not affect the weights."""
 TASKS = "4"
 """Logical CPUs of the cluster, oversubscribed so that three ranks fit on two cores."""
 
@@ -35,28 +39,91 @@ def muster(home: Path, *argv: str) -> None:
     subprocess.run([sys.executable, "-m", "api.cli", *argv], env=environment, check=True)
 
 
-def disturb(client: Client, job: str) -> Job:
-    """Watch a job until it ends, killing one rank and rescaling twice."""
-    done: set[str] = set()
+def print_changes(updates: Iterable[Job]) -> Iterator[Job]:
+    """Pass a job's updates on, and print each new reason for its phase."""
     reason = ""
-    for found in client.watch(job):
-        if found["reason"] != reason:
-            reason = found["reason"]
-            console.print(f"  step {found['step']:>3}  {found['phase']:<10} {reason}", markup=False, highlight=False)
-        if found["phase"] != "RUNNING" or found["replaying_from"] is not None:
-            continue
-        if found["step"] >= KILL_AT and "kill" not in done:
-            done.add("kill")
-            victim = client.rows(job, "ranks")[-1]
-            console.print(f"  step {found['step']:>3}  [red]kill -9 {victim['pid']}[/] (rank {victim['rank']})")
-            os.kill(victim["pid"], signal.SIGKILL)
-        for name, at, before, ranks in (("grow", GROW_AT, None, 3), ("shrink", SHRINK_AT, 3, 1)):
-            if found["step"] >= at and "kill" in done and name not in done and before in (None, found["ranks"]):
-                done.add(name)
-                console.print(f"  step {found['step']:>3}  [cyan]muster scale {job} {ranks}[/]")
-                client.scale(job, ranks)
-                break
-    return found
+    for job in updates:
+        if job["reason"] != reason:
+            reason = job["reason"]
+            console.print(f"  step {job['step']:>3}  {job['phase']:<10} {reason}", markup=False, highlight=False)
+        yield job
+
+
+def set_delay(delay_file: Path, seconds: float) -> None:
+    """Set the delay per micro-batch atomically, because the ranks are reading it."""
+    staged = delay_file.with_suffix(".new")
+    staged.write_text(str(seconds))
+    staged.replace(delay_file)
+
+
+def throttle(updates: Iterable[Job], delay_file: Path) -> Iterator[Job]:
+    """Pass a job's updates on, and slow it down as it nears its end, so that it outlasts even a slow rank startup."""
+    for job in updates:
+        steps_left = job["steps_total"] - job["step"]
+        if steps_left > 0:
+            set_delay(delay_file, INITIAL_DELAY_SECONDS * (job["steps_total"] / steps_left) ** 2)
+        yield job
+
+
+def wait_until(updates: Iterator[Job], condition: Callable[[Job], bool]) -> Job:
+    """Return the first update in which the job is training and meets the condition."""
+    for job in updates:
+        if job["phase"] == "RUNNING" and condition(job):
+            return job
+    sys.exit("The job ended before the demo had killed a rank and rescaled it twice.")
+
+
+def wait_for_steps(updates: Iterator[Job], start: Job) -> Job:
+    """Let the job train for a few steps before the next change."""
+    return wait_until(updates, lambda job: job["step"] >= start["step"] + STEPS_PER_CHANGE)
+
+
+def kill_rank(client: Client, updates: Iterator[Job], before: Job) -> Job:
+    """Kill the last rank, and wait until the job trains without it."""
+    victim = client.rows(before["id"], "ranks")[-1]
+    console.print(f"  step {before['step']:>3}  [red]kill -9 {victim['pid']}[/] (rank {victim['rank']})")
+    os.kill(victim["pid"], signal.SIGKILL)
+    return wait_until(updates, lambda job: job["generation"] > before["generation"])
+
+
+def rescale(client: Client, updates: Iterator[Job], before: Job, ranks: int) -> Job:
+    """Request a number of ranks, and wait until the job trains on them."""
+    console.print(f"  step {before['step']:>3}  [cyan]muster scale {before['id']} {ranks}[/]")
+    client.scale(before["id"], ranks)
+    return wait_until(updates, lambda job: job["ranks"] == ranks)
+
+
+def disturb(client: Client, job_id: str, delay_file: Path) -> Job:
+    """Kill a rank and rescale twice, and then let the job finish at full speed."""
+    updates = print_changes(client.watch(job_id))
+    throttled = throttle(updates, delay_file)
+    job = wait_until(throttled, lambda job: job["step"] >= STEPS_PER_CHANGE)
+    job = kill_rank(client, throttled, job)
+    for ranks in (3, 1):
+        job = rescale(client, throttled, wait_for_steps(throttled, job), ranks)
+    set_delay(delay_file, 0)
+    return [job, *updates][-1]
+
+
+def train_elastic(client: Client, home: Path) -> Job:
+    """Train the digits example with the delay of demo_program.py, and disturb it."""
+    spec, code = read_spec(shutil.copytree(EXAMPLES / "digits", home / "digits"))
+    shutil.copy(EXAMPLES / "demo_program.py", code)
+    delay_file = home / "delay"
+    set_delay(delay_file, INITIAL_DELAY_SECONDS)
+    changes = {
+        "program": "demo_program:build",
+        "params": spec["params"] | {"delay_file": str(delay_file)},
+        "scaling": {"patience": "1h"},  # the job would otherwise grow by itself
+    }
+    return disturb(client, client.submit(spec | SHORTER | changes, code)["id"], delay_file)
+
+
+def train_baseline(client: Client) -> Job:
+    """Train the digits example on one rank, without a delay."""
+    spec, code = read_spec(EXAMPLES / "digits")
+    changes = {"ranks": {"initial": 1, "min": 1, "max": 1}}
+    return client.wait(client.submit(spec | SHORTER | changes, code)["id"])
 
 
 def memberships(client: Client, job: str) -> list[int]:
@@ -111,22 +178,16 @@ def outcome(client: Client, elastic: Job, baseline: Job) -> Table:
 def run(home: Path) -> bool:
     """Run both jobs and return whether their weights and sample ledgers match."""
     muster(home, "up", "--cpus", TASKS)
-    spec, code = read_spec(ROOT / "examples" / "digits")
     with Client.of_home(home) as client:
         console.print("\n[bold]digits, 2 ranks, with a rank failure and two rescales[/]")
-        # Slow the job down so that it is still training when the third rank is ready. The result is unaffected.
-        first = client.submit(spec | {"pace_ms": PACE_MS}, code)["id"]
-        elastic = disturb(client, first)
+        elastic = train_elastic(client, home)
         console.print("\n[bold]digits, 1 rank, baseline[/]")
-        second = client.submit(spec | {"ranks": {"initial": 1, "min": 1, "max": 1}}, code)["id"]
-        baseline = client.wait(second)
+        baseline = train_baseline(client)
         for job in (elastic, baseline):
             if job["phase"] != "SUCCEEDED":
                 console.print(f"job {job['id']} is {job['phase']}: {job['reason']}", markup=False)
                 return False
-        console.print(generations(client, first), outcome(client, elastic, baseline))
-        if 3 not in memberships(client, first):
-            console.print("[yellow]The machine is busy: the job was done before a third rank was ready.[/]")
+        console.print(generations(client, elastic["id"]), outcome(client, elastic, baseline))
     return bool(
         elastic["result"]["weights_sha256"] == baseline["result"]["weights_sha256"]
         and elastic["result"]["ledger"] == baseline["result"]["ledger"]

@@ -2,14 +2,15 @@
 
 CLAIMS = {
     "Lose a rank or a node, and keep training.": [
-        "e2e/test_service.py::test_two_kills_and_two_rescales_preserve_the_weights",
+        "e2e/test_demo.py",
     ],
     "Use the capacity that is free.": [
+        "e2e/test_demo.py",
         "e2e/test_scaling.py::test_job_grows_shrinks_and_is_suspended_without_changing_its_weights",
         "e2e/test_resharding.py::test_layouts_change_within_the_same_processes",
     ],
     "Get the same weights every time.": [
-        "e2e/test_service.py::test_two_kills_and_two_rescales_preserve_the_weights",
+        "e2e/test_demo.py",
     ],
     "Know that your code trains as written.": [
         "e2e/test_conformance.py::test_a_job_succeeds_only_after_the_check_and_fails_on_a_mismatch",

@@ -7,7 +7,6 @@ import time
 from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
-from random import Random
 from typing import Any
 
 import pytest
@@ -47,27 +46,17 @@ def earlier_jobs(muster: Muster) -> set[str]:
     return {job["id"] for job in muster.client.jobs(limit=1000)}
 
 
-def test_two_kills_and_two_rescales_preserve_the_weights(muster: Muster, tmp_path: Path) -> None:
-    random = Random(20261201)
-    first = random.randint(3, 6)
-    second = first + random.randint(4, 8)
+def test_kills_during_the_all_reduce_and_the_computation_preserve_the_weights(muster: Muster, tmp_path: Path) -> None:
+    """test_demo.py covers a job that grows and shrinks on request."""
     # Hold the job, so that steps remain after the replacement joins. An earlier kill would hit the last replica.
     uneven = {"samples": 101}
-    job = muster.submit(params=held(tmp_path, 0.075) | uneven, ranks={"initial": 2, "min": 1, "max": 3}, **LONG)
-    wait_gone(muster, job, kill_in(muster, job, Activity.SEND, first))
-    wait_ranks(muster, job, 2)
-    wait_gone(muster, job, kill_in(muster, job, Activity.COMPUTE, second))
-    wait_step(muster, job, second + 1)
-    muster.client.scale(job, 1)
-    wait_ranks(muster, job, 1)
-    wait_step(muster, job, second + 5)
-    muster.client.scale(job, 3)
+    job = muster.submit(params=held(tmp_path, 0.075) | uneven, ranks=AT_MOST_TWO, **LONG)
+    wait_gone(muster, job, kill_in(muster, job, Activity.SEND, 4))
     eventually(lambda: "compiling" in [row["state"] for row in muster.client.rows(job, "newcomers")], 60)
-    wait_ranks(muster, job, 3)
-    assert muster.client.rows(job, "newcomers") == []
-    wait_step(muster, job, second + 6)
-    muster.client.scale(job, 2)
     wait_ranks(muster, job, 2)
+    assert muster.client.rows(job, "newcomers") == []
+    wait_gone(muster, job, kill_in(muster, job, Activity.COMPUTE, 9))
+    muster.client.scale(job, 1)  # a second replacement would only cost CPU time
     (tmp_path / "held").unlink()
     ended = muster.client.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]

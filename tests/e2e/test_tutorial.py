@@ -25,25 +25,28 @@ sleep() { ((SECONDS < 900)) || exit 124; command sleep $((3 * $1)); }
 """
 SHORTER = {"epochs: 40": "epochs: 16", "pace_ms=100": "pace_ms=250"}
 """Fewer steps, which leave the same time for the interruptions."""
+SHRINKING = {"scale $JOB 3": "scale $JOB 1", '"ranks": 3': '"ranks": 1'}
+"""The same commands with three fewer rank startups. In CI, test_demo.py adds a third rank."""
 
 
-def read_blocks(language):
+def read_blocks(language, changes):
     text = (ROOT / "docs" / "tutorial.md").read_text("utf-8")
-    for old, new in SHORTER.items():
+    for old, new in (SHORTER | changes).items():
         assert old in text
         text = text.replace(old, new)
     return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
 
 
-def test_the_tutorial_job_matches_its_baseline_and_exports_trained_weights(tmp_path):
+@pytest.mark.parametrize("changes", [SHRINKING, pytest.param({}, marks=pytest.mark.endurance)], ids=["shrink", "grow"])
+def test_the_tutorial_job_matches_its_baseline_and_exports_trained_weights(tmp_path, changes):
     home = tmp_path / "home"
     folder = tmp_path / "classifier"
     folder.mkdir()
     for name, language in (("program.py", "python"), ("job.yaml", "yaml")):
-        [block] = read_blocks(language)
+        [block] = read_blocks(language, changes)
         (folder / name).write_text(block)
     variables = {"MUSTER_HOME": str(home), "CHECKOUT": str(ROOT), "PYTHON": sys.executable, "COLUMNS": "160"}
-    command = ["bash", "-c", SETUP + "echo NEXT_BLOCK\n".join(read_blocks("bash"))]
+    command = ["bash", "-c", SETUP + "echo NEXT_BLOCK\n".join(read_blocks("bash", changes))]
     log = tmp_path / "output"
     try:
         with log.open("w") as file:
