@@ -122,7 +122,7 @@ endef
 test: system check lint-js ## run the checks, the fast tests, and a real run for each claim of the README (limit: 15 minutes)
 	$(BIN)/pytest -q $(SAMPLE) -n $(TEST_WORKERS) $(BY_FILE) -m "(claim or ($(SLOW)) and not ($(RANKS))) and not ($(NOT_CI))"
 
-test-mechanisms: system setup ## run the other tests with real ranks; needs root and the Git history (limit, with make test: 35 minutes)
+test-mechanisms: system setup ## run the other tests with real ranks; needs root and the Git history, and installs PyTorch (limit, with make test: 35 minutes)
 	@test $$(id -u) = 0 || { echo "the node and isolation tests need root; run make test-mechanisms as root"; exit 2; }
 	$(BIN)/pytest -q $(SAMPLE) -n $(TEST_WORKERS) $(BY_FILE) -m "($(RANKS)) and not (claim or $(NOT_CI))"
 
@@ -162,6 +162,6 @@ fmt: setup ## format the code and fix lint errors
 	$(BIN)/ruff format . && $(BIN)/ruff check --fix .
 
 clean: ## remove the environments, the documentation site and caches
-	rm -rf $(VENV) $(DOCS_VENV) $(TOOLS) site .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
+	rm -rf $(VENV) $(DOCS_VENV) .venv-torch $(TOOLS) site .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
 .PHONY: help setup package lock docs demo check lint lint-js quick one system tools test test-mechanisms test-all test-release test-arm test-image endurance bench fmt clean

@@ -22,42 +22,50 @@ from pathlib import Path
 from typing import Any
 
 from service.settings import ROOT
+from workers.host.packages.pip_config import option_lines, read_settings, uv_environment
 
 VENV = ROOT / ".venv-torch"
-WANTED = (
-    "torch==2.13.0",
-    "transformers==5.27.1",
-    "peft==0.22.0",
-    "trl==1.20.0",
-    "datasets==5.2.0",
-    "pyarrow==24.0.0",
-    "optuna==5.1.0",
-    "numpy<2",
-)
+FOR_EXPORTS = ("torch==2.13.0", "transformers==5.27.1", "peft==0.22.0", "numpy<2")
+"""Enough to load an export, as `make test-mechanisms` does."""
+WANTED = (*FOR_EXPORTS, "trl==1.20.0", "datasets==5.2.0", "pyarrow==24.0.0", "optuna==5.1.0")
 WITHOUT_DEPENDENCIES = ("timm==1.0.32", "pillow==13.0.0")
 """timm would install torchvision, which does not import beside a CPU build of PyTorch."""
+INTERPRETER = VENV / "bin" / "python"
+MARKER = VENV / ".made"
+"""Lists the requirements that the environment satisfies."""
 
 
 def python() -> Path:
-    """Return the interpreter of the PyTorch environment, creating the environment if needed."""
-    found = VENV / "bin" / "python"
-    marker = VENV / ".made"
-    wanted = " ".join(WANTED)
-    if not marker.exists() or marker.read_text() != wanted:
-        sys.stdout.write(
-            f"making {VENV.name} with {', '.join(WANTED)}; a CPU build is 200 MB, PyPI's own is several GB\n"
-        )
-        sys.stdout.flush()
-        if not marker.exists():
-            subprocess.run([sys.executable, "-m", "venv", "--clear", str(VENV)], check=True)
-        subprocess.run([str(found), "-m", "pip", "install", "--quiet", *WANTED], check=True)
-        size = sum(path.lstat().st_size for path in VENV.rglob("*") if path.is_file())
-        sys.stdout.write(f"{VENV.name} takes {size / 1e6:.0f} MB on disk\n")
-        marker.write_text(wanted)
+    """Return the interpreter of the PyTorch environment, after installing what the benchmarks need."""
+    install_packages(WANTED, "--compile-bytecode")  # or a peer's measured startup would include the compilation
     for package in WITHOUT_DEPENDENCIES:
         if not any(VENV.glob(f"lib/*/site-packages/{package.replace('==', '-')}.dist-info")):
-            subprocess.run([str(found), "-m", "pip", "install", "--quiet", "--no-deps", package], check=True)
-    return found
+            _run_uv([package], "--no-deps", "--compile-bytecode")
+    return INTERPRETER
+
+
+def install_packages(requirements: Sequence[str], *options: str) -> Path:
+    """Return the interpreter of the PyTorch environment, after installing the requirements if any is missing."""
+    if MARKER.exists() and set(requirements) <= set(MARKER.read_text().split()):
+        return INTERPRETER
+    sys.stdout.write(
+        f"making {VENV.name} with {', '.join(requirements)}; a CPU build is 200 MB, PyPI's own is several GB\n"
+    )
+    sys.stdout.flush()
+    if not MARKER.exists():
+        subprocess.run([sys.executable, "-m", "venv", "--clear", "--without-pip", str(VENV)], check=True)
+    _run_uv(requirements, *options)
+    MARKER.write_text(" ".join(requirements))
+    return INTERPRETER
+
+
+def _run_uv(requirements: Sequence[str], *options: str) -> None:
+    """Install from the package sources that pip is configured with, as `make setup` does."""
+    settings = read_settings(os.environ)
+    lines = [*option_lines(settings, Path.cwd()), *requirements]
+    command = [sys.executable, "-m", "uv", "pip", "install", "--quiet", "--system-certs", f"--python={INTERPRETER}"]
+    environment = uv_environment(settings, os.environ)
+    subprocess.run([*command, *options, "-r", "-"], input="\n".join(lines), text=True, env=environment, check=True)
 
 
 @cache

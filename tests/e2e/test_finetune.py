@@ -1,7 +1,10 @@
 """`muster finetune`, then `muster export`, on a real service."""
 
 import json
-from contextlib import suppress
+import os
+import subprocess
+from contextlib import chdir, suppress
+from pathlib import Path
 
 import numpy as np
 import psutil
@@ -9,6 +12,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from api.client import Client
+from benchmarks.peers.torch_run import FOR_EXPORTS, install_packages
 from tests.eventually import eventually
 from tests.messages import has_code
 from tests.mock_hub import replace_hub_variables, serve_hub
@@ -16,6 +20,9 @@ from tests.service_fixture import cli
 from tests.tiny_chat_model import create_weights, write_chats, write_model
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
+PROMPTS = ["Q1", "你好"]
+MAX_NEW_TOKENS = "128"
+"""The limit of the answers that a job records."""
 
 
 @pytest.fixture(autouse=True)
@@ -48,22 +55,49 @@ def test_two_commands_give_a_fine_tuned_model(muster, tmp_path):
     assert any(summary in event["text"] for event in muster.client.rows(job, "events"))
 
 
-@pytest.mark.parametrize("layout", ["tensor", pytest.param("pipeline", marks=pytest.mark.endurance)])
-def test_recorded_answers_are_those_of_the_checkpoints_and_keep_the_hash(muster, tmp_path, layout):
-    (tmp_path / "prompts.txt").write_text("Q1\n你好\n")
+@pytest.fixture(scope="module", params=["tensor", pytest.param("pipeline", marks=pytest.mark.endurance)])
+def lora_jobs(request, muster, tmp_path_factory):
+    """A LoRA job on one rank, and the same job on two ranks, which records its answers to `PROMPTS`."""
+    folder = tmp_path_factory.mktemp("lora")
+    write_model(folder / "base", architectures=["LlamaForCausalLM"])  # peft selects its class by this
+    write_chats(folder / "chats.jsonl")
+    (folder / "prompts.txt").write_text("\n".join(PROMPTS))
     common = "finetune base chats.jsonl --lora 2 --lora-head --parts 2 --steps 6 --lr 0.1 --set execution=eager"
-    plain = run(muster.home, f"{common} --detach").split()[0]
-    job = run(muster.home, f"{common} --eval-prompts prompts.txt --ranks 2 --{layout}-parallel 2").split()[0]
+    with chdir(folder):
+        plain = run(muster.home, f"{common} --detach")
+        job = run(muster.home, f"{common} --eval-prompts prompts.txt --ranks 2 --{request.param}-parallel 2")
+    return plain.split()[0], job.split()[0]
+
+
+def test_recorded_answers_are_those_of_the_checkpoints_and_keep_the_hash(muster, tmp_path, lora_jobs):
+    plain, job = lora_jobs
+    (tmp_path / "prompts.txt").write_text("\n".join(PROMPTS))
     results = [muster.client.wait(each)["result"] for each in (plain, job)]
     assert results[0]["weights_sha256"] == results[1]["weights_sha256"]
 
     first, last = muster.client.rows(job, "answers")
     assert [(row["step"], row["error"]) for row in (first, last)] == [(0, ""), (6, "")]
     assert first["answers"] != last["answers"]
-    output = run(muster.home, f"generate {plain} prompts.txt --base --json --max-new-tokens 128")
+    output = run(muster.home, f"generate {plain} prompts.txt --base --json --max-new-tokens {MAX_NEW_TOKENS}")
     answers = [json.loads(line) for line in output.splitlines()]
     assert [item.pop("is_base") for item in answers] == [False, True] * 2
     assert (answers[1::2], answers[::2]) == (first["answers"], last["answers"])
+
+
+def test_transformers_and_peft_load_the_exports_and_give_the_recorded_answers(muster, lora_jobs):
+    _, job = lora_jobs
+    for format in ("hf", "peft"):
+        muster.client.export_model(job, format, format)
+    script = Path(__file__).with_name("transformers_answers.py")
+    command = [install_packages(FOR_EXPORTS), "-I", script, "hf", "peft", MAX_NEW_TOKENS, *PROMPTS]
+    ended = subprocess.run(command, env=os.environ | {"HF_HUB_OFFLINE": "1"}, capture_output=True, text=True)
+    assert ended.returncode == 0, ended.stderr
+
+    base, tuned = ([item["answer"] for item in row["answers"]] for row in muster.client.rows(job, "answers"))
+    assert all(before != after for before, after in zip(base, tuned, strict=True))
+    found = json.loads(ended.stdout)
+    assert found.pop("logits_error") < 1e-4
+    assert found == {"bad_keys": [], "hf": tuned, "peft": tuned}
 
 
 @pytest.mark.endurance
