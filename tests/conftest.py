@@ -2,16 +2,28 @@
 
 import gc
 import os
+import signal
+import sys
 from collections.abc import Iterator
 from functools import cache
 
 import pytest
+import structlog
 from typer.main import get_command
 
 from api.cli.overview import CompactHelp
 from service.proxies import bypass_proxies
 from tests.claims import CLAIM_TESTS, list_selectors
-from tests.durations import DurationRecorder, get_file, order_files, read_durations
+from tests.durations import (
+    COLLECTED,
+    CURRENCY_TEST,
+    DurationRecorder,
+    estimate_seconds,
+    get_file,
+    needs_entry,
+    order_files,
+    read_durations,
+)
 from tests.postgres import Postgres, running
 from tests.sampling import SEED_VARIABLE, find_omitted, session_seed
 
@@ -27,16 +39,42 @@ YOUNG_OBJECTS = 20_000
 """The garbage collector's first threshold. With the default of 700, it traverses each test's objects many times."""
 
 
+class FailOnSkip:
+    """Turns each skipped test or file into a failure, so that a green CI run has run everything that it selected."""
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)
+    def pytest_runtest_makereport(self):
+        return self._fail_if_skipped((yield))
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)
+    def pytest_make_collect_report(self):
+        return self._fail_if_skipped((yield))
+
+    @staticmethod
+    def _fail_if_skipped(report):
+        if report.skipped and not hasattr(report, "wasxfail"):
+            *_, reason = report.longrepr
+            report.outcome = "failed"
+            report.longrepr = f"{reason}; provide this prerequisite, or run without --fail-on-skip"
+        return report
+
+
 def pytest_addoption(parser):
     parser.addoption("--record-durations", action="store_true", help="update tests/durations.json, and summarize it")
     parser.addoption("--sample", action="store_true", help="run only a sample of the cases marked `sample`")
+    parser.addoption(
+        "--fail-on-skip", action="store_true", help="fail the tests that lack root or another prerequisite"
+    )
 
 
 def pytest_configure(config):
     gc.set_threshold(YOUNG_OBJECTS)
+    config.stash[COLLECTED] = {}
     session_seed()  # before xdist starts its workers, which inherit the seed
     if config.getoption("record_durations"):
         config.pluginmanager.register(DurationRecorder())
+    if config.getoption("fail_on_skip"):
+        config.pluginmanager.register(FailOnSkip())
 
 
 @pytest.hookimpl(trylast=True)
@@ -59,6 +97,7 @@ def pytest_collection():
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Add the markers that follow from tests/claims.py and tests/durations.json, before `-m` reads them."""
+    item.config.stash[COLLECTED][item.nodeid] = needs_entry(item)
     if list_selectors(item.nodeid) & CLAIM_TESTS:
         item.add_marker("claim")
     if item.nodeid in RECORDED or item.nodeid.startswith(SLOW_FOLDERS):
@@ -68,11 +107,12 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Sample the cases that `-m` and `-k` left, and order them."""
-    if config.getoption("sample"):
-        omitted = set(find_omitted(items, session_seed()))
-        config.hook.pytest_deselected(items=list(omitted))
-        items[:] = [item for item in items if item not in omitted]
-    files = order_files({item.nodeid: RECORDED.get(item.nodeid, 0) for item in items})
+    omitted = set(find_omitted(items, session_seed()) if config.getoption("sample") else ())
+    if config.getoption("record_durations"):  # this session is the remedy for that test's failure
+        omitted.update(item for item in items if item.nodeid == CURRENCY_TEST)
+    config.hook.pytest_deselected(items=list(omitted))
+    items[:] = [item for item in items if item not in omitted]
+    files = order_files(estimate_seconds(RECORDED, [item.nodeid for item in items]))
     items.sort(key=lambda item: files.index(get_file(item.nodeid)))
 
 
@@ -97,11 +137,35 @@ def _reuse_cli_parser():
         yield
 
 
+@pytest.fixture(autouse=True)
+def _restore_process_state():
+    """Undo what commands and components change when a test runs them in this process instead of their own."""
+    variables = dict(os.environ)
+    folder = os.getcwd()
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)}
+    yield
+    for name in os.environ.keys() - variables.keys():
+        del os.environ[name]
+    os.environ.update(variables.items() - os.environ.items())
+    os.chdir(folder)
+    for number, handler in handlers.items():
+        if handler not in (None, signal.getsignal(number)):  # None is a native handler, which Python cannot set
+            signal.signal(number, handler)
+    structlog.contextvars.clear_contextvars()
+
+
 @pytest.fixture(scope="module", autouse=True)
 def freeze_heap():
     """Hide the objects of earlier tests from the heap scans of data loaders and script snapshots."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _reset_generator_monitor():
+    """Forget the batches of earlier files. The more a process has read, the fewer it checks for reproducibility."""
+    if seeding := sys.modules.get("workers.data.seeding"):
+        vars(seeding.GENERATOR_MONITOR).update(vars(seeding.GeneratorMonitor()))
 
 
 @pytest.fixture(scope="session")

@@ -2,19 +2,23 @@
 
 import json
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
 from pathlib import Path
+from statistics import fmean
 
 import psutil
 import pytest
 
 DURATIONS = Path(__file__).with_name("durations.json")
-"""The seconds that each slow test took, as written by `pytest --record-durations`."""
+"""The seconds that each slow or real-rank test took, as written by `pytest --record-durations`."""
 MIN_RECORDED_SECONDS = 0.5
 LONG_FILE_SHARE = 0.06
 """A file with this share of a session's time would keep one worker busy after the others if it started late."""
 SUMMARY_FILES = 50
+CURRENCY_TEST = "tests/unit/test_durations.py::test_the_recorded_durations_are_current"
+COLLECTED = pytest.StashKey[dict[str, bool]]()
+"""Every collected test, including the deselected ones, and whether its function needs a recorded duration."""
 
 
 def read_durations() -> dict[str, float]:
@@ -23,6 +27,57 @@ def read_durations() -> dict[str, float]:
 
 def get_file(test: str) -> str:
     return test.partition("::")[0]
+
+
+def get_function(test: str) -> str:
+    return test.partition("[")[0]
+
+
+def needs_entry(item: pytest.Item) -> bool:
+    """Return whether a test has real ranks, and its function is part of every CI run, whatever the sample."""
+    markers = {marker.name: marker for marker in item.iter_markers()}
+    is_optional = "sample" in markers and "group" in markers["sample"].kwargs
+    return "mindspore" in markers and not (is_optional or markers.keys() & {"endurance", "arm"})
+
+
+def has_whole_files(config: pytest.Config) -> bool:
+    """Return whether the session collects every test of its files."""
+    return not any("::" in argument for argument in config.args)
+
+
+def estimate_seconds(recorded: Mapping[str, float], tests: Collection[str]) -> dict[str, float]:
+    """Return each test's duration. A case without an entry, such as a new seed, gets its function's mean."""
+    cases = defaultdict(list)
+    for test, seconds in recorded.items():
+        cases[get_function(test)].append(seconds)
+    return {test: recorded.get(test, fmean(cases[get_function(test)] or [0])) for test in tests}
+
+
+def list_obsolete(recorded: Collection[str], collected: Collection[str], root: Path) -> set[str]:
+    """Return the entries of tests that no longer exist. `collected` lists every test of its files.
+
+    Cases may vary with the seed, so a function keeps its old cases until one of the current ones has an entry.
+    """
+    files = set(map(get_file, collected))
+    unrecorded = set(map(get_function, collected)) - {get_function(test) for test in recorded if test in collected}
+
+    def exists(test: str) -> bool:
+        if get_file(test) not in files:
+            return (root / get_file(test)).exists()
+        return test in collected or get_function(test) in unrecorded
+
+    return {test for test in recorded if not exists(test)}
+
+
+def list_remedies(recorded: Collection[str], collected: Mapping[str, bool], root: Path) -> list[str]:
+    """Return a remedy for each function that has an entry but no longer exists, or that lacks a needed entry."""
+    functions = set(map(get_function, recorded))
+    obsolete = list_obsolete(functions, set(map(get_function, collected)), root)
+    missing = {get_function(test) for test, is_needed in collected.items() if is_needed} - functions
+    return [
+        *(f"{name} no longer exists; rename or delete its entries" for name in sorted(obsolete)),
+        *(f'{name} has no entry; run make one T="--record-durations {name}"' for name in sorted(missing)),
+    ]
 
 
 def sum_by_file(seconds: Mapping[str, float]) -> Counter:
@@ -49,16 +104,12 @@ def order_files(seconds: Mapping[str, float]) -> list[str]:
 
 
 def merge_durations(
-    recorded: Mapping[str, float], measured: Mapping[str, float], collected: Collection[str], root: Path
+    recorded: Mapping[str, float], measured: Mapping[str, float], needed: Collection[str], obsolete: Collection[str]
 ) -> dict[str, float]:
-    """Update the durations, and drop the tests that no longer exist. `collected` lists every test of its files."""
-    files = {get_file(test) for test in collected}
-
-    def exists(test: str) -> bool:
-        return test in collected if get_file(test) in files else (root / get_file(test)).exists()
-
-    merged = {**recorded, **measured}
-    return {test: round(value, 1) for test, value in merged.items() if value >= MIN_RECORDED_SECONDS and exists(test)}
+    """Update the durations. Drop the obsolete tests, and the fast ones unless they are `needed`."""
+    kept = {test: value for test, value in recorded.items() if test not in measured and test not in obsolete}
+    new = {test: value for test, value in measured.items() if value >= MIN_RECORDED_SECONDS or test in needed}
+    return kept | {test: round(value, 1) for test, value in new.items()}
 
 
 def read_busy_seconds() -> float:
@@ -72,17 +123,13 @@ class DurationRecorder:
 
     def __init__(self):
         self._seconds = Counter()
-        self._collected = set()
         self._finished = {}
         self._began = time.monotonic()
         self._busy = read_busy_seconds()
 
-    def pytest_itemcollected(self, item):
-        self._collected.add(item.nodeid)
-
     @pytest.hookimpl(optionalhook=True)
     def pytest_testnodedown(self, node):
-        self._collected.update(getattr(node, "workeroutput", {}).get("collected", ()))
+        node.config.stash[COLLECTED].update(getattr(node, "workeroutput", {}).get("collected", {}))
 
     def pytest_runtest_logreport(self, report):
         self._seconds[report.nodeid] += report.duration
@@ -90,12 +137,16 @@ class DurationRecorder:
 
     def pytest_sessionfinish(self, session: pytest.Session):
         config = session.config
+        collected = config.stash[COLLECTED]
         if hasattr(config, "workeroutput"):
-            config.workeroutput["collected"] = sorted(self._collected)
+            config.workeroutput["collected"] = collected
             return
-        has_whole_files = not any("::" in argument for argument in config.args)
-        collected = self._collected if has_whole_files else ()
-        merged = merge_durations(read_durations(), self._seconds, collected, config.rootpath)
+        recorded = read_durations()
+        needed = {test for test, is_needed in collected.items() if is_needed}
+        obsolete = list_obsolete(
+            {*recorded, *self._seconds}, collected if has_whole_files(config) else (), config.rootpath
+        )
+        merged = merge_durations(recorded, self._seconds, needed, obsolete)
         DURATIONS.write_text(json.dumps(merged, indent=0, sort_keys=True) + "\n")
 
     def pytest_terminal_summary(self, terminalreporter):
