@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from workers.compute.device.arrays import LINK
-from workers.compute.device.runtime import read_clock
 from workers.compute.internals.memory_pool import PEAK, RESET_PEAK, USED, read_pool
+from workers.compute.operators.tiles import TILE_SAMPLER
 from workers.numerics.placement import CallCost
 
 
@@ -18,7 +18,7 @@ class CallMeter:
     def __init__(self) -> None:
         read_pool(RESET_PEAK)
         self.used_before = read_pool(USED)
-        self._began = read_clock()
+        self._began = TILE_SAMPLER.read_clock()
         self._forward_seconds = 0.0
         self._partitioned_seconds = 0.0
         self._saved_bytes = 0
@@ -30,10 +30,10 @@ class CallMeter:
     def measure_partition(self) -> Iterator[None]:
         """Attribute the enclosed work to a tensor-parallel partition."""
         used = read_pool(USED)
-        began = read_clock()
+        began = TILE_SAMPLER.read_clock()
         yield
         self._partitioned_bytes += max(0, read_pool(USED) - used)
-        self._partitioned_seconds += read_clock() - began
+        self._partitioned_seconds += TILE_SAMPLER.read_clock() - began
 
     def count_sum(self, output_bytes: int) -> None:
         """Count the result of a `ctx.Sum`, which NumPy allocates outside the pool in the in-place mode."""
@@ -43,7 +43,7 @@ class CallMeter:
 
     def end_forward(self, output_bytes: int) -> None:
         """Record what the forward pass keeps. Without pool statistics, only its outputs are known."""
-        self._forward_seconds = read_clock() - self._began
+        self._forward_seconds = TILE_SAMPLER.read_clock() - self._began
         self._saved_bytes = max(output_bytes, read_pool(USED) - self.used_before + self._sum_bytes)
 
     def end_backward(self) -> CallCost:

@@ -1,7 +1,7 @@
 """The startup trace, which compiles, times and checks one block of each kind before any weights are allocated.
 
 Small parameters have their initial values, and large ones alias generated values. Later blocks of a kind are skipped
-and return the first one's outputs.
+and return the first one's outputs, and tiled operators compute only a sample of their tiles.
 """
 
 from bisect import bisect_left
@@ -38,10 +38,10 @@ from workers.compute.cells.half_storage import get_storage, has_half_storage
 from workers.compute.cells.loss_form import Returned, describe_returned
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import Value, borrow, digest_arrays, is_floating, make_tensor, to_device, to_host
-from workers.compute.device.runtime import read_clock
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.internals import autograd
 from workers.compute.internals.memory_pool import USED, read_pool
+from workers.compute.operators.tiles import TILE_SAMPLER
 from workers.compute.tensor_parallel.sums import Sum
 from workers.numerics.placement import BlockCall, CallCost, ParameterInfo, Partition, Trace
 from workers.numerics.state import Array
@@ -107,11 +107,11 @@ class TracingPass(ForwardPass):
         self.costs: list[CallCost] = []
         self._meter = CallMeter()
         self._measured: dict[Hashable, Measured] = {}
-        self._resumed = read_clock()
+        self._resumed = TILE_SAMPLER.read_clock()
 
     def call_block(self, index: int, block: Block, tensors: Sequence[Tensor], tree: Tree) -> Outputs:
         """See ForwardPass.call_block."""
-        seconds_between = read_clock() - self._resumed
+        seconds_between = TILE_SAMPLER.read_clock() - self._resumed
         record = self.tape.records[-1]
         argument_bytes = max(0, read_pool(USED) - self._meter.used_before)
         inputs = self.tape.cut(tensors)
@@ -133,7 +133,7 @@ class TracingPass(ForwardPass):
         is_recomputed = self.blocks.structure.is_recomputed(block)
         self.costs.append(replace(first.cost, argument_bytes=argument_bytes, is_recomputed=is_recomputed))
         self._meter = CallMeter()
-        self._resumed = read_clock()
+        self._resumed = TILE_SAMPLER.read_clock()
         return outputs, output_tree
 
     def _execute(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> Outputs:
@@ -172,10 +172,10 @@ class TracingPass(ForwardPass):
         self.watch(block.parameters)
         shared = len(self.tape.shared)
         self._meter = CallMeter()
-        began = read_clock()
+        began = TILE_SAMPLER.read_clock()
         outputs = self.compute(index, block, inputs, tree)
         self._meter.end_forward(sum(item.array.nbytes for item in outputs[0]))
-        seconds = read_clock() - began
+        seconds = TILE_SAMPLER.read_clock() - began
         has_channels = self._note_changes(block, state.find_changes())
         self._note_values(outputs[0])
         if has_channels:  # later code may read the block's tape through a side channel, so the time is estimated
@@ -211,10 +211,10 @@ class TracingPass(ForwardPass):
         """Run the last call's backward pass on generated gradients, and return its duration."""
         for item in outputs:
             item.add_gradient(generate_values(item.array.shape, np.float32))
-        began = read_clock()
+        began = TILE_SAMPLER.read_clock()
         with autograd.recording(False):
             self.tape.rewind(begin)
-        seconds = read_clock() - began
+        seconds = TILE_SAMPLER.read_clock() - began
         named = self.tape.gradients
         gradients = [*map(Variable.take_gradient, inputs), *map(named.pop, sorted(named))]
         self.digest.update(digest_arrays([item for item in gradients if item is not None]))
@@ -256,14 +256,17 @@ def generate_weights(blocks: BlockNetwork, fill: Callable[[Parameter, Array], No
     weights = {}
     for number, (name, item) in enumerate(blocks.store.parameters.items()):
         like = blocks.store.make_placeholder(name)
-        is_generated = like.size > MAX_WATCHED_SIZE and item.dtype == float32 and name not in blocks.buffers
-        if is_generated:
+        if _is_generated(item) and name not in blocks.buffers:
             weights[name] = generate_weight(like, number)
             continue
         weights[name] = np.zeros_like(like)
         if name not in blocks.keys:
             fill(item, weights[name])
     return weights
+
+
+def _is_generated(weight: Tensor) -> bool:
+    return bool(weight.size > MAX_WATCHED_SIZE and weight.dtype == float32)
 
 
 def trace_network(blocks: BlockNetwork, batch: MicroBatch, weights: Mapping[str, Array]) -> Traced:
@@ -438,7 +441,11 @@ def substituting_weights(blocks: BlockNetwork, weights: Mapping[str, Array]) -> 
     """Run on generated weights within the context, and discard buffer updates and changes of Python state."""
     arrays = {name: _place_weight(array, name in blocks.buffers) for name, array in weights.items()}
     try:
-        with blocks.structure.state.restoring(), blocks.store.substituting(arrays):
+        with (
+            blocks.structure.state.restoring(),
+            blocks.store.substituting(arrays),
+            TILE_SAMPLER.sampling(_is_generated),
+        ):
             yield
     finally:
         for dtype in {"float32", *blocks.store.half_stored.values()}:

@@ -6,7 +6,8 @@ The last block comes first, because tiles of growing size would fragment MindSpo
 """
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 from mindspore import Tensor, float32, int32, ops
@@ -15,7 +16,15 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.device.arrays import make_tensor, read_tensor
 from workers.compute.device.runtime import is_cpu_target
-from workers.compute.operators.tiles import MASKED, TiledOperator, check_tile_size, convert, multiply, take_rows
+from workers.compute.operators.tiles import (
+    MASKED,
+    TILE_SAMPLER,
+    TiledOperator,
+    check_tile_size,
+    convert,
+    multiply,
+    take_rows,
+)
 from workers.numerics.state import Array
 
 CPU_TILE_SCORES = 1 << 22
@@ -114,10 +123,17 @@ class BlockwiseAttention(TiledOperator):
         for sample in range(samples):
             for own, seen, mask in list_masks(positions[sample], self.block_size):
                 repeated = ops.tile(mask, (tile_heads, repeats, 1))
+                tiles = []
                 for first in range(sample * groups, (sample + 1) * groups, tile_heads):
                     queries = np.arange(first * repeats, (first + tile_heads) * repeats)[:, None] * length + own
                     keys = np.arange(first, first + tile_heads)[:, None] * length + seen
-                    yield Tile(first, queries.reshape(tile_heads, -1), keys, repeated)
+                    tiles.append(Tile(first, queries.reshape(tile_heads, -1), keys, repeated))
+                yield from TILE_SAMPLER.shorten_repeats(tiles, partial(_keep_last_keys, len(own)))
+
+
+def _keep_last_keys(count: int, tile: Tile) -> Tile:
+    """Limit a tile to the keys of its own block, so that every query, key and value still affects the results."""
+    return replace(tile, keys=tile.keys[:, -count:], mask=tile.mask[:, :, -count:])
 
 
 def _differentiate_tile(

@@ -21,6 +21,7 @@ from workers.compute.operators.tiles import (
     ABT,
     ATB,
     MASKED,
+    TILE_SAMPLER,
     TiledOperator,
     check_tile_size,
     convert,
@@ -111,8 +112,12 @@ class ChunkedLogits(TiledOperator):
         ]
         by_target = take_rows(by_target, tokens)
         labels = take_rows(rows, tokens).reshape(-1)
+        end = 0
         for begin, part in self._split_table(table, hidden):
+            if begin > end:  # the startup trace skips parts
+                yield ops.zeros((begin - end, table.shape[1]), ms.float32)
             size = part.shape[0]
+            end = begin + size
             is_inside = convert(ops.logical_and(labels >= begin, labels < begin + size), ms.int32)
             # Labels outside this part go to one more segment, which is dropped.
             total = _sum_segments(by_target, (labels - begin - size) * is_inside + size, size + 1)[:size]
@@ -125,7 +130,7 @@ class ChunkedLogits(TiledOperator):
         return np.split(tokens, range(self.chunk_size, len(tokens), self.chunk_size))
 
     def _split_table(self, table: Tensor, like: Tensor) -> Iterator[tuple[int, Tensor]]:
-        for begin in range(0, table.shape[0], self.chunk_size):
+        for begin in TILE_SAMPLER.select_tiles(table, self.chunk_size):
             yield begin, convert(read_rows(table, slice(begin, begin + self.chunk_size)), like.dtype)
 
 
