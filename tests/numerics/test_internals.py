@@ -26,7 +26,7 @@ BROKEN = {
     "mindspore.dataset.transforms.py_transforms_util.random_order": "transforms",
     "mindspore.nn.optim.optimizer._ConvertToCell": "learning_rate",
     "Parameter: lazy allocation": "deferred initialization",
-    "run_backward and _unique_id: gradients": "execution: blocks",
+    "run_backward, _unique_id and _sequence_nr: gradients": "execution: blocks",
     "_JitExecutor and its _graph_executor: compiled blocks": "execution: blocks",
     "mindspore._c_expression._DispatchGuardStack": "data-flow tracing",
     "mindspore.train.Model._train_process": "resuming a script",

@@ -1,5 +1,6 @@
 """Blockwise attention and chunked cross-entropy, compared with MindSpore's operators on whole matrices."""
 
+import json
 from contextlib import contextmanager
 
 import mindspore as ms
@@ -9,17 +10,21 @@ from mindspore import Parameter, Tensor, nn, ops
 
 from service.settings import ROOT
 from tests.messages import has_code, pattern
+from tests.numerics.forked import run_module
 from tests.numerics.runs import train
 from tests.numerics.test_vocabulary import PlainSum
 from workers.common.errors import ProgramError
 from workers.compute.internals.memory_pool import PEAK, RESET_PEAK, USED, read_pool
 from workers.compute.internals.runtime import discard_tape
 from workers.compute.loading.error_hints import of_graph
-from workers.compute.operators import attention, logits
+from workers.compute.operators import attention, logits, tiles
 from workers.compute.operators.attention import BlockwiseAttention
+from workers.compute.operators.tiles import TILE_SAMPLER
 from workers.compute.tensor_parallel import vocabulary
 from workers.compute.tensor_parallel.vocabulary import VocabCrossEntropy
 from workers.program import Program
+from workers.recipes.finetune.models import long_context
+from workers.recipes.finetune.models.operators import SwiGLU
 
 pytestmark = pytest.mark.mindspore
 PROGRAM = ROOT / "tests" / "programs" / "long_context"
@@ -148,6 +153,83 @@ def test_a_frozen_head_needs_neither_all_logits_nor_its_gradient(chunk_size, mon
     loss(hidden, labels)  # moves the table into the pool
     with limiting_memory(8 << 20):
         assert ms.grad(lambda x: loss(x, labels)[0])(hidden).asnumpy().any()
+
+
+@pytest.fixture
+def products(monkeypatch):
+    """Records the work of each of the tiles' matrix products, and makes that the sampler's clock."""
+    work = []
+
+    def multiply(product, left, right):
+        result = tiles.multiply(product, left, right)
+        work.append(round((left.size * right.size * result.size) ** 0.5))
+        return result
+
+    monkeypatch.setattr(attention, "multiply", multiply)
+    monkeypatch.setattr(logits, "multiply", multiply)
+    monkeypatch.setattr(tiles, "read_clock", lambda: sum(work))
+    return work
+
+
+def run_sampled(products, run, is_generated=True):
+    """Return the results of a sampled run, and its share of the work. Its clock must show all the work."""
+    products.clear()
+    run()
+    full = sum(products)
+    began = TILE_SAMPLER.read_clock()
+    with TILE_SAMPLER.sampling(lambda weight: is_generated):
+        results = run()
+    assert TILE_SAMPLER.read_clock() - began == pytest.approx(full)
+    return results, sum(products) / full - 1
+
+
+def test_startup_samples_the_logits_of_generated_tables_only(products):
+    hidden, table = draw((5, 6), (83, 6))
+    loss, tables = create_loss(table, 1, chunk_size=8)
+
+    def run():
+        return ms.grad(lambda x: loss(x, Tensor([0, 9, 40, 70, 82]))[0], 0, tables)(hidden)
+
+    (d_hidden, [d_table]), share = run_sampled(products, run)
+    assert share == pytest.approx(19 / 83)
+    assert d_hidden.asnumpy().all()
+    assert np.flatnonzero(d_table.asnumpy().any(1)).tolist() == [*range(16), 80, 81, 82]
+    assert run_sampled(products, run, is_generated=False)[1] == 1
+
+
+def test_sampled_attention_still_reads_every_query_key_and_value(products, monkeypatch):
+    monkeypatch.setattr(attention, "CPU_TILE_SCORES", 1)
+    *inputs, gradient = draw((1, 8, 14, 4), (1, 4, 14, 4), (1, 4, 14, 4), (1, 8, 14, 4))
+    attend = BlockwiseAttention(4, None)
+
+    def run():
+        return differentiate(lambda *each: attend(*each, Tensor(np.arange(14)[None])), inputs, gradient)
+
+    (out, d_queries, d_keys, d_values), share = run_sampled(products, run)
+    assert share < 0.6
+    assert_close([out[:, :2]], [run()[0][:, :2]], 0)
+    assert d_keys.asnumpy().all()
+    assert d_values.asnumpy().all()
+    assert d_queries.asnumpy()[:, :, np.arange(14) % 4 > 0].all()  # the first query of a block sees only itself
+
+
+def test_the_gate_holds_each_gradient_once(monkeypatch):
+    monkeypatch.setattr(long_context, "CHUNK_ELEMENTS", 1 << 12)
+    gate, up, gradient = (x + 0 for x in draw(*[(500, 256)] * 3))
+    with limiting_memory(2.5 * gate.nbytes):
+        found = long_context.ChunkedGate(SwiGLU()).bprop(gate, up, None, gradient)
+        found[1].asnumpy()
+    assert_close(found, SwiGLU().bprop(gate, up, None, gradient), 0)
+
+
+def test_the_trace_samples_tiles_and_recomputed_blocks_free_their_activations_early(tmp_path):
+    found = json.loads(run_module("tests.numerics.long_context_check", folder=tmp_path).splitlines()[-1])
+    kept = found["none"]
+    freed = found["all"]
+    assert (kept["startup_tiles"], kept["step_tiles"]) == (3, 10)
+    assert freed["gradients"] == kept["gradients"]
+    # A layer saves 12 activations. The first two keep them, because their tapes share an operator.
+    assert [count > 12 for count in freed["in_use"]] == [False, True, True], freed
 
 
 def test_kernels_that_fail_from_2_gib_on_get_a_remedy():

@@ -242,6 +242,9 @@ class ForwardPass:
         return outputs, output_tree
 
     def _run_python(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> Outputs:
+        # One recomputed block determines the peak memory, so its activations are freed as early as possible.
+        frees_early = autograd.is_recording() and self.blocks.structure.is_recomputed(block)
+        tape_position = autograd.read_tape_position() if frees_early else 0
         given = [self.tape.expose(item) for item in inputs]
         arguments = unflatten(tree, given)
         args, kwargs = arguments
@@ -258,7 +261,9 @@ class ForwardPass:
         if not is_unchanged(arguments, given, tree):  # the caller would not see the change
             raise ProgramError(Reason.of("blocks_changed_argument", block=block.path))
         self._assigned = [at for at, item in enumerate(given) if autograd.get_node(item)[0] != nodes[at][0]]
-        return self.tape.cut(tensors), output_tree
+        has_inner_calls = self._position[-1] > 0  # each has its own segments
+        is_separate = frees_early and not has_inner_calls and autograd.is_recorded_after(tensors, tape_position)
+        return self.tape.cut(tensors, is_shared=not is_separate), output_tree
 
     def _get_function(self, block: Block) -> Callable[..., Any]:
         return partial(self._call_cell, block.function) if block.cells else block.function

@@ -110,8 +110,11 @@ class Tape:
         self.shared.append((tensor, autograd.get_version(tensor), variable.array))
         return tensor
 
-    def cut(self, tensors: Sequence[Tensor]) -> list[Variable]:
-        """Return variables for tensors of user code, and record the segment that computed them."""
+    def cut(self, tensors: Sequence[Tensor], *, is_shared: bool = True) -> list[Variable]:
+        """Return variables for tensors of user code, and record the segment that computed them.
+
+        If `is_shared`, some of its operators may also be part of an earlier segment.
+        """
         variables = []
         computed: dict[Variable, Tensor] = {}
         sources: dict[int, Source] = {}
@@ -126,7 +129,7 @@ class Tape:
                 sources |= {id(item): item for item in tensor_sources}
         if computed:
             pairs = [(item, item.leaf if isinstance(item, Variable) else item) for item in sources.values()]
-            self.record([*computed.values()], [*computed], pairs)
+            self.record([*computed.values()], [*computed], pairs, keeps_tape=is_shared)
         return variables
 
     def record(
@@ -134,9 +137,14 @@ class Tape:
         tensors: Sequence[Tensor],
         outputs: Sequence[Variable],
         leaves: Iterable[tuple[Source, Tensor]],
-        bind: Callable[[], AbstractContextManager[None]] | None = None,
+        bind: Callable[[], AbstractContextManager[None]] = nullcontext,
+        *,
+        keeps_tape: bool = False,
     ) -> None:
-        """Record a segment of MindSpore's tape. `bind` gives a compiled block its weights."""
+        """Record a segment of MindSpore's tape. `bind` gives a compiled block its weights.
+
+        Unless it `keeps_tape`, the backward pass frees each operator's saved tensors once it has used them.
+        """
         wanted = [(source, leaf) for source, leaf in leaves if needs_gradient(source)]
         totals = self.gradients
 
@@ -145,9 +153,8 @@ class Tape:
             seeds = [(tensor, gradient) for tensor, gradient in pairs if gradient is not None]
             if not (seeds and wanted):
                 return
-            binding = nullcontext() if bind is None else bind()
-            with binding:  # user code can be part of several segments, so its tape is kept
-                gradients = backpropagate(seeds, [leaf for _, leaf in wanted], keeps_tape=bind is None)
+            with bind():
+                gradients = backpropagate(seeds, [leaf for _, leaf in wanted], keeps_tape=keeps_tape)
             for (source, _), gradient in zip(wanted, gradients, strict=True):
                 if isinstance(source, Variable):
                     source.add_gradient(gradient)

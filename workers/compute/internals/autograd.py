@@ -198,9 +198,23 @@ def get_node(tensor: Tensor) -> tuple[int, object]:
 
 def find_leaves(tensor: Tensor) -> dict[int, str]:
     """Return the leaves from which a tensor was computed: the names of their nodes by id."""
-    leaves = {}
+    return {key: node.name() for key, node in _list_nodes([tensor]) if node.is_leaf()}
+
+
+def read_tape_position() -> int:
+    """Return a number that grows with each recorded operator. Call it while the tape records."""
+    marker = Alias.apply(track(Tensor(0.0)))  # a node is valid only while its tensor exists
+    return int(marker._grad_node._sequence_nr())
+
+
+def is_recorded_after(tensors: Iterable[Tensor], position: int) -> bool:
+    """Return whether all operators between the leaves and the tensors were recorded after a position of the tape."""
+    return all(node.is_leaf() or node._sequence_nr() > position for _, node in _list_nodes(tensors))
+
+
+def _list_nodes(tensors: Iterable[Tensor]) -> Iterator[tuple[int, Any]]:
     seen: set[int] = set()
-    pending = [tensor._grad_node if tensor._requires_grad else None]
+    pending = [tensor._grad_node for tensor in tensors if tensor._requires_grad]
     while pending:
         node = pending.pop()
         if node is None:
@@ -208,10 +222,8 @@ def find_leaves(tensor: Tensor) -> dict[int, str]:
         key = node._unique_id()
         if key not in seen:
             seen.add(key)
-            if node.is_leaf():
-                leaves[key] = node.name()
+            yield key, node
             pending += [edge[0] for edge in node.next_functions]
-    return leaves
 
 
 def differentiate(
@@ -250,17 +262,19 @@ def get_version(tensor: Tensor) -> int:
 
 
 def probe_gradients() -> bool:
-    """Return whether x * w[ids] is differentiated correctly after w is rebound."""
+    """Return whether x * w[ids] is differentiated correctly after w is rebound, and its nodes are in order."""
     weight = Parameter(Tensor([1.0, 1.0]), "w")
     x = track(Tensor([2.0]))
     ids = track(track(Tensor([1], ms.int32)), False)
     rebind(weight, Tensor([5.0, 3.0]))
     with replacing_grad(_refuse_nested_gradient), recording(True):
+        before = read_tape_position()
         y = Alias.apply(x) * ops.gather(weight, ids, 0)
+        is_ordered = is_recorded_after([y], before) and not is_recorded_after([y], read_tape_position())
     leaves = find_leaves(y)
     gradients = differentiate((y,), (Tensor([1.0]),), (x, weight), keeps_tape=False)
     values = [None if item is None else item.asnumpy().tolist() for item in gradients]
-    return values == [[3], [0, 2]] and leaves.keys() == {get_node(x)[0], get_node(weight)[0]}
+    return is_ordered and values == [[3], [0, 2]] and leaves.keys() == {get_node(x)[0], get_node(weight)[0]}
 
 
 def probe_graph() -> bool:

@@ -98,7 +98,7 @@ FEATURES = (
             _lazy_backward_hook""",
         },
         {
-            "run_backward and _unique_id: gradients": "autograd:probe_gradients",
+            "run_backward, _unique_id and _sequence_nr: gradients": "autograd:probe_gradients",
             "_JitExecutor and its _graph_executor: compiled blocks": "autograd:probe_graph",
         },
     ),

@@ -73,6 +73,13 @@ class ChunkedGate(nn.Cell):  # type: ignore[misc]
         return self.glu.construct(gate, up)
 
     def bprop(self, gate: Tensor, up: Tensor, out: Tensor, gradient: Tensor) -> tuple[Tensor, Tensor]:
-        d_gate, d_up = zip(*(self.glu.bprop(g, u, None, d) for g, u, d in split_rows(gate, up, gradient)), strict=True)
-        d_gate = ops.concat(d_gate)  # frees its chunks before the others are joined
-        return d_gate, ops.concat(d_up)
+        # A layer's memory peaks here, and joining the chunks would hold a gradient twice.
+        totals: list[Tensor] = []
+        begin = 0
+        for g, u, d in split_rows(gate, up, gradient):
+            chunks = self.glu.bprop(g, u, None, d)
+            totals = totals or [ops.zeros(gate.shape, chunk.dtype) for chunk in chunks]
+            for total, chunk in zip(totals, chunks, strict=True):
+                total[begin : begin + g.shape[0]] = chunk
+            begin += g.shape[0]
+        return totals[0], totals[1]
