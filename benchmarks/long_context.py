@@ -4,15 +4,17 @@ The model has Qwen3-0.6B's shapes, 4 of its 28 layers, and generated weights. Bo
 fp32 on one thread, on one document in which every token has a label. The peak RSS includes startup. Each setting runs
 once, or three times with `--full`.
 
-Each framework runs one step with activation recomputation, and two without. TRL's step time is its shortest, and
-Muster's the mean. The goals compare the lowest peak and the highest throughput of each, which may come from different
-settings. Only Muster runs 16,384 tokens, for one step: on a second core during the comparison, or after it with
-`--full`. The run needs 16 GB of memory.
+The goals compare Muster's defaults, without activation recomputation, with TRL's lowest peak and highest throughput,
+which may come from different settings. The default run is a `muster local` command of one step. Its time outside the
+step is the whole command's time less the step's. TRL runs one step with recomputation, and the shorter of two without.
+Only Muster runs 16,384 tokens, for one step with recomputation: on a second core during the comparison, or after it
+with `--full`. The run needs 16 GB of memory.
 
 The first rows time each of the recipe's operators against its plain form, for a forward and a backward pass.
 """
 
 import json
+import subprocess
 import sys
 import tempfile
 import time
@@ -23,6 +25,7 @@ from functools import partial
 from pathlib import Path
 
 import numpy as np
+import psutil
 
 from benchmarks.finetuning.cpu_forms import TOKENS, measure_speedups
 from benchmarks.finetuning.single_rank import LOSS_TOLERANCE, POLL_SECONDS, read_memory
@@ -42,8 +45,14 @@ TIMEOUT = timedelta(minutes=30)
 MAX_MEMORY_RATIO = 0.5
 MIN_THROUGHPUT_RATIO = 1.1
 MAX_LONGEST_GB = 4
-MUSTER_SETTINGS = {"recomputation": {"recompute": "all", "epochs": 1}, "no recomputation": {}}
-TRL_SETTINGS = {"recomputation": {"max_steps": 1}, "no recomputation": {"gradient_checkpointing": False}}
+MAX_OUTSIDE_STEPS = 0.75
+SEARCH_SECONDS = 0.25
+DEFAULTS = "Muster", "defaults"
+RECOMPUTATION = {"recompute": "all", "epochs": 1}
+TRL_SETTINGS: dict[str, Json] = {
+    "recomputation": {"max_steps": 1},
+    "no recomputation": {"gradient_checkpointing": False},
+}
 """TRL 1.20 always computes its loss in chunks."""
 
 
@@ -54,6 +63,8 @@ class Run:
     peak_gb: float
     step_seconds: float
     losses: list[float]
+    outside_seconds: float = 0.0
+    """The time before and after the steps, if a whole command was timed."""
 
 
 def call_peer(*arguments: str) -> Json:
@@ -98,28 +109,65 @@ def train_muster(model: Path, length: int, settings: Json) -> Run:
     return Run(peak / 1e9, rank.report.seconds["step_whole"], losses)
 
 
+def run_command(model: Path, length: int) -> Run:
+    """Train one step with `muster local`, and the recipe's defaults for all but the model, the data and the batch."""
+    params = {"model": model, "data": write_tokens(model, length), "length": length, "lora": LORA}
+    changes = [*(f"params.{name}={value}" for name, value in params.items()), "global_batch_size=1", "epochs=1"]
+    command = [sys.executable, "-m", "api.cli", "local", str(PROGRAM), "--json", *(f"--set={each}" for each in changes)]
+    began = time.monotonic()
+    with tempfile.TemporaryFile() as output:
+        with subprocess.Popen(command, stdout=output) as process:
+            peak = watch_rank(process)
+        seconds = time.monotonic() - began
+        if process.returncode or not peak:
+            raise RuntimeError(f"`muster local` exited with code {process.returncode}, or its rank was never observed")
+        output.seek(0)
+        result = json.load(output)
+    step_seconds = result["rank_seconds"][0]["step_whole"]
+    return Run(peak / 1e9, step_seconds, [result["metrics"]["loss"]], seconds - step_seconds)
+
+
+def watch_rank(command: "subprocess.Popen[bytes]") -> int:
+    """Wait for a `muster local` command, and return its rank's peak RSS in bytes."""
+    title = f"muster-rank local-{command.pid}-"
+    pids: list[int] = []
+    peak = 0
+    while command.poll() is None:
+        if not pids:  # the rank is a child of the fork server, not of the command
+            processes = psutil.process_iter(["cmdline"])
+            pids = [each.pid for each in processes if title in " ".join(each.info["cmdline"] or ())]
+        peak = max([peak, *(read_memory(pid, "VmHWM") for pid in pids)])
+        time.sleep(POLL_SECONDS if pids else SEARCH_SECONDS)
+    return peak
+
+
 def compare_frameworks(report: Report, model: Path, length: int, rounds: int) -> None:
-    """Run all settings of both frameworks in turns, and compare the best of each."""
-    sides = {("Muster", name): partial(train_muster, model, length, each) for name, each in MUSTER_SETTINGS.items()}
+    """Run all settings of both frameworks in turns, and compare Muster's defaults with TRL's best."""
+    sides = {
+        DEFAULTS: partial(run_command, model, length),
+        ("Muster", "recomputation"): partial(train_muster, model, length, RECOMPUTATION),
+    }
     sides |= {("TRL", name): partial(train_trl, model, length, each) for name, each in TRL_SETTINGS.items()}
     runs = alternate(sides, rounds)
     peaks = {key: [run.peak_gb for run in each] for key, each in runs.items()}
     seconds = {key: [run.step_seconds for run in each] for key, each in runs.items()}
     for key in runs:
         report.row(", ".join(key), length, median(peaks[key]), length / median(seconds[key]), "")
-    memory = compare_best(report, f"LoRA on {length:,} tokens, peak memory", "GB", peaks)
-    speed = 1 / compare_best(report, f"LoRA on {length:,} tokens, step", "s", seconds)
+    memory = compare_defaults(report, f"LoRA on {length:,} tokens, peak memory", "GB", peaks)
+    speed = 1 / compare_defaults(report, f"LoRA on {length:,} tokens, step", "s", seconds)
     error = float(np.ptp([run.losses[0] for each in runs.values() for run in each]))
+    outside = median([run.outside_seconds / run.step_seconds for run in runs[DEFAULTS]])
     report.goal(f"peak memory at most {MAX_MEMORY_RATIO} × TRL's", memory, memory <= MAX_MEMORY_RATIO)
     report.goal(f"throughput at least {MIN_THROUGHPUT_RATIO} × TRL's", speed, speed >= MIN_THROUGHPUT_RATIO)
     report.goal(f"first losses within {LOSS_TOLERANCE:g} of each other", error, error <= LOSS_TOLERANCE)
+    report.goal(f"time outside the steps at most {MAX_OUTSIDE_STEPS} steps", outside, outside <= MAX_OUTSIDE_STEPS)
 
 
-def compare_best(report: Report, name: str, unit: str, costs: dict[tuple[str, str], list[float]]) -> float:
-    """Report each framework's lowest cost, and return the ratio of Muster's to TRL's."""
-    ours, theirs = (min((costs[key] for key in costs if key[0] == side), key=median) for side in ("Muster", "TRL"))
-    report.compare(name, unit, ours, {"TRL": theirs})
-    return median(ours) / median(theirs)
+def compare_defaults(report: Report, name: str, unit: str, costs: dict[tuple[str, str], list[float]]) -> float:
+    """Report the cost of Muster's defaults and TRL's lowest cost, and return their ratio."""
+    theirs = min((costs[key] for key in costs if key[0] == "TRL"), key=median)
+    report.compare(name, unit, costs[DEFAULTS], {"TRL": theirs})
+    return median(costs[DEFAULTS]) / median(theirs)
 
 
 def report_longest(report: Report, run: Run, length: int) -> None:
@@ -141,7 +189,7 @@ def main() -> int:
         report.row(name, TOKENS, "", "", speedup)
     with tempfile.TemporaryDirectory(prefix="muster-long-context-") as scratch, ThreadPoolExecutor(1) as pool:
         call_peer(f"--model={(model := Path(scratch, 'model'))}", f"--config={json.dumps(config)}")
-        train_longest = partial(train_muster, model, 4 * length, MUSTER_SETTINGS["recomputation"])
+        train_longest = partial(train_muster, model, 4 * length, RECOMPUTATION)
         finish_longest = train_longest if options.full else pool.submit(train_longest).result
         compare_frameworks(report, model, length, 3 if options.full else 1)
         report_longest(report, finish_longest(), 4 * length)
