@@ -61,9 +61,9 @@ def read_reservable_memory() -> int:
     return 0
 
 
-def count_oom_kills() -> int:
+def count_oom_kills(root: Path = Path("/")) -> int:
     """Return the out-of-memory kill count of this process's cgroup, or of the innermost one that is visible."""
-    for file in _list_cgroup_files(Path("/"), "memory", "memory.oom_control", "memory.events"):
+    for file in _list_cgroup_files(root, "memory", "memory.oom_control", "memory.events"):
         with suppress(OSError):  # hidden from a container
             return int(dict(line.split() for line in file.read_text().splitlines()).get("oom_kill", 0))
     return 0

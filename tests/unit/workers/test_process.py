@@ -4,16 +4,18 @@ import fcntl
 import os
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import psutil
 import pytest
 
-from service.settings import ROOT
 from tests.eventually import eventually
 from tests.service_fixture import has_ended
 from workers.host.environment import MARK, environment
-from workers.host.process import GROUP_FILE, kill_marked, marked
+from workers.host.output import Output
+from workers.host.process import GROUP_FILE, RankProcess, kill_marked, marked
+from workers.memory.system import count_oom_kills
 
 HOLD = """
 import fcntl, os, sys, time
@@ -128,31 +130,23 @@ def test_spec_overrides_inherited_but_not_reproducibility_variables() -> None:
     assert (made["PYTHONHASHSEED"], made[MARK]) == ("0", "j-h1")
 
 
-HUNGRY = """
-import os, subprocess, sys
-from pathlib import Path
-from workers.host.output import Output
-from workers.host.process import RankProcess, count_oom_kills
-Path(sys.argv[1], "cgroup.procs").write_text(str(os.getpid()))
-before = count_oom_kills()
-child = subprocess.Popen([sys.executable, "-c", "b = [bytes(1 << 20) + b'x' for _ in range(400)]"])
-rank = RankProcess("m", child, None, Path("."), Output(Path("none")), before)
-print(rank.wait().out_of_memory)
-"""
+@pytest.mark.parametrize(
+    ("membership", "file"),
+    [("4:memory:/job", "memory/job/memory.oom_control"), ("0::/job", "job/memory.events")],
+    ids=["cgroup v1", "cgroup v2"],
+)
+def test_oom_kill_is_distinguished_from_other_kills(tmp_path, monkeypatch, membership, file):
+    counters = tmp_path / "sys/fs/cgroup" / file
+    for path, text in ((tmp_path / "proc/self/cgroup", membership), (counters, "under_oom 0\noom_kill 3\n")):
+        path.parent.mkdir(parents=True)
+        path.write_text(text)
+    monkeypatch.setattr("workers.host.process.count_oom_kills", partial(count_oom_kills, tmp_path))
 
+    def is_out_of_memory(command):
+        child = subprocess.Popen(["sh", "-c", command])
+        return RankProcess("m", child, None, tmp_path, Output(tmp_path / "none"), 3).wait().out_of_memory
 
-def test_oom_kill_is_distinguished_from_other_kills(tmp_path: Path) -> None:
-    group = Path("/sys/fs/cgroup/memory", f"muster-{os.getpid()}")
-    try:
-        group.mkdir()
-    except OSError:
-        pytest.skip("no control group can be made here")
-    try:
-        (group / "memory.limit_in_bytes").write_text(str(200 << 20))
-        done = subprocess.run(
-            [sys.executable, "-c", HUNGRY, str(group)], capture_output=True, text=True, check=False, cwd=ROOT
-        )
-        assert done.stdout.strip() == "True", done.stderr
-    finally:
-        eventually(lambda: not (group / "cgroup.procs").read_text(), 10)
-        group.rmdir()
+    assert not is_out_of_memory("kill -KILL $$")
+    counters.write_text("under_oom 0\noom_kill 4\n")
+    assert is_out_of_memory("kill -KILL $$")
+    assert not is_out_of_memory("exit 1")
