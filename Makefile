@@ -23,6 +23,8 @@ BY_FILE := --dist loadfile --no-loadscope-reorder --durations=25
 SAMPLE := --sample
 # Three workers keep two cores busy. A fourth only prolongs each test, and with it the polling of its service.
 TEST_WORKERS ?= 3
+# Two fifths of the installed source. Python compiles these modules when they are first imported.
+RARELY_IMPORTED := /(tests?|plotly|databricks|fontTools|moto|ray/(rllib|serve|data|train|tune|llm))/
 .DEFAULT_GOAL := help
 # Without bytecode caching, hundreds of test processes would each recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
@@ -41,7 +43,8 @@ $(STAMP): deploy/requirements.txt deploy/bootstrap.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info[:2] not in ((3, 11), (3, 12)) and "$(PYTHON) is not Python 3.11 or 3.12; set PYTHON")'
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r deploy/bootstrap.txt
-	$(BIN)/python -P workers/host/packages/pip_config.py --quiet --require-hashes --compile-bytecode --python $(BIN)/python deploy/requirements.txt
+	$(BIN)/python -P workers/host/packages/pip_config.py --quiet --require-hashes --python $(BIN)/python deploy/requirements.txt
+	$(BIN)/python -W ignore -m compileall -q -j 0 -x '$(RARELY_IMPORTED)' $(VENV)/lib
 	@printf '#!/bin/sh\nPYTHONPATH="%s" exec "%s/python" -P -m api.cli "$$@"\n' "$(CURDIR)" "$(CURDIR)/$(BIN)" > $(BIN)/muster
 	@chmod +x $(BIN)/muster
 	@touch $@
