@@ -5,6 +5,7 @@ Each batch carries the ids that were actually read, from which the sample ledger
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -43,7 +44,7 @@ def to_aligned(array: Array) -> Array:
 def _take_rows(column: Array, ids: Ids) -> Array:
     """Return the column's rows with these ids, copied once, into an aligned array."""
     # With "clip" numpy writes into `out` without a buffer. The sampler's ids are never out of range.
-    return np.take(column, ids, axis=0, out=aligned_empty((len(ids), *column.shape[1:]), column.dtype), mode="clip")
+    return column.take(ids, axis=0, out=aligned_empty((len(ids), *column.shape[1:]), column.dtype), mode="clip")
 
 
 class Feed:
@@ -63,7 +64,7 @@ class Feed:
         if self.length == 0:
             raise ProgramError(Reason.of("refused_empty"))
 
-    @property
+    @cached_property
     def is_plain(self) -> bool:
         """Whether a batch is a copy of array rows, which runs no user code and seeds no RNG."""
         if self._transform or self._collate:

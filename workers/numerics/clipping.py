@@ -21,8 +21,8 @@ def square_sum(gradient: Floats) -> float:
     flat = gradient.reshape(-1)
     total = 0.0
     for begin in range(0, flat.size, CHUNK):
-        total = float(np.square(flat[begin : begin + CHUNK], dtype=np.float64).sum(initial=total))
-    return total
+        total = np.add.reduce(np.square(flat[begin : begin + CHUNK], dtype=np.float64), initial=total)
+    return float(total)
 
 
 def compute_norm(squares: Mapping[str, float], scale: float) -> float:
@@ -32,8 +32,7 @@ def compute_norm(squares: Mapping[str, float], scale: float) -> float:
 
 def compute_clip_factor(squares: Mapping[str, float], limit: float | None, scale: float) -> np.float32:
     """Return the clipping coefficient (at most 1) for maximum norm `limit` and loss scale `scale`."""
-    norm = compute_norm(squares, scale)
-    if limit is not None and norm > limit:
+    if limit is not None and (norm := compute_norm(squares, scale)) > limit:
         return np.float32(limit / norm)
     return np.float32(1.0)
 

@@ -34,6 +34,12 @@ def digest_array(array: Array, name: str = "") -> int:
     return xxhash.xxh3_64_intdigest(data, xxhash.xxh32_intdigest(name.encode()))
 
 
+def are_finite(values: Floats) -> bool:
+    """Return whether an array has only finite elements."""
+    # The dot product is NumPy's fastest reduction, but it also overflows for large finite values.
+    return math.isfinite(np.vdot(values, values)) or bool(np.isfinite(values).all())
+
+
 class GradientHasher:
     """Hashes the gradients in a flat buffer chunk by chunk, so that the ranks of an all-reduce can share the work.
 
@@ -66,9 +72,7 @@ class GradientHasher:
         end, seed = self._chunks[begin]
         chunk = self._flat[begin:end]
         digest = xxhash.xxh3_64_intdigest(chunk.data, seed)
-        # The dot product is NumPy's fastest reduction, but it also overflows for large finite values.
-        is_finite = math.isfinite(np.vdot(chunk, chunk)) or np.isfinite(chunk).all()
-        return digest if is_finite else NON_FINITE
+        return digest if are_finite(chunk) else NON_FINITE
 
     def finish(self) -> dict[str, int]:
         """Hash the remaining chunks. Return each gradient's digest, or NON_FINITE."""

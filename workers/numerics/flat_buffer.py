@@ -3,6 +3,7 @@
 Every tensor is 64-byte aligned, so kernels see the same alignment on every rank.
 """
 
+import ctypes
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -60,7 +61,7 @@ class Section:
 def aligned_bytes(size: int, make: Callable[..., Bytes] = np.empty) -> Bytes:
     """Allocate `size` bytes with 64-byte alignment, using np.empty or np.zeros."""
     raw = make(size + 64, dtype=np.uint8)
-    skip = -raw.ctypes.data % 64  # the distance to the next multiple of 64
+    skip = -ctypes.addressof(ctypes.c_char.from_buffer(raw.data)) % 64  # the distance to the next multiple of 64
     return raw[skip : skip + size]
 
 

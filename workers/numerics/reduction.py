@@ -5,6 +5,7 @@ padding. Each rank holds a contiguous range, and therefore complete subtrees. Co
 gives the same result for any number of ranks.
 """
 
+import operator
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import TypeVar
@@ -54,10 +55,11 @@ def combine_below(node: Subtree, parts: Mapping[Subtree, Value], add: Callable[[
 
 def tree_sum(values: Sequence[float]) -> float:
     """Add one float per micro-batch in tree order; 0.0 for none."""
-    if not values:
-        return 0.0
-    parts = {(index, index + 1): value for index, value in enumerate(values)}
-    return combine(len(values), parts, lambda left, right: left + right)
+    # Each round adds the neighbors on one level of the tree. An unpaired last value moves up unchanged.
+    while len(values) > 1:
+        sums = list(map(operator.add, values[::2], values[1::2]))
+        values = [*sums, *values[2 * len(sums) :]]
+    return values[0] if values else 0.0
 
 
 def merges_after(node: Subtree, micro_batch: int) -> int:

@@ -5,6 +5,7 @@ The schedule does not affect the result, because gradients are always accumulate
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Literal
 
 Schedule = Literal["1f1b", "gpipe", "interleaved"]
@@ -39,7 +40,8 @@ def count_virtual_stages(schedule: Schedule) -> int:
     return VIRTUAL_STAGES if schedule == "interleaved" else 1
 
 
-def schedule_passes(schedule: Schedule, stages: int, stage: int, micro_batches: Sequence[int]) -> tuple[Pass, ...]:
+@lru_cache(maxsize=8)
+def schedule_passes(schedule: Schedule, stages: int, stage: int, micro_batches: range) -> tuple[Pass, ...]:
     """Return a stage's forward and backward passes in execution order.
 
     GPipe runs all forward passes first. 1F1B alternates after a warmup of two micro-batches per later stage; one would

@@ -1,11 +1,11 @@
 """Monitoring of the step in progress: its fingerprint, and whether it is applied. Nothing here communicates."""
 
 import math
-from collections import Counter
+from array import array
+from collections import defaultdict
 from collections.abc import Mapping
 from statistics import median
 
-import numpy as np
 from msgspec.structs import replace
 
 from workers.common.messages.reason import Reason
@@ -95,8 +95,11 @@ class StepMonitor:
     def end(self) -> dict[str, float]:
         """Add the checked step to the history. Return the counts of unapplied steps that it changes, as metrics."""
         assert self._reading is not None, "the step has been checked"
-        before = self.history.count_steps(self._reading.step - 1).metrics
-        self.history = add_step(self.history, self.policy, self._reading, self.anomaly)
+        previous = self.history
+        self.history = add_step(previous, self.policy, self._reading, self.anomaly)
+        if self.history == previous:
+            return {}
+        before = previous.count_steps(self._reading.step - 1).metrics
         after = self.history.count_steps(self._reading.step).metrics
         return {name: count for name, count in after.items() if count != before[name]}
 
@@ -138,12 +141,12 @@ class StepMonitor:
 
     def take_fingerprint(self, stats: UpdateStats) -> Fingerprint:
         """Return the step's fingerprint."""
-        blocks: Counter[str] = Counter()
+        blocks: dict[str, int] = defaultdict(int)
         for name, digest in stats.digests.items():
             blocks[find_block(name)] += digest
         names = sorted(blocks)
-        with np.errstate(over="ignore"):
-            losses = np.array([record.loss / (record.weight or 1) for record in self._records], "<f4").tobytes()
+        # Unlike `struct.pack`, `array` turns a loss that is too large for float32 into infinity.
+        losses = array("f", [record.loss / (record.weight or 1) for record in self._records]).tobytes()
         contributions = pack_digests(header.contribution or 0 for header in self._headers)
         schema = self._build_schema(tuple(names)) if self._headers[0].slots else None
         digests = [blocks[name] for name in names]

@@ -4,7 +4,7 @@ Gradients are merged as they arrive, so only about log2(micro-batches) partial s
 mode they stay on the device, and only the sum of each subtree is downloaded.
 """
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 
@@ -69,7 +69,7 @@ class GradientAccumulator:
         """Called when a slot has got its last micro-batch."""
         self._diverted: dict[str, Callable[[int, str, Array], None]] = {}
         self.digested: Collection[str] = ()
-        self.digests: Counter[str] = Counter()
+        self.digests: dict[str, int] = defaultdict(int)
         """For each slot in `digested`, a digest of what the all-reduce gets."""
 
     def divert(self, names: Collection[str], consume: Callable[[int, str, Array], None]) -> None:

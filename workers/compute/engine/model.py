@@ -23,7 +23,7 @@ from workers.compute.optimizers.lazy_rows import LazyRows
 from workers.compute.optimizers.learning_rate import create_rate_reader
 from workers.compute.optimizers.sharding import RankOptimizer
 from workers.compute.rng.dropout import keys
-from workers.numerics.digests import GradientHasher
+from workers.numerics.digests import GradientHasher, are_finite
 from workers.numerics.flat_buffer import Floats, Kind, lay_out
 from workers.numerics.loss_scale import MIN_SCALE, find_divisor, find_min_scale, resolve_loss_scale, update_loss_scale
 from workers.numerics.mesh import Mesh
@@ -99,6 +99,8 @@ class Model:
         """The result of the all-reduce. The next step accumulates in it."""
         self.gradients = {item.name: self.slots[uses[item.name][0]].view(self.reduced) for item in self.weights}
         """Each weight's total gradient within `reduced`."""
+        self.reduced_buffers = {slot.name: slot.view(self.reduced) for slot in self.layout.buffers}
+        """Each buffer's reduced update within `reduced`."""
         totals = {item.name: self.slots[uses[item.name][0]] for item in self.weights}
         self.hasher = GradientHasher(self.reduced, totals, {item.name for item in tied})
         self.parameters = dict(self._list_state())
@@ -128,7 +130,8 @@ class Model:
 
     def set_min_scale(self, records: Sequence[MicroBatchRecord]) -> None:
         """Set how far a dynamic scale may fall in the step with these micro-batches."""
-        self._min_scale = find_min_scale(max(record.weight for record in records))
+        if self.scaler is not None:
+            self._min_scale = find_min_scale(max(record.weight for record in records))
 
     def may_overflow(self) -> bool:
         """Return whether a non-finite loss can still be handled by lowering the loss scale."""
@@ -142,7 +145,7 @@ class Model:
 
     def has_overflowing_buffer(self) -> bool:
         """Return whether the reduced step would make a finite buffer, such as a moving variance, non-finite."""
-        non_finite = (slot.name for slot in self.layout.buffers if not np.isfinite(slot.cut(self.reduced)).all())
+        non_finite = (name for name, value in self.reduced_buffers.items() if not are_finite(value))
         return any(np.isfinite(self.transfer.read(name)).all() for name in non_finite)
 
     def metrics(self) -> dict[str, float]:

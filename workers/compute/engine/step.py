@@ -323,10 +323,9 @@ class Step:
         factor = self._find_factor(stats.squares)
         if factor is None:  # an overflow
             return
-        for slot in self.model.layout.buffers:
-            view = self.model.views[slot.name]
-            value = slot.view(self.model.reduced)
-            view[...] = view + value if slot.kind == "sum" else value
+        for name, value in self.model.reduced_buffers.items():
+            view = self.model.views[name]
+            view[...] = view + value if self.model.buffers[name] == "sum" else value
         # Random numbers in on_gradients must match on all ranks, whichever micro-batches they computed.
         self.model.reseed(self.sampling.seed, step, -1)
         began = time.perf_counter()
