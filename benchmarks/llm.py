@@ -4,7 +4,7 @@ Both train all 30 layers in fp32 with AdamW; Muster runs its own recipe as a job
 without `torch.compile`, and with MKL's vendor check overridden. The frameworks alternate for three runs, or five with
 `--full`. Startup always has five.
 
-Throughput is the median of three steps of 8 × 256 tokens per run. PyTorch is first tuned on the whole model, over
+Throughput is the median of five steps of 8 × 256 tokens per run. PyTorch is first tuned on the whole model, over
 threads or DDP and all micro-batch sizes, and keeps freed memory in its heap to avoid page faults.
 
 The other rows use one rank, one thread and 2 × 128 tokens, and PyTorch's default allocator settings. The first run has

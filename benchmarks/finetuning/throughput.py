@@ -11,8 +11,8 @@ CORES = 2
 BATCH = Batch(8, 256)
 MICRO_BATCH = 4
 """Muster's micro-batch size, with one data-parallel rank per core."""
-STEPS = 3
-"""Steps per run. Their median excludes the first, which allocates memory and compiles."""
+STEPS = 5
+"""Steps per run. Their median excludes the first two, in which both frameworks still fault in new memory."""
 MIN_RATIO = 1.1
 
 
