@@ -107,6 +107,14 @@ def test_attention_never_holds_all_scores():
         ms.grad(lambda x: attend(x, x, x, positions).sum())(x).asnumpy()
 
 
+def test_attention_reads_a_tile_without_copying_all_heads():
+    [x] = draw((8, 512, 128))
+    view = (x + 0).reshape(-1, 128)
+    with limiting_memory(x.nbytes // 8):
+        rows = attention._read_tile(view, np.arange(600, 608)).asnumpy()
+    np.testing.assert_array_equal(rows, x.asnumpy()[1, 88:96])
+
+
 def create_loss(table, parts, is_trained=True, **options):
     tables = [Parameter(each, requires_grad=is_trained) for each in np.array_split(table.asnumpy(), parts)]
     return VocabCrossEntropy(PlainSum, tables, -100, **options), tables

@@ -89,8 +89,8 @@ class BlockwiseAttention(TiledOperator):
         outputs = []
         scale = self.get_scale(queries)
         for tile in self._list_tiles(positions, queries.shape[1], keys.shape[1]):
-            weights = _compute_weights(take_rows(q, tile.queries) * scale, take_rows(k, tile.keys), tile.mask)
-            outputs.append((tile.queries, multiply(AB, weights, take_rows(v, tile.keys))))
+            weights = _compute_weights(_read_tile(q, tile.queries) * scale, _read_tile(k, tile.keys), tile.mask)
+            outputs.append((tile.queries, multiply(AB, weights, _read_tile(v, tile.keys))))
         return convert(_join_rows(outputs), values.dtype).reshape((*queries.shape[:3], -1))
 
     def bprop(
@@ -140,8 +140,8 @@ def _differentiate_tile(
     tile: Tile, matrices: Sequence[Tensor], scale: float, d_k: KeyGradient, d_v: KeyGradient
 ) -> Tensor:
     """Add a tile's gradients of the keys and values, and return that of its queries."""
-    q, out, d_out = (take_rows(x, tile.queries) for x in matrices[:3])
-    k, v = (take_rows(x, tile.keys) for x in matrices[3:])
+    q, out, d_out = (_read_tile(x, tile.queries) for x in matrices[:3])
+    k, v = (_read_tile(x, tile.keys) for x in matrices[3:])
     q = q * scale
     weights = _compute_weights(q, k, tile.mask)
     d_v.add(tile, multiply(ATB, weights, d_out))
@@ -199,6 +199,14 @@ def _have_matching_shapes(
 
 def _flatten(x: Tensor) -> Tensor:
     return convert(x).reshape(-1, x.shape[-1])
+
+
+def _read_tile(x: Tensor, rows: Array) -> Tensor:
+    """Return some rows of a flattened tensor. On CPUs, a gather first copies all of a view, so it gets a short one."""
+    if not is_cpu_target():
+        return take_rows(x, rows)
+    begin = int(rows.min())
+    return take_rows(x[begin : int(rows.max()) + 1], rows - begin)
 
 
 def _compute_weights(queries: Tensor, keys: Tensor, mask: Tensor) -> Tensor:
