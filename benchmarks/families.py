@@ -4,7 +4,7 @@ The models have two layers of width 1,024 and generated weights. Their vocabular
 all the time. The Qwen3-MoE has 64 experts of width 384 and top-4 routing; transformers runs it with grouped products.
 The Qwen3.5 has one Gated DeltaNet layer and one attention layer. Both frameworks train in fp32 on one thread, for five
 steps of one document of 1,024 tokens. A step time is the median. Each setting runs once. With `--full`, it runs three
-times, and transformers also tries its slower loop over the experts.
+times, and transformers also tries its slower loop over the experts. PyTorch runs with MKL's vendor check overridden.
 """
 
 import json

@@ -8,7 +8,8 @@ covers startup, training, evaluation and a checkpoint for Muster, and startup an
 AutoTokenizer replaces the pre-tokenizer in SmolLM2's `tokenizer.json`. With that put back, all chats must match.
 
 Generation is greedy, for 128 tokens after a warm-up, and its time includes the prompt. Muster computes in fp32, with
-NumPy's OpenBLAS; the baseline is transformers' `generate` in the faster of fp32 and bf16.
+NumPy's OpenBLAS; the baseline is transformers' `generate` in the faster of fp32 and bf16. PyTorch runs with MKL's
+vendor check overridden.
 
 Exports are loaded for the small random models of the tests. DPO runs on the shipped pairs with a learning rate of 4e-4.
 """

@@ -8,7 +8,7 @@ The goals compare Muster's defaults, without activation recomputation, with TRL'
 which may come from different settings. The default run is a `muster local` command of one step. Its time outside the
 step is the whole command's time less the step's. TRL runs one step with recomputation, and the shorter of two without.
 Only Muster runs 16,384 tokens, for one step with recomputation: on a second core during the comparison, or after it
-with `--full`. The run needs 16 GB of memory.
+with `--full`. The run needs 16 GB of memory. PyTorch runs with MKL's vendor check overridden.
 
 The first rows time each of the recipe's operators against its plain form, for a forward and a backward pass.
 """

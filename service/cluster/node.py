@@ -11,9 +11,9 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from ray import _raylet
 from ray._private import ray_constants, services
 from ray._private.node import Node
+from ray._raylet import persist_port  # type: ignore[attr-defined]
 
 from service.cluster.labels import detect_labels
 from service.labels import VARIABLE, format_labels, parse_labels
@@ -23,12 +23,7 @@ from workers.common.storage.disks import replace_output_streams
 UNUSED = "ray.serve.scripts", "ray.dashboard.modules.job.cli", "ray.util.state.state_cli"
 """Optional `ray` subcommands, whose imports dominate the startup time of `ray start`."""
 AGENT_OPTIONS = "--dashboard_agent_command", "--runtime_env_agent_command"
-AGENT_PORTS = (
-    _raylet.METRICS_AGENT_PORT_NAME,
-    _raylet.METRICS_EXPORT_PORT_NAME,
-    _raylet.DASHBOARD_AGENT_LISTEN_PORT_NAME,
-    _raylet.RUNTIME_ENV_AGENT_PORT_NAME,
-)
+AGENT_PORTS = "metrics_agent_port", "metrics_export_port", "dashboard_agent_listen_port", "runtime_env_agent_port"
 UNUSED_PORT = -1
 WORKER_SCRIPT = Path(services.RAY_PATH, "_private", "workers", "default_worker.py")
 
@@ -67,7 +62,7 @@ def _replace_agents(command: list[str]) -> list[str]:
     """
     values = dict(word.split("=", 1) for word in command if "=" in word)
     for name in AGENT_PORTS:
-        _raylet.persist_port(values["--session_dir"], values["--node_id"], name, UNUSED_PORT)
+        persist_port(values["--session_dir"], values["--node_id"], name, UNUSED_PORT)
     # The raylet exits when an agent does. With this setting it holds their input open, so `cat` lives as long as it.
     os.environ["RAY_enable_pipe_based_agent_to_parent_health_check"] = "1"  # noqa: SIM112
     kept = [word for word in command if not word.startswith(AGENT_OPTIONS)]

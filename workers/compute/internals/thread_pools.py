@@ -10,7 +10,7 @@ import platform
 from collections.abc import Callable
 
 import mindspore as ms
-from numpy.linalg import lapack_lite
+from numpy.linalg import lapack_lite  # type: ignore[attr-defined]
 
 from workers.common.messages.reason import Reason
 from workers.compute.internals.linking import LIBC, rebind_import
