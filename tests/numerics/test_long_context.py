@@ -224,10 +224,11 @@ def test_sampled_attention_still_reads_every_query_key_and_value(products, monke
 def test_the_gate_holds_each_gradient_once(monkeypatch):
     monkeypatch.setattr(long_context, "CHUNK_ELEMENTS", 1 << 12)
     gate, up, gradient = (x + 0 for x in draw(*[(500, 256)] * 3))
-    with limiting_memory(2.5 * gate.nbytes):
+    expected = [each.asnumpy() for each in SwiGLU().bprop(gate, up, None, gradient)]
+    with limiting_memory(1.5 * gate.nbytes):
         found = long_context.ChunkedGate(SwiGLU()).bprop(gate, up, None, gradient)
         found[1].asnumpy()
-    assert_close(found, SwiGLU().bprop(gate, up, None, gradient), 0)
+    assert_close(found, map(ms.Tensor, expected), 0)
 
 
 def test_the_trace_samples_tiles_and_recomputed_blocks_free_their_activations_early(tmp_path):

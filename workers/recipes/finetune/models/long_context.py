@@ -73,12 +73,13 @@ class ChunkedGate(nn.Cell):  # type: ignore[misc]
         return self.glu.construct(gate, up)
 
     def bprop(self, gate: Tensor, up: Tensor, out: Tensor, gradient: Tensor) -> tuple[Tensor, Tensor]:
-        # A layer's memory peaks here, and joining the chunks would hold a gradient twice.
+        # A layer's memory peaks here. Joining the chunks would hold a gradient twice, so they are written in place.
+        # The incoming gradient is the down projection's result, which nothing else reads, so it becomes that of `up`.
         totals: list[Tensor] = []
         begin = 0
         for g, u, d in split_rows(gate, up, gradient):
             chunks = self.glu.bprop(g, u, None, d)
-            totals = totals or [ops.zeros(gate.shape, chunk.dtype) for chunk in chunks]
+            totals = totals or [ops.zeros(gate.shape, chunks[0].dtype), cast(gradient, chunks[1].dtype)]
             for total, chunk in zip(totals, chunks, strict=True):
                 total[begin : begin + g.shape[0]] = chunk
             begin += g.shape[0]
