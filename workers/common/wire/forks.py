@@ -12,10 +12,10 @@ GROUP_FILE = "group"
 """The file in the folder of a server, or of a rank, that names its process group."""
 MARK = "MUSTER_HOST"
 """The marker variable that identifies all processes of one host."""
-SCRATCH_VARIABLE = "MUSTER_SCRATCH"
-"""The scratch directory of a joined node, which its hosts use instead of the path that the controller sends."""
 MARK_PADDING = "MUSTER_ROOM"
 """A padding variable in the server's environment. Each rank overwrites it to make its marker visible in /proc."""
+SCRATCH_VARIABLE = "MUSTER_SCRATCH"
+"""The scratch directory of a joined node, which its hosts use instead of the path that the controller sends."""
 FIXED = {
     "PYTHONPATH": str(Path(__file__).resolve().parents[3]),
     "PYTHONUNBUFFERED": "1",
