@@ -16,7 +16,7 @@ from mindspore import Tensor, ops
 from tests.messages import has_code
 from tests.numerics.test_finetune import FIXTURES, PROGRAM, fine_tune
 from tests.numerics.test_long_context import assert_close, differentiate, draw
-from workers.compute.operators import fused
+from workers.compute.operators import ascend, fused
 from workers.recipes.finetune.models import operators
 
 pytestmark = pytest.mark.mindspore
@@ -38,8 +38,8 @@ def fake_norm(x, gamma, epsilon):
 
 def install_fakes(patch):
     patch(fused, "get_target", lambda: "Ascend")
-    patch(fused, "PROBE_LENGTH", 21)
-    patch(fused, "HEAD_SIZES", (8,))
+    patch(ascend, "PROBE_LENGTH", 21)
+    patch(ascend, "HEAD_SIZES", (8,))
     patch(ops, "flash_attention_score", fake_attention)
     patch(ops, "rms_norm", fake_norm)
 
@@ -65,7 +65,7 @@ FAULTS = {
 @pytest.mark.parametrize(("kernel", "code"), FAULTS.values(), ids=FAULTS)
 def test_a_faulty_kernel_is_not_used(selector, monkeypatch, kernel, code):
     monkeypatch.setattr(ops, "rms_norm", kernel)
-    assert [selector.select_rms_norm(operators.rms_norm) for _ in range(2)] == [operators.rms_norm] * 2
+    assert [ascend.select_rms_norm(selector, operators.rms_norm) for _ in range(2)] == [operators.rms_norm] * 2
     [note] = selector.notes
     assert has_code(note, code)
     assert selector.numeric_class == {"rms_norm": "portable"}
@@ -73,7 +73,7 @@ def test_a_faulty_kernel_is_not_used(selector, monkeypatch, kernel, code):
 
 
 def test_fused_attention_needs_a_compared_head_size_and_16_bits(selector):
-    attend = selector.create_attention(4, 0.7)
+    attend = ascend.create_attention(selector, 4, 0.7)
     positions = Tensor([[0, 1, 2, 0, 1]])
     for size in 8, 6:
         inputs = *draw(*[(1, 2, 5, size)] * 3), positions
@@ -81,17 +81,17 @@ def test_fused_attention_needs_a_compared_head_size_and_16_bits(selector):
         expected = attend.portable(*inputs)
         assert_close([found], [expected], 2e-3)
         assert bool((found == expected).all()) == (size == 6)
-    (full := fused.OperatorSelector("fp32")).create_attention(4, None)
+    ascend.create_attention(full := fused.OperatorSelector("fp32"), 4, None)
     assert has_code(full.notes[0], "fused_precision")
 
 
 ON_FAKE_ASCEND = """
 from tests.numerics.test_device_operators import install_fakes
-from workers.compute.operators import attention, fused, logits
+from workers.compute.operators import ascend, attention, logits
 from workers.recipes.finetune.training import build
 
 install_fakes(setattr)
-fused.HEAD_SIZES = (HEAD_SIZE,)
+ascend.HEAD_SIZES = (HEAD_SIZE,)
 attention.is_cpu_target = logits.is_cpu_target = lambda: False
 """
 
@@ -107,7 +107,7 @@ def test_a_fine_tune_with_fused_kernels_reports_them_and_matches_transformers(tm
         )
     [report] = run.reports
     assert (report.numeric_class["attention"], report.numeric_class["rms_norm"]) == ("fused", "fused")
-    assert sum(has_code(note, "fused_used") for note in report.notes) == 2
+    assert sum(has_code(note, "fused_used") for note in report.notes) == 1
     assert not any(has_code(note, "heard_note_python") for note in report.notes)
     with np.load(FIXTURES / "qwen3-sliding-0.npz") as expected:
         # The reference has a longer schedule, whose learning rates differ from the third update on.

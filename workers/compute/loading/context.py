@@ -18,6 +18,7 @@ from workers.compute.cells.half_storage import request_half_storage
 from workers.compute.device.transfer import configure_transfer
 from workers.compute.internals.transforms import seed_transforms
 from workers.compute.loading.user_modules import apply_python_path, prioritize_user_modules
+from workers.compute.operators import ascend
 from workers.compute.operators.fused import OperatorSelector
 from workers.compute.operators.grouped import GroupedLinear
 from workers.compute.optimizers.adamw import AdamW
@@ -73,8 +74,8 @@ def call_build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Pr
         digest_files=digest_files,
         open_cache=partial(open_user_cache, code),
         fetch_model=models.fetch,
-        make_attention=operators.create_attention,
-        select_rms_norm=operators.select_rms_norm,
+        make_attention=partial(ascend.create_attention, operators),
+        select_rms_norm=partial(ascend.select_rms_norm, operators),
         notes=operators.notes,
         numeric_class=operators.numeric_class,
         vocabulary=vocabulary,
