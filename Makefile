@@ -97,6 +97,9 @@ $(JS_TOOLS)/.installed: deploy/tools/javascript/package.json deploy/tools/javasc
 one: setup ## run selected tests: make one T="tests/unit/service/test_regroup.py -k second"
 	$(BIN)/pytest -q $(T)
 
+cann: setup ## build the CANN emulator of the tests into .tools/cann; needs g++
+	PYTHONPATH=. $(BIN)/python -m tests.cann.build
+
 system: # Debian packages for the tests and benchmarks
 	@missing=$$(dpkg-query -W -f='$${Package} $${db:Status-Status}\n' $(DEBIAN_PACKAGES) 2>&1 | grep -v ' installed$$' || true); \
 	if [ -n "$$missing" ]; then \
@@ -125,7 +128,7 @@ endef
 test: system check lint-js ## run the checks, the fast tests, and a real run for each claim of the README (limit: 15 minutes)
 	$(BIN)/pytest -q $(SAMPLE) -n $(TEST_WORKERS) $(BY_FILE) -m "(claim or ($(SLOW)) and not ($(RANKS))) and not ($(NOT_CI))"
 
-test-mechanisms: system setup ## run the other tests with real ranks; needs root and the Git history, and installs PyTorch (limit, with make test: 35 minutes)
+test-mechanisms: system setup cann ## run the other tests with real ranks; needs root and the Git history, and installs PyTorch (limit, with make test: 35 minutes)
 	@test $$(id -u) = 0 || { echo "the node and isolation tests need root; run make test-mechanisms as root"; exit 2; }
 	$(BIN)/pytest -q $(SAMPLE) -n $(TEST_WORKERS) $(BY_FILE) -m "($(RANKS)) and not (claim or $(NOT_CI))"
 
@@ -167,4 +170,4 @@ fmt: setup ## format the code and fix lint errors
 clean: ## remove the environments, the documentation site and caches
 	rm -rf $(VENV) $(DOCS_VENV) .venv-torch $(TOOLS) site .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
-.PHONY: help setup package lock docs demo check lint lint-js quick one system tools test test-mechanisms test-all test-release test-arm test-image endurance bench fmt clean
+.PHONY: help setup package lock docs demo check lint lint-js quick one cann system tools test test-mechanisms test-all test-release test-arm test-image endurance bench fmt clean

@@ -179,3 +179,14 @@ def postgres() -> Iterator[Postgres]:
 def database(request: pytest.FixtureRequest) -> str | None:
     """The address of an empty PostgreSQL database; None: SQLite files."""
     return None if request.param == "sqlite" else request.getfixturevalue("postgres").fresh()
+
+
+@pytest.fixture(scope="session")
+def npu(tmp_path_factory):
+    """A process with MindSpore on an emulated NPU; see tests/cann/README.md."""
+    from tests.cann.node import create_node
+    from tests.cann.worker import Worker
+
+    worker = Worker(create_node(tmp_path_factory.mktemp("npu")))
+    yield worker
+    worker.close()

@@ -1,0 +1,149 @@
+"""Declarations of kernels. The annotations of a function give its C signature, and the operands that it accepts."""
+
+import importlib
+import inspect
+import pkgutil
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from functools import cache
+
+import numpy as np
+
+from tests.cann.tensors import DTYPES, require, widen
+
+PLAIN_FORMATS = frozenset({"ND", "NCL", "NCHW", "NHWC", "NCDHW"})
+"""Formats that only name the axes. CANN's kernels for ND accept them all."""
+
+
+@dataclass(frozen=True)
+class Input:
+    """A tensor that the kernel reads."""
+
+    dtypes: Collection[str]
+    ranks: Collection[int] = range(9)
+    formats: Collection[str] = PLAIN_FORMATS
+    optional: bool = False
+    contiguous: bool = False
+    """Whether the kernel refuses strided views."""
+    empty: bool = True
+    """Whether the kernel accepts a tensor without elements."""
+    many: bool = False
+    """Whether the argument is a list of such tensors."""
+
+    @property
+    def letter(self):
+        return "L" if self.many else "T"
+
+    @property
+    def c_type(self):
+        return "void *"
+
+    def convert(self, name, value):
+        require(value is not None or self.optional, f"{name} is null")
+        if value is None:
+            return None
+        for tensor in value if self.many else [value]:
+            require(tensor.dtype in self.dtypes, f"{name} is {tensor}, but must be one of {sorted(self.dtypes)}")
+            require(tensor.ndim in self.ranks, f"{name} is {tensor}, but its rank must be in {list(self.ranks)}")
+            require(tensor.format in self.formats, f"{name} has the format {tensor.format}")
+            require(tensor.is_contiguous or not self.contiguous, f"{name} is {tensor}, and is not contiguous")
+            require(tensor.size or self.empty, f"{name} is {tensor}, and must not be empty")
+        return value
+
+
+class Output(Input):
+    """A tensor that the kernel writes."""
+
+
+class InPlace(Input):
+    """A tensor that the kernel reads and writes."""
+
+
+@dataclass(frozen=True)
+class Value:
+    """An argument that is no tensor. `letter` tells operators.cpp how to encode it."""
+
+    letter: str
+    c_type: str
+    decode: Callable = lambda value: value
+
+    def convert(self, name, value):
+        return None if value is None else self.decode(value)
+
+
+def decode_scalar(scalar):
+    dtype = DTYPES[scalar["dtype"]]
+    stored = np.frombuffer(bytes.fromhex(scalar["scalar"]), "uint16" if dtype == "bfloat16" else dtype)
+    return widen(stored, dtype).item()
+
+
+Scalar = Value("S", "void *", decode_scalar)
+"""An `aclScalar`, as a Python number."""
+Ints = Value("I", "void *", tuple)
+Floats = Value("F", "void *", tuple)
+Bools = Value("B", "void *", tuple)
+Int8 = Value("n", "signed char")
+Int32 = Value("n", "int")
+DType = Value("n", "int", DTYPES.get)
+Float32 = Value("d", "float")
+BUILTINS = {
+    int: Value("i", "long"),
+    bool: Value("b", "_Bool"),
+    float: Value("d", "double"),
+    str: Value("s", "const char *"),
+}
+
+
+@dataclass(frozen=True)
+class Kernel:
+    """One operator of CANN."""
+
+    name: str
+    source: str
+    """The folder or page of CANN's sources that documents its types and limits for a 910B."""
+    compute: Callable
+    parameters: dict[str, Input | Value]
+    is_compiled: bool
+    """Whether it is an aclop operator, which CANN compiles for each shape."""
+    check: Callable | None = None
+    """Raises KernelError for limits between arguments. Like `flops`, it gets them by name, without their values."""
+    flops: Callable | None = None
+    """Returns the floating-point operations of a kernel's matrix products."""
+
+
+_KERNELS = {}
+
+
+def aclnn(name, source, *, check=None, flops=None):
+    """Declare `aclnnNAME`, whose first phase takes the parameters of the decorated function."""
+    return _declare(f"aclnn{name}", source, False, check, flops)
+
+
+def aclop(name, source, *, check=None, flops=None):
+    """Declare an aclop operator. Its function takes the inputs, the outputs, and the attributes by keyword."""
+    return _declare(name, source, True, check, flops)
+
+
+def _declare(name, source, is_compiled, check, flops):
+    def register(function):
+        listed = inspect.signature(function).parameters.values()
+        positional = [each for each in listed if each.kind == each.POSITIONAL_OR_KEYWORD]
+        parameters = {each.name: _get_kind(each.annotation) for each in positional}
+        require(name not in _KERNELS, f"{name} is declared twice")
+        _KERNELS[name] = Kernel(name, source, function, parameters, is_compiled, check, flops)
+        return function
+
+    return register
+
+
+def _get_kind(annotation):
+    return BUILTINS[annotation] if isinstance(annotation, type) else annotation
+
+
+@cache
+def load_kernels():
+    """Return every kernel of the package `kernels`, by name."""
+    package = importlib.import_module("tests.cann.kernels")
+    for module in pkgutil.iter_modules(package.__path__, f"{package.__name__}."):
+        importlib.import_module(module.name)
+    return _KERNELS

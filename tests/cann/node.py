@@ -1,0 +1,125 @@
+"""An emulated Ascend server: a folder that looks like an installation of CANN, with its devices, faults and traces.
+
+`python -m tests.cann.node FOLDER` creates one, and prints its variables for a shell to evaluate.
+"""
+
+import argparse
+import os
+import shlex
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.cann.build import SOURCE, build
+from tests.cann.traces import read_trace
+
+VERSION = "9.1.0"
+FAULTS = "out_of_memory", "hang", "lost", "flip"
+SHAPES_ONLY_BYTES = 6 << 20
+"""The shapes-only mode skips larger operands. It computes smaller ones, so that startup comparisons can pass."""
+COMPILER_FOLDER = "opp/built-in/op_impl/ai_core/tbe"
+PACKAGES = "python/site-packages"
+FILES = {
+    "compiler/version.info": f"Version={VERSION}\n",
+    f"{COMPILER_FOLDER}/.keep": "",
+    f"{PACKAGES}/te/version.py": f'version = "{VERSION}"\n',
+    # MindSpore's own operators for CANN's compiler would import the rest of that compiler.
+    f"{PACKAGES}/te/__init__.py": """\
+import sys, types
+sys.modules["mindspore.ops._op_impl._custom_op"] = types.ModuleType("custom_op")
+""",
+    # Ray detects NPUs with these two functions of pyACL.
+    f"{PACKAGES}/acl.py": """\
+import ctypes, types
+library = ctypes.CDLL("libascendcl.so")
+library.aclrtGetSocName.restype = ctypes.c_char_p
+def get_soc_name():
+    return library.aclrtGetSocName().decode()
+def get_device_count():
+    count = ctypes.c_uint32()
+    status = library.aclrtGetDeviceCount(ctypes.byref(count))
+    return count.value, status
+rt = types.SimpleNamespace(get_device_count=get_device_count)
+""",
+}
+
+
+@dataclass(frozen=True)
+class Node:
+    home: Path
+
+    @property
+    def variables(self):
+        """What CANN's set_env.sh would export."""
+        first = {
+            "PATH": self.home / "bin",
+            "LD_LIBRARY_PATH": self.home / "lib64",
+            "PYTHONPATH": f"{SOURCE}:{self.home / PACKAGES}:{self.home / COMPILER_FOLDER}",
+        }
+        paths = {name: ":".join(filter(None, [str(path), os.environ.get(name)])) for name, path in first.items()}
+        folders = {"ASCEND_HOME_PATH": "", "ASCEND_OPP_PATH": "opp", "ASCEND_CACHE_PATH": "cache"}
+        return paths | {name: str(self.home / folder) for name, folder in folders.items()}
+
+    def inject(self, fault, device=0, kernel="Matmul"):
+        """Give a device one of FAULTS until `repair`. `flip` corrupts each kernel whose name contains `kernel`."""
+        assert fault in FAULTS
+        staging = self.home / "emulator/faults/staging"
+        staging.write_text(kernel)
+        staging.rename(staging.with_name(f"{device}.{fault}"))
+
+    def repair(self):
+        for file in (self.home / "emulator/faults").iterdir():
+            file.unlink()
+
+    def read_traces(self):
+        """Return the trace of each process that has opened a device, in the order in which they did."""
+        traces = map(read_trace, (self.home / "emulator/traces").iterdir())
+        return sorted(traces, key=lambda trace: trace.events[0].time)
+
+
+def create_node(
+    parent, devices=2, *, memory_gib=64, shapes_only=False, tracing=True, chip="Ascend910B2", device_folder=None
+):
+    """Create a node in `parent`. Its device files are in `device_folder`, by default a folder of the node."""
+    home = Path(parent, "cann").resolve()  # MindSpore looks for this name in the library's path
+    folder = home / "emulator"
+    device_folder = Path(device_folder or folder / "dev")
+    settings = {
+        "devices": devices,
+        "chip": chip,
+        "memory_bytes": int(memory_gib * 2**30),
+        "skip_above_bytes": SHAPES_ONLY_BYTES if shapes_only else 0,
+        "device_folder": device_folder,
+        "python": sys.executable,
+        "source": SOURCE,
+    }
+    smi = shlex.join([sys.executable, "-IS", str(Path(__file__).with_name("npu_smi.py")), str(folder)])
+    files = FILES | {
+        "emulator/settings": "".join(f"{name}={value}\n" for name, value in settings.items()),
+        "bin/npu-smi": f'#!/bin/sh\nexec {smi} "$@"\n',
+    }
+    for name, text in files.items():
+        (home / name).parent.mkdir(parents=True, exist_ok=True)
+        (home / name).write_text(text)
+    (home / "bin/npu-smi").chmod(0o755)
+    (home / "lib64").symlink_to(build())
+    for each in folder / "faults", device_folder, *([folder / "traces"] if tracing else []):
+        each.mkdir(exist_ok=True)
+    for name in "davinci_manager", "devmm_svm", "hisi_hdc", *(f"davinci{index}" for index in range(devices)):
+        (device_folder / name).touch()
+    return Node(home)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("folder")
+    parser.add_argument("--devices", type=int, default=2)
+    parser.add_argument("--memory-gib", type=float, default=64)
+    parser.add_argument("--shapes-only", action="store_true")
+    options = parser.parse_args()
+    node = create_node(options.folder, options.devices, memory_gib=options.memory_gib, shapes_only=options.shapes_only)
+    print("\n".join(f"export {name}={shlex.quote(value)}" for name, value in node.variables.items()))  # noqa: T201
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,50 @@
+"""`npu-smi info` for an emulated node, in the table format of a 910B server. It imports only the standard library."""
+
+import fcntl
+import struct
+import sys
+from pathlib import Path
+
+FLOCK = struct.Struct("hhqqi4x")
+RULE = f"+{'=' * 27}+{'=' * 15}+{'=' * 52}+"
+HEADER = """\
+| npu-smi 24.1.0                   Version: 24.1.0                                               |
+| NPU   Name                | Health        | Power(W)    Temp(C)           Hugepages-Usage(page)|
+| Chip                      | Bus-Id        | AICore(%)   Memory-Usage(MB)  HBM-Usage(MB)        |"""
+PROCESS_HEADER = "| NPU     Chip              | Process id    | Process name             | Process memory(MB)      |"
+
+
+def read_usage(file, start=0, end=2**63 - 1):
+    """Return the bytes of device memory by process, which runtime/memory.cpp publishes as locks on the device file."""
+    if start >= end:
+        return {}
+    request = FLOCK.pack(fcntl.F_WRLCK, 0, start, end - start, 0)
+    kind, _, first, length, pid = FLOCK.unpack(fcntl.fcntl(file, fcntl.F_GETLK, request))
+    if kind == fcntl.F_UNLCK:
+        return {}
+    return read_usage(file, start, first) | {pid: length} | read_usage(file, first + length, end)
+
+
+def describe_node(folder):
+    settings = dict(line.split("=", 1) for line in (folder / "settings").read_text().splitlines())
+    name = settings["chip"].removeprefix("Ascend")
+    total = int(settings["memory_bytes"]) >> 20
+    devices = [HEADER, RULE]
+    processes = [PROCESS_HEADER, RULE]
+    for index in range(int(settings["devices"])):
+        with Path(settings["device_folder"], f"davinci{index}").open() as file:
+            usage = read_usage(file)
+        health = "Critical" if (folder / "faults" / f"{index}.lost").exists() else "OK"
+        memory = f"{sum(usage.values()) >> 20:<5}/ {total}"
+        devices.append(f"| {index:<5} {name:<19} | {health:<13} | {'100.0       50                0    / 0':<51}|")
+        devices.append(f"| {0:<25} | 0000:C{index + 1:X}:00.0  | 0           0    / 0          {memory:<21}|")
+        devices.append(RULE)
+        rows = [f"| {index:<7} {0:<17} | {pid:<13} | {'python':<24} | {size >> 20:<24}|" for pid, size in usage.items()]
+        processes += [*(rows or [f"| {f'No running processes found in NPU {index}':<95}|"]), RULE]
+    return "\n".join(devices + processes)
+
+
+if __name__ == "__main__":
+    if sys.argv[2:] != ["info"]:
+        sys.exit(f"npu-smi {' '.join(sys.argv[2:])} is not emulated")
+    print(describe_node(Path(sys.argv[1])))  # noqa: T201
