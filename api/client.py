@@ -326,7 +326,7 @@ class Client(
     ) -> Json:
         """Upload data files and submit a fine-tuning job. Returns its `id`, `spec`, `warnings` and a `preview`.
 
-        `options` are those of `muster finetune`, such as `lora=8`. With `dry_run`, no job is created.
+        `options` are those of `muster finetune`, such as `lora=8` or `device="npu"`. With `dry_run`, no job is created.
         """
         paths, names = name_inputs(data, options)
         body = options | names | locate_models(model, options.get("adapter"))
@@ -337,6 +337,11 @@ class Client(
             self._call("POST", "/v1/finetune", json=body | local_paths, params={"dry_run": True})
         body["data"] = self.upload_data(paths, progress)
         return self._post_idempotent("/v1/finetune", json=body, params={"dry_run": dry_run})
+
+    def resolve_finetune(self, model: str, **options: Any) -> Json:
+        """Return the `spec` and the `warnings` that these options give on this cluster, without any data or job."""
+        body = options | {"model": model, "data": ["/data"]}
+        return self._call("POST", "/v1/finetune", json=body, params={"dry_run": True, "preflight": False})
 
     @overload
     def clone(

@@ -20,7 +20,7 @@ CONJUNCTIONS = (", ", " or "), ("、", " 或 ")
 
 @dataclass(frozen=True)
 class JobOptions:
-    """Options that set the job spec field or alias of their name. The recipe's job.yaml has further defaults."""
+    """Options that set fields of the job spec, mostly of their name. The recipe's job.yaml has further defaults."""
 
     epochs: Annotated[
         float | None,
@@ -45,7 +45,10 @@ class JobOptions:
         Option(
             "Training",
             ("Global batch size", "全局批大小"),
-            ("sequences per step over all ranks", "所有 rank 每步处理的序列总数"),
+            (
+                "sequences per step over all ranks; the default grows if a rank would get none",
+                "所有 rank 每步处理的序列总数；若有 rank 分不到序列，默认值会自动增大",
+            ),
             minimum=1,
             aliases=["--batch-size"],
         ),
@@ -93,12 +96,41 @@ class JobOptions:
             ("keep and export the checkpoint with the lowest validation loss", "保留并导出验证损失最低的检查点"),
         ),
     ] = False
+    device: Annotated[
+        str,
+        Option(
+            "Parallelism",
+            ("Device", "设备"),
+            (
+                "cpu, npu or gpu (experimental); auto selects NPUs if your team can get them, and otherwise CPUs",
+                "gpu 为实验性功能；auto 表示团队能获得 NPU 时使用 NPU，否则使用 CPU",
+            ),
+            choices=("auto", "cpu", "npu", "gpu"),
+            is_basic=True,
+        ),
+    ] = "auto"
+    precision: Annotated[
+        str,
+        Option(
+            "Parallelism",
+            ("Precision", "计算精度"),
+            (
+                "dtype of matmuls: fp32, fp16 or bf16; auto selects bf16 on NPUs that have it, and otherwise fp32",
+                "矩阵乘法的数据类型；auto 表示在支持 bf16 的 NPU 上使用 bf16，否则使用 fp32",
+            ),
+            choices=("auto", "fp32", "fp16", "bf16"),
+            is_basic=True,
+        ),
+    ] = "auto"
     ranks: Annotated[
         int,
         Option(
             "Parallelism",
             ("Ranks", "Rank 数"),
-            ("training processes; the result is the same for any number", "训练进程数，不影响训练结果"),
+            (
+                "training processes; at a given batch size, the result is the same for any number",
+                "训练进程数；批大小相同时不影响训练结果",
+            ),
             minimum=1,
             is_basic=True,
         ),
@@ -127,6 +159,18 @@ class JobOptions:
             "Parallelism",
             ("Pipeline stages", "流水线阶段数"),
             ("number of pipeline stages", "流水线并行的阶段数"),
+            minimum=1,
+        ),
+    ] = None
+    optimizer_sharding: Annotated[
+        int | None,
+        Option(
+            "Parallelism",
+            ("Optimizer sharding", "优化器状态分片数"),
+            (
+                "number of data-parallel model copies across which the optimizer state is sharded (ZeRO-1)",
+                "将优化器状态切分到多少个数据并行的模型副本上（ZeRO-1）",
+            ),
             minimum=1,
         ),
     ] = None

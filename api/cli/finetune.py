@@ -78,7 +78,7 @@ def finetune(
     options["template"] = options["template"] and _read_template(options["template"])
     options = {key: value for key, value in options.items() if value is not None}
     if dry_run:
-        _show_preview(*_create_preview(options), as_json)
+        _show_preview(_create_preview(options), as_json)
         return
     with connect() as client:
         with upload_bar() as progress:
@@ -102,8 +102,8 @@ def _read_template(template: str) -> str:
     return source
 
 
-def _create_preview(options: Json) -> tuple[Json, Json]:
-    """Return the job spec and its preview. The light client has no tokenizer, so it asks the service."""
+def _create_preview(options: Json) -> Json:
+    """Return the `spec`, `preview` and `warnings`. The light client has no tokenizer, so it asks the service."""
     if IS_FULL:
         from api.cli.full.preview import preview_locally
 
@@ -111,20 +111,22 @@ def _create_preview(options: Json) -> tuple[Json, Json]:
     with connect() as client, upload_bar() as progress:
         dry_run = client.finetune(**options, dry_run=True, progress=progress)
     spec = {name: value for name, value in dry_run["spec"].items() if name != "bundle"}
-    return spec, dry_run["preview"]
+    return {"spec": spec, "preview": dry_run["preview"], "warnings": dry_run["warnings"]}
 
 
-def _show_preview(spec: Json, preview: Json, as_json: bool) -> None:
+def _show_preview(dry_run: Json, as_json: bool) -> None:
     if as_json:
-        print(json.dumps({"id": None, "spec": spec, "preview": preview}))
+        print(json.dumps({"id": None, **dry_run}))
         return
+    preview = dry_run["preview"]
     print("# job.yaml for the folder that `muster example finetune` creates")
-    print(yaml.safe_dump(spec, allow_unicode=True, sort_keys=False))
+    print(yaml.safe_dump(dry_run["spec"], allow_unicode=True, sort_keys=False))
     print("First sample. The loss covers only the lines marked train.")
     for line, is_trained in format_sample(preview["sample"]):
         out.print(line, style="green" if is_trained else None, soft_wrap=True, highlight=False)
     print(f"\nmodel revision: {preview['revision']}" if preview["revision"] else "")
-    print(*(sanitize(note["text"]) for note in preview["notes"]), sep="\n")
+    notes = [*(note["text"] for note in preview["notes"]), *dry_run["warnings"]]
+    print(*map(sanitize, dict.fromkeys(notes)), sep="\n")
 
 
 def format_sample(spans: Sequence[Json]) -> Iterator[tuple[str, bool]]:

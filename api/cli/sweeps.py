@@ -114,7 +114,9 @@ def _read_sweep(client: Client, path: Path, team: str | None) -> tuple[Json, Pat
             if isinstance(adapter, str) and (folder / adapter).is_dir():
                 options["adapter"] = str((folder / adapter).absolute())
             source = folder / model if (folder / model).is_dir() else model
-            return sweep | {"job": client.finetune(source, files, dry_run=True, **options)["spec"]}, None
+            dry_run = client.finetune(source, files, dry_run=True, **options)
+            _print_warnings(dry_run["warnings"])  # they name the device and the batch size that were chosen
+            return sweep | {"job": dry_run["spec"]}, None
     raise ValueError(f"{path}: give either job (a path or a spec), or finetune (with model and data)")
 
 

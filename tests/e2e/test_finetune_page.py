@@ -9,6 +9,7 @@ from service.clock import utc_now
 from service.control.lifecycle.draft import Decision
 from service.control.lifecycle.startup import describe_startup
 from service.control.state.job import Phase
+from service.control.state.observation import Node
 from tests.e2e import served
 from tests.e2e.served import assert_accessible
 from tests.tiny_chat_model import ANSWER, write_chats, write_model
@@ -53,6 +54,24 @@ def test_the_form_previews_and_submits_an_uploaded_file(site, tmp_path):
     params = bench.user.get(f"/v1/jobs/{job}").json()["spec"]["params"]
     assert params.pop("validation_data") == "validation_data/held.jsonl"
     assert params == {"model": model, "data": ["my 对话.jsonl"], "lora": 8, "learning_rate": 1e-4, "pack": False}
+
+
+@pytest.mark.parametrize(
+    ("locale", "label", "chosen", "idle"),
+    [
+        ("en", "Device", "on NPUs in bf16", "none of the cluster's NPUs (8)"),
+        ("zh", "设备", "NPU 上以 bf16", "8 块 NPU"),
+    ],
+)
+@pytest.mark.sample(1)
+def test_the_form_names_the_device_before_a_submission(site, locale, label, chosen, idle):
+    bench, open_page = site
+    bench.lead().jobs.show_nodes([Node("a", "a", {"CPU": 64, "NPU": 8}, labels={"npu-type": "910B3"})], bench.now)
+    page = open_page(locale, "/finetune")
+    expect(page.locator("#choice")).to_contain_text(chosen)
+    assert_accessible(page, f"finetune-npu-{locale}")
+    page.get_by_label(label, exact=True).select_option("cpu")
+    expect(page.locator("#choice")).to_contain_text(idle)
 
 
 def test_a_bad_record_is_reported_in_chinese(site, tmp_path):

@@ -1,13 +1,15 @@
 """Endpoint that checks a fine-tuning request and submits it as an ordinary job."""
 
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from fastapi import APIRouter
 
+from api.finetune.devices import Choice, check_precision, choose_device, keep_device
 from api.finetune.isolation import report_skipped, run_isolated
 from api.finetune.report import Refusal, Report
-from api.finetune.request import FinetuneRequest, build_spec
+from api.finetune.request import FinetuneRequest, Json, build_spec, explain_batch_size, read_fields
 from api.rest.access import Principal, resolve_team
 from api.rest.audit_log import skip_audit_log
 from api.rest.backend import Back
@@ -17,10 +19,12 @@ from api.rest.routes.submit import (
     IdempotencyKey,
     Submitting,
     find_first_attempt,
+    format_warnings,
     store_bundle,
     submit_draft,
 )
 from api.rest.schemas import Submitted
+from service.admission.supply import Supply
 from service.backend import Backend
 from workers.common.errors import CannotIsolate
 from workers.common.jobfolder import packing
@@ -54,33 +58,61 @@ def finetune(
     back: Back,
     by: Submitting,
     dry_run: bool = False,
+    preflight: bool = True,
     idempotency_key: IdempotencyKey = None,
 ) -> FinetuneSubmitted:
-    """Check a pretrained model and its data, and create a fine-tuning job. With `dry_run`, only preview it."""
+    """Check a pretrained model and its data, and create a fine-tuning job. With `dry_run`, only preview it.
+
+    The first `warnings` name the device, the precision and the batch size that were chosen. With `preflight=false`,
+    the model and the data are not checked, and `preview` is empty.
+    """
     if dry_run:
         skip_audit_log(by.request)
+    first_attempt = find_first_attempt(back, by, idempotency_key, dry_run)
     try:
-        fields = build_spec(request)
+        choice = _complete_spec(request, build_spec(request), back, by.caller, first_attempt)
+        check_precision(request, choice)
     except AliasError:
         raise
     except ValueError as error:
         raise _create_problem(CROSS_FIELD, Reason.from_error(error)) from error
     digest, bundle = packing.pack(FOLDER)
     store_bundle(back, digest, bundle)
-    draft = SpecDraft.of(fields | {"bundle": digest})
-    if find_first_attempt(back, by, idempotency_key, dry_run):
+    draft = SpecDraft.of(choice.spec | {"bundle": digest})
+    if first_attempt or not preflight:
         report = Report()
     else:
         report = _check_job(submit_draft(draft, back, by, dry_run=True).spec, back, by.caller)
     submitted = submit_draft(draft, back, by, dry_run, idempotency_key)
+    chosen = format_warnings([*choice.notes, *explain_batch_size(request, choice.spec)])
     unchecked = [] if report.sample else report.notes
     return FinetuneSubmitted(
         id=submitted.id,
         spec=submitted.spec,
         preview=report,
-        warnings=[*submitted.warnings, *(note.text for note in unchecked)],
-        warnings_parts=[*submitted.warnings_parts, *(note.parts for note in unchecked)],
+        warnings=[*chosen["warnings"], *submitted.warnings, *(note.text for note in unchecked)],
+        warnings_parts=[*chosen["warnings_parts"], *submitted.warnings_parts, *(note.parts for note in unchecked)],
     )
+
+
+def _complete_spec(
+    request: FinetuneRequest, spec: Json, back: Backend, caller: Principal, first_attempt: str | None
+) -> Choice:
+    """Choose the device. A retried request and a resumed job keep theirs, although the cluster may have changed."""
+    fields = read_fields(spec)
+    if fields is None:
+        return Choice(spec)
+    if first_attempt:
+        return keep_device(request, spec, first_attempt, back.queries.job(first_attempt)["spec"])
+    if fields.start_from is not None:
+        job = fields.start_from.job
+        source = back.queries.heads([job]).get(job)
+        if source is None or not caller.can_see(source.team):  # admission reports it
+            return Choice(spec)
+        return keep_device(request, spec, job, back.queries.job(job)["spec"])
+    with suppress(Problem):  # admission reports it with the other errors
+        return choose_device(request, spec, Supply.load(back), resolve_team(caller, fields.team))
+    return Choice(spec)
 
 
 def _check_job(spec: JobSpec, back: Backend, caller: Principal) -> Report:

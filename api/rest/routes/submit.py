@@ -20,13 +20,8 @@ from api.rest.body_limits import MAX_STRING_CHARACTERS
 from api.rest.problems import Problem
 from api.rest.schemas import Bundle, Submitted, Written
 from service.admission.submission import check_steps_remain, check_submission, check_team, read_bundle
+from service.admission.supply import Supply
 from service.backend import Backend
-from service.control.provisioning.plan import count_fitting_at_maximum
-from service.control.scheduling.claims import Claim, constraint_of
-from service.control.scheduling.constraints import matches_placement
-from service.control.scheduling.placement import count_fitting_ranks, needs_of
-from service.control.state.observation import Capacity
-from service.control.state.workers import Provider, WorkerBounds
 from service.errors import InvalidFields, StoreUnavailable
 from workers.common.jobfolder import bundle
 from workers.common.jobfolder.aliases import AliasError, drop_derived_batch_field, override_fields, resolve_aliases
@@ -271,33 +266,22 @@ def _collect_warnings(spec: JobSpec, back: Backend) -> list[Reason]:
     device = spec.resources.device
     if device != "cpu":
         warnings.append(Reason.of("warning_device_untested", name=device.upper(), kind=device))
-    return warnings + _capacity_warnings(spec, back)
+    return warnings + _capacity_warnings(spec, Supply.load(back))
 
 
-def _capacity_warnings(spec: JobSpec, back: Backend) -> list[Reason]:
+def _capacity_warnings(spec: JobSpec, supply: Supply) -> list[Reason]:
     """Warn if the job exceeds the cluster's total capacity. This is not an error, because the cluster may grow."""
-    capacity = back.capacity()
-    status, _ = back.autoscaling.load_status()
-    if status is not None:
-        return _check_maximum_size(spec, capacity, status.provider, back.autoscaling.load_bounds())
-    matching = Capacity(tuple(node for node in capacity.nodes if matches_placement(constraint_of(spec), node)))
-    if capacity.nodes and not matching.nodes:
+    fitting = supply.count_fitting(spec)
+    if fitting >= spec.min_ranks:
+        return []
+    if supply.provider is not None:
+        _, max_workers = supply.bounds.clamp(supply.provider)
+        return [Reason.of("warning_workers_too_few", why=_describe_shortage(spec, fitting), most=max_workers)]
+    if not supply.capacity.nodes:
+        return []
+    if not supply.list_matching(spec):
         return [Reason.of("warning_no_matching_node")]
-    fitting = count_fitting_ranks(spec.resources, spec.min_ranks, matching)
-    if not capacity.nodes or fitting >= spec.min_ranks:
-        return []
     return [Reason.of("warning_cluster_too_small", why=_describe_shortage(spec, fitting))]
-
-
-def _check_maximum_size(spec: JobSpec, capacity: Capacity, provider: Provider, bounds: WorkerBounds) -> list[Reason]:
-    """Warn if the job exceeds the largest cluster that node autoscaling may build."""
-    ranks = spec.min_ranks
-    claim = Claim("", needs_of(spec.resources), ranks, ranks, ranks, is_waiting=True, constraint=constraint_of(spec))
-    fitting = count_fitting_at_maximum(claim, capacity, provider, bounds)
-    if fitting >= ranks:
-        return []
-    _, max_workers = bounds.clamp(provider)
-    return [Reason.of("warning_workers_too_few", why=_describe_shortage(spec, fitting), most=max_workers)]
 
 
 def _describe_shortage(spec: JobSpec, fitting: int) -> Reason:

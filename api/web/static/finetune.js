@@ -9,6 +9,9 @@ import { openPage } from "./urls.js";
 
 const [form, answer, bar, preview, sample] = ["tune", "answer", "upload", "preview", "sample"].map((id) => document.getElementById(id));
 const team = document.getElementById("team");
+const choice = document.getElementById("choice");
+const BOOLEANS = new Map([["true", true], ["false", false]]);
+let latestChoice = 0;
 const inputs = [...form.querySelectorAll("input, select[name]")];
 const setBusy = (isBusy) => form.querySelectorAll("button").forEach((button) => { button.disabled = isBusy; });
 
@@ -19,7 +22,7 @@ function showStatus(message, lines = [], isError = false) {
 
 function readValue(input) {
   if (input.type === "number") return input.valueAsNumber;
-  return input.tagName === "SELECT" ? input.value === "true" : input.value.trim();
+  return input.tagName === "SELECT" ? BOOLEANS.get(input.value) ?? input.value : input.value.trim();
 }
 
 /** Return the options that have a value. The program supplies the defaults. */
@@ -50,6 +53,18 @@ function showPreview({ preview: { sample: spans, notes }, warnings, warnings_par
   const others = warnings.map((text, index) => ({ text, parts: warningParts[index] })).filter((warning) => !notes.some(({ text }) => text === warning.text));
   showStatus(spans.length ? words.form_acceptable : "", [...notes, ...others].map(({ text, parts }) => translateMessage(text, parts)));
   preview.scrollIntoView();
+}
+
+/** Show the device, precision and batch size that the service would choose. Errors are left to the submission. */
+async function showChoice() {
+  const number = ++latestChoice;
+  const options = readOptions();
+  const canAsk = options.model && team.value && document.body.dataset.role !== "reader";
+  const body = { ...options, data: ["/data"] };
+  const result = canAsk && await request("/v1/finetune?dry_run=true&preflight=false", { method: "POST", body }).catch(() => null);
+  if (number !== latestChoice) return;
+  const lines = result ? result.warnings.map((text, index) => translateMessage(text, result.warnings_parts[index])) : [];
+  choice.replaceChildren(...lines.map((line) => el("li", {}, line)));
 }
 
 function showError(error) {
@@ -83,5 +98,7 @@ form.addEventListener("submit", async (event) => {
   bar.hidden = true;
   setBusy(false);
 });
+form.addEventListener("change", showChoice);
 await offerSubmissionTeams(team, team.parentElement).catch(showError);
 setBusy(false);
+await showChoice();
