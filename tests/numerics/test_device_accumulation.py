@@ -10,13 +10,15 @@ from mindspore import Tensor
 from workers.compute.device import arithmetic
 from workers.compute.device.arrays import LINK, DeviceArray, download, set_copying, to_host, upload
 from workers.compute.device.downloads import CopyStream, delivers_values
-from workers.compute.engine.accumulation import DeviceAccumulator, Pool, find_device_kinds
+from workers.compute.engine.accumulation import DeviceAccumulator, Pool, assign_buckets, find_device_kinds
 from workers.numerics.flat_buffer import lay_out, merged
 from workers.numerics.reduction import combine_below, cover
 from workers.numerics.rounding import rounded
 
 pytestmark = pytest.mark.slow
-LAYOUT = lay_out([("plain", "gradient", (7, 13)), ("half", "rounded", (33,)), ("peak", "max", ())])
+LAYOUT = lay_out(
+    [("plain", "gradient", (7, 13)), ("joined", "gradient", ()), ("half", "rounded", (33,)), ("peak", "max", ())]
+)
 ON_DEVICE = frozenset({"gradient", "rounded"})
 TINY = np.finfo(np.float32).tiny
 
@@ -71,13 +73,19 @@ def test_each_subtree_is_summed_in_tree_order_and_downloaded_once(micro_batch_co
             sums.advance()
     sums.finish()
     assert reported == {slot.name: [sum_in_numpy(slot, node).tobytes() for node in nodes] for slot in LAYOUT.slots}
-    assert LINK.downloaded - before == 4 * (7 * 13 + 33) * len(nodes) + 4 * (end - begin)
+    assert LINK.downloaded - before == 4 * (7 * 13 + 1 + 33) * len(nodes) + 4 * (end - begin)
+
+
+def test_buckets_join_adjacent_small_gradients_up_to_a_limit():
+    sizes = [5, 7, (1 << 20) + 1, *[1 << 20] * 9]
+    buckets = assign_buckets(lay_out([(str(index), "gradient", (size,)) for index, size in enumerate(sizes)]).slots)
+    assert [len(bucket.slots) for bucket in {id(each): each for each in buckets.values()}.values()] == [2, 1, 8, 1]
 
 
 def test_a_complete_slot_is_reported_while_others_are_still_computed():
     sums = create_accumulator([(0, 1)], CopyStream())
     reported = []
-    (first, second, _) = LAYOUT.slots
+    (first, second, *_) = LAYOUT.slots
     sums.on_ready = reported.append
     sums.push(0, first.name, upload(draw(first, 0)))
     assert reported == []  # the next block is launched first
@@ -89,13 +97,13 @@ def test_a_complete_slot_is_reported_while_others_are_still_computed():
 def test_an_aborted_step_waits_for_its_copies_and_reports_nothing():
     sums = create_accumulator([(0, 1)], SlowStream())
     reported = []
-    slot = LAYOUT.slots[1]
+    slot = LAYOUT.slots[0]  # rounded, and a bucket of its own
     sums.on_ready = reported.append
     sums.push(0, slot.name, upload(draw(slot, 0)))
     sums.advance()
     sums.release()
     assert reported == []
-    assert (slot.view(sums.sums[0, 1]) == draw(slot, 0)).all()
+    assert (slot.view(sums.sums[0, 1]) == rounded(draw(slot, 0))).all()
 
 
 def test_a_stream_that_loses_its_copies_is_detected():

@@ -20,7 +20,16 @@ from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.trees import Tree, flatten
 from workers.compute.blocks.upcasting import UpcastBuffers
 from workers.compute.cells.parameters import needs_gradient
-from workers.compute.device.arrays import Value, digest_arrays, make_tensor, read_tensor, to_device, view_tensor
+from workers.compute.device.arrays import (
+    DeviceArray,
+    Value,
+    digest_arrays,
+    is_floating,
+    make_tensor,
+    read_tensor,
+    to_device,
+    view_tensor,
+)
 from workers.compute.device.runtime import is_cpu_target
 from workers.compute.engine.side_effects import READ_ONLY, has_changed, take_snapshot
 from workers.compute.internals import autograd
@@ -72,6 +81,10 @@ class CompiledBlock:
             if has_branches or not self._parameters:
                 self._run_once(inputs)
 
+    def reads(self, parameter: Parameter) -> bool:
+        """Return whether the graph reads a parameter that no block registers."""
+        return any(item is parameter for item in self._parameters)
+
     def select_parameters(self, block: Block) -> list[Parameter]:
         """Return the parameters that the graph reads when it runs as `block`."""
         pairs = zip(self._parameters, self._positions, strict=True)
@@ -112,8 +125,12 @@ class CompiledBlock:
             staged[...] = view_tensor(source)
         with self._aliasing([make_tensor(staged) for staged in self._staging]):
             yield
-        for staged, source in zip(self._staging, sources, strict=True):
-            if has_changed(view_tensor(source), take_snapshot(staged)):  # a buffer was updated
+        for staged, source, is_written in zip(self._staging, sources, self._written, strict=True):
+            if isinstance(staged, DeviceArray):  # a comparison would wait for the device
+                is_updated = is_written or self.has_branches or len(staged.shape) <= 1
+            else:
+                is_updated = has_changed(view_tensor(source), take_snapshot(staged))
+            if is_updated:  # a buffer
                 view_tensor(source)[...] = staged
 
     @contextmanager
@@ -138,7 +155,7 @@ class CompiledBlock:
     def _supports_rebinding(self, inputs: Sequence[Variable]) -> bool:
         """Run on generated weights and then on the template's, and return whether the results follow the change."""
         template_values = [read_tensor(item) for item in self._parameters]
-        generated = [generate_values(x.shape, x.dtype, -1) if x.dtype.kind == "f" else x // 2 for x in template_values]
+        generated = [generate_values(x.shape, x.dtype, -1) if is_floating(x.dtype) else x // 2 for x in template_values]
         digests: set[bytes] = set()
         trials = (generated, template_values) if template_values else ()
         for values in trials:

@@ -23,7 +23,7 @@ from workers.compute.blocks.tracing import (
     substituting_weights,
     trace_network,
 )
-from workers.compute.blocks.upcasting import list_half_storable
+from workers.compute.blocks.upcasting import select_half_storage
 from workers.compute.cells.loss_form import Returned, perturb
 from workers.compute.cells.parameters import buffers, set_trained
 from workers.compute.device.runtime import is_cpu_target
@@ -43,7 +43,6 @@ from workers.numerics.mesh import Mesh
 from workers.numerics.placement import Use, order_calls, place_parameters
 from workers.numerics.stage_partition import StageRanges
 from workers.numerics.state import Array
-from workers.numerics.upcasting import HALF_TYPES
 from workers.program import Program
 
 Table = Mapping[str, Sequence[Use]]
@@ -167,12 +166,9 @@ class BlockProgram:
     def _select_half_storage(self, initial: InitialWeights) -> None:
         blocks = self.blocks
         changing = {*blocks.buffers, *(item.name for item in blocks.network.program.extra_state)}
-        for item in list_half_storable(blocks.structure):
-            if item.name in changing:
-                continue
-            dtype = initial.get_file_dtype(item)
-            if dtype in HALF_TYPES:
-                blocks.store.use_half_storage(item.name, dtype)
+        for each in [*select_half_storage(blocks.structure, initial.get_file_dtype, blocks.precision.compute)]:
+            if each.name not in changing:
+                blocks.store.use_half_storage(each.name, each.stored_type, each.read_type)
         for cell in blocks.structure.cells:
             if isinstance(cell, TablePartition) and cell.weight.name in blocks.store.half_stored:
                 # A graph would need the whole table in float32.

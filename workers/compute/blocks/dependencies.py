@@ -68,6 +68,10 @@ class FollowedPass(ForwardPass):
         with self.flow.following(False):
             super()._reseed(*args)
 
+    def _write_keys(self) -> None:
+        with self.flow.following(False):
+            super()._write_keys()
+
 
 @dataclass(frozen=True, slots=True)
 class CallNeeds:

@@ -25,7 +25,7 @@ from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import CallRecord, Variable, add
 from workers.compute.blocks.tracing import Example, Traced, run_trace
 from workers.compute.blocks.trees import Tree
-from workers.compute.device.arrays import Value, are_equal, make_zeros, view_tensor
+from workers.compute.device.arrays import LINK, Value, are_equal, make_full, make_zeros, read_scalars, view_tensor
 from workers.compute.engine.executor import BackwardResult, MicroBatch, restore_scale
 from workers.compute.engine.model import Model
 from workers.compute.internals import autograd
@@ -123,7 +123,7 @@ class BlockExecutor:
             boundary = stage.run_forward()
         if boundary is not None:
             return boundary
-        return np.array([float(item.array.item()) for item in stage.results])
+        return np.array(read_scalars([item.array for item in stage.results]))
 
     def discard(self) -> None:
         """See Executor.discard."""
@@ -194,10 +194,10 @@ class StagePass(FollowedPass):
         """Differentiate the stage's blocks, beginning with the loss or with the next stage's gradients."""
         loss_and_weight = []
         if received is None:
-            loss_and_weight = [float(item.array.item()) for item in self.results]
+            loss_and_weight = read_scalars([item.array for item in self.results])
             loss = self.results[0]
             divisor = self._model.find_divisor(loss_and_weight[1])
-            loss.add_gradient(np.full(loss.array.shape, self._model.loss_scale / divisor, loss.array.dtype))
+            loss.add_gradient(make_full(loss.array.shape, self._model.loss_scale / divisor, loss.array.dtype))
         else:
             for origin, gradient in unpack(received).items():
                 self._outputs[origin].add_gradient(gradient.array)
@@ -325,10 +325,11 @@ class StagePass(FollowedPass):
                 for recomputed, original in zip(self.autocast(compute)[0], outputs, strict=True):
                     recomputed.add_gradient(original.take_gradient())
             tape.shared.clear()
-            self.blocks.store.reattach(())
+            self.blocks.store.reattach((), among={*self.blocks.buffers, *self.blocks.keys})
 
-        # An array keeps its tensor, and with it the activations.
-        outputs = [Variable(item.array.copy(), item.requires_grad) for item in outputs]
+        # A NumPy array keeps its tensor, and with it the activations. A graph may reuse its output's memory.
+        needs_copy = not LINK.is_copying or (self.blocks.compiles and block.is_compilable)
+        outputs = [Variable(item.array.copy() if needs_copy else item.array, item.requires_grad) for item in outputs]
         segments[begin:] = [recompute] if any(item.requires_grad for item in outputs) else []
         return outputs, output_tree
 

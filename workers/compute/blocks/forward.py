@@ -38,14 +38,14 @@ from workers.compute.blocks.tape import CallRecord, Tape, Variable
 from workers.compute.blocks.trees import Tree, flatten, unflatten
 from workers.compute.blocks.upcasting import UpcastBuffers, call_upcast
 from workers.compute.cells.chain import is_chain
-from workers.compute.cells.half_storage import has_half_storage
+from workers.compute.cells.half_storage import has_half_storage, needs_upcast
 from workers.compute.cells.loss_reader import weigh_loss
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.cells.precision import COMPUTE_DTYPES
-from workers.compute.device.arrays import view_tensor
+from workers.compute.device.arrays import fill, view_tensor
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.engine.network import Network
-from workers.compute.engine.side_effects import Snapshot, has_changed, refuse_undeclared, take_snapshot
+from workers.compute.engine.side_effects import Watchlist, refuse_undeclared
 from workers.compute.internals import autograd
 from workers.compute.internals.cells import has_backward_hook
 from workers.compute.rng.dropout import Hashing
@@ -98,7 +98,9 @@ class ForwardPass:
         """The loss sum and weight, or the evaluation's sums."""
         self._position = [0]
         """The index of the present call at each level of nesting. It keys the random numbers."""
-        self._watched: dict[str, Snapshot] = {}
+        self._watched = Watchlist()
+        self._unwritten_keys: dict[Hashing, int] = {}
+        """The keys of the shared generators, which most blocks never read. They are written on use."""
         self._assigned: Collection[int] = ()
         """The positions of the inputs whose items the last block has assigned."""
         self._compiles = blocks.compiles
@@ -117,16 +119,18 @@ class ForwardPass:
         self.watch([item for item in small if not needs_gradient(item)])
         # A pipeline stage ends before user code can undo its own changes.
         with structure.state.isolating(), self.intercepting(), restoring_modes(structure.cells):
-            self._reseed()
-            outputs = self.autocast(partial(_run_network, program.network, inputs))
-            self._call(Block(LOSS, self._compute_results, {}), (outputs, *labels), {})
+            try:
+                self._reseed()
+                outputs = self.autocast(partial(_run_network, program.network, inputs))
+                self._call(Block(LOSS, self._compute_results, {}), (outputs, *labels), {})
+            finally:
+                self._write_keys()  # a `bprop` must not find the keys of an earlier micro-batch
 
     def check_side_effects(self) -> None:
         """Raise ProgramError if the pass changed anything but buffers."""
         store = self.blocks.store
         moved = store.reattach({*self.blocks.buffers, *self.blocks.keys})
-        changed = [name for name, snapshot in self._watched.items() if has_changed(store.arrays[name], snapshot)]
-        refuse_undeclared(sorted({*moved, *changed}))
+        refuse_undeclared(sorted({*moved, *self._watched.list_changed()}))
         self.tape.refuse_overwrites()
         shapes = (array.shape for array in self.batch.arrays)
         self.blocks.structure.state.refuse_untraced((self.is_training, self._position[0], *shapes))
@@ -161,6 +165,8 @@ class ForwardPass:
             nn.Cell.__call__ = CALL_CELL
 
     def _dispatch(self, cell: nn.Cell, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        if isinstance(cell, Hashing) and cell in self._unwritten_keys:
+            self._write_keys()
         structure = self.blocks.structure
         is_forward = autograd.is_forward() == self.is_training  # the trace also runs custom gradients in the context
         block = structure.blocks.get(id(cell)) if is_forward else None
@@ -281,6 +287,8 @@ class ForwardPass:
             self._reseed(block.generators)  # an attempt to compile has used the generators
             with self._interpreting():
                 return self._run_python(block, inputs, tree)
+        if any(graph.reads(cell.key) for cell in self._unwritten_keys):
+            self._write_keys()
         self.watch(graph.select_written(block))
         self._assigned = graph.assigned
         with autograd.recording(records):
@@ -298,6 +306,7 @@ class ForwardPass:
         key = (*self.describe_call(block, inputs, tree, changes), records)
         if key not in self.blocks.graphs:
             self.batch.report(Activity.COMPILE)
+            self._write_keys()  # the trial and the first runs copy them
             trial = self._run_trial(block, inputs, tree)
             graph = trial.reason or self._compile(block, inputs, tree, records)
             if isinstance(graph, CompiledBlock):
@@ -360,10 +369,9 @@ class ForwardPass:
 
     def watch(self, parameters: Sequence[Parameter]) -> None:
         """Have `check_side_effects` verify that these parameters keep their values, unless they are buffers."""
-        for name in (item.name for item in parameters if not has_half_storage(item)):  # upcasting.py checks those
-            may_change = name in self.blocks.buffers or name in self.blocks.keys
-            if not may_change and name not in self._watched:
-                self._watched[name] = take_snapshot(self.blocks.store.arrays[name])
+        names = (item.name for item in parameters if not needs_upcast(item))  # upcasting.py checks those
+        constant = (name for name in names if name not in self.blocks.buffers and name not in self.blocks.keys)
+        self._watched.add({name: self.blocks.store.arrays[name] for name in constant})
 
     def _watch_assigned(self, target: Tensor) -> None:
         """Watch an assigned parameter. An assignment that changed nothing in the trace may for later samples."""
@@ -380,10 +388,19 @@ class ForwardPass:
         keys = {cell: xxhash.xxh32_intdigest(position, number) for number, cell in enumerate(cells, 1)}
         if self.batch.observer is not None:
             self.batch.observer.note_reseed(self._position, keys, seed)
-        for cell, key in keys.items():
-            view_tensor(cell.key)[...] = np.array([key], np.uint32).view(np.int32)
+        self._unwritten_keys = {cell: keys[cell] for cell in self.blocks.network.shared_generators}
+        for cell in generators:
+            _write_key(cell, keys[cell])
         random.seed(seed)
         np.random.seed(seed)
+
+    def _write_keys(self) -> None:
+        while self._unwritten_keys:
+            _write_key(*self._unwritten_keys.popitem())
+
+
+def _write_key(cell: Hashing, key: int) -> None:
+    fill(view_tensor(cell.key), int(np.uint32(key).view(np.int32)))
 
 
 def _run_network(network: nn.Cell, columns: Sequence[Tensor]) -> Any:

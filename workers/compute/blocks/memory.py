@@ -127,7 +127,7 @@ class ParameterStore:
         self.parameters = parameters
         self.arrays: dict[str, Value] = {}
         self.half_stored: dict[str, str] = {}
-        """The stored type of each half-stored weight. Its array has that type; the parameter stays a placeholder."""
+        """The stored type of each half-stored weight. Its array has that type."""
         self._addresses: dict[str, int] = {}
         for name, item in parameters.items():
             # Otherwise MindSpore would initialize it on first use.
@@ -135,10 +135,12 @@ class ParameterStore:
             item.init_mode = None
             self._bind(name, borrow(self.make_placeholder(name)))
 
-    def use_half_storage(self, name: str, dtype: str) -> None:
-        """Store a parameter, which has no memory yet, in a 16-bit type."""
+    def use_half_storage(self, name: str, dtype: str, read_type: str = "float32") -> None:
+        """Store a parameter, which has no memory yet, in a 16-bit type. The parameter itself gets `read_type`."""
+        item = self.parameters[name]
+        self._bind(name, borrow(get_placeholders().view(item.shape, read_type)))
         self.half_stored[name] = dtype
-        attach_storage(self.parameters[name])
+        attach_storage(item, is_upcast=read_type != dtype)
         self._bind(name, borrow(self.make_placeholder(name)))
 
     def make_placeholder(self, name: str) -> Array:
@@ -168,10 +170,11 @@ class ParameterStore:
         finally:
             self._bind_all(saved)
 
-    def reattach(self, buffers: Collection[str]) -> list[str]:
+    def reattach(self, buffers: Collection[str], among: Collection[str] | None = None) -> list[str]:
         """Undo `set_data`, which replaces a parameter's memory. Buffers keep the new values; return the others."""
+        names = self.arrays.keys() if among is None else self.arrays.keys() & among
         # An accelerator moves borrowed values when an operator first reads them.
-        owned = (name for name, array in self.arrays.items() if not isinstance(array, BorrowedArray))
+        owned = (name for name in names if not isinstance(self.arrays[name], BorrowedArray))
         moved = [name for name in owned if get_storage(self.parameters[name]).data_ptr() != self._addresses[name]]
         for name in moved:
             if name in buffers:

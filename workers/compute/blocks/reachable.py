@@ -84,6 +84,8 @@ class _Traversal:
         self._seen: dict[int, Any] = {}
         self._watchers: list[Watcher] = []
         self._arrays: dict[Hashable, Any] = {}
+        self._constants: set[int] = set()
+        """The attributes of Muster's own cells. Comparing their elements would wait for the device."""
         self._functions: list[Callable[..., Any]] = []
         self._names = {"construct", "bprop", "__call__", "__enter__", "__exit__", "__getattr__", "__getitem__"}
         """The names that the code uses."""
@@ -146,10 +148,13 @@ class _Traversal:
     def _visit_array(self, name: str, value: Any) -> None:
         if not isinstance(value, Parameter):
             self._arrays[id(value)] = value
-            if 0 < value.size <= self._max_size and getattr(value, "init", None) is None:
+            may_change = id(value) not in self._constants and getattr(value, "init", None) is None
+            if may_change and 0 < value.size <= self._max_size:
                 self._watchers.append(Contents(name, value))
 
     def _visit_cell(self, path: str, cell: nn.Cell) -> None:
+        if type(cell).__module__.startswith(f"{get_package_name()}.compute."):
+            self._constants.update(map(id, vars(cell).values()))
         self._watch(path, vars(cell), _is_attribute)
         self._watch(path, get_buffers(cell), _is_attribute)
         tables = get_hook_tables(cell).items()

@@ -34,10 +34,19 @@ from workers.compute.blocks.reachable import MAX_COPIED_SIZE
 from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.trees import Tree
-from workers.compute.cells.half_storage import get_storage, has_half_storage
+from workers.compute.cells.half_storage import get_storage, has_half_storage, needs_upcast
 from workers.compute.cells.loss_form import Returned, describe_returned
 from workers.compute.cells.parameters import needs_gradient
-from workers.compute.device.arrays import Value, borrow, digest_arrays, is_floating, make_tensor, to_device, to_host
+from workers.compute.device.arrays import (
+    Value,
+    borrow,
+    digest_arrays,
+    is_floating,
+    make_tensor,
+    to_device,
+    to_host,
+    to_numpy_type,
+)
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.internals import autograd
 from workers.compute.internals.memory_pool import USED, read_pool
@@ -266,7 +275,7 @@ def generate_weights(blocks: BlockNetwork, fill: Callable[[Parameter, Array], No
 
 
 def _is_generated(weight: Tensor) -> bool:
-    return bool(weight.size > MAX_WATCHED_SIZE and weight.dtype == float32)
+    return bool(weight.size > MAX_WATCHED_SIZE and (weight.dtype == float32 or has_half_storage(weight)))
 
 
 def trace_network(blocks: BlockNetwork, batch: MicroBatch, weights: Mapping[str, Array]) -> Traced:
@@ -304,11 +313,11 @@ def _check_recomputation(blocks: BlockNetwork, tracing: TracingPass) -> None:
 
 def _check_half_storage_reads(blocks: BlockNetwork, tracing: TracingPass, weights: Mapping[str, Array]) -> None:
     """Raise ProgramError if the loss is NaN because a half-stored weight is read while its cell is not running."""
-    half_stored = [blocks.store.parameters[name] for name in blocks.store.half_stored]
+    half_stored = [*filter(needs_upcast, blocks.store.parameters.values())]
 
     def is_finite_with(count: int) -> bool:
-        values = (make_tensor(borrow(generate_values(item.shape, np.float32))) for item in half_stored[:count])
-        with autograd.rebinding(half_stored[:count], values):
+        values = (generate_values(item.shape, to_numpy_type(item.dtype)) for item in half_stored[:count])
+        with autograd.rebinding(half_stored[:count], (make_tensor(borrow(each)) for each in values)):
             return isfinite(run_trace(blocks, tracing.batch, weights).results[0].array.item())
 
     if not half_stored or isfinite(tracing.results[0].array.item()):

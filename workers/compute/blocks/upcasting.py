@@ -1,11 +1,12 @@
 """Selection of the half-stored weights (cells/half_storage.py), and their upcast for the duration of a call.
 
-No float32 copy lives from the forward to the backward pass, which upcasts the weights again.
+No copy lives from the forward to the backward pass, which upcasts the weights again.
 """
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -16,37 +17,65 @@ from workers.compute.blocks.differentiation import replacing_saved
 from workers.compute.blocks.structure import Structure
 from workers.compute.cells.half_storage import (
     get_storage,
-    has_half_storage,
+    needs_upcast,
+    takes_half_weights,
     upcast_into,
     upcast_to_tensor,
     wants_half_storage,
 )
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import Value, make_tensor, may_share_memory, view_tensor
+from workers.compute.device.runtime import is_cpu_target
 from workers.compute.engine.side_effects import has_changed, refuse_undeclared, take_snapshot
 from workers.compute.internals import autograd
 from workers.compute.internals.cells import get_own_parameters
 from workers.compute.operators.grouped import GroupedLinear
 from workers.compute.optimizers.memory import allocate_like
 from workers.compute.tensor_parallel.vocabulary import TablePartition, VocabCrossEntropy
+from workers.numerics.upcasting import HALF_TYPES
+
+TYPE_NAMES = {"fp32": "float32", "fp16": "float16", "bf16": "bfloat16"}
 
 
-def list_half_storable(structure: Structure) -> list[Parameter]:
-    """Return the frozen parameters that the program has marked, and that can be upcast per call."""
+@dataclass(frozen=True, slots=True)
+class HalfStorage:
+    """A half-stored weight, the type of its values, and the type in which cells read it."""
+
+    name: str
+    stored_type: str
+    read_type: str
+
+
+def select_half_storage(
+    structure: Structure, get_file_dtype: Callable[[Parameter], str], compute: str
+) -> Iterator[HalfStorage]:
+    """Yield the frozen parameters that the program has marked, and that can stay in the type of their file."""
+    owners = [(item, cell) for cell in structure.cells for item in get_own_parameters(cell).values()]
+    read_in_float32 = {id(item) for item, cell in owners if is_cpu_target() or not takes_half_weights(cell)}
+    read_outside_calls = _find_read_outside_calls(structure)
+    for key, item in {id(item): item for item, _ in owners if wants_half_storage(item)}.items():
+        stored_type = get_file_dtype(item)
+        read_type = "float32" if key in read_in_float32 else TYPE_NAMES[compute]
+        is_storable = stored_type in HALF_TYPES and item.dtype == ms.float32 and not needs_gradient(item)
+        is_readable = read_type == stored_type or key not in read_outside_calls
+        if is_storable and is_readable:
+            yield HalfStorage(item.name, stored_type, read_type)
+
+
+def _find_read_outside_calls(structure: Structure) -> set[int]:
+    """Return the ids of the parameters that cannot be upcast per call."""
     kept = {id(item) for cell in structure.outer.values() for item in get_own_parameters(cell).values()}
     for cell in structure.cells:
         # `bprop` runs after the call. An unchunked loss would need its whole table in both types.
         is_unchunked_loss = isinstance(cell, VocabCrossEntropy) and not cell.is_chunked
         if cell.has_bprop or is_unchunked_loss:
             kept.update(map(id, structure.blocks[id(cell)].parameters))
-    own = {id(item): item for cell in structure.cells for item in get_own_parameters(cell).values()}
-    marked = (item for key, item in own.items() if wants_half_storage(item) and key not in kept)
-    return [item for item in marked if item.dtype == ms.float32 and not needs_gradient(item)]
+    return kept
 
 
 def call_upcast(cell: nn.Cell, call: Callable[[], Any]) -> Any:
     """Run a cell as Python, with values in its own half-stored weights. Some layers upcast only what they read."""
-    weights = [item for item in get_own_parameters(cell).values() if has_half_storage(item)]
+    weights = [item for item in get_own_parameters(cell).values() if needs_upcast(item)]
     if not weights or isinstance(cell, TablePartition | GroupedLinear):
         return call()
     copies = [*map(_upcast, weights)]
@@ -59,7 +88,7 @@ def call_upcast(cell: nn.Cell, call: Callable[[], Any]) -> Any:
 
 
 def _upcast(weight: Parameter) -> Tensor:
-    return upcast_to_tensor(view_tensor(get_storage(weight)))
+    return upcast_to_tensor(view_tensor(get_storage(weight)), weight.dtype)
 
 
 def _identify_values(weight: Parameter) -> tuple[int, int]:
@@ -77,26 +106,26 @@ def _pack_weight(weights: dict[int, Parameter], saved: Tensor) -> Callable[[], T
 
 
 class UpcastBuffers:
-    """The float32 memory of half-stored weights in graphs. All graphs share it, as each keeps its last operands."""
+    """The upcast memory of half-stored weights in graphs. All graphs share it, as each keeps its last operands."""
 
     def __init__(self) -> None:
-        self._buffers: dict[tuple[tuple[int, ...], int], Value] = {}
+        self._buffers: dict[tuple[tuple[int, ...], Any, int], Value] = {}
 
     @contextmanager
     def binding(self, parameters: Sequence[Parameter], written: Sequence[bool]) -> Iterator[None]:
         """Upcast a graph's half-stored weights to fixed addresses. Those flagged `written` must not change."""
-        weights = [*filter(has_half_storage, parameters)]
+        weights = [*filter(needs_upcast, parameters)]
         counts: Counter[tuple[int, ...]] = Counter()
         memories = []
         for item in weights:
             counts[item.shape] += 1
-            key = item.shape, counts[item.shape]
+            key = item.shape, item.dtype, counts[item.shape]
             if key not in self._buffers:
                 self._buffers[key] = allocate_like(item)
             upcast_into(view_tensor(get_storage(item)), self._buffers[key])
             memories.append(make_tensor(self._buffers[key]))
         with autograd.rebinding(weights, memories):
-            watched = (item for item, flag in zip(parameters, written, strict=True) if flag and has_half_storage(item))
+            watched = (item for item, flag in zip(parameters, written, strict=True) if flag and needs_upcast(item))
             snapshots = [(item, take_snapshot(view_tensor(item))) for item in watched]
             yield
             refuse_undeclared([item.name for item, old in snapshots if has_changed(view_tensor(item), old)])

@@ -2,6 +2,9 @@
 
 The parameter keeps its type, so graphs and kernels are those of float32 storage, and the results are bitwise equal. Its
 values are in a second parameter, its storage. The block executor binds it to an upcast copy (blocks/upcasting.py).
+
+On an accelerator under mixed precision, the weights of a cell with `takes_half_weights` have the compute type instead.
+If that is the stored type, the parameter holds the values itself, and nothing is cast.
 """
 
 from collections.abc import Iterable
@@ -9,7 +12,7 @@ from typing import Any
 
 import mindspore as ms
 import numpy as np
-from mindspore import Parameter, Tensor, ops
+from mindspore import Parameter, Tensor, nn, ops
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
@@ -34,9 +37,14 @@ def wants_half_storage(parameter: Parameter) -> bool:
     return getattr(parameter, "muster_wants_half_storage", False)
 
 
-def attach_storage(parameter: Parameter) -> None:
-    """Give a parameter half storage. The caller binds its storage to 16-bit memory."""
-    parameter.muster_storage = Parameter(Tensor(0.0), parameter.name, requires_grad=False)
+def takes_half_weights(cell: nn.Cell) -> bool:
+    """Return whether a cell accepts its half-stored weights in the compute type."""
+    return getattr(cell, "takes_half_weights", False) is True
+
+
+def attach_storage(parameter: Parameter, *, is_upcast: bool = True) -> None:
+    """Give a parameter half storage. The caller binds `get_storage(parameter)` to 16-bit memory."""
+    parameter.muster_storage = Parameter(Tensor(0.0), parameter.name, requires_grad=False) if is_upcast else None
 
 
 def has_half_storage(tensor: Tensor) -> bool:
@@ -44,40 +52,52 @@ def has_half_storage(tensor: Tensor) -> bool:
     return hasattr(tensor, "muster_storage")
 
 
+def needs_upcast(tensor: Tensor) -> bool:
+    """Return whether a tensor is a weight that has values only while it is bound to a converted copy."""
+    return getattr(tensor, "muster_storage", None) is not None
+
+
 def get_storage(parameter: Parameter) -> Parameter:
-    """Return the parameter that holds the values, which is the given one unless that has half storage."""
-    return getattr(parameter, "muster_storage", parameter)
+    """Return the parameter that holds the values, which is the given one unless that needs an upcast."""
+    return parameter.muster_storage if needs_upcast(parameter) else parameter
 
 
 def upcast_into(stored: Value, out: Value) -> None:
-    """Write the float32 values of 16-bit ones."""
+    """Write 16-bit values in the type of `out`, which is float32 on CPUs."""
     if isinstance(stored, DeviceArray) or isinstance(out, DeviceArray) or stored.dtype == np.float16:
-        out[...] = view_tensor(_cast(make_tensor(stored), ms.float32))
+        out[...] = view_tensor(_cast(make_tensor(stored), make_tensor(out).dtype))
     else:
         upcast(stored, stored.dtype.name, out)
 
 
-def upcast_to_tensor(stored: Value) -> Tensor:
-    """Return 16-bit values as a new float32 tensor. MindSpore's pool spares the page faults of a new array."""
+def upcast_to_tensor(stored: Value, dtype: Any = ms.float32) -> Tensor:
+    """Return 16-bit values as a tensor of `dtype`. MindSpore's pool spares the page faults of a new array."""
     if isinstance(stored, DeviceArray) or stored.dtype == np.float16:
-        return _cast(make_tensor(stored), ms.float32)
+        return _convert(make_tensor(stored), dtype)
     tensor = allocate_tensor(stored.shape, ms.float32)
     upcast(stored, "bfloat16", tensor.asnumpy())
-    return tensor
+    return _convert(tensor, dtype)
 
 
-def read_rows(table: Tensor, rows: slice | Array | Tensor) -> Tensor:
-    """Return a range or a selection of a matrix's rows. Of a half-stored weight, only these are upcast."""
+def read_rows(table: Tensor, rows: slice | Array | Tensor, dtype: Any = ms.float32) -> Tensor:
+    """Return a range or a selection of a matrix's rows. Of a half-stored weight, only these are converted to `dtype`.
+
+    On a device, a range in the stored type is a view.
+    """
     if isinstance(rows, np.ndarray):
         rows = make_tensor(rows.astype(np.int32))
     if not has_half_storage(table):
         return _select_rows(table, rows)
     stored = view_tensor(get_storage(table))
     if not isinstance(stored, DeviceArray):
-        return upcast_to_tensor(stored[rows if isinstance(rows, slice) else rows.asnumpy()])
+        return upcast_to_tensor(stored[rows if isinstance(rows, slice) else rows.asnumpy()], dtype)
     if is_cpu_target() and not isinstance(rows, slice):  # a simulated device cannot gather bfloat16
-        return _select_rows(upcast_to_tensor(stored), rows)
-    return _cast(_select_rows(stored.tensor, rows), ms.float32)
+        return _convert(_select_rows(upcast_to_tensor(stored), rows), dtype)
+    return _convert(_select_rows(stored.tensor, rows), dtype)
+
+
+def _convert(tensor: Tensor, dtype: Any) -> Tensor:
+    return tensor if tensor.dtype == dtype else _cast(tensor, dtype)
 
 
 def _select_rows(table: Tensor, rows: slice | Tensor) -> Tensor:

@@ -341,3 +341,38 @@ def _find_allocator() -> Callable[..., Tensor]:
     target = get_target()
     has_empty = target == "Ascend" or (target == "CPU" and ms.__version__.startswith("2.10."))
     return mint.empty if has_empty else ops.zeros  # type: ignore[no-any-return]
+
+
+def fill(value: Value, scalar: float) -> None:
+    """Set all elements. Ascend takes the number as a kernel's argument, which unlike an upload does not wait."""
+    if isinstance(value, DeviceArray) and get_target() == "Ascend":
+        value.tensor.fill_(scalar)
+    else:
+        value[...] = np.full(value.shape, scalar, value.dtype)
+
+
+def make_full(shape: tuple[int, ...], scalar: float, dtype: Any) -> Value:
+    """Return a value whose elements are all `scalar`. See `fill`."""
+    value = _allocate(shape, _to_mindspore_type(np.dtype(dtype))) if LINK.is_copying else np.empty(shape, dtype)
+    fill(value, scalar)
+    return value
+
+
+def concatenate(values: Sequence[DeviceArray]) -> DeviceArray:
+    """Return a new vector with the elements of values of one type."""
+    vectors = [item.tensor if item.tensor.ndim == 1 else item.tensor.reshape(-1) for item in values]
+    return DeviceArray(ops.concat(vectors)) if len(vectors) > 1 else DeviceArray(vectors[0]).copy()
+
+
+def read_scalars(values: Sequence[Value]) -> list[float]:
+    """Return the only element of each value. Those in float32 are downloaded together."""
+    on_device = [item for item in values if isinstance(item, DeviceArray) and item.dtype == np.float32]
+    if len(values) > 1 and len(values) == len(on_device) == sum(item.size for item in on_device):
+        return [*map(float, to_host(concatenate(on_device)))]
+    return [float(item.item()) for item in values]
+
+
+def may_differ(pairs: Sequence[tuple[DeviceArray, DeviceArray]]) -> bool:
+    """Return whether any pair has unequal elements or NaNs, with one download."""
+    flags = [DeviceArray(_not_equal(left.tensor, right.tensor).any()) for left, right in pairs]
+    return bool(flags) and bool(to_host(concatenate(flags) if len(flags) > 1 else flags[0]).any())

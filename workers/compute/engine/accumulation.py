@@ -1,24 +1,30 @@
 """Gradient accumulation over a rank's micro-batches, in a fixed binary-tree order for bitwise reproducibility.
 
 Gradients are merged as they arrive, so only about log2(micro-batches) partial sums are kept. In the copying
-mode they stay on the device, and only the sum of each subtree is downloaded.
+mode they stay on the device, and only the sum of each subtree is downloaded. There, small gradients are joined into
+buckets, each of which takes one addition and one download.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 
 import numpy as np
 
 from workers.collectives.memory import discard_pages
 from workers.compute.device.arithmetic import FLOAT32, adds_like_host, round_on_device, rounds_like_host
-from workers.compute.device.arrays import DeviceArray, Value, to_host
+from workers.compute.device.arrays import DeviceArray, Value, concatenate, make_full, to_host
 from workers.compute.device.downloads import CopyStream, Downloads
 from workers.numerics.digests import CHUNK, digest_array, start_digest
-from workers.numerics.flat_buffer import FlatLayout, Floats, Kind, merge
+from workers.numerics.flat_buffer import FlatLayout, Floats, Kind, Slot, merge
 from workers.numerics.reduction import Subtree, merges_after
 from workers.numerics.rounding import round_to_bf16, rounded
 from workers.numerics.state import Array
+
+MAX_JOINED_ELEMENTS = 1 << 20
+"""A larger gradient is a bucket of its own, because copying it takes longer than launching a kernel."""
+MAX_BUCKET_ELEMENTS = 1 << 23
 
 
 class Pool:
@@ -131,30 +137,80 @@ class GradientAccumulator:
         self._pool.release(self._stack)
 
 
+@dataclass(slots=True)
+class Bucket:
+    """Adjacent slots of one kind that the device accumulates as one vector."""
+
+    slots: list[Slot]
+    arrived: dict[int, dict[str, DeviceArray]] = field(default_factory=lambda: defaultdict(dict))
+    """The values of the micro-batches that some slots still lack."""
+    partial_sums: list[DeviceArray] = field(default_factory=list)
+
+
+def assign_buckets(slots: Iterable[Slot]) -> dict[str, Bucket]:
+    """Return the bucket of each slot."""
+    buckets = {}
+    last: Bucket | None = None
+    for slot in slots:
+        is_small = slot.end - slot.begin <= MAX_JOINED_ELEMENTS
+        if not (is_small and last and _has_room(last, slot)):
+            last = Bucket([])
+        last.slots.append(slot)
+        buckets[slot.name] = last
+        if not is_small:
+            last = None
+    return buckets
+
+
+def _has_room(bucket: Bucket, slot: Slot) -> bool:
+    first = bucket.slots[0]
+    return first.kind == slot.kind and slot.end - first.begin <= MAX_BUCKET_ELEMENTS
+
+
 class DeviceAccumulator(GradientAccumulator):
     """Accumulates the slots of the given `kinds` on the device, in the same order, and downloads each subtree's sum."""
 
     def __init__(self, pool: Pool, nodes: Sequence[Subtree], kinds: Collection[Kind], stream: CopyStream) -> None:
         super().__init__(pool, nodes)
-        self._partial_sums = {name: list[DeviceArray]() for name, slot in pool.slots.items() if slot.kind in kinds}
+        self._buckets = assign_buckets(slot for slot in pool.slots.values() if slot.kind in kinds)
         self._downloads = Downloads(stream)
+
+    def divert(self, names: Collection[str], consume: Callable[[int, str, Array], None]) -> None:
+        """See GradientAccumulator.divert."""
+        super().divert(names, consume)
+        self._buckets = assign_buckets(self._pool.slots[name] for name in self._buckets if name not in self._diverted)
 
     def push(self, micro_batch: int, name: str, value: Value) -> None:
         """See GradientAccumulator.push. The value is kept, and must not change afterwards."""
-        if name in self._diverted or name not in self._partial_sums:
+        if name not in self._buckets:
             super().push(micro_batch, name, value)
             return
         assert isinstance(value, DeviceArray)
-        slot = self._pool.slots[name]
-        stack = self._partial_sums[name]
+        bucket = self._buckets[name]
+        value = value.astype(np.float32, copy=False)
+        shape = self._pool.slots[name].shape
+        if value.shape != shape:  # broadcast, as on the host
+            value *= make_full(shape, 1, np.float32)
+        bucket.arrived[micro_batch][name] = value
+        if len(bucket.arrived[micro_batch]) == len(bucket.slots):
+            self._merge_bucket(micro_batch, bucket)
+
+    def _merge_bucket(self, micro_batch: int, bucket: Bucket) -> None:
+        arrived = bucket.arrived.pop(micro_batch)
+        values = [arrived[slot.name] for slot in bucket.slots]
+        first = bucket.slots[0]
+        is_joined = len(values) > 1
         node = next(node for node in self._nodes if micro_batch < node[1])
-        total = _round(slot.kind, value.astype(np.float32, copy=False))
+        total = _round(first.kind, concatenate(values) if is_joined else values[0])
         for _ in range(merges_after(node, micro_batch)):
-            total = _round(slot.kind, stack.pop() + total)
-        if micro_batch == node[1] - 1:
-            self._downloads.request(total, slot.view(self.sums[node]), partial(self._count_subtree, name, node))
+            total = _round(first.kind, bucket.partial_sums.pop() + total)
+        if micro_batch < node[1] - 1:
+            bucket.partial_sums.append(total)
+        elif is_joined:  # the flat buffer has padding between the slots
+            staged = np.empty(total.shape, np.float32)
+            self._downloads.request(total, staged, partial(self._split_bucket, bucket, node, staged))
         else:
-            stack.append(total)
+            self._downloads.request(total, first.view(self.sums[node]), partial(self._count_subtree, first.name, node))
 
     def advance(self) -> None:
         """Start the downloads of complete sums."""
@@ -168,8 +224,15 @@ class DeviceAccumulator(GradientAccumulator):
     def release(self) -> None:
         """See GradientAccumulator.release."""
         self._downloads.cancel()
-        self._partial_sums.clear()
+        self._buckets.clear()
         super().release()
+
+    def _split_bucket(self, bucket: Bucket, node: Subtree, staged: Floats) -> None:
+        for slot in bucket.slots:
+            size = slot.end - slot.begin
+            slot.cut(self.sums[node])[...] = staged[:size]
+            staged = staged[size:]
+            self._count_subtree(slot.name, node)
 
     def _count_subtree(self, name: str, node: Subtree) -> None:
         if name in self.digested:

@@ -11,7 +11,7 @@ from typing import Protocol
 import numpy as np
 
 from workers.common.wire.activity import Activity
-from workers.compute.device.arrays import Value
+from workers.compute.device.arrays import Value, make_full
 from workers.compute.engine.model import Model
 from workers.compute.rng.dropout import Hashing
 from workers.numerics.state import Array
@@ -60,7 +60,7 @@ def restore_scale(gradient: Value, divisor: float) -> Value:
     """Return a micro-batch's gradient at the full loss scale, which float16 may not hold."""
     if divisor == 1.0:
         return gradient
-    return gradient.astype(np.float32, copy=False) * np.array(divisor, np.float32)
+    return gradient.astype(np.float32, copy=False) * make_full((), divisor, np.float32)
 
 
 class Executor(Protocol):

@@ -14,7 +14,7 @@ from workers.common.wire.protocol import Precision
 from workers.compute.cells.half_storage import get_storage, has_half_storage
 from workers.compute.cells.loss_scale import LOSS_SCALE_KEY, LossScale, make_scaling
 from workers.compute.cells.parameters import buffers
-from workers.compute.device.arrays import LINK, Value, wait_for
+from workers.compute.device.arrays import LINK, Value, make_full, wait_for
 from workers.compute.device.transfer import create_transfer
 from workers.compute.engine.accumulation import find_device_kinds
 from workers.compute.engine.network import Network
@@ -196,7 +196,7 @@ class Model:
             value = self.transfer.get_value(name)
             match self.buffers[name]:
                 case "mean":
-                    yield name, value * np.array(samples, np.float32)
+                    yield name, value * make_full((), samples, np.float32)
                 case "sum":
                     yield name, value - before[name]
                 case _:

@@ -4,16 +4,19 @@ The startup probe sees one micro-batch. These checks cover the others: graphs co
 that were not taken, and parameter writes that change a value only for some inputs.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import accumulate
 
+import numpy as np
 from mindspore import nn
 from mindspore.train.anf_ir_pb2 import ModelProto
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.compute.device.arrays import DeviceArray, Value, are_equal, digest_arrays
+from workers.compute.device.arrays import DeviceArray, Value, are_equal, concatenate, digest_arrays, may_differ, to_host
 from workers.compute.device.transfer import Transfer
 from workers.compute.rng.eager_checks import read_generators
 from workers.compute.rng.graph_checks import refuse_random, serialize_subgraphs
@@ -21,6 +24,8 @@ from workers.compute.rng.graph_checks import refuse_random, serialize_subgraphs
 READ_ONLY = frozenset({"Load", "Depend", "UpdateState", "BatchNorm", "BatchNormGrad"})
 """An operator that writes takes the parameter itself instead of its Load. BatchNorm writes declared buffers only."""
 Snapshot = bytes | DeviceArray
+MAX_JOINED_SIZE = 1 << 14
+"""Watched values up to this many elements share one copy on a device."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +71,44 @@ class SideEffectGuard:
 
     def _get_value(self, name: str) -> Value:
         return self._transfer.get_value(self._constants[name])
+
+
+class Watchlist:
+    """Values that must not change. On a device, the check launches a few kernels and downloads one flag."""
+
+    def __init__(self) -> None:
+        self._names: set[str] = set()
+        self._digests: dict[str, tuple[Value, bytes]] = {}
+        self._copies: list[tuple[dict[str, DeviceArray], DeviceArray]] = []
+
+    def add(self, values: Mapping[str, Value]) -> None:
+        """Record the values that are not yet watched."""
+        groups: dict[object, dict[str, DeviceArray]] = defaultdict(dict)
+        for name, value in values.items():
+            if name in self._names:
+                continue
+            if not isinstance(value, DeviceArray):
+                self._digests[name] = value, digest_arrays([value])
+            elif value.size:
+                groups[value.dtype if value.size <= MAX_JOINED_SIZE else name][name] = value
+        self._names.update(values)
+        self._copies += [(group, _join(group) if len(group) > 1 else _join(group).copy()) for group in groups.values()]
+
+    def list_changed(self) -> list[str]:
+        """Return the names of the values that differ from their records."""
+        changed = [name for name, (value, digest) in self._digests.items() if has_changed(value, digest)]
+        if not may_differ([(_join(group), copy) for group, copy in self._copies]):
+            return changed
+        for group, copy in self._copies:
+            before = np.split(to_host(copy).reshape(-1), [*accumulate(value.size for value in group.values())])
+            pairs = zip(group.items(), before, strict=False)  # the last piece is empty
+            changed += [name for (name, value), old in pairs if to_host(value).tobytes() != old.tobytes()]
+        return changed
+
+
+def _join(group: Mapping[str, DeviceArray]) -> DeviceArray:
+    values = [*group.values()]
+    return concatenate(values) if len(values) > 1 else values[0]
 
 
 def take_snapshot(value: Value) -> Snapshot:

@@ -13,6 +13,8 @@ Shared = Sequence[Parameter]
 class Linear(nn.Cell):  # type: ignore[misc]
     """A projection with an optional bias and LoRA adapter."""
 
+    takes_half_weights = True
+
     def __init__(self, weight: Parameter, bias: Parameter | None, lora: "LoRA | None") -> None:
         super().__init__()
         self.weight = weight
