@@ -34,12 +34,16 @@ def _copying():
 class SlowStream(CopyStream):
     """Copies only when the host waits, as if the device were far behind."""
 
+    def __init__(self):
+        self._queued = []
+
     def copy(self, after, value, into):
-        return value, into
+        self._queued.append((value.tensor, into))
+        return self._queued[-1]
 
     def is_done(self, event, *, waits):
-        if waits:
-            download(event[0].tensor, event[1])
+        while waits and any(copy is event for copy in self._queued):
+            download(*self._queued.pop(0))
         return waits
 
 

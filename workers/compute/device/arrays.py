@@ -6,8 +6,9 @@ has NumPy's interface for the few operations that Muster needs but cannot be rea
 """
 
 import logging
+import math
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
 from types import EllipsisType
@@ -19,6 +20,7 @@ import xxhash
 from mindspore import Tensor, mint, ops
 
 from workers.compute.device.interface import get_target
+from workers.compute.device.pinned import MAX_PINNED_BYTES, PinnedBuffer, create_pinned_buffer
 from workers.compute.device.runtime import is_cpu_target, is_graph_mode
 from workers.compute.internals.runtime import share_memory
 from workers.compute.internals.scalar_leak import patch_scalar_leak
@@ -29,7 +31,7 @@ log = logging.getLogger(__name__)
 CHOICE = "MUSTER_ROAD"
 """Set to `copied` to force the copying mode on CPUs."""
 MAX_QUEUED_BYTES = 1 << 18
-"""An upload up to this size does not wait for the device."""
+"""Without pinned memory, an upload up to this size is left to MindSpore's dispatch queue."""
 MAX_STAGED_BYTES = 1 << 24
 """Mapped memory is uploaded in pieces of this size."""
 wrap_array = getattr(Tensor, "from_numpy", ms.from_numpy)
@@ -39,6 +41,7 @@ _read_tensor = Tensor.asnumpy
 `ms.from_numpy` is the fallback, because in 2.10 it calls the method that `set_copying` replaces.
 """
 _add = ops.Add()
+_assign = ops.Assign()
 _subtract = ops.Sub()
 _multiply = ops.Mul()
 _cast = ops.Cast()
@@ -111,11 +114,15 @@ class DeviceArray:
     def __setitem__(self, everything: EllipsisType, value: "Value") -> None:
         """Overwrite all elements with a value of the same shape and type."""
         if isinstance(value, DeviceArray):
-            self.tensor.copy_(value.tensor)
+            copy_tensor(self.tensor, value.tensor)
             return
         LINK.uploaded += value.nbytes
-        if value.nbytes <= MAX_QUEUED_BYTES:  # MindSpore queues the copy, and the caller may reuse the array at once
-            self.tensor.copy_(wrap_array(value.copy()))
+        if value.nbytes <= MAX_PINNED_BYTES and (buffer := _open_pinned_buffer()) is not None:
+            staged = _stage(buffer, value.shape, value.dtype)
+            staged[...] = value
+            self.tensor.copy_(wrap_array(staged), non_blocking=True)
+        elif value.nbytes <= MAX_QUEUED_BYTES:  # the caller may reuse the array at once
+            copy_tensor(self.tensor, wrap_array(value.copy()))
         elif _is_on_heap(value):
             _copy_and_wait(self.tensor, value)
         # Ascend's driver is reported to spin forever on file-backed pages that are not resident.
@@ -172,6 +179,71 @@ def upload(array: Array) -> DeviceArray:
     return value
 
 
+def copy_tensor(target: Tensor, source: Tensor) -> None:
+    """Overwrite a tensor's memory with a tensor of the same shape and type."""
+    if get_target() != "GPU":
+        target.copy_(source)
+    elif _is_on_host(target):  # an operator would write to a copy in device memory
+        np.copyto(_read_tensor(target), _read_tensor(source))
+    else:  # MindSpore has no `copy_` for GPUs
+        _assign(target, source)
+
+
+@cache
+def _open_pinned_buffer() -> PinnedBuffer | None:
+    """Return the staging buffer of the default stream."""
+    return create_pinned_buffer()
+
+
+def _stage(buffer: PinnedBuffer, shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
+    """Return pinned memory for an upload. This waits for the device only when the buffer is full."""
+    if not buffer.has_space(math.prod(shape) * dtype.itemsize):
+        _drain(buffer, [])
+    return buffer.take(shape, dtype)
+
+
+def upload_scaled(arrays: Sequence[Array], factor: np.float32) -> list[Tensor]:
+    """Return float32 arrays times a factor. On an NPU, small ones share an upload and a multiplication."""
+    scalar = None if factor == 1 else upload(np.array(factor, np.float32))
+
+    def scale(value: DeviceArray) -> Tensor:
+        return value.tensor if scalar is None else (value * scalar).tensor
+
+    buffer = None if is_graph_mode() else _open_pinned_buffer()  # a graph would copy each view
+    tensors = []
+    for bucket in _split_into_buckets(arrays):
+        if buffer is None or len(bucket) == 1:
+            tensors += [scale(upload(array)) for array in bucket]
+            continue
+        parts = mint.split(scale(_upload_concatenated(bucket, buffer)), [array.size for array in bucket])
+        tensors += [part.view(array.shape) for part, array in zip(parts, bucket, strict=True)]
+    return tensors
+
+
+def _split_into_buckets(arrays: Sequence[Array]) -> Iterator[list[Array]]:
+    """Yield runs of arrays that have at most MAX_PINNED_BYTES together, and each larger array alone."""
+    bucket: list[Array] = []
+    size = 0
+    for array in arrays:
+        if bucket and size + array.nbytes > MAX_PINNED_BYTES:
+            yield bucket
+            bucket = []
+            size = 0
+        bucket.append(array)
+        size += array.nbytes
+    if bucket:
+        yield bucket
+
+
+def _upload_concatenated(arrays: Sequence[Array], buffer: PinnedBuffer) -> DeviceArray:
+    staged = _stage(buffer, (sum(array.size for array in arrays),), arrays[0].dtype)
+    np.concatenate(arrays, axis=None, out=staged)
+    LINK.uploaded += staged.nbytes
+    value = _allocate(staged.shape, _to_mindspore_type(staged.dtype))
+    value.tensor.copy_(wrap_array(staged), non_blocking=True)
+    return value
+
+
 def _is_on_heap(array: Array) -> bool:
     """Return whether NumPy allocated an array's memory. Other memory may map a file or be shared."""
     if isinstance(array.base, np.ndarray):
@@ -180,7 +252,7 @@ def _is_on_heap(array: Array) -> bool:
 
 
 def _copy_and_wait(tensor: Tensor, array: Array) -> None:
-    tensor.copy_(wrap_array(array))
+    copy_tensor(tensor, wrap_array(array))
     wait_for(tensor)
 
 
@@ -191,7 +263,7 @@ def _copy_in_pieces(tensor: Tensor, array: Array, length: int) -> None:
     for begin in range(0, source.size, length):
         staged = source[begin : begin + length].copy()
         piece = _allocate(staged.shape, tensor.dtype).tensor
-        piece.copy_(wrap_array(staged))
+        copy_tensor(piece, wrap_array(staged))
         target[begin : begin + staged.size] = piece
         wait_for(target)
 
@@ -203,7 +275,7 @@ def _can_write_slices(is_graph_mode: bool) -> bool:
     tensor = ops.zeros((2, 3), ms.float32)
     try:
         _copy_in_pieces(tensor, values, 4)
-    except (RuntimeError, TypeError):
+    except (RuntimeError, TypeError, ValueError):
         log.info("this device cannot write slices, so mapped arrays are copied whole before an upload", exc_info=True)
         return False
     return np.array_equal(_read_tensor(tensor), values)
@@ -217,6 +289,39 @@ def download(tensor: Tensor, into: Array | None = None) -> Array:
         return values.copy() if _is_on_host(tensor) else values
     np.copyto(into, values)
     return into
+
+
+def download_all(copies: Iterable[tuple[Tensor, Array]]) -> None:
+    """Copy each tensor into its array. On an NPU, small ones share one wait for the device."""
+    buffer = _open_pinned_buffer()
+    staged: list[tuple[Array, Array]] = []
+    for tensor, into in copies:
+        if buffer is None or into.nbytes > MAX_PINNED_BYTES or _is_on_host(tensor) or not tensor.is_contiguous():
+            download(tensor, into)
+            continue
+        if not buffer.has_space(into.nbytes):
+            _drain(buffer, staged)
+        staged.append((into, buffer.take(into.shape, into.dtype)))
+        start_download(tensor, staged[-1][1])
+    if buffer is not None and staged:
+        _drain(buffer, staged)
+
+
+def _drain(buffer: PinnedBuffer, staged: list[tuple[Array, Array]]) -> None:
+    """Wait for all copies through a buffer, move the (destination, source) pairs out of it, and clear it."""
+    ms.runtime.synchronize()
+    while staged:
+        np.copyto(*staged.pop())
+    buffer.clear()
+
+
+def read_tensors(tensors: Sequence[Tensor]) -> list[Array]:
+    """Return the values of several tensors, as `read_tensor` does."""
+    if not LINK.is_copying:
+        return [*map(read_tensor, tensors)]
+    arrays = [np.empty(tensor.shape, to_numpy_type(tensor.dtype)) for tensor in tensors]
+    download_all(zip(tensors, arrays, strict=True))
+    return arrays
 
 
 def start_download(tensor: Tensor, into: Array) -> None:

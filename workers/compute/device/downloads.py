@@ -1,7 +1,7 @@
 """Device-to-host copies of gradients that overlap with the backward pass.
 
 A copy is requested when its gradient is complete, and started once the next block's backward pass has been launched.
-The device then has work even if the driver blocks the host for the copy, as it does for memory that is not pinned.
+The device then has work even if the driver blocks the host, as it does for a gradient too large for pinned memory.
 """
 
 import logging
@@ -20,6 +20,7 @@ from workers.common.wire.devices import read_cann_version
 from workers.common.wire.findings import Finding
 from workers.compute.device.arrays import DeviceArray, download, start_download, upload
 from workers.compute.device.interface import get_target
+from workers.compute.device.pinned import MAX_PINNED_BYTES, PinnedBuffer, create_pinned_buffer
 from workers.numerics.state import Array
 
 log = logging.getLogger(__name__)
@@ -34,6 +35,9 @@ class CopyStream:
     It serves CPUs and GPUs, where MindSpore documents no asynchronous copy to an array.
     """
 
+    buffer: PinnedBuffer | None = None
+    """Where small copies arrive, if that keeps them from blocking the host."""
+
     def mark(self) -> Any:
         """Return an event that follows all computation launched so far."""
 
@@ -47,10 +51,11 @@ class CopyStream:
 
 
 class SideStream(CopyStream):
-    """Copies on a second stream of an Ascend device. Not run on hardware; `open_copy_stream` tests it first."""
+    """Copies on a second stream of an Ascend device. `open_copy_stream` tests it first."""
 
     def __init__(self) -> None:
         self._stream = ms.runtime.Stream()
+        self.buffer = create_pinned_buffer()
 
     def mark(self) -> Any:
         """See CopyStream.mark."""
@@ -78,6 +83,7 @@ class Copy:
     into: Array
     on_done: Callable[[], None]
     event: Any
+    staged: Array | None = None
 
 
 class Downloads:
@@ -95,17 +101,44 @@ class Downloads:
     def advance(self, *, waits: bool = False) -> None:
         """Start the requested copies, and report those that have ended. With `waits`, all of them end."""
         while self._requested:
-            copy = self._requested.popleft()
-            copy.event = self._stream.copy(copy.event, copy.value, copy.into)
-            self._started.append(copy)
-        while self._started and self._stream.is_done(self._started[0].event, waits=waits):
-            self._started.popleft().on_done()
+            self._start(self._requested.popleft())
+        if waits:
+            self._finish_all()
+        while self._started and self._stream.is_done(self._started[0].event, waits=False):
+            self._finish_oldest()
 
     def cancel(self) -> None:
         """Drop all copies. Those under way are awaited, because their destinations will be reused."""
         self._requested.clear()
+        self._wait()
+        self._started.clear()
+
+    def _start(self, copy: Copy) -> None:
+        buffer = self._stream.buffer
+        if buffer is not None and copy.into.nbytes <= MAX_PINNED_BYTES:
+            if not buffer.has_space(copy.into.nbytes):
+                self._finish_all()
+            if not self._started:
+                buffer.clear()
+            copy.staged = buffer.take(copy.into.shape, copy.into.dtype)
+        copy.event = self._stream.copy(copy.event, copy.value, copy.into if copy.staged is None else copy.staged)
+        self._started.append(copy)
+
+    def _wait(self) -> None:
+        """Wait for the latest copy, which a stream completes last."""
+        if self._started:
+            self._stream.is_done(self._started[-1].event, waits=True)
+
+    def _finish_all(self) -> None:
+        self._wait()
         while self._started:
-            self._stream.is_done(self._started.popleft().event, waits=True)
+            self._finish_oldest()
+
+    def _finish_oldest(self) -> None:
+        copy = self._started.popleft()
+        if copy.staged is not None:
+            np.copyto(copy.into, copy.staged)
+        copy.on_done()
 
 
 @cache
@@ -136,7 +169,10 @@ def delivers_values(stream: CopyStream) -> bool:
 
 
 def check_overlap() -> Finding:
-    """Describe what gradient downloads block, for `muster doctor`. Full overlap would need pinned buffers."""
-    if isinstance(open_copy_stream(), SideStream):
+    """Describe what gradient downloads block, for `muster doctor`."""
+    stream = open_copy_stream()
+    if stream.buffer is not None:
+        return "overlap", True, f"downloads of gradients up to {MAX_PINNED_BYTES >> 20} MiB do not block the host"
+    if isinstance(stream, SideStream):
         return "overlap", None, "gradient downloads use a second stream, but block the host: its memory is not pinned"
     return "overlap", None, "gradient downloads block the backward pass on this device"

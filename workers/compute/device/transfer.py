@@ -6,6 +6,7 @@ through `Transfer.run`, so it is independent of the transfer mode.
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Any, Protocol
 
 import mindspore as ms
@@ -17,9 +18,10 @@ from workers.compute.device.arrays import (
     LINK,
     Value,
     download,
+    download_all,
     select_transfer_mode,
     to_numpy_type,
-    upload,
+    upload_scaled,
     view_tensor,
     wrap_array,
 )
@@ -187,8 +189,7 @@ class CopyTransfer:
         self.flush()
         for name in {*sent, *received} - self._staging.keys():
             self._staging[name] = np.empty(self._parameters[name].shape, to_numpy_type(self._parameters[name].dtype))
-        for name in sent:
-            download(self._parameters[name], self._staging[name])
+        download_all((self._parameters[name], self._staging[name]) for name in sent)
         yield self._staging
         for name in received:
             write(self._parameters[name], self._staging[name])
@@ -211,14 +212,7 @@ class CopyTransfer:
 
     def inputs(self, arrays: Sequence[Array]) -> Inputs:
         """See Transfer.inputs. Each array is uploaded once, and scaled on the device."""
-
-        def scale(factor: np.float32) -> Sequence[Tensor]:
-            if factor == 1:
-                return [upload(array).tensor for array in arrays]
-            scalar = upload(np.array(factor, np.float32))
-            return [(upload(array) * scalar).tensor for array in arrays]
-
-        return scale
+        return partial(upload_scaled, arrays)
 
     def run(self, graph: Callable[..., Any], inputs: Iterable[Tensor]) -> Any:
         """See Transfer.run."""

@@ -6,6 +6,7 @@ from contextlib import nullcontext
 
 from mindspore import Parameter, Tensor, nn
 
+from workers.compute.device.arrays import read_tensors
 from workers.compute.device.runtime import is_graph_mode
 from workers.compute.device.transfer import Transfer
 from workers.compute.internals.optimizers import is_constant_rate, is_rate_list
@@ -35,11 +36,15 @@ def create_rate_reader(update: RankOptimizer, state: Mapping[str, Parameter], tr
         return lambda is_sampled: None
     step = keys[id(counter)]
     if is_rate_list(rate):
-        table = keys[id(rate.learning_rate)]
-        last = rate.learning_rate.size - 1
-        return lambda is_sampled: float(transfer.get_value(table)[min(transfer.read(step).item(), last)].item())
+        return lambda is_sampled: _read_listed_rate(transfer, rate.learning_rate, counter)
     schedule = _Schedule(rate, {*keys, *map(id, update.scratch)})
     return lambda is_sampled: schedule.evaluate(transfer.read(step)) if is_sampled else None
+
+
+def _read_listed_rate(transfer: Transfer, table: Parameter, counter: Parameter) -> float:
+    transfer.flush()
+    rates, step = read_tensors([table, counter])
+    return float(rates[min(step.item(), rates.size - 1)])
 
 
 def _find_rate(update: RankOptimizer) -> tuple[Parameter | nn.Cell, Parameter]:

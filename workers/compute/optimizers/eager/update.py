@@ -15,6 +15,7 @@ from mindspore.nn.learning_rate_schedule import LearningRateSchedule
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.cells.graphs import Apply
+from workers.compute.device.arrays import copy_tensor
 from workers.compute.internals.runtime import share_memory
 from workers.compute.optimizers.eager.value_hasher import ValueHasher
 from workers.compute.rng.eager_checks import read_generators, refusing_random_operators
@@ -133,5 +134,5 @@ def _write_back(method: Callable[..., Tensor], spared: Collection[int]) -> Calla
 
 def _assign(tensor: Tensor, value: Tensor) -> Tensor:
     if value is not tensor:
-        tensor.copy_(value.to(tensor.dtype))
+        copy_tensor(tensor, value.to(tensor.dtype))
     return tensor
