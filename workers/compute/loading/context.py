@@ -21,7 +21,7 @@ from workers.compute.loading.user_modules import apply_python_path, prioritize_u
 from workers.compute.operators import ascend
 from workers.compute.operators.fused import OperatorSelector
 from workers.compute.operators.grouped import GroupedLinear
-from workers.compute.optimizers.adamw import AdamW
+from workers.compute.optimizers.adamw import create_adamw
 from workers.compute.tensor_parallel import vocabulary
 from workers.data.cache import cached_folder, digest_files
 from workers.data.seeding import install_seeding
@@ -69,7 +69,7 @@ def call_build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Pr
         steps=work.steps,
         data_paths=work.data_paths,
         make_sum=make_sum,
-        make_adamw=AdamW,
+        make_adamw=partial(create_adamw, operators),
         bind_weight=bind_weight,
         digest_files=digest_files,
         open_cache=partial(open_user_cache, code),

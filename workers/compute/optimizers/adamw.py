@@ -1,8 +1,7 @@
 """AdamW with PyTorch's semantics: bias-corrected moments and decoupled weight decay (arXiv 1711.05101)."""
 
 import math
-from collections.abc import Iterable, Sequence
-from dataclasses import astuple
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 from numbers import Real
 from typing import Any
@@ -13,9 +12,19 @@ from mindspore import Tensor, nn, ops
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.compute.device.arrays import LINK, read_tensor, upload, view_tensor
+from workers.compute.device.arrays import LINK, read_tensors, view_tensor
 from workers.compute.device.runtime import is_graph_mode
-from workers.compute.internals.adam_kernel import Coefficients, load_kernel, update_in_place
+from workers.compute.internals.adam_kernel import Coefficients, load_kernel
+from workers.compute.internals.optimizers import is_rate_list
+from workers.compute.operators.fused import OperatorSelector
+from workers.compute.optimizers.adamw_kernels import (
+    FUSED_ADAMW,
+    Kernel,
+    create_fused_kernel,
+    create_host_kernel,
+    create_portable_kernel,
+)
+from workers.numerics.state import Array
 
 _adam = ops.Adam()
 _assign = ops.Assign()
@@ -39,6 +48,7 @@ class AdamW(nn.Optimizer):  # type: ignore[misc]
         self.beta1, self.beta2 = (Tensor(float(beta), ms.float32) for beta in betas)
         self.eps = Tensor(float(eps), ms.float32)
         self.zero = Tensor(0.0, ms.float32)
+        self.is_fused = False
         self.exp_avg = self.parameters.clone("exp_avg", "zeros")
         self.exp_avg_sq = self.parameters.clone("exp_avg_sq", "zeros")
         if not self.is_group:  # MindSpore exempts parameters named beta or gamma; PyTorch does not
@@ -77,44 +87,45 @@ class AdamW(nn.Optimizer):  # type: ignore[misc]
         if self.is_group and any(self.grad_centralization_flags):
             gradients = self.gradients_centralization(gradients)
         count = len(self.parameters)
-        rates = self._evaluate(list(self.learning_rate) if self.is_group_lr else [self.learning_rate] * count)
-        decays = self._evaluate(self.weight_decay if self.is_group else [self.weight_decay] * count)
-        view_tensor(self.global_step)[...] = read_tensor(self.global_step) + 1
-        step, beta1, beta2, eps = (read_tensor(x).item() for x in (self.global_step, self.beta1, self.beta2, self.eps))
+        rates = list(self.learning_rate) if self.is_group_lr else [self.learning_rate] * count
+        decays = self.weight_decay if self.is_group else [self.weight_decay] * count
+        completed, (beta1, beta2, eps, *values) = self._evaluate([self.beta1, self.beta2, self.eps, *rates, *decays])
+        view_tensor(self.global_step)[...] = completed + 1
+        step = completed.item() + 1
         root = math.sqrt(1 - beta2**step)
-        upload_scalars = cache(_upload_scalars)
-        rows = zip(self.parameters, self.exp_avg, self.exp_avg_sq, gradients, rates, decays, strict=True)
-        for weight, mean, square, gradient, rate, decay in rows:
+        create_kernel = cache(self._select_kernel())
+        rows = zip(self.parameters, self.exp_avg, self.exp_avg_sq, gradients, strict=True)
+        for tensors, rate, decay in zip(rows, values[:count], values[count:], strict=True):
             coefficients = Coefficients(rate * root / (1 - beta1**step), beta1, beta2, eps * root, 1 - rate * decay)
-            if LINK.is_copying:
-                scalars = upload_scalars(coefficients)
-                _update_on_device(weight, mean, square, gradient, scalars, has_decay=coefficients.decay_factor != 1)
-                continue
-            values = np.asarray(gradient.asnumpy(), order="C")
-            update_in_place(weight.asnumpy(), mean.asnumpy(), square.asnumpy(), values, coefficients)
+            create_kernel(coefficients)(*tensors)
 
-    def _evaluate(self, settings: Sequence[Any]) -> list[float]:
-        """Return the current value of each tensor or schedule. A schedule that parameters share runs once."""
-        values = {}
-        for item in settings:
-            if id(item) not in values:
-                tensor = item(self.global_step) if isinstance(item, nn.Cell) else item
-                values[id(item)] = read_tensor(tensor).item()
-        return [values[id(item)] for item in settings]
+    def _select_kernel(self) -> Callable[[Coefficients], Kernel]:
+        if not LINK.is_copying:
+            return create_host_kernel
+        return create_fused_kernel if self.is_fused else create_portable_kernel
+
+    def _evaluate(self, settings: Sequence[Any]) -> tuple[Array, list[float]]:
+        """Return the step counter, and the value of each tensor or schedule. They are downloaded together."""
+        distinct = {id(item): item for item in settings}
+        step, *arrays = read_tensors([self.global_step, *map(self._compute_setting, distinct.values())])
+        values = {
+            key: (array[step] if is_rate_list(item) else array).item()
+            for (key, item), array in zip(distinct.items(), arrays, strict=True)
+        }
+        return step.copy(), [values[id(item)] for item in settings]
+
+    def _compute_setting(self, setting: Any) -> Tensor:
+        """Return a setting's value, or all rates of a list. CANN would compile the operator that selects one."""
+        if is_rate_list(setting):
+            return setting.learning_rate
+        return setting(self.global_step) if isinstance(setting, nn.Cell) else setting
 
 
-def _upload_scalars(coefficients: Coefficients) -> list[Tensor]:
-    return [upload(np.array(value, np.float32)).tensor for value in (0, *astuple(coefficients))]
-
-
-def _update_on_device(
-    weight: Tensor, mean: Tensor, square: Tensor, gradient: Tensor, scalars: Sequence[Tensor], *, has_decay: bool
-) -> None:
-    """Run the operators whose CPU kernels do the same arithmetic as `update_in_place`."""
-    zero, step_size, beta1, beta2, eps, decay_factor = scalars
-    if has_decay:
-        weight.copy_(_mul(weight, decay_factor))
-    _adam(weight, mean, square, zero, zero, step_size, beta1, beta2, eps, gradient)
+def create_adamw(operators: OperatorSelector, *arguments: Any) -> AdamW:
+    """Return an AdamW that uses the fused kernel if the startup comparison accepts it."""
+    optimizer = AdamW(*arguments)
+    optimizer.is_fused = load_kernel() is not None and operators.accepts(FUSED_ADAMW)
+    return optimizer
 
 
 def _compute_scalars(correction: Tensor, rate: Tensor, decay: Tensor) -> tuple[Tensor, Tensor]:
