@@ -1,0 +1,216 @@
+"""The emulator's runtime, called through its C interface as MindSpore calls it, but without MindSpore."""
+
+import ctypes
+import multiprocessing
+import os
+import subprocess
+from ctypes import byref, c_size_t, c_void_p
+
+import numpy as np
+import pytest
+
+from tests.cann.node import create_node
+from tests.cann.traces import Event, Trace
+from workers.host.telemetry import parse_npu_smi
+
+# The first test compiles the emulator. A forked child uses none of the threads of pytest.
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")]
+
+UPLOAD = 1
+DOWNLOAD = 2
+INVALID_PARAMETER = 107000
+INVALID_OPERAND = 161002
+UNSUPPORTED = 207000
+OUT_OF_MEMORY = 207001
+LOST_HEARTBEAT = 507010
+KERNEL_EXCEPTION = 507015
+SYNC_TIMEOUT = 507046
+DRIVER_ERROR = 507899
+FLOAT32 = 0
+INT16 = 6
+MIB = 1 << 20
+
+
+class Runtime:
+    """Typed calls of the library. A call returns CANN's status."""
+
+    def __init__(self, node):
+        self.node = node
+        self.library = ctypes.CDLL(str(node.home / "lib64/libascendcl.so"))
+        self.library.aclCreateTensor.restype = c_void_p
+
+    def __getattr__(self, name):
+        function = getattr(self.library, name)
+        return lambda *arguments: function(*(c_size_t(x) if isinstance(x, int) else x for x in arguments))
+
+    def create(self, name, *arguments):
+        handle = c_void_p()
+        assert getattr(self, name)(byref(handle), *arguments) == 0
+        return handle
+
+    def upload(self, values):
+        address = self.create("aclrtMalloc", values.nbytes, 0)
+        assert self.aclrtMemcpy(address, values.nbytes, values.ctypes.data, values.nbytes, UPLOAD) == 0
+        return address
+
+    def download(self, address, count=4):
+        values = np.empty(count, np.float32)
+        assert self.aclrtMemcpy(values.ctypes.data, values.nbytes, address, values.nbytes, DOWNLOAD) == 0
+        return values
+
+    def multiply(self, x, out, stream=None, size=2, dtype=FLOAT32):
+        """Launch the square of a matrix."""
+        shape = (ctypes.c_int64 * 2)(size, size)
+        strides = (ctypes.c_int64 * 2)(size, 1)
+        tensors = [self.aclCreateTensor(shape, 2, dtype, strides, 0, 2, shape, 2, each) for each in (x, x, out)]
+        executor = c_void_p()
+        status = self.aclnnMatmulGetWorkspaceSize(*tensors, 0, byref(c_size_t()), byref(executor))
+        return status or self.aclnnMatmul(None, 0, executor, stream)
+
+    def prepare_product(self):
+        """Return the addresses of a matrix and of new memory for its square."""
+        assert self.aclrtSetDevice(0) == 0
+        return self.upload(np.arange(4, dtype=np.float32)), self.create("aclrtMalloc", 16, 0)
+
+
+SQUARE = [2, 3, 6, 11]
+
+
+def in_new_process(**settings):
+    """Run a test in a forked child with its own node, because a process opens one device for good."""
+
+    def decorate(test):
+        def run_in_child(node):
+            os.environ.update(node.variables)
+            test(Runtime(node))
+
+        def run(tmp_path):
+            child = multiprocessing.get_context("fork").Process(
+                target=run_in_child, args=[create_node(tmp_path, **settings)]
+            )
+            child.start()
+            child.join(120)
+            child.kill()
+            assert child.exitcode == 0
+
+        return run
+
+    return decorate
+
+
+@in_new_process()
+def test_a_kernel_runs_only_when_the_host_waits_and_new_memory_is_garbage(acl):
+    x, out = acl.prepare_product()
+    assert acl.multiply(x, out) == 0
+    assert np.isnan(acl.download(out)).all()
+    assert acl.aclrtSynchronizeStream(None) == 0
+    assert acl.download(out).tolist() == SQUARE
+    [trace] = acl.node.read_traces()
+    assert trace.kernels == {"aclnnMatmul": 1}
+    assert trace.flops == {"float32": 16}
+    assert (trace.uploaded_bytes, trace.downloaded_bytes) == (16, 32)
+
+
+@pytest.mark.parametrize(
+    ("kinds", "expected"),
+    [("kernel wait wait kernel wait", 2), ("kernel download wait", 1), ("wait upload wait upload kernel", 2)],
+)
+def test_a_blocking_copy_and_its_wait_count_as_one_synchronization(kinds, expected):
+    events = [Event(0, kind, blocks=kind.endswith("load")) for kind in kinds.split()]
+    assert Trace(events).synchronizations == expected
+
+
+@in_new_process()
+def test_a_stream_sees_the_work_of_another_only_after_waiting_for_its_event(acl):
+    x, middle = acl.prepare_product()
+    out = acl.create("aclrtMalloc", 16, 0)
+    first = acl.create("aclrtCreateStream")
+    second = acl.create("aclrtCreateStream")
+    event = acl.create("aclrtCreateEventWithFlag", 0)
+    acl.multiply(x, middle, first)
+    acl.aclrtRecordEvent(event, first)
+    acl.multiply(middle, out, second)
+    acl.aclrtSynchronizeStream(second)
+    assert np.isnan(acl.download(out)).all()
+    acl.aclrtStreamWaitEvent(second, event)
+    acl.multiply(middle, out, second)
+    acl.aclrtSynchronizeStream(second)
+    assert acl.download(out).tolist() == [22, 39, 78, 139]
+
+
+@in_new_process()
+def test_only_page_locked_memory_is_copied_late(acl):
+    x, out = acl.prepare_product()
+    pinned = acl.create("aclrtMallocHost", 16)
+    values = np.frombuffer((ctypes.c_float * 4).from_address(pinned.value), np.float32)
+    values[:] = 1
+    assert acl.aclrtMemcpyAsync(x, 16, pinned, 16, UPLOAD, None) == 0
+    values[:] = 2
+    acl.multiply(x, out)
+    pageable = np.zeros(4, np.float32)
+    assert acl.aclrtMemcpyAsync(pageable.ctypes.data, 16, out, 16, DOWNLOAD, None) == 0
+    assert pageable.tolist() == [8] * 4
+    assert acl.aclrtMemcpyAsync(pinned, 16, out, 16, UPLOAD, None) == INVALID_PARAMETER
+
+
+@in_new_process()
+def test_unknown_calls_undocumented_types_and_overruns_fail(acl):
+    x, out = acl.prepare_product()
+    assert acl.aclmdlExecute() == UNSUPPORTED
+    assert acl.aclnnIncreFlashAttentionV4GetWorkspaceSize() == UNSUPPORTED
+    assert acl.multiply(x, out, dtype=INT16) == INVALID_OPERAND
+    assert acl.multiply(x, out, size=64) == 0
+    assert acl.aclrtSynchronizeStream(None) == KERNEL_EXCEPTION
+    assert acl.multiply(x, out) == KERNEL_EXCEPTION
+
+
+@in_new_process(devices=3, memory_gib=1 / 64)
+def test_memory_is_limited_and_npu_smi_shows_its_use_and_a_lost_device(acl):
+    os.environ["ASCEND_RT_VISIBLE_DEVICES"] = "1"
+    assert acl.aclrtSetDevice(0) == 0
+    held = acl.create("aclrtMalloc", 10 * MIB, 0)
+    assert acl.aclrtMalloc(byref(c_void_p()), 10 * MIB, 0) == OUT_OF_MEMORY
+    acl.node.inject("lost", device=2)
+    devices = parse_npu_smi(subprocess.check_output(["npu-smi", "info"], text=True))
+    assert [(each.health, each.memory_used) for each in devices] == [("ok", 0), ("ok", 10 * MIB), ("failed", 0)]
+    assert acl.aclrtFree(held) == 0
+    acl.create("aclrtMalloc", 10 * MIB, 0)
+    acl.node.inject("out_of_memory", device=1)
+    assert acl.aclrtMalloc(byref(c_void_p()), 16, 0) == OUT_OF_MEMORY
+
+
+@in_new_process()
+def test_injected_faults_hang_a_stream_flip_a_bit_and_lose_the_device(acl):
+    x, out = acl.prepare_product()
+    acl.multiply(x, out)
+    acl.node.inject("hang")
+    assert acl.aclrtSynchronizeStreamWithTimeout(None, 50) == SYNC_TIMEOUT
+    acl.node.repair()
+    acl.node.inject("flip")
+    assert acl.aclrtSynchronizeStream(None) == 0
+    flipped = acl.download(out).view(np.uint32) ^ np.array(SQUARE, np.float32).view(np.uint32)
+    assert np.unpackbits(flipped.view(np.uint8)).sum() == 1
+    acl.node.inject("lost")
+    assert acl.aclrtSynchronizeStream(None) == LOST_HEARTBEAT
+    acl.node.repair()
+    assert acl.multiply(x, out) == LOST_HEARTBEAT
+
+
+@in_new_process()
+def test_a_process_needs_the_device_files(acl):
+    (acl.node.home / "emulator/dev/hisi_hdc").unlink()
+    assert acl.aclrtSetDevice(0) == DRIVER_ERROR
+
+
+@in_new_process(shapes_only=True)
+def test_the_shapes_only_mode_skips_large_kernels_and_computes_small_ones(acl):
+    x, out = acl.prepare_product()
+    size = 1 << 16
+    large = acl.create("aclrtMalloc", 4 * size**2, 0)
+    assert acl.multiply(large, large, size=size) == 0
+    acl.multiply(x, out)
+    assert acl.aclrtSynchronizeStream(None) == 0
+    assert acl.download(out).tolist() == SQUARE
+    [trace] = acl.node.read_traces()
+    assert trace.flops["float32"] == 2 * size**3 + 16
+    assert trace.peak_bytes > 16 << 30
