@@ -24,6 +24,7 @@ from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.tracing import Traced, substituting_weights
 from workers.compute.blocks.trees import Tree
 from workers.compute.device.arrays import Value, borrow, digest_arrays, is_floating, to_host, view_tensor
+from workers.compute.device.faults import raise_if_fault
 from workers.numerics.flat_buffer import aligned_bytes
 from workers.numerics.placement import OutputId, Use, find_live_outputs, list_outputs
 from workers.numerics.stage_partition import StageRanges
@@ -145,7 +146,8 @@ def _rehearse(rehearsal: RehearsalPass, weights: Mapping[str, Array]) -> dict[in
     try:
         with substituting_weights(rehearsal.blocks, weights), suppress(StageEnd):
             rehearsal.run()
-    except Exception:  # user code may raise anything on NaNs; its own errors have appeared in the trace
+    except Exception as error:  # user code may raise anything on NaNs; its own errors have appeared in the trace
+        raise_if_fault(error)
         logging.getLogger(__name__).debug("the network does not run on placeholders", exc_info=True)
     get_placeholders().reset()
     return rehearsal.arguments

@@ -23,6 +23,7 @@ from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.tracing import Example, Traced, substituting_weights
 from workers.compute.blocks.trees import Tree, flatten
 from workers.compute.device.arrays import is_floating
+from workers.compute.device.faults import raise_if_fault
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.internals.autograd import pausing_gradients
 from workers.compute.rng.eager_checks import read_generators
@@ -102,7 +103,8 @@ class DependencyFinder:
         rerun = DependencyPass(self, batch, examples)
         try:
             rerun.follow(traced.weights)
-        except Exception:  # user code may raise anything on generated values; its own errors appeared in the trace
+        except Exception as error:  # generated values may cause any error; real ones appeared in the trace
+            raise_if_fault(error)
             log.debug("the code between the blocks does not run on generated values", exc_info=True)
         self.saves_buffers |= not rerun.flow.saved.isdisjoint(self.blocks.buffers)
         needs = dict(enumerate(rerun.needs))
@@ -199,7 +201,8 @@ class DependencyPass(FollowedPass):
         try:
             with pausing_gradients(), inner.following():
                 self.compute(index, block, inputs, tree)
-        except Exception:  # the inputs are generated, and some operators exist in graphs only
+        except Exception as error:  # the inputs are generated, and some operators exist in graphs only
+            raise_if_fault(error)
             log.debug("block %s does not run on generated values", block.path, exc_info=True)
         self.flow = outer
         outer.saved |= inner.saved

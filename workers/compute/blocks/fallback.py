@@ -7,7 +7,7 @@ input shapes only, so that every rank runs the block in the same way.
 import inspect
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 from unittest.mock import patch
@@ -26,6 +26,7 @@ from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Variable
 from workers.compute.blocks.trees import Tree, flatten, unflatten
 from workers.compute.device.arrays import are_equal, make_tensor, to_host, view_tensor
+from workers.compute.device.faults import OUT_OF_MEMORY, raise_if_fault
 from workers.compute.internals import autograd
 from workers.compute.internals.cells import get_own_parameters
 from workers.numerics.state import Array
@@ -40,13 +41,8 @@ MASK_MAGNITUDE = 1e4
 """Masks fill in -inf, or a finite value of at least this magnitude."""
 INTERNAL_NAME = re.compile(r" (?:object at 0x|\d+_)")
 """Matches the addresses and graph names in which the errors of equal blocks differ."""
-OUT_OF_RESOURCES = re.compile(
-    r"out of (\w+ )?memory|memory (is ?n[o']t|not) enough|(not enough|insufficient) (\w+ )?memory|bad_alloc|"
-    r"(cannot|can't|unable to|failed to) (m?alloc|allocate)\b|\b(m?alloc|allocate|allocation)\b[\w ]{0,30} fail|"
-    r"no space left|too many open files",
-    re.IGNORECASE,
-)
-"""Matches compile errors that another rank might not get, but not the names in a user's code."""
+OUT_OF_RESOURCES = re.compile(f"{OUT_OF_MEMORY.pattern}|no space left|too many open files", re.IGNORECASE)
+"""Matches compile errors that another rank might not get."""
 ATTENTION_FLAGS = ".k_is_v", ".q_is_k"
 """nn.MultiheadAttention sets these when Python calls it. They only select a faster path."""
 
@@ -73,9 +69,11 @@ def try_as_python(
     arguments = unflatten(tree, given)
     args, kwargs = arguments
     copying = autograd.rebinding(written, (make_tensor(view_tensor(item).copy()) for item in written))
-    # Some code runs only when it is compiled, such as `mindspore.grad`. The compiler reports real errors again.
-    with copying, _noting_assignments(trial, given), autograd.without_gradients(), suppress(Exception):
-        trial.outputs = sample_outputs(flatten(call(*args, **kwargs))[0])
+    with copying, _noting_assignments(trial, given), autograd.without_gradients():
+        try:
+            trial.outputs = sample_outputs(flatten(call(*args, **kwargs))[0])
+        except Exception as error:  # noqa: BLE001 - some code runs only when compiled; the compiler reports the rest
+            raise_if_fault(error)
     pairs = enumerate(zip(given, inputs, strict=True))
     unassigned = (pair for position, pair in pairs if position not in trial.assigned)
     inputs_equal = (are_equal(view_tensor(tensor), original.array) for tensor, original in unassigned)

@@ -43,6 +43,7 @@ from workers.compute.cells.loss_reader import weigh_loss
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.cells.precision import COMPUTE_DTYPES
 from workers.compute.device.arrays import fill, view_tensor
+from workers.compute.device.faults import raise_if_fault
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.engine.network import Network
 from workers.compute.engine.side_effects import Watchlist, refuse_undeclared
@@ -336,6 +337,7 @@ class ForwardPass:
                 if may_have_drawn and find_draws(create)[1]:
                     return Reason.of("python_random")  # in a branch that the trial has not taken
         except Exception as error:  # Python raises the program's own errors again
+            raise_if_fault(error)
             if reason := describe_compile_error(error):
                 return reason
             raise

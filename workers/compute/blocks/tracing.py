@@ -47,6 +47,7 @@ from workers.compute.device.arrays import (
     to_host,
     to_numpy_type,
 )
+from workers.compute.device.faults import raise_if_fault
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.internals import autograd
 from workers.compute.internals.memory_pool import USED, read_pool
@@ -392,7 +393,8 @@ def _trace_distant_passes(
             for change in counters:
                 change.write(extrapolate(change.old, change.new, passes))
             tracing = run_trace(blocks, batch, weights)
-        except Exception:  # noqa: BLE001 - the same pass has just run with other values of the counters
+        except Exception as error:  # noqa: BLE001 - the same pass has just run with other values of the counters
+            raise_if_fault(error)
             refuse_carried(counters)
         if tracing.digest.hexdigest() != digest:
             refuse_carried(counters)

@@ -17,6 +17,7 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import NOTHING, Reason
 from workers.compute.cells.loss_reader import LossReader
 from workers.compute.device.arrays import read_tensor
+from workers.compute.device.faults import raise_if_fault
 from workers.numerics.sampling import Ids, Sampling
 from workers.numerics.state import Array
 
@@ -105,7 +106,8 @@ def _try_deciding(decide: Callable[[], LossForm]) -> LossForm | None:
         return decide()
     except ProgramError:
         raise
-    except Exception:  # user code may need one batch size, or its training mode; it has run in the job's own way
+    except Exception as error:  # user code may need one batch size, or its training mode; it has run with those
+        raise_if_fault(error)
         log.info("the loss does not run on other samples", exc_info=True)
         return None
 

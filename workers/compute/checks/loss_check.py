@@ -14,6 +14,7 @@ from workers.common.messages.reason import Reason
 from workers.compute.cells.graphs import make_loss_call
 from workers.compute.cells.loss_form import LossForm, Returned, describe_returned, perturb, settle_form
 from workers.compute.device.arrays import Value, make_tensor, to_host
+from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.runtime import set_graph_mode
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.engine.step import Step
@@ -70,7 +71,8 @@ class LossMeter:
             try:
                 with without_jit():
                     return self._run(make_loss_call(self._graphs.program), ids, repeats, nudge)
-            except Exception:  # the graph raises the program's own errors again
+            except Exception as error:  # the graph raises the program's own errors again
+                raise_if_fault(error)
                 log.info("the loss does not run in PyNative mode", exc_info=True)
                 self._compiled = LossCall(self._graphs.program)
             finally:

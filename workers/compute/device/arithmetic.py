@@ -15,6 +15,7 @@ from mindspore import ops
 
 from workers.common.wire.findings import Finding
 from workers.compute.device.arrays import DeviceArray, to_host, upload
+from workers.compute.device.faults import raise_if_fault
 from workers.compute.internals.thread_pools import flush_subnormals
 from workers.numerics.rounding import rounded
 from workers.numerics.state import Array
@@ -94,7 +95,8 @@ def _reproduces(compute: Callable[[], DeviceArray], expected: Array) -> bool:
     """Compare bits. The payload of a NaN is ignored, because no NaN reaches the weights of a valid run."""
     try:
         found = to_host(compute())
-    except (RuntimeError, TypeError):
+    except (RuntimeError, TypeError) as error:
+        raise_if_fault(error)
         log.info("the device lacks an operator for %s, so the host does this work", expected.dtype, exc_info=True)
         return False
     unsigned = f"u{expected.itemsize}"

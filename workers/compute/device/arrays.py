@@ -19,6 +19,7 @@ import numpy as np
 import xxhash
 from mindspore import Tensor, mint, ops
 
+from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.interface import get_target
 from workers.compute.device.pinned import MAX_PINNED_BYTES, PinnedBuffer, create_pinned_buffer
 from workers.compute.device.runtime import is_cpu_target, is_graph_mode
@@ -275,7 +276,8 @@ def _can_write_slices(is_graph_mode: bool) -> bool:
     tensor = ops.zeros((2, 3), ms.float32)
     try:
         _copy_in_pieces(tensor, values, 4)
-    except (RuntimeError, TypeError, ValueError):
+    except (RuntimeError, TypeError, ValueError) as error:
+        raise_if_fault(error)
         log.info("this device cannot write slices, so mapped arrays are copied whole before an upload", exc_info=True)
         return False
     return np.array_equal(_read_tensor(tensor), values)

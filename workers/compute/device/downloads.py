@@ -19,6 +19,7 @@ import numpy as np
 from workers.common.wire.devices import read_cann_version
 from workers.common.wire.findings import Finding
 from workers.compute.device.arrays import DeviceArray, download, start_download, upload
+from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.interface import get_target
 from workers.compute.device.pinned import MAX_PINNED_BYTES, PinnedBuffer, create_pinned_buffer
 from workers.numerics.state import Array
@@ -150,7 +151,8 @@ def open_copy_stream() -> CopyStream:
             stream = SideStream()
             if delivers_values(stream):
                 return stream
-    except (AttributeError, RuntimeError, TypeError):
+    except (AttributeError, RuntimeError, TypeError) as error:
+        raise_if_fault(error)
         log.warning("asynchronous copies failed, so gradient downloads will block", exc_info=True)
     return CopyStream()
 

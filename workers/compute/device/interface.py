@@ -11,6 +11,7 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceKind
 from workers.common.wire.protocol import THREAD_POOL
+from workers.compute.device.faults import raise_if_fault
 
 
 class Device(ABC):
@@ -57,6 +58,7 @@ class Device(ABC):
             ones = Tensor([[1.0]]).to(ms.bfloat16)
             ops.matmul(ones, ones).to(ms.float32).asnumpy()
         except (RuntimeError, TypeError) as error:
+            raise_if_fault(error)
             raise ProgramError(
                 Reason.of("device_no_bf16_kernels", device=self.read_name(), version=ms.__version__)
             ) from error

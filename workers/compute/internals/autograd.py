@@ -11,12 +11,14 @@ from unittest.mock import patch
 import mindspore as ms
 from mindspore import Parameter, Tensor, nn, ops
 
-from workers.common.errors import ProgramError
+from workers.common.errors import ProgramError, UnfitNode
 from workers.common.messages.reason import Reason
+from workers.compute.device.faults import raise_if_fault
 from workers.compute.internals.branch_threads import joining_branch_threads
 from workers.compute.internals.runtime import share_memory
 
-CAN_TRACK_INTEGERS = ms.__version__.startswith("2.10.")
+IS_TESTED_RELEASE = ms.__version__.startswith("2.10.")
+CAN_TRACK_INTEGERS = IS_TESTED_RELEASE
 """Later releases refuse it. Their integer inputs stay constants, which costs memory for cached backward kernels."""
 UNSUPPORTED = Reason.of("blocks_mindspore", version=ms.__version__)
 try:
@@ -292,10 +294,13 @@ def probe_graph() -> bool:
 
 
 def check_autograd() -> None:
-    """Raise ProgramError unless `probe_gradients` passes."""
+    """Raise unless `probe_gradients` passes. In the tested release, an operator's failure is not the version's."""
     try:
         is_correct = probe_gradients()
     except (AttributeError, RuntimeError, TypeError) as error:
+        raise_if_fault(error)
+        if IS_TESTED_RELEASE and isinstance(error, RuntimeError):  # such as an operator that CANN lacks
+            raise
         raise ProgramError(UNSUPPORTED) from error
     if not is_correct:
-        raise ProgramError(UNSUPPORTED)
+        raise UnfitNode(Reason.of("blocks_wrong_gradient")) if IS_TESTED_RELEASE else ProgramError(UNSUPPORTED)

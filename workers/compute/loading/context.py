@@ -15,6 +15,7 @@ from workers.common.messages.reason import Reason
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.protocol import Work
 from workers.compute.cells.half_storage import request_half_storage
+from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.transfer import configure_transfer
 from workers.compute.internals.transforms import seed_transforms
 from workers.compute.loading.user_modules import apply_python_path, prioritize_user_modules
@@ -43,6 +44,7 @@ def load(entry: str, code: Path) -> Callable[[Context], Any]:
     try:
         module = importlib.import_module(module_name)
     except Exception as error:
+        raise_if_fault(error)
         raise ProgramError(Reason.of("refused_import", name=repr(entry), why=repr(error))) from error
     found = getattr(module, function, None)
     if not callable(found):
@@ -95,6 +97,7 @@ def call_build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Pr
     except StorageError:
         raise  # not the program's fault
     except Exception as error:
+        raise_if_fault(error)
         raise ProgramError(Reason.of("refused_raised", entry=entry, type=type(error).__name__, why=error)) from error
     if not isinstance(program, Program):
         raise ProgramError(Reason.of("refused_returned", entry=entry, type=type(program).__name__))

@@ -15,6 +15,7 @@ from workers.common.error_text import summarize
 from workers.common.messages.reason import NOTHING, Reason
 from workers.compute.cells.precision import COMPUTE_DTYPES
 from workers.compute.device.arrays import read_tensor
+from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.interface import get_target
 from workers.compute.device.runtime import is_graph_mode
 from workers.compute.internals.runtime import discard_tape
@@ -92,6 +93,7 @@ def find_difference(operator: FusedOperator, compute: str) -> Reason:
         try:
             runs = [_differentiate(operator.fused, case) for _ in range(REPEATS)]
         except (RuntimeError, TypeError, ValueError) as error:
+            raise_if_fault(error)
             discard_tape()
             return Reason.of("fused_failed", error=summarize(str(error)).strip().partition("\n")[0])
         for expected, found, *repeated in zip(_differentiate(operator.portable, case), *runs, strict=True):

@@ -11,6 +11,7 @@ from dataclasses import replace
 from mindspore import Parameter, Tensor, nn, ops
 
 from workers.compute.cells.graphs import Apply
+from workers.compute.device.faults import raise_if_fault
 from workers.compute.optimizers.equivalence import Reference, compile_update
 from workers.compute.optimizers.restriction import get_user_name
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
@@ -38,7 +39,8 @@ def _is_equivalent(graph: Apply, optimizer: nn.Optimizer, unsliced_graph: Apply,
     try:
         reference = Reference(unsliced, compile_update(unsliced_graph, unsliced, is_runnable=False), names)
         return not any(reference.find_differences(optimizer, compile_update(graph, optimizer, is_runnable=True), held))
-    except Exception:  # a hook may raise anything on slices; its own errors recur on whole gradients
+    except Exception as error:  # a hook may raise anything on slices; its own errors recur on whole gradients
+        raise_if_fault(error)
         log.info("on_gradients cannot be verified on slices, so it gets whole gradients", exc_info=True)
         return False
 

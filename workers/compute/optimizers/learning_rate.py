@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from mindspore import Parameter, Tensor, nn
 
 from workers.compute.device.arrays import read_tensors
+from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.runtime import is_graph_mode
 from workers.compute.device.transfer import Transfer
 from workers.compute.internals.optimizers import is_constant_rate, is_rate_list
@@ -77,7 +78,8 @@ class _Schedule:
                 self._is_callable = not hasher.parameters
             with nullcontext() if is_graph_mode() else without_jit():
                 return float(self._cell(Tensor(step)).asnumpy().item()) if self._is_callable else None
-        except Exception:  # a custom optimizer may call its schedule differently, and a metric must not fail the job
+        except Exception as error:  # a custom optimizer may call its schedule differently; this is only a metric
+            raise_if_fault(error)
             log.warning("learning_rate is not reported: the schedule fails outside the optimizer", exc_info=True)
             self._is_callable = False
             return None

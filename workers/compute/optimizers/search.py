@@ -12,6 +12,7 @@ from mindspore import Parameter, nn
 
 from workers.common.messages.reason import Reason
 from workers.compute.cells.graphs import Apply
+from workers.compute.device.faults import raise_if_fault
 from workers.compute.optimizers import factory
 from workers.compute.optimizers.equivalence import Reference, compile_update
 from workers.compute.optimizers.mindir import UntraceableGraph
@@ -95,7 +96,8 @@ class OptimizerSearch:
         for build in self._list_builders(updated):
             try:
                 optimizer = build()
-            except Exception:  # user code may raise anything on a subset of the parameters
+            except Exception as error:  # user code may raise anything on a subset of the parameters
+                raise_if_fault(error)
                 log.info("the optimizer does not build on this rank's parameters", exc_info=True)
                 continue
             if _are_same(optimizer.parameters, updated):
@@ -118,7 +120,8 @@ class OptimizerSearch:
     def _compile_for_analysis(self, optimizer: nn.Optimizer) -> bytes:
         try:
             return compile_update(self._make_graph(optimizer), optimizer, is_runnable=False)
-        except (RuntimeError, TypeError, ValueError):  # an export accepts less syntax than training does
+        except (RuntimeError, TypeError, ValueError) as error:  # an export accepts less syntax than training does
+            raise_if_fault(error)
             return compile_update(self._make_graph(optimizer), optimizer, is_runnable=True)
 
     def _make_graph(self, optimizer: nn.Optimizer) -> Apply:
@@ -147,7 +150,8 @@ class OptimizerSearch:
                     mindir = compile_update(graph, optimizer, is_runnable=True)
                 else:
                     mindir = self._compile_for_analysis(optimizer)
-            except Exception:  # user code may raise anything on a subset of the parameters
+            except Exception as error:  # user code may raise anything on a subset of the parameters
+                raise_if_fault(error)
                 log.info("the optimizer does not compile on this rank's parameters", exc_info=True)
             else:
                 yield Candidate(optimizer, graph), mindir

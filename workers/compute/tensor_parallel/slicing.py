@@ -21,6 +21,7 @@ import numpy as np
 from mindspore import Parameter, Tensor, nn
 
 from workers.compute.cells.parameters import discarding_buffer_updates
+from workers.compute.device.faults import raise_if_fault
 from workers.compute.tensor_parallel.sliced_layers import Span
 from workers.compute.tensor_parallel.tracing import Change, Comparison, DependencyTracer, Layers
 from workers.numerics.sampling import split_evenly
@@ -122,7 +123,8 @@ def _trace_later_states(program: Program, layers: Layers, batch: Sequence[Array]
                         yield DependencyTracer(
                             program.network, layers, batch, is_training=is_training, isolating=isolating
                         )
-                    except Exception:  # user code may raise anything, as when it indexes with the buffer
+                    except Exception as error:  # user code may raise anything, as when it indexes with the buffer
+                        raise_if_fault(error)
                         log.info("the network does not run with its buffers moved by %g", offset, exc_info=True)
     np.random.set_state(generator)
 
@@ -146,7 +148,8 @@ def _find_latent(  # noqa: PLR0913
         changes = {path: _change_part(change, layers[path], groups, part, parts) for path, groups in producers.items()}
         try:
             changed = tracer.changed(changes, differ)
-        except Exception:  # the code between the layers has read the values
+        except Exception as error:  # the code between the layers has read the values
+            raise_if_fault(error)
             log.info("the network fails if %s changes", sorted(producers), exc_info=True)
             found |= region
             continue

@@ -16,6 +16,7 @@ from workers.common.wire.costs import Survey
 from workers.common.wire.protocol import Work
 from workers.compute.blocks.construction import BlockProgram
 from workers.compute.blocks.tracing import TracingPass, run_trace
+from workers.compute.device.faults import is_hardware_fault
 from workers.compute.optimizers.eager.probe import time_update
 from workers.memory.costs import tabulate_costs
 from workers.memory.estimate import BlockProfile
@@ -64,6 +65,8 @@ def store_cost_profile(work: Work, program: BlockProgram, memory: MemoryPlanner)
             storage.put(key, msgspec.json.encode(complete_profile(profile_blocks(program, memory), work)))
     # Training needs no profile. MindSpore raises RuntimeError if the device has no memory for the measurement.
     except (MemoryError, OSError, RuntimeError, StorageError) as error:
+        if is_hardware_fault(error):
+            raise
         log.warning("the cost profile was not stored, so `layout: auto` is unavailable: %s", error)
 
 

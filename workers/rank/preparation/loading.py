@@ -17,6 +17,7 @@ from workers.common.wire.protocol import Work
 from workers.compute.cells.chain import find_noted_repeat
 from workers.compute.cells.parameters import get_root_cells
 from workers.compute.checks.probe import numeric_class
+from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.runtime import (
     choose_device,
     describe_mindspore,
@@ -203,6 +204,7 @@ def explaining_pass(code: Path, get_batch: Callable[[], Sequence[Array]], batch_
     except WorkerError:
         raise
     except Exception as error:
+        raise_if_fault(error)
         advice = of_graph(error, get_batch(), batch_size) or of_build(error, partial(_find_asset, code))
         if advice:
             raise ProgramError(advice) from error

@@ -14,6 +14,7 @@ from mindspore import Parameter, nn
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.device.arrays import Value, digest_arrays, make_tensor
+from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.runtime import read_clock
 from workers.compute.optimizers.deferred import initialize
 from workers.compute.optimizers.eager.sharder import OptimizerSharder
@@ -38,7 +39,8 @@ def probe_optimizer(sharder: OptimizerSharder, reseed: Callable[[], None]) -> st
                 return _update_twice(sharder, optimizer, reseed)
             except ProgramError:
                 raise
-            except Exception:  # user code may raise anything on a subset; its own errors recur below
+            except Exception as error:  # user code may raise anything on a subset; its own errors recur below
+                raise_if_fault(error)
                 log.info("the optimizer does not run on a sample of the parameters", exc_info=True)
     return _update_twice(sharder, search.whole, reseed)
 

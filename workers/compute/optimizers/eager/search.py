@@ -16,6 +16,7 @@ import numpy as np
 from mindspore import Parameter, nn
 
 from workers.common.messages.reason import Reason
+from workers.compute.device.faults import raise_if_fault
 from workers.compute.internals.linking import LIBC
 from workers.compute.optimizers.deferred import deferring_state, record_initial_value
 from workers.compute.optimizers.eager.stock import is_restriction, is_stock
@@ -96,7 +97,8 @@ class DeferredSearch(OptimizerSearch):
                 whole = self._call_factory()
                 self.reads_values = was_accessed()
                 return whole
-        except (RuntimeError, ArithmeticError):  # operators reject deferred state; other errors recur below
+        except (RuntimeError, ArithmeticError) as error:  # operators reject deferred state; other errors recur below
+            raise_if_fault(error)
             log.info("the optimizer does not build without the values of its weights and state", exc_info=True)
         self.reads_values = True
         self._defers = False
@@ -117,6 +119,7 @@ class DeferredSearch(OptimizerSearch):
         try:
             return super()._compile_whole()
         except Exception as error:  # eager code may fail to compile in any way
+            raise_if_fault(error)
             log.info("the optimizer does not compile", exc_info=True)
             raise UntraceableGraph(Reason.of("heard_optimizer_python")) from error
 

@@ -1,0 +1,39 @@
+"""Classification of MindSpore's errors by their text, because it raises RuntimeError for nearly everything.
+
+Many startup checks read an error as "this code or operator is unsupported", and choose another way. After a fault of
+the device, that would hide the cause, and the rank could choose differently from its peers.
+"""
+
+import re
+import sys
+
+OUT_OF_MEMORY = re.compile(
+    r"out of (\w+ )?memory|memory (is ?n[o']t|not) enough|(not enough|insufficient) (\w+ )?memory|bad_alloc|"
+    r"(cannot|can't|unable to|failed to) (m?alloc|allocate)\b|\b(m?alloc|allocate|allocation)\b[\w ]{0,30} fail",
+    re.IGNORECASE,
+)
+"""Matches failed allocations, but not the names in a user's code."""
+HARDWARE_FAULT = re.compile(
+    r"\bsync\w*( all)? ?st?r?eams?\w* (failed|error)|\b(acl)?rt(Synchronize|Memcpy|Memset)\w*( call)? (failed|error)|"
+    r"\baclnn\w+(?<!GetWorkspaceSize) call failed|\b(code|ret|result|error)( is)?\W{1,4}507\d{3}\b|"
+    r"\bcuda(Stream|Device)Synchronize failed|uncorrectable ECC error",
+    re.IGNORECASE,
+)
+"""Matches failed waits, copies and launches, and CANN's runtime errors. `GetWorkspaceSize` only checks arguments."""
+
+
+def is_hardware_fault(error: BaseException) -> bool:
+    """Return whether an accelerator or its driver has failed, so that another node may succeed."""
+    return isinstance(error, RuntimeError) and _has_accelerator() and bool(HARDWARE_FAULT.search(str(error)))
+
+
+def raise_if_fault(error: BaseException) -> None:
+    """Raise an error again if an accelerator has failed or run out of memory."""
+    is_out_of_memory = isinstance(error, RuntimeError) and _has_accelerator() and OUT_OF_MEMORY.search(str(error))
+    if is_out_of_memory or is_hardware_fault(error):
+        raise error
+
+
+def _has_accelerator() -> bool:
+    mindspore = sys.modules.get("mindspore")  # a rank may fail before it has imported MindSpore
+    return mindspore is not None and mindspore.get_current_device().device_target != "CPU"
