@@ -12,7 +12,7 @@ import msgspec
 from workers.common.errors import ProgramError, StorageError, UnfitNode, WorkerError
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.storage.retrying import DELAYS, RETRY_SECONDS
-from workers.common.wire.devices import VISIBLE_VARIABLES, describe_faults
+from workers.common.wire.devices import VISIBLE_VARIABLES, describe_faults, is_simulated
 from workers.common.wire.features import encode_host_report, list_features
 from workers.common.wire.protocol import (
     Command,
@@ -23,10 +23,11 @@ from workers.common.wire.protocol import (
     decode_command,
     encode,
 )
-from workers.common.wire.reports import Failure, HostReport, RankReport, Refused
+from workers.common.wire.reports import Failure, HostReport, RankReport, Record, Refused
 from workers.host.devices import wait_free
 from workers.host.disk_faults import attribute_failure, probe_job_disks
 from workers.host.health import examine
+from workers.host.numa import find_binding
 from workers.host.outbox import Outbox
 from workers.host.process import folder_of, mark_of
 from workers.host.redactor import Redactor
@@ -164,6 +165,14 @@ class Host(ABC):
         self._update_report(health=health)
         if health.wrong or health.apart:
             raise UnfitNode(Reason.of("refused_node", why=health.wrong or health.apart))
+
+    def _choose_cpus(self) -> None:
+        """Decide the NUMA binding of a rank with an accelerator, and report it in the rank's log."""
+        if self._work.device == "cpu" or is_simulated(os.environ):
+            return
+        binding = find_binding(self._work, os.environ)
+        self._work = msgspec.structs.replace(self._work, bound_cpus=binding.cpus)
+        self._outbox.add((Record("line", 0, 0, f"muster: {binding.reason}", time.time()),))
 
 
 def _require_secrets(work: Work) -> None:

@@ -102,18 +102,20 @@ class RankProcess:
         self.page.close()
 
 
-def spawn(
+def spawn(  # noqa: PLR0913
     mark: str,
     folder: Path,
     env: Mapping[str, str],
     servers: ForkServers,
     gives_way: bool = False,
     redactor: Redactor | None = None,
+    *,
+    cpus: tuple[int, ...] = (),
 ) -> RankProcess:
     """Start a rank process in its own process group and folder; it gets only `env` and the kernel cache.
 
     It gets no session of its own: Linux schedules each session as one group, and ranks that share cores would no longer
-    yield to each other (docs/decisions/threads.md).
+    yield to each other (docs/decisions/threads.md). `cpus` is its affinity, if any.
     """
     folder.mkdir(parents=True, exist_ok=True)
     cache = prepare_kernel_cache(env)
@@ -121,7 +123,7 @@ def spawn(
     kills = count_oom_kills()
     niceness = NEWCOMER_NICENESS if gives_way and can_restore_priority() else 0
     late = {name: env[name] for name in LATE if name in env}
-    request = Fork(f"{MARK}={mark}", str(folder.resolve()), late, niceness, os.getpid())
+    request = Fork(f"{MARK}={mark}", str(folder.resolve()), late, niceness, os.getpid(), cpus)
     host_end, rank_end = socket.socketpair()
     with rank_end, contextlib.ExitStack() as on_failure:
         on_failure.callback(host_end.close)

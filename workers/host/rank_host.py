@@ -142,6 +142,7 @@ class RankHost(Host):
         if read_node_isolation() is not None:
             raise CannotIsolate(Reason.of("isolation_old_controller"))
         self._check_node_health()
+        self._choose_cpus()
         work = self._work
         storage = open_host_storage(self._work.storage)
         if isinstance(storage, FolderStorage) and has_workspace(storage, work.job):  # the script began under isolation
@@ -168,11 +169,14 @@ class RankHost(Host):
         if work.device != "cpu" and has_own_python(work):  # no fork server imports MindSpore first
             check_imports(python, variables)
         try:
-            return local_work, spawn(self._mark, folder, variables, servers, work.is_newcomer, self._redactor)
+            process = spawn(
+                self._mark, folder, variables, servers, work.is_newcomer, self._redactor, cpus=work.bound_cpus
+            )
         except ForkFailed:
             if has_own_python(work):
                 check_imports(python, variables)
             raise
+        return local_work, process
 
     def _localize_work(self, work: Work) -> tuple[Work, dict[str, str], str]:
         """Unpack the job's code on this node. Return the localized work, the environment and the interpreter."""

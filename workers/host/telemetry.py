@@ -7,7 +7,7 @@ tested with recorded output, not on hardware.
 import os
 import re
 import subprocess
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -40,6 +40,8 @@ GPU_FIELDS = (
 GPU_FAULT = re.compile(r"GPU is lost|GPU requires reset|Unable to determine the device handle", re.IGNORECASE)
 GPU_QUERY_ERROR = "[Unknown Error]"
 """The value of a measurement that failed. Some working GPUs report it, so it is only a warning."""
+BUS_ID = re.compile(r"[0-9a-f]{4}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]", re.IGNORECASE)
+"""A PCI address as in sysfs. `nvidia-smi` pads its domain to eight digits."""
 
 _abandoned: dict[str, subprocess.Popen[str]] = {}
 """Tools that timed out, by name. One that is blocked in the driver survives SIGKILL, and is not started again."""
@@ -54,6 +56,15 @@ class AcceleratorInfo:
     count: int
     numeric_class: Mapping[str, str]
     """The properties that decide whether ranks on two nodes agree. The driver is not among them."""
+
+
+@dataclass(frozen=True, slots=True)
+class DeviceAddress:
+    """An accelerator's index in its vendor's tool, and its identifiers that no renumbering changes, or ""."""
+
+    index: int
+    bus_id: str
+    uuid: str = ""
 
 
 def discover_accelerators() -> dict[str, AcceleratorInfo]:
@@ -91,6 +102,16 @@ def resolve_device_ids(kind: DeviceKind, ids: Sequence[str], timeout: float = TO
     return indices
 
 
+def locate_devices(kind: DeviceKind, timeout: float = TOOL_TIMEOUT_SECONDS) -> list[DeviceAddress]:
+    """Return the addresses of all accelerators that the tool lists, visible or not. Empty if it fails."""
+    if kind == "npu":
+        chips = _split_npu_rows(_read_tool(TOOLS[kind][0], timeout))
+        return [DeviceAddress(index, _find_bus_id(chip[1])) for index, (_, chip) in enumerate(chips)]
+    text = _read_tool(("nvidia-smi", "--query-gpu=index,uuid,pci.bus_id", "--format=csv,noheader"), timeout)
+    rows = re.findall(r"^(\d+), (GPU-[\w-]+), (.*)", text, re.M)
+    return [DeviceAddress(int(index), _find_bus_id(bus_id), uuid) for index, uuid, bus_id in rows]
+
+
 def encode_devices(kinds: Sequence[DeviceKind]) -> bytes:
     """Return the result of `read_devices` for the controller."""
     return msgspec.msgpack.encode(read_devices(kinds))
@@ -99,19 +120,29 @@ def encode_devices(kinds: Sequence[DeviceKind]) -> bytes:
 def parse_npu_smi(text: str) -> list[DeviceStatus]:
     """Parse `npu-smi info`, which has two rows per chip. CANN numbers the chips in this order."""
     version = re.search(r"Version:\s*([^\s|]+)", text)
-    devices: list[DeviceStatus] = []
+    driver = version[1] if version else ""
+    return [_parse_npu(index, driver, card, chip[2]) for index, (card, chip) in enumerate(_split_npu_rows(text))]
+
+
+def _split_npu_rows(text: str) -> Iterator[tuple[list[str], list[str]]]:
+    """Yield each chip's two rows, each as three cells: names, health or bus id, and measurements."""
     card: list[str] = []
     for line in text.partition("Process id")[0].splitlines():
         cells = [cell.strip() for cell in line.strip().strip("|").split("|")]
         if len(cells) < 3:
             continue
         *names, status, values = cells  # the Ascend 950's table has separate columns for the id and the name
+        row = [" ".join(names), status, values]
         if card:
-            devices.append(_parse_npu(len(devices), version[1] if version else "", card, values))
+            yield card, row
             card = []
         elif names[0][:1].isdecimal():
-            card = [" ".join(names), status, values]
-    return devices
+            card = row
+
+
+def _find_bus_id(text: str) -> str:
+    found = BUS_ID.search(text)
+    return found[0].lower() if found else ""
 
 
 def parse_nvidia_smi(text: str) -> list[DeviceStatus]:

@@ -112,6 +112,11 @@ class ForkServer:
         os.dup2(output, 1)
         os.dup2(output, 2)
         os.nice(request.niceness)
+        if request.cpus:
+            try:
+                os.sched_setaffinity(0, request.cpus)
+            except OSError as error:  # the cpuset has changed
+                os.write(2, f"cannot bind the rank to its NUMA node: {error}\n".encode())
         allow_ptrace(request.host)
         for name in (MARK_PADDING, *NO_ACCELERATORS):
             os.environ.pop(name, None)

@@ -53,3 +53,5 @@ class Fork(msgspec.Struct, frozen=True):
     niceness: int
     host: int
     """The host's process id. The host is allowed to read the rank's stack."""
+    cpus: tuple[int, ...] = ()
+    """The rank's CPU affinity. Empty: the server's."""

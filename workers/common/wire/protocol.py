@@ -227,7 +227,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
       `legacy_numerics`.
     - The reconciler: `nonce`, `peer`, `memory`, `secrets`, `secret_errors`, `log_mib_per_hour` and `profile_events`.
     - The cluster, at launch: `listen`.
-    - The host: `code`, `workspace` and `hub`, and a standby's `is_newcomer`, `layout` and `mesh_position`.
+    - The host: `code`, `workspace`, `hub` and `bound_cpus`, and a standby's `is_newcomer`, `layout` and
+      `mesh_position`.
     - A local run, instead of all these: `code`, `data_paths`, `listen`, `hub`, `layout`, `mesh_position`, `memory` and
       `secrets`.
 
@@ -295,6 +296,10 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     """The rank's Python environment (workers/host/interpreters.py). Empty selects Muster's own."""
     goal: Literal["train", "plan"] = "train"
     """With "plan", the rank only measures the cost profile."""
+    cpu: float = 0.0
+    """The CPU cores reserved for the rank."""
+    bound_cpus: tuple[int, ...] = ()
+    """The rank's CPU affinity, which the host fills in (workers/host/numa.py). Empty: the node's."""
     npu: float = 0.0
     """The fraction of an NPU assigned to the rank."""
     gpu: float = 0.0
