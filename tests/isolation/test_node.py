@@ -1,9 +1,13 @@
 """A node's device access, limits and cleanup. Ordinary files stand in for devices and cgroups."""
 
+import grp
 import os
 import shutil
 import subprocess
+import sys
 from contextlib import contextmanager
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,12 +17,29 @@ from service.control.state.observation import Node
 from service.labels import ISOLATION_KEY
 from service.settings import ROOT, Settings
 from tests.eventually import eventually
-from tests.isolation.installation import needs_root, public_folder
+from tests.fakes.device_tools import install_tool, path_with
+from tests.isolation.installation import find_public_python, needs_root, public_folder, publish
 from tests.messages import has_code
-from workers.isolation import leases, limits
+from workers.host import devices as host_devices
+from workers.host.team_server import run_as_team
+from workers.isolation import drivers, enter, leases, limits
 from workers.isolation.config import Isolation, NodeIsolation
 from workers.isolation.processes import list_processes
-from workers.isolation.sandbox import open_sandbox
+from workers.isolation.sandbox import find_sandbox, open_sandbox
+
+FOREIGN_GID = 54321
+ASCEND_CONTROLS = ["davinci_manager", "devmm_svm", "hisi_hdc"]
+LIST_USABLE = """
+import os, sys
+def can_open(path, mode):
+    try:
+        open(path, mode).close()
+    except PermissionError:
+        return False
+    return True
+print(os.environ["ASCEND_RT_VISIBLE_DEVICES"] + os.environ["CUDA_VISIBLE_DEVICES"])
+print(*(os.path.basename(path) for path in sys.argv[2:] if can_open(path, sys.argv[1])))
+"""
 
 
 @pytest.fixture
@@ -64,6 +85,76 @@ def test_a_team_opens_only_the_devices_of_its_ranks(folder):
     assert list_usable() == [devices[:1], devices[:1]]
     leases.end_lease(teams[0], "j-h1")
     assert list_usable() == [[], devices[:1]]
+
+
+@pytest.fixture
+def run_rank(folder, monkeypatch):
+    """Return a function that lists a rank's visible device, and the files that it can open inside its sandbox."""
+    monkeypatch.setattr(sys, "executable", str(find_public_python()))
+    monkeypatch.setattr(enter, "__file__", str(publish(Path(enter.__file__), folder / "enter.py")))
+    (dev := folder / "dev").mkdir()
+    monkeypatch.setattr(leases, "DEVICES", dev)
+    node = NodeIsolation(Isolation(shared=(str(dev),)), str(folder / "teams"))  # like /dev, which Landlock allows
+
+    def run(kind, device, mode, paths):
+        done = run_as_team(node, "a", kind, device, ["-S", "-c", LIST_USABLE, mode, *map(str, paths)], 60)
+        assert done.returncode == 0, done.stderr
+        return done.stdout.split()
+
+    return run
+
+
+def create_devices(folder, names, gid=FOREIGN_GID):
+    for name in names:
+        (folder / "dev" / name).touch()
+        os.chown(folder / "dev" / name, FOREIGN_GID, gid)
+        (folder / "dev" / name).chmod(0o660)
+    return [folder / "dev" / name for name in names]
+
+
+@needs_root
+@pytest.mark.parametrize("gid", [FOREIGN_GID, 0])
+def test_a_rank_opens_its_npu_and_the_control_devices_of_a_foreign_group(folder, run_rank, gid):
+    files = create_devices(folder, ["davinci4", "davinci10", *ASCEND_CONTROLS, "nvidiactl"], gid)
+    (secret,) = create_devices(folder, ["token"], gid)
+    assert run_rank("npu", "1", "r+", [*files, secret]) == ["1", "davinci10", *ASCEND_CONTROLS]
+    assert run_rank("cpu", "", "r+", files) == [], "the access ends with the lease"
+    assert [file.stat().st_mode & 0o777 for file in files] == [0o660] * len(files)
+
+
+@needs_root
+@pytest.mark.parametrize("visible", ["0", "GPU-aa"])
+def test_a_rank_gets_its_gpu_by_minor_number_and_uuid(folder, run_rank, monkeypatch, visible):
+    listing = "[ $1 = -L ] && echo 'GPU 0: A100 (UUID: GPU-aa)' && exit"
+    install_tool(folder, "nvidia-smi", "0, GPU-aa, 00000000:0A:00.0\n1, GPU-bb, 00000000:48:00.0", before=listing)
+    monkeypatch.setenv("PATH", path_with(folder))
+    monkeypatch.setattr(host_devices, "GPU_RECORDS", folder)
+    (folder / "0000:0a:00.0").mkdir()
+    (folder / "0000:0a:00.0/information").write_text("Bus Location: \t 0000:0a:00.0\nDevice Minor: \t 1\n")
+    files = create_devices(folder, ["nvidia0", "nvidia1", "nvidiactl", "nvidia-uvm"])
+    assert run_rank("gpu", visible, "r+", files) == ["GPU-aa", "nvidia1", "nvidiactl", "nvidia-uvm"]
+
+
+@needs_root
+def test_landlock_admits_a_toolkit_and_a_driver_outside_the_system_folders(folder, run_rank, monkeypatch):
+    files = [folder / name for name in ("toolkit/8.0/compiler/a", "toolkit/8.0/lib/b", "driver/c", "toolkit/7.0/d")]
+    for file in files:
+        file.parent.mkdir(parents=True)
+        file.touch()
+    (home := folder / "toolkit/latest").mkdir()
+    (home / "compiler").symlink_to("../8.0/compiler")
+    (folder / "install.info").write_text(f"UserName=HwHiAiUser\nDriver_Install_Path_Param={folder}\n")
+    monkeypatch.setattr(drivers, "INSTALL_RECORD", folder / "install.info")
+    monkeypatch.setenv("ASCEND_HOME_PATH", str(home))
+    unrestricted = [] if enter.find_landlock_version() else ["d"]
+    assert run_rank("npu", "0", "r", [home / "compiler/a", *files[1:]]) == ["0", "a", "b", "c", *unrestricted]
+
+
+@pytest.mark.parametrize(("own_groups", "is_added"), [([], True), ([FOREIGN_GID], False)])
+def test_teams_join_the_drivers_group_unless_it_can_read_the_services_secrets(monkeypatch, own_groups, is_added):
+    monkeypatch.setattr(grp, "getgrnam", lambda name: SimpleNamespace(gr_gid=FOREIGN_GID))
+    monkeypatch.setattr(os, "getgroups", lambda: own_groups)
+    assert (FOREIGN_GID in find_sandbox(NodeIsolation(Isolation(), "/teams"), "a").groups) == is_added
 
 
 @needs_root

@@ -150,6 +150,7 @@ def test_script_that_names_its_device_stays_on_the_assigned_one(new_job):
         ("ms.set_device(device_target='GPU')", ON_NPUS, "script_device_mismatch"),
         ("", {"npu": 1.0}, "refused_no_npu"),
         ("os.environ['RANK_TABLE_FILE'] = 'hccl.json'; init()", ON_NPUS, "script_rank_table"),
+        ("os.getuid = lambda: 0x7000_0000; init()", ON_NPUS, "script_no_account"),
     ],
 )
 def test_wrong_device_is_a_user_error(new_job, line, fields, code):

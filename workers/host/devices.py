@@ -5,6 +5,7 @@ Tested only with mock device files, not on hardware.
 
 import contextlib
 import os
+import re
 import time
 from collections.abc import Iterator, Mapping
 from datetime import timedelta
@@ -15,11 +16,13 @@ import psutil
 from workers.common.errors import UnfitNode
 from workers.common.messages.reason import Reason
 from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceKind
+from workers.host.telemetry import DeviceAddress, locate_devices, resolve_device_ids
 
 POLL_SECONDS = 0.5
 NPUS = "davinci[0-9]*"
 """Glob for NPU device files."""
 DEVICE_FILES: Mapping[DeviceKind, str] = {"npu": NPUS, "gpu": "nvidia[0-9]*"}
+GPU_RECORDS = Path("/proc/driver/nvidia/gpus")
 
 
 def wait_free(visible: str, limit: timedelta = timedelta(seconds=30), files: Path = Path("/dev")) -> None:
@@ -46,13 +49,35 @@ def list_visible(kind: DeviceKind, environment: Mapping[str, str], files: Path =
 
 
 def list_device_files(visible: str, files: Path = Path("/dev"), kind: DeviceKind = "npu") -> set[str]:
-    """Map logical ids to device files. Drivers number from 0, so a container's only device, davinci4, is NPU 0."""
+    """Map logical ids to device files. Drivers number from 0, so a container's only device, davinci4, is NPU 0.
+
+    A GPU's file is named after its minor number instead, which may follow another order.
+    """
+    if kind == "gpu" and (gpu := _find_gpu(visible)):
+        with contextlib.suppress(OSError):  # WSL and some containers have no such record
+            if minor := re.search(r"Device Minor:\s*(\d+)", (GPU_RECORDS / gpu.bus_id / "information").read_text()):
+                return {str(files / f"nvidia{minor[1]}")}
+        visible = str(gpu.index)
     device_files = sorted(files.glob(DEVICE_FILES[kind]), key=lambda file: (len(file.name), file.name))
     return {
         str(device_files[int(number)])
         for number in visible.split(",")
         if number.isdecimal() and int(number) < len(device_files)
     }
+
+
+def identify_device(kind: DeviceKind, visible: str) -> str:
+    """Return an id of a process's only device that also holds if it may not open the others.
+
+    CUDA then renumbers the remaining GPUs from 0, so a GPU needs its UUID.
+    """
+    gpu = _find_gpu(visible) if kind == "gpu" and visible.isdecimal() else None
+    return gpu.uuid if gpu else visible
+
+
+def _find_gpu(visible: str) -> DeviceAddress | None:
+    index = resolve_device_ids("gpu", [visible]).get(visible) if visible else None
+    return next((gpu for gpu in locate_devices("gpu") if gpu.index == index), None)
 
 
 def find_users(files: set[str]) -> Iterator[int]:

@@ -20,18 +20,16 @@ from workers.common.errors import CannotIsolate, WireError
 from workers.common.messages.reason import Reason
 from workers.common.storage.backends import open_storage
 from workers.common.storage.folder import FolderStorage
-from workers.common.wire.devices import VISIBLE_VARIABLES
 from workers.common.wire.frames import read_frame, send_frame
 from workers.common.wire.protocol import Command, encode
 from workers.common.wire.reports import Exit, Failure, HostReport
 from workers.common.wire.untrusted import unpack_untrusted
 from workers.data.outputs import convert_workspace
-from workers.host.devices import list_device_files
 from workers.host.fault_injection import NODE_FAULTS, strike
 from workers.host.gateway import Gateway
 from workers.host.host import Host
 from workers.host.rank_host import clear
-from workers.host.team_server import fork_team_host
+from workers.host.team_server import find_device_access, fork_team_host
 from workers.isolation.config import NodeIsolation
 from workers.isolation.leases import add_lease, end_lease, list_leases
 from workers.isolation.limits import RankLimits
@@ -99,6 +97,8 @@ class IsolatedHost(Host):
         for mark in list_leases(box).keys() & earlier:
             end_lease(box, mark)
         self._check_node_health()
+        self._choose_cpus()
+        files, variables = find_device_access(work.device, os.environ)
         storage = open_storage(work.storage)
         if isinstance(storage, FolderStorage):
             storage.make_private()
@@ -106,15 +106,11 @@ class IsolatedHost(Host):
         with self._launching:
             if self._is_over.is_set():
                 return lambda: None
-            add_lease(box, self._mark, self._list_devices())
+            add_lease(box, self._mark, files)
             self._limits = RankLimits(box, self._mark, work.memory.limit)
             self._gateway = Gateway(storage, work, box.folder / f"{self._mark}.socket")
-        channel, server = fork_team_host(box, self._mark)
+        channel, server = fork_team_host(box, self._mark, variables)
         return lambda: self._supervise(channel, server)
-
-    def _list_devices(self) -> set[str]:
-        kind = self._work.device
-        return set() if kind == "cpu" else list_device_files(os.environ.get(VISIBLE_VARIABLES[kind], ""), kind=kind)
 
     def _supervise(self, channel: socket.socket, server: socket.socket) -> None:
         threading.Thread(target=self._write, args=(channel,), name="commands", daemon=True).start()

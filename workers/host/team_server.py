@@ -6,22 +6,25 @@ All of a team's processes descend from that server. They thus share one Landlock
 import os
 import socket
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from workers.common.errors import ForkFailed
 from workers.common.messages.reason import Reason
 from workers.common.storage.gateway import shorten_address
-from workers.common.wire.devices import SIMULATION_VARIABLE, VISIBLE_VARIABLES
+from workers.common.wire.devices import SIMULATION_VARIABLE, VISIBLE_VARIABLES, DeviceKind
 from workers.common.wire.forks import MARK, MARK_PADDING, SOCKET, Fork
 from workers.common.wire.protocol import encode
 from workers.data.cache import FOLDER_VARIABLE
 from workers.host import forking
-from workers.host.environment import ACCELERATOR_SETTINGS, ALLOWED, ALLOWED_PREFIXES, python_path
+from workers.host.cann import CACHE_VARIABLE
+from workers.host.devices import identify_device, list_device_files
+from workers.host.environment import ACCELERATOR_SETTINGS, ALLOWED, ALLOWED_PREFIXES, environment, python_path
 from workers.host.output import Output
 from workers.host.packages.pip_config import read_settings
-from workers.isolation.leases import lock_folder
-from workers.isolation.sandbox import Sandbox
+from workers.isolation import leases
+from workers.isolation.config import NodeIsolation
+from workers.isolation.sandbox import Sandbox, open_sandbox
 
 PRIVATE_FOLDERS = (
     "TMPDIR",
@@ -37,12 +40,37 @@ PRIVATE_FOLDERS = (
 TIMEOUT_SECONDS = 120.0
 
 
-def fork_team_host(box: Sandbox, mark: str) -> tuple[socket.socket, socket.socket]:
+def find_device_access(kind: DeviceKind, outer: Mapping[str, str]) -> tuple[set[str], dict[str, str]]:
+    """Return the files of a host's accelerator, and the visibility variable with which its team finds it."""
+    if kind == "cpu" or (visible := outer.get(VISIBLE_VARIABLES[kind])) is None:
+        return set(), {}
+    return list_device_files(visible, leases.DEVICES, kind), {VISIBLE_VARIABLES[kind]: identify_device(kind, visible)}
+
+
+def run_as_team(
+    node: NodeIsolation, team: str, kind: DeviceKind, device: str, arguments: Sequence[str], timeout: float
+) -> subprocess.CompletedProcess[str]:
+    """Run Muster's Python with the access and the variables of a team's rank on a device, for a check of the node."""
+    box = open_sandbox(node, team)
+    mark = f"check-h{os.getpid()}"
+    files, variables = find_device_access(kind, {VISIBLE_VARIABLES.get(kind, ""): device})
+    environ = _build_environment(box, os.environ)
+    inner = environment(environ | variables, {}, mark, kind) | {CACHE_VARIABLE: str(box.files)}
+    leases.add_lease(box, mark, files)
+    try:
+        command = box.wrap_python(arguments, environ)
+        return subprocess.run(
+            command, cwd=box.files, env=inner, capture_output=True, text=True, timeout=timeout, check=False
+        )
+    finally:
+        leases.end_lease(box, mark)
+
+
+def fork_team_host(box: Sandbox, mark: str, variables: Mapping[str, str]) -> tuple[socket.socket, socket.socket]:
     """Return the channel to a new host, and the server connection whose closing kills it. Raises ForkFailed."""
     environ = _build_environment(box, os.environ)
     place = forking.get_server_folder(forking.ForkServers(box.folder), environ)
-    late = {name: os.environ[name] for name in VISIBLE_VARIABLES.values() if name in os.environ} | {MARK: mark}
-    request = encode(Fork(f"{MARK}={mark}", str(place), late, 0, os.getpid()))
+    request = encode(Fork(f"{MARK}={mark}", str(place), {**variables, MARK: mark}, 0, os.getpid()))
     for _ in range(forking.ATTEMPTS):
         server = forking.connect(place) or _start_server(box, place, environ)
         server.settimeout(TIMEOUT_SECONDS)
@@ -69,6 +97,7 @@ def _build_environment(box: Sandbox, outer: Mapping[str, str]) -> dict[str, str]
     except ValueError as error:
         raise ForkFailed(Reason.of("fork_server_failed", why=error)) from error
     kept = {name: value for name, value in kept.items() if name not in PRIVATE_FOLDERS}
+    kept["ASCEND_PROCESS_LOG_PATH"] = str(box.files / "ascend/log")  # CANN's default is in the passwd entry's home
     return kept | box.build_environment(outer) | python_path(outer, {}) | {MARK_PADDING: "-" * forking.MAX_MARK_LENGTH}
 
 
@@ -76,7 +105,7 @@ def _start_server(box: Sandbox, place: Path, environ: Mapping[str, str]) -> sock
     """Start a team's fork server. Root binds its socket, so that the team cannot redirect it to another team's."""
     place.mkdir(exist_ok=True)
     place.chmod(0o755)
-    with lock_folder(place), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+    with leases.lock_folder(place), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         if (other := forking.connect(place)) is not None:
             return other
         (place / SOCKET).unlink(missing_ok=True)

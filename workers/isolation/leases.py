@@ -4,12 +4,14 @@ import errno
 import os
 import struct
 import time
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
 from workers.data.cache import locked
 from workers.isolation.config import NodeIsolation
+from workers.isolation.drivers import CONTROL_DEVICES
 from workers.isolation.processes import TeamProcess, kill_processes, list_processes, measure_memory
 from workers.isolation.sandbox import NAME_FILE, Sandbox, list_sandboxes
 
@@ -99,21 +101,27 @@ def _exceeds_allowance(box: Sandbox, unassigned: Collection[TeamProcess]) -> boo
     return measure_memory(unassigned, MAX_UNASSIGNED_BYTES) > MAX_UNASSIGNED_BYTES
 
 
-def _holds_device(box: Sandbox, file: Path) -> bool:
-    return any(str(file) in devices for devices in list_leases(box).values())
-
-
 def _assign_devices(node: NodeIsolation) -> None:
-    files = [*DEVICES.glob("davinci[0-9]*"), *DEVICES.glob("nvidia[0-9]*")]
+    """Admit each team to the devices of its ranks and to their driver's control devices, whichever group owns them."""
     with lock_folder(Path(node.folder)):
-        boxes = list_sandboxes(node)
-        for file in files:
-            users = {box.uid for box in boxes if _holds_device(box, file)}
-            _set_access(file, {box.uid: 0o6 if box.uid in users else 0 for box in boxes})
+        held: defaultdict[int, set[str]] = defaultdict(set)
+        for box in list_sandboxes(node):
+            held[box.uid].update(*list_leases(box).values())
+        for names, controls in CONTROL_DEVICES.items():
+            files = {str(file) for file in DEVICES.glob(names)}
+            for file in files:
+                _set_access(Path(file), {uid: 0o6 if file in own else 0 for uid, own in held.items()})
+            for control in (DEVICES / name for name in controls):
+                if _is_restricted(control):
+                    _set_access(control, {uid: 0o6 if files & own else None for uid, own in held.items()})
 
 
-def _set_access(file: Path, rights: Mapping[int, int]) -> None:
-    """Set the rights of some uids in a file's ACL. They override the driver's group, and change nothing for others."""
+def _is_restricted(file: Path) -> bool:
+    return file.exists() and file.stat().st_mode & 0o6 != 0o6
+
+
+def _set_access(file: Path, rights: Mapping[int, int | None]) -> None:
+    """Set the rights of some uids in a file's ACL, or remove them with None. They override the driver's group."""
     mode = file.stat().st_mode
     entries = {(OWNER, NO_ID): mode >> 6 & 7, (GROUP, NO_ID): mode >> 3 & 7, (OTHER, NO_ID): mode & 7}
     try:
@@ -121,6 +129,6 @@ def _set_access(file: Path, rights: Mapping[int, int]) -> None:
     except OSError as error:
         if error.errno != errno.ENODATA:
             raise
-    entries |= {(USER, uid): bits for uid, bits in rights.items()} | {(MASK, NO_ID): 0o6}
-    packed = (ACL_ENTRY.pack(kind, bits, who) for (kind, who), bits in sorted(entries.items()))
+    wanted = entries | {(USER, uid): bits for uid, bits in rights.items()} | {(MASK, NO_ID): 0o6}
+    packed = (ACL_ENTRY.pack(kind, bits, who) for (kind, who), bits in sorted(wanted.items()) if bits is not None)
     os.setxattr(file, ACL, struct.pack("<I", 2) + b"".join(packed))

@@ -3,7 +3,6 @@
 Root owns FOLDER/TAG, which only the team can enter. The team owns FOLDER/TAG/files.
 """
 
-import grp
 import hashlib
 import json
 import os
@@ -22,11 +21,10 @@ from workers.common.wire.forks import FIXED
 from workers.common.wire.hub_access import read_hub_access
 from workers.isolation import enter
 from workers.isolation.config import NodeIsolation
+from workers.isolation.drivers import list_driver_groups, list_driver_paths
 
 IDS = range(0x7000_0000, 0x7FF0_0000)
 """Above the ranges of accounts and containers, and below 2^31 (https://systemd.io/UIDS-GIDS)."""
-DRIVER_GROUP = "HwHiAiUser"
-"""Ascend's libraries and control devices are restricted to this group."""
 SYSTEM_PATHS = "/usr", "/lib", "/lib64", "/bin", "/sbin", "/etc", "/etc/resolv.conf", "/sys"
 WRITABLE_PATHS = "/dev", "/proc", "/tmp"
 """MindSpore's dataset workers create files in /tmp, whatever TMPDIR is."""
@@ -70,7 +68,7 @@ class Sandbox:
     def wrap_python(self, arguments: Sequence[str], environ: Mapping[str, str]) -> list[str]:
         """Return a command that runs Muster's Python as the team. It starts as root, so no job may set `environ`."""
         words = (word.removeprefix("file://") for value in environ.values() for word in value.split())
-        named = {path for word in words for path in word.split(":")}
+        named = {path for word in words for path in word.split(":")} | {*list_driver_paths(environ)}
         # The team could replace a path in its own folder with a link.
         named = {path for path in named if path.startswith("/") and not path.startswith(("//", str(self.files)))}
         packages = [path for path in sys.path if path.endswith("-packages")]
@@ -116,9 +114,7 @@ def find_sandbox(node: NodeIsolation, team: str) -> Sandbox:
     account = node.options.accounts.get(team, "")
     digest = hashlib.sha256(f"{node.folder} {team} {account}".encode()).digest()
     tag = IDS[int.from_bytes(digest) % len(IDS)]
-    groups = [tag]
-    with suppress(KeyError):  # no Ascend driver is installed
-        groups.append(grp.getgrnam(DRIVER_GROUP).gr_gid)
+    groups = [tag, *list_driver_groups()]
     if not account:
         return Sandbox(node, team, tag, tag, tag, tuple(groups))
     try:

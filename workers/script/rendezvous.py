@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import pwd
 import time
 from collections.abc import Callable, Iterable, Mapping
 
@@ -25,6 +26,14 @@ from workers.script.snapshots import resume_folder
 RENDEZVOUS_VARIABLE = "MUSTER_RENDEZVOUS"
 """If it is "scheduler", a CPU job joins through MindSpore's scheduler, as jobs on accelerators do."""
 POLL_SECONDS = 0.05
+
+
+def _require_account(uid: int) -> None:
+    """Raise ProgramError if a uid has no passwd entry. HCCL would fail with nothing but error code 19."""
+    try:
+        pwd.getpwuid(uid)
+    except KeyError:
+        raise ProgramError(Reason.of("script_no_account", uid=uid)) from None
 
 
 class Rendezvous:
@@ -53,6 +62,8 @@ class Rendezvous:
         table = os.environ.get("RANK_TABLE_FILE")
         if table and not is_cpu:
             raise ProgramError(Reason.of("script_rank_table", path=table))
+        if self._attempt.work.device == "npu":
+            _require_account(os.getuid())
         self._wait_for_all()
         guard = self._scheduler.guard_native_call() if self._scheduler else contextlib.nullcontext()
         with guard:

@@ -1,0 +1,49 @@
+"""The files of the accelerators' drivers and of CANN that a team's ranks need beside their own device's."""
+
+import grp
+import os
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+CONTROL_DEVICES = {
+    "davinci[0-9]*": ("davinci_manager", "devmm_svm", "hisi_hdc"),
+    "nvidia[0-9]*": ("nvidiactl", "nvidia-uvm", "nvidia-uvm-tools"),
+}
+"""The files in /dev that every user of an accelerator opens, by the glob of the accelerators' own files."""
+DRIVER_GROUP = "HwHiAiUser"
+"""Ascend's installer may restrict the driver's libraries to this group."""
+INSTALL_RECORD = Path("/etc/ascend_install.info")
+LOG_SETTINGS = "/var/log/npu/conf"
+
+
+def list_driver_groups() -> list[int]:
+    """Return the driver's group, unless this process is a member, whose secrets the group may then read.
+
+    In a Helm pod, the usual id of that group is also the `fsGroup` of the mounted tokens. Device files need no group,
+    because they get ACLs (leases.py).
+    """
+    try:
+        gid = grp.getgrnam(DRIVER_GROUP).gr_gid
+    except KeyError:  # no Ascend driver is installed
+        return []
+    return [] if gid in (0, os.getegid(), *os.getgroups()) else [gid]
+
+
+def list_driver_paths(environ: Mapping[str, str]) -> list[str]:
+    """Return the folders that CANN reads although no variable names them.
+
+    Landlock checks a link's target, and the entries of a toolkit's `latest` folder link to a sibling folder.
+    """
+    if not (home := environ.get("ASCEND_HOME_PATH")):
+        return []
+    paths = [LOG_SETTINGS]
+    with suppress(OSError):  # the variable is wrong, which the rank reports
+        parent = Path(os.path.realpath(home)).parent
+        targets = [Path(os.path.realpath(entry)) for entry in Path(home).iterdir()]
+        paths += {str(folder) for target in targets for folder in target.parents if folder.parent == parent != folder}
+    with suppress(OSError):  # a container may lack it
+        roots = re.findall(r"^Driver_Install_Path_Param=(/.*)", INSTALL_RECORD.read_text(errors="replace"), re.M | re.I)
+        paths += [f"{root.strip()}/driver" for root in roots]
+    return paths
