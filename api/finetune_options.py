@@ -102,8 +102,8 @@ class JobOptions:
             "Parallelism",
             ("Device", "设备"),
             (
-                "cpu, npu or gpu (experimental); auto selects NPUs if your team can get them, and otherwise CPUs",
-                "gpu 为实验性功能；auto 表示团队能获得 NPU 时使用 NPU，否则使用 CPU",
+                "one of cpu, npu and gpu (experimental); auto selects NPUs if your team can get them, or else CPUs",
+                "选择 auto 时，若团队能获得 NPU 则使用 NPU，否则使用 CPU；gpu 为实验性功能",
             ),
             choices=("auto", "cpu", "npu", "gpu"),
             is_basic=True,
@@ -115,7 +115,7 @@ class JobOptions:
             "Parallelism",
             ("Precision", "计算精度"),
             (
-                "dtype of matmuls: fp32, fp16 or bf16; auto selects bf16 on NPUs that have it, and otherwise fp32",
+                "data type of matmuls: fp32, fp16 or bf16; auto selects bf16 on NPUs that have it, or else fp32",
                 "矩阵乘法的数据类型；auto 表示在支持 bf16 的 NPU 上使用 bf16，否则使用 fp32",
             ),
             choices=("auto", "fp32", "fp16", "bf16"),

@@ -64,9 +64,11 @@ ingress:
   enabled: false
   host: ""
   path: ""  # a sub-path, such as /muster; it needs tlsSecret if users connect with HTTPS
-  className: ""
+  className: ""  # default: the cluster's default controller
   tlsSecret: ""  # an existing Secret with the host's certificate
-  annotations:  # for ingress-nginx; give another controller the equivalent settings
+  # These keep existing ingress-nginx installations working. That controller has had no security fixes since March 2026,
+  # so choose another, and give it the equivalent settings.
+  annotations:
     nginx.ingress.kubernetes.io/proxy-body-size: "0"  # the API enforces each route's limit, and names it
     nginx.ingress.kubernetes.io/proxy-request-buffering: "off"  # uploads stay off the controller's disk
     nginx.ingress.kubernetes.io/proxy-buffering: "off"  # for event streams and downloads
