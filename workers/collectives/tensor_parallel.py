@@ -23,6 +23,7 @@ from workers.common.messages.reason import Reason
 from workers.common.wire.activity import Activity, ActivityPage
 from workers.numerics.flat_buffer import LINE, Floats, aligned_zeros
 from workers.numerics.reduction import Subtree, combine, cover
+from workers.numerics.rounding import combine_bf16
 from workers.numerics.sampling import split_by_cost, split_evenly
 
 Array = NDArray[Any]
@@ -138,7 +139,7 @@ class TensorParallelGroup:
                 raise WireError(Reason.of("sum_order_mismatch", rank=rank, theirs=arrival.header.decode(), mine=number))
             for node, buffer in zip(nodes[rank], arrival.buffers, strict=True):
                 added[node] = np.frombuffer(buffer, like.dtype).reshape(like.shape)
-        total = combine(parts, added, np.add)
+        total = combine_bf16(parts, added) if like.dtype.name == "bfloat16" else combine(parts, added, np.add)
         group.confirm()
         if self.on_arrays is not None:
             self.on_arrays([*mine.values()], False)

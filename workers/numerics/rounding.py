@@ -1,13 +1,17 @@
-"""Gradient compression by rounding to bfloat16, which keeps the range of float32.
+"""Rounding to bfloat16, which keeps the range of float32, for gradient compression and for sums of activations.
 
 Every partial sum is rounded, both locally (compute/engine/accumulation.py) and across ranks (collectives/tree.py).
 Transfers are then lossless, and the result does not depend on where a sum was computed.
 """
 
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+
+from workers.numerics.reduction import Subtree, combine
+from workers.numerics.upcasting import upcast
 
 Floats = NDArray[np.float32]
 Halves = NDArray[np.uint16]
@@ -33,6 +37,27 @@ def rounded(values: NDArray[Any]) -> Floats:
     copy = values.astype(np.float32)
     round_to_bf16(copy)
     return copy
+
+
+def combine_bf16(count: int, parts: Mapping[Subtree, NDArray[Any]]) -> NDArray[Any]:
+    """Return `combine` of bfloat16 arrays, with the bits of bfloat16 additions. MindSpore's are not vectorized.
+
+    A float32 sum of two such values has enough digits that rounding it again gives the correctly rounded sum.
+    """
+    like = next(iter(parts.values()))
+    flats = {node: part.reshape(-1) for node, part in parts.items()}
+    total = np.empty(like.size, np.uint16)
+    with np.errstate(over="ignore", invalid="ignore"):
+        for begin in range(0, like.size, CHUNK):
+            chunks = {node: upcast(flat[begin : begin + CHUNK], "bfloat16") for node, flat in flats.items()}
+            total[begin : begin + CHUNK] = pack_bf16(combine(count, chunks, _add_and_round))
+    return total.view(like.dtype).reshape(like.shape)
+
+
+def _add_and_round(left: Floats, right: Floats) -> Floats:
+    left += right
+    round_to_bf16(left)
+    return left
 
 
 def pack_bf16(values: Floats) -> Halves:
