@@ -4,7 +4,7 @@ Those releases built each optimizer from one rank's parameters only, so the stor
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from workers.numerics.state import Array, State
 
@@ -15,9 +15,12 @@ HYPERPARAMETER = re.compile(r"optimizer/(.*\.)?(learning_rate|momentum)(_group_\
 Shapes = Mapping[str, tuple[int, ...]]
 
 
-def map_stored_tensors(stored: Shapes, state: State) -> tuple[dict[str, Array], set[str]]:
-    """Return the views of the state to fill, by their names in a checkpoint, and the stored names to ignore."""
-    ignored = _find_renumbered_rates(stored, state) | _find_reshaped_rates(stored, state)
+def map_stored_tensors(stored: Shapes, state: State, kept: Collection[str] = ()) -> tuple[dict[str, Array], set[str]]:
+    """Return the views of the state to fill, by their names in a checkpoint, and the stored names to ignore.
+
+    The tensors in `kept` have their stored values already.
+    """
+    ignored = {*kept, *_find_renumbered_rates(stored, state), *_find_reshaped_rates(stored, state)}
     targets: dict[str, Array] = {}
     for name in sorted(set(state.names) - ignored):
         array = state.arrays[name]
@@ -36,7 +39,7 @@ def _find_renumbered_rates(stored: Shapes, state: State) -> set[str]:
 
 def _find_reshaped_rates(stored: Shapes, state: State) -> set[str]:
     """Return the learning rates whose length or form (number, list or cell) has changed. They are not restored."""
-    shapes = {name: state.arrays[name].shape for name in state.names if name.startswith(RATE)}
+    shapes = {name: state.describe(name).shape for name in state.names if name.startswith(RATE)}
     return {name for name in (*shapes, *stored) if name.startswith(RATE) and shapes.get(name) != stored.get(name)}
 
 

@@ -5,7 +5,7 @@ Tensors are always updated in place, because compiled graphs keep using the orig
 
 import hashlib
 from abc import abstractmethod
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from workers.common.errors import DivergenceError
 from workers.common.messages.reason import Reason
+from workers.common.storage.tensors import Readable, read_array
 from workers.numerics.upcasting import upcast_chunks
 
 Array = NDArray[Any]
@@ -24,13 +25,12 @@ EMPTY = b"\0" * 32
 class LazyArrays(Mapping[str, Array]):
     """Tensors in device memory. Indexing returns a host copy, which is uploaded again in case it has changed."""
 
-    @abstractmethod
-    def read(self, name: str) -> Array:
-        """Return a tensor's values for reading only."""
+    constants: Collection[str] = ()
+    """The tensors that change only through this mapping, whose checksums therefore stay valid."""
 
-    def count_bytes(self, name: str) -> int:
-        """Return a tensor's size. Subclasses override this to avoid the download."""
-        return self.read(name).nbytes
+    @abstractmethod
+    def describe(self, name: str) -> Readable:
+        """Return a tensor for reading, without downloading it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,13 +69,17 @@ class State:
     def __post_init__(self) -> None:
         self.names = tuple(sorted(self.arrays))
 
+    def describe(self, name: str) -> Readable:
+        """Return a tensor for reading. One in device memory has its type and shape, and is not downloaded yet."""
+        return self.arrays.describe(name) if isinstance(self.arrays, LazyArrays) else self.arrays[name]
+
+    def describe_all(self, names: Iterable[str]) -> dict[str, Readable]:
+        """Return `describe` of each name."""
+        return {name: self.describe(name) for name in names}
+
     def read(self, name: str) -> Array:
         """Return a tensor's values for reading only, which saves an upload if they are in device memory."""
-        return self.arrays.read(name) if isinstance(self.arrays, LazyArrays) else self.arrays[name]
-
-    def count_bytes(self, name: str) -> int:
-        """Return a tensor's size without downloading it from device memory."""
-        return self.arrays.count_bytes(name) if isinstance(self.arrays, LazyArrays) else self.arrays[name].nbytes
+        return read_array(self.describe(name))
 
     def write(self, tensors: Mapping[str, Array]) -> None:
         """Write every array in place. Raise DivergenceError if names, shapes or types are not this state's."""
@@ -110,7 +114,7 @@ class State:
 
     def weights_sha256(self) -> str:
         """Return the hash of the network's parameters, as docs/concepts/reproducibility.md defines it."""
-        return sha256_of({name: self.read(name) for name in self.weights}, self.half_stored)
+        return sha256_of(self.describe_all(self.weights), self.half_stored)
 
     def feed(
         self, records: tuple[tuple[int, bytes], ...], ends_epoch: bool, restore_step: int | None = None
@@ -136,13 +140,14 @@ def ids_digest(ids: NDArray[np.int64]) -> bytes:
     return hashlib.sha256(np.ascontiguousarray(ids, dtype="<i8").tobytes()).digest()
 
 
-def sha256_of(tensors: Mapping[str, Array], half_stored: Collection[str] = ()) -> str:
+def sha256_of(tensors: Mapping[str, Readable], half_stored: Collection[str] = ()) -> str:
     """Return the SHA-256 over tensors in name order: name, dtype, shape, bytes, each text ended by a zero byte.
 
     The tensors in `half_stored` count as float32.
     """
     total = hashlib.sha256()
-    for name, array in sorted(tensors.items()):
+    for name in sorted(tensors):
+        array = read_array(tensors[name])
         total.update(encode_hash_prefix(name, "float32" if name in half_stored else array.dtype.name, array.shape))
         chunks = upcast_chunks(array, array.dtype.name) if name in half_stored else [array.ravel()]
         for chunk in chunks:

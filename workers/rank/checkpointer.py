@@ -115,7 +115,7 @@ class Checkpointer(Hook):
         is_delayed = False
         while self._saving.queue.steps and not is_delayed:
             time.sleep(POLL_SECONDS)
-            self._rank_state.checkpointing.raise_error()
+            self._rank_state.checkpointing.advance()
             headers = generation.gather_headers(flag=self._rank_state.has_storage_error)
             generation.report_committed_steps(headers)
             is_delayed = any(header.flag for header in headers)

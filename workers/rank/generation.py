@@ -3,6 +3,7 @@
 Ranks of two releases may share a group, so the order of collective operations is part of the wire format.
 """
 
+import dataclasses
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -99,6 +100,7 @@ class Generation:
         save = rank_state.checkpointing.describe_save(
             rank_state.state, *rank_state.describe_checkpoint(), self.plan, self.group.rank
         )
+        save = dataclasses.replace(save, balances_frozen=not rank_state.is_mixed)
         if copy is None:
             rank_state.checkpointing.begin(save, rank_state.state, self.plan, self.group.poll)
         else:

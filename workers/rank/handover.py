@@ -8,6 +8,7 @@ sender. A rank that reshards within its process (resharding.py) is both.
 import hmac
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -19,6 +20,7 @@ from workers.collectives.group import Group, Outgoing
 from workers.collectives.tree import TreeReduce
 from workers.common.errors import DivergenceError
 from workers.common.messages.reason import Reason
+from workers.common.storage.tensors import DeviceTensor, Readable, read_array
 from workers.common.wire.protocol import Member, Plan, decode, encode
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.state import Array, State
@@ -83,13 +85,13 @@ def hand_over(rank_state: "RankState", transfer: Handover, group: Group, target:
         generation.fence()
     if is_sender:
         reconcile(generation)
-        held = dict(state.arrays)
+        held = state.describe_all(state.names)
     else:
         senders_step = follow_reconciliation(generation)
         # An outdated state is overwritten in place, so it must not be used again if the transfer fails.
         rank_state.holds_state &= state.step == senders_step
         held_names = state.arrays.keys() - state.others if rank_state.holds_state else set()
-        held = {name: state.arrays[name] for name in held_names}
+        held = state.describe_all(held_names)
     if rank_state.has_queued_saves:  # the senders may exit afterward, and their copies with them
         generation.wait_saved()
     if is_resharding:
@@ -101,7 +103,7 @@ def hand_over(rank_state: "RankState", transfer: Handover, group: Group, target:
 
 
 def transfer_state(
-    transfer: Handover, group: Group, held: Mapping[str, Array], extras: StateExtras, target: State
+    transfer: Handover, group: Group, held: Mapping[str, Readable], extras: StateExtras, target: State
 ) -> StateExtras:
     """Send from `held` and fill `target`, as far as this rank has these roles. Return the non-tensor state.
 
@@ -122,7 +124,7 @@ def transfer_state(
     if not is_sender:
         extras = inventories[senders[0]].extras
     if is_receiver:
-        _copy_unshared(held, target.arrays)
+        _copy_unshared(held, target)
         target.step = extras.step
         target.ledger = extras.ledger
         target.epoch_ledger = extras.epoch_ledger
@@ -151,7 +153,7 @@ def choose_senders(
 
 def _exchange_tensors(
     group: Group,
-    source: Mapping[str, Array],
+    source: Mapping[str, Readable],
     receivers: Sequence[int],
     target: Mapping[str, Array],
     requests: Mapping[int, Sequence[str]],
@@ -159,10 +161,11 @@ def _exchange_tensors(
     """Exchange requests and then tensors. Both directions share one exchange, so two ranks can swap tensors."""
     outgoing = {sender: Outgoing(encode(names)) for sender, names in requests.items()}
     replies = {}
+    read = cache(lambda name: as_bytes(read_array(source[name])))  # several receivers share one download
     for receiver, request in group.exchange(outgoing, dict.fromkeys(receivers, ())).items():
-        tensors = _view_bytes(source, decode(list[str], request.header))
+        tensors = [*map(read, decode(list[str], request.header))]
         replies[receiver] = Outgoing(_digest(tensors), tensors)
-    buffers = {sender: _view_bytes(target, names) for sender, names in requests.items()}
+    buffers = {sender: [as_bytes(target[name]) for name in names] for sender, names in requests.items()}
     for sender, reply in group.exchange(replies, buffers).items():
         copy_received(reply, buffers[sender])
         group.confirm()
@@ -170,19 +173,21 @@ def _exchange_tensors(
             raise DivergenceError(Reason.of("refused_handover", rank=sender))
 
 
-def _copy_unshared(source: Mapping[str, Array], target: Mapping[str, Array]) -> None:
-    for name in source.keys() & target.keys():
-        if not np.may_share_memory(source[name], target[name]):
-            np.copyto(target[name], source[name], casting="no")
+def _copy_unshared(source: Mapping[str, Readable], target: State) -> None:
+    for name in source.keys() & target.names:
+        if not _share_memory(source[name], target.describe(name)):
+            np.copyto(target.arrays[name], read_array(source[name]), casting="no")
+
+
+def _share_memory(first: Readable, second: Readable) -> bool:
+    if isinstance(first, DeviceTensor):
+        return isinstance(second, DeviceTensor) and first.get_address() == second.get_address()
+    return not isinstance(second, DeviceTensor) and np.may_share_memory(first, second)
 
 
 def _identify(member: Member) -> tuple[int, str]:
     """Identify a process. In graph mode, a host may run both a rank and a standby."""
     return member.host, member.address
-
-
-def _view_bytes(arrays: Mapping[str, Array], names: Sequence[str]) -> list[memoryview]:
-    return [as_bytes(arrays[name]) for name in names]
 
 
 def _digest(tensors: Sequence[memoryview]) -> bytes:

@@ -33,14 +33,15 @@ from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.headers import MicroBatchRecord, PendingSave
 from workers.common.wire.protocol import Plan, Restore, Work
 from workers.common.wire.reports import Record, Restored
-from workers.compute.device.transfer import CopyTransfer
 from workers.compute.engine.step import UpdateStats
+from workers.compute.optimizers.factory import has_user_code
 from workers.conformance.checker import Checker
 from workers.numerics.anomalies import Anomaly, History, warn_of_long_rollbacks
 from workers.numerics.digests import add_digests
 from workers.numerics.early_stopping import MonitorState, should_stop
 from workers.numerics.metrics import aggregate_metrics, is_sampled_step
 from workers.numerics.sampling import MAX_STEPS
+from workers.numerics.state import LazyArrays
 from workers.rank.host_channel import HostChannel
 from workers.rank.preparation import Prepared
 from workers.rank.reporting import Reporting
@@ -91,6 +92,7 @@ class RankState:
         """Whether the generation has ranks of 0.3.0 or earlier, with whose collective operations it must agree."""
         self.moved_at = time.monotonic()
         """When the last step was applied, or a generation began."""
+        self._declare_constants()
 
     def load(self, plan: Plan, *, verify_all: bool) -> None:
         """Load the plan's checkpoint. See restoring.py for `verify_all`."""
@@ -134,11 +136,7 @@ class RankState:
 
     def describe_checkpoint(self) -> tuple[frozenset[str], frozenset[str], Json]:
         """Return a checkpoint's stable and frozen tensors, and the metadata that `load` reads."""
-        model = self.engine.model
-        stable = frozenset(self.state.names).difference(model.buffers)
-        # An accelerator's state does not compete for host memory, so a snapshot is cheaper than waiting for storage.
-        if isinstance(model.transfer, CopyTransfer):
-            stable = frozenset()
+        stable = frozenset(self.state.names).difference(self.engine.model.buffers)
         extras: Json = {"evaluation": self.evaluation, "monitor": msgspec.to_builtins(self.monitor)}
         extras |= {"history": msgspec.to_builtins(self.step_monitor.history), **describe_pins(self._list_pins())}
         extras["step_counts"] = msgspec.to_builtins(self.step_monitor.count_steps(self.state.step))
@@ -237,12 +235,20 @@ class RankState:
         model = self.engine.model
         return frozenset(self.state.weights).difference(model.buffers, (item.name for item in model.weights))
 
+    def _declare_constants(self) -> None:
+        """Tell a state in device memory which weights no step can change. A custom update may write frozen ones."""
+        if isinstance(self.state.arrays, LazyArrays):
+            model = self.engine.model
+            is_custom = model.program.on_gradients is not None or has_user_code(model.optimizer)
+            self.state.arrays.constants = model.half_stored if is_custom else self.list_frozen()
+
     def switch(self, partition: Prepared) -> None:
         """Continue with another partition. One that has missed a step counts as empty."""
         self.holds_state &= partition.state.step >= self.state.step
         partition.step.clock = self.engine.clock
         self.engine = partition.step
         self.state = partition.state
+        self._declare_constants()
         self.step_commit = StepCommit()
         self.checkpointing.origins = partition.origins
         self.channel.update_report(load=partition.step.load)

@@ -101,5 +101,5 @@ def _settle_step(generation: Generation, has_peers: bool, headers: tuple[Header,
 
 def _create_sync(generation: Generation, names: Iterable[str]) -> ReplicaSync:
     state = generation.rank_state.state
-    sizes = {name: state.count_bytes(name) for name in names if name not in state.others}
+    sizes = {name: state.describe(name).nbytes for name in names if name not in state.others}
     return ReplicaSync(generation.plan, generation.group, generation.reduce, generation.make_header(), sizes)

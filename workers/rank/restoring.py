@@ -5,7 +5,7 @@ the tensors that it holds, in place. It can also verify the checksums of the oth
 damaged checkpoints.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import astuple
 from typing import Never
 
@@ -17,6 +17,7 @@ from workers.common.storage.index import TensorSpec, read_specs
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Checkpoint
 from workers.common.storage.loading import Loaded, load_newest
+from workers.common.storage.tensors import DeviceTensor
 from workers.common.wire.protocol import Plan
 from workers.common.wire.reports import Restored
 from workers.numerics.numeric_class import PLATFORM_KEYS, REPEATED_CELL
@@ -79,7 +80,8 @@ def _select_targets(
         raise DivergenceError(describe_sampling_change(theirs, sampling))
     stored = read_specs(checkpoint)
     _check_slicing(state, stored, origins)
-    targets, ignored = map_stored_tensors({name: spec.shape for name, spec in stored.items()}, state)
+    shapes = {name: spec.shape for name, spec in stored.items()}
+    targets, ignored = map_stored_tensors(shapes, state, _find_unchanged(state, checkpoint))
     unexpected = stored.keys() - targets.keys() - ignored if is_whole else set()
     missing = targets.keys() - stored.keys()
     if mismatched := sorted(unexpected | missing):
@@ -95,10 +97,24 @@ def _select_targets(
     return targets
 
 
+def _find_unchanged(state: State, checkpoint: Checkpoint) -> Iterator[str]:
+    """Yield the frozen weights in device memory that equal the stored ones. Loading them would need host memory."""
+    half_stored = list_half_stored(checkpoint)
+    entries = {name: entry for piece in checkpoint.manifest["pieces"] for name, entry in piece["tensors"].items()}
+    for name, tensor in state.describe_all(entries.keys() & state.weights).items():
+        if not isinstance(tensor, DeviceTensor) or tensor.read_checksum is None:
+            continue
+        entry = entries[name]
+        stored = entry["dtype"], tuple(entry["shape"]), name in half_stored
+        has_same_form = stored == (tensor.dtype.name, tensor.shape, name in state.half_stored)
+        if has_same_form and entry.get("xxh3") == tensor.read_checksum():
+            yield name
+
+
 def _check_slicing(state: State, stored: Mapping[str, TensorSpec], origins: Origins) -> None:
     """Report a mismatch that involves slices by the user's parameter name."""
     for key, origin in origins.items():
-        if key in stored and stored[key].shape == state.arrays[key].shape:
+        if key in stored and stored[key].shape == state.describe(key).shape:
             continue
         if origin.slice is not None or f"{key}.0" in stored:
             raise DivergenceError(Reason.of("heard_other_slicing", name=origin.name))

@@ -22,6 +22,7 @@ from workers.common.storage.checkpoint import Save, Saver
 from workers.common.storage.copies import Copier, LocalCopy
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Json, find_published
+from workers.common.storage.tensors import Readable
 from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.fingerprints import pack_names, unpack_names
 from workers.common.wire.headers import Header, PendingSave
@@ -29,7 +30,7 @@ from workers.common.wire.protocol import Cadence, Layout, Plan, Work
 from workers.common.wire.reports import Record
 from workers.numerics.mesh import find_groups
 from workers.numerics.sampling import Sampling
-from workers.numerics.state import Array, State
+from workers.numerics.state import State
 from workers.rank.host_channel import HostChannel
 from workers.rank.resuming import digest_settings
 from workers.rank.save_queue import QueuedSave, SaveQueue, can_complete, list_unpublished
@@ -41,6 +42,10 @@ MAX_CARRIED_RECORDS = 20_000
 """Maximum records embedded in a checkpoint. Older ones have already reached the store."""
 MAX_CARRIED_CHARACTERS = 4_000_000
 """Maximum total length of the names of those records."""
+MAX_BLOCKED_SHARE = 0.1
+"""The share of the time for which the checkpoints of `every_seconds` may block training."""
+MAX_STRETCH = 10
+"""The factor by which that may lengthen their interval. An outage must not postpone the next checkpoint for hours."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +90,8 @@ class SaveScheduler:
         self._last_queued: tuple[int, tuple[Record, ...]] = (-1, ())
         """The step and the records of the latest queued save."""
         self._began_at = time.monotonic()
+        self.blocked_seconds = 0.0
+        """How long the latest save has blocked training."""
         self._is_owed = False
         """Whether a postponed or abandoned save must be requested again."""
         self._save_request = SaveRequest()
@@ -144,8 +151,8 @@ class SaveScheduler:
 
     def is_due(self) -> bool:
         """Return whether the interval has elapsed or a save is owed. The rank with micro-batch 0 acts on it."""
-        every = self._cadence.every_seconds
-        return self._is_owed or (every > 0 and time.monotonic() - self._began_at >= every)
+        interval = stretch_interval(self._cadence.every_seconds, self.blocked_seconds)
+        return self._is_owed or (interval > 0 and time.monotonic() - self._began_at >= interval)
 
     def is_outstanding(self, wanted: int, step: int) -> bool:
         """Return whether a requested checkpoint is neither published nor in progress at `step`."""
@@ -184,15 +191,14 @@ class SaveScheduler:
             hosts = {member.host for member in plan.members}
             self._saver.lose([writer for writer, host in enumerate(self._begun.hosts) if host not in hosts])
 
-    def begin(self, save: Save, state: Mapping[str, Array], plan: Plan, poll: Poll = lambda: None) -> None:
+    def begin(self, save: Save, state: Mapping[str, Readable], plan: Plan, poll: Poll = lambda: None) -> None:
         """Begin a save of the state, which carries the records kept so far. `poll`: see `wait`."""
         self.drop_departed_writers(plan)
         self._saver.begin(save, state, self._enter_save(save.step, poll))
         self._records_in_save = self.records()
         self._unsaved.clear()
         self._begun = StartedSave(save.step, tuple(member.host for member in plan.members))
-        self._began_at = time.monotonic()
-        self._is_owed = False
+        self._restart_interval()
 
     def enqueue(self, queued: QueuedSave) -> None:
         """Queue a save from a copy. It cannot be abandoned, so the next save need not repeat its records."""
@@ -200,7 +206,11 @@ class SaveScheduler:
         self._last_queued = queued.save.step, self.records()
         self._records_in_save = ()
         self._unsaved.clear()
+        self._restart_interval()
+
+    def _restart_interval(self) -> None:
         self._began_at = time.monotonic()
+        self.blocked_seconds = 0.0
         self._is_owed = False
 
     def wait(self, step: int, poll: Poll = lambda: None) -> None:
@@ -251,7 +261,7 @@ class Checkpointing:
 
     def fence(self, poll: Poll) -> None:
         """Wait until the current save no longer reads the state. Call this before modifying anything but buffers."""
-        if not self._saver.needs_fence:
+        if not (self._saver.needs_fence or self._saver.needs_download):
             return
         with self.blocking(), self._page.within(Activity.SAVE):
             self._saver.fence(poll)
@@ -263,17 +273,19 @@ class Checkpointing:
         try:
             yield
         finally:
-            self.blocked_seconds += time.perf_counter() - began
+            seconds = time.perf_counter() - began
+            self.blocked_seconds += seconds
+            self.saving.blocked_seconds += seconds
 
     def copy_state(self, state: State, frozen: frozenset[str], plan: Plan, rank: int) -> LocalCopy | None:
         """Copy the tensors that this rank can write. Return None if there is no space."""
         with self.blocking(), self._page.within(Activity.SAVE):
-            return self._copier.copy(_read_tensors(state, plan, rank), frozen, self.saving.queue.list_copies())
+            return self._copier.copy(_list_tensors(state, plan, rank), frozen, self.saving.queue.list_copies())
 
     def begin(self, save: Save, state: State, plan: Plan, poll: Poll) -> None:
         """Begin a save from live memory, after the previous saves have ended."""
         with self.blocking():
-            self.saving.begin(save, _read_tensors(state, plan, save.writer), plan, poll)
+            self.saving.begin(save, _list_tensors(state, plan, save.writer), plan, poll)
         self._page.enter(Activity.IDLE, state.step)
         self.count += 1
 
@@ -306,8 +318,9 @@ class Checkpointing:
                 raise StorageError(Reason.of("pending_checkpoint_lost", step=pending.step))
         return pending.step
 
-    def raise_error(self) -> None:
-        """Raise the error of a save that has ended."""
+    def advance(self) -> None:
+        """Download what a save waits for, and raise the error of one that has ended."""
+        self._saver.serve_downloads()
         self._saver.raise_error()
 
     def cancel_queue(self) -> None:
@@ -353,10 +366,15 @@ class Checkpointing:
         self._channel.report_checkpoint(save.generation, save.step, number)
 
 
-def _read_tensors(state: State, plan: Plan, rank: int) -> dict[str, Array]:
+def _list_tensors(state: State, plan: Plan, rank: int) -> dict[str, Readable]:
     """Return the tensors that a rank can write. A degraded replica leaves all to the full ones."""
     others = frozenset(state.names) if plan.is_smaller(rank) else state.others
-    return {name: state.read(name) for name in state.arrays if name not in others}
+    return state.describe_all(name for name in state.arrays if name not in others)
+
+
+def stretch_interval(every_seconds: float, blocked_seconds: float) -> float:
+    """Return the seconds until the next periodic checkpoint, given how long the latest one blocked training."""
+    return min(max(every_seconds, blocked_seconds / MAX_BLOCKED_SHARE), MAX_STRETCH * every_seconds)
 
 
 def announce_keys(keys: Iterable[str], layout: Layout, rank: int) -> bytes:

@@ -19,6 +19,7 @@ from workers.collectives.reduce import Reduce
 from workers.common.errors import DivergenceError
 from workers.common.messages.reason import Reason
 from workers.common.storage.staging import STAGING_BYTES
+from workers.common.storage.tensors import Readable, read_array
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import Plan, decode, encode
 from workers.common.wire.reports import Record
@@ -88,21 +89,21 @@ def synchronize_state(
 
 def _send_state(state: State, group: Group, receivers: Mapping[int, tuple[int, ...]], extras: StateExtras) -> None:
     """Send this rank's slice of the state to each receiver. `receivers` maps receivers to their senders."""
-    arrays = [state.read(name) for name in state.names]
+    tensors = [*state.describe_all(state.names).values()]
     encoded_extras = encode(extras)
     outgoing = {}
     for receiver, sources in receivers.items():
-        begin, end = _split_bytes(arrays, sources)[sources.index(group.rank)]
-        outgoing[receiver] = Outgoing(encoded_extras, _view_range(arrays, begin, end))
+        begin, end = _split_bytes(tensors, sources)[sources.index(group.rank)]
+        outgoing[receiver] = Outgoing(encoded_extras, _view_range(tensors, begin, end))
     group.exchange(outgoing, {})
 
 
 def _receive_state(state: State, group: Group, sources: tuple[int, ...], *, has_state: bool) -> StateExtras:
-    arrays = [state.arrays[name] for name in state.names]
+    arrays: list[Readable] = [state.arrays[name] for name in state.names]
     byte_ranges = zip(sources, _split_bytes(arrays, sources), strict=True)
     incoming = {source: _view_range(arrays, begin, end) for source, (begin, end) in byte_ranges}
     # If the senders die midway, this rank's old state may be the only one left.
-    with rollback_on_error(arrays if has_state else []):
+    with rollback_on_error([*map(read_array, arrays)] if has_state else []):
         received = group.exchange({}, incoming)
         for source, arrival in received.items():
             copy_received(arrival, incoming[source])
@@ -114,21 +115,25 @@ def _receive_state(state: State, group: Group, sources: tuple[int, ...], *, has_
     return extras
 
 
-def _split_bytes(arrays: Sequence[Array], sources: Sequence[int]) -> tuple[tuple[int, int], ...]:
+def _split_bytes(arrays: Sequence[Readable], sources: Sequence[int]) -> tuple[tuple[int, int], ...]:
     return slices(sum(array.nbytes for array in arrays), len(sources))
 
 
-def _view_range(arrays: Sequence[Array], begin: int, end: int) -> list[memoryview]:
-    """Return the bytes [begin, end) of all arrays, seen as one long buffer, without a copy."""
+def _view_range(tensors: list[Readable], begin: int, end: int) -> list[memoryview]:
+    """Return the bytes [begin, end) of all tensors, seen as one long buffer.
+
+    A tensor in device memory is downloaded if the range includes it, and its copy replaces it in the list.
+    """
     views = []
     offset = 0
-    for array in arrays:
-        view = as_bytes(array)
+    for index, tensor in enumerate(tensors):
         low = max(begin - offset, 0)
-        high = min(end - offset, len(view))
+        high = min(end - offset, tensor.nbytes)
         if low < high:
-            views.append(view[low:high])
-        offset += len(view)
+            array = read_array(tensor)
+            tensors[index] = array
+            views.append(as_bytes(array)[low:high])
+        offset += tensor.nbytes
     return views
 
 

@@ -85,5 +85,5 @@ def _request_weights(state: State, group: Group, ranks: int) -> list[tuple[int, 
 
 
 def _describe_weights(state: State) -> list[Named]:
-    arrays = ((name, state.read(name)) for name in state.weights)  # on an accelerator, each read is a download
+    arrays = state.describe_all(state.weights).items()
     return [(name, "float32" if name in state.half_stored else array.dtype.name, array.shape) for name, array in arrays]

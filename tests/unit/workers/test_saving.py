@@ -2,6 +2,7 @@
 
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -176,3 +177,17 @@ def test_lagging_rank_waits_for_the_requested_step() -> None:
     assert request.is_outstanding(100, 99, 99)
     assert request.is_outstanding(100, 100, 99)
     assert not request.is_outstanding(100, 101, 100)
+
+
+def test_a_save_that_blocked_training_postpones_the_next_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    saver = Saver(FolderStorage(tmp_path), lambda *_: None)
+    saving = SaveScheduler(Cadence(0, 60), saver, ActivityPage(tmp_path / "phase"))
+    later = time.monotonic() + 100
+    monkeypatch.setattr("workers.rank.saving.time", SimpleNamespace(monotonic=lambda: later))
+    assert saving.is_due()
+    saving.blocked_seconds = 20
+    assert not saving.is_due()
+    begin(saving, 4, plan(1, 1), 0)
+    saving.wait(4)
+    later += 61
+    assert saving.is_due(), "the latest save was fast"

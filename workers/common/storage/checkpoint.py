@@ -17,10 +17,11 @@ from workers.common.messages.reason import Reason
 from workers.common.storage.copies import LocalCopy
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Json, find_published, publish, save_folder
+from workers.common.storage.on_demand import OnDemandSnapshot, select_on_demand
 from workers.common.storage.retrying import RETRY_SECONDS, is_vague, poll_intervals
 from workers.common.storage.shards import FrozenStore, read_sha256, write_file
-from workers.common.storage.staging import LazySnapshot, StagedTensors
-from workers.common.storage.tensors import Array, is_finite, is_float
+from workers.common.storage.staging import LazySnapshot
+from workers.common.storage.tensors import Array, Readable, is_finite, is_float
 
 POLL_SECONDS = 0.02
 MAX_WAIT_SECONDS = 2.0
@@ -58,12 +59,17 @@ class Save:
     """The weights that are expected to be equal in all checkpoints of the job."""
     repeats: int | None = None
     """The generation of an earlier attempt, which may still succeed."""
+    balances_frozen: bool = False
+    """Whether frozen and other tensors are divided separately, which the ranks of 0.3.0 and earlier do not."""
 
     def select_shard(self, sizes: Mapping[str, int]) -> list[str]:
         """Return the tensors that this writer saves, of those that its rank holds."""
         index, count = self.share or (self.writer, self.writers)
+        frozen = {name: size for name, size in sizes.items() if self.balances_frozen and name in self.frozen}
+        others = {name: size for name, size in sizes.items() if name not in frozen}
         # Duplicates are dropped after the assignment, which must match that of ranks running an earlier release.
-        return [name for name in assign(sizes, count)[index] if name not in self.duplicates]
+        assigned = *assign(frozen, count)[index], *assign(others, count)[index]
+        return [name for name in assigned if name not in self.duplicates]
 
     def get_key(self, writer: int, suffix: str) -> str:
         """Return the key of a writer's shard or completion marker."""
@@ -81,10 +87,12 @@ def assign(sizes: Mapping[str, int], writers: int) -> list[list[str]]:
     return assigned
 
 
-def write_piece(storage: Storage, save: Save, snapshot: StagedTensors, frozen: FrozenStore) -> Json:
+def write_piece(storage: Storage, save: Save, snapshot: OnDemandSnapshot, frozen: FrozenStore) -> Json:
     """Durably write this writer's files, and return its completion marker."""
     check = partial(_refuse_not_finite, save)
-    shared = frozen.store(save.job, snapshot, save.frozen.intersection(snapshot.specs), check)
+    stored = frozen.find_stored(save.job, snapshot.on_device)
+    snapshot.fetch(snapshot.on_device.keys() - stored)
+    shared = [*stored.values(), *frozen.store(save.job, snapshot, save.frozen.intersection(snapshot.specs), check)]
     names = snapshot.specs.keys() - {name for piece in shared for name in piece["tensors"]}
     key = save.get_key(save.writer, "safetensors")
     # A shard without a marker is left by a failed attempt, which may have included other frozen weights.
@@ -137,8 +145,9 @@ class _Task:
     """A save that the writer thread has yet to complete."""
 
     save: Save
-    snapshot: StagedTensors
+    snapshot: OnDemandSnapshot
     lost: set[int] = field(default_factory=set)
+    is_queued: bool = False
     marker: Json | None = None
 
 
@@ -176,20 +185,24 @@ class Saver:
         self.waits = False
         """Whether the current save is only waiting for other writers."""
 
-    def begin(self, save: Save, state: Mapping[str, Array], poll: Callable[[], None] = lambda: None) -> None:
+    def begin(self, save: Save, state: Mapping[str, Readable], poll: Callable[[], None] = lambda: None) -> None:
         """Wait for the previous saves, and write this writer's tensors from live memory in the background."""
         self.wait(poll)
         sizes = {name: array.nbytes for name, array in state.items()}
-        arrays = {name: state[name] for name in save.select_shard(sizes)}
+        shard = {name: state[name] for name in save.select_shard(sizes)}
+        on_demand = select_on_demand({name: tensor for name, tensor in shard.items() if name in save.frozen})
+        arrays = {name: tensor for name, tensor in shard.items() if name not in on_demand}
         # After a failed save, training waits until this save is durable. Otherwise every save might be abandoned.
         self._snapshot = LazySnapshot(arrays, save.stable, must_stay_whole=self.needs_new_save)
         self._lost = set()
-        self._submit(_Task(save, self._snapshot, self._lost))
+        self._submit(_Task(save, OnDemandSnapshot(self._snapshot, on_demand), self._lost))
 
     def enqueue(self, save: Save, copy: LocalCopy) -> None:
         """Write this writer's tensors from a copy, after the previous saves. Only `cancel_queued` abandons it."""
-        shard = save.select_shard({name: spec.nbytes for name, spec in copy.specs.items()})
-        self._submit(_Task(save, copy.select(shard)))
+        shard = save.select_shard({name: each.nbytes for name, each in (*copy.specs.items(), *copy.on_demand.items())})
+        on_demand = {name: copy.on_demand[name] for name in shard if name in copy.on_demand}
+        copied = copy.select(name for name in shard if name not in on_demand)
+        self._submit(_Task(save, OnDemandSnapshot(copied, on_demand), is_queued=True))
 
     def cancel_queued(self) -> None:
         """Abandon the saves from `enqueue`. The running one is still published if all of its shards are complete."""
@@ -197,7 +210,7 @@ class Saver:
             while len(self._tasks) > 1:
                 self._tasks.pop()
             for task in self._tasks:
-                if isinstance(task.snapshot, LocalCopy):
+                if task.is_queued:
                     task.lost.update(range(task.save.writers))
 
     def _submit(self, task: _Task) -> None:
@@ -206,14 +219,27 @@ class Saver:
             self._tasks.append(task)
             self.needs_new_save = False
             self._has_postponed = False
-            if len(self._tasks) == 1:
+            is_first = len(self._tasks) == 1
+            if is_first:
                 self._began_at = time.monotonic()
                 self._thread = threading.Thread(target=self._run, name="saver", daemon=True)
                 self._thread.start()
+        if is_first and task.snapshot.on_device:  # otherwise the save would stand still until the next step's fence
+            task.snapshot.has_asked.wait(MAX_WAIT_SECONDS)
+            self.serve_downloads()
+
+    def serve_downloads(self) -> None:
+        """Download the weights that the writer thread waits for. Every fence and wait does this."""
+        with self._lock:
+            task = self._tasks[0] if self._tasks else None
+        if task is not None:
+            task.snapshot.serve()
 
     def fence(self, poll: Callable[[], None] = lambda: None) -> None:
         """Wait until the state may be modified. `poll` is polled and may raise."""
+        self.serve_downloads()
         while self._snapshot is not None and not self._snapshot.try_detach():
+            self.serve_downloads()
             poll()
             has_spilled = self._storage.is_remote and self._snapshot.spill_tensor()
             if not has_spilled:
@@ -225,6 +251,7 @@ class Saver:
         are_saves_fast = self._last_seconds < MAX_WAIT_SECONDS
         deadline = self._began_at + MAX_WAIT_SECONDS if are_saves_fast else self._began_at
         while self._thread is not None and self._tasks and time.monotonic() < deadline:
+            self.serve_downloads()
             self._thread.join(POLL_SECONDS)
             poll()
         with self._lock:
@@ -239,12 +266,19 @@ class Saver:
         """Whether a save has begun since the last fence."""
         return self._snapshot is not None
 
+    @property
+    def needs_download(self) -> bool:
+        """Whether the writer thread waits for `serve_downloads`."""
+        with self._lock:
+            return bool(self._tasks) and self._tasks[0].snapshot.is_waiting
+
     def wait(self, poll: Callable[[], None] = lambda: None) -> None:
         """Wait for the current saves and re-raise their error, such as LossNotFinite for non-finite weights.
 
         `poll` is polled and may raise, so that the publisher does not wait forever for a lost writer.
         """
         while self._thread is not None:
+            self.serve_downloads()
             self._thread.join(POLL_SECONDS)
             if self._thread.is_alive():
                 self._warn_if_slow()

@@ -9,16 +9,16 @@ import shutil
 import tempfile
 import weakref
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
-import xxhash
 
 from workers.common.storage import staging
 from workers.common.storage.index import TensorSpec
 from workers.common.storage.interface import CHUNK_BYTES
-from workers.common.storage.tensors import Array
+from workers.common.storage.on_demand import select_on_demand
+from workers.common.storage.tensors import Array, DeviceTensor, Readable, compute_checksum, read_array
 
 MAX_COPIES = 512
 """Each copy on disk holds a file descriptor."""
@@ -52,6 +52,8 @@ class LocalCopy:
     specs: Mapping[str, TensorSpec]
     tensors: Mapping[str, Array | _Extent]
     memory_bytes: int = 0
+    on_demand: Mapping[str, DeviceTensor] = field(default_factory=dict)
+    """Constant weights in device memory, which need no copy. They are not in `specs`."""
 
     def select(self, names: Iterable[str]) -> "LocalCopy":
         """Return a view of some tensors."""
@@ -86,37 +88,39 @@ class Copier:
     """Copies a rank's tensors within its memory and disk limits. Copies on disk share their frozen weights."""
 
     def __init__(self) -> None:
-        self._frozen: dict[str, tuple[bytes, _Extent]] = {}
+        self._frozen: dict[str, tuple[str, _Extent]] = {}
         """The checksum and the location of each frozen weight."""
 
     def copy(
-        self, arrays: Mapping[str, Array], frozen: Container[str], held: Collection[LocalCopy]
+        self, tensors: Mapping[str, Readable], frozen: Container[str], held: Collection[LocalCopy]
     ) -> LocalCopy | None:
         """Return a copy, or None if there is no space for one besides the `held` ones."""
         if len(held) >= MAX_COPIES:
             return None
+        on_demand = select_on_demand(tensors)
+        arrays = {name: tensor for name, tensor in tensors.items() if name not in on_demand}
         specs = {name: TensorSpec(array.dtype.name, array.shape) for name, array in arrays.items()}
         size = sum(array.nbytes for array in arrays.values())
         if size + sum(each.memory_bytes for each in held) <= staging.STAGING_BYTES:
-            return LocalCopy(specs, {name: array.flatten() for name, array in arrays.items()}, size)
+            return LocalCopy(specs, {name: array.flatten() for name, array in arrays.items()}, size, on_demand)
         try:
             extents = self._write_frozen({name: array for name, array in arrays.items() if name in frozen})
             extents |= _write_file({name: array for name, array in arrays.items() if name not in frozen})
         except OSError as error:
             log.warning("Muster: cannot write a temporary file (%s); training waits for the checkpoint", error)
             return None
-        return LocalCopy(specs, extents)
+        return LocalCopy(specs, extents, 0, on_demand)
 
-    def _write_frozen(self, arrays: Mapping[str, Array]) -> dict[str, _Extent]:
+    def _write_frozen(self, arrays: Mapping[str, Readable]) -> dict[str, _Extent]:
         """Write the frozen weights that are new, or that user code has changed."""
-        checksums = {name: xxhash.xxh3_128_digest(_view_bytes(array)) for name, array in arrays.items()}
+        checksums = {name: compute_checksum(read_array(array)) for name, array in arrays.items()}
         known = {name: extent for name, (checksum, extent) in self._frozen.items() if checksums.get(name) == checksum}
         extents = known | _write_file({name: array for name, array in arrays.items() if name not in known})
         self._frozen = {name: (checksums[name], extent) for name, extent in extents.items()}
         return extents
 
 
-def _write_file(arrays: Mapping[str, Array]) -> dict[str, _Extent]:
+def _write_file(arrays: Mapping[str, Readable]) -> dict[str, _Extent]:
     """Write tensors into one unnamed file. Raises OSError, also if too little space would remain."""
     if not arrays:
         return {}
@@ -129,9 +133,5 @@ def _write_file(arrays: Mapping[str, Array]) -> dict[str, _Extent]:
     with open(file.descriptor, "wb", closefd=False) as stream:
         for name, array in arrays.items():
             extents[name] = _Extent(file, stream.tell(), array.dtype)
-            stream.write(_view_bytes(array))
+            stream.write(read_array(array).ravel().view(np.uint8).data)
     return extents
-
-
-def _view_bytes(array: Array) -> memoryview:
-    return array.ravel().view(np.uint8).data

@@ -4,14 +4,14 @@ A frozen weight has a file of its own, which all checkpoints of the job refer to
 """
 
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 
 import numpy as np
 import xxhash
 
 from workers.common.errors import CorruptFile, StorageError, StorageRefused, StorageUnavailable
 from workers.common.messages.reason import Reason
-from workers.common.storage.index import build_header, describe_tensor
+from workers.common.storage.index import TensorSpec, build_header, describe_tensor
 from workers.common.storage.interface import Chunk, Storage
 from workers.common.storage.lineage import Json, frozen_folder
 from workers.common.storage.staging import StagedTensors
@@ -77,13 +77,13 @@ class FrozenStore:
         stems = {key.rpartition("-")[0] for key in sizes}
         pieces = []
         for name in sorted(set(large) - self._excluded):
-            piece = _describe_frozen(job, snapshot, name)
+            piece = _describe_frozen(job, name, snapshot.specs[name], _hash_tensor(snapshot, name))
             key = piece["key"]
             has_changed = key not in sizes and key.rpartition("-")[0] in stems
             if has_changed:
                 self._excluded.add(name)  # for example a moving average: its old versions would accumulate
                 continue
-            size = sizes.get(key) if self._storage.is_remote else self._storage.size(key)
+            size = self._read_size(key, sizes)
             if key in self._corrupt or size != piece["size"]:
                 write_file(self._storage, key, snapshot, [name], check, overwrite=size is not None)
                 if self._storage.is_remote:  # reading back every upload would double its traffic
@@ -92,6 +92,16 @@ class FrozenStore:
             snapshot.mark_written(name)
             pieces.append(piece)
         return pieces
+
+    def find_stored(self, job: str, weights: Mapping[str, tuple[TensorSpec, str]]) -> dict[str, Json]:
+        """Return the manifest entries of those weights, given by spec and checksum, that need not be written."""
+        sizes = self._list_sizes(job) if weights else {}
+        pieces = {name: _describe_frozen(job, name, *weights[name]) for name in sorted(weights.keys() - self._excluded)}
+        intact = {name: piece for name, piece in pieces.items() if piece["key"] not in self._corrupt}
+        return {name: piece for name, piece in intact.items() if self._read_size(piece["key"], sizes) == piece["size"]}
+
+    def _read_size(self, key: str, listed: Mapping[str, int]) -> int | None:
+        return listed.get(key) if self._storage.is_remote else self._storage.size(key)
 
     def _list_sizes(self, job: str) -> dict[str, int]:
         """Return the sizes of the job's frozen files. On a shared file system, the listing may be outdated."""
@@ -121,15 +131,19 @@ class FrozenStore:
         return piece if self._storage.is_remote else piece | {"sha256": self._sha256[key]}
 
 
-def _describe_frozen(job: str, snapshot: StagedTensors, name: str) -> Json:
-    """Return the manifest entry for a weight's current values, which user code may have changed."""
-    spec = snapshot.specs[name]
+def _hash_tensor(snapshot: StagedTensors, name: str) -> str:
+    """Return the checksum of a weight's current values, which user code may have changed."""
     checksum = xxhash.xxh3_128()
-    header, offsets = build_header({name: spec})
     for values in snapshot.read_chunks(name):
         checksum.update(values.view(np.uint8).data)
+    return checksum.hexdigest()
+
+
+def _describe_frozen(job: str, name: str, spec: TensorSpec, checksum: str) -> Json:
+    """Return the manifest entry of a frozen weight's file."""
+    header, offsets = build_header({name: spec})
     return {
-        "key": f"{frozen_folder(job)}/{xxhash.xxh3_64_hexdigest(header)}-{checksum.hexdigest()}.safetensors",
+        "key": f"{frozen_folder(job)}/{xxhash.xxh3_64_hexdigest(header)}-{checksum}.safetensors",
         "size": len(header) + spec.nbytes,
-        "tensors": {name: describe_tensor(spec, offsets[name], checksum.hexdigest())},
+        "tensors": {name: describe_tensor(spec, offsets[name], checksum)},
     }

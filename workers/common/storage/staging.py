@@ -17,7 +17,7 @@ import numpy as np
 
 from workers.common.storage.index import TensorSpec
 from workers.common.storage.interface import CHUNK_BYTES
-from workers.common.storage.tensors import Array
+from workers.common.storage.tensors import Array, DeviceTensor, Readable
 
 STAGING_BYTES = 64 << 20
 """The most that `LazySnapshot.try_detach` copies."""
@@ -52,14 +52,16 @@ class StagedTensors(Protocol):
 class LazySnapshot:
     """StagedTensors in live memory, shared by the trainer and the writer thread.
 
-    Tensors in `stable` do not change before `try_detach` succeeds; the others are copied immediately. With
+    Arrays in `stable` do not change before `try_detach` succeeds; all other tensors are copied immediately. With
     `must_stay_whole`, the snapshot drops no tensor before it is closed, so a failed write can always be retried.
     """
 
-    def __init__(self, arrays: Mapping[str, Array], stable: Container[str], *, must_stay_whole: bool) -> None:
+    def __init__(self, arrays: Mapping[str, Readable], stable: Container[str], *, must_stay_whole: bool) -> None:
         self.specs = {name: TensorSpec(array.dtype.name, array.shape) for name, array in arrays.items()}
-        self._live = {name for name, array in arrays.items() if name in stable and array.flags.c_contiguous}
-        self._flat = {name: array.ravel() if name in self._live else array.flatten() for name, array in arrays.items()}
+        on_host = {name: array for name, array in arrays.items() if not isinstance(array, DeviceTensor)}
+        self._flat = {name: x.ravel() for name, x in on_host.items() if name in stable and x.flags.c_contiguous}
+        self._live = set(self._flat)
+        self._flat |= {name: array.flatten() for name, array in arrays.items() if name not in self._live}
         self._written: set[str] = set()
         self._must_stay_whole = must_stay_whole
         self._lock = threading.Lock()

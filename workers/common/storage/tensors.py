@@ -1,11 +1,14 @@
-"""Safetensors serialization with bfloat16 support. The library's NumPy API can write that dtype but not read it."""
+"""The tensors that are saved, and their serialization. The safetensors library cannot read bfloat16 into NumPy."""
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from math import prod
+from typing import Any, TypeAlias
 
 import numpy as np
 import safetensors
 import safetensors.numpy
+import xxhash
 from numpy.typing import NDArray
 
 from workers.common.storage.index import DTYPE_NAMES
@@ -16,6 +19,41 @@ Array = NDArray[Any]
 HALF = "bfloat16"
 """The name of the type that MindSpore adds to numpy."""
 HALF_EXPONENT = 0x7F80
+
+
+@dataclass(frozen=True, slots=True)
+class DeviceTensor:
+    """A tensor in device memory, with an array's description. Only the training thread may call its functions."""
+
+    dtype: np.dtype[Any]
+    shape: tuple[int, ...]
+    download: Callable[[], Array]
+    """Returns a new contiguous array."""
+    get_address: Callable[[], int]
+    read_checksum: Callable[[], str] | None = None
+    """Only for a tensor that never changes: returns `compute_checksum` of it, with at most one download per process."""
+
+    @property
+    def nbytes(self) -> int:
+        """The size in bytes."""
+        return prod(self.shape) * self.dtype.itemsize
+
+    def flatten(self) -> Array:
+        """Return a one-dimensional copy, as an array does."""
+        return self.download().reshape(-1)
+
+
+Readable: TypeAlias = Array | DeviceTensor
+
+
+def read_array(tensor: Readable) -> Array:
+    """Return a tensor's values for reading. They are downloaded if necessary."""
+    return tensor.download() if isinstance(tensor, DeviceTensor) else tensor
+
+
+def compute_checksum(array: Array) -> str:
+    """Return the checksum that a manifest has for a tensor."""
+    return xxhash.xxh3_128_hexdigest(array.ravel().view(np.uint8).data)
 
 
 def is_float(array: Array) -> bool:

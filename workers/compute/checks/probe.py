@@ -65,12 +65,12 @@ def probe(engine: Step, state: State, page: ActivityPage) -> tuple[dict[str, str
     if detached := model.transfer.detached():
         raise ProgramError(Reason.of("refused_detached", names=", ".join(detached)))
     executor.refuse_hidden()
-    result = sha256_of(state.arrays)
+    result = sha256_of(state.describe_all(state.names))
     notes = _describe_changed_rates(model, before)
     state.write(before)
     model.reduced[:] = reduced
     engine.apply()
-    if sha256_of(state.arrays) != result:
+    if sha256_of(state.describe_all(state.names)) != result:
         raise ProgramError(Reason.of("refused_update"))
     state.write(before)
     # Exclude the probe from the step statistics.

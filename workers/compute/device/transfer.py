@@ -13,12 +13,14 @@ import mindspore as ms
 import numpy as np
 from mindspore import Parameter, Tensor
 
+from workers.common.storage.tensors import DeviceTensor, Readable, compute_checksum
 from workers.compute.device.arithmetic import match_host_to_device
 from workers.compute.device.arrays import (
     LINK,
     Value,
     download,
     download_all,
+    make_tensor,
     select_transfer_mode,
     to_numpy_type,
     upload_scaled,
@@ -136,6 +138,7 @@ class HostCopies(LazyArrays):
     def __init__(self, parameters: Mapping[str, Parameter]) -> None:
         self._parameters = parameters
         self._lent: dict[str, Array] = {}
+        self._checksums: dict[str, str] = {}
 
     def __getitem__(self, name: str) -> Array:
         return self._lent.setdefault(name, self.read(name))
@@ -150,18 +153,43 @@ class HostCopies(LazyArrays):
         return len(self._parameters)
 
     def read(self, name: str) -> Array:
-        """See LazyArrays.read."""
-        return self._lent[name] if name in self._lent else download(self._parameters[name])
+        """Return a parameter's values for reading."""
+        return self._lent[name] if name in self._lent else self._download(name, self._parameters[name])
 
-    def count_bytes(self, name: str) -> int:
-        """See LazyArrays.count_bytes."""
-        return int(self._parameters[name].nbytes)
+    def describe(self, name: str) -> Readable:
+        """See LazyArrays.describe."""
+        if name in self._lent:
+            return self._lent[name]
+        tensor = self._parameters[name]
+        read_checksum = None
+        if name in self.constants:  # it may be downloaded after a layout change has taken the parameter's memory
+            tensor = make_tensor(view_tensor(tensor))
+            read_checksum = partial(self._read_checksum, name, tensor)
+        read = partial(self._download, name, tensor)
+        return DeviceTensor(to_numpy_type(tensor.dtype), tuple(tensor.shape), read, tensor.data_ptr, read_checksum)
 
     def write_back(self) -> None:
         """Write all copies into their parameters, and forget them."""
         while self._lent:
             name, array = self._lent.popitem()
             write(self._parameters[name], array)
+            self._checksums.pop(name, None)
+            self._note_checksum(name, array)
+
+    def _download(self, name: str, tensor: Tensor) -> Array:
+        array = download(tensor)
+        self._note_checksum(name, array)
+        return array
+
+    def _note_checksum(self, name: str, array: Array) -> None:
+        """Hash a constant while it is on the host anyway."""
+        if name in self.constants and name not in self._checksums:
+            self._checksums[name] = compute_checksum(array)
+
+    def _read_checksum(self, name: str, tensor: Tensor) -> str:
+        if name not in self._checksums:
+            self._download(name, tensor)
+        return self._checksums[name]
 
 
 class CopyTransfer:

@@ -72,6 +72,12 @@ def _list_inner_optimizers(optimizer: nn.Optimizer) -> Iterator[nn.Optimizer]:
     yield from others[1:] or others
 
 
+def has_user_code(optimizer: nn.Optimizer) -> bool:
+    """Return whether an optimizer, or a schedule or optimizer within it, has a class of the program."""
+    classes = {type(cell) for _, cell in optimizer.cells_and_names()}
+    return not all(each is AdamW or each.__module__.startswith("mindspore.") for each in classes)
+
+
 def loss_scale(optimizer: nn.Optimizer) -> float:
     """Return the optimizer's loss scale. Raise ProgramError if nested optimizers disagree."""
     inner_scales = {

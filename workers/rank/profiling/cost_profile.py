@@ -164,7 +164,7 @@ def _measure_costs(variants: Sequence[Variant], others: Others) -> list[Cost]:
 
 def _build_cost(variant: Variant, micro_batch: float, update: float, slowdown: Slowdown) -> Cost:
     engine = variant.engine
-    state = sum(view.nbytes for view in engine.model.views.values())
+    state = sum(engine.model.transfer.get_value(name).nbytes for name in engine.model.views)
     cells, loss = _measure_cells(engine, variant.batch, micro_batch)
     return Cost(cells, micro_batch, update, state, variant.activation_bytes, next(engine.tp_group.sums), loss, slowdown)
 
