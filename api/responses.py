@@ -71,6 +71,8 @@ class StepCounts(TypedDict):
 class _OptionalResult(TypedDict, total=False):
     step_counts: StepCounts
     """Absent for scripts and replays, and for jobs that ended under release 0.3.0 or earlier."""
+    peak_device_memory: int
+    """On accelerators, the most bytes that one of the last ranks had allocated, from its startup to its last step."""
     bitwise_reproducible: bool
     """Present and False with `determinism: relaxed`, or if the job started from a checkpoint of such a job."""
     stopped_early: bool

@@ -443,6 +443,8 @@ def _format_result(result: Json) -> list[str]:
     lines = [f"stopped early at step {result['steps']}"] if result.get("stopped_early") else []
     if counts := result.get("step_counts"):
         lines.append("steps: " + ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in counts.items()))
+    if peak := result.get("peak_device_memory"):
+        lines.append(f"peak device memory: {peak >> 20:,} MiB")
     if best := result.get("best"):
         value = format_cell(best["value"])
         digest = format_cell(best["weights_sha256"])

@@ -83,7 +83,7 @@ def test_each_subtree_is_summed_in_tree_order_and_downloaded_once(micro_batch_co
 def test_buckets_join_adjacent_small_gradients_up_to_a_limit():
     sizes = [5, 7, (1 << 20) + 1, *[1 << 20] * 9]
     buckets = assign_buckets(lay_out([(str(index), "gradient", (size,)) for index, size in enumerate(sizes)]).slots)
-    assert [len(bucket.slots) for bucket in {id(each): each for each in buckets.values()}.values()] == [2, 1, 8, 1]
+    assert [len(bucket.slots) for bucket in {id(each): each for each in buckets.values()}.values()] == [2, 1, 4, 4, 1]
 
 
 def test_a_complete_slot_is_reported_while_others_are_still_computed():

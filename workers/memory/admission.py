@@ -46,18 +46,16 @@ def check_device_layout(
     """Check the training state against an accelerator's memory, and the all-reduce buffers against the host's.
 
     `profile.limit` is a rank's device memory, and `host_bytes` its RAM. Both estimates are lower bounds, because they
-    are not calibrated on hardware.
+    omit fragmentation and the driver's own memory.
     """
-    estimates = estimate_ranks(profile, layout, fit_stages(profile, layout), ranks)
-    # `gradients` counts the host's buffers. The device holds at least one copy, which is no larger than the weights.
-    on_device = max(
-        rank.weights + min(rank.gradients, rank.weights) + rank.optimizer + rank.activations for rank in estimates
-    )
+    stages = fit_stages(profile, layout)
+    on_device = max(rank.peak for rank in estimate_ranks(profile, layout, stages, ranks))
     if on_device > profile.limit:
         needs = _format_size(on_device)
         limit = _format_size(profile.limit)
         return Reason.of("device_memory", needs=needs, limit=limit, kind=kind.upper())
-    on_host = process_bytes + min(rank.gradients for rank in estimates)
+    host_estimates = estimate_ranks(replace(profile, is_on_device=False), layout, stages, ranks)
+    on_host = process_bytes + min(rank.gradients for rank in host_estimates)
     if on_host > host_bytes:
         return Reason.of("device_host_memory", needs=_format_size(on_host), limit=_format_size(host_bytes))
     return None

@@ -1,4 +1,4 @@
-"""Estimate of a rank's peak RSS in blocks and eager mode, from the startup trace and the blocks assigned to it.
+"""Estimate of a rank's peak RSS or device memory in blocks and eager mode, from the startup trace and its blocks.
 
 See docs/decisions/planner.md for the components of the estimate.
 """
@@ -18,7 +18,7 @@ from workers.common.storage.staging import STAGING_BYTES
 from workers.common.wire.protocol import Layout
 from workers.numerics.mesh import Mesh
 from workers.numerics.placement import BlockCall, Partition, Trace
-from workers.numerics.reduction import count_partial_sums
+from workers.numerics.reduction import count_partial_sums, cover
 from workers.numerics.sampling import split_evenly
 from workers.numerics.schedules import Forward, Schedule, count_virtual_stages, schedule_passes
 from workers.numerics.stage_partition import StageRanges
@@ -26,7 +26,10 @@ from workers.numerics.stage_partition import StageRanges
 
 @dataclass(frozen=True, slots=True)
 class ProcessMemory:
-    """A rank's memory after the trace, before it allocates weights. All values are bytes."""
+    """A rank's memory after the trace, before it allocates weights. All values are bytes.
+
+    On an accelerator, `resident` is what stays allocated there, such as constants, and `peak` is the trace's.
+    """
 
     resident: int
     """Libraries, graphs, the dataset and everything else outside MindSpore's pool."""
@@ -53,6 +56,8 @@ class BlockProfile:
     """The bytes per rank that stage boundaries must respect."""
     is_one_bit: bool = False
     """Whether gradients are quantized to one bit."""
+    is_on_device: bool = False
+    """Whether the estimates are of an accelerator's memory, which has no buffers for all-reduces and checkpoints."""
 
     @cached_property
     def use_counts(self) -> Counter[str]:
@@ -76,7 +81,7 @@ class BlockProfile:
 
 @dataclass(frozen=True, slots=True)
 class RankMemory:
-    """A rank's peak RSS and its main parts, in bytes."""
+    """A rank's peak RSS or device memory, and its main parts, in bytes."""
 
     peak: int
     shared: int
@@ -128,6 +133,13 @@ def estimate_rank(
     if is_one_node:  # stages read each other's gradients of a tied weight in place
         mapped += sum(size for name, size in trained.items() if uses[name] < all_uses[name])
     activations = _estimate_activations(profile, mesh, stages, range(*shares[index]), trained)
+    if profile.is_on_device:
+        # The partial sums exist during the passes. The reduced gradients are uploaded after them.
+        partial_sums = flat * _count_device_sums(profile, *shares[index])
+        uploaded = sum(trained.values()) // mesh.layout.optimizer
+        activations, held_gradients = max((activations, partial_sums), (0, uploaded), key=sum)
+        peak = max(process.peak, process.resident + weights + optimizer + activations + held_gradients)
+        return RankMemory(peak, 0, weights, held_gradients, optimizer, activations)
     writers = max(1, len(shares) // mesh.layout.optimizer)
     # The staging buffer is filled only if the write lags behind training, so half of it counts.
     staging = min(STAGING_BYTES, (sum(trained.values()) + optimizer) // writers) // 2 + CHUNK_BYTES
@@ -135,6 +147,12 @@ def estimate_rank(
     loading = weights + process.pool + process.initial_values
     peak = max(process.peak, process.resident + max(training, loading))
     return RankMemory(peak, process.shared + mapped, weights, gradients.owned, optimizer, activations)
+
+
+def _count_device_sums(profile: BlockProfile, begin: int, end: int) -> int:
+    """Return the most partial sums on a device. Each subtree's sum is downloaded once it is complete."""
+    depths = ((last - first).bit_length() - 1 for first, last in cover(profile.micro_batches, begin, end))
+    return 0 if profile.is_one_bit else max(depths, default=0)
 
 
 def estimate_resharding(profile: BlockProfile, *placements: tuple[Mesh, StageRanges]) -> int:

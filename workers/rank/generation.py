@@ -115,6 +115,14 @@ class Generation:
         """Wait for all members, and report the steps that they have applied."""
         self.report_committed_steps(self.gather_headers())
 
+    def gather_peak_device_memory(self) -> int:
+        """Act as `barrier`, and return the largest member's peak. Ranks of 0.3.0 call `barrier`, and send none."""
+        is_on_cpu = self.rank_state.work.device == "cpu"
+        peak = 0 if is_on_cpu else self.rank_state.engine.read_peak_device_memory()
+        headers = self.gather_headers(state=peak.to_bytes(8) if peak else b"")
+        self.report_committed_steps(headers)
+        return max(int.from_bytes(header.state) for header in headers)
+
     def fence(self) -> None:
         """Wait until the current checkpoint no longer reads the state."""
         self.rank_state.checkpointing.fence(self.group.poll)

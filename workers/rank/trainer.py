@@ -303,7 +303,7 @@ class Trainer:
         rank_state = self.rank_state
         step = rank_state.state.step
         rank_state.conformance.flush(self.generation.group.poll)
-        self.generation.barrier()
+        peak_device_memory = self.generation.gather_peak_device_memory()
         if (why := find_missing_update(rank_state.step_monitor.history, step)) is not None:
             raise ProgramError(why)
         stopped_early = step < rank_state.steps_total
@@ -324,6 +324,7 @@ class Trainer:
             bitwise_reproducible=rank_state.is_reproducible,
             conformance=rank_state.conformance.read_verdicts(),
             step_counts=rank_state.step_monitor.count_steps(step),
+            peak_device_memory=peak_device_memory,
         )
 
     def _save_last_step(self) -> None:

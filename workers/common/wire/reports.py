@@ -119,6 +119,8 @@ class Result(msgspec.Struct, frozen=True, omit_defaults=True):
     conformance: tuple[Verdict, ...] = ()
     step_counts: StepCounts | None = None
     """None for scripts and replays, and from ranks of release 0.3.0 or earlier."""
+    peak_device_memory: int = 0
+    """The most bytes that any of the last ranks had allocated on its accelerator before the final evaluation."""
 
 
 class RankReport(msgspec.Struct, frozen=True):

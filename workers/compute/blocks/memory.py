@@ -170,6 +170,15 @@ class ParameterStore:
         finally:
             self._bind_all(saved)
 
+    @contextmanager
+    def uploading(self, names: Collection[str]) -> Iterator[dict[str, Value]]:
+        """Bind those parameters whose values are borrowed to copies in device memory, and yield the copies."""
+        borrowed = [name for name in names if isinstance(self.arrays.get(name), BorrowedArray)]
+        copies = {name: self.arrays[name].copy() for name in borrowed}
+        storages = [get_storage(self.parameters[name]) for name in borrowed]
+        with autograd.rebinding(storages, map(make_tensor, copies.values())):
+            yield copies
+
     def reattach(self, buffers: Collection[str], among: Collection[str] | None = None) -> list[str]:
         """Undo `set_data`, which replaces a parameter's memory. Buffers keep the new values; return the others."""
         names = self.arrays.keys() if among is None else self.arrays.keys() & among

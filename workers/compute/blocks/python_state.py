@@ -13,7 +13,7 @@ from typing import Any, Literal, Protocol
 import numpy as np
 from mindspore import Tensor
 
-from workers.compute.device.arrays import read_tensor
+from workers.compute.device.arrays import read_tensors
 
 MISSING = object()
 MAX_ITEMS = 256
@@ -129,28 +129,31 @@ class Container:
 
 
 class Contents:
-    """Watches the elements of a tensor or array. MindSpore's version counter misses most writes."""
+    """Watches the elements of named tensors and arrays. MindSpore's version counter misses most writes."""
 
-    def __init__(self, name: str, target: Any) -> None:
-        self._name = name
-        self._target = target
-        self._values = self._read().copy()
+    def __init__(self, targets: Sequence[tuple[str, Any]]) -> None:
+        self._targets = targets
+        self._values = [values.copy() for values in self._read()]
 
     def find_changes(self) -> Sequence[Change]:
         """See Watcher.find_changes."""
-        values = self._read()
-        if values.tobytes() == self._values.tobytes():
-            return ()
-        return [Change("array", self._name, id(self._target), self._values, values.copy(), self._write)]
+        return [
+            Change("array", name, id(target), old, new.copy(), partial(_write_elements, target))
+            for (name, target), old, new in zip(self._targets, self._values, self._read(), strict=True)
+            if new.tobytes() != old.tobytes()
+        ]
 
-    def _read(self) -> Any:
-        return read_tensor(self._target) if isinstance(self._target, Tensor) else self._target
+    def _read(self) -> list[Any]:
+        """Return the elements of all targets. The tensors take one wait for the device."""
+        downloaded = iter(read_tensors([target for _, target in self._targets if isinstance(target, Tensor)]))
+        return [next(downloaded) if isinstance(target, Tensor) else target for _, target in self._targets]
 
-    def _write(self, values: Any) -> None:
-        if isinstance(self._target, Tensor):
-            self._target.assign_value(Tensor(values.copy()))
-        else:
-            self._target[...] = values
+
+def _write_elements(target: Any, values: Any) -> None:
+    if isinstance(target, Tensor):
+        target.assign_value(Tensor(values.copy()))
+    else:
+        target[...] = values
 
 
 class Opaque:

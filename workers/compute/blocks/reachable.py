@@ -84,6 +84,7 @@ class _Traversal:
         self._seen: dict[int, Any] = {}
         self._watchers: list[Watcher] = []
         self._arrays: dict[Hashable, Any] = {}
+        self._compared: list[tuple[str, Any]] = []
         self._constants: set[int] = set()
         """The attributes of Muster's own cells. Comparing their elements would wait for the device."""
         self._functions: list[Callable[..., Any]] = []
@@ -113,6 +114,8 @@ class _Traversal:
             self._watchers.append(
                 Variables(prefix, id(namespace), namespace, sorted(names), partial(_write_item, namespace))
             )
+        if self._compared:
+            self._watchers.append(Contents(self._compared))
         return PythonState(self._watchers, self._arrays, self._functions)
 
     def _follow_names(self) -> None:
@@ -150,7 +153,7 @@ class _Traversal:
             self._arrays[id(value)] = value
             may_change = id(value) not in self._constants and getattr(value, "init", None) is None
             if may_change and 0 < value.size <= self._max_size:
-                self._watchers.append(Contents(name, value))
+                self._compared.append((name, value))
 
     def _visit_cell(self, path: str, cell: nn.Cell) -> None:
         if type(cell).__module__.startswith(f"{get_package_name()}.compute."):

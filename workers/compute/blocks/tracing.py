@@ -48,6 +48,7 @@ from workers.compute.device.arrays import (
     to_numpy_type,
 )
 from workers.compute.device.faults import raise_if_fault
+from workers.compute.device.runtime import is_cpu_target
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.internals import autograd
 from workers.compute.internals.memory_pool import USED, read_pool
@@ -128,7 +129,9 @@ class TracingPass(ForwardPass):
         self._note_values(inputs)
         key = self.describe_call(block, inputs, tree, block.initial_state.find_changes()) if block.cells else None
         first = None if block.writes_state else self._measured.get(key)
-        first = first or self._measure(key, index, block, inputs, tree)
+        if first is None:
+            with self._uploading(block):
+                first = self._measure(key, index, block, inputs, tree)
         self._note_fallback(block, first.block)
         names = {theirs.name: own.name for theirs, own in zip(first.block.parameters, block.parameters, strict=True)}
         record.uses.update((names.get(name, name), partition) for name, partition in first.uses)
@@ -145,6 +148,16 @@ class TracingPass(ForwardPass):
         self._meter = CallMeter()
         self._resumed = TILE_SAMPLER.read_clock()
         return outputs, output_tree
+
+    @contextmanager
+    def _uploading(self, block: Block) -> Iterator[None]:
+        """Put a block's generated weights on the accelerator, or they would be measured as its activations."""
+        called = [block] if block.cells else self.blocks.structure.losses
+        parameters = {} if is_cpu_target() else {item.name: item for each in called for item in each.parameters}
+        with self.blocks.store.uploading(parameters) as copies:
+            if block.cells:  # as in `_measure`
+                self._watched.add({name: copy for name, copy in copies.items() if not needs_upcast(parameters[name])})
+            yield
 
     def _execute(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> Outputs:
         outputs = super()._execute(block, inputs, tree)

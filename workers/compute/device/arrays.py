@@ -472,14 +472,11 @@ def concatenate(values: Sequence[DeviceArray]) -> DeviceArray:
 
 
 def read_scalars(values: Sequence[Value]) -> list[float]:
-    """Return the only element of each value. Those in float32 are downloaded together."""
-    on_device = [item for item in values if isinstance(item, DeviceArray) and item.dtype == np.float32]
-    if len(values) > 1 and len(values) == len(on_device) == sum(item.size for item in on_device):
-        return [*map(float, to_host(concatenate(on_device)))]
-    return [float(item.item()) for item in values]
+    """Return the only element of each value, with one wait."""
+    arrays = read_tensors([*map(_get_tensor, values)]) if LINK.is_copying else values
+    return [float(array.item()) for array in arrays]
 
 
 def may_differ(pairs: Sequence[tuple[DeviceArray, DeviceArray]]) -> bool:
-    """Return whether any pair has unequal elements or NaNs, with one download."""
-    flags = [DeviceArray(_not_equal(left.tensor, right.tensor).any()) for left, right in pairs]
-    return bool(flags) and bool(to_host(concatenate(flags) if len(flags) > 1 else flags[0]).any())
+    """Return whether any pair has unequal elements or NaNs, with one wait."""
+    return any(read_tensors([_not_equal(left.tensor, right.tensor).any() for left, right in pairs]))

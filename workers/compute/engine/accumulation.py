@@ -16,6 +16,7 @@ from workers.collectives.memory import discard_pages
 from workers.compute.device.arithmetic import FLOAT32, adds_like_host, round_on_device, rounds_like_host
 from workers.compute.device.arrays import DeviceArray, Value, concatenate, make_full, to_host
 from workers.compute.device.downloads import CopyStream, Downloads
+from workers.compute.device.pinned import MAX_PINNED_BYTES
 from workers.numerics.digests import CHUNK, digest_array, start_digest
 from workers.numerics.flat_buffer import FlatLayout, Floats, Kind, Slot, merge
 from workers.numerics.reduction import Subtree, merges_after
@@ -24,7 +25,8 @@ from workers.numerics.state import Array
 
 MAX_JOINED_ELEMENTS = 1 << 20
 """A larger gradient is a bucket of its own, because copying it takes longer than launching a kernel."""
-MAX_BUCKET_ELEMENTS = 1 << 23
+MAX_BUCKET_ELEMENTS = MAX_PINNED_BYTES // FLOAT32.itemsize
+"""The download of a larger bucket would block the host."""
 
 
 class Pool:

@@ -24,8 +24,10 @@ from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.headers import MicroBatchRecord
 from workers.compute.device.arrays import LINK
 from workers.compute.device.downloads import open_copy_stream
+from workers.compute.device.runtime import is_cpu_target
 from workers.compute.engine.accumulation import DeviceAccumulator, GradientAccumulator, Pool
 from workers.compute.engine.executor import BackwardResult, Executor, MicroBatch
+from workers.compute.internals.memory_pool import HIGH_WATER_MARK, read_pool
 from workers.data.feed import Feed
 from workers.data.prefetch.loader import Loader
 from workers.numerics.anomalies import list_non_finite
@@ -250,6 +252,10 @@ class Step:
         """Return the hasher of the reduced gradients, without the digests that an interrupted all-reduce has left."""
         self.model.hasher.known.clear()
         return self.model.hasher
+
+    def read_peak_device_memory(self) -> int:
+        """Return the most bytes that this process has had allocated on an accelerator, including its startup."""
+        return 0 if is_cpu_target() else read_pool(HIGH_WATER_MARK)
 
     def verify_data(self) -> None:
         """See Feed.verify_first_batch."""

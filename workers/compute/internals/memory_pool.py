@@ -25,7 +25,6 @@ ON_ACCELERATORS = {
     USED: "memory_allocated",
     PEAK: "max_memory_allocated",
     RESET_PEAK: "reset_max_memory_allocated",
-    HIGH_WATER_MARK: "max_memory_allocated",
 }
 """The functions of `ms.runtime` that replace the accessors."""
 SET_BLOCK_SIZES = "_ZN9mindspore6device21DynamicMemPoolBestFit19SetMemAllocUintSizeEmm"
@@ -33,12 +32,14 @@ DEFAULT_BLOCK_BYTES = 1 << 30
 PT_LOAD = 1
 PF_X = 1
 PF_W = 2
+_device_peaks = [0]
+"""An accelerator's high-water mark, which outlasts the resets of its peak."""
 
 
 def read_pool(accessor: str) -> int:
     """Call one of the accessors above. Return bytes, or 0 if this build of MindSpore has a different pool."""
     if ms.get_current_device().device_target != "CPU":
-        return int(getattr(ms.runtime, ON_ACCELERATORS[accessor])() or 0)
+        return _read_device_pool(accessor)
     found = _find_pool()
     if found is None:
         return 0
@@ -47,6 +48,15 @@ def read_pool(accessor: str) -> int:
         return 0
     signature = ctypes.CFUNCTYPE(ctypes.c_size_t, ctypes.c_void_p)
     return int(signature((accessor, library))(pool))
+
+
+def _read_device_pool(accessor: str) -> int:
+    ms.runtime.synchronize()  # other threads allocate and free as they launch the operators
+    if accessor in (RESET_PEAK, HIGH_WATER_MARK):
+        _device_peaks[0] = max(_device_peaks[0], ms.runtime.max_memory_allocated())
+    if accessor == HIGH_WATER_MARK:
+        return _device_peaks[0]
+    return int(getattr(ms.runtime, ON_ACCELERATORS[accessor])() or 0)
 
 
 def enlarge_pool_blocks(size: int) -> None:

@@ -13,7 +13,7 @@ from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.protocol import Layout, MemoryBudget, Work
 from workers.compute.blocks.construction import BlockProgram
 from workers.compute.device.runtime import get_device, is_cpu_target
-from workers.compute.internals.memory_pool import HIGH_WATER_MARK, read_pool
+from workers.compute.internals.memory_pool import HIGH_WATER_MARK, USED, read_pool
 from workers.memory.admission import check_device_layout, check_layout, check_resharding
 from workers.memory.estimate import BlockProfile, ProcessMemory
 from workers.memory.fitting import fit_stages
@@ -36,9 +36,15 @@ class MemoryPlanner:
         if work.device != "cpu":  # stage boundaries then follow the device's memory
             limit = int(get_device(work.device).read_memory() * work.device_share)
             self.device_bytes = limit
-            process = ProcessMemory(0)
+            process = _measure_device()
         self.profile = BlockProfile(
-            program.traced.trace, program.optimizers.state_bytes, process, work.shards, limit, work.precision.is_one_bit
+            program.traced.trace,
+            program.optimizers.state_bytes,
+            process,
+            work.shards,
+            limit,
+            work.precision.is_one_bit,
+            is_on_device=work.device != "cpu",
         )
 
     def place(self, mesh: Mesh, active: Mesh | None) -> StageRanges:
@@ -97,6 +103,11 @@ class MemoryPlanner:
         pairs = zip(trace.calls, first.trace.calls, strict=True)
         calls = tuple(replace(own, seconds=other.seconds, cost=other.cost) for own, other in pairs)
         return replace(self.profile, trace=replace(trace, calls=calls), process=first.process, limit=first.limit)
+
+
+def _measure_device() -> ProcessMemory:
+    is_simulated = is_cpu_target()
+    return ProcessMemory(0) if is_simulated else ProcessMemory(read_pool(USED), peak=read_pool(HIGH_WATER_MARK))
 
 
 def _measure_process(initial_bytes: int) -> ProcessMemory:
