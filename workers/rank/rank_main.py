@@ -33,6 +33,7 @@ from workers.common.wire.activity import ActivityPage
 from workers.common.wire.progress import STARTUP
 from workers.common.wire.protocol import Plan, Work
 from workers.common.wire.reports import Failure, Lost
+from workers.compute.device.faults import attribute_to_device
 from workers.rank.host_channel import HostChannel
 from workers.rank.notice import on_notice
 
@@ -186,7 +187,7 @@ def _failure(error: BaseException, channel: HostChannel, text: str) -> Failure:
     step = channel.report.applied
     if isinstance(error, BadStep):  # the failure names the step that was not applied
         step += 1
-    return failure_of(kind, summary, DUMP_FILE_REFERENCE.sub("", text), step)
+    return failure_of(kind, attribute_to_device(error, summary), DUMP_FILE_REFERENCE.sub("", text), step)
 
 
 def failure_of(kind: str, summary: str, text: str, step: int) -> Failure:

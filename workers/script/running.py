@@ -14,6 +14,7 @@ from types import ModuleType
 import numpy as np
 
 from workers.common.messages.reason import Reason
+from workers.compute.device.faults import attribute_to_device
 from workers.compute.loading.user_modules import ROOT, apply_python_path, prioritize_user_modules
 
 CHECKPOINTS = "MUSTER_CHECKPOINT_DIR"
@@ -87,7 +88,7 @@ def summarize_error(error: BaseException) -> str:
     """Summarize an error in one line, with a remedy for a missing module."""
     text = f"{type(error).__name__}: {error}"
     if not isinstance(error, ModuleNotFoundError) or not error.name:
-        return text
+        return attribute_to_device(error, text)
     return Reason.of("caused", what=Reason.of("refused_module", name=error.name), cause=f" ({text})")
 
 

@@ -13,10 +13,12 @@ from service.control.state.job import Generation, PastFailure, Snapshot
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
 from workers.common.messages.reason import Reason, identify, kinds_in, walk
 from workers.common.spec.model import Backoff, JobSpec
-from workers.common.wire.reports import Exit, RankReport
+from workers.common.wire.reports import Exit, Failure, RankReport
 
 DONE = ("finished", "stopped")
 REPORTED_KINDS = {"user": "USER", "step": "STEP", "storage": "STORAGE", "rendezvous": "RENDEZVOUS"}
+ATTRIBUTED_KINDS = {"failed_on_disk": "DISK", "device_out_of_memory": "MEMORY", "device_error": "RANK_CRASH"}
+"""By message code. Like a segmentation fault, a device's error may come from the node or from the program."""
 CORRUPTION = "CORRUPTION"
 """A failed audit. Its step is the last trusted one, and no rank's state may be used any more."""
 EXTERNAL_SIGNALS = (9, 15)
@@ -126,9 +128,9 @@ def _diagnose_rank(rank: int, report: RankReport, end: Exit | None) -> Cause | N
     if failure is not None and failure.kind == "corruption":  # all ranks report it, so it names the faulty ones
         return Cause(CORRUPTION, Reason.recognize(failure.summary), failure.step, faulty_hosts=failure.faulty_hosts)
     if failure is not None:
-        is_disk = "failed_on_disk" in kinds_in(failure.summary)
-        kind = "DISK" if is_disk else REPORTED_KINDS.get(failure.kind, "MUSTER")
-        is_final = kind in ("USER", "MUSTER")
+        kind = _classify_report(failure)
+        cannot_fit = kind == "MEMORY" and failure.kind == "user"  # it happened before the first step
+        is_final = kind in ("USER", "MUSTER") or cannot_fit
         text = Reason.of("of_rank", rank=rank, why=Reason.recognize(failure.summary))
         return Cause(kind, text, failure.step, failure.traceback, is_final)
     if end is None or report.state in DONE:
@@ -139,6 +141,13 @@ def _diagnose_rank(rank: int, report: RankReport, end: Exit | None) -> Cause | N
     if end.out_of_memory:
         return Cause("MEMORY", Reason.of("out_of_memory", rank=rank, how=how), report.applied, end.tail)
     return Cause("RANK_CRASH", Reason.of("crashed", rank=rank, how=how), report.applied, end.tail)
+
+
+def _classify_report(failure: Failure) -> str:
+    """Return the kind of a reported failure. A disk or a device that caused it takes precedence."""
+    codes = kinds_in(failure.summary)
+    attributed = (kind for code, kind in ATTRIBUTED_KINDS.items() if code in codes)
+    return next(attributed, REPORTED_KINDS.get(failure.kind, "MUSTER"))
 
 
 def _classify_repeat(cause: Cause, past: tuple[PastFailure, ...]) -> Cause:

@@ -4,8 +4,13 @@ Many startup checks read an error as "this code or operator is unsupported", and
 the device, that would hide the cause, and the rank could choose differently from its peers.
 """
 
+import os
 import re
 import sys
+
+from workers.common.error_text import summarize
+from workers.common.messages.reason import Reason
+from workers.common.wire.devices import DEVICE_VARIABLE
 
 OUT_OF_MEMORY = re.compile(
     r"out of (\w+ )?memory|memory (is ?n[o']t|not) enough|(not enough|insufficient) (\w+ )?memory|bad_alloc|"
@@ -16,7 +21,7 @@ OUT_OF_MEMORY = re.compile(
 HARDWARE_FAULT = re.compile(
     r"\bsync\w*( all)? ?st?r?eams?\w* (failed|error)|\b(acl)?rt(Synchronize|Memcpy|Memset)\w*( call)? (failed|error)|"
     r"\baclnn\w+(?<!GetWorkspaceSize) call failed|\b(code|ret|result|error)( is)?\W{1,4}507\d{3}\b|"
-    r"\bcuda(Stream|Device)Synchronize failed|uncorrectable ECC error",
+    r"\bSyncCopy failed|\bcuda(Stream|Device)Synchronize failed|uncorrectable ECC error",
     re.IGNORECASE,
 )
 """Matches failed waits, copies and launches, and CANN's runtime errors. `GetWorkspaceSize` only checks arguments."""
@@ -27,11 +32,26 @@ def is_hardware_fault(error: BaseException) -> bool:
     return isinstance(error, RuntimeError) and _has_accelerator() and bool(HARDWARE_FAULT.search(str(error)))
 
 
+def is_out_of_memory(error: BaseException) -> bool:
+    """Return whether an allocation has failed on an accelerator."""
+    return isinstance(error, RuntimeError) and _has_accelerator() and bool(OUT_OF_MEMORY.search(str(error)))
+
+
 def raise_if_fault(error: BaseException) -> None:
     """Raise an error again if an accelerator has failed or run out of memory."""
-    is_out_of_memory = isinstance(error, RuntimeError) and _has_accelerator() and OUT_OF_MEMORY.search(str(error))
-    if is_out_of_memory or is_hardware_fault(error):
+    if is_out_of_memory(error) or is_hardware_fault(error):
         raise error
+
+
+def attribute_to_device(error: BaseException, summary: str) -> str:
+    """Return an error's summary, within a message that names the accelerator if that was the cause."""
+    kind = os.environ.get(DEVICE_VARIABLE, "").upper()
+    errors = [error, error.__cause__ or error]
+    if any(map(is_out_of_memory, errors)):
+        return Reason.of("device_out_of_memory", kind=kind, why=summarize(summary))
+    if any(map(is_hardware_fault, errors)):
+        return Reason.of("device_error", kind=kind, why=summarize(summary))
+    return summary
 
 
 def _has_accelerator() -> bool:
