@@ -3,7 +3,7 @@
 import contextlib
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -12,6 +12,7 @@ from api.client import Client, Job, Result
 from api.doctor.errors import CheckFailed
 from api.responses import TERMINAL_PHASES
 from service.settings import ROOT
+from workers.common.messages.reason import walk
 from workers.common.wire.devices import DeviceKind
 from workers.tools.workload import reference
 
@@ -33,6 +34,11 @@ BUDGETS = {"USER": 0, "RANK_CRASH": 1, "MEMORY": 0, "HANG": 0, "STARTUP": 0}
 """Only the injected kill is retried, so that retries neither hide nor prolong a problem."""
 LOG_LINES = 60
 EVENTS = 20
+
+
+def has_code(parts: object, codes: Collection[str]) -> bool:
+    """Return whether a serialized message contains one of these codes."""
+    return any(message["kind"] in codes for message in walk(parts))
 
 
 class Trial:
@@ -75,6 +81,11 @@ class Trial:
         """Return the process id of each rank."""
         return [rank["pid"] for rank in self.client.rows(self.id, "ranks")]
 
+    def list_events(self, *codes: str) -> list[str]:
+        """Return the distinct texts of the job's events that contain a message with one of these codes."""
+        rows = self.client.rows(self.id, "events")
+        return list(dict.fromkeys(row["text"] for row in rows if has_code(row["text_parts"], codes)))
+
     def finish(self, faults: int = 0) -> Result:
         """Let the job train at full speed, and return its result. It must have had exactly `faults` failures."""
         self._hold.unlink(missing_ok=True)
@@ -113,7 +124,9 @@ class Launcher:
     scratch: Path
 
     @contextlib.contextmanager
-    def launch(self, name: str, ranks: int | Json, *, is_held: bool = False, **fields: Any) -> Iterator[Trial]:
+    def launch(
+        self, name: str, ranks: int | Json, code: Path = WORKLOAD, *, is_held: bool = False, **fields: Any
+    ) -> Iterator[Trial]:
         """Run a job within the context, and add its evidence to a CheckFailed. A held job is slow until `finish`."""
         hold = self.scratch / f"{name}.hold"
         spec: Json = {"name": name.replace("_", "-"), "budgets": BUDGETS, "resources": self._request_device(fields)}
@@ -126,7 +139,7 @@ class Launcher:
             hold.touch()
             spec["params"] = {"hold": str(hold)}
         timeout_seconds = CPU_TIMEOUT_SECONDS if self.device == "cpu" else ACCELERATOR_TIMEOUT_SECONDS
-        trial = Trial(self.client, self.client.submit(spec | fields, WORKLOAD)["id"], hold, timeout_seconds)
+        trial = Trial(self.client, self.client.submit(spec | fields, code)["id"], hold, timeout_seconds)
         try:
             yield trial
         except CheckFailed as error:

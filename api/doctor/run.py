@@ -17,19 +17,17 @@ import psutil
 from api.client import MusterError
 from api.doctor import training
 from api.doctor.errors import CheckFailed, CheckSkipped
+from api.doctor.isolation import check_team_access
 from api.doctor.jobs import Launcher
-from api.doctor.processes import PrivateService, run_module
+from api.doctor.processes import TOOL_TIMEOUT_SECONDS, PrivateService, parse_findings, run_module, take_last_lines
 from api.doctor.report import Report, Result
 from api.installation import describe_version
 from service.clock import utc_now
 from service.settings import ROOT, Settings
 from workers.common.wire.devices import SIMULATION_VARIABLE, VISIBLE_VARIABLES, DeviceKind, is_simulated
 
-CHECKS = ("internals", "operators", *training.CHECKS)
-TOOL_TIMEOUT_SECONDS = 3600.0
-"""Timeout of building a Python environment, and of compiling all operators."""
+CHECKS = ("internals", "operators", "isolation", *training.CHECKS)
 REPORTED_VARIABLES = (*VISIBLE_VARIABLES.values(), "ASCEND_HOME_PATH", "CUDA_HOME", "MUSTER_ROAD", SIMULATION_VARIABLE)
-LOG_LINES = 60
 SERVICE_CPUS = 8
 """Logical CPUs of the private service, so that only the devices limit the number of ranks."""
 
@@ -87,7 +85,9 @@ class AcceptanceRun:
             return
         training_checks = [name for name in names if name in training.CHECKS]
         for name in names:
-            if name not in training.CHECKS:
+            if name == "isolation":
+                self._check(name, self._check_isolation)
+            elif name not in training.CHECKS:
                 self._check(name, partial(self._collect_findings, name))
         try:
             if training_checks:
@@ -103,7 +103,7 @@ class AcceptanceRun:
         assert self._service is not None
         python = self._inventory["python"] if self._request.python else ""
         launcher = Launcher(self._service.client, self._request.device, len(self._free), python, self._scratch)
-        checks = training.TrainingChecks(launcher, is_simulated=self._is_simulated)
+        checks = training.TrainingChecks(launcher, self._inventory["no_collectives"], is_simulated=self._is_simulated)
         for name in names:
             self._check(name, partial(training.CHECKS[name], checks))
 
@@ -143,7 +143,7 @@ class AcceptanceRun:
         code, output, errors = run_module(
             command, self._env | {"TMPDIR": str(self._scratch)}, cwd, TOOL_TIMEOUT_SECONDS
         )
-        return code, output, "\n".join(errors.splitlines()[-LOG_LINES:])
+        return code, output, take_last_lines(errors)
 
     def _check_python(self) -> str:
         code, output, log = self._run_tool("inventory", Path.cwd(), self._request.python)
@@ -180,6 +180,8 @@ class AcceptanceRun:
             self._report.limits.append(f"The devices were simulated on the CPU, because {SIMULATION_VARIABLE} is set.")
         elif errors:
             self._report.limits.append(f"Device health is unknown ({errors}).")
+        if why := self._inventory["no_collectives"]:
+            self._report.limits.append(f"Scripts that call init() cannot run here, because {why}.")
         if unusable:
             self._report.limits.append(f"Not tested: {'; '.join(unusable)}.")
         if len(self._free) == 1:
@@ -189,7 +191,7 @@ class AcceptanceRun:
     def _collect_findings(self, step: str) -> str:
         """Record each finding of the self-test or the operator check as a result of its own."""
         code, output, log = self._run_tool(step, self._scratch, self._inventory["python"], *self._request.operators)
-        findings = [json.loads(line) for line in output.splitlines() if line.startswith('["')]  # drivers print too
+        findings = parse_findings(output)
         for name, passed, text in findings:
             self._record(Result(name, passed, text))
         failed = [name for name, passed, _ in findings if passed is False]
@@ -198,6 +200,10 @@ class AcceptanceRun:
         if failed:
             raise CheckFailed(f"see {', '.join(failed)}", log)
         return f"{len(findings)} findings without a failure" if findings else "no problem found"
+
+    def _check_isolation(self) -> str:
+        python = self._inventory["python"]
+        return check_team_access(self._request.device, self._free[0], python, self._scratch / "isolated")
 
     def _start_service(self) -> str:
         kind = self._request.device.upper()

@@ -6,13 +6,16 @@ import re
 import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from statistics import mean
 
 from api.client import Job, Result
 from api.doctor.errors import CheckFailed, CheckSkipped
-from api.doctor.jobs import Json, Launcher, Trial
+from api.doctor.jobs import Json, Launcher, Trial, has_code
+from workers.recipes import finetune
+from workers.tools import tiny_model
 from workers.tools.workload import reference
 
 TOLERANCES = {"fp32": 0.01, "fp16": 0.02, "bf16": 0.1}
@@ -26,13 +29,19 @@ THROUGHPUT_WIDTHS = {"cpu": 256, "npu": 4096, "gpu": 4096}
 THROUGHPUT_MICRO_BATCHES = 8
 THROUGHPUT_SECONDS = 5.0
 WARMUP_STEPS = 5
+FINETUNE: Json = {"execution": "blocks", "steps": 6, "shards": 2, "shard_batch": 1}
+FINETUNE_PARAMS: Json = {"lora": 8, "lora_targets": "all-linear", "learning_rate": 0.005, "validation": 0}
+FINETUNE_PARAMS |= {"length": 2 * tiny_model.MAX_LENGTH, "pack": True, "blockwise_above": tiny_model.MAX_LENGTH}
+"""Packed sequences, with the attention and the loss that long ones get."""
 
 
 class TrainingChecks:
     """The checks, and the single-rank results that they share."""
 
-    def __init__(self, launcher: Launcher, *, is_simulated: bool) -> None:
+    def __init__(self, launcher: Launcher, no_collectives: str, *, is_simulated: bool) -> None:
+        """`no_collectives` is the reason if the devices have no library for a script's all-reduce."""
         self._launcher = launcher
+        self._no_collectives = no_collectives
         self._target = TARGETS["cpu" if is_simulated else launcher.device]
         self._losses = reference.train()
         self._baselines: dict[tuple[str, str], Result | None] = {}
@@ -42,7 +51,7 @@ class TrainingChecks:
         """Train on one rank, and compare every step's loss with the reference."""
         self._baselines[execution, precision] = None
         with self._launcher.launch(f"{execution}_{precision}", 1, **_build_fields(execution, precision)) as trial:
-            _skip_without_bf16(trial.wait_for(lambda job: job["phase"] in ("SUCCEEDED", "FAILED"), "the result"))
+            _skip_without_bf16(trial)
             result = trial.finish()
             self._baselines[execution, precision] = result
             deviation = compare_losses(_read_losses(trial), self._losses[:-1], TOLERANCES[precision])
@@ -100,8 +109,34 @@ class TrainingChecks:
             raise CheckSkipped("MindSpore has no bf16 kernels for CPUs")
         return f"{self.check_one_rank('graph', precision)}; {self.check_two_ranks(precision)}"
 
+    def check_finetune(self) -> str:
+        """Fine-tune a generated model with the recipe of `muster finetune`, in bf16 if the device has it."""
+        model = tiny_model.write_model(self._launcher.scratch / "model")
+        data = tiny_model.write_documents(self._launcher.scratch / "documents.jsonl")
+        params = FINETUNE_PARAMS | {"model": str(model), "data": str(data)}
+        if self._target == TARGETS["npu"]:
+            with suppress(CheckSkipped):  # the chip has no bf16
+                return self._fine_tune(params, "bf16")
+        return self._fine_tune(params, "fp32")
+
+    def _fine_tune(self, params: Json, precision: str) -> str:
+        """Train on one rank, which the conformance check compares with the CPU, and then on two."""
+        fields = FINETUNE | {"params": params, "precision": {"compute": precision}}
+        with self._launcher.launch("finetune", 1, finetune.FOLDER, conformance="on", **fields) as trial:
+            _skip_without_bf16(trial)
+            baseline = trial.finish()
+            losses = _read_losses(trial)
+            check_learning(baseline, losses)
+            kernels = trial.list_events("fused_used", "fused_unused") or ["no fused kernel applies"]
+        with self._launcher.launch("finetune_two_ranks", 2, finetune.FOLDER, conformance="off", **fields) as trial:
+            compare_results(trial.finish(), baseline)
+        training = f"LoRA in {precision} lowers the loss from {losses[0]:.2f} to {losses[-1]:.2f}"
+        return "; ".join([training, "it agrees with the CPU", "1 and 2 ranks produce identical weights", *kernels])
+
     def check_script(self) -> str:
         """Run a data-parallel script, whose loss matches the reference only if its all-reduce is correct."""
+        if self._no_collectives:
+            raise CheckSkipped(f"{self._no_collectives}; scripts need HCCL, which is in the chip's ops package")
         ranks = min(2, self._launcher.device_count)
         environment = {"MUSTER_RENDEZVOUS": "scheduler"}  # as on accelerators
         with self._launcher.launch("script", ranks, script=["script.py"], environment=environment) as trial:
@@ -147,6 +182,7 @@ CHECKS: Mapping[str, Callable[[TrainingChecks], str]] = {
     "layout_change": TrainingChecks.check_layout_change,
     "fp16": partial(TrainingChecks.check_precision, precision="fp16"),
     "bf16": partial(TrainingChecks.check_precision, precision="bf16"),
+    "finetune": TrainingChecks.check_finetune,
     "script": TrainingChecks.check_script,
     "throughput": TrainingChecks.check_throughput,
 }
@@ -173,13 +209,23 @@ def compare_results(found: Result, baseline: Result) -> None:
         raise CheckFailed(f"the weights are {found_hash}, but {baseline_hash} on one rank")
 
 
+def check_learning(result: Result, losses: Sequence[float]) -> None:
+    """Raise CheckFailed unless a job passed the conformance check and lowered its loss."""
+    for verdict in result["conformance"]:
+        if verdict["outcome"] != "passed":
+            raise CheckFailed(f"the job was not compared with the CPU: {verdict['text']}")
+    if not losses[-1] < losses[0]:  # also true for NaN
+        raise CheckFailed(f"the loss went from {losses[0]:.6g} to {losses[-1]:.6g} instead of falling")
+
+
 def _build_fields(execution: str, precision: str) -> Json:
     scale = {"loss_scale": LOSS_SCALE} if precision == "fp16" else {}
     return {"execution": execution, "precision": {"compute": precision, **scale}}
 
 
-def _skip_without_bf16(job: Job) -> None:
-    if job["phase"] == "FAILED" and any(f"'{code}'" in repr(job["reason_parts"]) for code in NO_BF16):
+def _skip_without_bf16(trial: Trial) -> None:
+    job = trial.wait_for(lambda job: job["phase"] in ("SUCCEEDED", "FAILED"), "the result")
+    if job["phase"] == "FAILED" and has_code(job["reason_parts"], NO_BF16):
         raise CheckSkipped(job["reason"])
 
 

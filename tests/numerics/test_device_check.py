@@ -1,4 +1,4 @@
-"""The acceptance run of `muster doctor --device`, on the CPU and on simulated accelerators."""
+"""The acceptance run of `muster doctor --device`, on the CPU, on emulated NPUs and on simulated GPUs."""
 
 import os
 import signal
@@ -10,11 +10,13 @@ from api.doctor.training import CHECKS
 from tests.acceptance import MUSTER, finish_doctor, list_processes, run_doctor, start_doctor
 from tests.eventually import eventually
 from tests.messages import has_code
+from tests.numerics.runs import train
+from tests.service_fixture import TINY
 from workers.compute.checks import determinism
 from workers.compute.checks.operator_cases import Case
 
 pytestmark = pytest.mark.mindspore
-SIMULATED = {"MUSTER_SIMULATE_DEVICES": "1", "ASCEND_RT_VISIBLE_DEVICES": "0,1", "CUDA_VISIBLE_DEVICES": "0,1"}
+SIMULATED = {"MUSTER_SIMULATE_DEVICES": "1", "CUDA_VISIBLE_DEVICES": "0,1"}
 
 
 def test_check_covers_operators_and_transfers(tmp_path) -> None:
@@ -39,7 +41,7 @@ def test_failure_is_not_reported_as_a_missing_kernel(monkeypatch: pytest.MonkeyP
 def test_unusable_python_skips_the_other_checks(tmp_path) -> None:
     ended = run_doctor(tmp_path, "--device cpu --python /no/python")
     assert (ended.code, ended.list_checks("BAD")) == (1, ["python"])
-    assert ended.list_checks("-") == ["internals", "operators", *CHECKS]
+    assert ended.list_checks("-") == ["internals", "operators", "isolation", *CHECKS]
     assert has_code(ended.rows["python"][1], "heard_python_broken")
 
 
@@ -55,14 +57,22 @@ def test_a_device_that_mindspore_cannot_use_fails_with_a_remedy(tmp_path) -> Non
     assert has_code(ended.rows["device"][1], "refused_no_npu")
 
 
+def test_a_simulated_npu_gives_the_weights_of_the_cpu(tmp_path, monkeypatch) -> None:
+    expected = train(TINY, 1, tmp_path / "cpu", epochs=1).result
+    monkeypatch.setenv("MUSTER_SIMULATE_DEVICES", "1")
+    run = train(TINY, 1, tmp_path / "npu", epochs=1, resources={"npu": 1})
+    assert any(record.name == "host_device_bytes" for record in run.records)
+    assert run.result.weights_sha256 == expected.weights_sha256
+
+
 @pytest.mark.ray
 @pytest.mark.endurance
-@pytest.mark.parametrize("device", ["cpu", "npu", "gpu"])
+@pytest.mark.parametrize("device", ["cpu", "gpu"])
 def test_all_checks_pass(tmp_path, device) -> None:
     """Simulated accelerators use the copying transfer mode."""
     ended = run_doctor(tmp_path, f"--device {device} --operator matmul", **({} if device == "cpu" else SIMULATED))
     skipped = ["bf16"] if device == "cpu" else ["overlap", "bf16"]
-    assert (ended.code, ended.list_checks("-")) == (0, skipped), ended.report
+    assert (ended.code, [name for name in ended.list_checks("-") if name != "isolation"]) == (0, skipped), ended.report
     assert set(CHECKS) < set(ended.rows)
     assert ("simulated on the CPU" in ended.report) == (device != "cpu")
 

@@ -5,6 +5,7 @@
 must not import MindSpore, which would occupy a device.
 """
 
+import ctypes
 import json
 import math
 import os
@@ -21,7 +22,7 @@ import msgspec
 from workers.common.errors import WorkerError
 from workers.common.local_spec import assign_device
 from workers.common.mindspore_versions import describe_untested
-from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceKind, DeviceStatus, read_cann_version
+from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceKind, DeviceStatus, is_simulated, read_cann_version
 from workers.host.cann import prepare_kernel_cache
 from workers.host.devices import find_users, list_device_files, list_visible
 from workers.host.environment import environment
@@ -43,7 +44,7 @@ def take_inventory(kind: DeviceKind, asked: str) -> dict[str, Any]:
 
     `asked` is a job spec's `python`. An environment is built in the temporary directory, which the caller removes.
     """
-    found: dict[str, Any] = {"python": "", "statuses": [], "warnings": []}
+    found: dict[str, Any] = {"python": "", "statuses": [], "warnings": [], "no_collectives": ""}
     try:
         python = interpreter(asked, Path.cwd(), Path(os.environ["TMPDIR"]))
     except (OSError, WorkerError) as error:
@@ -56,8 +57,23 @@ def take_inventory(kind: DeviceKind, asked: str) -> dict[str, Any]:
             found["warnings"] += describe_untested(version)
     if kind == "cpu":
         return found | {"devices": {str(core): "" for core in sorted(os.sched_getaffinity(0))}}
+    if kind == "npu" and not is_simulated(os.environ):
+        found["no_collectives"] = explain_missing_hccl()
     statuses = read_devices([kind])
     return found | {"statuses": msgspec.to_builtins(statuses), "devices": find_obstacles(kind, statuses, os.environ)}
+
+
+def explain_missing_hccl(library: str = "libhccl.so") -> str:
+    """Return the reason if CANN is installed without HCCL, which only scripts need.
+
+    A library that is present but fails to load is a fault, which the script's own run reports.
+    """
+    try:
+        has_all_reduce = hasattr(ctypes.CDLL(library), "HcclAllReduce")
+    except OSError as error:
+        is_absent = str(error).startswith(f"{library}: cannot open")
+        return f"CANN has no {library}" if is_absent else ""
+    return "" if has_all_reduce else f"CANN's {library} has no all-reduce"
 
 
 def find_obstacles(

@@ -9,9 +9,9 @@ from typer.testing import CliRunner
 from api.cli.__main__ import app
 from api.doctor.errors import CheckFailed
 from api.doctor.report import Report, Result
-from api.doctor.training import TOLERANCES, compare_losses, compare_results
+from api.doctor.training import TOLERANCES, check_learning, compare_losses, compare_results
 from workers.common.wire.devices import DeviceStatus
-from workers.tools.device_check import find_obstacles
+from workers.tools.device_check import explain_missing_hccl, find_obstacles
 from workers.tools.workload import reference
 
 
@@ -104,3 +104,17 @@ def test_invalid_options_are_refused_before_anything_runs(argv, tmp_path, monkey
     monkeypatch.chdir(tmp_path)
     assert CliRunner().invoke(app, ["doctor", *argv.split()]).exit_code == 3
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(("outcome", "losses"), [("skipped", [2, 1]), ("passed", [2, 2]), ("passed", [2, math.nan])])
+def test_a_fine_tune_must_be_compared_and_must_learn(outcome, losses):
+    check_learning({"conformance": [{"outcome": "passed"}]}, [2, 1])
+    with pytest.raises(CheckFailed):
+        check_learning({"conformance": [{"outcome": outcome, "text": "why"}]}, losses)
+
+
+def test_only_an_absent_hccl_skips_the_script(tmp_path):
+    assert explain_missing_hccl("libabsent.so") == "CANN has no libabsent.so"
+    assert "has no all-reduce" in explain_missing_hccl("libc.so.6")
+    (broken := tmp_path / "libhccl.so").write_text("not a library")
+    assert explain_missing_hccl(str(broken)) == ""
