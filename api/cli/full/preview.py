@@ -45,7 +45,11 @@ def _complete_spec(request: FinetuneRequest, spec: Json) -> tuple[Json, list[str
     except (MusterError, NotReachable, OSError, ValueError) as error:
         choice = choose_device(request, spec, Supply(), "")
         check_precision(request, choice)
-        unasked = Reason.of("finetune_cluster_unknown", why=error)
-        return choice.spec, [*choice.notes, *explain_batch_size(request, spec), unasked]
+        return choice.spec, [*choice.notes, *explain_batch_size(request, spec), _explain_no_answer(error)]
     fields = JobFields.model_validate({name: answer["spec"][name] for name in (*PLACEHOLDERS, *CHOSEN_FIELDS)})
     return spec | fields.model_dump(include=set(CHOSEN_FIELDS), exclude_defaults=True), answer["warnings"]
+
+
+def _explain_no_answer(error: Exception) -> Reason:
+    is_old_service = isinstance(error, MusterError) and any(each["field"] == "preflight" for each in error.errors)
+    return Reason.of("finetune_service_old") if is_old_service else Reason.of("finetune_cluster_unknown", why=error)

@@ -13,7 +13,7 @@ from service.control.scheduling.speedup import Size, StepDivision, estimate_star
 from service.control.state.job import TRAINS, Host, HostState, Job, Phase, Snapshot
 from service.control.state.teams import DEFAULT_TEAM, SchedulerConfig
 from workers.common.messages.reason import NOTHING, Reason
-from workers.common.spec.model import PRIORITIES, JobSpec, Resources
+from workers.common.spec.model import PRIORITIES, JobFields, Resources
 
 ASSUMED_STARTUP_SECONDS = 30.0
 """Startup time of a joining rank, until the job has measured one."""
@@ -206,7 +206,7 @@ def claim_of(snapshot: Snapshot, config: SchedulerConfig, now: datetime) -> Clai
     return claim
 
 
-def constraint_of(spec: JobSpec, node_class: str = "") -> Constraint:
+def constraint_of(spec: JobFields, node_class: str = "") -> Constraint:
     """Return the node constraint of a spec."""
     placement = spec.placement
     return Constraint(

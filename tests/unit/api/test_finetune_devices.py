@@ -209,3 +209,13 @@ def test_a_local_dry_run_shows_the_choice_of_the_service(bench, tmp_path, monkey
     assert "compute: bf16" in output
     assert has_code(output, "finetune_npus_chosen", precision="bf16")
     assert has_code(output, "finetune_batch_raised", batch=8)
+
+
+def test_a_local_dry_run_recognizes_a_service_that_chooses_nothing(monkeypatch):
+    def refuse():
+        raise client.MusterError(422, "", [{"field": "preflight", "value": "false", "problem": "unknown parameter"}])
+
+    monkeypatch.setattr(preview, "connect", refuse)
+    request = FinetuneRequest(**REQUEST)
+    spec, (note,) = preview._complete_spec(request, build_spec(request))
+    assert (spec, kinds_in(note)) == (build_spec(request), {"finetune_service_old"})
