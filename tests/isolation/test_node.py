@@ -119,6 +119,10 @@ def test_a_rank_opens_its_npu_and_the_control_devices_of_a_foreign_group(folder,
     (secret,) = create_devices(folder, ["token"], gid)
     assert run_rank("npu", "1", "r+", [*files, secret]) == ["1", "davinci10", *ASCEND_CONTROLS]
     assert run_rank("cpu", "", "r+", files) == [], "the access ends with the lease"
+    entries = [
+        entry for file in files[:-1] for entry in leases.ACL_ENTRY.iter_unpack(os.getxattr(file, leases.ACL)[4:])
+    ]
+    assert leases.USER not in {kind for kind, _, _ in entries}
     assert [file.stat().st_mode & 0o777 for file in files] == [0o660] * len(files)
 
 

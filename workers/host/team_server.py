@@ -50,7 +50,7 @@ def find_device_access(kind: DeviceKind, outer: Mapping[str, str]) -> tuple[set[
 def run_as_team(
     node: NodeIsolation, team: str, kind: DeviceKind, device: str, arguments: Sequence[str], timeout: float
 ) -> subprocess.CompletedProcess[str]:
-    """Run Muster's Python with the access and the variables of a team's rank on a device, for a check of the node."""
+    """Run Muster's Python with the access and the variables of a rank on a device, as a temporary team, for a check."""
     box = open_sandbox(node, team)
     mark = f"check-h{os.getpid()}"
     files, variables = find_device_access(kind, {VISIBLE_VARIABLES.get(kind, ""): device})
@@ -64,6 +64,7 @@ def run_as_team(
         )
     finally:
         leases.end_lease(box, mark)
+        leases.remove_device_entries(box)
 
 
 def fork_team_host(box: Sandbox, mark: str, variables: Mapping[str, str]) -> tuple[socket.socket, socket.socket]:

@@ -71,6 +71,13 @@ def end_lease(box: Sandbox, mark: str) -> bool:
     return True
 
 
+def remove_device_entries(box: Sandbox) -> None:
+    """Remove a temporary team from the devices' ACLs, in which its uid would otherwise stay until a reboot."""
+    with lock_folder(Path(box.node.folder)):
+        for file in (file for names in CONTROL_DEVICES for file in DEVICES.glob(names)):
+            _set_access(file, {box.uid: None})
+
+
 def end_all_leases(node: NodeIsolation) -> None:
     """Kill all processes of all teams, and remove their scratch files. Their caches of models stay."""
     for box in list_sandboxes(node):
