@@ -9,6 +9,7 @@ from service.install.home import own_address
 from service.proxies import bypass_proxies
 from service.settings import LOOPBACK, ROOT, Settings, service_mark
 from workers.common.storage.config import CONFIG_FILE, CONFIG_VARIABLE
+from workers.common.wire.devices import list_cann_paths
 from workers.common.wire.forks import SCRATCH_VARIABLE
 from workers.isolation.config import VARIABLE as ISOLATION_VARIABLE
 
@@ -80,6 +81,11 @@ def _ray_command(settings: Settings, *, is_head: bool) -> list[str]:
     return command
 
 
+def build_python_path() -> str:
+    """Return the service's PYTHONPATH. It keeps CANN's entries, for Ray's detection of NPUs and for ranks."""
+    return ":".join([str(ROOT), *list_cann_paths(os.environ)])
+
+
 def service_environment(settings: Settings) -> dict[str, str]:
     """Return the environment of the service processes, including Ray's authentication and tuning."""
     return (
@@ -94,7 +100,7 @@ def service_environment(settings: Settings) -> dict[str, str]:
         | {
             SERVICE: service_mark(settings.home),
             CONFIG_VARIABLE: str(settings.home / CONFIG_FILE),
-            "PYTHONPATH": str(ROOT),
+            "PYTHONPATH": build_python_path(),
             "PYTHONUNBUFFERED": "1",
             "GLOG_v": "3",
             "RAY_AUTH_MODE": "token",

@@ -11,7 +11,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
-from service.settings import ROOT, Settings
+from service.install.commands import build_python_path
+from service.settings import Settings
 from workers.common.storage.config import CONFIG_FILE, KEY_VARIABLES
 
 HEARTBEAT_TIMEOUT_SECONDS = 30.0
@@ -75,7 +76,7 @@ def _build_supervisor_command(home: Path) -> tuple[list[str], dict[str, str]]:
     command = [sys.executable, "-m", "service", "supervisor", "--home", str(home)]
     dropped = {*CLI_CREDENTIALS, *(KEY_VARIABLES.values() if (home / CONFIG_FILE).exists() else ())}
     inherited = {name: value for name, value in os.environ.items() if name not in dropped}
-    return command, inherited | {"PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1"}
+    return command, inherited | {"PYTHONPATH": build_python_path(), "PYTHONUNBUFFERED": "1"}
 
 
 def stop(pid: int, limit: float = 40.0) -> bool:

@@ -1,7 +1,6 @@
 """Environment variables of a rank: an allowlist from the host, overridden by the job spec, then by Muster."""
 
 from collections.abc import Mapping
-from pathlib import Path
 
 from workers.common.error_text import DEBUG_VARIABLE
 from workers.common.wire.devices import (
@@ -11,6 +10,7 @@ from workers.common.wire.devices import (
     VISIBLE_VARIABLES,
     DeviceKind,
     is_simulated,
+    list_cann_paths,
 )
 from workers.common.wire.forks import FIXED, JOB_PYTHONPATH, MARK
 from workers.common.wire.hub_access import HubAccess
@@ -116,16 +116,5 @@ def python_path(outer: Mapping[str, str], spec_env: Mapping[str, str]) -> dict[s
     """
     requested = spec_env.get("PYTHONPATH", "")
     absolute = [entry for entry in requested.split(":") if entry.startswith("/")]
-    startup = ":".join([FIXED["PYTHONPATH"], *absolute, *cann_paths(outer)])
+    startup = ":".join([FIXED["PYTHONPATH"], *absolute, *list_cann_paths(outer)])
     return {"PYTHONPATH": startup} | ({JOB_PYTHONPATH: requested} if requested else {})
-
-
-def cann_paths(outer: Mapping[str, str]) -> list[str]:
-    """Return the PYTHONPATH entries of CANN's operator compiler: the standard ones, and others below its folders."""
-    if not outer.get("ASCEND_HOME_PATH"):
-        return []
-    home = Path(outer["ASCEND_HOME_PATH"])
-    roots = [outer[name] for name in ("ASCEND_HOME_PATH", "ASCEND_TOOLKIT_HOME", "ASCEND_OPP_PATH") if outer.get(name)]
-    inherited = [each for each in outer.get("PYTHONPATH", "").split(":") if any(map(Path(each).is_relative_to, roots))]
-    standard = [str(home / "python/site-packages"), str(home / "opp/built-in/op_impl/ai_core/tbe")]
-    return list(dict.fromkeys([*standard, *inherited]))

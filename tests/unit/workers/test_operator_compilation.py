@@ -14,6 +14,8 @@ import msgspec
 import pytest
 
 from service.control.effects import work_of
+from service.install.commands import service_environment
+from service.settings import Settings
 from tests.builders import job
 from tests.eventually import eventually
 from tests.unit.workers.test_hang_rules import judged
@@ -149,3 +151,11 @@ def test_any_other_busy_child_is_a_hang_and_no_progress(tmp_path, monkeypatch):
     with supervise(tmp_path, "loader", RankReport(state="training")) as rank:
         assert eventually(lambda: rank.stuck).phase == "apply"
         assert rank.report.progress_seconds == rank.standby_clock.progress_seconds == 0
+
+
+def test_the_service_passes_on_only_canns_import_paths(tmp_path, monkeypatch):
+    monkeypatch.setenv("ASCEND_HOME_PATH", "/cann")
+    monkeypatch.setenv("PYTHONPATH", "/mine:/cann/other")
+    outer = service_environment(Settings(home=tmp_path))
+    for paths in (outer["PYTHONPATH"], environment(outer, {}, "m", "npu")["PYTHONPATH"]):
+        assert {"/cann/python/site-packages", "/cann/other", "/mine"} - set(paths.split(":")) == {"/mine"}

@@ -39,6 +39,17 @@ def read_cann_version(environment: Mapping[str, str]) -> str:
     return "unknown"
 
 
+def list_cann_paths(outer: Mapping[str, str]) -> list[str]:
+    """Return the PYTHONPATH entries of pyACL and CANN's compiler: the standard ones, and others below its folders."""
+    if not outer.get("ASCEND_HOME_PATH"):
+        return []
+    home = Path(outer["ASCEND_HOME_PATH"])
+    roots = [outer[name] for name in ("ASCEND_HOME_PATH", "ASCEND_TOOLKIT_HOME", "ASCEND_OPP_PATH") if outer.get(name)]
+    inherited = [each for each in outer.get("PYTHONPATH", "").split(":") if any(map(Path(each).is_relative_to, roots))]
+    standard = [str(home / "python/site-packages"), str(home / "opp/built-in/op_impl/ai_core/tbe")]
+    return list(dict.fromkeys([*standard, *inherited]))
+
+
 class DeviceStatus(msgspec.Struct, frozen=True):
     """One accelerator, as its vendor's tool reports it. A measurement that the tool lacks is None."""
 
