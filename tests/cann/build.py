@@ -40,7 +40,7 @@ WITHOUT_EFFECT = re.compile(
     | aclrtAllocator(Set\w+ToDesc|Register|Unregister|DestroyDesc) | acltdt(Stop|Destroy|Clean)Channel
     # The graph library's record of an operator's prototype, which only whole-graph execution reads.
     | _ZN2ge\d+(GEInitialize|GEFinalize|InferShapeFuncRegister|OperatorCreatorRegister).*
-    | _ZN2ge8Operator\d+(\w*Register|SetAttr).*""",
+    | _ZN2ge8Operator\d+\w*Register.*""",
     re.VERBOSE,
 )
 PROLOGUE = """\

@@ -45,11 +45,13 @@ def decode_call(name, arguments, attributes):
         require(kernel, "the operator is not emulated")
         if kernel.is_compiled:
             values = _match_operands(kernel, *values)
-        declared = zip(kernel.parameters.items(), values, strict=True)
-        converted = {parameter: kind.convert(parameter, value) for (parameter, kind), value in declared}
-        bound = inspect.signature(kernel.compute).bind(**converted, **(attributes or {}))
-        bound.apply_defaults()
-        named = bound.arguments
+        named = {}
+        for (parameter, kind), value in zip(kernel.parameters.items(), values, strict=True):
+            named[parameter] = kind.convert(parameter, value, named)
+        if kernel.is_compiled:
+            bound = inspect.signature(kernel.compute).bind(**named, **attributes)
+            bound.apply_defaults()
+            named = bound.arguments
         if kernel.check:
             kernel.check(**named)
     except (KernelError, TypeError, ValueError) as error:

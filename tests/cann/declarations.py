@@ -19,7 +19,8 @@ PLAIN_FORMATS = frozenset({"ND", "NCL", "NCHW", "NHWC", "NCDHW"})
 class Input:
     """A tensor that the kernel reads."""
 
-    dtypes: Collection[str]
+    dtypes: Collection[str] | str
+    """The types that it may have, or the name of an earlier parameter whose type it must have."""
     ranks: Collection[int] = range(9)
     formats: Collection[str] = PLAIN_FORMATS
     optional: bool = False
@@ -38,12 +39,16 @@ class Input:
     def c_type(self):
         return "void *"
 
-    def convert(self, name, value):
+    def convert(self, name, value, earlier):
         require(value is not None or self.optional, f"{name} is null")
         if value is None:
             return None
+        dtypes = self.dtypes
+        if isinstance(dtypes, str):
+            model = earlier[dtypes]
+            dtypes = [(model[0] if isinstance(model, list) else model).dtype]
         for tensor in value if self.many else [value]:
-            require(tensor.dtype in self.dtypes, f"{name} is {tensor}, but must be one of {sorted(self.dtypes)}")
+            require(tensor.dtype in dtypes, f"{name} is {tensor}, but must be one of {sorted(dtypes)}")
             require(tensor.ndim in self.ranks, f"{name} is {tensor}, but its rank must be in {list(self.ranks)}")
             require(tensor.format in self.formats, f"{name} has the format {tensor.format}")
             require(tensor.is_contiguous or not self.contiguous, f"{name} is {tensor}, and is not contiguous")
@@ -67,7 +72,7 @@ class Value:
     c_type: str
     decode: Callable = lambda value: value
 
-    def convert(self, name, value):
+    def convert(self, name, value, earlier):
         return None if value is None else self.decode(value)
 
 
@@ -85,7 +90,7 @@ Bools = Value("B", "void *", tuple)
 Int8 = Value("n", "signed char")
 Int32 = Value("n", "int")
 DType = Value("n", "int", DTYPES.get)
-Float32 = Value("d", "float")
+Float32 = Value("d", "float", np.float32)
 BUILTINS = {
     int: Value("i", "long"),
     bool: Value("b", "_Bool"),
@@ -114,9 +119,12 @@ class Kernel:
 _KERNELS = {}
 
 
-def aclnn(name, source, *, check=None, flops=None):
-    """Declare `aclnnNAME`, whose first phase takes the parameters of the decorated function."""
-    return _declare(f"aclnn{name}", source, False, check, flops)
+def aclnn(name, source, *, check=None, flops=None, parameters=None):
+    """Declare `aclnnNAME`, whose first phase takes the parameters of the decorated function.
+
+    Versions of an operator can share a function. Each then gives its own `parameters`, as annotations by name.
+    """
+    return _declare(f"aclnn{name}", source, False, check, flops, parameters)
 
 
 def aclop(name, source, *, check=None, flops=None):
@@ -124,11 +132,11 @@ def aclop(name, source, *, check=None, flops=None):
     return _declare(name, source, True, check, flops)
 
 
-def _declare(name, source, is_compiled, check, flops):
+def _declare(name, source, is_compiled, check, flops, annotations=None):
     def register(function):
         listed = inspect.signature(function).parameters.values()
-        positional = [each for each in listed if each.kind == each.POSITIONAL_OR_KEYWORD]
-        parameters = {each.name: _get_kind(each.annotation) for each in positional}
+        own = {each.name: each.annotation for each in listed if each.kind == each.POSITIONAL_OR_KEYWORD}
+        parameters = {parameter: _get_kind(annotation) for parameter, annotation in (annotations or own).items()}
         require(name not in _KERNELS, f"{name} is declared twice")
         _KERNELS[name] = Kernel(name, source, function, parameters, is_compiled, check, flops)
         return function

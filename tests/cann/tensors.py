@@ -43,7 +43,9 @@ def get_storage_dtype(dtype):
 def widen(stored, dtype):
     """Return a contiguous copy of stored elements, with both half-precision types as float32."""
     if dtype == "bfloat16":
-        return np.asarray(stored.astype(np.uint32, order="C") << np.uint32(16)).view(np.float32)
+        bits = stored.astype(np.uint32, order="C")
+        bits <<= np.uint32(16)
+        return bits.view(np.float32)
     return stored.astype(np.float32 if dtype == "float16" else dtype, order="C")
 
 
@@ -51,8 +53,13 @@ def round_to_bfloat16(values):
     """Return the bits of the nearest bfloat16 numbers, with ties to even."""
     single = np.asarray(values, np.float32)
     bits = single.view(np.uint32)
-    rounded = (bits + np.uint32(0x7FFF) + ((bits >> np.uint32(16)) & np.uint32(1))) >> np.uint32(16)
-    return np.where(np.isnan(single), np.uint32(0x7FC0), rounded)
+    rounded = np.asarray(bits >> np.uint32(16))
+    rounded &= np.uint32(1)
+    rounded += np.uint32(0x7FFF)
+    rounded += bits
+    rounded >>= np.uint32(16)
+    rounded[np.isnan(single)] = 0x7FC0
+    return rounded
 
 
 @dataclass(slots=True, eq=False)
@@ -105,9 +112,13 @@ class Tensor:
 
     def write(self, values):
         """Round and store values of this tensor's shape, or one value for all elements."""
-        fits = np.shape(values) in ((), self.stored.shape)
-        require(fits, f"the result has the shape {np.shape(values)}, but the output is {self}")
-        self.stored[...] = round_to_bfloat16(values) if self.dtype == "bfloat16" else values
+        self.store(round_to_bfloat16(values) if self.dtype == "bfloat16" else values)
+
+    def store(self, elements):
+        """Store elements as another tensor of this type holds them. Kernels that only move data convert nothing."""
+        if np.shape(elements) not in ((), self.stored.shape):
+            raise KernelError(f"the result has the shape {np.shape(elements)}, but the output is {self}")
+        self.stored[...] = elements
 
     def resize(self, shape):
         """Shrink an output whose shape depends on the data. The caller learns the shape after it waits."""
