@@ -7,7 +7,7 @@ marker always runs, so `pytest.param(..., marks=pytest.mark.sample(1))` samples 
 import hashlib
 import os
 import subprocess
-from collections import defaultdict
+from collections import Counter, defaultdict
 from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path
@@ -50,6 +50,29 @@ def read_marker(item: pytest.Item) -> tuple[str, int] | None:
     return marker.kwargs.get("group", item.nodeid.partition("[")[0]), size
 
 
+def runs_always(item: pytest.Item) -> bool:
+    """Return whether a case's function is part of every CI run, whatever the seed."""
+    sample = item.get_closest_marker("sample")
+    shares_a_sample = sample is not None and "group" in sample.kwargs
+    is_outside_ci = any(map(item.get_closest_marker, ("endurance", "arm")))
+    return not (shares_a_sample or is_outside_ci)
+
+
+def shuffle_cases(items: list[pytest.Item], seed: int) -> list[pytest.Item]:
+    """Return the cases in a seeded order in which functions take turns, so that one with many cases hides no other."""
+
+    def draw(name: str) -> bytes:
+        return hashlib.sha256(f"{seed} {name}".encode()).digest()
+
+    turns = Counter()
+    keys = {}
+    for item in sorted(items, key=lambda item: draw(item.nodeid)):
+        function = item.nodeid.partition("[")[0]
+        keys[item.nodeid] = turns[function], draw(function)
+        turns[function] += 1
+    return sorted(items, key=lambda item: keys[item.nodeid])
+
+
 def find_omitted(items: list[pytest.Item], seed: int) -> list[pytest.Item]:
     """Return the cases that the samples of this seed leave out."""
     cases = defaultdict(list)
@@ -61,7 +84,4 @@ def find_omitted(items: list[pytest.Item], seed: int) -> list[pytest.Item]:
                 raise pytest.UsageError(f"{item.nodeid}: the sample {group} has sizes {sizes[group]} and {size}")
             cases[group].append(item)
 
-    def draw(item: pytest.Item) -> bytes:
-        return hashlib.sha256(f"{seed} {item.nodeid}".encode()).digest()
-
-    return [item for group, members in cases.items() for item in sorted(members, key=draw)[sizes[group] :]]
+    return [item for group, members in cases.items() for item in shuffle_cases(members, seed)[sizes[group] :]]

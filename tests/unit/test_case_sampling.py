@@ -44,6 +44,12 @@ def test_a_group_shares_one_sample_and_the_seeds_reach_every_case():
     assert set().union(*samples) == {case.nodeid for case in cases}
 
 
+def test_the_functions_of_a_group_are_equally_likely_whatever_their_number_of_cases():
+    marker = pytest.mark.sample(1, group="kills")
+    cases = [*make_cases("x.py::a", 20, marker), Case("y.py::b", marker)]
+    assert 70 < sum(choose(cases, seed) == {"y.py::b"} for seed in range(200)) < 130
+
+
 @pytest.mark.parametrize(
     "markers",
     [
