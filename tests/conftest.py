@@ -25,7 +25,8 @@ from tests.durations import (
     read_durations,
 )
 from tests.postgres import Postgres, running
-from tests.sampling import SEED_VARIABLE, find_omitted, session_seed
+from tests.repeats import RUNS_ALWAYS, find_sample
+from tests.sampling import SEED_VARIABLE, find_omitted, runs_always, session_seed
 
 # The tests connect to loopback servers, which must bypass any configured proxy.
 os.environ.update(bypass_proxies(os.environ))
@@ -70,6 +71,7 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     gc.set_threshold(YOUNG_OBJECTS)
     config.stash[COLLECTED] = {}
+    config.stash[RUNS_ALWAYS] = {}
     session_seed()  # before xdist starts its workers, which inherit the seed
     if config.getoption("record_durations"):
         config.pluginmanager.register(DurationRecorder())
@@ -96,7 +98,10 @@ def pytest_collection():
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Add the markers that follow from tests/claims.py and tests/durations.json, before `-m` reads them."""
+    """Add the markers that follow from tests/claims.py, repeats.py and durations.json, before `-m` reads them."""
+    if sample := find_sample(item.nodeid):
+        item.add_marker(sample, append=False)
+    item.config.stash[RUNS_ALWAYS][item.nodeid] = runs_always(item)
     item.config.stash[COLLECTED][item.nodeid] = needs_entry(item)
     if list_selectors(item.nodeid) & CLAIM_TESTS:
         item.add_marker("claim")

@@ -10,6 +10,8 @@ from statistics import fmean
 import psutil
 import pytest
 
+from tests.sampling import runs_always
+
 DURATIONS = Path(__file__).with_name("durations.json")
 """The seconds that each slow or real-rank test took, as written by `pytest --record-durations`."""
 MIN_RECORDED_SECONDS = 0.5
@@ -35,9 +37,7 @@ def get_function(test: str) -> str:
 
 def needs_entry(item: pytest.Item) -> bool:
     """Return whether a test has real ranks, and its function is part of every CI run, whatever the sample."""
-    markers = {marker.name: marker for marker in item.iter_markers()}
-    is_optional = "sample" in markers and "group" in markers["sample"].kwargs
-    return "mindspore" in markers and not (is_optional or markers.keys() & {"endurance", "arm"})
+    return item.get_closest_marker("mindspore") is not None and runs_always(item)
 
 
 def has_whole_files(config: pytest.Config) -> bool:

@@ -20,6 +20,8 @@ from workers.common.storage.backends import open_storage
 from workers.host.process import kill_marked
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
+CONTRACT = pytest.mark.sample(1, group="the contract on Ray")
+"""The fake passes every check in each CI run, and the tests of the service make the same calls to Ray."""
 HEALTH = {"initial_delay_ms": 0, "period_ms": 500, "timeout_ms": 500, "failure_threshold": 3}
 
 
@@ -130,10 +132,12 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RayStage]:
         made.close()
 
 
+@CONTRACT
 def test_a_host_is_launched_once_and_adopted(stage: RayStage) -> None:
     contract.check_launch_once_and_adopt(stage)
 
 
+@CONTRACT
 def test_ranks_train_and_their_records_are_drained(stage: RayStage) -> None:
     contract.check_training_and_drain(stage)
 
@@ -155,10 +159,12 @@ def test_nodes_run_no_agents_and_workers_load_no_unused_library(stage: RayStage)
         assert [child.name() for child in children].count("cat") == 2
 
 
+@CONTRACT
 def test_rank_and_host_deaths_are_observed(stage: RayStage) -> None:
     contract.check_deaths(stage)
 
 
+@CONTRACT
 def test_node_loss_is_observed(stage: RayStage) -> None:
     contract.check_node_loss(stage)
 

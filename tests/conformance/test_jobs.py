@@ -31,6 +31,7 @@ DATA_AND_UPDATES = {"all", "conformance_data_agrees", "conformance_training_set"
 EVALUATION = {"conformance_evaluation_agrees", "conformance_evaluation_set"}
 PACE_MS = 200
 """Keeps an endless job from taking the CPU from its reference process, which has a lower priority."""
+ENDLESS = pytest.mark.sample(1, group="a mismatch ends an endless job")
 
 
 def list_codes(result):
@@ -84,6 +85,7 @@ def test_graph_mode_decides_for_a_graph_job_and_warns_about_pynative_mode(tmp_pa
     assert {"conformance_passed_graph", "conformance_modes_differ"} <= set(codes)
 
 
+@ENDLESS
 def test_a_mismatch_ends_a_long_job_by_default(tmp_path):
     fields = {"conformance": "auto", "environment": {"MUSTER_CONFORMANCE": ""}, "params": {"job": "output"}}
     with pytest.raises(LocalFailed, match=pattern("conformance_mismatch")) as raised:
@@ -137,6 +139,7 @@ def test_each_layout_is_checked_once(tmp_path):
     assert started.count("tensor=1,stages=2,schedule=1f1b") == 1
 
 
+@ENDLESS
 def test_muster_check_stops_at_the_verdict():
     changes = ["--set", "steps=1000000000", "--set", "conformance=off", "--set", "params.job=gradient"]
     changes += ["--set", f"pace_ms={PACE_MS}"]

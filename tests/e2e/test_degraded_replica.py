@@ -19,7 +19,6 @@ def list_partitions(muster: Muster, job: str) -> list[tuple[int, int]]:
     return [(row["stage"], row["part"]) for row in muster.client.rows(job, "ranks")]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("degree", "replica"), [("tensor", [(0, 0), (0, 1)]), ("stages", [(0, 0), (1, 0)])])
 def test_a_lost_rank_is_replaced_or_its_replica_trains_degraded(muster: Muster, tmp_path, degree, replica) -> None:
     layout = {degree: 2, "min": 1}

@@ -75,7 +75,6 @@ def test_hung_controller_is_replaced(muster: Muster) -> None:
     muster.client.wait(job, 60)
 
 
-@pytest.mark.sample(1, group="loss of the Ray head")
 def test_api_responds_during_a_ray_outage_and_the_job_resumes(muster: Muster, tmp_path: Path) -> None:
     job = muster.submit(params=held(tmp_path, 0.005), epochs=25, ranks=ONE)
     wait_step(muster, job, 38)  # the save of step 30 is complete

@@ -38,6 +38,7 @@ HELD: Json = {"epochs": SHORT["epochs"]}
 PAUSE = 0.12
 """The delay per sample at the gate, with which two ranks need over two minutes for the steps of `HELD`."""
 TWO: Json = {"initial": 2, "min": 2, "max": 2}
+BELOW_MINIMUM = pytest.mark.sample(1, group="survivors below ranks.min")
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -105,6 +106,7 @@ def test_ranks_leave_gracefully_on_request_and_on_sigterm(muster: Muster, tmp_pa
     assert {name: ended["result"][name] for name in alone} == alone
 
 
+@BELOW_MINIMUM
 def test_parked_job_checkpoints_and_releases_its_hosts_after_the_timeout(muster: Muster) -> None:
     backoff = {"RANK_CRASH": {"initial": 6, "most": 6}}
     job = muster.submit(ranks=TWO, limits={"park_for": 2}, backoff=backoff, **SHORT)
@@ -129,6 +131,7 @@ def stands(page: Path) -> bool:
 
 
 @pytest.mark.cluster
+@BELOW_MINIMUM
 def test_survivors_below_min_wait_through_a_controller_outage(muster: Muster) -> None:
     job = muster.submit(ranks=TWO, **SHORT)
     wait_step(muster, job, 10)
@@ -162,6 +165,7 @@ def test_the_controller_is_killed_while_it_launches(muster: Muster) -> None:
     assert (ended["phase"], ended["generation"]) == ("SUCCEEDED", 1)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("fault", "words"),
     [

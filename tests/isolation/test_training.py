@@ -51,7 +51,8 @@ def finish(muster, job):
 
 
 @pytest.fixture(scope="module")
-def converted(environment):
+def converted(environment, request):
+    needs_fine_tune = any("unisolated_hash" in item.fixturenames for item in request.session.items)
     with public_folder() as folder:
         installation = Installation(*environment, folder)
         shared = folder / "shared"
@@ -63,7 +64,8 @@ def converted(environment):
             path.chmod(0o755)
         with installation.running() as muster:
             client = muster.client
-            tuned = client.finetune(shared / "base", shared / "chats.jsonl", **FINETUNE)["id"]
+            if needs_fine_tune:
+                tuned = client.finetune(shared / "base", shared / "chats.jsonl", **FINETUNE)["id"]
             program = muster.submit(params=held(shared, 0.1), ranks=AT_MOST_TWO, **LONG)
             script = client.run(shared / "script/train.py", str(installation.home / "operator.token"))["id"]
             wait_step(muster, program, 2)
@@ -71,7 +73,8 @@ def converted(environment):
             for job in (program, script):
                 client.wish(job, "pause")
             client.create_team("other")
-            tuned = finish(muster, tuned)
+            if needs_fine_tune:
+                tuned = finish(muster, tuned)
             doctor = installation.cli("doctor").stdout
             eventually(lambda: {client.job(job)["phase"] for job in (program, script)} == {"WAITING"}, 60)
         options = "--isolation=teams", "--ray-tls", f"--share={shared}", "--team-account=other=nobody"
@@ -117,14 +120,26 @@ def test_a_paused_script_keeps_its_files_and_its_links_are_not_followed(converte
     assert (before, after in IDS, "link" in files) == (0, True, False)
 
 
-def test_a_fine_tune_keeps_its_hash_and_its_preview_runs_as_the_team(converted, tmp_path):
+@pytest.fixture
+def unisolated_hash(converted):
+    """The hash of a fine-tune before the conversion, which runs only if a selected test uses this fixture."""
+    return converted.tuned
+
+
+def test_a_fine_tune_keeps_its_hash_and_replays(converted, unisolated_hash):
     client = converted.muster.client
-    data = converted.shared / "chats.jsonl"
-    made = client.finetune(converted.shared / "base", data, team="other", **FINETUNE)
+    made = client.finetune(converted.shared / "base", converted.shared / "chats.jsonl", team="other", **FINETUNE)
     assert made["preview"]["sample"], made["warnings"]
-    assert finish(converted.muster, made["id"]) == converted.tuned
+    assert finish(converted.muster, made["id"]) == unisolated_hash
     client.wait(client.replay(made["id"], 2)["id"], 120)
     assert client.replays(made["id"])["items"][0]["outcome"] == "confirmed"
+
+
+def test_the_preview_of_a_fine_tune_runs_as_the_team(converted):
+    client = converted.muster.client
+    data = converted.shared / "chats.jsonl"
+    planned = client.finetune(converted.shared / "base", data, dry_run=True, team="other", **FINETUNE)
+    assert planned["preview"]["sample"], planned["warnings"]
     write_model(private := converted.installation.home / "private")
     with pytest.raises(MusterError, match="the team must be able to read it"):
         client.finetune(private, data, dry_run=True, team="other")
@@ -205,6 +220,7 @@ def test_doctor_warned_about_the_teams_before_the_conversion(converted):
     assert "2 teams share one OS user" in converted.doctor
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("options", "why"),
     [

@@ -7,16 +7,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
-
 from api.client import Client
 from service.settings import ROOT
+from tests.repeats import INSTALLATIONS
 from tests.service_fixture import Json, Muster
 
 PYTHON = Path(sys.executable)
 LATEST = "3af83c1d"
 """Release 0.3.0, which reports its version as 0.2.0."""
-OWN_SERVICE = pytest.mark.sample(1, group="releases")
+OWN_SERVICE = INSTALLATIONS
 """Marks a case that needs a further service: that of a release, or one for the data of a release before the latest."""
 PINNED = ("weights_sha256", "evaluation", "steps", "samples", "ledger")
 

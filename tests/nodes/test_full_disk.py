@@ -91,7 +91,6 @@ def wait_for_save(muster, job, step=0):
     eventually(is_waiting, 60)
 
 
-@pytest.mark.sample(1, group="full disk")
 def test_a_launch_waits_for_space(muster, disk, tmp_path):
     job = submit(muster, tmp_path)
     eventually(lambda: (load_settings(muster.home).storage / "jobs" / job / "lineage" / "00000001.json").exists(), 30)
@@ -126,7 +125,6 @@ def test_training_and_checkpoints_wait_while_jobs_are_cancelled_and_deleted(must
     assert finish(muster, job, tmp_path)["generation"] == 1
 
 
-@pytest.mark.sample(1, group="full disk")
 def test_the_end_waits_for_a_read_only_disk_and_for_a_full_one(muster, disk, tmp_path):
     job = submit(muster, tmp_path)
     settings = load_settings(muster.home)
@@ -148,7 +146,6 @@ def test_the_end_waits_for_a_read_only_disk_and_for_a_full_one(muster, disk, tmp
     assert finish(muster, job, tmp_path)["generation"] == 1
 
 
-@pytest.mark.sample(1, group="full disk")
 def test_the_service_starts_on_a_full_disk(muster, disk):
     job = muster.submit(resources={"cpu": 64})
     muster.client.cancel(job)

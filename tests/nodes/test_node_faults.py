@@ -1,6 +1,6 @@
 """Recovery from node loss, network partition, drain and preemption, with a network namespace per node.
 
-Each test needs no more nodes than the previous one leaves, because starting a node takes seconds of CPU time.
+The tests that need the most nodes come first, because starting a node takes seconds of CPU time.
 """
 
 import signal
@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -33,7 +34,7 @@ from workers.host.process import folder_of
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, pytest.mark.cluster, needs_root]
 LONG: dict[str, Any] = {"epochs": None, "steps": 450}
-"""Lasts ten minutes while it is held, and the faults take about two on an idle machine."""
+"""Lasts ten minutes while it is held, and the faults take about one on an idle machine."""
 SHORT: dict[str, Any] = {"epochs": None, "steps": 150}
 RANKS = 3
 
@@ -125,21 +126,7 @@ def end_ray(cluster: Machines, muster: Muster, job: str, number: int) -> str:
     return machine
 
 
-@pytest.mark.sample(1)
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=["Ray killed", "Ray terminated"])
-def test_node_faults_preserve_the_weights(cluster: Machines, tmp_path: Path, number: int) -> None:
-    muster = cluster.muster
-    cluster.resize(RANKS)
-    job = muster.submit(params=held(tmp_path), ranks={"initial": RANKS, "min": 1, "max": RANKS}, **LONG)
-    wait_step(muster, job, 3)
-
-    cut = places(cluster, muster, job)[0]
-    cluster.plug(cut, is_in=False)
-    time.sleep(1)  # TCP retransmits after 0.2, 0.6, 1.4, 3 and 6 s, and the last attempt would be too late
-    cluster.plug(cut, is_in=True)
-    back(muster, job)
-    assert len(lived(muster, job)) == 1, "a short cut is waited out"
-
+def break_link_kill_and_drain(cluster: Machines, muster: Muster, job: str) -> None:
     one, other = places(cluster, muster, job)[:2]
     cluster.cut(one, other, are_apart=True)
     eventually(lambda: len(lived(muster, job)) > 1, 20)
@@ -166,6 +153,8 @@ def test_node_faults_preserve_the_weights(cluster: Machines, tmp_path: Path, num
     assert has_code(get_events(muster, job), "because", what=pattern("node_drains"), why="new disks")
     muster.client.wish_node(cluster.addresses[drained], "uncordon")
 
+
+def shut_down_end_ray_and_cut_off(cluster: Machines, muster: Muster, job: str, number: int) -> None:
     cluster.down(cluster.machine_of(find_lone_rank(muster, job)["node"]))
     assert has_code(get_events(muster, job), "node_told")
     wait_ranks(muster, job, RANKS)
@@ -178,6 +167,32 @@ def test_node_faults_preserve_the_weights(cluster: Machines, tmp_path: Path, num
     wait_ranks(muster, job, RANKS)
 
     cut_off(cluster, muster, job)
+
+
+FAULTS = {
+    "nodes killed": break_link_kill_and_drain,
+    "Ray killed": partial(shut_down_end_ray_and_cut_off, number=signal.SIGKILL),
+    "Ray terminated": partial(shut_down_end_ray_and_cut_off, number=signal.SIGTERM),
+}
+"""Each case has a network partition, a node that is lost without notice, and one that leaves with notice."""
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("faults", FAULTS)
+def test_node_faults_preserve_the_weights(cluster: Machines, tmp_path: Path, faults: str) -> None:
+    muster = cluster.muster
+    cluster.resize(RANKS)
+    job = muster.submit(params=held(tmp_path), ranks={"initial": RANKS, "min": 1, "max": RANKS}, **LONG)
+    wait_step(muster, job, 3)
+
+    cut = places(cluster, muster, job)[0]
+    cluster.plug(cut, is_in=False)
+    time.sleep(1)  # TCP retransmits after 0.2, 0.6, 1.4, 3 and 6 s, and the last attempt would be too late
+    cluster.plug(cut, is_in=True)
+    back(muster, job)
+    assert len(lived(muster, job)) == 1, "a short cut is waited out"
+
+    FAULTS[faults](cluster, muster, job)
 
     (tmp_path / "held").unlink()
     ended = muster.client.wait(job, 300)
@@ -270,7 +285,6 @@ def test_cost_profile_includes_the_inter_node_link(cluster: Machines, slow: floa
     muster.client.cancel(trains)
 
 
-@pytest.mark.sample(1, group="loss of the Ray head")
 def test_head_loss_is_reported_and_the_job_resumes_from_a_checkpoint(cluster: Machines, tmp_path: Path) -> None:
     """The job must neither restart from step 0 nor use the state of the lost cluster."""
     muster = cluster.muster

@@ -83,7 +83,6 @@ def test_bad_steps_are_named_and_dropped(train_alone, action, kept):
     assert one.result.ledger == expected_ledger(SAMPLING, 26, dropped) != expected_ledger(SAMPLING, 26)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("action", "layout"), [("skip", {"tensor": 2}), ("rollback", {"stages": 2, "optimizer": 2})])
 def test_bad_steps_are_dropped_alike_in_any_layout(tmp_path, train_alone, action, layout):
     four = train_with_bad_steps(action, 4, tmp_path, layout=layout, audit=0.2)

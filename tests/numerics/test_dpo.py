@@ -41,7 +41,6 @@ def assert_matches_trl(run, model):
     assert run.result.evaluation == pytest.approx(EXPECTED[model]["evaluation"], abs=1e-3)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("layout", [{"tensor": 2}, {"stages": 2}], ids=str)
 def test_lora_matches_trl_without_a_second_copy_in_any_layout(tmp_path, layout):
     single = train_pairs(tmp_path / "single", "qwen3", execution="eager")

@@ -28,6 +28,7 @@ STOPPING = {"early_stopping": {"patience": 3}}
 LOSSES = compute_reference()["eval_loss"]
 BEST = min(LOSSES, key=LOSSES.get)
 STOP = BEST + 6
+INTERRUPTED = pytest.mark.sample(1, group="early stopping after an interruption")
 
 
 @pytest.fixture(scope="module")
@@ -104,6 +105,7 @@ def test_an_evaluation_that_only_some_ranks_completed_counts_once(tmp_path, base
 
 
 @pytest.mark.parametrize(("point", "host"), [("write", 1), endurance("publish", 0), endurance("evaluate", 0)])
+@INTERRUPTED
 def test_a_survivor_saves_the_best_step_and_passes_its_patience_on(tmp_path, baseline, point, host):
     survivor = 1 - host
     with start(
@@ -124,6 +126,7 @@ def test_a_survivor_saves_the_best_step_and_passes_its_patience_on(tmp_path, bas
 
 
 @pytest.mark.parametrize(("point", "step"), [("evaluate", STOP), endurance("publish", BEST), endurance("write", STOP)])
+@INTERRUPTED
 def test_a_restart_after_the_loss_of_all_ranks(tmp_path, baseline, point, step):
     with start(tmp_path, 1, ["kill", point, step, [0]], checkpoint={"every_steps": BEST + 3}) as run:
         run.send_plan(1)
@@ -133,6 +136,7 @@ def test_a_restart_after_the_loss_of_all_ranks(tmp_path, baseline, point, step):
 
 
 @pytest.mark.parametrize("step", [BEST, endurance(STOP)])
+@INTERRUPTED
 def test_a_pause_between_a_step_and_its_evaluation(tmp_path, baseline, step):
     with start(tmp_path, 1, ["hold", "step", step - 1, [0]]) as run:
         run.send_plan(1)

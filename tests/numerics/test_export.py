@@ -76,6 +76,7 @@ def assert_stored_once(scratch):
     assert sorted(keys) == sorted(set(keys))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("kind", "ranks", "fields"),
     [

@@ -24,8 +24,8 @@ REFERENCES = {"mistral": 0, "gemma3_text": 0, "qwen2-sliding": 3, "qwen3-sliding
 REFERENCES |= {"qwen3_moe": 0, "qwen3_5_text": 0, "qwen3_5_moe": 0}
 """For each model, a LoRA rank that has a reference."""
 TOLERANCE = 1e-4
-DENSE = pytest.mark.sample(1, group="dense families")
-SPARSE = pytest.mark.sample(1, group="sparse families")
+SAMPLED = pytest.mark.sample(1, group="families")
+"""Every CI run compares the logits of all families, and test_adapters.py trains a mixture of experts."""
 
 
 def test_logits_match_transformers(tmp_path):
@@ -65,8 +65,8 @@ def train_and_compare(scratch, model, params, ranks=1, **spec):
 @pytest.mark.parametrize(
     ("model", "params", "spec"),
     [
-        pytest.param("mistral", LORA, {}, marks=DENSE),
-        pytest.param("qwen3_5_text", {}, {}, marks=DENSE),
+        pytest.param("mistral", LORA, {}, marks=SAMPLED),
+        pytest.param("qwen3_5_text", {}, {}, marks=SAMPLED),
         slow("qwen3-sliding", {"length": 1024}, {"execution": "eager"}),
         slow("gemma3_text", {"pack": False}, {"execution": "eager"}),
     ],
@@ -97,9 +97,9 @@ def train_with_disruptions(scratch, model, params, **spec):
 @pytest.mark.parametrize(
     ("model", "params", "execution"),
     [
-        pytest.param("gemma3_text", {}, "blocks", marks=DENSE),
-        pytest.param("qwen3_5_moe", LORA, "eager", marks=SPARSE),
-        pytest.param("qwen3_moe", {"parts": 3}, "blocks", marks=SPARSE),  # more partitions than key-value heads
+        pytest.param("gemma3_text", {}, "blocks", marks=SAMPLED),
+        pytest.param("qwen3_5_moe", LORA, "eager", marks=SAMPLED),
+        pytest.param("qwen3_moe", {"parts": 3}, "blocks", marks=SAMPLED),  # more partitions than key-value heads
         slow("gemma3_text", LORA, "blocks"),
         slow("mistral", {}, "blocks"),
         slow("mistral", LORA, "blocks"),

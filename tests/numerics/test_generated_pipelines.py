@@ -114,7 +114,7 @@ def check_pipeline(made, seed):
             assert sorted(ours[0]) == sorted(plain[0])
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("chunk", range(CHUNKS))
 def test_pipelines_give_the_rows_that_mindspore_gives(chunk, tmp_path):
     import mindspore.dataset as ds

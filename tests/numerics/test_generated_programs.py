@@ -194,7 +194,6 @@ def test_only_corrected_programs_have_another_probe_than_in_earlier_releases(cas
     assert results[case][1]["corrections"] == CORRECTED[case]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("execution", ["graph", "blocks"])
 def test_pipeline_stages_agree_on_a_fixed_scale_of_the_mean(execution, tmp_path):
     fields = {"execution": execution, "precision": FIXED, "params": DEFAULTS | {"form": "tokens", "is_chain": True}}

@@ -272,7 +272,6 @@ def test_invalid_arguments_are_refused():
             call()
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "spec",
     [{"precision": {"compute": "fp16", "loss_scale": 8}}, {"execution": "eager"}],

@@ -19,7 +19,6 @@ pytestmark = [pytest.mark.mindspore, pytest.mark.cluster]
 PROGRAM = ROOT / "tests" / "programs" / "exported"
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("old_rank", [0, 1])
 def test_either_release_publishes_and_both_skip_a_corrupt_checkpoint(old_rank, tmp_path, monkeypatch):
     old_tree = extract_release("6bc8056", tmp_path)

@@ -121,7 +121,6 @@ def test_sliced_state_keeps_its_checkpoint_names(check, optimizer, prefix):
 
 
 @pytest.mark.parametrize(("optimizer", "was_correct"), [("by_depth", True), full("Clip", True), ("Trust", False)])
-@pytest.mark.sample(1)
 def test_state_of_the_previous_release_is_restored(check, optimizer, was_correct):
     loss, released = check("resume_released", optimizer)
     assert (loss == pytest.approx(released, rel=1e-6)) == was_correct
@@ -175,7 +174,6 @@ def test_planner_lists_only_supported_layouts(check, params, layouts):
     ],
     ids=str,
 )
-@pytest.mark.sample(1)
 def test_training_with_frozen_layers_or_groups(check, optimizer, network, trains, ranks, layout, tmp_path):
     params = {"optimizer": optimizer, "network": network, "trains": trains}
     alone = train(FOLDER, 1, tmp_path / "alone", params=params)

@@ -130,7 +130,6 @@ def test_sampled_interruption(new_job, plain, shape):
         assert RERUN_AT_RESTART[shape] in job.events[0].name
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("shape", "fault", "point"), [("cached_graph", "pause", "0/step-3"), ("pynative_scheduler", "kill", "end")]
 )
@@ -147,7 +146,6 @@ def test_every_interruption(new_job, plain, shape):
             check_interruption(new_job(shape), plain(shape), fault, point)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("shape", "points"),
     [("callback_state", ["0/step-4", "0/epoch-2"]), ("student", ["0/after", "1/step-5", "end"])],

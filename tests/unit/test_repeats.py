@@ -1,0 +1,39 @@
+"""Each mechanism whose repeats are sampled keeps its other tests in every CI run."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from tests.durations import has_whole_files
+from tests.repeats import INSTALLATIONS, LOCAL, MECHANISMS, RUNS_ALWAYS, Mechanism, find_sample, list_problems
+from tests.sampling import runs_always
+
+
+@pytest.mark.slow  # `make check` does not collect the folders of the real-rank tests
+def test_the_table_of_repeats_is_current(request):
+    config = request.config
+    problems = list_problems(MECHANISMS, config.stash[RUNS_ALWAYS] if has_whole_files(config) else {})
+    assert not problems, "\n".join(["tests/repeats.py is outdated:", *problems])
+
+
+def test_a_missing_test_and_a_mechanism_that_depends_on_the_sample_are_reported():
+    mechanism = Mechanism(
+        ["a.py", "a.py::certain", "a.py::sampled", "a.py::renamed"], ["b.py", "c.py", "e2e/test_demo.py"], LOCAL
+    )
+    tests = {"tests/a.py::certain[1]": False, "tests/a.py::certain[2]": True, "tests/a.py::sampled": False}
+    problems = list_problems({"kills": mechanism}, tests | {"tests/b.py::repeat": False})
+    assert [problem.split()[0] for problem in problems] == ["a.py::sampled", "a.py::renamed", "c.py"]
+
+
+def test_every_case_of_a_repeat_joins_its_sample():
+    assert find_sample("tests/e2e/test_tutorial.py::test_job[shrink]") is INSTALLATIONS
+    assert find_sample("tests/e2e/test_demo.py::test_job") is None
+
+
+@pytest.mark.parametrize(
+    ("marker", "expected"),
+    [(pytest.mark.slow, True), (pytest.mark.sample(1), True), (LOCAL, False), (pytest.mark.endurance, False)],
+)
+def test_a_function_runs_always_unless_it_shares_a_sample_or_is_outside_ci(marker, expected):
+    item = SimpleNamespace(get_closest_marker={marker.name: marker.mark}.get)
+    assert runs_always(item) == expected
