@@ -49,9 +49,8 @@ def decode_call(name, arguments, attributes):
         for (parameter, kind), value in zip(kernel.parameters.items(), values, strict=True):
             named[parameter] = kind.convert(parameter, value, named)
         if kernel.is_compiled:
-            bound = inspect.signature(kernel.compute).bind(**named, **attributes)
-            bound.apply_defaults()
-            named = bound.arguments
+            named |= attributes
+            inspect.signature(kernel.compute).bind(**named)
         if kernel.check:
             kernel.check(**named)
     except (KernelError, TypeError, ValueError) as error:

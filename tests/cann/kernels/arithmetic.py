@@ -256,6 +256,7 @@ COMPILED_BINARY = {
     "BitwiseAnd": (MATH + "bitwise_and", np.bitwise_and, INTEGERS | UNSIGNED),
     "BitwiseOr": (MATH + "bitwise_or", np.bitwise_or, INTEGERS | UNSIGNED),
     "BitwiseXor": (MATH + "bitwise_xor", np.bitwise_xor, INTEGERS | UNSIGNED),
+    "RealDiv": (MATH + "real_div", divide, REALS),
     "FloorMod": (MATH + "floor_mod", np.remainder, REALS | INDICES),
     "FloorDiv": (MATH + "floor_div", floor_divide, NUMBERS | {"uint16"}),
     "RsqrtGrad": (MATH + "rsqrt_grad", lambda y, gradient: -0.5 * y * y * y * gradient, REALS),

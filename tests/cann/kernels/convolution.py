@@ -189,3 +189,50 @@ def differentiate_average(
     out.write(
         windows.accumulate(np.broadcast_to(shares[..., None, None], shares.shape + windows.size), read_ints(shape))
     )
+
+
+def build_averages(length, count):
+    """Return the matrix that averages an axis into `count` bins."""
+    bins = np.arange(count)[:, None]
+    is_inside = (np.arange(length) >= bins * length // count) & (np.arange(length) < -(-(bins + 1) * length // count))
+    return (is_inside / is_inside.sum(1, keepdims=True)).astype(np.float32)
+
+
+def build_interpolation(length, count, align_corners, half_pixel_centers):
+    """Return the matrix that resizes an axis linearly."""
+    step = (length - 1) / max(count - 1, 1) if align_corners else length / count
+    offset = 0.5 * half_pixel_centers
+    sources = np.clip((np.arange(count)[:, None] + offset) * step - offset, 0, length - 1)
+    return np.maximum(1 - np.abs(sources - np.arange(length)), 0).astype(np.float32)
+
+
+def resample(x, out, build, *options, is_gradient=False):
+    """Multiply the rows and the columns by a matrix each. The gradient uses their transposes."""
+    pairs = zip(x.shape[-2:], out.shape[-2:], strict=True)
+    rows, columns = (build(new, old, *options).T if is_gradient else build(old, new, *options) for old, new in pairs)
+    out.write(rows @ x.read() @ columns.T)
+
+
+@aclop("CustAdaptiveAvgPool2D", UNDOCUMENTED)
+def pool_adaptively(x: Input({"float16", "float32"}, [3, 4]), out: Output("x"), *, output_size):
+    resample(x, out, build_averages)
+
+
+@aclop("CustAdaptiveAvgPool2DGrad", UNDOCUMENTED)
+def differentiate_adaptive_pool(
+    gradient: Input({"float16", "float32"}, [3, 4]), shape: Input(INDICES), out: Output("gradient")
+):
+    resample(gradient, out, build_averages, is_gradient=True)
+
+
+@aclop("ResizeBilinearV2", UNDOCUMENTED)
+def resize(
+    x: IMAGE, size: Input(INT32), out: Output(FLOATS), *, align_corners=False, half_pixel_centers=False, dtype=0
+):
+    check_shape(out, x.shape[:2] + read_ints(size))
+    resample(x, out, build_interpolation, align_corners, half_pixel_centers)
+
+
+@aclop("ResizeBilinearV2Grad", UNDOCUMENTED)
+def differentiate_resize(gradient: IMAGE, x: IMAGE, out: Output("x"), *, align_corners=False, half_pixel_centers=False):
+    resample(gradient, out, build_interpolation, align_corners, half_pixel_centers, is_gradient=True)

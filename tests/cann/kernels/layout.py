@@ -13,6 +13,7 @@ from tests.cann.kernels.rules import (
     FLOATS,
     INDICES,
     REALS,
+    UNDOCUMENTED,
     check_broadcast,
     check_same_shapes,
     check_shape,
@@ -85,6 +86,19 @@ def one_hot(
 ):
     is_on = np.moveaxis(x.read()[..., None] == np.arange(classes), -1, axis)
     out.write(np.where(is_on, read_number(on), read_number(off)))
+
+
+@aclop("OneHot", MATH + "one_hot")
+def one_hot_compiled(
+    x: Input(INDICES | {"uint8"}),
+    classes: Input(INDICES),
+    on: Input(ALL),
+    off: Input("on"),
+    out: Output("on"),
+    *,
+    axis=-1,
+):
+    one_hot(x, read_number(classes), on, off, axis, out)
 
 
 def slice_axis(x, axis, start, end, step):
@@ -244,6 +258,23 @@ def unstack(x: Input(ALL), parts: Output("x", many=True), *, num, axis=0):
 def slice_compiled(x: Input(ALL), starts: Input(INDICES), lengths: Input(INDICES), out: Output("x")):
     spans = zip(read_ints(starts), read_ints(lengths), strict=True)
     out.store(x.stored[tuple(slice(start, None if length == -1 else start + length) for start, length in spans)])
+
+
+@aclop("CustSliceGrad", UNDOCUMENTED)
+def differentiate_slice(
+    gradient: Input(ALL), x: Input("gradient"), starts: Input(INDICES), lengths: Input(INDICES), out: Output("x")
+):
+    widths = [
+        (start, whole - start - part)
+        for start, whole, part in zip(read_ints(starts), x.shape, gradient.shape, strict=True)
+    ]
+    write_padded(gradient, widths, 0, out)
+
+
+@aclop("Split", CONVERSION + "split")
+def split_compiled(axis: Input(INDICES), x: Input(ALL), parts: Output("x", many=True), *, num_split):
+    along = int(read_number(axis))
+    split_evenly(x, x.shape[along] // num_split, along, parts)
 
 
 def build_index(starts, ends, steps, begin_mask=0, end_mask=0, ellipsis_mask=0, new_axis_mask=0, shrink_axis_mask=0):

@@ -9,6 +9,7 @@ from tests.cann.kernels.rules import (
     INDICES,
     INT64,
     REALS,
+    UNDOCUMENTED,
     check_range,
     check_shape,
     log_softmax,
@@ -196,3 +197,24 @@ def cross_entropy_of_distributions(
     logarithms = log_softmax(logits.read(), 1)
     out.write(-(logarithms * targets.read()).sum(1))
     slopes.write(np.exp(logarithms) - targets.read())
+
+
+@aclop("KLDiv", UNDOCUMENTED)
+def divergence(x: Input(FLOATS), target: Input("x"), out: Output("x"), *, reduction):
+    probabilities = target.read()
+    losses = np.where(probabilities > 0, probabilities * (np.log(probabilities) - x.read()), 0)
+    write_reduced(out, losses, reduction, losses.size)
+
+
+@aclop("KlDivLossGrad", LOSS + "kl_div_loss_grad")
+def differentiate_divergence(
+    gradient: Input(FLOATS),
+    x: Input("gradient"),
+    target: Input("x"),
+    out: Output("x"),
+    *,
+    reduction="mean",
+    log_target=False,
+):
+    require(reduction in REDUCTIONS and not log_target, "batchmean and log_target are not emulated")
+    out.write(-target.read() * gradient.read() / np.float32(x.size if reduction == "mean" else 1))

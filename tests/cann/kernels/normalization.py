@@ -3,7 +3,7 @@
 import numpy as np
 
 from tests.cann.declarations import Bools, Input, Ints, Output, aclnn, aclop
-from tests.cann.kernels.rules import FLOAT32, FLOATS, UNDOCUMENTED, check_shape
+from tests.cann.kernels.rules import FLOAT32, FLOATS, UNDOCUMENTED, check_shape, sum_to_shape
 from tests.cann.tensors import require
 
 NORM = "ops-nn/norm/"
@@ -138,6 +138,46 @@ def differentiate_layer_norm(
     write_wanted(wanted, [out, gain_gradient, bias_gradient], results)
 
 
+@aclop("LayerNorm", NORM + "layer_norm")
+def normalize_layer_compiled(
+    x: Input(FLOATS),
+    gain: Input(FLOATS),
+    bias: Input("gain"),
+    out: Output("x"),
+    means: Output(FLOATS),
+    variances: Output(FLOATS),
+    *,
+    begin_norm_axis=0,
+    begin_params_axis=0,
+    epsilon=1e-7,
+):
+    check_shape(gain, x.shape[begin_params_axis:])
+    standardized, mean, variance, _ = standardize(x.read(), tuple(range(x.ndim)[begin_norm_axis:]), epsilon)
+    out.write(standardized * gain.read() + bias.read())
+    means.write(mean)
+    variances.write(variance)
+
+
+@aclop("LayerNormGrad", NORM + "layer_norm_grad")
+def differentiate_layer_norm_compiled(
+    gradient: Input(FLOATS),
+    x: Input("gradient"),
+    variances: Input(FLOATS),
+    means: Input("variances"),
+    gain: Input(FLOATS),
+    out: Output("x"),
+    gain_gradient: Output(FLOATS),
+    bias_gradient: Output(FLOATS),
+):
+    factors = 1 / np.sqrt(variances.read() + np.float32(1e-12))  # the operator does not get the forward pass's epsilon
+    standardized = (x.read() - means.read()) * factors
+    incoming = gradient.read()
+    axes = tuple(axis for axis, length in enumerate(means.shape) if length == 1)
+    out.write(differentiate_standardization(incoming * gain.read(), standardized, factors, axes))
+    gain_gradient.write(sum_to_shape(incoming * standardized, gain.shape))
+    bias_gradient.write(sum_to_shape(incoming, gain.shape))
+
+
 @aclnn("GroupNorm", NORM + "group_norm")
 def normalize_groups(
     x: Input(FLOATS, range(2, 9)),
@@ -242,7 +282,7 @@ def normalize_with_statistics(
     x: BATCH, gain: CHANNELS, bias: CHANNELS, means: CHANNELS, variances: CHANNELS, out: Output("x"), *, epsilon
 ):
     standardized = (read_channels(x) - read_column(means)) * invert_deviation(variances, epsilon)
-    out.write((standardized * read_column(gain) + read_column(bias)).reshape(x.shape))
+    out.write((standardized * read_column(gain) + read_column(bias)).reshape(out.shape))
 
 
 @aclop("BNTrainingUpdateGrad", UNDOCUMENTED)
@@ -278,7 +318,7 @@ def differentiate_batch_norm(
     factors = invert_deviation(variances, epsilon)
     standardized = (read_channels(x) - read_column(means)) * factors
     shared = (standardized * read_column(gain_gradient) + read_column(bias_gradient)) / (x.size // x.shape[1])
-    out.write(((read_channels(gradient) - shared) * factors * read_column(gain)).reshape(x.shape))
+    out.write(((read_channels(gradient) - shared) * factors * read_column(gain)).reshape(out.shape))
 
 
 @aclop("BNInferGrad", NORM + "bn_infer_grad")
@@ -286,4 +326,4 @@ def differentiate_with_statistics(
     gradient: BATCH, gain: CHANNELS, variances: CHANNELS, out: Output("gradient"), *, epsilon=1e-4
 ):
     factors = read_column(gain) * invert_deviation(variances, epsilon)
-    out.write((read_channels(gradient) * factors).reshape(gradient.shape))
+    out.write((read_channels(gradient) * factors).reshape(out.shape))

@@ -7,17 +7,24 @@ from tests.cann.kernels.rules import FLOAT32, FLOATS, INT64, NUMBERS, check_shap
 from tests.cann.tensors import require
 
 OPTIM = "ops-nn/optim/"
+SINGLE_OR_HALF = {"float16", "float32"}
 WEIGHT = InPlace(FLOATS)
 STATE = InPlace("weight")
 OPERAND = Input("weight")
 RESULT = Output("weight")
-"""A compiled operator also returns its weight, usually at the same address."""
+RESULTS = Output("weight", many=True)
+"""A compiled operator also returns its weight, and some their state, usually at the same addresses."""
 
 
 def check_state(weight, **arguments):
     for name in "gradient", "mean", "square", "velocity":
         if name in arguments:
             check_shape(arguments[name], weight.shape)
+
+
+def return_state(outs, *state):
+    for out, tensor in zip(outs, state, strict=True):
+        out.store(tensor.stored)
 
 
 def write_weight(weight, values, out):
@@ -57,7 +64,7 @@ def apply_adamw(
     weight.write(weight.read() * (one - rate * decay) - first / denominator * (rate / (one - beta1**count)))
 
 
-@aclop("ApplyAdam", OPTIM + "apply_adam", check=check_state)
+@aclop("ApplyAdamD", OPTIM + "apply_adam_d", check=check_state)
 def apply_adam(
     weight: WEIGHT,
     mean: STATE,
@@ -69,7 +76,7 @@ def apply_adam(
     beta2: OPERAND,
     epsilon: OPERAND,
     gradient: OPERAND,
-    out: RESULT,
+    outs: RESULTS,
     *,
     use_locking=False,
     use_nesterov=False,
@@ -82,12 +89,13 @@ def apply_adam(
     if use_nesterov:
         first = first * read_number(beta1) + slope * (1 - read_number(beta1))
     size = read_number(rate) * np.sqrt(1 - read_number(beta2_power)) / (1 - read_number(beta1_power))
-    write_weight(weight, weight.read() - size * first / (np.sqrt(second) + read_number(epsilon)), out)
+    weight.write(weight.read() - size * first / (np.sqrt(second) + read_number(epsilon)))
+    return_state(outs, weight, mean, square)
 
 
-@aclop("ApplyAdaMax", OPTIM + "apply_adamax", check=check_state)
+@aclop("ApplyAdaMaxD", OPTIM + "apply_adamax, for ApplyAdaMax", check=check_state)
 def apply_adamax(
-    weight: InPlace({"float16", "float32"}),
+    weight: InPlace(SINGLE_OR_HALF),
     mean: STATE,
     square: STATE,
     beta1_power: OPERAND,
@@ -96,14 +104,13 @@ def apply_adamax(
     beta2: OPERAND,
     epsilon: OPERAND,
     gradient: OPERAND,
-    out: RESULT,
-    *,
-    use_locking=False,
+    outs: RESULTS,
 ):
     mean.write(read_number(beta1) * mean.read() + (1 - read_number(beta1)) * gradient.read())
     square.write(np.maximum(read_number(beta2) * square.read(), np.abs(gradient.read())))
     size = read_number(rate) / (1 - read_number(beta1_power))
-    write_weight(weight, weight.read() - size * mean.read() / (square.read() + read_number(epsilon)), out)
+    weight.write(weight.read() - size * mean.read() / (square.read() + read_number(epsilon)))
+    return_state(outs, weight, mean, square)
 
 
 @aclop("ApplyMomentum", OPTIM + "apply_momentum", check=check_state)
@@ -166,20 +173,82 @@ def apply_rmsprop(
     write_weight(weight, weight.read() - velocity.read(), out)
 
 
-@aclop("ApplyAdagrad", OPTIM + "apply_adagrad", check=check_state)
+@aclop("ApplyAdagradD", OPTIM + "apply_adagrad_d", check=check_state)
 def apply_adagrad(
     weight: WEIGHT,
     square: STATE,
     rate: OPERAND,
     gradient: OPERAND,
-    out: RESULT,
+    outs: RESULTS,
     *,
     update_slots=True,
     use_locking=False,
 ):
     if update_slots:
         square.write(square.read() + np.square(gradient.read()))
-    write_weight(weight, weight.read() - read_number(rate) * gradient.read() / np.sqrt(square.read()), out)
+    weight.write(weight.read() - read_number(rate) * gradient.read() / np.sqrt(square.read()))
+    return_state(outs, weight, square)
+
+
+def update_moments(gradient, square, mean, coefficients):
+    """Update Adam's moments from beta1, 1 - beta1, beta2 and 1 - beta2."""
+    beta1, rest1, beta2, rest2 = map(read_number, coefficients)
+    mean.write(beta1 * mean.read() + rest1 * gradient.read())
+    square.write(beta2 * square.read() + rest2 * np.square(gradient.read()))
+
+
+@aclop("AdamApplyOneWithDecayAssign", OPTIM + "adam_apply_one_with_decay_assign", check=check_state)
+def apply_adam_with_decay(
+    gradient: Input(FLOATS),
+    square: InPlace("gradient"),
+    mean: InPlace("gradient"),
+    weight: InPlace("gradient"),
+    rate: OPERAND,
+    coefficients: Input("weight", many=True),
+    decay: OPERAND,
+    epsilon: OPERAND,
+    outs: RESULTS,
+):
+    update_moments(gradient, square, mean, coefficients)
+    direction = mean.read() / (np.sqrt(square.read()) + read_number(epsilon)) + read_number(decay) * weight.read()
+    weight.write(weight.read() - read_number(rate) * direction)
+    return_state(outs, square, mean, weight)
+
+
+@aclop("LambApplyOptimizerAssign", OPTIM + "lamb_apply_optimizer_assign", check=check_state)
+def find_lamb_direction(
+    gradient: Input(SINGLE_OR_HALF),
+    square: InPlace("gradient"),
+    mean: InPlace("gradient"),
+    weight: Input("gradient"),
+    coefficients: Input("weight", many=True),
+    epsilon: OPERAND,
+    step: OPERAND,
+    decays: OPERAND,
+    decay: OPERAND,
+    direction: RESULT,
+    outs: RESULTS,
+):
+    update_moments(gradient, square, mean, coefficients)
+    first = mean.read() / (1 - read_number(coefficients[0]) ** read_number(step))
+    second = square.read() / (1 - read_number(coefficients[2]) ** read_number(step))
+    shrinkage = weight.read() * read_number(decay) * read_number(decays)
+    direction.write(first / (np.sqrt(second) + read_number(epsilon)) + shrinkage)
+    return_state(outs, square, mean)
+
+
+@aclop("LambApplyWeightAssign", OPTIM + "lamb_apply_weight_assign")
+def apply_lamb(
+    weight_norm: Input(SINGLE_OR_HALF),
+    direction_norm: Input("weight_norm"),
+    rate: Input("weight_norm"),
+    direction: Input("weight_norm"),
+    weight: InPlace("weight_norm"),
+    out: RESULT,
+):
+    norms = read_number(weight_norm), read_number(direction_norm)
+    trust = norms[0] / norms[1] if min(norms) > 0 else 1
+    write_weight(weight, weight.read() - trust * (direction.read() * read_number(rate)), out)
 
 
 @aclop("AssignAdd", "ops-math/math/assign_add")

@@ -18,6 +18,7 @@ from tests.cann.kernels.rules import (
     check_same_shapes,
     check_shape,
     read_as,
+    read_ints,
     read_number,
     resolve_axes,
     resolve_axis,
@@ -95,6 +96,19 @@ declare_extremum("MaxDim", "arg_max_with_value", np.argmax)
 declare_extremum("MinDim", "arg_min_with_value", np.argmin)
 
 
+def declare_compiled_reduction(name, folder, function, dtypes):
+    @aclop(name, MATH + folder)
+    def compute(
+        x: Input(dtypes), axes: Input(INDICES), out: Output("x"), *, keep_dims=False, noop_with_empty_axes=True
+    ):
+        reduced = resolve_axes(read_ints(axes), x.ndim) if axes.size or not noop_with_empty_axes else ()
+        out.write(function(x.read(), reduced, keepdims=keep_dims))
+
+
+declare_compiled_reduction("ReduceSum", "reduce_sum", np.sum, NUMBERS)
+declare_compiled_reduction("ReduceMean", "reduce_mean", np.mean, NUMBERS)
+
+
 @aclop("ArgMaxV2", MATH + "arg_max_v2")
 def locate_maximum(x: Input(NUMBERS), axis: Input(INDICES), out: Output(INDICES), *, dtype):
     out.write(x.read().argmax(int(read_number(axis))))
@@ -164,6 +178,7 @@ def select_top(
     write_sorted(x, axis, largest, count, out, indices)
 
 
+@aclop("TopK", MATH + "topk")
 @aclop("TopKV2", MATH + "top_k_v2")
 def select_top_compiled(
     x: Input(NUMBERS),
