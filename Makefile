@@ -13,7 +13,7 @@ NPM_FLAGS := --ignore-scripts --no-audit --no-fund --no-update-notifier --includ
 DEBIAN_PACKAGES = $(shell cat deploy/apt.txt) $(if $(shell command -v npm),,npm)
 SHELL := /bin/bash
 # Folders that `make check` skips, because importing MindSpore and MLflow takes seconds.
-SLOW_IMPORTS := tests/numerics tests/e2e tests/nodes tests/conformance
+SLOW_IMPORTS := tests/numerics tests/e2e tests/nodes tests/conformance tests/cuda
 # `make check`, the rest of `make test`, and `make test-mechanisms` divide the tests of CI by their markers.
 RANKS := mindspore or ray or cluster or release
 SLOW := slow or postgres or browser

@@ -33,7 +33,7 @@ os.environ.update(bypass_proxies(os.environ))
 # The conformance check would add a process to each of several hundred jobs. tests/conformance turns it on.
 os.environ.setdefault("MUSTER_CONFORMANCE", "off")
 
-SLOW_FOLDERS = ("tests/numerics/", "tests/e2e/", "tests/nodes/", "tests/conformance/")
+SLOW_FOLDERS = ("tests/numerics/", "tests/e2e/", "tests/nodes/", "tests/conformance/", "tests/cuda/")
 """`make check` does not collect these, because importing MindSpore and MLflow takes seconds."""
 RECORDED = read_durations()
 YOUNG_OBJECTS = 20_000

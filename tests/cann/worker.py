@@ -17,10 +17,14 @@ class WorkerError(Exception):
 
 
 class Worker:
-    """Starts on the first call, and again after a crash. Calls share MindSpore's global state."""
+    """Starts on the first call, and again after a crash. Calls share MindSpore's global state.
 
-    def __init__(self, node, device=0):
+    With an empty `target`, the functions select MindSpore's device themselves.
+    """
+
+    def __init__(self, node, device=0, target="Ascend"):
         self.node = node
+        self._target = target
         self._environment = os.environ | node.variables | {"ASCEND_RT_VISIBLE_DEVICES": str(device), "GLOG_v": "3"}
         self._process = None
 
@@ -40,7 +44,7 @@ class Worker:
     def _start(self):
         self._connection, other = Pipe()
         with other:
-            command = [sys.executable, "-m", __name__, str(other.fileno())]
+            command = [sys.executable, "-m", __name__, str(other.fileno()), self._target]
             self._process = subprocess.Popen(
                 command, env=self._environment, pass_fds=[other.fileno()], cwd=self.node.home
             )
@@ -58,10 +62,11 @@ class Worker:
         return process.wait()
 
 
-def serve(connection):
+def serve(connection, target):
     import mindspore as ms
 
-    ms.set_device("Ascend")
+    if target:
+        ms.set_device(target)
     while True:
         try:
             function, arguments, keywords = connection.recv()
@@ -74,4 +79,4 @@ def serve(connection):
 
 
 if __name__ == "__main__":
-    serve(Connection(int(sys.argv[1])))
+    serve(Connection(int(sys.argv[1])), sys.argv[2])

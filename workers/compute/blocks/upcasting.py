@@ -25,14 +25,13 @@ from workers.compute.cells.half_storage import (
 )
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import Value, make_tensor, may_share_memory, view_tensor
-from workers.compute.device.runtime import is_cpu_target
+from workers.compute.device.runtime import is_cpu_target, list_half_types
 from workers.compute.engine.side_effects import has_changed, refuse_undeclared, take_snapshot
 from workers.compute.internals import autograd
 from workers.compute.internals.cells import get_own_parameters
 from workers.compute.operators.grouped import GroupedLinear
 from workers.compute.optimizers.memory import allocate_like
 from workers.compute.tensor_parallel.vocabulary import TablePartition, VocabCrossEntropy
-from workers.numerics.upcasting import HALF_TYPES
 
 TYPE_NAMES = {"fp32": "float32", "fp16": "float16", "bf16": "bfloat16"}
 
@@ -56,7 +55,7 @@ def select_half_storage(
     for key, item in {id(item): item for item, _ in owners if wants_half_storage(item)}.items():
         stored_type = get_file_dtype(item)
         read_type = "float32" if key in read_in_float32 else TYPE_NAMES[compute]
-        is_storable = stored_type in HALF_TYPES and item.dtype == ms.float32 and not needs_gradient(item)
+        is_storable = stored_type in list_half_types() and item.dtype == ms.float32 and not needs_gradient(item)
         is_readable = read_type == stored_type or key not in read_outside_calls
         if is_storable and is_readable:
             yield HalfStorage(item.name, stored_type, read_type)

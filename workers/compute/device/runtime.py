@@ -21,6 +21,7 @@ from workers.compute.device.interface import Device, get_target
 from workers.compute.device.npu import Ascend
 from workers.compute.internals.runtime import dispatch_inline
 from workers.compute.internals.scalar_leak import patch_scalar_leak
+from workers.numerics.upcasting import HALF_TYPES
 
 
 def get_device(kind: DeviceKind) -> Device:
@@ -75,6 +76,11 @@ def is_graph_mode() -> bool:
 def is_cpu_target() -> bool:
     """Return whether MindSpore computes on the CPU, as it also does for a simulated accelerator."""
     return get_target() == "CPU"
+
+
+def list_half_types() -> tuple[str, ...]:
+    """Return the 16-bit types in which the device can store weights. MindSpore cannot even cast bfloat16 on a GPU."""
+    return ("float16",) if get_target() == "GPU" else HALF_TYPES
 
 
 def read_clock() -> float:
