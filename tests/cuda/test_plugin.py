@@ -21,6 +21,7 @@ from tests.numerics.test_finetune import FIXTURES, LORA, PROGRAM, describe_job
 from workers.numerics.upcasting import upcast
 
 pytestmark = pytest.mark.mindspore
+SAMPLED = pytest.mark.sample(1, group="programs on a GPU")
 FP16 = {"precision": {"compute": "fp16"}}
 ONE_MICRO_BATCH = {"shards": 1, "shard_batch": 1}
 EAGER = {"execution": "eager"}
@@ -43,6 +44,7 @@ def test_copies_keep_every_bit(gpu, dtype, size):
     assert [each.tobytes() for each in gpu.call(ranks.copy_there_and_back, values)] == [values.tobytes()] * 2
 
 
+@SAMPLED
 def test_the_digits_example_runs_in_graph_mode(gpu):
     assert "dense2.weight" in gpu.call(ranks.run_step, DIGITS, {"shards": 2})
 
@@ -50,8 +52,8 @@ def test_the_digits_example_runs_in_graph_mode(gpu):
 @pytest.mark.parametrize(
     ("model", "params", "spec"),
     [
-        ("qwen3", LORA | {"lora_dropout": 0.1, "validation": 0.25}, FP16 | EAGER),
-        ("qwen3_5_moe", LORA | {"blockwise_above": 16}, EAGER),
+        pytest.param("qwen3", LORA | {"lora_dropout": 0.1, "validation": 0.25}, FP16 | EAGER, marks=SAMPLED),
+        pytest.param("qwen3_5_moe", LORA | {"blockwise_above": 16}, EAGER, marks=SAMPLED),
         slow("qwen3", LORA, FP16),
         slow("gemma3_text", {"blockwise_above": 16}, {"recompute": "all"}),
         slow("qwen3_moe", {"parts": 2}, FP16),

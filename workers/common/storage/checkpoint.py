@@ -224,7 +224,7 @@ class Saver:
                 self._began_at = time.monotonic()
                 self._thread = threading.Thread(target=self._run, name="saver", daemon=True)
                 self._thread.start()
-        if is_first and task.snapshot.on_device:  # otherwise the save would stand still until the next step's fence
+        if is_first and task.snapshot.on_device:  # otherwise the writer would wait for the next step's fence
             task.snapshot.has_asked.wait(MAX_WAIT_SECONDS)
             self.serve_downloads()
 

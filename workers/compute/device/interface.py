@@ -1,6 +1,7 @@
 """The device interface, and the checks that all accelerators share."""
 
 import os
+import re
 from abc import ABC, abstractmethod
 from typing import Any
 
@@ -12,6 +13,8 @@ from workers.common.messages.reason import Reason
 from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceKind
 from workers.common.wire.protocol import THREAD_POOL
 from workers.compute.device.faults import raise_if_fault
+
+NAMES_BF16 = re.compile("bfloat16|bf16", re.IGNORECASE)
 
 
 class Device(ABC):
@@ -59,6 +62,8 @@ class Device(ABC):
             ops.matmul(ones, ones).to(ms.float32).asnumpy()
         except (RuntimeError, TypeError) as error:
             raise_if_fault(error)
+            if not NAMES_BF16.search(str(error)):  # another precision would not help
+                raise
             raise ProgramError(
                 Reason.of("device_no_bf16_kernels", device=self.read_name(), version=ms.__version__)
             ) from error

@@ -11,6 +11,7 @@ import mindspore as ms
 import numpy as np
 from mindspore import mint
 
+from workers.compute.device.faults import is_hardware_fault
 from workers.compute.device.interface import get_target
 from workers.numerics.state import Array
 
@@ -53,6 +54,8 @@ def create_pinned_buffer() -> PinnedBuffer | None:
         return None
     try:
         return PinnedBuffer()
-    except (RuntimeError, TypeError):
+    except (RuntimeError, TypeError) as error:
+        if is_hardware_fault(error):
+            raise
         log.warning("cannot pin host memory, so each copy will wait for the device", exc_info=True)
         return None
