@@ -9,7 +9,7 @@ import pytest
 
 from tests.eventually import eventually
 from tests.unit.workers.test_streaming import FROZEN, begin, load, make_state, storage
-from workers.common.storage import checkpoint, shards
+from workers.common.storage import checkpoint, on_demand, shards
 from workers.common.storage.checkpoint import Save, Saver
 from workers.common.storage.copies import Copier
 from workers.common.storage.tensors import DeviceTensor, compute_checksum
@@ -96,6 +96,28 @@ def test_a_slow_storage_gets_the_frozen_weights_at_a_later_fence(storage, monkey
     assert device.take_downloads() == "ab"
     saver.wait()
     assert device.is_saved(storage, 1)
+
+
+def test_frozen_weights_are_downloaded_in_batches(storage, monkeypatch):
+    monkeypatch.setattr(on_demand, "MAX_FETCHED_BYTES", 100_000)
+    device = Device()
+    saver = begin(storage, device.tensors, frozen=FROZEN)
+    assert device.take_downloads() == "acd"
+    eventually(lambda: saver.needs_download, 10)
+    assert len(storage.written) == 1
+    saver.wait()
+    assert device.take_downloads() == "b"
+    assert device.is_saved(storage, 1)
+
+
+def test_a_weight_whose_bits_have_flipped_on_the_device_leaves_no_damaged_checkpoint(storage):
+    device = Device()
+    device.arrays["a"][0] += 1
+    saver = None
+    for step in (1, 2):
+        saver = begin(storage, device.tensors, step, saver=saver, frozen=FROZEN)
+        saver.wait()
+        assert device.is_saved(storage, step)
 
 
 def test_a_queued_save_copies_no_constant_weight(storage):

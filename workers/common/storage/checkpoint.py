@@ -19,7 +19,7 @@ from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Json, find_published, publish, save_folder
 from workers.common.storage.on_demand import OnDemandSnapshot, select_on_demand
 from workers.common.storage.retrying import RETRY_SECONDS, is_vague, poll_intervals
-from workers.common.storage.shards import FrozenStore, read_sha256, write_file
+from workers.common.storage.shards import Check, FrozenStore, read_sha256, write_file
 from workers.common.storage.staging import LazySnapshot
 from workers.common.storage.tensors import Array, Readable, is_finite, is_float
 
@@ -90,9 +90,8 @@ def assign(sizes: Mapping[str, int], writers: int) -> list[list[str]]:
 def write_piece(storage: Storage, save: Save, snapshot: OnDemandSnapshot, frozen: FrozenStore) -> Json:
     """Durably write this writer's files, and return its completion marker."""
     check = partial(_refuse_not_finite, save)
-    stored = frozen.find_stored(save.job, snapshot.on_device)
-    snapshot.fetch(snapshot.on_device.keys() - stored)
-    shared = [*stored.values(), *frozen.store(save.job, snapshot, save.frozen.intersection(snapshot.specs), check)]
+    shared = _store_from_device(save, snapshot, frozen, check)
+    shared += frozen.store(save.job, snapshot, save.frozen.intersection(snapshot.specs), check)
     names = snapshot.specs.keys() - {name for piece in shared for name in piece["tensors"]}
     key = save.get_key(save.writer, "safetensors")
     # A shard without a marker is left by a failed attempt, which may have included other frozen weights.
@@ -105,6 +104,17 @@ def write_piece(storage: Storage, save: Save, snapshot: OnDemandSnapshot, frozen
         for piece in (shard, *shared):
             piece["origins"] = {name: save.origins[name] for name in piece["tensors"] if name in save.origins}
     return (shard | {"frozen": shared}) if shared else shard
+
+
+def _store_from_device(save: Save, snapshot: OnDemandSnapshot, frozen: FrozenStore, check: Check) -> list[Json]:
+    """Return the files of the weights in device memory. Those that get no file stay in the snapshot, for the shard."""
+    stored = frozen.find_stored(save.job, snapshot.described)
+    pieces = [*stored.values()]
+    for batch in snapshot.fetch(snapshot.described.keys() - stored):
+        written = frozen.store(save.job, snapshot, save.frozen.intersection(batch), check)
+        snapshot.release(name for piece in written for name in piece["tensors"])
+        pieces += written
+    return pieces
 
 
 def wait_for_pieces(storage: Storage, save: Save, is_lost: Callable[[int], bool]) -> list[Json] | None:
@@ -224,7 +234,7 @@ class Saver:
                 self._began_at = time.monotonic()
                 self._thread = threading.Thread(target=self._run, name="saver", daemon=True)
                 self._thread.start()
-        if is_first and task.snapshot.on_device:  # otherwise the writer would wait for the next step's fence
+        if is_first and task.snapshot.described:  # otherwise the writer would wait for the next step's fence
             task.snapshot.has_asked.wait(MAX_WAIT_SECONDS)
             self.serve_downloads()
 

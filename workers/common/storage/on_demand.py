@@ -5,12 +5,16 @@ weights never change, so the answer may come steps later. See docs/decisions/che
 """
 
 import threading
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import accumulate
 
 from workers.common.storage.index import TensorSpec
 from workers.common.storage.shards import MIN_FROZEN_BYTES
 from workers.common.storage.staging import LazySnapshot, StagedTensors
 from workers.common.storage.tensors import Array, DeviceTensor, Readable
+
+MAX_FETCHED_BYTES = 2 << 30
+"""The host memory for these weights, unless a single one is larger."""
 
 
 def select_on_demand(tensors: Mapping[str, Readable]) -> dict[str, DeviceTensor]:
@@ -20,7 +24,7 @@ def select_on_demand(tensors: Mapping[str, Readable]) -> dict[str, DeviceTensor]
 
 
 class OnDemandSnapshot:
-    """StagedTensors of a snapshot, and of the `weights` that `fetch` has added. The training thread creates it."""
+    """StagedTensors of a snapshot, and of the `weights` that are fetched. The training thread creates it."""
 
     def __init__(self, snapshot: StagedTensors, weights: Mapping[str, DeviceTensor]) -> None:
         self._snapshot = snapshot
@@ -29,27 +33,34 @@ class OnDemandSnapshot:
         self._requested: list[str] = []
         self._is_served = threading.Event()
         self.specs = dict(snapshot.specs)
-        self.on_device = {
+        self.described = {
             name: (TensorSpec(tensor.dtype.name, tensor.shape), tensor.read_checksum())
             for name, tensor in weights.items()
             if tensor.read_checksum
         }
-        """The spec and the checksum of each weight that has not been fetched."""
+        """The spec and the checksum of each weight."""
         self.has_asked = threading.Event()
-        """Set once the writer thread has requested the weights that it needs, if any."""
+        """Set once the writer thread has requested its first weights, or needs none."""
 
     @property
     def is_waiting(self) -> bool:
         """Whether the writer thread waits for `serve`."""
         return bool(self._requested)
 
-    def fetch(self, names: Collection[str]) -> None:
-        """On the writer thread, wait until `serve` has downloaded some weights."""
-        self._is_served.clear()
-        self._requested = list(names)
-        self.has_asked.set()
-        if names:
+    def fetch(self, names: Collection[str]) -> Iterator[list[str]]:
+        """On the writer thread, yield the names of each batch of weights once `serve` has downloaded it."""
+        missing = sorted(names)
+        while missing:
+            sizes = accumulate(self._weights[name].nbytes for name in missing)
+            count = max(1, sum(size <= MAX_FETCHED_BYTES for size in sizes))
+            batch = missing[:count]
+            del missing[:count]
+            self._is_served.clear()
+            self._requested = batch
+            self.has_asked.set()
             self._is_served.wait()
+            yield batch
+        self.has_asked.set()
 
     def serve(self) -> None:
         """On the training thread, download the requested weights."""
@@ -59,9 +70,14 @@ class OnDemandSnapshot:
         fetched = LazySnapshot({name: self._weights[name] for name in names}, (), must_stay_whole=True)
         self._fetched |= dict.fromkeys(names, fetched)
         self.specs |= fetched.specs
-        self.on_device = {name: each for name, each in self.on_device.items() if name not in fetched.specs}
         self._requested = []
         self._is_served.set()
+
+    def release(self, names: Iterable[str]) -> None:
+        """Free fetched weights."""
+        for name in names:
+            del self._fetched[name]
+            del self.specs[name]
 
     def read_chunks(self, name: str) -> Iterator[Array]:
         """See StagedTensors.read_chunks."""
@@ -73,6 +89,7 @@ class OnDemandSnapshot:
 
     def rewind(self) -> bool:
         """See StagedTensors.rewind."""
+        self.release([*self._fetched])
         return self._snapshot.rewind()
 
     def close(self) -> None:
