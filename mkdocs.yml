@@ -120,6 +120,7 @@ nav:
           - decisions/convolutions.md
           - decisions/devices.md
           - decisions/transfer.md
+          - decisions/operators.md
           - decisions/hccl.md
           - decisions/scheduler.md
           - decisions/autoscaling.md

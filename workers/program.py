@@ -135,6 +135,11 @@ class Context:
             raise ProgramError(Reason.of("refused_steps"))
         return self._hooks.steps
 
+    @property
+    def compute_dtype(self) -> Any:
+        """The MindSpore type that `precision.compute` selects."""
+        return self._hooks.operators.dtype
+
     def rate(self, base: float, per_batch: int = 256, warmup: int = 0) -> list[float]:
         """Return per-step learning rates with linear batch size scaling and `warmup` steps of linear warmup.
 
@@ -225,8 +230,10 @@ class Context:
         label's negative log-probability in the shape of the labels, and 0 for `ignore_index`.
 
         With `chunk_size`, it holds only `chunk_size` × `chunk_size` logits at a time, and on CPUs skips ignored labels.
+        An accelerator always uses chunks, of its own size, and computes the logits in `precision.compute`.
         """
-        return self._hooks.vocabulary.VocabCrossEntropy(self.Sum, table, ignore_index, reduction, chunk_size)
+        hooks = self._hooks
+        return hooks.vocabulary.VocabCrossEntropy(self.Sum, table, ignore_index, reduction, chunk_size, hooks.operators)
 
     def BlockwiseAttention(self, block_size: int = 256, scale: float | None = None) -> Any:  # noqa: N802
         """Return a causal attention cell whose memory is linear in the sequence length.
@@ -236,6 +243,21 @@ class Context:
         documents and sliding windows. Keys and values may have fewer heads. `scale` defaults to 1 / sqrt(head size).
         """
         return self._hooks.make_attention(block_size, scale)
+
+    def PackedAttention(self, head_size: int, scale: float | None = None, window: int | None = None) -> Any:  # noqa: N802
+        """Return a causal attention cell for packed documents, which is one fused kernel on an NPU, at any length.
+
+        It takes queries, keys and values of shape (samples, length, heads, head size), and a tuple with the end of each
+        document, counted in tokens over all samples. `window` limits the tokens that a token sees, including itself.
+        """
+        return self._hooks.make_packed_attention(head_size, scale, window)
+
+    def select_operator(self, name: str) -> Any:
+        """Return a function that runs the NPU's fused kernel if that passes the startup comparison, else portable code.
+
+        The names are `rms_norm(x, weight, eps)`, `rotary(x, cos, sin)`, `swiglu(gate, up)` and `geglu(gate, up)`.
+        """
+        return self._hooks.select_operator(name)
 
     def select_rms_norm(self, portable: Callable[..., Any]) -> Any:
         """Return the NPU's fused RMSNorm if it matches `portable(x, weight, eps)` at startup, or else `portable`."""
@@ -291,7 +313,8 @@ class Context:
         """Keep frozen float32 parameters in bfloat16 or float16, if `Program.weights` stores them in that type.
 
         In blocks and eager mode, this halves their memory and their checkpoints, and changes no result. Each is upcast
-        to float32 while a cell that has it as an attribute runs, and no other code may read it.
+        to float32 while a cell that has it as an attribute runs, and no other code may read it. On an
+        accelerator with mixed precision, a cell whose class sets `takes_half_weights = True` reads it in 16 bits.
         """
         self._hooks.request_half_storage(parameters if isinstance(parameters, list | tuple) else [parameters])
 

@@ -30,6 +30,8 @@ class RankHooks:
     make_grouped_linear: Callable[..., Any] = _require_rank
     make_adamw: Callable[..., Any] = _require_rank
     make_attention: Callable[..., Any] = _require_rank
+    make_packed_attention: Callable[..., Any] = _require_rank
+    select_operator: Callable[..., Any] = _require_rank
     select_rms_norm: Callable[..., Any] = field(default=lambda portable: portable)
     bind_weight: Callable[..., None] = _require_rank
     request_half_storage: Callable[..., None] = _require_rank
@@ -37,6 +39,8 @@ class RankHooks:
     open_cache: Callable[..., Path] = _require_rank
     fetch_model: Callable[..., "PretrainedModel"] = _require_rank
     extend_model: Callable[..., "ExtendedModel"] = _require_rank
+    operators: Any = None
+    """The selector of fused kernels, which also knows the job's precision."""
     vocabulary: Any = None
     """The module of the vocabulary-parallel layers."""
     text_loader: Any = None

@@ -17,7 +17,7 @@ from workers.common.errors import ProgramError
 from workers.compute.internals.memory_pool import PEAK, RESET_PEAK, USED, read_pool
 from workers.compute.internals.runtime import discard_tape
 from workers.compute.loading.error_hints import of_graph
-from workers.compute.operators import attention, logits, tiles
+from workers.compute.operators import attention, device_logits, logits, tiles
 from workers.compute.operators.attention import BlockwiseAttention
 from workers.compute.operators.tiles import TILE_SAMPLER
 from workers.compute.tensor_parallel import vocabulary
@@ -56,11 +56,11 @@ def differentiate(function, inputs, gradient):
 
 @pytest.fixture(params=["cpu", "accelerator"])
 def each_device(request, monkeypatch):
-    """The accelerator's path must read no tensor. On the CPU, each key-value head gets its own tiles."""
+    """On the CPU, each key-value head gets its own tiles. An accelerator's loss has several chunks."""
     monkeypatch.setattr(attention, "CPU_TILE_SCORES", 1)
-    for module in (attention, logits) if request.param == "accelerator" else ():
+    monkeypatch.setattr(device_logits, "CHUNK_LOGITS", 200)
+    for module in (attention, vocabulary) if request.param == "accelerator" else ():
         monkeypatch.setattr(module, "is_cpu_target", lambda: False)
-        monkeypatch.delattr(module, "read_tensor")
 
 
 @contextmanager
@@ -78,7 +78,7 @@ def test_attention_and_its_gradients(case, block_size, scale):
     distance = TOKENS[:, None] - TOKENS
     mask = Tensor(np.where((distance >= 0) & (distance <= positions[:, None, :, None]), 0, -1e9), ms.float32)
     *inputs, gradient = draw((2, 6, 13, 4), (2, 2, 13, 4), (2, 2, 13, 5), (2, 6, 13, 5))
-    attend = BlockwiseAttention(block_size, scale)
+    attend = attention.create_blockwise(block_size, scale)
     groups = Tensor(np.arange(6) // 3)
 
     def attend_densely(queries, keys, values):

@@ -12,11 +12,12 @@ from typing import Any
 
 import mindspore as ms
 import numpy as np
-from mindspore import Parameter, Tensor, nn, ops
+from mindspore import Parameter, Tensor, mint, nn, ops
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.device.arrays import DeviceArray, Value, allocate_tensor, make_tensor, view_tensor
+from workers.compute.device.interface import get_target
 from workers.compute.device.runtime import is_cpu_target
 from workers.numerics.state import Array
 from workers.numerics.upcasting import upcast
@@ -101,4 +102,7 @@ def _convert(tensor: Tensor, dtype: Any) -> Tensor:
 
 
 def _select_rows(table: Tensor, rows: slice | Tensor) -> Tensor:
-    return table[rows] if isinstance(rows, slice) else ops.gather(table, rows, 0)
+    if isinstance(rows, slice):
+        return table[rows]
+    # CANN would compile `gather` for each shape.
+    return mint.index_select(table, 0, rows) if get_target() == "Ascend" else ops.gather(table, rows, 0)

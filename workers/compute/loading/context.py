@@ -19,7 +19,7 @@ from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.transfer import configure_transfer
 from workers.compute.internals.transforms import seed_transforms
 from workers.compute.loading.user_modules import apply_python_path, prioritize_user_modules
-from workers.compute.operators import ascend
+from workers.compute.operators import ascend, fused_attention
 from workers.compute.operators.fused import OperatorSelector
 from workers.compute.operators.grouped import GroupedLinear
 from workers.compute.optimizers.adamw import create_adamw
@@ -76,8 +76,11 @@ def call_build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Pr
         digest_files=digest_files,
         open_cache=partial(open_user_cache, code),
         fetch_model=models.fetch,
-        make_attention=partial(ascend.create_attention, operators),
+        make_attention=partial(fused_attention.create_attention, operators),
+        make_packed_attention=partial(fused_attention.create_packed_attention, operators),
+        select_operator=partial(ascend.select_operator, operators),
         select_rms_norm=partial(ascend.select_rms_norm, operators),
+        operators=operators,
         notes=operators.notes,
         numeric_class=operators.numeric_class,
         vocabulary=vocabulary,

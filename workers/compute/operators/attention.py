@@ -3,6 +3,8 @@
 A tile holds the scores of one block of queries, for some key-value heads, against all blocks of keys that it sees.
 Whole rows fit MindSpore's fused softmax, and need no running maximum. The backward pass recomputes each tile.
 The last block comes first, because tiles of growing size would fragment MindSpore's memory pool.
+
+An accelerator would wait for each index that selects a tile, so `DeviceAttention` uses views, and skips no block.
 """
 
 from collections.abc import Iterator, Sequence
@@ -22,14 +24,16 @@ from workers.compute.operators.tiles import (
     TiledOperator,
     check_tile_size,
     convert,
+    count_up,
     multiply,
     take_rows,
 )
 from workers.numerics.state import Array
 
 CPU_TILE_SCORES = 1 << 22
-DEVICE_TILE_SCORES = 1 << 26
 """A tile takes several key-value heads up to this size, because each operator call has a fixed cost."""
+DEVICE_TILE_SCORES = 1 << 26
+"""A tile has all heads, and fewer queries than a block if it would exceed this size."""
 AB = ops.BatchMatMul()
 ABT = ops.BatchMatMul(transpose_b=True)
 ATB = ops.BatchMatMul(transpose_a=True)
@@ -116,12 +120,10 @@ class BlockwiseAttention(TiledOperator):
         """Yield the tiles. The query heads that share a key-value head are stacked, which avoids repeating its keys."""
         samples, length = positions.shape
         repeats = heads // groups
-        list_masks = _list_host_masks if is_cpu_target() else _list_device_masks
-        max_scores = CPU_TILE_SCORES if is_cpu_target() else DEVICE_TILE_SCORES
-        max_heads = max_scores // (repeats * self.block_size * length)
+        max_heads = CPU_TILE_SCORES // (repeats * self.block_size * length)
         tile_heads = max((each for each in range(1, min(max_heads, groups) + 1) if groups % each == 0), default=1)
         for sample in range(samples):
-            for own, seen, mask in list_masks(positions[sample], self.block_size):
+            for own, seen, mask in _list_masks(positions[sample], self.block_size):
                 repeated = ops.tile(mask, (tile_heads, repeats, 1))
                 tiles = []
                 for first in range(sample * groups, (sample + 1) * groups, tile_heads):
@@ -129,6 +131,71 @@ class BlockwiseAttention(TiledOperator):
                     keys = np.arange(first, first + tile_heads)[:, None] * length + seen
                     tiles.append(Tile(first, queries.reshape(tile_heads, -1), keys, repeated))
                 yield from TILE_SAMPLER.shorten_repeats(tiles, partial(_keep_last_keys, len(own)))
+
+
+class DeviceAttention(BlockwiseAttention):
+    """The form for accelerators, which neither reads nor uploads a tensor."""
+
+    def construct(self, queries: Tensor, keys: Tensor, values: Tensor, positions: Tensor) -> Tensor:
+        """Return the weighted values for each query."""
+        check_shapes(queries.shape, keys.shape, values.shape, positions.shape)
+        outputs = []
+        for block in self._list_blocks(queries.shape):
+            q = _read_block(queries, block, keys.shape[1]) * self.get_scale(queries)
+            k, v = (_read_block(x, slice(block.stop), x.shape[1]) for x in (keys, values))
+            weighted = multiply(AB, _compute_block_weights(q, k, positions, block), v)
+            outputs.append(weighted.reshape((*queries.shape[:2], -1, values.shape[3])))
+        return convert(ops.concat(outputs, 2), values.dtype)
+
+    def bprop(
+        self, queries: Tensor, keys: Tensor, values: Tensor, positions: Tensor, out: Tensor, gradient: Tensor
+    ) -> tuple[Tensor | None, ...]:
+        """Return the gradients of the queries, keys and values. They are computed in float32."""
+        d_q = []
+        d_k = None
+        d_v = None
+        scale = self.get_scale(queries)
+        for block in self._list_blocks(queries.shape):
+            q, result, d_out = (_read_block(x, block, keys.shape[1]) for x in (queries, out, gradient))
+            k, v = (_read_block(x, slice(block.stop), x.shape[1]) for x in (keys, values))
+            q = q * scale
+            weights = _compute_block_weights(q, k, positions, block)
+            d_scores = (multiply(ABT, d_out, v) - (d_out * result).sum(2, keepdims=True)) * weights
+            d_v = _add_shorter(multiply(ATB, weights, d_out), d_v)
+            d_k = _add_shorter(multiply(ATB, d_scores, q), d_k)
+            d_q.append((multiply(AB, d_scores, k) * scale).reshape((*queries.shape[:2], -1, queries.shape[3])))
+        pairs = zip((ops.concat(d_q, 2), d_k, d_v), (queries, keys, values), strict=True)
+        return *(convert(each, like.dtype).reshape(like.shape) for each, like in pairs), None
+
+    def _list_blocks(self, shape: Sequence[int]) -> list[slice]:
+        samples, heads, length, _ = shape
+        size = max(1, min(self.block_size, DEVICE_TILE_SCORES // (samples * heads * length)))
+        return [slice(begin, min(begin + size, length)) for begin in range(0, length, size)]
+
+
+def create_blockwise(block_size: int, scale: float | None) -> BlockwiseAttention:
+    """Return the form for this process's device."""
+    return (BlockwiseAttention if is_cpu_target() else DeviceAttention)(block_size, scale)
+
+
+def _read_block(x: Tensor, tokens: slice, groups: int) -> Tensor:
+    """Return some tokens in float32, as one matrix for each sample and key-value head."""
+    return convert(x[:, :, tokens]).reshape(x.shape[0] * groups, -1, x.shape[3])
+
+
+def _compute_block_weights(queries: Tensor, keys: Tensor, positions: Tensor, block: slice) -> Tensor:
+    scores = multiply(ABT, queries, keys)
+    mask = convert(find_hidden_keys(positions[:, block], block.start)) * float(MASKED)
+    by_sample = scores.reshape((mask.shape[0], -1, *mask.shape[1:]))
+    return _softmax(by_sample + mask.unsqueeze(1)).reshape(scores.shape)
+
+
+def _add_shorter(gradient: Tensor, total: Tensor | None) -> Tensor:
+    """Add the gradient of fewer keys."""
+    if total is None:
+        return gradient
+    count = total.shape[1]
+    return ops.concat((gradient[:, :count] + total, gradient[:, count:]), 1)
 
 
 def _keep_last_keys(count: int, tile: Tile) -> Tile:
@@ -153,7 +220,7 @@ def _differentiate_tile(
     return multiply(AB, d_scores, k) * scale
 
 
-def _list_host_masks(positions: Tensor, size: int) -> Iterator[tuple[Array, Array, Tensor]]:
+def _list_masks(positions: Tensor, size: int) -> Iterator[tuple[Array, Array, Tensor]]:
     """Yield each block's tokens, the tokens from the first block that it or a later one sees, and their mask."""
     tokens = np.arange(positions.shape[0], dtype=np.int32)
     firsts = np.clip(np.subtract(tokens, read_tensor(positions), dtype=np.int64), 0, tokens).astype(np.int32)
@@ -164,19 +231,11 @@ def _list_host_masks(positions: Tensor, size: int) -> Iterator[tuple[Array, Arra
         yield own, seen, make_tensor(is_hidden[None] * MASKED)
 
 
-def _list_device_masks(positions: Tensor, size: int) -> Iterator[tuple[Array, Array, Tensor]]:
-    """As `_list_host_masks`, but a block sees all earlier ones, because reading the positions waits for the device."""
-    tokens = np.arange(positions.shape[0])
-    for begin in reversed(range(0, len(tokens), size)):
-        is_hidden = find_hidden_keys(positions[None, begin : begin + size], begin)
-        yield tokens[begin : begin + size], tokens[: begin + size], convert(is_hidden) * float(MASKED)
-
-
 def find_hidden_keys(positions: Tensor, begin: int = 0) -> Tensor:
     """Return the Boolean mask (samples, queries, keys) for the positions of the tokens from `begin` on."""
-    keys = ops.arange(begin + positions.shape[1], dtype=int32)
+    keys = count_up(begin + positions.shape[1], int32)
     queries = keys[begin:].reshape(-1, 1)
-    return ops.logical_or(keys > queries, keys < queries - ops.maximum(convert(positions, int32), 0).unsqueeze(2))
+    return ops.logical_or(keys > queries, keys < queries - convert(positions, int32).clamp(min=0).unsqueeze(2))
 
 
 def check_shapes(queries: Sequence[int], keys: Sequence[int], values: Sequence[int], positions: Sequence[int]) -> None:
@@ -202,9 +261,7 @@ def _flatten(x: Tensor) -> Tensor:
 
 
 def _read_tile(x: Tensor, rows: Array) -> Tensor:
-    """Return some rows of a flattened tensor. On CPUs, a gather first copies all of a view, so it gets a short one."""
-    if not is_cpu_target():
-        return take_rows(x, rows)
+    """Return some rows of a flattened tensor. A gather first copies all of a view, so it gets a short one."""
     begin = int(rows.min())
     return take_rows(x[begin : int(rows.max()) + 1], rows - begin)
 

@@ -44,6 +44,8 @@ class FusedOperator:
     precisions: Collection[str] = tuple(TOLERANCES)
     tolerance: float | None = None
     """Replaces the tolerance of the job's precision."""
+    limit: Reason = NOTHING
+    """Why the kernel cannot be used, if that is known without running it."""
 
 
 class OperatorSelector:
@@ -75,7 +77,8 @@ class OperatorSelector:
         choice = "portable" if why else "fused"
         self.numeric_class[name] = f"{self.numeric_class.get(name, '')} {choice}".strip()
         if why:
-            self.notes.append(Reason.of("fused_unused", name=name, why=why))
+            note = Reason.of("fused_unused", name=name, why=why)
+            self.notes += [] if note in self.notes else [note]
             return
         if self._summary:
             self.notes.remove(self._summary)
@@ -86,13 +89,15 @@ class OperatorSelector:
 
 def find_difference(operator: FusedOperator, compute: str) -> Reason:
     """Return the reason if a kernel fails, is not repeatable, or differs from the portable code."""
+    if operator.limit:
+        return operator.limit
     if compute not in operator.precisions:
         return Reason.of("fused_precision")
     tolerance = operator.tolerance or TOLERANCES[compute]
     for case in operator.list_cases(COMPUTE_DTYPES[compute]):
         try:
             runs = [_differentiate(operator.fused, case) for _ in range(REPEATS)]
-        except (RuntimeError, TypeError, ValueError) as error:
+        except (AttributeError, RuntimeError, TypeError, ValueError) as error:  # also from a changed interface
             raise_if_fault(error)
             discard_tape()
             return Reason.of("fused_failed", error=summarize(str(error)).strip().partition("\n")[0])

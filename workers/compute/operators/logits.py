@@ -1,4 +1,4 @@
-"""Chunked reduction of an output head's logits to each token's logsumexp and target logit.
+"""Chunked reduction of an output head's logits to each token's logsumexp and target logit, on CPUs.
 
 The gradient of a logsumexp is the mean of the table's rows under the softmax. The forward pass accumulates that mean
 with an online softmax, so the backward pass recomputes the logits only for the gradient of a trained table.
@@ -14,7 +14,6 @@ from mindspore import Parameter, Tensor, ops
 from workers.compute.cells.half_storage import read_rows
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import read_tensor
-from workers.compute.device.runtime import is_cpu_target
 from workers.compute.internals.runtime import is_tracked
 from workers.compute.operators.tiles import (
     AB,
@@ -56,7 +55,7 @@ class ChunkedLogits(TiledOperator):
         return self(convert(hidden, dtype), table, (rows + 1) * counted - 1, wanted)[:2]  # type: ignore[no-any-return]
 
     def construct(self, hidden: Tensor, table: Tensor, rows: Tensor, wanted: Wanted) -> tuple[Tensor, ...]:
-        """Return the results of `_reduce_chunk` for all tokens. On CPUs, it skips those whose row is negative."""
+        """Return the results of `_reduce_chunk` for all tokens. It skips those whose row is negative."""
         tokens = _select_tokens(rows)
         results = [
             self._reduce_chunk(take_rows(hidden, chunk), table, take_rows(rows, chunk), wanted[0])
@@ -136,8 +135,6 @@ class ChunkedLogits(TiledOperator):
 
 def _select_tokens(rows: Tensor) -> Array:
     """Return the indexes of the tokens to compute, of which there is at least one."""
-    if not is_cpu_target():  # to read the labels, the host would have to wait for the device
-        return np.arange(len(rows))
     is_skipped = read_tensor(rows)[:, 0] < 0
     count = max(1, len(rows) - int(is_skipped.sum()))
     padded_count = math.ceil(count / TOKEN_MULTIPLE) * TOKEN_MULTIPLE

@@ -6,11 +6,12 @@ from typing import Any, TypeVar
 
 import mindspore as ms
 import numpy as np
-from mindspore import Tensor, nn, ops
+from mindspore import Tensor, mint, nn, ops
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.device.arrays import make_tensor
+from workers.compute.device.interface import get_target
 from workers.compute.device.runtime import read_clock
 from workers.numerics.state import Array
 
@@ -102,6 +103,11 @@ def multiply(product: ops.Primitive, left: Tensor, right: Tensor) -> Tensor:
 def take_rows(x: Tensor, rows: Array) -> Tensor:
     """Return some rows of a matrix."""
     return ops.gather(x, make_tensor(rows.astype(np.int32)), 0)
+
+
+def count_up(stop: int, dtype: Any) -> Tensor:
+    """Return the integers below `stop`. On Ascend, CANN would compile a kernel for each length of `ops.arange`."""
+    return (mint if get_target() == "Ascend" else ops).arange(stop, dtype=dtype)
 
 
 def expand_column(column: Tensor, like: Tensor) -> Tensor:

@@ -1,7 +1,8 @@
 """Vocabulary-parallel embedding and cross-entropy loss, built on `ctx.Sum`.
 
 Each partition holds a range of rows of the table. The loss all-reduces `parts + 1` values per token instead of the
-logits. Operands are tiled explicitly, because MindSpore's CPU kernels do not vectorize a broadcast.
+logits. Operands are tiled explicitly, because MindSpore's CPU kernels do not vectorize a broadcast. On an
+accelerator, the partitions run as Python, and the loss is chunked and follows `precision.compute`.
 """
 
 from collections.abc import Callable, Sequence
@@ -10,16 +11,21 @@ from typing import Any
 
 import mindspore as ms
 import numpy as np
-from mindspore import Parameter, Tensor, nn, ops
+from mindspore import Parameter, Tensor, mint, nn, ops
 from mindspore.common.initializer import initializer
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.cells.half_storage import read_rows
-from workers.compute.device.runtime import is_cpu_target
+from workers.compute.device.interface import get_target
+from workers.compute.device.runtime import is_cpu_target, is_graph_mode
+from workers.compute.operators.ascend import CROSS_ENTROPY
 from workers.compute.operators.attention import BlockwiseAttention
+from workers.compute.operators.device_logits import DeviceLogits
+from workers.compute.operators.fused import OperatorSelector
 from workers.compute.operators.grouped import GroupedLinear
 from workers.compute.operators.logits import ChunkedLogits
+from workers.compute.operators.tiles import check_tile_size
 from workers.program import Program
 
 SumFactory = Callable[[Sequence[nn.Cell]], nn.Cell]
@@ -44,9 +50,16 @@ class TablePartition(nn.Cell):  # type: ignore[misc]
         self.vocab_size = sum(sizes)
         self.has_half_storage = False
         """Set by the block executor, which then runs the cell as Python."""
+        self.is_eager_ascend = get_target() == "Ascend" and not is_graph_mode()
+        if not is_cpu_target():  # a graph would be compiled for each length, and launch the same kernels
+            self.muster_eager = True
 
     def locate(self, ids: Tensor) -> tuple[Tensor, Tensor]:
         """Return each id's local row and a factor: 1 in this partition, 0 in another, NaN outside the vocabulary."""
+        if self.is_eager_ascend:  # the operators below would upload their scalars, and wait for the device each time
+            rows = (ids - self.begin).clamp(0, self.size - 1)
+            is_valid = ids.clamp(0, self.vocab_size - 1) == ids
+            return rows, _cast(rows + self.begin == ids, ms.float32) / _cast(is_valid, ms.float32)
         rows = ops.minimum(ops.maximum(ids - self.begin, 0), self.size - 1)
         is_invalid = ops.logical_or(ids < 0, ids >= self.vocab_size)
         return rows, _masked_fill(_cast(rows + self.begin == ids, ms.float32), is_invalid, NAN)
@@ -65,13 +78,19 @@ class EmbeddingPartition(TablePartition):
         """Return the embeddings, with zeros for the ids of other partitions."""
         rows, factor = self.locate(_cast(ids, ms.int32).reshape(-1, 1))
         width = self.weight.shape[1]
-        flat = rows.reshape(-1)
-        found = read_rows(self.weight, flat) if self.has_half_storage else ops.gather(self.weight, flat, 0)
-        found = found * ops.tile(factor, (1, width))
+        found = self.look_up(rows.reshape(-1)) * ops.tile(factor, (1, width))
         if self.padding_idx is not None:
             is_padding = ops.tile(rows + self.begin == self.padding_idx, (1, width))
             found = ops.select(is_padding, ops.stop_gradient(found), found)
         return found.reshape((*ids.shape, width))
+
+    def look_up(self, rows: Tensor) -> Tensor:
+        """Return rows of the partition. CANN would compile `gather` and its gradient for each shape."""
+        if self.has_half_storage:
+            return read_rows(self.weight, rows)
+        if self.is_eager_ascend:
+            return mint.nn.functional.embedding(rows, self.weight)
+        return ops.gather(self.weight, rows, 0)
 
 
 class LogitsPartition(TablePartition):
@@ -134,15 +153,16 @@ class VocabCrossEntropy(nn.Cell):  # type: ignore[misc]
         ignore_index: int,
         reduction: str = "sum",
         chunk_size: int | None = None,
+        operators: OperatorSelector | None = None,
     ) -> None:
         super().__init__()
         if reduction not in ("sum", "none"):
             raise ProgramError(Reason.of("vocabulary_reduction", reduction=repr(reduction)))
         self.partitions = make_sum([LogitsPartition(tables, index) for index in range(len(tables))])
-        self.chunked = ChunkedLogits(DEFAULT_CHUNK_SIZE if chunk_size is None else chunk_size)
+        self.chunked = _create_chunked(DEFAULT_CHUNK_SIZE if chunk_size is None else chunk_size, operators)
         self.ignore_index = ignore_index
         self.reduction = reduction
-        self.is_chunked = chunk_size is not None
+        self.is_chunked = chunk_size is not None or not is_cpu_target()
         self.max_rows = max(table.shape[0] for table in tables)
 
     def construct(self, hidden: Tensor, labels: Tensor) -> Any:
@@ -150,12 +170,20 @@ class VocabCrossEntropy(nn.Cell):  # type: ignore[misc]
         hidden = hidden.reshape(-1, hidden.shape[-1])
         shape = labels.shape
         labels = _cast(labels, ms.int32).reshape(hidden.shape[0], 1)
-        counted = _cast(labels != self.ignore_index, ms.int32)
-        is_chunked = self.is_chunked or (hidden.shape[0] * self.max_rows >= MAX_CPU_LOGITS and is_cpu_target())
+        counted = _cast(ops.logical_not(labels == self.ignore_index), ms.int32)  # `!=` would upload its scalar
+        is_chunked = self.is_chunked or hidden.shape[0] * self.max_rows >= MAX_CPU_LOGITS
         columns = self.partitions(hidden, labels * counted, *((counted, self.chunked) if is_chunked else ()))
         weights = _cast(counted, ms.float32)
         losses = (ops.logsumexp(columns[:, :-1], 1, True) - columns[:, -1:]) * weights
         return losses.reshape(shape) if self.reduction == "none" else (losses.sum(), weights.sum())
+
+
+def _create_chunked(chunk_size: int, operators: OperatorSelector | None) -> nn.Cell:
+    if is_cpu_target():
+        return ChunkedLogits(chunk_size)
+    check_tile_size("chunk_size", chunk_size)
+    operators = operators or OperatorSelector("fp32")
+    return DeviceLogits(operators.dtype, operators.select(CROSS_ENTROPY))
 
 
 def refuse_uncompilable_cells(program: Program) -> None:

@@ -1,17 +1,17 @@
 """The Llama decoder, and the variants of its layers that other families use."""
 
-from collections.abc import Sequence
-from functools import partial
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from mindspore import Parameter, Tensor, nn, ops
 
 from ..settings import is_long_context
+from . import ascend
 from .delta_net import create_delta_net
 from .experts import MixtureOfExperts
-from .layers import Attention, DotProductAttention, HeadNorm, RotaryHeads, RotaryTables
+from .layers import Attention, DotProductAttention, HeadNorm, RotaryHeads, RotaryTables, get_length
 from .linear import Shared
-from .operators import create_mask, rms_norm
+from .operators import SwapAxes, create_mask
 from .rope_tables import create_rotary_tables
 from .scope import COLUMN_PARALLEL, ROW_PARALLEL, Scope, TensorParallel, create_mlp, initialize_norm
 
@@ -23,8 +23,7 @@ class Decoder(nn.Cell):  # type: ignore[misc]
         super().__init__()
         config = root.config
         ropes = {window: config.sliding_rope if window else config.rope for window in config.windows}
-        create_tables = partial(create_rotary_tables, size=config.rotary_dim, head_dim=config.head_dim)
-        tables = {window: {n: create_tables(rope, length=n) for n in lengths} for window, rope in ropes.items()}
+        tables = {window: {n: create_tables(root, rope, n) for n in lengths} for window, rope in ropes.items()}
         self.embed_tokens = root.ctx.VocabEmbedding(table, padding_idx=config.pad_token_id)
         self.windows = config.windows
         self.scales_embeddings = config.scales_embeddings
@@ -32,15 +31,18 @@ class Decoder(nn.Cell):  # type: ignore[misc]
         self.norm = root.create_norm(f"{root.trunk}.norm")
         self.is_blockwise = is_long_context(root.params, lengths)
         self.linear_layers = config.delta_net.layers if config.delta_net else ()
+        self.is_ascend = root.is_ascend
+        if self.is_ascend:  # a graph would launch the same kernels, and be compiled for each micro-batch's documents
+            for layer in (*self.layers, self.norm):
+                root.ctx.eager(layer)
 
     def construct(self, ids: Tensor, positions: Tensor, loads: list[Tensor] | None = None) -> Tensor:
         """Each layer with experts appends its load to `loads`."""
+        documents = ascend.find_documents(positions) if self.is_ascend else None  # before the device has work
         x = self.embed_tokens(ids.reshape(-1))
         if self.scales_embeddings:
             x = x * x.shape[1] ** 0.5
-        masks = {window: limit_context(positions, window) for window in dict.fromkeys(self.windows)}
-        if not self.is_blockwise:
-            masks = {window: create_mask(each) for window, each in masks.items()}
+        masks = dict.fromkeys(self.windows, documents) if documents else self.create_masks(positions)
         for index, layer in enumerate(self.layers):
             mask = positions if index in self.linear_layers else masks[self.windows[index]]
             if loads is not None and isinstance(layer, SparseLayer):
@@ -49,6 +51,17 @@ class Decoder(nn.Cell):  # type: ignore[misc]
             else:
                 x = layer(x, mask)
         return self.norm(x)
+
+    def create_masks(self, positions: Tensor) -> dict[int | None, Any]:
+        """Return the last argument of the attention for each window."""
+        masks = {window: limit_context(positions, window) for window in dict.fromkeys(self.windows)}
+        return masks if self.is_blockwise else {window: create_mask(each) for window, each in masks.items()}
+
+
+def create_tables(root: Scope, rope: Mapping[str, Any], length: int) -> list[Tensor]:
+    """Return the tables of RoPE for one length."""
+    tables = create_rotary_tables(rope, root.config.rotary_dim, length, root.config.head_dim)
+    return ascend.convert_tables(root.ctx, root.config, tables) if root.is_ascend else tables
 
 
 def limit_context(positions: Tensor, window: int | None) -> Tensor:
@@ -61,9 +74,9 @@ class DecoderLayer(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, scope: Scope, attention: nn.Cell, mlp: nn.Cell) -> None:
         super().__init__()
-        self.input_layernorm = scope.create_norm("input_layernorm")
+        self.input_layernorm = scope.create_norm("input_layernorm", feeds_matmuls=True)
         self.self_attn = attention
-        self.post_attention_layernorm = scope.create_norm("post_attention_layernorm")
+        self.post_attention_layernorm = scope.create_norm("post_attention_layernorm", not scope.config.post_norms)
         self.mlp = mlp
 
     def construct(self, x: Tensor, mask: Tensor) -> Tensor:
@@ -76,7 +89,7 @@ class PostNormLayer(DecoderLayer):
 
     def __init__(self, scope: Scope, attention: nn.Cell, mlp: nn.Cell) -> None:
         super().__init__(scope, attention, mlp)
-        self.pre_feedforward_layernorm = scope.create_norm("pre_feedforward_layernorm")
+        self.pre_feedforward_layernorm = scope.create_norm("pre_feedforward_layernorm", feeds_matmuls=True)
         self.post_feedforward_layernorm = scope.create_norm("post_feedforward_layernorm")
 
     def construct(self, x: Tensor, mask: Tensor) -> Tensor:
@@ -97,7 +110,7 @@ class GatedAttention(Attention):
     """Multiplies each head's output by a sigmoid gate, which follows the head's query in the projection."""
 
     def construct(self, x: Tensor, mask: Tensor, shared: Shared) -> Tensor:
-        length = mask.shape[1]
+        length = get_length(mask)
         projected = self.q_proj(x, shared).reshape(x.shape[0], -1, 2 * self.size)
         queries, gates = ops.split(projected, self.size, 2)
         queries = self.rotary(self.q_norm(queries.reshape(x.shape[0], -1), shared), length)
@@ -114,7 +127,7 @@ def create_layer(root: Scope, index: int, rotary_tables: RotaryTables) -> Decode
     if config.delta_net and index in config.delta_net.layers:
         attention = create_delta_net(scope.enter("linear_attn"), config.delta_net)
     else:
-        attention = create_attention(scope.enter("self_attn"), rotary_tables)
+        attention = create_attention(scope.enter("self_attn"), rotary_tables, config.windows[index])
     if config.experts and index in config.experts.layers:
         return SparseLayer(scope, attention, MixtureOfExperts(scope.enter("mlp"), config.experts))
     mlp = create_mlp(scope.enter("mlp"), config.intermediate_size)
@@ -122,7 +135,7 @@ def create_layer(root: Scope, index: int, rotary_tables: RotaryTables) -> Decode
     return layer_class(scope, attention, mlp)
 
 
-def create_attention(scope: Scope, rotary_tables: RotaryTables) -> TensorParallel:
+def create_attention(scope: Scope, rotary_tables: RotaryTables, window: int | None) -> TensorParallel:
     """Return attention that is partitioned by key-value heads."""
     config = scope.config
     keys = scope.split(config.num_key_value_heads) * config.head_dim
@@ -136,16 +149,24 @@ def create_attention(scope: Scope, rotary_tables: RotaryTables) -> TensorParalle
     )
     names = "qk" if config.qk_norm else ""
     norms = [scope.share(f"{name}_norm.weight", initialize_norm(config, config.head_dim)) for name in names]
-    is_blockwise = is_long_context(scope.params, rotary_tables)
-    create_attend = scope.ctx.BlockwiseAttention if is_blockwise else DotProductAttention
     attention_class = GatedAttention if config.gates_attention else Attention
     partitions = [
         attention_class(
             each,
-            [HeadNorm(config, index, scope.ctx.select_rms_norm(rms_norm)) for index in norms],
-            RotaryHeads(config.head_dim, rotary_tables),
-            create_attend(scale=config.attention_scale),
+            [HeadNorm(config, index, scope.select_norm()) for index in norms],
+            *create_head_operators(scope, rotary_tables, window),
         )
         for each in projections
     ]
     return TensorParallel(scope, partitions)
+
+
+def create_head_operators(scope: Scope, rotary_tables: RotaryTables, window: int | None) -> tuple[Any, Any, Any]:
+    """Return RoPE, the attention, and the exchange of the heads' axes that the attention needs."""
+    ctx = scope.ctx
+    config = scope.config
+    if scope.is_ascend:
+        rotary = ascend.FusedRotary(ctx, config.head_dim, rotary_tables)
+        return rotary, ascend.DocumentAttention(ctx, config, window), ascend.keep_axes
+    create_attend = ctx.BlockwiseAttention if is_long_context(scope.params, rotary_tables) else DotProductAttention
+    return RotaryHeads(config.head_dim, rotary_tables), create_attend(scale=config.attention_scale), SwapAxes()

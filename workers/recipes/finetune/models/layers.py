@@ -1,10 +1,11 @@
 """The layers of a transformer decoder: RMSNorm, grouped-query attention with RoPE, and a gated MLP.
 
 Hidden states have the shape (tokens, width), and heads (samples, heads, length, head size). `shared` has the weights
-that all tensor-parallel partitions use. Everything that depends on the device is in operators.py.
+that all tensor-parallel partitions use. What depends on the device is in operators.py and ascend.py.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 from mindspore import Parameter, Tensor, nn
 
@@ -13,7 +14,7 @@ from .linear import Linear, Shared
 from .operators import GeGLU, Rotary, Softmax, SwapAxes, SwiGLU, add_mask, bmm, bmm_transposed, rms_norm
 
 Normalize = Callable[[Tensor, Tensor, float], Tensor]
-"""`rms_norm`, or the kernel that `ctx.select_rms_norm` returns for it."""
+"""`rms_norm`, or a fused kernel that replaces it."""
 RotaryTables = Mapping[int, Sequence[Tensor]]
 """The result of `create_rotary_tables` for each padded length."""
 GATES: Mapping[str, type[nn.Cell]] = {"silu": SwiGLU, "gelu_pytorch_tanh": GeGLU}
@@ -79,11 +80,16 @@ class DotProductAttention(nn.Cell):  # type: ignore[misc]
         return bmm(self.softmax(add_mask(scores, mask)), values.reshape(shape)).reshape(queries.shape)
 
 
+def get_length(mask: Any) -> int:
+    """Return the samples' length from a mask, from positions, or from the documents of ascend.py."""
+    return mask[0] if isinstance(mask, tuple) else mask.shape[1]  # type: ignore[no-any-return]
+
+
 class Attention(nn.Cell):  # type: ignore[misc]
     """Grouped-query attention over some key-value heads. `mask` is the last argument of `attend`."""
 
     def __init__(
-        self, projections: Sequence[Linear], norms: Sequence[HeadNorm], rotary: RotaryHeads, attend: nn.Cell
+        self, projections: Sequence[Linear], norms: Sequence[HeadNorm], rotary: nn.Cell, attend: nn.Cell, swap_axes: Any
     ) -> None:
         super().__init__()
         self.q_proj, self.k_proj, self.v_proj, self.o_proj = projections
@@ -91,13 +97,13 @@ class Attention(nn.Cell):  # type: ignore[misc]
         self.k_norm: nn.Cell = norms[1] if norms else None
         self.rotary = rotary
         self.attend = attend
-        self.swap_axes = SwapAxes()
+        self.swap_axes = swap_axes
         self.size = rotary.size
         self.groups = self.k_proj.weight.shape[0] // rotary.size
 
     def construct(self, x: Tensor, mask: Tensor, shared: Shared) -> Tensor:
         # The structure of this method determines the order in which the three gradients of x are added.
-        length = mask.shape[1]
+        length = get_length(mask)
         queries = self.q_proj(x, shared)
         keys = self.k_proj(x, shared)
         if self.q_norm is not None:
@@ -113,10 +119,10 @@ class Attention(nn.Cell):  # type: ignore[misc]
 class MLP(nn.Cell):  # type: ignore[misc]
     """A gated feed-forward layer over some hidden units."""
 
-    def __init__(self, projections: Sequence[Linear], activation: str) -> None:
+    def __init__(self, projections: Sequence[Linear], glu: nn.Cell) -> None:
         super().__init__()
         self.gate_proj, self.up_proj, self.down_proj = projections
-        self.glu = GATES[activation]()
+        self.glu = glu
 
     def construct(self, x: Tensor, shared: Shared) -> Tensor:
         return self.down_proj(self.glu(self.gate_proj(x, shared), self.up_proj(x, shared)), shared)

@@ -4,8 +4,9 @@ from collections.abc import Sequence
 
 from mindspore import Parameter, Tensor, nn, ops
 
+from .operators import add_bias
+
 matmul_transposed = ops.MatMul(transpose_b=True)
-add_bias = ops.BiasAdd()
 Shared = Sequence[Parameter]
 """The weights that all tensor-parallel partitions use."""
 

@@ -6,18 +6,19 @@ from mindspore import Tensor, float32, nn, ops
 
 from .decoder import Decoder
 from .layers import MLP, HeadNorm, RMSNorm
-from .operators import broadcast, cast, matmul, rms_norm
+from .operators import IS_CPU, broadcast, cast, matmul, rms_norm
 
 if TYPE_CHECKING:
     from muster import Context
 
-CHUNK_ELEMENTS = 1 << 19
+CHUNK_ELEMENTS = 1 << 19 if IS_CPU else 1 << 26
+"""A chunk fits a CPU's cache. On an accelerator, each chunk would launch its own kernels."""
 
 
 def reduce_activations(ctx: "Context", network: nn.Cell) -> None:
     """Give blockwise decoders these forms, and keep them uncompiled: a graph holds the operands of its last run."""
     for _, decoder in list(network.cells_and_names()):
-        if isinstance(decoder, Decoder) and decoder.is_blockwise:
+        if isinstance(decoder, Decoder) and decoder.is_blockwise and not decoder.is_ascend:
             for layer in (*decoder.layers, decoder.norm):
                 replace_operators(layer)
                 ctx.eager(layer)
@@ -28,7 +29,7 @@ def replace_operators(layer: nn.Cell) -> None:
     for _, cell in list(layer.cells_and_names()):
         if isinstance(cell, RMSNorm | HeadNorm) and cell.normalize is rms_norm:
             cell.normalize = RecomputedNorm()
-        elif isinstance(cell, MLP):
+        elif isinstance(cell, MLP) and IS_CPU:
             cell.glu = ChunkedGate(cell.glu)
 
 

@@ -33,6 +33,14 @@ def skip_tile(x: Tensor, repeats: tuple[int, ...]) -> Tensor:
 broadcast = tile if IS_CPU else skip_tile
 
 
+def add_row(x: Tensor, bias: Tensor) -> Tensor:
+    """Add a bias in the type of `x`."""
+    return x + cast(bias, x.dtype)
+
+
+add_bias = ops.BiasAdd() if IS_CPU else add_row
+
+
 @ops.constexpr  # type: ignore[untyped-decorator]
 def mean_column(width: int) -> Tensor:
     """Return the column whose product with a matrix is the mean of each row."""

@@ -11,8 +11,9 @@ from mindspore import Parameter, ParameterTuple, Tensor, nn
 from mindspore.common.initializer import Normal, initializer
 
 from ..settings import Params
+from . import ascend
 from .config import Config
-from .layers import MLP, RMSNorm
+from .layers import GATES, MLP, Normalize, RMSNorm
 from .linear import Linear, LoRA
 from .operators import rms_norm
 
@@ -46,6 +47,7 @@ class Scope:
         self.extension = extension
         self.trunk = MULTIMODAL_TRUNK if f"{MULTIMODAL_TRUNK}.norm.weight" in stored else "model"
         """The module that has the embedding and the layers."""
+        self.is_ascend = ascend.has_ascend_operators(ctx)
         self.prefix = ""
         self.is_frozen = False
         self.is_reference = False
@@ -121,10 +123,18 @@ class Scope:
         self.ctx.keep_stored_dtype(table)
         return self.bind(f"{name}.weight", table)
 
-    def create_norm(self, name: str) -> RMSNorm:
+    def create_norm(self, name: str, feeds_matmuls: bool = False) -> RMSNorm:
         """Return a norm of the hidden states."""
         [weight] = self.create_weight(f"{name}.weight", [initialize_norm(self.config, self.config.hidden_size)])
-        return RMSNorm(weight, self.config, self.ctx.select_rms_norm(rms_norm))
+        return RMSNorm(weight, self.config, self.select_norm(feeds_matmuls))
+
+    def select_norm(self, feeds_matmuls: bool = False) -> Normalize:
+        """Return RMSNorm for the device. If only matmuls read its result, that may have their type."""
+        return ascend.select_norm(self.ctx, feeds_matmuls) if self.is_ascend else self.ctx.select_rms_norm(rms_norm)
+
+    def create_gate(self, activation: str) -> nn.Cell:
+        """Return a gated linear unit for the device."""
+        return ascend.FusedGate(self.ctx, activation) if self.is_ascend else GATES[activation]()
 
     def create_matrices(self, name: str, widths: Any, axis: int, stacked: Any = None) -> list[Parameter]:
         """Return weights that have `widths` along `axis`, and the hidden size otherwise.
@@ -211,4 +221,4 @@ def create_mlp(scope: Scope, width: int) -> TensorParallel:
         scope.create_linear("down_proj", widths, ROW_PARALLEL),
         strict=True,
     )
-    return TensorParallel(scope, [MLP(each, scope.config.activation) for each in projections])
+    return TensorParallel(scope, [MLP(each, scope.create_gate(scope.config.activation)) for each in projections])

@@ -1,8 +1,10 @@
 """The network, loss and metrics of DPO. Sample columns have the shape (pairs, 2, length), chosen before rejected."""
 
-from mindspore import Tensor, float32, nn, ops
+from mindspore import Tensor, float32, get_current_device, mint, nn, ops
 
 cast = ops.Cast()
+# CANN would compile `ops.softplus` for each shape.
+softplus = mint.nn.functional.softplus if get_current_device().device_target == "Ascend" else ops.softplus
 METRICS = ("loss", "accuracy", "margin")
 States = tuple[Tensor, Tensor]
 """The final hidden states of the policy and of the reference."""
@@ -35,7 +37,7 @@ class PreferenceLoss(nn.Cell):  # type: ignore[misc]
 
     def construct(self, states: States, labels: Tensor) -> Tensor:
         """Return the mean over the pairs."""
-        return ops.softplus(-self.compute_margins(states, labels)).mean()
+        return softplus(-self.compute_margins(states, labels)).mean()
 
     def compute_margins(self, states: States, labels: Tensor) -> Tensor:
         """Return, for each pair, the reward of the chosen answer minus that of the rejected one."""
@@ -54,4 +56,4 @@ class PreferenceMetrics(nn.Cell):  # type: ignore[misc]
     def construct(self, states: States, labels: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Return the sums over the pairs."""
         margins = self.loss.compute_margins(states, labels)
-        return ops.softplus(-margins).sum(), cast(margins > 0, float32).sum(), margins.sum()
+        return softplus(-margins).sum(), cast(margins > 0, float32).sum(), margins.sum()

@@ -1,0 +1,96 @@
+"""The forms of the layers for Ascend, where the program API's fused operators replace those in operators.py.
+
+Heads keep the shape (samples, length, heads, head size), which the fused kernels take without a transpose.
+"""
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import numpy as np
+from mindspore import Tensor, get_current_device, nn
+
+from .config import Config
+from .layers import Normalize, RotaryTables
+from .operators import cast
+
+if TYPE_CHECKING:
+    from muster import Context
+
+GATES = {"silu": "swiglu", "gelu_pytorch_tanh": "geglu"}
+"""The names for `ctx.select_operator`, by transformers' name of the activation."""
+Documents = tuple[int, tuple[int, ...]]
+"""The length of the samples, and the `ends` of `ctx.PackedAttention`."""
+
+
+def has_ascend_operators(ctx: "Context") -> bool:
+    """Return whether to use these forms. A host of an earlier release lacks their operators."""
+    return get_current_device().device_target == "Ascend" and hasattr(ctx, "select_operator")
+
+
+def find_documents(positions: Tensor) -> Documents:
+    """Read the documents' ends, which waits for the device.
+
+    Consecutive documents of one token count as one. They are padding, which has no label and which no document sees.
+    """
+    is_first = positions.asnumpy() == 0
+    is_single = is_first & np.pad(is_first[:, 1:], ((0, 0), (0, 1)), constant_values=True)
+    is_first[:, 1:] &= ~(is_single[:, 1:] & is_single[:, :-1])
+    return positions.shape[1], (*np.flatnonzero(is_first)[1:].tolist(), positions.size)
+
+
+def convert_tables(ctx: "Context", config: Config, tables: Sequence[Tensor]) -> list[Tensor]:
+    """Return the cos and sin of `create_rotary_tables` on the device, as the `rotary` operator takes them."""
+    rotated = (Tensor(table.asnumpy()[:, :, None, : config.rotary_dim].copy()) for table in tables[:2])
+    return [cast(table.to("Ascend"), ctx.compute_dtype) for table in rotated]
+
+
+def select_norm(ctx: "Context", feeds_matmuls: bool = False) -> Normalize:
+    """Return RMSNorm. One cast of its result spares one in each matmul that reads it."""
+    normalize = ctx.select_operator("rms_norm")
+    dtype = ctx.compute_dtype
+
+    def normalize_and_cast(x: Tensor, weight: Tensor, eps: float) -> Tensor:
+        y = normalize(x, weight, eps)
+        return y if y.dtype == dtype else cast(y, dtype)
+
+    return normalize_and_cast if feeds_matmuls else normalize
+
+
+class FusedGate(nn.Cell):  # type: ignore[misc]
+    """A gated linear unit."""
+
+    def __init__(self, ctx: "Context", activation: str) -> None:
+        super().__init__()
+        self.gate = ctx.select_operator(GATES[activation])
+
+    def construct(self, gate: Tensor, up: Tensor) -> Tensor:
+        return self.gate(gate, up)
+
+
+class FusedRotary(nn.Cell):  # type: ignore[misc]
+    """Replaces `RotaryHeads`. `tables` has the result of `convert_tables` for each padded length."""
+
+    def __init__(self, ctx: "Context", size: int, tables: RotaryTables) -> None:
+        super().__init__()
+        self.size = size
+        self.tables = tables
+        self.rotate = ctx.select_operator("rotary")
+
+    def construct(self, x: Tensor, length: int) -> Tensor:
+        return self.rotate(x.reshape(-1, length, x.shape[1] // self.size, self.size), *self.tables[length])
+
+
+class DocumentAttention(nn.Cell):  # type: ignore[misc]
+    """Attends within each document."""
+
+    def __init__(self, ctx: "Context", config: Config, window: int | None) -> None:
+        super().__init__()
+        self.attend = ctx.PackedAttention(config.head_dim, config.attention_scale, window)
+
+    def construct(self, queries: Tensor, keys: Tensor, values: Tensor, documents: Documents) -> Tensor:
+        return self.attend(queries, keys, values, documents[1])
+
+
+def keep_axes(heads: Tensor) -> Tensor:
+    """Replace `SwapAxes`."""
+    return heads
