@@ -1,4 +1,7 @@
-"""The contract of all devices. For NPUs and GPUs, a fake stands in for MindSpore's hardware API."""
+"""The contract of the CPU and of simulated devices, and the refusal of faulty or old accelerators, which are faked.
+
+test_npu_device.py and tests/cuda have the contract of NPUs and GPUs, on MindSpore's real plugins.
+"""
 
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -51,24 +54,20 @@ def hardware(monkeypatch):
     return state
 
 
-@pytest.mark.parametrize(
-    ("kind", "simulated", "target"),
-    [("cpu", "", "CPU"), ("npu", "", "Ascend"), ("gpu", "", "GPU"), ("npu", "1", "CPU"), ("gpu", "1", "CPU")],
-)
-def test_contract(hardware, monkeypatch, kind, simulated, target):
-    monkeypatch.setenv(SIMULATION_VARIABLE, simulated)
+@pytest.mark.parametrize("kind", ["cpu", "npu", "gpu"])
+def test_contract(hardware, monkeypatch, kind):
+    monkeypatch.setenv(SIMULATION_VARIABLE, "1")
     device = get_device(kind)
     device.select()
-    assert (device.kind, device.target, ms.set_device.call_args.args[0]) == (kind, target, target)
-    assert not ms.set_deterministic.called, "a script chooses this itself"
+    assert (device.kind, device.target, ms.set_device.call_args.args[0]) == (kind, "CPU", "CPU")
     entries = device.configure(1)
-    assert ms.set_deterministic.called == (target != "CPU")
+    assert not ms.set_deterministic.called
     assert THREAD_POOL in entries
     # The controller recognizes a job that began on the CPU by this prefix.
     assert device.read_name().startswith(f"{kind.upper()} ")
     assert entries.get("device") == (None if kind == "cpu" else device.read_name())
     assert device.read_memory() > 0
-    assert device.has_bf16_hardware() == (target != "CPU")
+    assert not device.has_bf16_hardware()
 
 
 @ACCELERATORS
@@ -86,13 +85,6 @@ def test_a_program_cannot_switch_to_the_cpu(kind):
     get_device("cpu").require_selected()
     with pytest.raises(ProgramError, match=pattern("device_changed", target="CPU")):
         get_device(kind).require_selected()
-
-
-def test_ascend_class_includes_chip_and_cann_version(hardware, tmp_path, monkeypatch):
-    (tmp_path / "compiler").mkdir()
-    (tmp_path / "compiler" / "version.info").write_text("timestamp=1\nVersion=8.5.0\n")
-    monkeypatch.setenv("ASCEND_HOME_PATH", str(tmp_path))
-    assert get_device("npu").configure(1, pins_threads=False) == {"device": "NPU Ascend910B3", "cann": "8.5.0"}
 
 
 def test_cuda_uses_deterministic_convolutions(hardware):
@@ -114,6 +106,13 @@ def test_bf16_is_refused_without_kernels(monkeypatch):
     """The CPU backend really lacks them."""
     monkeypatch.setattr(host_cpu.Cpu, "has_bf16_hardware", lambda self: True)
     with pytest.raises(ProgramError, match=pattern("device_no_bf16_kernels")):
+        get_device("cpu").require_bf16()
+
+
+def test_another_error_in_the_bf16_probe_is_not_blamed_on_the_type(monkeypatch):
+    monkeypatch.setattr(host_cpu.Cpu, "has_bf16_hardware", lambda self: True)
+    monkeypatch.setattr(interface, "Tensor", Mock(side_effect=RuntimeError("aclnnCast not in libopapi.so")))
+    with pytest.raises(RuntimeError, match="aclnnCast"):
         get_device("cpu").require_bf16()
 
 

@@ -4,7 +4,7 @@ Those releases built each optimizer from one rank's parameters only, so the stor
 """
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Iterable, Mapping
 
 from workers.numerics.state import Array, State
 
@@ -15,7 +15,7 @@ HYPERPARAMETER = re.compile(r"optimizer/(.*\.)?(learning_rate|momentum)(_group_\
 Shapes = Mapping[str, tuple[int, ...]]
 
 
-def map_stored_tensors(stored: Shapes, state: State, kept: Collection[str] = ()) -> tuple[dict[str, Array], set[str]]:
+def map_stored_tensors(stored: Shapes, state: State, kept: Iterable[str] = ()) -> tuple[dict[str, Array], set[str]]:
     """Return the views of the state to fill, by their names in a checkpoint, and the stored names to ignore.
 
     The tensors in `kept` have their stored values already.

@@ -209,7 +209,8 @@ class Saver:
 
     def enqueue(self, save: Save, copy: LocalCopy) -> None:
         """Write this writer's tensors from a copy, after the previous saves. Only `cancel_queued` abandons it."""
-        shard = save.select_shard({name: each.nbytes for name, each in (*copy.specs.items(), *copy.on_demand.items())})
+        sizes = {name: spec.nbytes for name, spec in copy.specs.items()}
+        shard = save.select_shard(sizes | {name: tensor.nbytes for name, tensor in copy.on_demand.items()})
         on_demand = {name: copy.on_demand[name] for name in shard if name in copy.on_demand}
         copied = copy.select(name for name in shard if name not in on_demand)
         self._submit(_Task(save, OnDemandSnapshot(copied, on_demand), is_queued=True))
