@@ -52,6 +52,10 @@ REMAINING = {
         f"{COMPUTE}/optimizers/lazy_rows.py workers/conformance/reference/network.py "
         "workers/conformance/reference/updates.py",
     ),
+    "ops.rotary_position_embedding": (
+        "there is no successor; without it, the startup comparison selects the portable code",
+        f"{COMPUTE}/operators/ascend.py",
+    ),
     "_extends.parse.resources": ("a fallback for releases before 2.9", f"{COMPUTE}/internals/compiler.py"),
     "nn.AdamWeightDecay": ("another optimizer would change the weights", "examples/gpt2_mindformers/program.py"),
 }

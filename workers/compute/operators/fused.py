@@ -121,7 +121,7 @@ def _differentiate(operator: Operator, case: Case) -> list[Array]:
         seeds = draw_tensors([each.shape for each in outputs], seed=1)
         return sum((each * seed).sum() for each, seed in zip(outputs, seeds, strict=True))
 
-    gradients = ()
+    gradients: Any = ()
     if inputs:
         gradients = ms.grad(compute_loss, tuple(range(len(inputs))))(*inputs)
     else:
