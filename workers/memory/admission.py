@@ -43,19 +43,21 @@ def check_layout(
 def check_device_layout(
     profile: BlockProfile, layout: Layout, ranks: int, kind: DeviceKind, host_bytes: int, process_bytes: int
 ) -> Reason | None:
-    """Check the training state against an accelerator's memory, and the all-reduce buffers against the host's.
+    """Check the training state against an accelerator's memory, and the other buffers against the host's.
 
     `profile.limit` is a rank's device memory, and `host_bytes` its RAM. Both estimates are lower bounds, because they
     omit fragmentation and the driver's own memory.
     """
     stages = fit_stages(profile, layout)
-    on_device = max(rank.peak for rank in estimate_ranks(profile, layout, stages, ranks))
+    estimates = estimate_ranks(profile, layout, stages, ranks)
+    on_device = max(rank.peak for rank in estimates)
     if on_device > profile.limit:
         needs = _format_size(on_device)
         limit = _format_size(profile.limit)
         return Reason.of("device_memory", needs=needs, limit=limit, kind=kind.upper())
     host_estimates = estimate_ranks(replace(profile, is_on_device=False), layout, stages, ranks)
-    on_host = process_bytes + min(rank.gradients for rank in host_estimates)
+    pairs = zip(host_estimates, estimates, strict=True)
+    on_host = process_bytes + min(host.gradients + rank.snapshot for host, rank in pairs)
     if on_host > host_bytes:
         return Reason.of("device_host_memory", needs=_format_size(on_host), limit=_format_size(host_bytes))
     return None

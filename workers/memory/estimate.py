@@ -14,6 +14,7 @@ from workers.collectives.footprint import estimate_gradient_memory
 from workers.collectives.tensor_parallel import assign_partitions
 from workers.common.storage.checkpoint import assign
 from workers.common.storage.interface import CHUNK_BYTES
+from workers.common.storage.on_demand import MAX_FETCHED_BYTES
 from workers.common.storage.staging import STAGING_BYTES
 from workers.common.wire.protocol import Layout
 from workers.numerics.mesh import Mesh
@@ -90,6 +91,8 @@ class RankMemory:
     gradients: int
     optimizer: int
     activations: int
+    snapshot: int = 0
+    """The host memory of a checkpoint, for a rank on an accelerator."""
 
 
 def estimate_ranks(
@@ -133,14 +136,16 @@ def estimate_rank(
     if is_one_node:  # stages read each other's gradients of a tied weight in place
         mapped += sum(size for name, size in trained.items() if uses[name] < all_uses[name])
     activations = _estimate_activations(profile, mesh, stages, range(*shares[index]), trained)
+    writers = max(1, len(shares) // mesh.layout.optimizer)
     if profile.is_on_device:
         # The partial sums exist during the passes. The reduced gradients are uploaded after them.
         partial_sums = flat * _count_device_sums(profile, *shares[index])
         uploaded = sum(trained.values()) // mesh.layout.optimizer
         activations, held_gradients = max((activations, partial_sums), (0, uploaded), key=sum)
         peak = max(process.peak, process.resident + weights + optimizer + activations + held_gradients)
-        return RankMemory(peak, 0, weights, held_gradients, optimizer, activations)
-    writers = max(1, len(shares) // mesh.layout.optimizer)
+        frozen = weights - sum(trained.values())
+        snapshot = (uploaded + optimizer) // writers + min(frozen // writers, MAX_FETCHED_BYTES)
+        return RankMemory(peak, 0, weights, held_gradients, optimizer, activations, snapshot)
     # The staging buffer is filled only if the write lags behind training, so half of it counts.
     staging = min(STAGING_BYTES, (sum(trained.values()) + optimizer) // writers) // 2 + CHUNK_BYTES
     training = weights + optimizer + gradients.owned + mapped + activations + staging

@@ -8,7 +8,7 @@ from service.planning.layouts import choices
 from tests.messages import has_code
 from workers.common.wire.costs import Survey
 from workers.common.wire.protocol import Layout, MemoryBudget
-from workers.memory.admission import check_graph_rank, check_layout, check_resharding
+from workers.memory.admission import check_device_layout, check_graph_rank, check_layout, check_resharding
 from workers.memory.costs import tabulate_costs
 from workers.memory.estimate import BlockProfile, ProcessMemory, estimate_ranks
 from workers.memory.fitting import fit_stages
@@ -64,6 +64,22 @@ def test_a_refusal_names_the_smallest_layout_that_is_admitted():
 def test_only_the_ranks_on_a_node_count_against_it():
     assert check(Layout(), MemoryBudget(ranks=2, node_ranks=1), 2000 * MB) is None
     assert has_code(check(Layout(), MemoryBudget(ranks=2, node_ranks=2), 2000 * MB), "memory_node", needs="2,129 MB")
+
+
+def test_a_device_holds_the_partial_sums_and_its_host_the_checkpoint():
+    frozen = make_profile(limit=2000 * MB)
+    parameters = {**frozen.trace.parameters, "w0": ParameterInfo(100 * MB, True, False, None, False)}
+    profile = replace(
+        frozen,
+        trace=replace(frozen.trace, parameters=parameters),
+        optimizer_bytes={"w0": 200 * MB},
+        process=ProcessMemory(5 * MB),
+        is_on_device=True,
+    )
+    # Constants, weights, optimizer state, three partial sums of eight micro-batches, and activations.
+    assert estimate_ranks(profile, Layout(), ((0, 8),))[0].peak == (5 + 800 + 200 + 300 + 10) * MB
+    assert check_device_layout(profile, Layout(), 1, "npu", UNLIMITED, 0) is None
+    assert has_code(check_device_layout(profile, Layout(), 1, "npu", 0, 0), "device_host_memory", needs="1,300 MB")
 
 
 def test_a_live_change_holds_the_union_of_both_partitions():

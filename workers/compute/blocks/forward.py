@@ -42,8 +42,9 @@ from workers.compute.cells.half_storage import has_half_storage, needs_upcast
 from workers.compute.cells.loss_reader import weigh_loss
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.cells.precision import COMPUTE_DTYPES
-from workers.compute.device.arrays import fill, view_tensor
+from workers.compute.device.arrays import fill, make_full, make_tensor, view_tensor
 from workers.compute.device.faults import raise_if_fault
+from workers.compute.device.runtime import is_cpu_target
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.engine.network import Network
 from workers.compute.engine.side_effects import Watchlist, refuse_undeclared
@@ -367,7 +368,9 @@ class ForwardPass:
 
     def _weigh_loss(self, value: Any) -> tuple[Tensor, ...]:
         reader = self.blocks.network.loss_readers[self.is_training]
-        return weigh_loss(value, self.batch.samples, reader.who, reader.is_weight)
+        count = self.batch.samples
+        samples = count if is_cpu_target() else make_tensor(make_full((), count, np.float32))  # an upload would wait
+        return weigh_loss(value, samples, reader.who, reader.is_weight)
 
     def watch(self, parameters: Sequence[Parameter]) -> None:
         """Have `check_side_effects` verify that these parameters keep their values, unless they are buffers."""

@@ -50,6 +50,7 @@ from workers.compute.device.arrays import (
 from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.runtime import is_cpu_target
 from workers.compute.engine.executor import MicroBatch
+from workers.compute.engine.side_effects import Watchlist, refuse_undeclared
 from workers.compute.internals import autograd
 from workers.compute.internals.memory_pool import USED, read_pool
 from workers.compute.operators.tiles import TILE_SAMPLER
@@ -130,7 +131,7 @@ class TracingPass(ForwardPass):
         key = self.describe_call(block, inputs, tree, block.initial_state.find_changes()) if block.cells else None
         first = None if block.writes_state else self._measured.get(key)
         if first is None:
-            with self._uploading(block):
+            with self._watching_weights(block):
                 first = self._measure(key, index, block, inputs, tree)
         self._note_fallback(block, first.block)
         names = {theirs.name: own.name for theirs, own in zip(first.block.parameters, block.parameters, strict=True)}
@@ -150,14 +151,20 @@ class TracingPass(ForwardPass):
         return outputs, output_tree
 
     @contextmanager
-    def _uploading(self, block: Block) -> Iterator[None]:
-        """Put a block's generated weights on the accelerator, or they would be measured as its activations."""
+    def _watching_weights(self, block: Block) -> Iterator[None]:
+        """Verify that a block keeps its weights. An accelerator holds them only within the context.
+
+        They are uploaded first, or they would be measured as activations.
+        """
         called = [block] if block.cells else self.blocks.structure.losses
-        parameters = {} if is_cpu_target() else {item.name: item for each in called for item in each.parameters}
-        with self.blocks.store.uploading(parameters) as copies:
-            if block.cells:  # as in `_measure`
-                self._watched.add({name: copy for name, copy in copies.items() if not needs_upcast(parameters[name])})
+        names = () if is_cpu_target() else {item.name for each in called for item in each.parameters}
+        with self.blocks.store.uploading(names) as copies:
+            self.watch([item for item in block.parameters if item.name not in copies])
+            uploaded = (item.name for item in block.parameters if item.name in copies and not needs_upcast(item))
+            watched = Watchlist()
+            watched.add({name: copies[name] for name in uploaded})
             yield
+            refuse_undeclared(watched.list_changed())
 
     def _execute(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> Outputs:
         outputs = super()._execute(block, inputs, tree)
@@ -192,7 +199,6 @@ class TracingPass(ForwardPass):
         record.uses = set()
         begin = len(record.segments)
         sources = set(record.sources)
-        self.watch(block.parameters)
         shared = len(self.tape.shared)
         self._meter = CallMeter()
         began = TILE_SAMPLER.read_clock()

@@ -50,7 +50,7 @@ def _get_shape(value: Any) -> Any:
     return None
 
 
-def weigh_loss(value: Any, count: int, who: str, is_weight: Callable[..., bool]) -> tuple[Tensor, Tensor]:
+def weigh_loss(value: Any, count: int | Tensor, who: str, is_weight: Callable[..., bool]) -> tuple[Tensor, Tensor]:
     """Normalize a loss's return value to (sum, weight). Raise TypeError at compile time if it is invalid.
 
     MindSpore wraps the message, and workers/compute/loading/error_hints.py extracts it again.

@@ -13,7 +13,6 @@ from mindspore import Parameter, Tensor, nn, ops
 
 from workers.common.errors import ProgramError, UnfitNode
 from workers.common.messages.reason import Reason
-from workers.compute.device.faults import raise_if_fault
 from workers.compute.internals.branch_threads import joining_branch_threads
 from workers.compute.internals.runtime import share_memory
 
@@ -298,8 +297,7 @@ def check_autograd() -> None:
     try:
         is_correct = probe_gradients()
     except (AttributeError, RuntimeError, TypeError) as error:
-        raise_if_fault(error)
-        if IS_TESTED_RELEASE and isinstance(error, RuntimeError):  # such as an operator that CANN lacks
+        if IS_TESTED_RELEASE and isinstance(error, RuntimeError):  # a device fault, or an operator that CANN lacks
             raise
         raise ProgramError(UNSUPPORTED) from error
     if not is_correct:

@@ -10,7 +10,9 @@ from collections.abc import Sequence
 
 import mindspore as ms
 import numpy as np
-from mindspore import Parameter, Tensor, nn, ops
+from mindspore import Parameter, Tensor, mint, nn, ops
+
+from workers.compute.device.interface import get_target
 
 GOLDEN = np.int32(0x9E3779B9 - (1 << 32))
 MIX_1 = np.int32(0x85EBCA6B - (1 << 32))
@@ -47,6 +49,20 @@ class Hashing(nn.Cell):  # type: ignore[misc]
         # Exclude the random values from activation recomputation, because the key has advanced by then.
         self.reaches = ops.GreaterEqual().recompute(False)
         self.take = ops.BitwiseAnd().recompute(False)
+        if get_target() == "Ascend":
+            self._use_precompiled_kernels()
+
+    def _use_precompiled_kernels(self) -> None:
+        """Compute the same words without the operators that CANN compiles for each shape, or that upload a number."""
+        self.count = mint.arange
+        self.shift = _shift_by_division
+        self.s16 = 16
+        self.s13 = 13
+        self.s8 = 8
+        self.both = ops.auto_generate.BitwiseAndTensor()
+        self.differ = ops.auto_generate.BitwiseXorTensor()
+        self.reaches = ops.auto_generate.GreaterEqualScalar().recompute(False)
+        self.take = ops.auto_generate.BitwiseAndTensor().recompute(False)
 
     def words(self, shape: tuple[int, ...]) -> Tensor:
         """Return a random word for each element of `shape`, flat, and change the key for the next call."""
@@ -61,6 +77,11 @@ class Hashing(nn.Cell):  # type: ignore[misc]
         return h
 
 
+def _shift_by_division(words: Tensor, bits: int) -> Tensor:
+    """Shift right by at least 8 bits. The dividend is a multiple, so the result is exact even by way of float32."""
+    return mint.div(mint.bitwise_and(words, -(2**bits)), 2**bits, rounding_mode="floor")
+
+
 def floor(p: float) -> int:
     """Return the smallest word that keeps an element at drop probability `p`."""
     return -(1 << 31) + int(p * (1 << 32))
@@ -73,7 +94,8 @@ class HashDropout(Hashing):
         super().__init__(layer)
         self.p = p
         self.scale = 1.0 / (1.0 - p) if p < 1.0 else 0.0
-        self.floor = Tensor(np.array([floor(p)], dtype=np.int64).astype(np.int32))
+        smallest = np.array([floor(p)], dtype=np.int64).astype(np.int32)
+        self.floor = smallest.item() if get_target() == "Ascend" else Tensor(smallest)
 
     def construct(self, x: Tensor) -> Tensor:
         """Drop out in training; outside of it return `x`."""

@@ -1,5 +1,6 @@
 """A rank's memory planning: measures the traced program, chooses stage boundaries and refuses what cannot fit."""
 
+import gc
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -106,8 +107,10 @@ class MemoryPlanner:
 
 
 def _measure_device() -> ProcessMemory:
-    is_simulated = is_cpu_target()
-    return ProcessMemory(0) if is_simulated else ProcessMemory(read_pool(USED), peak=read_pool(HIGH_WATER_MARK))
+    if is_cpu_target():  # a simulated accelerator
+        return ProcessMemory(0)
+    gc.collect()  # the trace's passes have reference cycles, which keep their outputs
+    return ProcessMemory(read_pool(USED), peak=read_pool(HIGH_WATER_MARK))
 
 
 def _measure_process(initial_bytes: int) -> ProcessMemory:
