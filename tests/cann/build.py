@@ -32,12 +32,16 @@ PLUGIN_FILES = (
 LINKED = re.compile(r"_ZNK?2ge|acl|Hccl|rt[A-Z]|hal[A-Z]")
 LOADED = re.compile(rb"(acl(?:nn|rt|op|mdl|tdt|prof|sys)?[A-Z][A-Za-z0-9]+)\0")
 """The names that the plugin passes to `dlsym`."""
+UNLISTED = {"HcclSetConfig", "InitHugeMemThreadLocal", "UnInitHugeMemThreadLocal", "ReleaseHugeMem"}
+"""Loaded names without CANN's prefixes."""
 WITHOUT_EFFECT = re.compile(
     r"""acl(nn)?(Init|Finalize) | aclrtResetDevice | aclrtDestroyContext | aclrtSetExceptionInfoCallback
     # Settings of timeouts, overflow, determinism and the compiler. Emulated kernels have one behavior.
     | aclrtSet(OpWaitTimeout|OpExecuteTimeOut|DeviceSatMode|StreamFailureMode) | aclrtCtxSetSysParamOpt
     | aclSetCompileopt | aclopSetCompileFlag | aclSetTensorDescName | HcclSetConfig
     | aclrtAllocator(Set\w+ToDesc|Register|Unregister|DestroyDesc) | acltdt(Stop|Destroy|Clean)Channel
+    # A pool for the host memory of aclnn's first phase.
+    | (Un)?InitHugeMemThreadLocal | ReleaseHugeMem
     # The graph library's record of an operator's prototype, which only whole-graph execution reads.
     | _ZN2ge\d+(GEInitialize|GEFinalize|InferShapeFuncRegister|OperatorCreatorRegister).*
     | _ZN2ge8Operator\d+\w*Register.*""",
@@ -94,7 +98,7 @@ def _write_entries(runtime):
     kernels = [kernel for kernel in load_kernels().values() if not kernel.is_compiled]
     defined = _list_symbols("--defined-only", runtime)
     defined |= {kernel.name + phase for kernel in kernels for phase in ("", "GetWorkspaceSize")}
-    others = sorted(_list_plugin_calls() - defined)
+    others = sorted((_list_plugin_calls() | UNLISTED) - defined)
     return PROLOGUE + "".join([*map(_write_kernel_entries, kernels), *map(_write_stub, others)])
 
 
@@ -129,7 +133,7 @@ def _list_plugin_calls():
     files = [libraries / name for name in PLUGIN_FILES]
     saved = OUTPUT / f"calls-{sum(file.stat().st_size for file in files)}.txt"
     if not saved.exists():
-        names = {"HcclSetConfig"}
+        names = set()
         for file in files:
             names |= set(filter(LINKED.match, _list_symbols("-Du", file)))
             names |= {name.decode() for name in LOADED.findall(file.read_bytes())}

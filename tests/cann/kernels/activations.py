@@ -129,6 +129,20 @@ def pass_above_threshold(
     out.write(np.where(x.read() <= read_as(threshold, x.dtype), 0, gradient.read()))
 
 
+@aclnn("EluBackward", ACTIVATION + "elu_grad_v2", check=check_gradient)
+def differentiate_elu(
+    gradient: Input(FLOATS),
+    alpha: Scalar,
+    scale: Scalar,
+    input_scale: Scalar,
+    is_result: bool,
+    x: Input("gradient"),
+    out: Output("x"),
+):
+    y = x.read() if is_result else elu(x.read(), alpha, scale, input_scale)
+    out.write(gradient.read() * np.where(y > 0, scale, input_scale * (y + alpha * scale)))
+
+
 @aclnn("SoftmaxBackward", ACTIVATION + "softmax_grad", check=check_same_shapes)
 def differentiate_softmax(gradient: Input(FLOATS), result: Input("gradient"), axis: int, out: Output("gradient")):
     incoming = gradient.read()

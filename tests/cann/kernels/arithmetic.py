@@ -15,7 +15,6 @@ from tests.cann.kernels.rules import (
     MASKS,
     NUMBERS,
     REALS,
-    UNDOCUMENTED,
     UNSIGNED,
     check_broadcast,
     check_cast,
@@ -23,8 +22,6 @@ from tests.cann.kernels.rules import (
     erf,
     promote,
     read_as,
-    read_number,
-    sum_to_shape,
 )
 from tests.cann.tensors import Tensor, require
 
@@ -43,6 +40,7 @@ UNARY = {
     "Exp": ("exp", np.exp, REALS | INT64 | BOOL, REALS),
     "Expm1": ("expm1", np.expm1, FLOATS | INT64 | BOOL, REALS),
     "Log": ("log", np.log, COMMON, REALS),
+    "Log2": ("log", np.log2, COMMON, REALS),
     "Log1p": ("log1p", np.log1p, COMMON, REALS),
     "Sqrt": ("sqrt", np.sqrt, COMMON, REALS),
     "Rsqrt": ("rsqrt", lambda x: np.reciprocal(np.sqrt(x)), COMMON, REALS),
@@ -52,7 +50,6 @@ UNARY = {
     "Tanh": ("tanh", np.tanh, COMMON - {"float64"}, FLOATS),
     "Erf": ("erf", erf, REALS | INT64 | BOOL, REALS),
     "IsFinite": ("is_finite", np.isfinite, COMMON, BOOL),
-    "IsInf": ("is_inf", np.isinf, COMMON, BOOL),
     "LogicalNot": ("logical_not", np.logical_not, COMMON, COMMON),
     "BitwiseNot": ("bitwise_not", np.invert, INTEGERS | BOOL, "x"),
 }
@@ -109,7 +106,7 @@ BINARY = [
 ]
 PREDICATES = [
     ("EqTensor", "EqScalar", "equal", np.equal, COMMON, {}),
-    ("NeTensor", "NeScalar", "not_equal", np.not_equal, COMMON, {}),
+    ("NeTensor", "", "not_equal", np.not_equal, COMMON, {}),
     ("LtTensor", "LtScalar", "less", np.less, ALL, {}),
     ("LeTensor", "", "less_equal", np.less_equal, COMPARABLE, {}),
     ("GtTensor", "", "greater", np.greater, ALL, {}),
@@ -204,16 +201,21 @@ def clamp(x: Input(NUMBERS), low: Scalar, high: Scalar, out: Output(NUMBERS)):
     out.write(np.clip(*read_promoted(x, low, high)))
 
 
-@aclnn("ClampMin", CLIP, check=check_operands)
-def clamp_below(x: Input(NUMBERS), low: Scalar, out: Output(NUMBERS)):
-    clamp(x, low, None, out)
-
-
 @aclnn("ClampTensor", CLIP, check=check_bounds)
 def clamp_between(
     x: Input(NUMBERS), low: Input(COMMON, optional=True), high: Input(COMMON, optional=True), out: Output(NUMBERS)
 ):
     clamp(x, low, high, out)
+
+
+@aclnn("RoundDecimals", MATH + "round", check=check_same_shapes)
+def round_decimals(x: Input(REALS | INDICES), decimals: int, out: Output("x")):
+    out.write(np.round(x.read(), decimals))
+
+
+@aclop("IsNan", MATH + "is_nan", check=check_same_shapes)
+def find_nan(x: Input(REALS), out: Output(BOOL)):
+    out.write(np.isnan(x.read()))
 
 
 @aclnn("NanToNum", MATH + "nan_to_num", check=check_same_shapes)
@@ -245,24 +247,17 @@ def fill_masked_from_tensor(x: InPlace(FILLABLE), mask: Input(BOOL), value: Inpu
     fill_masked(x, mask, value)
 
 
-@aclop("MaskedFill", MASKED_FILL, check=check_operands)
-def copy_and_fill_masked(x: Input(FILLABLE), mask: Input(BOOL), value: Input("x"), out: Output("x")):
-    out.write(np.where(mask.stored, read_number(value), x.read()))
-
-
 COMPILED_BINARY = {
     # name: source, function, types. Compiled operators promote no types.
     "RightShift": (MATH + "right_shift", np.right_shift, INTEGERS | UNSIGNED),
     "BitwiseAnd": (MATH + "bitwise_and", np.bitwise_and, INTEGERS | UNSIGNED),
     "BitwiseOr": (MATH + "bitwise_or", np.bitwise_or, INTEGERS | UNSIGNED),
     "BitwiseXor": (MATH + "bitwise_xor", np.bitwise_xor, INTEGERS | UNSIGNED),
+    "Sub": (MATH + "sub", np.subtract, NUMBERS),
     "RealDiv": (MATH + "real_div", divide, REALS),
     "FloorMod": (MATH + "floor_mod", np.remainder, REALS | INDICES),
-    "FloorDiv": (MATH + "floor_div", floor_divide, NUMBERS | {"uint16"}),
     "RsqrtGrad": (MATH + "rsqrt_grad", lambda y, gradient: -0.5 * y * y * y * gradient, REALS),
-    "SqrtGrad": (MATH + "sqrt_grad", lambda y, gradient: 0.5 * gradient / y, REALS - {"bfloat16"}),
-    "AbsGrad": (MATH + "abs_grad", lambda x, gradient: np.sign(x) * gradient, FLOATS),
-    "ReciprocalGrad": (UNDOCUMENTED, lambda y, gradient: -y * y * gradient, REALS),
+    "SqrtGrad": (MATH + "sqrt_grad", lambda y, gradient: 0.5 * gradient / y, REALS),
 }
 
 
@@ -282,24 +277,3 @@ def add_all(terms: Input(NUMBERS, many=True), out: Output("terms"), *, N):
         len(terms) == N and {(term.shape, term.dtype) for term in terms} == {(out.shape, out.dtype)}, "terms differ"
     )
     out.write(sum(term.read() for term in terms))
-
-
-def declare_extremum_gradient(name, selects_first):
-    @aclop(name, UNDOCUMENTED)
-    def compute(
-        gradient: Input(FLOATS | {"int32"}),
-        x: Input("gradient"),
-        other: Input("gradient"),
-        x_gradient: Output("gradient"),
-        other_gradient: Output("gradient"),
-        *,
-        grad_x=True,
-        grad_y=True,
-    ):
-        is_first = selects_first(x.read(), other.read())
-        x_gradient.write(sum_to_shape(np.where(is_first, gradient.read(), 0), x.shape))
-        other_gradient.write(sum_to_shape(np.where(is_first, 0, gradient.read()), other.shape))
-
-
-declare_extremum_gradient("MaximumGrad", np.greater_equal)
-declare_extremum_gradient("MinimumGrad", np.less_equal)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
-from tests.cann.declarations import Input, Output, aclop
+from tests.cann.declarations import Bools, Input, Int8, Int32, Ints, Output, aclnn, aclop
 from tests.cann.kernels.rules import FLOATS, INDICES, INT32, UNDOCUMENTED, check_shape, read_ints
 from tests.cann.tensors import require
 
@@ -131,6 +131,83 @@ def differentiate_filters(
     out.write(
         correlate(x.read(), gradient.read(), describe_convolution(out, strides, pads, dilations, data_format), groups)
     )
+
+
+CONVOLVED = Input(FLOATS, [3, 4], formats={"NCL", "NCHW"})
+
+
+def check_convolution(is_transposed, groups, **_):
+    require(not is_transposed, "transposed convolutions are not emulated")
+    require(1 <= groups <= 65535, f"groups is {groups}")
+
+
+def read_images(x):
+    """Return the values in NCHW. A sequence becomes an image with one row."""
+    return x.read().reshape(*x.shape[:2], -1, x.shape[-1])
+
+
+def describe_windows(filters, strides, pads, dilations):
+    """`pads` has one width for each axis, or two."""
+    pairs = np.broadcast_to(np.reshape(pads, (filters.ndim - 2, -1)), (filters.ndim - 2, 2)).tolist()
+    size, strides, dilations = ((1, *lengths)[-2:] for lengths in (filters.shape[2:], strides, dilations))
+    return Windows(size, strides, ((0, 0), *pairs)[-2:], dilations)
+
+
+@aclnn(
+    "Convolution",
+    "ops-nn/conv/convolution_forward",
+    check=check_convolution,
+    flops=lambda filters, out, **_: count_flops(out, filters),
+)
+def compute_convolution(
+    x: CONVOLVED,
+    filters: CONVOLVED,
+    bias: Input(FLOATS, [1], optional=True),
+    strides: Ints,
+    pads: Ints,
+    dilations: Ints,
+    is_transposed: bool,
+    output_pads: Ints,
+    groups: int,
+    out: Output(FLOATS),
+    math_type: Int8,
+):
+    result = convolve(read_images(x), read_images(filters), describe_windows(filters, strides, pads, dilations), groups)
+    result = result + bias.read()[:, None, None] if bias else result
+    out.write(result if x.ndim == 4 else result[:, :, 0])
+
+
+@aclnn(
+    "ConvolutionBackward",
+    "ops-nn/conv/convolution_backward",
+    check=check_convolution,
+    flops=lambda gradient, filters, wanted, **_: sum(wanted[:2]) * count_flops(gradient, filters),
+)
+def differentiate_convolution(
+    gradient: CONVOLVED,
+    x: CONVOLVED,
+    filters: CONVOLVED,
+    bias_shape: Ints,
+    strides: Ints,
+    pads: Ints,
+    dilations: Ints,
+    is_transposed: bool,
+    output_pads: Ints,
+    groups: Int32,
+    wanted: Bools,
+    math_type: Int8,
+    out: Output(FLOATS, optional=True, contiguous=True),
+    filters_gradient: Output(FLOATS, optional=True, contiguous=True),
+    bias_gradient: Output(FLOATS, optional=True, contiguous=True),
+):
+    windows = describe_windows(filters, strides, pads, dilations)
+    incoming, images, weights = map(read_images, (gradient, x, filters))
+    if wanted[0]:
+        out.write(convolve_transposed(incoming, weights, windows, groups, images.shape).reshape(x.shape))
+    if wanted[1]:
+        filters_gradient.write(correlate(images, incoming, windows, groups).reshape(filters.shape))
+    if wanted[2]:
+        bias_gradient.write(incoming.sum((0, 2, 3)))
 
 
 def describe_pooling(shape, ksize, strides, padding, data_format):

@@ -6,7 +6,6 @@ from tests.cann.declarations import InPlace, Input, Output, Scalar, aclnn, aclop
 from tests.cann.kernels.rules import (
     ALL,
     BOOL,
-    BYTES,
     COMMON,
     FLOATS,
     INDICES,
@@ -170,16 +169,9 @@ def locate_slices(shape, index, wraps=False):
     return coordinates
 
 
-@aclnn("GatherNd", INDEX + "gather_nd")
-def gather_slices(
-    x: Input(FLOATS | INDICES | BYTES | BOOL, range(1, 9)), index: Input(INDICES), wraps: bool, out: Output("x")
-):
-    out.store(x.stored[locate_slices(x.shape, index, wraps)])
-
-
 @aclop("GatherNd", INDEX + "gather_nd")
-def gather_slices_compiled(x: Input(ALL), index: Input(INDICES), out: Output("x"), *, negative_index_support=False):
-    gather_slices(x, index, negative_index_support, out)
+def gather_slices(x: Input(ALL), index: Input(INDICES), out: Output("x"), *, negative_index_support=False):
+    out.store(x.stored[locate_slices(x.shape, index, negative_index_support)])
 
 
 @aclop("ScatterNd", INDEX + "scatter_nd")
@@ -233,11 +225,6 @@ def write_resized(out, elements):
 @aclnn("Nonzero", INDEX + "non_zero")
 def list_nonzero(x: Input(COMMON), out: Output(INT64, [2], contiguous=True)):
     write_resized(out, np.argwhere(x.read()))
-
-
-@aclnn("NonzeroV2", INDEX + "non_zero")
-def list_nonzero_by_axis(x: Input(ALL), out: Output(INT64)):
-    write_resized(out, np.argwhere(x.read()).T)
 
 
 @aclnn("MaskedSelect", "ops-math/conversion/masked_select_v3")

@@ -23,7 +23,7 @@ from tests.cann.kernels.rules import (
     read_number,
     resolve_axis,
 )
-from tests.cann.tensors import require
+from tests.cann.tensors import DTYPES, require
 
 MATH = "ops-math/math/"
 CONVERSION = "ops-math/conversion/"
@@ -43,6 +43,11 @@ def copy(out: Output(ALL), x: Input(ALL)):
 def cast(x: Input(ALL), dtype: DType, out: Output(ALL)):
     require(dtype == out.dtype, f"dtype is {dtype}, but the output is {out}")
     copy(out, x)
+
+
+@aclop("Cast", MATH + "cast", check=check_same_shapes)
+def cast_compiled(x: Input(ALL), out: Output(ALL), *, dst_type):
+    cast(x, DTYPES.get(dst_type), out)
 
 
 @aclnn("InplaceZero", MATH + "zero_op")

@@ -93,42 +93,6 @@ def differentiate_cross_entropy(
     out.write(result)
 
 
-@aclop("NLLLoss", LOSS + "nll_loss")
-def negative_log_likelihood_compiled(
-    x: Input(FLOATS, [2]),
-    labels: Input(LABELS, [1]),
-    class_weights: Input("x", [1], optional=True),
-    out: Output("x"),
-    total_weight: Output("x"),
-    *,
-    reduction="mean",
-    ignore_index=-100,
-):
-    positions, weights = read_labels(labels, x, class_weights, ignore_index)
-    write_reduced(out, weigh_losses(x.read(), positions, weights), reduction, weights.sum())
-    total_weight.write(weights.sum())
-
-
-@aclop("NLLLossGrad", LOSS + "nll_loss_grad")
-def differentiate_likelihood_compiled(
-    x: Input(FLOATS, [2]),
-    gradient: Input("x", [0, 1]),
-    labels: Input(LABELS, [1]),
-    class_weights: Input("x", [1]),
-    total_weight: Input("x"),
-    out: Output("x"),
-    *,
-    reduction="mean",
-    ignore_index=-100,
-):
-    positions, weights = read_labels(labels, x, class_weights, ignore_index)
-    result = np.zeros(x.shape, np.float32)
-    result[positions] = (
-        -gradient.read() * weights / (read_number(total_weight) if reduction == "mean" else np.float32(1))
-    )
-    out.write(result)
-
-
 @aclnn("NLLLoss", LOSS + "nll_loss")
 def negative_log_likelihood(
     x: Input(FLOATS, [2]),
@@ -139,8 +103,9 @@ def negative_log_likelihood(
     out: Output("x"),
     total_weight: Output("x"),
 ):
-    options = {"reduction": REDUCTIONS[reduction], "ignore_index": ignored}
-    negative_log_likelihood_compiled(x, labels, class_weights, out, total_weight, **options)
+    positions, weights = read_labels(labels, x, class_weights, ignored)
+    write_reduced(out, weigh_losses(x.read(), positions, weights), REDUCTIONS[reduction], weights.sum())
+    total_weight.write(weights.sum())
 
 
 @aclnn("NLLLossBackward", LOSS + "nll_loss_grad")
@@ -154,8 +119,11 @@ def differentiate_likelihood(
     total_weight: Input("x"),
     out: Output("x"),
 ):
-    options = {"reduction": REDUCTIONS[reduction], "ignore_index": ignored}
-    differentiate_likelihood_compiled(x, gradient, labels, class_weights, total_weight, out, **options)
+    positions, weights = read_labels(labels, x, class_weights, ignored)
+    count = read_number(total_weight) if REDUCTIONS[reduction] == "mean" else np.float32(1)
+    result = np.zeros(x.shape, np.float32)
+    result[positions] = -gradient.read() * weights / count
+    out.write(result)
 
 
 def smooth_l1(error, beta):

@@ -58,7 +58,7 @@ REDUCTIONS = {
     "ArgMax": (MATH + "arg_max_v2", lambda x, axes: x.argmax(*axes), NUMBERS, INDICES, AXIS),
     "ArgMin": (MATH + "arg_min", lambda x, axes: x.argmin(*axes), NUMBERS, INDICES, AXIS),
     "LogSumExp": (MATH + "reduce_log_sum_exp", logsumexp, COMMON - {"float64"}, FLOATS, AXES),
-    "Norm": ("ops-nn/norm/lp_norm_v2", norm, FLOATS, FLOATS, {"order": Scalar} | AXES),
+    "VarCorrection": (MATH + "reduce_var", np.var, FLOATS, FLOATS, {"axes": Ints, "ddof": int, "keep": bool}),
     "LinalgVectorNorm": ("ops-nn/norm/lp_norm_v2", norm, FLOATS, FLOATS, {"order": Scalar} | AXES | TYPED),
 }
 
@@ -179,7 +179,6 @@ def select_top(
 
 
 @aclop("TopK", MATH + "topk")
-@aclop("TopKV2", MATH + "top_k_v2")
 def select_top_compiled(
     x: Input(NUMBERS),
     count: Input(INDICES),
