@@ -242,6 +242,7 @@ def test_sparse_and_linear_layers_follow_the_config():
     assert read_config(MOE | {"num_local_experts": 9}, config={"num_experts": 10}, parts=10).experts.count == 10
     assert read_config(QWEN3_5).delta_net.layers == (0, 1, 2, 4)
     assert read_config(QWEN3_5).rotary_dim == 64
+    assert read_config(QWEN3_5 | {"output_gate_type": "swish"}).delta_net == read_config(QWEN3_5).delta_net
 
 
 @pytest.mark.parametrize(
@@ -255,6 +256,7 @@ def test_sparse_and_linear_layers_follow_the_config():
         (QWEN3_5 | {"linear_num_key_heads": 5}, {}, "linear_num_key_heads"),
         (QWEN3_5 | {"layer_types": [SLIDING] * 5}, {}, "layer_types"),
         (QWEN3_5 | {"layer_types": [FULL] * 5}, {"config": {"full_attention_interval": 2}}, "full_attention_interval"),
+        (QWEN3_5 | {"output_gate_type": "sigmoid"}, {}, "output_gate_type"),
         (QWEN3_5 | {"partial_rotary_factor": 2}, {}, "partial_rotary_factor"),
         (WRAPPER | {"quantization_config": {"quant_method": "fp8"}}, {}, "quantization_config"),
         (WRAPPER | {"text_config": None}, {}, "text_config"),

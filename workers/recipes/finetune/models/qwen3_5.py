@@ -21,6 +21,7 @@ def read_delta_net(config: Mapping[str, Any], overrides: Mapping[str, Any]) -> D
     """Return the sizes and layers of the linear attention."""
     for name in DELTA_NET_SIZES:
         require_integer(f"config.json: {name}", config.get(name))
+    require_choice("config.json: output_gate_type", config.get("output_gate_type") or "swish", ["swish", "silu"])
     keys = config["linear_num_key_heads"]
     values = config["linear_num_value_heads"]
     require(values % keys == 0, "config.json: linear_num_key_heads", keys, f"a divisor of the {values} value heads")
