@@ -184,7 +184,9 @@ class Context:
     def GroupedLinear(self, weights: Sequence[Any]) -> Any:  # noqa: N802
         """Return a cell that projects each group of rows with its own weight of shape (outputs, inputs), as experts do.
 
-        It takes a matrix and a list with the size of each consecutive group. Any further rows give zeros.
+        It takes a matrix and a list with the size of each consecutive group. Any further rows give zeros, and the
+        result is float32. With an int64 tensor of sizes, an NPU neither reads nor checks them on the host, and the
+        result has the type of its matmuls. `covers_all=True` then states that there are no further rows to clear.
         """
         return self._hooks.make_grouped_linear(weights)
 

@@ -11,10 +11,10 @@ from tests.numerics.test_finetune import fine_tune
 from tests.numerics.test_long_context import assert_close, draw
 from workers.common.errors import ProgramError
 from workers.compute.device.arrays import LINK
+from workers.compute.operators.fused import OperatorSelector
 from workers.compute.operators.grouped import GroupedLinear
-from workers.recipes.finetune.models.config import ExpertsConfig
 from workers.recipes.finetune.models.delta_net import RESET, DeltaRule
-from workers.recipes.finetune.models.experts import Router, measure_load, round_rows, sort_choices
+from workers.recipes.finetune.models.experts import measure_load, round_rows, select_top, sort_choices
 
 pytestmark = pytest.mark.slow
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 def test_grouped_products_and_gradients_match_masked_products(monkeypatch, sizes, is_copying):
     monkeypatch.setattr(LINK, "is_copying", is_copying)
     x, gradient, *weights = draw((9, 5), (9, 7), *[(7, 5)] * 3)
-    cell = GroupedLinear(weights := [*map(Parameter, weights)])
+    cell = GroupedLinear(OperatorSelector("fp32"), weights := [*map(Parameter, weights)])
     groups = Tensor(np.repeat(range(4), [*sizes, 9 - sum(sizes)])[:, None])
 
     def differentiate(function):
@@ -39,18 +39,18 @@ def test_grouped_products_and_gradients_match_masked_products(monkeypatch, sizes
 def test_invalid_group_sizes_are_refused(sizes):
     x, *weights = draw((4, 5), (7, 5), (7, 5))
     with pytest.raises(ProgramError, match=pattern("grouped_sizes")):
-        GroupedLinear([*map(Parameter, weights)])(x, sizes)
+        GroupedLinear(OperatorSelector("fp32"), [*map(Parameter, weights)])(x, sizes)
 
 
 def test_weights_of_different_shapes_are_refused():
     with pytest.raises(ProgramError, match=pattern("grouped_weights")):
-        GroupedLinear([*map(Parameter, draw((7, 5), (5, 7)))])
+        GroupedLinear(OperatorSelector("fp32"), [*map(Parameter, draw((7, 5), (5, 7)))])
 
 
 def test_ties_go_to_the_lower_expert():
     logits = np.zeros((2, 64), np.float32)
     logits[1, [50, 7, 33, 20]] = 2, 1, 1, 1
-    _, choices, _ = Router(lambda x, _: x, ExpertsConfig((), 64, 3, 1, True, 0))(Tensor(logits))
+    _, choices = select_top(3, Tensor(logits))
     assert choices.tolist() == [[0, 1, 2], [50, 7, 20]]
 
 
@@ -85,8 +85,8 @@ def test_an_even_load_gives_its_known_metrics_and_no_validation_penalty(tmp_path
     assert first["loss"] == pytest.approx(first["eval_loss"] + 0.3 * 5)
 
 
-@pytest.mark.parametrize("spread", [1, 1e-3], ids=["random keys", "repeated keys"])
-def test_the_chunked_delta_rule_follows_the_recurrence(spread):
+def draw_delta_rule_case(spread):
+    """Return the rule's inputs, and the result of the recurrence in float64."""
     rng = np.random.default_rng(0)
     length = 193
     (q, k) = rng.normal(0.1, spread, (2, 2, 3, length, 5))
@@ -102,5 +102,10 @@ def test_the_chunked_delta_rule_follows_the_recurrence(spread):
         state *= np.exp(log_alpha[:, :, [at]])
         state += beta[:, :, [at]] * key.swapaxes(2, 3) @ (v[:, :, [at]] - key @ state)
         expected.append(query @ state)
-    found = DeltaRule()(*(Tensor(each.astype(np.float32)) for each in (q, k, v, log_alpha, beta)))
-    np.testing.assert_allclose(found.asnumpy(), np.concatenate(expected, 2), atol=2e-5)
+    return [each.astype(np.float32) for each in (q, k, v, log_alpha, beta)], np.concatenate(expected, 2)
+
+
+@pytest.mark.parametrize("spread", [1, 1e-3], ids=["random keys", "repeated keys"])
+def test_the_chunked_delta_rule_follows_the_recurrence(spread):
+    inputs, expected = draw_delta_rule_case(spread)
+    np.testing.assert_allclose(DeltaRule()(*map(Tensor, inputs)).asnumpy(), expected, atol=2e-5)

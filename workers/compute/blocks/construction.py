@@ -34,6 +34,7 @@ from workers.compute.internals.autograd import check_autograd
 from workers.compute.internals.memory_pool import enlarge_pool_blocks
 from workers.compute.loading.initialization import InitialWeights
 from workers.compute.loading.recomputing import find_recomputed
+from workers.compute.operators.grouped import list_frozen_stacks
 from workers.compute.optimizers.eager.sharder import OptimizerSharder
 from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.compute.rng.substitution import replace_eager_operators
@@ -79,6 +80,7 @@ class BlockProgram:
         for name, item in store.parameters.items():
             set_trained(item, name in self.optimizers.trained)
         self._select_half_storage(self._initial)
+        store.stacks = list_frozen_stacks(structure.cells)
 
     def trace(self, arrays: Sequence[Array]) -> None:
         """Trace the first micro-batch."""

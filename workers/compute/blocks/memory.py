@@ -8,19 +8,29 @@ import math
 import mmap
 import os
 import weakref
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
 from typing import Any
 
 import numpy as np
-from mindspore import Parameter
+from mindspore import Parameter, ops
 
 from workers.compute.cells.half_storage import attach_storage, get_storage
 from workers.compute.cells.parameters import needs_gradient
-from workers.compute.device.arrays import LINK, BorrowedArray, Value, borrow, make_tensor, to_numpy_type, view_tensor
+from workers.compute.device.arrays import (
+    LINK,
+    BorrowedArray,
+    DeviceArray,
+    Value,
+    borrow,
+    make_tensor,
+    to_numpy_type,
+    view_tensor,
+)
 from workers.compute.internals import autograd
 from workers.compute.internals.linking import LIBC
+from workers.compute.operators.grouped import StackedArray, note_stack
 from workers.compute.optimizers.memory import allocate_like
 from workers.numerics.state import Array
 from workers.numerics.upcasting import narrow
@@ -128,6 +138,8 @@ class ParameterStore:
         self.arrays: dict[str, Value] = {}
         self.half_stored: dict[str, str] = {}
         """The stored type of each half-stored weight. Its array has that type."""
+        self.stacks: Sequence[Sequence[str]] = ()
+        """The groups of weights that are allocated as one tensor on the device."""
         self._addresses: dict[str, int] = {}
         for name, item in parameters.items():
             # Otherwise MindSpore would initialize it on first use.
@@ -150,6 +162,10 @@ class ParameterStore:
 
     def allocate(self, names: Collection[str]) -> None:
         """Give these parameters memory, unless they have it. Host memory is not resident until it is written."""
+        wanted = set(names)
+        for stack in self.stacks:
+            if wanted.issuperset(stack) and self.arrays.keys().isdisjoint(stack):
+                self._allocate_stack(stack)
         for name in names:
             if name not in self.arrays:
                 self._bind(name, self.arrays.setdefault(name, allocate_like(get_storage(self.parameters[name]))))
@@ -191,6 +207,13 @@ class ParameterStore:
             self._bind(name, self.arrays[name])
         return [name for name in moved if name not in buffers]
 
+    def _allocate_stack(self, names: Sequence[str]) -> None:
+        first, *others = (get_storage(self.parameters[name]) for name in names)
+        if all(item.dtype == first.dtype for item in others):
+            stack = DeviceArray(ops.zeros((len(names), *first.shape), first.dtype))
+            for index, name in enumerate(names):
+                self._bind(name, self.arrays.setdefault(name, StackedArray(stack, index)))
+
     def _bind_all(self, arrays: dict[str, Value]) -> None:
         self.arrays = arrays
         for name in self.parameters:
@@ -200,3 +223,4 @@ class ParameterStore:
         item = get_storage(self.parameters[name])
         autograd.track(item.assign_value(make_tensor(array)), needs_gradient(item))
         self._addresses[name] = item.data_ptr()
+        note_stack(self.parameters[name], array)

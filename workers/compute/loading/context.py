@@ -85,7 +85,7 @@ def call_build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Pr
         numeric_class=operators.numeric_class,
         vocabulary=vocabulary,
         text_loader=loader,
-        make_grouped_linear=GroupedLinear,
+        make_grouped_linear=partial(GroupedLinear, operators),
         request_half_storage=request_half_storage,
         extend_model=partial(extend_model, models, cached_folder),
     )

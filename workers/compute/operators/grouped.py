@@ -1,4 +1,7 @@
-"""Grouped matrix multiplication, with which a mixture of experts launches only its products once per expert."""
+"""Grouped matrix multiplication, for the experts of a mixture.
+
+Ascend has one kernel for all groups, which reads their sizes on the device. The portable code has one for each group.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, pairwise
@@ -6,24 +9,32 @@ from typing import Any
 
 import mindspore as ms
 import numpy as np
-from mindspore import Parameter, Tensor, ops
+from mindspore import Parameter, Tensor, mint, ops
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.compute.cells.half_storage import has_half_storage, read_rows
+from workers.compute.cells.half_storage import get_storage, has_half_storage, read_rows
 from workers.compute.cells.parameters import needs_gradient
-from workers.compute.device.arrays import LINK, allocate_tensor, make_tensor, read_tensor
+from workers.compute.device.arrays import LINK, DeviceArray, allocate_tensor, make_tensor, read_tensor, view_tensor
+from workers.compute.device.runtime import is_cpu_target
 from workers.compute.internals.cells import get_own_parameters
-from workers.compute.operators.tiles import AB, ABT, ATB, TiledOperator, convert, multiply
+from workers.compute.operators.fused import Case, FusedOperator, OperatorSelector, draw_tensors
+from workers.compute.operators.tiles import AB, ABT, ATB, TiledOperator, convert
 
 Weights = tuple[Tensor, ...]
 Sizes = tuple[int, ...]
+MAX_FUSED_GROUPS = 1024
+MAX_FUSED_WIDTH = 65535
+"""The limits of aclnnGroupedMatmulV4 in CANN's reference."""
+BY_ROWS = 0
+BY_INNER_AXIS = 2
+"""The values of its `group_type`: the axis of the left operand that is divided into groups."""
 
 
 class GroupedLinear(TiledOperator):
     """See Context.GroupedLinear."""
 
-    def __init__(self, weights: Sequence[Parameter]) -> None:
+    def __init__(self, selector: OperatorSelector, weights: Sequence[Parameter]) -> None:
         super().__init__()
         shapes = {item.shape if isinstance(item, Parameter) else () for item in weights}
         if [*map(len, shapes)] != [2]:
@@ -31,18 +42,26 @@ class GroupedLinear(TiledOperator):
         for index, weight in enumerate(weights):
             weight.name = f"weight_{index}"
             self.insert_param_to_cell(weight.name, weight)
-        self.frozen_product = FrozenProduct()
-        self.trained_product = TrainedProduct()
+        # On CPUs, the gradients stay in float32, which the hashes of existing jobs depend on.
+        self.dtype = ms.float32 if is_cpu_target() else selector.dtype
+        fits_kernel = len(weights) <= MAX_FUSED_GROUPS and max(weights[0].shape) <= MAX_FUSED_WIDTH
+        self.is_fused = fits_kernel and selector.accepts(GROUPED_MATMUL)
+        self.frozen_product = FusedFrozenProduct() if self.is_fused else FrozenProduct()
+        self.trained_product = FusedTrainedProduct() if self.is_fused else TrainedProduct()
 
-    def construct(self, x: Tensor, sizes: Sequence[int]) -> Tensor:
-        """Return the products. The weights of empty groups are not read."""
-        weights = list(get_own_parameters(self).values())
+    def construct(self, x: Tensor, sizes: Sequence[int] | Tensor, covers_all: bool = False) -> Tensor:
+        """Return the products."""
+        weights = tuple(get_own_parameters(self).values())
+        result_type = self.dtype if isinstance(sizes, Tensor) else ms.float32
+        if isinstance(sizes, Tensor) and not self.is_fused:
+            sizes = read_tensor(sizes).tolist()
         _check_sizes(x.shape, sizes, weights)
-        active = [(weight, int(size)) for weight, size in zip(weights, sizes, strict=True) if size]
-        if not active:
-            return ops.zeros((x.shape[0], weights[0].shape[0]), ms.float32)
+        is_empty = not (len(x) if isinstance(sizes, Tensor) else any(sizes))
+        if is_empty:
+            return ops.zeros((x.shape[0], weights[0].shape[0]), result_type)
+        groups = _describe_groups(x, weights, sizes, covers_all) if self.is_fused else _skip_empty(weights, sizes)
         product = self.trained_product if any(map(needs_gradient, weights)) else self.frozen_product
-        return product(convert(x), *zip(*active, strict=True))
+        return convert(product(convert(x, self.dtype), *groups), result_type)
 
 
 class FrozenProduct(TiledOperator):
@@ -62,24 +81,120 @@ class TrainedProduct(FrozenProduct):
 
     def bprop(self, x: Tensor, weights: Weights, sizes: Sizes, out: Tensor, gradient: Tensor) -> Any:
         """Return the gradients of the input and the weights."""
-        d_weights = tuple(map(ATB, _split_rows(gradient, sizes), _split_rows(x, sizes)))
+        d_weights = _differentiate_weights(x, gradient, sizes)
         return _multiply_groups(AB, gradient, weights, sizes), d_weights, (None,) * len(sizes)
+
+
+class FusedFrozenProduct(TiledOperator):
+    """Like `FrozenProduct`, with the arguments of `_describe_groups`."""
+
+    def construct(self, x: Tensor, weights: Weights, sizes: Tensor, unused: Tensor | None) -> Tensor:
+        """Return x Wᵀ for each group."""
+        return _clear_rows(_launch(x, _stack(weights, x.dtype).transpose(1, 2), sizes, BY_ROWS), unused)
+
+    def bprop(self, x: Tensor, weights: Weights, sizes: Tensor, unused: Any, out: Tensor, gradient: Tensor) -> Any:
+        """Return the gradient of the input."""
+        d_x = _launch(gradient, _stack(weights, x.dtype), sizes, BY_ROWS)
+        return _clear_rows(d_x, unused), (None,) * len(weights), None, None
+
+
+class FusedTrainedProduct(FusedFrozenProduct):
+    """Also differentiates the weights."""
+
+    def bprop(self, x: Tensor, weights: Weights, sizes: Tensor, unused: Any, out: Tensor, gradient: Tensor) -> Any:
+        """Return the gradients of the input and the weights. The latter are views of one tensor."""
+        d_x = super().bprop(x, weights, sizes, unused, None, gradient)[0]
+        return d_x, mint.unbind(convert(_launch(gradient, x, sizes, BY_INNER_AXIS))), None, None
+
+
+class StackedArray(DeviceArray):
+    """One matrix of a `stack`, which is a single allocation that the fused kernel reads without a copy."""
+
+    __slots__ = ("index", "stack")
+
+    def __init__(self, stack: DeviceArray, index: int) -> None:
+        super().__init__(stack.tensor[index])
+        self.stack = stack
+        self.index = index
+
+
+def list_frozen_stacks(cells: Iterable[Any]) -> list[list[str]]:
+    """Return the names of the weights that should be the matrices of one stack. An optimizer gets no views."""
+    fused = (cell for cell in cells if isinstance(cell, GroupedLinear) and cell.is_fused)
+    groups = ([*get_own_parameters(cell).values()] for cell in fused)
+    return [[item.name for item in group] for group in groups if not any(map(needs_gradient, group))]
+
+
+def note_stack(weight: Parameter, array: Any) -> None:
+    """Record whether a weight's present memory is part of a stack."""
+    weight.muster_stacked = array if isinstance(array, StackedArray) else None
+
+
+def _stack(weights: Weights, dtype: Any) -> Tensor:
+    """Return the weights as one tensor. They are copied unless their memory is a stack."""
+    arrays: list[Any] = [getattr(item, "muster_stacked", None) for item in weights]
+    stack = arrays[0] and arrays[0].stack
+    is_in_order = all(array and array.stack is stack and array.index == at for at, array in enumerate(arrays))
+    if is_in_order and stack.shape[0] == len(weights):
+        return convert(stack.tensor, dtype)
+    stored = [make_tensor(view_tensor(get_storage(item))) if has_half_storage(item) else item for item in weights]
+    if any(item.dtype != stored[0].dtype for item in stored):
+        stored = [convert(item, dtype) for item in stored]
+    return convert(mint.stack(stored), dtype)
+
+
+def _launch(left: Tensor, right: Tensor, sizes: Tensor, group_type: int) -> Tensor:
+    """Return each group's left × right or, by the inner axis, a stack of leftᵀ × right."""
+    left = left.contiguous()  # the kernel finds out from the strides which operands are transposed
+    if group_type == BY_INNER_AXIS:
+        left = left.transpose(0, 1)
+        right = right.contiguous()
+    options = {"split_item": 3, "group_type": group_type, "group_list_type": 1}  # one result; sizes instead of ends
+    return ops.auto_generate.grouped_matmul_v4([left], [right], group_list=sizes, **options)[0]
+
+
+def _clear_rows(x: Tensor, unused: Tensor | None) -> Tensor:
+    """Write zeros to the rows after the last group, which the kernel leaves undefined."""
+    return x if unused is None else x.masked_fill_(unused, 0)
+
+
+def _describe_groups(x: Tensor, weights: Weights, sizes: Any, covers_all: bool) -> tuple[Any, ...]:
+    """Return the weights, the sizes on the device, and a column that flags any rows after the last group."""
+    if not isinstance(sizes, Tensor):
+        covers_all = sum(sizes) == len(x)
+        sizes = make_tensor(np.array(sizes, np.int64))
+    unused = None if covers_all else mint.arange(len(x)).reshape(-1, 1) >= mint.sum(sizes)
+    return weights, sizes, unused
+
+
+def _skip_empty(weights: Weights, sizes: Sequence[int]) -> tuple[Any, ...]:
+    """Return the weights and the sizes of the groups that have rows."""
+    return tuple(zip(*((weight, int(size)) for weight, size in zip(weights, sizes, strict=True) if size), strict=True))
 
 
 def _check_sizes(shape: Sequence[int], sizes: Any, weights: Sequence[Parameter]) -> None:
     count = len(weights)
     width = weights[0].shape[1]
-    are_counts = np.shape(sizes) == (count,) and all(isinstance(n, int | np.integer) and n >= 0 for n in sizes)
-    is_valid = are_counts and shape[1:] == (width,) and sum(sizes) <= shape[0]
+    if isinstance(sizes, Tensor):  # to read its values, the host would have to wait for the device
+        is_valid = shape[1:] == (width,) and sizes.shape == (count,) and sizes.dtype == ms.int64
+    else:
+        are_counts = np.shape(sizes) == (count,) and all(isinstance(n, int | np.integer) and n >= 0 for n in sizes)
+        is_valid = are_counts and shape[1:] == (width,) and sum(sizes) <= shape[0]
     if not is_valid:
         raise ProgramError(Reason.of("grouped_sizes", shape=str(shape), sizes=str(sizes), count=count, width=width))
 
 
 def _multiply_groups(product: ops.MatMul, x: Tensor, weights: Weights, sizes: Sizes) -> Tensor:
-    matrices = (read_rows(item, slice(None)) if has_half_storage(item) else convert(item) for item in weights)
-    parts = (multiply(product, *pair) for pair in zip(_split_rows(x, sizes), matrices, strict=True))
+    """Return the products in the type of `x`. Mixed precision ends before `bprop`, so the weights are converted too."""
+    dtype = x.dtype
+    matrices = (read_rows(w, slice(None), dtype) if has_half_storage(w) else convert(w, dtype) for w in weights)
+    parts = (convert(product(*pair), dtype) for pair in zip(_split_rows(x, sizes), matrices, strict=True))
     width = weights[0].shape[1] if product is AB else weights[0].shape[0]
     return _join_rows(parts, sizes, (x.shape[0], width))
+
+
+def _differentiate_weights(x: Tensor, gradient: Tensor, sizes: Sizes) -> Weights:
+    return tuple(map(convert, map(ATB, _split_rows(gradient, sizes), _split_rows(x, sizes))))
 
 
 def _list_slices(sizes: Sizes) -> list[slice]:
@@ -98,7 +213,7 @@ def _join_rows(parts: Iterable[Tensor], sizes: Sizes, shape: tuple[int, int]) ->
         rest = shape[0] - sum(sizes)
         tensors = list(parts)
         if rest:
-            tensors.append(ops.zeros((rest, shape[1]), ms.float32))
+            tensors.append(ops.zeros((rest, shape[1]), tensors[0].dtype))
         return ops.concat(tensors)
     joined = allocate_tensor(shape, ms.float32)
     values = read_tensor(joined)
@@ -106,3 +221,28 @@ def _join_rows(parts: Iterable[Tensor], sizes: Sizes, shape: tuple[int, int]) ->
         values[rows] = part.asnumpy()
     values[sum(sizes) :] = 0
     return joined
+
+
+def _run_fused(x: Tensor, weights: Weights, sizes: Sizes, gradient: Tensor) -> Weights:
+    groups = _describe_groups(x, weights, sizes, covers_all=False)
+    product = FusedTrainedProduct()
+    d_x, d_weights, *_ = product.bprop(x, *groups, None, gradient)
+    return product.construct(x, *groups), d_x, *d_weights
+
+
+def _run_portably(x: Tensor, weights: Weights, sizes: Sizes, gradient: Tensor) -> Weights:
+    groups = _skip_empty(weights, sizes)
+    found = iter(_differentiate_weights(x, gradient, groups[1]))
+    d_weights = [next(found) if size else ops.zeros(weights[0].shape, ms.float32) for size in sizes]
+    return _multiply_groups(ABT, x, *groups), _multiply_groups(AB, gradient, *groups), *d_weights
+
+
+def _list_cases(dtype: Any) -> Iterator[Case]:
+    """Yield empty groups and unused rows, for widths like those of an expert and of both factors of an adapter."""
+    sizes = 0, 141, 1, 0, 50, 0
+    for outputs, inputs in (96, 200), (3, 200), (96, 3):
+        x, gradient = draw_tensors([(200, inputs), (200, outputs)], dtype)
+        yield [], [x, tuple(draw_tensors([(outputs, inputs)] * len(sizes), seed=2)), sizes, gradient]
+
+
+GROUPED_MATMUL = FusedOperator("grouped_matmul", _run_fused, _run_portably, _list_cases)

@@ -1,20 +1,21 @@
 """A mixture of experts with dropless top-k routing.
 
 Each partition of a `ctx.Sum` holds some experts and gets all tokens, so expert parallelism needs no all-to-all.
-An expert computes only the tokens of one micro-batch that chose it, which no layout changes.
+An expert computes only the tokens of one micro-batch that chose it, which no layout changes. CPUs route on the
+host, and Ascend on the device (ascend_routing.py).
 """
 
-from collections.abc import Mapping, Sequence
-from functools import reduce
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial, reduce
 from itertools import accumulate, pairwise, starmap
 from operator import add
 from typing import Any
 
 import numpy as np
-from mindspore import Parameter, Tensor, float32, from_numpy, nn, ops
+from mindspore import Parameter, Tensor, float32, from_numpy, mint, nn, ops
 
+from . import ascend_routing
 from .config import ExpertsConfig
-from .layers import GATES
 from .linear import Linear
 from .operators import broadcast, cast, softmax
 from .scope import COLUMN_PARALLEL, ROW_PARALLEL, Scope, TensorParallel, create_mlp
@@ -32,8 +33,11 @@ class MixtureOfExperts(nn.Cell):  # type: ignore[misc]
         inner = scope.enter("experts")
         weights = create_expert_weights(inner, config.count, config.width)
         spans = starmap(range, pairwise(accumulate(scope.split(config.count).tolist(), initial=0)))
-        self.router = scope.ctx.eager(Router(gate, config))
-        partitions = [scope.ctx.eager(ExpertPartition(inner, weights, span)) for span in spans]
+        select = ascend_routing.TopChoices(config.top_k) if scope.is_ascend else partial(select_top, config.top_k)
+        self.router = scope.ctx.eager(Router(gate, select, config.normalizes))
+        self.measure_load = ascend_routing.measure_load if scope.is_ascend else measure_load
+        partition_class = AscendPartition if scope.is_ascend else ExpertPartition
+        partitions = [scope.ctx.eager(partition_class(inner, weights, span)) for span in spans]
         self.experts = scope.ctx.Sum(partitions) if len(partitions) > 1 else partitions[0]
         self.shared_expert = SharedExpert(scope, config.shared_width) if config.shared_width else None
 
@@ -42,25 +46,30 @@ class MixtureOfExperts(nn.Cell):  # type: ignore[misc]
         y = self.experts(x, weights, choices)
         if self.shared_expert is not None:
             y = y + self.shared_expert(x)
-        return y, None if positions is None else measure_load(choices, probabilities, positions)
+        return y, None if positions is None else self.measure_load(choices, probabilities, positions)
 
 
 class Router(nn.Cell):  # type: ignore[misc]
-    """Returns the weights and numbers of each token's experts, and all probabilities. Ties go to the lower number."""
+    """Returns the weights and numbers of each token's experts, and all probabilities."""
 
-    def __init__(self, gate: Linear, config: ExpertsConfig) -> None:
+    def __init__(self, gate: Linear, select: Callable[[Tensor], Tensors], normalizes: bool) -> None:
         super().__init__()
         self.gate = gate
-        self.top_k = config.top_k
-        self.normalizes = config.normalizes
+        self.select = select
+        self.normalizes = normalizes
 
     def construct(self, x: Tensor) -> Tensors:
         probabilities = softmax(cast(self.gate(x, ()), float32))
-        # The order of ties in `ops.topk` is unspecified, and the experts' shapes need the choices on the host anyway.
-        ranking = np.argsort(-probabilities.asnumpy(), 1, kind="stable")
-        choices = from_numpy(ranking[:, : self.top_k].astype(np.int32))
-        weights = ops.gather_elements(probabilities, 1, choices)
+        weights, choices = self.select(probabilities)
         return weights / weights.sum(1, keepdims=True) if self.normalizes else weights, choices, probabilities
+
+
+def select_top(top_k: int, probabilities: Tensor) -> Tensors:
+    """Return the `top_k` highest probabilities of each token, and their experts. Ties go to the lower number."""
+    # The order of ties in `ops.topk` is unspecified, and the experts' shapes need the choices on the host anyway.
+    ranking = np.argsort(-probabilities.asnumpy(), 1, kind="stable")
+    choices = from_numpy(ranking[:, :top_k].astype(np.int32))
+    return ops.gather_elements(probabilities, 1, choices), choices
 
 
 def measure_load(choices: Tensor, probabilities: Tensor, positions: Tensor) -> Tensor:
@@ -80,7 +89,7 @@ class ExpertPartition(nn.Cell):  # type: ignore[misc]
         self.gate_proj, self.up_proj, self.down_proj = (ExpertLinear(scope, name, weights[name], span) for name in AXES)
         self.first = span.start
         self.count = len(span)
-        self.glu = GATES[scope.config.activation]()
+        self.glu = scope.create_gate(scope.config.activation)
         self.move = MoveRows()
 
     def construct(self, x: Tensor, weights: Tensor, choices: Tensor) -> Tensor:
@@ -92,6 +101,25 @@ class ExpertPartition(nn.Cell):  # type: ignore[misc]
         # The hidden units are weighted, because they are fewer than the outputs.
         hidden = scale_rows(self.glu(self.gate_proj(x, sizes), self.up_proj(x, sizes)), weights)
         return self.move(self.down_proj(hidden, sizes), by_token, tokens)
+
+
+class AscendPartition(ExpertPartition):
+    """Has a row for every choice. Those of other partitions' experts come last, and give zeros."""
+
+    def __init__(self, scope: Scope, weights: Mapping[str, Sequence[Parameter]], span: range) -> None:
+        super().__init__(scope, weights, span)
+        self.has_all = len(span) == len(weights["down_proj"])
+        self.move = ascend_routing.MoveRows(scope.ctx.compute_dtype)
+
+    def construct(self, x: Tensor, weights: Tensor, choices: Tensor) -> Tensor:
+        sizes, sources, rows = ascend_routing.sort_choices(choices, self.first, self.count)
+        groups = sizes, self.has_all
+        tokens = mint.div(sources, choices.shape[1], rounding_mode="floor")  # `//` would upload the number
+        by_token = rows.reshape(choices.shape)
+        x = self.move(x, tokens, by_token)
+        hidden = self.glu(self.gate_proj(x, *groups), self.up_proj(x, *groups))
+        hidden = hidden * self.move(cast(weights.reshape(-1, 1), hidden.dtype), sources, rows)
+        return self.move(self.down_proj(hidden, *groups), by_token, tokens)
 
 
 def sort_choices(choices: Any, count: int) -> tuple[list[int], Any, Any]:
@@ -156,10 +184,12 @@ class ExpertLinear(nn.Cell):  # type: ignore[misc]
             self.lora_b = scope.ctx.GroupedLinear(factors[1::2])
             self.dropout = nn.Dropout(p=scope.dropout) if scope.dropout else None
 
-    def construct(self, x: Tensor, sizes: Sequence[int]) -> Tensor:
-        y = self.base(x, sizes)
+    def construct(self, x: Tensor, *groups: Any) -> Tensor:
+        """`groups` are the further arguments of `ctx.GroupedLinear`."""
+        y = self.base(x, *groups)
         if self.scale:
-            y = y + self.lora_b(self.lora_a(x if self.dropout is None else self.dropout(x), sizes) * self.scale, sizes)
+            reduced = self.lora_a(x if self.dropout is None else self.dropout(x), *groups)
+            y = y + self.lora_b(reduced * self.scale, *groups)
         return y
 
 

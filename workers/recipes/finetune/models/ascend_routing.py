@@ -1,0 +1,82 @@
+"""Routing to experts on Ascend. No shape depends on the choices, so the host never waits for the device.
+
+Gradients are gathers and sums, because a scatter has no fixed order of additions. Integers are sorted and counted in
+float32, which is exact below 2²⁴ choices, because CANN sorts integers on the NPU's slow AI CPU.
+"""
+
+from typing import Any
+
+from mindspore import Tensor, float32, int64, mint, nn, ops
+
+from .operators import cast
+
+
+class TopChoices(nn.Cell):  # type: ignore[misc]
+    """Returns the `top_k` highest probabilities of each token, and their experts. Ties go to the lower number."""
+
+    def __init__(self, top_k: int) -> None:
+        super().__init__()
+        self.top_k = top_k
+        self.select = SelectColumns()
+
+    def construct(self, probabilities: Tensor) -> tuple[Tensor, Tensor]:
+        ranking = mint.sort(ops.stop_gradient(probabilities), dim=1, descending=True, stable=True)[1]
+        choices = ranking[:, : self.top_k].contiguous()
+        return self.select(probabilities, choices), choices
+
+
+class SelectColumns(nn.Cell):  # type: ignore[misc]
+    """Returns the given columns of each row."""
+
+    def construct(self, x: Tensor, columns: Tensor) -> Tensor:
+        return mint.gather(x, 1, columns)
+
+    def bprop(self, x: Tensor, columns: Tensor, out: Tensor, gradient: Tensor) -> Any:
+        return mint.sum(encode_one_hot(columns, x.shape[1]) * gradient.unsqueeze(2), 1), None
+
+
+def encode_one_hot(numbers: Tensor, count: int) -> Tensor:
+    """Add an axis of `count` elements. A number that is out of range gives zeros."""
+    return cast(numbers.unsqueeze(-1) == mint.arange(count, dtype=numbers.dtype), float32)
+
+
+def measure_load(choices: Tensor, probabilities: Tensor, positions: Tensor) -> Tensor:
+    """See `measure_load` in experts.py."""
+    following = mint.nn.functional.pad(positions, (0, 1))[:, 1:]
+    is_token = cast(mint.clamp(positions + following, max=1), float32).reshape(-1, 1)  # `> 0` would upload the number
+    shares = is_token / mint.clamp(is_token.sum(), min=1.0)
+    is_chosen = mint.sum(encode_one_hot(choices, probabilities.shape[1]), 1)
+    return mint.sum(mint.stack((is_chosen, probabilities)) * shares, 1)
+
+
+def sort_choices(choices: Tensor, first: int, count: int) -> tuple[Tensor, Tensor, Tensor]:
+    """Give each choice a row. Those of the `count` experts from number `first` come first, in one group per expert.
+
+    Return the sizes of the groups, the choice of each row, and the row of each choice.
+    """
+    keys = cast(choices.reshape(-1), float32)
+    if first:
+        keys = (keys - first).masked_fill(keys < first, count)
+    sources = mint.sort(keys, stable=True)[1]
+    rows = mint.sort(cast(sources, float32), stable=True)[1]
+    return cast(mint.sum(encode_one_hot(keys, count), 0), int64), sources, rows
+
+
+class MoveRows(nn.Cell):  # type: ignore[misc]
+    """Returns `sum_rows`. Its gradient gathers the `inverse` rows."""
+
+    def __init__(self, dtype: Any) -> None:
+        super().__init__()
+        self.to_float(dtype)  # mixed precision would copy the rows to float32 before it sums them
+
+    def construct(self, x: Tensor, rows: Tensor, inverse: Tensor) -> Tensor:
+        return sum_rows(x, rows)
+
+    def bprop(self, x: Tensor, rows: Tensor, inverse: Tensor, out: Tensor, gradient: Tensor) -> Any:
+        return sum_rows(gradient, inverse), None, None
+
+
+def sum_rows(x: Tensor, rows: Tensor) -> Tensor:
+    """Return the rows that a vector lists, or the sum of those that each row of a matrix lists."""
+    selected = mint.index_select(x, 0, rows.reshape(-1))
+    return selected if rows.ndim == 1 else mint.sum(selected.reshape((*rows.shape, -1)), 1)
