@@ -134,13 +134,14 @@ def test_a_write_to_a_frozen_weight_is_named(rank):
 
 
 def draw_words(key):
-    from workers.compute.device.arrays import fill, select_transfer_mode, view_tensor
+    from workers.compute.device.arrays import fill, select_transfer_mode, upload, view_tensor
     from workers.compute.rng.dropout import Hashing
 
     select_transfer_mode()
     generator = Hashing(0)
     generator.key.assign_value(generator.key + 0)  # onto the device
     fill(view_tensor(generator.key), key)
+    upload(np.zeros(1))  # pins the staging buffer
     return generator.words((5000,)).asnumpy()
 
 
@@ -176,6 +177,7 @@ def run_startup_checks():
     from workers.compute.internals.autograd import check_autograd
 
     checks = (
+        partial(arrays._drain, arrays._open_pinned_buffer(), []),  # must not return stale values
         check_autograd,
         Ascend().require_bf16,
         arithmetic.rounds_like_host.__wrapped__,
@@ -190,7 +192,7 @@ def run_startup_checks():
     return errors
 
 
-def test_startup_checks_report_a_lost_device(rank):
+def test_waits_and_startup_checks_report_a_lost_device(rank):
     rank.call(draw_words, 0)  # opens the device
     rank.node.inject("lost")
     try:

@@ -311,7 +311,8 @@ def download_all(copies: Iterable[tuple[Tensor, Array]]) -> None:
 
 def _drain(buffer: PinnedBuffer, staged: list[tuple[Array, Array]]) -> None:
     """Wait for all copies through a buffer, move the (destination, source) pairs out of it, and clear it."""
-    ms.runtime.synchronize()
+    # `ms.runtime.synchronize` only logs a failed wait, after which the buffer would hold stale values.
+    ms.runtime.current_stream().record_event().synchronize()
     while staged:
         np.copyto(*staged.pop())
     buffer.clear()
