@@ -28,6 +28,7 @@ from tests.cann.tensors import Tensor, require
 MATH = "ops-math/math/"
 CLIP = "ops-math/conversion/clip_by_value_v2"
 MASKED_FILL = "ops-math/conversion/masked_fill"
+SUMMABLE = REALS | INDICES | BYTES
 FILLABLE = FLOATS | INDICES | BOOL | {"int8"}
 
 UNARY = {
@@ -133,7 +134,7 @@ def declare_binary(name, other_kind, folder, function, dtypes, further, is_predi
     if name.startswith("Inplace"):
         parameters = {"x": InPlace(dtypes), "other": other_kind, **further}
     else:
-        parameters = {"x": Input(dtypes), "other": other_kind, **further, "out": Output(dtypes | COMMON)}
+        parameters = {"x": Input(dtypes), "other": other_kind, **further, "out": Output(dtypes)}
     aclnn(name, MATH + folder, check=check, parameters=parameters)(compute)
 
 
@@ -163,11 +164,7 @@ def raise_scalar(base: Scalar, exponent: Input(NUMBERS), out: Output(NUMBERS)):
 
 @aclnn("Addcmul", MATH + "addcmul", check=check_operands)
 def add_product(
-    x: Input(REALS | INDICES | BYTES),
-    first: Input(NUMBERS),
-    second: Input(NUMBERS),
-    value: Scalar,
-    out: Output(NUMBERS),
+    x: Input(SUMMABLE), first: Input(SUMMABLE), second: Input(SUMMABLE), value: Scalar, out: Output(SUMMABLE)
 ):
     base, left, right = read_promoted(x, first, second)
     out.write(base + scale(left * right, value))
@@ -257,7 +254,7 @@ COMPILED_BINARY = {
     "RealDiv": (MATH + "real_div", divide, REALS),
     "FloorMod": (MATH + "floor_mod", np.remainder, REALS | INDICES),
     "RsqrtGrad": (MATH + "rsqrt_grad", lambda y, gradient: -0.5 * y * y * y * gradient, REALS),
-    "SqrtGrad": (MATH + "sqrt_grad", lambda y, gradient: 0.5 * gradient / y, REALS),
+    "SqrtGrad": (MATH + "sqrt_grad", lambda y, gradient: 0.5 * gradient / y, REALS - {"bfloat16"}),
 }
 
 

@@ -66,7 +66,7 @@ def fill(out: Output(ALL), value: Scalar):
 
 
 @aclnn("InplaceFillTensor", CONVERSION + "fill")
-def fill_from_tensor(out: Output(ALL), value: Input(ALL, [0, 1])):
+def fill_from_tensor(out: Output(COMMON), value: Input(ALL, [0, 1])):
     out.write(read_number(value))
 
 
