@@ -1,0 +1,178 @@
+"""The recipe's dense models on MindSpore's Ascend plugin and the CANN emulator, compared with the CPU in fp32."""
+
+import json
+import pickle
+from functools import cache
+
+import numpy as np
+import pytest
+from safetensors.numpy import save_file
+
+from tests.cann.node import create_node
+from tests.cann.worker import Worker
+from tests.messages import has_code
+from tests.numerics.finetune.preferences import FOLDER, list_pairs, write_model
+from tests.numerics.forked import run_module
+from tests.numerics.recipe_micro_batch import RECIPE, check_operators, measure_loss, run_micro_batch, start_runtime
+from tests.numerics.runs import list_selected, train
+
+pytestmark = pytest.mark.mindspore
+SIZES = {"hidden_size": 32, "head_dim": 16, "intermediate_size": 64, "num_attention_heads": 4, "num_key_value_heads": 2}
+"""Within the limits of all fused kernels, unlike the sizes of the fixtures."""
+PLAIN_ROPE = {"rope_type": "default", "rope_theta": 50.0}
+SCRATCH_MODELS = {
+    "llama": {},  # biases and a tied head
+    "mistral": {},  # a sliding window
+    "qwen2": {},
+    "qwen3-sliding": {},
+    "gemma3_text": {},
+    "qwen3_5_text": {"layer_types": ["full_attention"] * 2, "rope_parameters": PLAIN_ROPE},  # partial RoPE, and gates
+}
+CASES = *SCRATCH_MODELS, "lora", "dpo-lora", "dpo-full", "unfused"
+TOLERANCES = {"fp32": 1e-4, "bf16": 0.05}
+ALWAYS_RUN = ("lora", "bf16"), ("dpo-full", "bf16"), ("gemma3_text", "bf16"), ("llama", "fp32")
+KERNELS = "attention", "cross_entropy", "rms_norm", "rotary", "swiglu"
+
+
+def read_config(model):
+    return json.loads((FOLDER / model / "config.json").read_bytes()) | SIZES | {"initializer_range": 0.1}
+
+
+def write_qwen3(parent):
+    """Write a Qwen3 of SIZES in bf16, with a tokenizer."""
+    import mindspore  # noqa: F401 - registers bfloat16 with NumPy
+
+    folder = write_model("qwen3", parent)
+    config = read_config("qwen3") | {"tie_word_embeddings": False}
+    matrices = {"q": (64, 32), "k": (32, 32), "v": (32, 32), "o": (32, 64)}
+    layer = {f"self_attn.{name}_proj": shape for name, shape in matrices.items()}
+    layer |= {"mlp.gate_proj": (64, 32), "mlp.up_proj": (64, 32), "mlp.down_proj": (32, 64)}
+    layer |= {"self_attn.q_norm": 16, "self_attn.k_norm": 16, "input_layernorm": 32, "post_attention_layernorm": 32}
+    shapes = {f"model.layers.{index}.{name}": shape for index in range(2) for name, shape in layer.items()}
+    shapes |= {"model.embed_tokens": (37, 32), "lm_head": (37, 32), "model.norm": 32}
+    rng = np.random.default_rng(0)
+    weights = {f"{name}.weight": rng.normal("norm" in name, 0.1, shape) for name, shape in shapes.items()}
+    save_file(
+        {name: each.astype(np.float32).astype("bfloat16") for name, each in weights.items()},
+        folder / "model.safetensors",
+    )
+    (folder / "config.json").write_text(json.dumps(config))
+    return folder
+
+
+@pytest.fixture(scope="module")
+def describe(tmp_path_factory):
+    """Returns a case's spec. The two samples of its micro-batch have several documents, and padding."""
+    folder = tmp_path_factory.mktemp("recipe")
+    model = str(write_qwen3(folder))
+    rng = np.random.default_rng(0)
+    documents = [{"input_ids": rng.integers(0, 37, size).tolist()} for size in (30, 2, 12, 21, 9, 14)]
+    for name, records in ("tokens", documents), ("pairs", list_pairs()):
+        (folder / f"{name}.jsonl").write_text("".join(f"{json.dumps(each)}\n" for each in records))
+    packed = {"data": str(folder / "tokens.jsonl"), "length": 48, "pack": True}
+    pairs = {"model": model, "data": str(folder / "pairs.jsonl"), "objective": "dpo"}
+    params = {name: packed | {"model": None, "config": read_config(name) | x} for name, x in SCRATCH_MODELS.items()}
+    params["lora"] = packed | {"model": model, "lora": 8}
+    params["lora-one-layer"] = params["lora"] | {"config": {"num_hidden_layers": 1}}
+    params["dpo-lora"] = pairs | {"lora": 4, "lora_targets": "all-linear", "parts": 2}
+    params["dpo-full"] = pairs
+    params["unfused"] = packed | {"model": str(FOLDER / "qwen3-sliding"), "parts": 2}
+
+    def describe_case(case, compute=None):
+        spec = {"params": params[case] | {"validation": 0}, "shards": 1, "shard_batch": 2}
+        spec |= {"eval_on_start": False}
+        return spec | (
+            {"resources": {"npu": 1}, "precision": {"compute": compute}} if compute else {"execution": "eager"}
+        )
+
+    return describe_case
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    return create_node(tmp_path_factory.mktemp("node"))
+
+
+@pytest.fixture(scope="module")
+def worker(node):
+    """Building a program changes MindSpore's settings, so these tests do not share the `npu` fixture's process."""
+    worker = Worker(node)
+    worker.call(start_runtime)
+    yield worker
+    worker.close()
+
+
+@pytest.fixture(scope="module")
+def run_on_npu(worker, describe):
+    return cache(lambda case, compute: worker.call(run_micro_batch, describe(case, compute)))
+
+
+@pytest.fixture(scope="module")
+def expected(request, describe, tmp_path_factory):
+    cases = [case for case in CASES if case in list_selected(request, "expected")]
+    folder = tmp_path_factory.mktemp("cpu")
+    run_module("tests.numerics.recipe_micro_batch", json.dumps([*map(describe, cases)]), folder=folder)
+    return dict(zip(cases, pickle.loads((folder / "results.pickle").read_bytes()), strict=True))
+
+
+@pytest.mark.parametrize(
+    ("case", "compute"),
+    [
+        pytest.param(case, compute, marks=[] if (case, compute) in ALWAYS_RUN else pytest.mark.sample(3))
+        for case in CASES
+        for compute in TOLERANCES
+    ],
+)
+def test_the_loss_and_the_gradients_match_the_cpu(run_on_npu, expected, case, compute):
+    found = run_on_npu(case, compute)
+    gradients = expected[case].gradients
+    assert found.loss == pytest.approx(expected[case].loss, rel=TOLERANCES[compute] / 10)
+    assert found.gradients.keys() == gradients.keys()
+    floor = 1e-2 * max(map(np.linalg.norm, gradients.values()))  # a key's bias, for example, has almost no gradient
+    assert floor > 0
+    for name, gradient in gradients.items():
+        error = np.linalg.norm(found.gradients[name] - gradient) / max(np.linalg.norm(gradient), floor)
+        assert error < TOLERANCES[compute], name
+    assert not found.trace.compiled_kernels
+    assert found.trace.flops.keys() == {"bfloat16" if compute == "bf16" else "float32"} or case == "unfused"
+
+
+def test_a_layer_has_few_kernels_and_never_waits(run_on_npu):
+    deep = run_on_npu("lora", "bf16").trace
+    shallow = run_on_npu("lora-one-layer", "bf16").trace
+    assert 0 < deep.kernels.total() - shallow.kernels.total() <= 130
+    assert deep.kernels["aclnnFlashAttentionVarLenScore"] == 2
+    assert deep.transfers == shallow.transfers
+    assert deep.synchronizations == shallow.synchronizations <= 6
+
+
+def test_one_event_and_the_numeric_class_name_the_fused_kernels(run_on_npu):
+    found = run_on_npu("lora", "bf16")
+    assert {found.numeric_class[name] for name in KERNELS} == {"fused"}
+    [note] = [note for note in found.notes if has_code(note, "fused_used") or has_code(note, "fused_unused")]
+    assert all(name in note for name in KERNELS)
+    found = run_on_npu("llama", "fp32")
+    assert found.numeric_class["attention"] == "portable"
+    assert sum(has_code(note, "fused_precision") for note in found.notes) == 1
+
+
+def test_operators_at_their_limits_and_those_of_earlier_recipes(worker):
+    worker.call(check_operators)
+
+
+def test_the_loss_holds_one_chunk_of_logits_and_transfers_nothing(worker):
+    tokens = 1024
+    vocab_size = 2048
+    peak_bytes, trace = worker.call(measure_loss, tokens, vocab_size, chunk_tokens=128)
+    assert trace.kernels["aclnnCrossEntropyLoss"] == 8
+    assert peak_bytes < 14 * 128 * vocab_size
+    assert (trace.transfers, trace.synchronizations, trace.flops.keys()) == (0, 0, {"bfloat16"})
+
+
+def test_tensor_parallelism_and_recomputation_keep_the_hash(node, describe, tmp_path):
+    spec = describe("lora-one-layer", "bf16") | {"epochs": None, "steps": 2, "environment": node.variables}
+    spec["params"] |= {"parts": 2, "warmup": 0}
+    single = train(RECIPE, 1, tmp_path / "single", **spec)
+    parallel = train(RECIPE, 2, tmp_path / "parallel", layout={"tensor": 2}, recompute="all", **spec)
+    assert parallel.reports[0].numeric_class["attention"] == "fused"
+    assert parallel.result.weights_sha256 == single.result.weights_sha256
