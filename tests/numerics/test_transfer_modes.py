@@ -2,7 +2,9 @@
 
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import mindspore as ms
 import numpy as np
@@ -11,11 +13,13 @@ from mindspore import Parameter, Tensor, nn, ops
 
 from tests.fork_servers import SERVERS
 from tests.numerics.test_regroup import SPEC, TINY, crew, like, undisturbed
+from workers.common.storage.tensors import compute_checksum
 from workers.common.wire.reports import Result
 from workers.compute.device.arrays import LINK, make_tensor, read_tensor, set_copying
-from workers.compute.device.transfer import CopyTransfer, Transfer, ZeroCopyTransfer, create_transfer
+from workers.compute.device.transfer import CopyTransfer, HostCopies, Transfer, ZeroCopyTransfer, create_transfer
 from workers.local import LocalRun, run_local
 from workers.numerics.state import State
+from workers.rank.rank_state import RankState
 
 pytestmark = pytest.mark.mindspore
 
@@ -111,6 +115,36 @@ def test_reading_the_state_uploads_nothing(monkeypatch: pytest.MonkeyPatch) -> N
     assert state.copy()["weight"].tolist() == [1] * 4
     state.digest(), state.weights_sha256(), road.flush()
     assert LINK.uploaded == uploaded
+
+
+def test_a_constant_is_hashed_once_until_it_is_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MUSTER_ROAD", "copied")
+    network = Network()
+    road = create_transfer({"weight": network.weight, "calls": network.calls}, [])
+    road.views.constants = {"weight"}
+    state = State(road.views, ("weight",))
+    state.digest()
+    downloaded = LINK.downloaded
+    assert state.describe("weight").read_checksum() == compute_checksum(np.ones(4, np.float32))
+    assert (state.describe("calls").read_checksum, LINK.downloaded) == (None, downloaded)
+    state.arrays["weight"][...] = 2
+    road.flush()
+    assert state.describe("weight").read_checksum() == compute_checksum(np.full(4, 2, np.float32))
+
+
+def test_frozen_weights_are_not_constant_if_the_update_runs_user_code() -> None:
+    class Schedule(nn.learning_rate_schedule.LearningRateSchedule):
+        pass
+
+    def list_constants(rate: Any, on_gradients: Any = None) -> Any:
+        program = SimpleNamespace(on_gradients=on_gradients)
+        model = SimpleNamespace(program=program, optimizer=nn.SGD([Network().weight], rate), half_stored={"half"})
+        rank = Mock(state=State(HostCopies({}), ()), engine=Mock(model=model), list_frozen=lambda: {"half", "full"})
+        RankState._declare_constants(rank)
+        return rank.state.arrays.constants
+
+    assert list_constants([0.1, 0.2]) == {"half", "full"}
+    assert list_constants(0.1, on_gradients=tuple) == list_constants(Schedule()) == {"half"}
 
 
 @pytest.fixture(scope="module")

@@ -14,6 +14,7 @@ from workers.common.storage.checkpoint import Save, Saver
 from workers.common.storage.copies import Copier
 from workers.common.storage.tensors import DeviceTensor, compute_checksum
 from workers.rank.saving import stretch_interval
+from workers.rank.state_sync import _view_range
 
 __all__ = ["storage"]
 
@@ -130,6 +131,16 @@ def test_a_queued_save_copies_no_constant_weight(storage):
     saver.wait()
     assert device.take_downloads() == "ab"
     assert device.is_saved(storage, 2)
+
+
+def test_a_sender_downloads_its_slice_of_the_state_once():
+    device = Device()
+    tensors = [*device.tensors.values()]
+    size = tensors[0].nbytes
+    whole = b"".join(array.tobytes() for array in device.arrays.values())
+    for _ in range(2):
+        assert b"".join(_view_range(tensors, size + 4, 3 * size)) == whole[size + 4 : 3 * size]
+    assert device.take_downloads() == "bc"
 
 
 @pytest.mark.parametrize(("every", "blocked", "interval"), [(60, 1, 60), (60, 20, 200), (60, 3600, 600), (0, 20, 0)])
