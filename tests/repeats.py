@@ -258,6 +258,16 @@ MECHANISMS = {
         repeats=["numerics/test_handover.py::test_senders_continue_after_a_failed_handover"],
         sample=LOCAL,
     ),
+    "A job waits for the conformance verdict": Mechanism(
+        always=["e2e/test_conformance.py::test_a_job_succeeds_only_after_the_check_and_fails_on_a_mismatch"],
+        repeats=["conformance/test_jobs.py::test_a_job_waits_for_the_verdict_and_a_new_leader_finishes_the_check"],
+        sample=LOCAL,
+    ),
+    "Frozen weights in 16 bits give the results of float32": Mechanism(
+        always=["numerics/test_half_storage.py::test_results_equal_those_of_float32_storage"],
+        repeats=["numerics/test_half_storage.py::test_the_recipe_has_the_hash_of_a_float32_model"],
+        sample=LOCAL,
+    ),
     "A script resumes at the step of its interruption": Mechanism(
         always=[
             "resume/test_differential.py::test_resume_policy",

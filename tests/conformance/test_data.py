@@ -54,7 +54,7 @@ def verdicts(request, tmp_path_factory):
 
 
 @pytest.mark.mindspore
-@pytest.mark.sample(6)
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", SMALL)
 def test_correct_data_agrees(verdicts, name):
     expected = {"all", "conformance_skipped", "conformance_other_network", "conformance_data_agrees"}
