@@ -1,0 +1,121 @@
+"""Model folders with the shapes of published models. The weights are a sparse file of zeros."""
+
+import json
+from dataclasses import dataclass, replace
+from math import prod
+from pathlib import Path
+
+from benchmarks.finetuning.generated import list_shapes
+from benchmarks.report import Json
+from workers.common.storage.index import TensorSpec, build_header
+
+Shapes = dict[str, tuple[int, ...]]
+COMMON = {"dtype": "bfloat16", "tie_word_embeddings": False, "max_position_embeddings": 32768}
+ATTENTION_INTERVAL = 4
+"""Qwen3.5 has three Gated DeltaNet layers before each attention layer."""
+
+
+@dataclass(frozen=True)
+class Model:
+    """A model's name and configuration."""
+
+    name: str
+    config: Json
+    depths: tuple[int, int]
+    """The numbers of layers from which counts are extrapolated."""
+
+    @property
+    def layers(self) -> int:
+        """The number of layers."""
+        return self.config["num_hidden_layers"]
+
+    @property
+    def weight_bytes(self) -> int:
+        """The size of the weights in bf16."""
+        return 2 * sum(map(prod, self.list_shapes().values()))
+
+    @property
+    def active_parameters(self) -> float:
+        """The weights by which each token is multiplied."""
+        share = self.config.get("num_experts_per_tok", 1) / self.config.get("num_experts", 1)
+        shapes = self.list_shapes()
+        del shapes["model.embed_tokens.weight"]
+        return sum(prod(shape) * (share if ".experts." in name else 1) for name, shape in shapes.items())
+
+    def change(self, **fields: int) -> "Model":
+        """Return the model with other fields in its configuration."""
+        return replace(self, config=self.config | fields)
+
+    def list_shapes(self) -> Shapes:
+        """Return the shape of each tensor by name."""
+        shapes = list_shapes(self.config)
+        shapes["lm_head.weight"] = shapes["model.embed_tokens.weight"]
+        for index in range(self.layers):
+            prefix = f"model.layers.{index}."
+            if "num_experts" in self.config:
+                shapes = _replace_module(shapes, f"{prefix}mlp.", f"{prefix}mlp.", _list_experts(self.config))
+            elif "linear_num_key_heads" in self.config and (index + 1) % ATTENTION_INTERVAL:
+                delta_net = _list_delta_net(self.config)
+                shapes = _replace_module(shapes, f"{prefix}self_attn.", f"{prefix}linear_attn.", delta_net)
+            elif "linear_num_key_heads" in self.config:  # the queries' projection also computes a gate
+                queries, hidden = shapes[f"{prefix}self_attn.q_proj.weight"]
+                shapes[f"{prefix}self_attn.q_proj.weight"] = 2 * queries, hidden
+        return shapes
+
+    def write(self, folder: Path) -> Path:
+        """Write config.json and model.safetensors, and return the folder."""
+        folder.mkdir()
+        (folder / "config.json").write_text(json.dumps(COMMON | self.config), encoding="utf-8")
+        header, _ = build_header({name: TensorSpec("bfloat16", shape) for name, shape in self.list_shapes().items()})
+        with (folder / "model.safetensors").open("wb") as file:
+            file.write(header)
+            file.truncate(len(header) + self.weight_bytes)
+        return folder
+
+
+def _replace_module(shapes: Shapes, old: str, new: str, tensors: Shapes) -> Shapes:
+    kept = {name: shape for name, shape in shapes.items() if not name.startswith(old)}
+    return kept | {new + name: shape for name, shape in tensors.items()}
+
+
+def _list_experts(config: Json) -> Shapes:
+    hidden = config["hidden_size"]
+    width = config["moe_intermediate_size"]
+    expert = {"gate_proj": (width, hidden), "up_proj": (width, hidden), "down_proj": (hidden, width)}
+    count = config["num_experts"]
+    shapes = {f"experts.{index}.{name}.weight": shape for index in range(count) for name, shape in expert.items()}
+    return shapes | {"gate.weight": (count, hidden)}
+
+
+def _list_delta_net(config: Json) -> Shapes:
+    hidden = config["hidden_size"]
+    heads = config["linear_num_value_heads"]
+    values = heads * config["linear_value_head_dim"]
+    features = values + 2 * config["linear_num_key_heads"] * config["linear_key_head_dim"]
+    shapes: Shapes = {"in_proj_qkv": (features, hidden), "in_proj_z": (values, hidden), "out_proj": (hidden, values)}
+    shapes |= {"in_proj_a": (heads, hidden), "in_proj_b": (heads, hidden), "norm": (config["linear_value_head_dim"],)}
+    shapes |= {"conv1d": (features, 1, config["linear_conv_kernel_dim"])}
+    return {f"{name}.weight": shape for name, shape in shapes.items()} | {"A_log": (heads,), "dt_bias": (heads,)}
+
+
+QWEN3 = Model(
+    "Qwen3-8B",
+    {"model_type": "qwen3", "vocab_size": 151936, "hidden_size": 4096, "intermediate_size": 12288}
+    | {"num_hidden_layers": 36, "num_attention_heads": 32, "num_key_value_heads": 8, "head_dim": 128},
+    (2, 4),
+)
+QWEN3_MOE = Model(
+    "Qwen3-30B-A3B",
+    {"model_type": "qwen3_moe", "vocab_size": 151936, "hidden_size": 2048, "intermediate_size": 6144}
+    | {"num_hidden_layers": 48, "num_attention_heads": 32, "num_key_value_heads": 4, "head_dim": 128}
+    | {"num_experts": 128, "num_experts_per_tok": 8, "moe_intermediate_size": 768, "norm_topk_prob": True},
+    (2, 3),
+)
+QWEN3_5 = Model(
+    "Qwen3.5-9B",
+    {"model_type": "qwen3_5_text", "vocab_size": 248320, "hidden_size": 4096, "intermediate_size": 12288}
+    | {"num_hidden_layers": 32, "num_attention_heads": 16, "num_key_value_heads": 4, "head_dim": 256}
+    | {"linear_num_key_heads": 16, "linear_num_value_heads": 32, "linear_conv_kernel_dim": 4}
+    | {"linear_key_head_dim": 128, "linear_value_head_dim": 128},
+    (ATTENTION_INTERVAL, 2 * ATTENTION_INTERVAL),
+)
