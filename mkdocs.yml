@@ -60,6 +60,7 @@ nav:
       - guides/finetune.zh.md
       - guides/programs.zh.md
       - guides/scripts.zh.md
+      - guides/npus.zh.md
   - Concepts:
       - concepts/jobs.md
       - concepts/execution.md

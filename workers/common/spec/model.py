@@ -269,7 +269,10 @@ class CheckpointPolicy(Section):
     every_steps: Count = 0
     """Checkpoint interval, in steps. 0 disables step-based checkpoints."""
     every_seconds: Seconds = 60
-    """Checkpoint interval, in seconds or as a duration such as 10m. 0 disables time-based checkpoints."""
+    """Checkpoint interval, in seconds or as a duration such as 10m. 0 disables time-based checkpoints.
+
+    A program's interval grows, at most tenfold, while saving blocks more than 10% of the time.
+    """
     keep: PositiveInt = 3
     """Number of most recent checkpoints to keep."""
     keep_every: Count = 0

@@ -18,11 +18,10 @@ from workers.numerics.state import Array
 log = logging.getLogger(__name__)
 
 BUFFER_BYTES = 128 << 20
+"""MindSpore pins 1 GiB for its first allocation, which holds all buffers."""
 MAX_PINNED_BYTES = 16 << 20
 """A larger copy takes long enough that one more wait does not matter, and is not staged."""
 ALIGNMENT = 64
-POOL_BYTES = 1 << 30
-"""The host memory that MindSpore pins for its first allocation. It holds all buffers."""
 
 
 class PinnedBuffer:
