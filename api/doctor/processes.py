@@ -22,9 +22,6 @@ from workers.common.wire.findings import Finding
 PR_SET_PDEATHSIG = 1
 START_TIMEOUT_SECONDS = 180.0
 STOP_TIMEOUT_SECONDS = 60.0
-TOOL_TIMEOUT_SECONDS = 3600.0
-"""Timeout of building a Python environment, and of compiling all operators."""
-TOOL_LOG_LINES = 60
 LOG_LINES = 15
 
 
@@ -45,11 +42,6 @@ def run_module(argv: Sequence[str], env: Mapping[str, str], cwd: Path, timeout: 
 def parse_findings(output: str) -> list[Finding]:
     """Return the findings in a check's output, to which drivers print too."""
     return [tuple(json.loads(line)) for line in output.splitlines() if line.startswith('["')]
-
-
-def take_last_lines(errors: str) -> str:
-    """Return the part of a check's error output that the report keeps."""
-    return "\n".join(errors.splitlines()[-TOOL_LOG_LINES:])
 
 
 def _start_module(argv: Sequence[str], env: Mapping[str, str], cwd: Path, **streams: Any) -> subprocess.Popen[str]:

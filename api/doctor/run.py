@@ -17,9 +17,9 @@ import psutil
 from api.client import MusterError
 from api.doctor import training
 from api.doctor.errors import CheckFailed, CheckSkipped
-from api.doctor.isolation import check_team_access
+from api.doctor.isolation import OPERATOR, check_team_access
 from api.doctor.jobs import Launcher
-from api.doctor.processes import TOOL_TIMEOUT_SECONDS, PrivateService, parse_findings, run_module, take_last_lines
+from api.doctor.processes import PrivateService, parse_findings, run_module
 from api.doctor.report import Report, Result
 from api.installation import describe_version
 from service.clock import utc_now
@@ -27,7 +27,10 @@ from service.settings import ROOT, Settings
 from workers.common.wire.devices import SIMULATION_VARIABLE, VISIBLE_VARIABLES, DeviceKind, is_simulated
 
 CHECKS = ("internals", "operators", "isolation", *training.CHECKS)
+TOOL_TIMEOUT_SECONDS = 3600.0
+"""Timeout of building a Python environment, and of compiling all operators."""
 REPORTED_VARIABLES = (*VISIBLE_VARIABLES.values(), "ASCEND_HOME_PATH", "CUDA_HOME", "MUSTER_ROAD", SIMULATION_VARIABLE)
+LOG_LINES = 60
 SERVICE_CPUS = 8
 """Logical CPUs of the private service, so that only the devices limit the number of ranks."""
 
@@ -138,12 +141,12 @@ class AcceptanceRun:
         self._report.results.append(result)
         self._notify(result)
 
-    def _run_tool(self, step: str, cwd: Path, *argv: str) -> tuple[int, str, str]:
+    def _run_tool(self, step: str, cwd: Path, *argv: str, **variables: str) -> tuple[int, str, str]:
         command = ["workers.tools.device_check", step, self._request.device, *argv]
         code, output, errors = run_module(
-            command, self._env | {"TMPDIR": str(self._scratch)}, cwd, TOOL_TIMEOUT_SECONDS
+            command, self._env | variables | {"TMPDIR": str(self._scratch)}, cwd, TOOL_TIMEOUT_SECONDS
         )
-        return code, output, take_last_lines(errors)
+        return code, output, "\n".join(errors.splitlines()[-LOG_LINES:])
 
     def _check_python(self) -> str:
         code, output, log = self._run_tool("inventory", Path.cwd(), self._request.python)
@@ -202,8 +205,8 @@ class AcceptanceRun:
         return f"{len(findings)} findings without a failure" if findings else "no problem found"
 
     def _check_isolation(self) -> str:
-        python = self._inventory["python"]
-        return check_team_access(self._request.device, self._free[0], python, self._scratch / "isolated")
+        run = partial(self._run_tool, "team", self._scratch, self._inventory["python"], OPERATOR)
+        return check_team_access(self._scratch / "isolated", lambda variables: run(**variables))
 
     def _start_service(self) -> str:
         kind = self._request.device.upper()

@@ -31,8 +31,8 @@ THROUGHPUT_SECONDS = 5.0
 WARMUP_STEPS = 5
 FINETUNE: Json = {"execution": "blocks", "steps": 6, "shards": 2, "shard_batch": 1}
 FINETUNE_PARAMS: Json = {"lora": 8, "lora_targets": "all-linear", "learning_rate": 0.005, "validation": 0}
-FINETUNE_PARAMS |= {"length": 2 * tiny_model.MAX_LENGTH, "pack": True, "blockwise_above": tiny_model.MAX_LENGTH}
-"""Packed sequences, with the attention and the loss that long ones get."""
+FINETUNE_PARAMS |= {"length": 2 * tiny_model.MAX_LENGTH, "pack": True}
+"""The sequences are packed, so that attention must separate their documents."""
 
 
 class TrainingChecks:

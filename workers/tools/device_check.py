@@ -1,8 +1,9 @@
 """The steps of `muster doctor --device` that need a host's view of the devices and of the job's Python.
 
 `python -m workers.tools.device_check inventory DEVICE PYTHON` prints the software and the devices as JSON.
-`... internals DEVICE PYTHON` and `... operators DEVICE PYTHON [OPERATOR...]` print one finding per line. This module
-must not import MindSpore, which would occupy a device.
+`... internals DEVICE PYTHON` and `... operators DEVICE PYTHON [OPERATOR...]` print one finding per line. `... team`
+is `operators` under the isolation that the environment names. This module must not import MindSpore, which would occupy
+a device.
 """
 
 import ctypes
@@ -27,12 +28,16 @@ from workers.host.cann import prepare_kernel_cache
 from workers.host.devices import find_users, list_device_files, list_visible
 from workers.host.environment import environment
 from workers.host.interpreters import interpreter
+from workers.host.team_server import run_as_team
 from workers.host.telemetry import read_devices, resolve_device_ids
+from workers.isolation.config import read_node_isolation
 
 MAX_IDLE_GPU_BYTES = 1 << 30
 """Monitoring tools keep a GPU's device file open, so a GPU counts as busy by its allocated memory."""
 MAX_IDLE_NPU_SHARE = 0.25
 """Processes of other users and containers are invisible, but their HBM is not. An idle NPU uses up to a tenth."""
+TEAM = "doctor"
+TEAM_TIMEOUT_SECONDS = 1800.0
 VERSIONS = (
     "import platform, importlib.metadata as m; print('Python', platform.python_version(), end=''); "
     "print(*(f', {d.name} {d.version}' for n in ('mindspore', 'numpy') for d in m.distributions(name=n)), sep='')"
@@ -83,9 +88,9 @@ def find_obstacles(
     by_index = {status.index: status for status in statuses}
     devices = list_visible(kind, outer, files)
     listed = by_index.keys() - {None}
-    sees_all_gpus = kind == "gpu" and VISIBLE_VARIABLES[kind] not in outer
-    if sees_all_gpus and listed:
-        # Device files also exist for GPUs that a cgroup hides, and WSL has none.
+    # Device files also exist for GPUs that a cgroup hides. Some systems, such as WSL, have none in /dev.
+    trusts_tool = VISIBLE_VARIABLES[kind] not in outer and (kind == "gpu" or not devices)
+    if trusts_tool and listed:
         devices = sorted(map(str, listed), key=int)
     indices = resolve_device_ids(kind, devices)
     unlisted = by_index.get(None, DeviceStatus(kind, None))  # the tool's error, if it names no device
@@ -119,6 +124,18 @@ def exec_check(kind: DeviceKind, python: str, module: str, *arguments: str) -> N
     os.execve(python, [python, "-m", f"workers.compute.{module}", *arguments], env | prepare_kernel_cache(env))
 
 
+def check_as_team(kind: DeviceKind, python: str, operators: Sequence[str]) -> int:
+    """Check operators in a team's process on the first visible device, and return its exit code."""
+    node = read_node_isolation()
+    assert node is not None, "the doctor exports the isolation"
+    device = "" if kind == "cpu" else list_visible(kind, os.environ)[0]
+    arguments = ["-m", "workers.tools.device_check", "operators", kind, python, *operators]
+    done = run_as_team(node, TEAM, kind, device, arguments, TEAM_TIMEOUT_SECONDS)
+    sys.stdout.write(done.stdout)
+    sys.stderr.write(done.stderr)
+    return done.returncode
+
+
 def main() -> None:
     """Run the step that the command line names."""
     step, device, python, *operators = sys.argv[1:]
@@ -126,6 +143,8 @@ def main() -> None:
         exec_check("cpu", python, "internals.selftest")
     if step == "operators":
         exec_check(cast(DeviceKind, device), python, "checks.determinism", device, *operators)
+    if step == "team":
+        sys.exit(check_as_team(cast(DeviceKind, device), python, operators))
     json.dump(take_inventory(cast(DeviceKind, device), python), sys.stdout)
 
 
