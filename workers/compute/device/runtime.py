@@ -21,7 +21,11 @@ from workers.compute.device.interface import Device, get_target
 from workers.compute.device.npu import Ascend
 from workers.compute.internals.runtime import dispatch_inline
 from workers.compute.internals.scalar_leak import patch_scalar_leak
+from workers.memory.system import count_cores
 from workers.numerics.upcasting import HALF_TYPES
+
+DISPATCH_THREADS = 5
+"""The threads that launch an accelerator's kernels. They spin while they wait for each other, so each needs a core."""
 
 
 def get_device(kind: DeviceKind) -> Device:
@@ -61,6 +65,8 @@ def set_mode(execution: Execution) -> None:
         ms.runtime.launch_blocking()  # or the dispatch threads spin, and operators are several times slower
         dispatch_inline()
         patch_scalar_leak()
+    elif not is_cpu_target() and count_cores() < DISPATCH_THREADS:
+        dispatch_inline()  # the device's streams stay asynchronous
 
 
 def set_graph_mode(is_enabled: bool) -> None:
