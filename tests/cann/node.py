@@ -6,6 +6,7 @@
 import argparse
 import os
 import shlex
+import shutil
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -47,6 +48,7 @@ rt = types.SimpleNamespace(get_device_count=get_device_count)
 @dataclass(frozen=True)
 class Node:
     home: Path
+    source: Path = SOURCE
 
     @property
     def variables(self):
@@ -54,7 +56,7 @@ class Node:
         first = {
             "PATH": self.home / "bin",
             "LD_LIBRARY_PATH": self.home / "lib64",
-            "PYTHONPATH": f"{SOURCE}:{self.home / PACKAGES}:{self.home / COMPILER_FOLDER}",
+            "PYTHONPATH": f"{self.source}:{self.home / PACKAGES}:{self.home / COMPILER_FOLDER}",
         }
         paths = {name: ":".join(filter(None, [str(path), os.environ.get(name)])) for name, path in first.items()}
         folders = {"ASCEND_HOME_PATH": "", "ASCEND_OPP_PATH": "opp", "ASCEND_CACHE_PATH": "cache"}
@@ -66,6 +68,19 @@ class Node:
         staging = self.home / "emulator/faults/staging"
         staging.write_text(kernel)
         staging.rename(staging.with_name(f"{device}.{fault}"))
+
+    def publish(self, python, source):
+        """Return the node for other users, who can read only this interpreter and this copy of the code."""
+        shutil.copytree(SOURCE / "tests/cann", source / "tests/cann")
+        shutil.copy(SOURCE / "tests/__init__.py", source / "tests")
+        (self.home / "lib64").unlink()
+        shutil.copytree(build(), self.home / "lib64", symlinks=True)
+        settings = self.home / "emulator/settings"
+        kept = [line for line in settings.read_text().splitlines() if not line.startswith(("python=", "source="))]
+        settings.write_text("\n".join([*kept, f"python={python}", f"source={source}", ""]))
+        for file in (self.home / "emulator/dev").glob("*"):
+            file.chmod(0o666)
+        return Node(self.home, source)
 
     def repair(self):
         for file in (self.home / "emulator/faults").iterdir():

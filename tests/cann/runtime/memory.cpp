@@ -86,12 +86,13 @@ static size_t sum_locks(off_t start, off_t end) {
 static size_t count_free_bytes() {
   Memory &memory = get_memory();
   size_t used = memory.used + sum_locks(0, INT64_MAX);
-  return has_fault("out_of_memory") || used > memory.capacity ? 0 : memory.capacity - used;
+  return used > memory.capacity ? 0 : memory.capacity - used;
 }
 
 static void change_usage(int64_t change) {
   Memory &memory = get_memory();
-  if (change > 0 && size_t(change) > count_free_bytes()) {
+  // The fault leaves the reported free memory alone, as when another process takes it after MindSpore has asked.
+  if (change > 0 && (size_t(change) > count_free_bytes() || has_fault("out_of_memory"))) {
     throw Error{OUT_OF_MEMORY, "the device has no " + std::to_string(change) + " free bytes"};
   }
   off_t end = (off_t(getpid()) << USAGE_SHIFT) + memory.used;

@@ -17,6 +17,7 @@ import mindspore as ms
 import numpy as np
 from mindspore import Parameter, Tensor, nn, ops
 
+from workers.common.error_text import summarize
 from workers.common.errors import ProgramError
 from workers.common.wire.devices import DeviceKind
 from workers.common.wire.findings import Finding, write_finding
@@ -25,6 +26,7 @@ from workers.compute.device.arithmetic import check_accumulation
 from workers.compute.device.arrays import LINK, download
 from workers.compute.device.cpu import numeric_cpu
 from workers.compute.device.downloads import check_overlap
+from workers.compute.device.faults import is_hardware_fault
 from workers.compute.device.runtime import choose_device, get_device
 from workers.compute.device.transfer import configure_transfer, write
 from workers.compute.rng.dropout import HashUniform
@@ -33,6 +35,7 @@ UPDATES = 20
 COPY_BYTES = 64 << 20
 """Parameter size in bytes for the bandwidth test."""
 RUNS = 5
+MAX_ERROR_CHARACTERS = 300
 RNG_DIGEST = "fb6e1617bfd7b843b9c4857af7aedcd2224807793f2a55a45fd0abdccd8a81d2"
 """The hash of the first dropout RNG values on any device whose integer multiplication matches the CPU's."""
 UNSUPPORTED_ERRORS = "Unsupported op [", "operator needs to be supplemented with an adapter"
@@ -113,12 +116,6 @@ def run_optimizer(make: Callable[[list[Parameter]], nn.Optimizer]) -> str:
     return digest(tuple(weights))
 
 
-def first_line(error: BaseException) -> str:
-    """Return the first line of an error that contains a letter."""
-    lines = [line.strip() for line in str(error).splitlines() if any(letter.isalpha() for letter in line)]
-    return (lines or [type(error).__name__])[0][:160]
-
-
 def check_determinism(names: Sequence[str]) -> Iterator[Finding]:
     """Compute each operator and optimizer, or the named ones, twice; yield what was found."""
     runs: dict[str, Callable[[], Sequence[Any]]] = {case.name: partial(run_operator, case, 2) for case in cases()}
@@ -134,7 +131,10 @@ def check_determinism(names: Sequence[str]) -> Iterator[Finding]:
             if is_absent:
                 yield name, None, NO_KERNEL
             else:
-                yield name, False, f"failed: {first_line(error)}"
+                yield name, False, f"failed: {' '.join(summarize(str(error)).split())[:MAX_ERROR_CHARACTERS]}"
+            if is_hardware_fault(error):  # its stream has stopped, so every further operator would fail too
+                yield "remaining operators", None, "skipped: the device has failed; select them with --operator"
+                return
         else:
             yield name, first == second, "deterministic" if first == second else "nondeterministic: two runs differ"
 
