@@ -178,6 +178,7 @@ def run_startup_checks():
 
     checks = (
         partial(arrays._drain, arrays._open_pinned_buffer(), []),  # must not return stale values
+        partial(arrays.wait_for, None),
         check_autograd,
         Ascend().require_bf16,
         arithmetic.rounds_like_host.__wrapped__,

@@ -311,8 +311,7 @@ def download_all(copies: Iterable[tuple[Tensor, Array]]) -> None:
 
 def _drain(buffer: PinnedBuffer, staged: list[tuple[Array, Array]]) -> None:
     """Wait for all copies through a buffer, move the (destination, source) pairs out of it, and clear it."""
-    # `ms.runtime.synchronize` only logs a failed wait, after which the buffer would hold stale values.
-    ms.runtime.current_stream().record_event().synchronize()
+    _wait_for_stream()
     while staged:
         np.copyto(*staged.pop())
     buffer.clear()
@@ -377,7 +376,13 @@ def wait_for(tensor: Tensor) -> None:
     if is_cpu_target():
         _read_tensor(tensor)
     else:
-        ms.runtime.synchronize()
+        ms.runtime.synchronize()  # a graph may use other streams too
+        _wait_for_stream()
+
+
+def _wait_for_stream() -> None:
+    """Wait for the current stream. Unlike `ms.runtime.synchronize`, this raises an error if the device has failed."""
+    ms.runtime.current_stream().record_event().synchronize()
 
 
 def make_zeros(shape: tuple[int, ...], dtype: Any) -> Value:
