@@ -22,7 +22,7 @@ HARDWARE_FAULT = re.compile(
     r"\bsync\w*( all)? ?st?r?eams?\w* (failed|error)|\b(acl)?rt(Synchronize|Memcpy|Memset)\w*( call)? (failed|error)|"
     r"\baclnn\w+(?<!GetWorkspaceSize) call failed|\b(code|ret|result|error)( is)?\W{1,4}507\d{3}\b|"
     r"\bcall aclnn\w+(?<!GetWorkspaceSize) failed|\ba?sync ?(copy|device to device|host to device)[\w ]{0,30} fail|"
-    r"\bcuda(Stream|Device)Synchronize failed|uncorrectable ECC error",
+    r"\bcuda(Stream|Device)Synchronize failed|uncorrectable ECC error|\bSync(HostToDevice|DeviceToHost) failed",
     re.IGNORECASE,
 )
 """Matches failed waits, copies and launches, and CANN's runtime errors. `GetWorkspaceSize` only checks arguments."""
