@@ -3,6 +3,7 @@
 import json
 import pickle
 from functools import cache
+from itertools import product
 
 import numpy as np
 import pytest
@@ -29,7 +30,8 @@ SCRATCH_MODELS = {
     "qwen3_5_text": {"layer_types": ["full_attention"] * 2, "rope_parameters": PLAIN_ROPE},  # partial RoPE, and gates
 }
 CASES = *SCRATCH_MODELS, "lora", "dpo-lora", "dpo-full", "unfused"
-TOLERANCES = {"fp32": 1e-4, "bf16": 0.05}
+TOLERANCES = {"fp32": 1e-4, "bf16": 0.05, "fp16": 0.01}
+TYPES = {"fp32": "float32", "bf16": "bfloat16", "fp16": "float16"}
 ALWAYS_RUN = ("lora", "bf16"), ("dpo-full", "bf16"), ("gemma3_text", "bf16"), ("llama", "fp32")
 KERNELS = "attention", "cross_entropy", "rms_norm", "rotary", "swiglu"
 
@@ -81,9 +83,10 @@ def describe(tmp_path_factory):
     def describe_case(case, compute=None):
         spec = {"params": params[case] | {"validation": 0}, "shards": 1, "shard_batch": 2}
         spec |= {"eval_on_start": False}
-        return spec | (
-            {"resources": {"npu": 1}, "precision": {"compute": compute}} if compute else {"execution": "eager"}
-        )
+        if compute is None:
+            return spec | {"execution": "eager"}
+        scaling = {"loss_scale": 1} if compute == "fp16" else {}
+        return spec | {"resources": {"npu": 1}, "precision": {"compute": compute} | scaling}
 
     return describe_case
 
@@ -119,8 +122,7 @@ def expected(request, describe, tmp_path_factory):
     ("case", "compute"),
     [
         pytest.param(case, compute, marks=[] if (case, compute) in ALWAYS_RUN else pytest.mark.sample(3))
-        for case in CASES
-        for compute in TOLERANCES
+        for case, compute in [*product(CASES, ["fp32", "bf16"]), ("gemma3_text", "fp16")]
     ],
 )
 def test_the_loss_and_the_gradients_match_the_cpu(run_on_npu, expected, case, compute):
@@ -134,7 +136,7 @@ def test_the_loss_and_the_gradients_match_the_cpu(run_on_npu, expected, case, co
         error = np.linalg.norm(found.gradients[name] - gradient) / max(np.linalg.norm(gradient), floor)
         assert error < TOLERANCES[compute], name
     assert not found.trace.compiled_kernels
-    assert found.trace.flops.keys() == {"bfloat16" if compute == "bf16" else "float32"} or case == "unfused"
+    assert found.trace.flops.keys() == {TYPES[compute]} or case == "unfused"
 
 
 def test_a_layer_has_few_kernels_and_never_waits(run_on_npu):
