@@ -158,7 +158,7 @@ def _clear_rows(x: Tensor, unused: Tensor | None) -> Tensor:
     return x if unused is None else x.masked_fill_(unused, 0)
 
 
-def _describe_groups(x: Tensor, weights: Weights, sizes: Any, covers_all: bool) -> tuple[Any, ...]:
+def _describe_groups(x: Tensor, weights: Weights, sizes: Any, covers_all: bool) -> tuple[Weights, Tensor, Any]:
     """Return the weights, the sizes on the device, and a column that flags any rows after the last group."""
     if not isinstance(sizes, Tensor):
         covers_all = sum(sizes) == len(x)
