@@ -4,6 +4,7 @@ import contextlib
 import json
 import pickle
 import sys
+from collections import defaultdict
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
@@ -98,7 +99,11 @@ def summarize(trace):
     """Return what the tests read of a trace, whose calls cannot be pickled."""
     counts = {name: getattr(trace, name) for name in ("kernels", "compiled_kernels", "synchronizations", "flops")}
     transfers = sum(event.kind in ("upload", "download") for event in trace.events)
-    return SimpleNamespace(**counts, transfers=transfers)
+    readers = defaultdict(set)  # the kernels that have an operand of each shape
+    for call in trace.calls:
+        for tensor in call.tensors:
+            readers[tensor.shape].add(call.name)
+    return SimpleNamespace(**counts, transfers=transfers, readers=readers)
 
 
 if __name__ == "__main__":
