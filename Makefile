@@ -73,6 +73,12 @@ $(DOCS_VENV)/.installed: deploy/docs.txt
 demo: setup ## kill a rank, rescale twice, and compare the weights with an uninterrupted run
 	PYTHONPATH=. $(BIN)/python examples/demo.py
 
+demo-npu: cann ## run the demo on emulated Ascend NPUs; needs g++
+	@echo "These NPUs are an emulator, not hardware: MindSpore's Ascend plugin runs, and NumPy computes its kernels."
+	@node=$$(mktemp -d) && trap 'rm -rf "$$node"' EXIT && \
+	  variables=$$(PYTHONPATH=. $(BIN)/python -m tests.cann.node "$$node" --devices 3) && eval "$$variables" && \
+	  $(BIN)/python examples/demo.py --device npu
+
 check: setup ## check formatting, lint, types and import contracts, and run the quick tests (limit: 1 minute)
 	@$(MAKE) --no-print-directory --jobs 2 --output-sync=target lint quick
 
@@ -170,4 +176,4 @@ fmt: setup ## format the code and fix lint errors
 clean: ## remove the environments, the documentation site and caches
 	rm -rf $(VENV) $(DOCS_VENV) .venv-torch $(TOOLS) site .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
-.PHONY: help setup package lock docs demo check lint lint-js quick one cann system tools test test-mechanisms test-all test-release test-arm test-image endurance bench fmt clean
+.PHONY: help setup package lock docs demo demo-npu check lint lint-js quick one cann system tools test test-mechanisms test-all test-release test-arm test-image endurance bench fmt clean

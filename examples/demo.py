@@ -1,9 +1,11 @@
 """Demo of fault tolerance and elastic scaling with bitwise-identical results.
 
 A temporary local service trains the digits example on two ranks. One rank is killed, then the job is rescaled to three
-ranks and to one. Its final weights must match those of a fault-free single-rank baseline.
+ranks and to one. Its final weights must match those of a fault-free single-rank baseline. With `--device npu`,
+each rank gets one of the machine's NPUs, of which it needs three.
 """
 
+import argparse
 import os
 import shutil
 import signal
@@ -23,6 +25,7 @@ from service.settings import ROOT
 
 EXAMPLES = ROOT / "examples"
 STEPS_PER_CHANGE = 5
+MAX_RANKS = 3
 INITIAL_DELAY_SECONDS = 0.08
 """The delay per micro-batch at the first step."""
 SHORTER = {"epochs": 10, "conformance": "off"}
@@ -99,19 +102,20 @@ def disturb(client: Client, job_id: str, delay_file: Path) -> Job:
     throttled = throttle(updates, delay_file)
     job = wait_until(throttled, lambda job: job["step"] >= STEPS_PER_CHANGE)
     job = kill_rank(client, throttled, job)
-    for ranks in (3, 1):
+    for ranks in (MAX_RANKS, 1):
         job = rescale(client, throttled, wait_for_steps(throttled, job), ranks)
     set_delay(delay_file, 0)
     return [job, *updates][-1]
 
 
-def train_elastic(client: Client, home: Path) -> Job:
+def train_elastic(client: Client, home: Path, resources: dict[str, int]) -> Job:
     """Train the digits example with the delay of demo_program.py, and disturb it."""
     spec, code = read_spec(shutil.copytree(EXAMPLES / "digits", home / "digits"))
     shutil.copy(EXAMPLES / "demo_program.py", code)
     delay_file = home / "delay"
     set_delay(delay_file, INITIAL_DELAY_SECONDS)
     changes = {
+        "resources": resources,
         "program": "demo_program:build",
         "params": spec["params"] | {"delay_file": str(delay_file)},
         "scaling": {"patience": "1h"},  # the job would otherwise grow by itself
@@ -119,10 +123,10 @@ def train_elastic(client: Client, home: Path) -> Job:
     return disturb(client, client.submit(spec | SHORTER | changes, code)["id"], delay_file)
 
 
-def train_baseline(client: Client) -> Job:
+def train_baseline(client: Client, resources: dict[str, int]) -> Job:
     """Train the digits example on one rank, without a delay."""
     spec, code = read_spec(EXAMPLES / "digits")
-    changes = {"ranks": {"initial": 1, "min": 1, "max": 1}}
+    changes = {"resources": resources, "ranks": {"initial": 1, "min": 1, "max": 1}}
     return client.wait(client.submit(spec | SHORTER | changes, code)["id"])
 
 
@@ -175,14 +179,27 @@ def outcome(client: Client, elastic: Job, baseline: Job) -> Table:
     return table
 
 
-def run(home: Path) -> bool:
+def find_resources(client: Client, device: str) -> dict[str, int]:
+    """Return a rank's resources. Exit if the node has too few NPUs, for which the job would wait forever."""
+    if device == "cpu":
+        return {}
+    [node] = client.nodes()
+    count = int(node["total"].get("NPU", 0))
+    if count < MAX_RANKS:
+        sys.exit(f"The demo needs {MAX_RANKS} NPUs, but found {count}. `make demo-npu` runs it on an emulator.")
+    console.print(f"Each rank gets one of {count} NPUs.")
+    return {"npu": 1}
+
+
+def run(home: Path, device: str) -> bool:
     """Run both jobs and return whether their weights and sample ledgers match."""
     muster(home, "up", "--cpus", TASKS)
     with Client.of_home(home) as client:
+        resources = find_resources(client, device)
         console.print("\n[bold]digits, 2 ranks, with a rank failure and two rescales[/]")
-        elastic = train_elastic(client, home)
+        elastic = train_elastic(client, home, resources)
         console.print("\n[bold]digits, 1 rank, baseline[/]")
-        baseline = train_baseline(client)
+        baseline = train_baseline(client, resources)
         for job in (elastic, baseline):
             if job["phase"] != "SUCCEEDED":
                 console.print(f"job {job['id']} is {job['phase']}: {job['reason']}", markup=False)
@@ -196,10 +213,13 @@ def run(home: Path) -> bool:
 
 def main() -> int:
     """Run the demo. Return exit code 0 if the results match."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--device", choices=("cpu", "npu"), default="cpu")
+    device = parser.parse_args().device
     began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="muster-demo-") as folder:
         try:
-            are_equal = run(Path(folder))
+            are_equal = run(Path(folder), device)
         finally:
             muster(Path(folder), "down")
     verdict = "[green]The weights are bitwise identical.[/]" if are_equal else "[red]THE RESULTS DIFFER.[/]"
