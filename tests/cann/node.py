@@ -76,9 +76,12 @@ class Node:
         (self.home / "lib64").unlink()
         shutil.copytree(build(), self.home / "lib64", symlinks=True)
         settings = self.home / "emulator/settings"
-        kept = [line for line in settings.read_text().splitlines() if not line.startswith(("python=", "source="))]
-        settings.write_text("\n".join([*kept, f"python={python}", f"source={source}", ""]))
-        for file in (self.home / "emulator/dev").glob("*"):
+        values = dict(line.split("=", 1) for line in settings.read_text().splitlines())
+        values |= {"python": python, "source": source}
+        settings.write_text("".join(f"{name}={value}\n" for name, value in values.items()))
+        devices = Path(values["device_folder"])
+        devices.chmod(0o755)
+        for file in devices.iterdir():
             file.chmod(0o666)
         return Node(self.home, source)
 

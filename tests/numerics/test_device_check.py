@@ -2,18 +2,22 @@
 
 import os
 import signal
+from tempfile import TemporaryDirectory
 from typing import NoReturn
 
 import pytest
 
 from api.doctor.training import CHECKS
 from tests.acceptance import MUSTER, finish_doctor, list_processes, run_doctor, start_doctor
+from tests.cann.node import create_node
 from tests.eventually import eventually
+from tests.isolation.installation import create_environment, needs_root, public_folder
 from tests.messages import has_code
 from tests.numerics.runs import train
 from tests.service_fixture import TINY
 from workers.compute.checks import determinism
 from workers.compute.checks.operator_cases import Case
+from workers.compute.device import faults
 
 pytestmark = pytest.mark.mindspore
 SIMULATED = {"MUSTER_SIMULATE_DEVICES": "1", "CUDA_VISIBLE_DEVICES": "0,1"}
@@ -36,6 +40,16 @@ def test_failure_is_not_reported_as_a_missing_kernel(monkeypatch: pytest.MonkeyP
     assert list(determinism.check_determinism(["matmul"])) == [
         ("matmul", False, "failed: Launch kernel failed: MatMul")
     ]
+
+
+def test_a_device_fault_is_not_blamed_on_the_following_operators(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fails(case: Case, calls: int) -> NoReturn:
+        raise RuntimeError("Sync stream failed:Ascend_0")
+
+    monkeypatch.setattr(determinism, "run_operator", fails)
+    monkeypatch.setattr(faults, "_has_accelerator", lambda: True)
+    findings = [(name, passed) for name, passed, _ in determinism.check_determinism(["matmul", "relu"])]
+    assert findings == [("matmul", False), ("remaining operators", None)]
 
 
 def test_unusable_python_skips_the_other_checks(tmp_path) -> None:
@@ -63,6 +77,27 @@ def test_a_simulated_npu_gives_the_weights_of_the_cpu(tmp_path, monkeypatch) -> 
     run = train(TINY, 1, tmp_path / "npu", epochs=1, resources={"npu": 1})
     assert any(record.name == "host_device_bytes" for record in run.records)
     assert run.result.weights_sha256 == expected.weights_sha256
+
+
+@needs_root
+@pytest.mark.ray
+@pytest.mark.parametrize(
+    "selection",
+    ["--check isolation --check finetune --check script", pytest.param("", marks=pytest.mark.endurance)],
+    ids=["fine-tune", "all checks"],
+)
+def test_emulated_npus_pass_and_the_report_says_what_was_not_tested(tmp_path, selection) -> None:
+    # Landlock lets a team write in /tmp, as it must to the device files.
+    with public_folder() as folder, TemporaryDirectory(dir="/tmp") as devices:
+        python, code = create_environment(folder)
+        node = create_node(folder, tracing=False, device_folder=devices).publish(python, code)
+        ended = run_doctor(tmp_path, f"--device npu {selection}", (python, *MUSTER[1:]), **node.variables)
+    assert ended.code == 0, ended.report
+    assert {"isolation", "finetune"} <= set(ended.list_checks("ok")), ended.report
+    assert ended.rows["finetune"][1].startswith("LoRA in bf16")
+    assert has_code(ended.rows["finetune"][1], "fused_used", name=".*attention.*")
+    assert [name for name in ended.list_checks("-") if name in CHECKS] == ["script"]
+    assert "Scripts that call init() cannot run here" in ended.report
 
 
 @pytest.mark.ray
