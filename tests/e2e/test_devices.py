@@ -1,124 +1,288 @@
-"""A real service with a node of simulated NPUs and a fake `npu-smi`."""
+"""A real service on a node with emulated NPUs (tests/cann), on which MindSpore runs its Ascend plugin."""
 
+import json
+import os
+import subprocess
 from pathlib import Path
 
 import httpx
+import numpy as np
 import pytest
 
 from api.client import Client
-from service.install.home import prepare
-from service.settings import Settings, load_settings, read_token
-from tests.e2e.jobs import lived, undisturbed, wait_step
-from tests.e2e.test_resharding import PROGRAM
+from api.doctor.training import FINETUNE_PARAMS
+from service.settings import ROOT, load_settings, read_token
+from tests.cann.node import create_node
+from tests.e2e.jobs import AT_MOST_TWO, lived, wait_step
+from tests.e2e.npu_jobs import GatedJob, NpuService
+from tests.e2e.test_resharding import PROGRAM as RESHARDED
 from tests.eventually import eventually
-from tests.fakes.device_tools import ASCEND_910B, install_tool, path_with
 from tests.messages import has_code
-from tests.service_fixture import Muster, cli, leftovers
+from tests.numerics.finetune import preferences
+from tests.service_fixture import DIGITS, cli, invoke, leftovers
+from tests.tiny_chat_model import write_chats, write_model
+from workers.recipes.finetune import FOLDER as RECIPE
+from workers.tools import tiny_model
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
+DEVICES = 4
+MEMORY_GIB = 32
+ON_CPU = {"resources": {}, "precision": {}}
+SHORT_DIGITS = {"steps": 40, "shards": 2, "evaluate_every": None, "checkpoint": {"every_steps": 4}}
+TOLERANCES = {"fp32": 1e-3, "fp16": 0.01, "bf16": 0.03}
+"""Of each step's loss, relative to the CPU's in fp32."""
+LORA = {"lora": 3, "lora_targets": "all-linear"}
+MATRIX = pytest.mark.endurance
+"""The cases that repeat a mechanism with another program. Each starts several ranks."""
 
 
 @pytest.fixture(scope="module")
-def tools(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("tools")
-    install_tool(folder, "npu-smi", ASCEND_910B.format(health="OK"))
-    return folder
-
-
-@pytest.fixture(scope="module")
-def muster(tmp_path_factory, tools):
-    """A service of its own, whose only node has two NPUs."""
-    home = tmp_path_factory.mktemp("devices") / "m"
-    prepare(Settings(home=home, resources={"NPU": 2})).save()
+def muster(tmp_path_factory):
+    """A service of its own, which finds the NPUs as it would on a server."""
+    folder = tmp_path_factory.mktemp("devices")
+    node = create_node(folder, DEVICES, memory_gib=MEMORY_GIB)
+    home = folder / "m"
     with pytest.MonkeyPatch.context() as patch:
-        for name, value in {"PATH": path_with(tools), "MUSTER_SIMULATE_DEVICES": "1", "HCCL_IF_IP": "::1"}.items():
+        for name, value in (node.variables | {"HCCL_IF_IP": "::1"}).items():
             patch.setenv(name, value)
-        up = cli(home, "up", "--cpus", "4")
+        patch.delenv("MUSTER_CONFORMANCE")
+        up = cli(home, "up", "--cpus", "6")
     assert up.returncode == 0, up.stderr
-    client = Client.of_home(home)
-    yield Muster(home, client)
-    client.close()
+    with Client.of_home(home) as client:
+        yield NpuService(home, client, node)
     down = cli(home, "down")
     assert down.returncode == 0, down.stderr
     assert leftovers(home) == []
 
 
-def wait_node(muster, condition):
-    return eventually(lambda: next(filter(condition, muster.client.nodes()), None), 90)
+@pytest.fixture(autouse=True)
+def repair_node(muster):
+    """Keep a failed test's fault from the following tests."""
+    yield
+    muster.node.repair()
+    [node] = muster.client.nodes()
+    if node["closed"]:
+        reopen_node(muster)
 
 
-def submit(muster, folder, **spec):
-    """Submit a two-rank job that trains slowly until `finish`."""
-    (folder / "slow").touch()
-    spec = {"ranks": {"initial": 2, "min": 1, "max": 2}, "params": {"faults": str(folder)}} | spec
-    job = muster.submit(PROGRAM, resources={"cpu": 1, "npu": 1}, **spec)
+def reopen_node(muster):
+    """End a quarantine once the controller has seen the repair, because it would otherwise begin again."""
+    node = muster.wait_node(lambda node: {each["health"] for each in node["devices"]} == {"ok"})
+    muster.client.wish_node(node["id"], "uncordon")
+
+
+def assert_conforms(result):
+    [verdict] = result["conformance"]
+    assert verdict["outcome"] == "passed", verdict["text"]
+
+
+def compare_with_cpu(muster, code, spec, **changes):
+    """Train on one NPU and on the CPU, compare their losses, and return the NPU's result."""
+    faster = {"execution": "eager", "steps": 5} if code == RECIPE else {}
+    jobs = muster.start(code, spec, **changes), muster.start(code, spec, **ON_CPU, **faster)
+    result, _ = map(muster.finish, jobs)
+    found, expected = map(muster.list_losses, jobs)
+    tolerance = TOLERANCES[spec.get("precision", {}).get("compute", "fp32")]
+    np.testing.assert_allclose(found[: (spec | faster)["steps"]], expected, rtol=tolerance)
+    return result
+
+
+def assert_identical(result, baseline):
+    assert (result["weights_sha256"], result["ledger"]) == (baseline["weights_sha256"], baseline["ledger"])
+
+
+@pytest.fixture(scope="module")
+def digits(muster):
+    """The result of the digits example on one NPU, in graph mode."""
+    return compare_with_cpu(muster, DIGITS, SHORT_DIGITS, conformance="auto")
+
+
+def test_the_node_reports_its_devices(muster):
+    node = muster.wait_node(lambda node: node["devices"])
+    assert (node["total"]["NPU"], node["labels"]["npu-type"], node["closed"]) == (DEVICES, "910B2", "")
+    readings = [(each["index"], each["health"], each["memory_total"]) for each in node["devices"]]
+    assert readings == [(index, "ok", MEMORY_GIB << 30) for index in range(DEVICES)]
+    assert invoke(muster.home, "nodes").stdout.count("910B2") >= DEVICES
+
+
+def test_digits_agrees_with_the_cpu_and_with_plain_mindspore(digits):
+    assert_conforms(digits)
+
+
+def test_device_faults_are_named_and_keep_the_hash(muster, tmp_path, digits):
+    changes = {"audit": 1, "limits": {"step": 12}, "environment": {"CUDA_VISIBLE_DEVICES": "0"}}
+    job = GatedJob(muster, tmp_path, DIGITS, SHORT_DIGITS, **changes)
+    assert len(set(job.list_devices())) == 2
+    for rank in job.list_ranks():
+        assert rank.environ().items() >= {"CUDA_VISIBLE_DEVICES": "", "HCCL_IF_IP": "::1"}.items()
+        assert "libmindspore" not in Path(f"/proc/{rank.ppid()}/maps").read_text()
+    survivor, _ = job.list_ranks()
+
+    job.inject("hang")
+    assert has_code(job.wait_failure("HANG"), "hangs_in", rank="1")
+    muster.node.repair()
+    job.wait_recovery()
+
+    device = job.inject("lost")
+    assert has_code(job.wait_failure("RANK_CRASH"), "device_error", kind="NPU")
+    assert has_code(muster.wait_node(lambda node: node["closed"])["closed"], "device_failed", device=f"NPU {device}")
+    assert_reports_failed_device(muster, device)
+    job.wait_recovery(1)
+    muster.node.repair()
+    reopen_node(muster)
+    job.wait_recovery()
+    assert survivor in job.list_ranks()
+
+    job.inject("flip", kernel="aclnnMm")
+    job.wait_failure("CORRUPTION")
+    muster.node.repair()
+    assert_identical(job.finish(), digits)
+
+
+def assert_reports_failed_device(muster, device):
+    headers = {"Authorization": f"Bearer {read_token(muster.home, 'operator')}"}
+    lines = httpx.get(f"{load_settings(muster.home).url}/metrics", headers=headers, trust_env=False).text.splitlines()
+    (failed,) = [line for line in lines if 'health="failed"' in line and line.endswith(" 1.0")]
+    assert f'index="{device}"' in failed
+    assert sum(line.startswith("muster_device_temperature_celsius{") for line in lines) == DEVICES
+    assert "Critical" in invoke(muster.home, "nodes").stdout
+
+
+@MATRIX
+def test_the_only_rank_of_a_job_loses_its_device_and_resumes_after_the_repair(muster, tmp_path, digits):
+    job = GatedJob(muster, tmp_path, DIGITS, SHORT_DIGITS)
+    job.scale(1)
+    job.inject("lost")
+    job.wait_failure("RANK_CRASH")
+    muster.wait_node(lambda node: node["closed"])
+    eventually(lambda: muster.client.job(job.id)["phase"] == "WAITING", 60)
+    muster.node.repair()
+    reopen_node(muster)
+    assert_identical(job.finish(), digits)
+
+
+@MATRIX
+def test_digits_keeps_its_hash_in_graph_mode_after_a_kill_and_rescales(muster, tmp_path, digits):
+    job = GatedJob(muster, tmp_path, DIGITS, SHORT_DIGITS, layout={"optimizer": 2})
+    job.kill_rank()
+    job.wait_recovery(optimizer=2)
+    muster.client.layout(job.id, optimizer=1)
+    job.wait_recovery()
+    job.scale(1)
+    assert_identical(job.finish(), digits)
+
+
+def test_a_full_device_is_named_as_the_cause(muster):
+    for device in range(DEVICES):
+        muster.node.inject("out_of_memory", device)
+    failure = muster.client.wait(muster.start(DIGITS, SHORT_DIGITS), 300)["failure"]
+    assert failure["kind"] == "MEMORY", failure
+    assert has_code(failure["text"], "device_out_of_memory", kind="NPU")
+
+
+def test_the_first_command_trains_on_an_npu_in_bf16_and_passes_the_conformance_check(muster, tmp_path):
+    model = write_model(tmp_path / "base")
+    data = write_chats(tmp_path / "chats.jsonl")
+    done = invoke(muster.home, "finetune", str(model), str(data), "--lora", "8")
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert has_code(" ".join((done.stdout + done.stderr).split()), "finetune_npus_chosen", precision="bf16")
+    job = done.stdout.split()[0]
+    assert_conforms(muster.finish(job))
+    flops = muster.node.read_traces()[-1].flops
+    assert max(flops, key=flops.get) == "bfloat16"
+
+
+def describe_finetune(params, precision):
+    """The learning rate is constant, so that a shorter job has the same first losses."""
+    common = {"validation": 0, "learning_rate": 0.002, "warmup": 0, "schedule": "constant", "parts": 2}
+    scale = {"loss_scale": 8} if precision == "fp16" else {}
+    spec = {"params": common | params, "precision": {"compute": precision, **scale}, "eval_on_start": False}
+    return spec | {"steps": 10, "shards": 2}
+
+
+def test_fused_kernels_keep_the_hash_across_layouts_a_kill_and_rescales(muster, tmp_path):
+    model = tiny_model.write_model(tmp_path / "model")
+    data = tiny_model.write_documents(tmp_path / "documents.jsonl")
+    spec = describe_finetune(FINETUNE_PARAMS | {"model": str(model), "data": str(data)}, "bf16") | {"steps": 24}
+    baseline = compare_with_cpu(muster, RECIPE, spec)
+    job = GatedJob(muster, tmp_path, RECIPE, spec, layout={"tensor": 2}, recompute="all")
+    for layout in ({"stages": 2}, {"optimizer": 2}, {"optimizer": 1}):
+        job.change_layout(**layout)
+    job.kill_rank()
+    job.wait_recovery()
+    job.scale(1)
+    assert_identical(job.finish(), baseline)
+    events = muster.list_events(job.id)
+    assert any(has_code(text, "fused_used", name=".*attention.*") for text in events), events
+    assert not any(has_code(text, "fused_unused") for text in events), events
+
+
+def compare_layouts(muster, folder, spec, *, is_checked):
+    """Compare a fine-tune with the CPU and, if asked, with plain MindSpore. Then check its hash in three layouts."""
+    baseline = compare_with_cpu(muster, RECIPE, spec, conformance="auto" if is_checked else "off")
+    if is_checked:
+        assert_conforms(baseline)
+    job = GatedJob(muster, folder, RECIPE, spec, layout={"tensor": 2})
+    job.change_layout(stages=2)
+    job.change_layout(optimizer=2)
+    assert_identical(job.finish(), baseline)
+
+
+@MATRIX
+@pytest.mark.parametrize(
+    ("model", "params", "precision"),
+    [
+        ("llama", {}, "fp32"),
+        ("qwen2-sliding", LORA | {"lora_dropout": 0.1}, "bf16"),
+        ("qwen3", {}, "bf16"),
+        ("mistral", LORA, "fp16"),
+        ("gemma3_text", LORA, "bf16"),
+        ("qwen3_moe", LORA, "bf16"),
+        ("qwen3_5_text", LORA, "bf16"),
+        ("qwen3_5_moe", {}, "bf16"),
+    ],
+    ids=lambda value: ("LoRA" if value else "full") if isinstance(value, dict) else value,
+)
+def test_each_model_family_agrees_with_the_cpu_and_has_one_hash(muster, tmp_path, model, params, precision):
+    inputs = {"model": str(preferences.FOLDER / model), "data": str(preferences.FOLDER / "few_tokens.jsonl")}
+    # Rounding can route a token to another expert, which the conformance check must tolerate.
+    compare_layouts(muster, tmp_path, describe_finetune(params | inputs, precision), is_checked="moe" in model)
+
+
+@MATRIX
+def test_dpo_agrees_with_the_cpu_and_has_one_hash(muster, tmp_path):
+    data = tmp_path / "pairs.jsonl"
+    data.write_text("".join(f"{json.dumps(pair)}\n" for pair in preferences.list_pairs()))
+    inputs = {"model": str(preferences.write_model("qwen3", tmp_path)), "data": str(data)}
+    compare_layouts(muster, tmp_path, describe_finetune({"objective": "dpo"} | LORA | inputs, "bf16"), is_checked=True)
+
+
+@MATRIX
+def test_auto_layout_changes_within_the_same_processes(muster, tmp_path):
+    baseline = compare_with_cpu(muster, RESHARDED, {"steps": 120})
+    (tmp_path / "slow").touch()
+    changes = {"ranks": AT_MOST_TWO, "params": {"faults": str(tmp_path)}, "layout": {"choice": "auto", "tensor": 2}}
+    job = muster.start(RESHARDED, changes)
     wait_step(muster, job, 1)
-    return job
+    ranks = [row["pid"] for row in muster.client.rows(job, "ranks")]
 
+    def has_changed():
+        wait_step(muster, job, 1)
+        for code in ("not_measured", "layout_refused"):
+            assert not any(has_code(text, code) for text in muster.list_events(job))
+        return lived(muster, job)[-1]["layout"]["tensor"] == 1
 
-def wait_layout(muster, job, **degrees):
-    def has_trained():
-        step = wait_step(muster, job, 0)["step"]
-        last = lived(muster, job)[-1]
-        return degrees.items() <= last["layout"].items() and step > last["from_step"]
-
-    eventually(has_trained, 120)
-
-
-def finish(muster, job, folder, **numerics):
-    """Check that the job ends without a restart, with the weights of a plain CPU run."""
-    (folder / "slow").unlink()
-    ended = muster.client.wait(job, 300)
-    assert ended["phase"] == "SUCCEEDED", ended["reason"]
-    assert ended["result"]["weights_sha256"] == undisturbed(PROGRAM, **numerics)["weights_sha256"]
+    eventually(has_changed, 120)
+    assert {row["pid"] for row in muster.client.rows(job, "ranks")} <= set(ranks)
+    (tmp_path / "slow").unlink()
+    assert_identical(muster.finish(job), baseline)
     assert all(generation["is_in_place"] for generation in lived(muster, job)[1:])
 
 
 @pytest.mark.endurance
-@pytest.mark.parametrize("execution", ["blocks", "eager"])
-def test_tensor_parallel_ranks_reshard_on_their_devices(muster, tmp_path, execution):
-    job = submit(muster, tmp_path, execution=execution, layout={"tensor": 2}, environment={"CUDA_VISIBLE_DEVICES": "0"})
-    ranks = eventually(lambda: muster.rank_processes(job), 10)
-    assert sorted(rank.environ()["ASCEND_RT_VISIBLE_DEVICES"] for rank in ranks) == ["0", "1"]
-    for rank in ranks:
-        expected = {"CUDA_VISIBLE_DEVICES": "", "MUSTER_ROAD": "copied", "HCCL_IF_IP": "::1"}
-        assert rank.environ().items() >= expected.items()
-        assert "libmindspore" not in Path(f"/proc/{rank.ppid()}/maps").read_text()
-    for layout in ({"tensor": 1, "stages": 2}, {"tensor": 1, "stages": 1, "optimizer": 2}):
-        muster.client.layout(job, **layout)
-        wait_layout(muster, job, **layout)
-        assert muster.rank_processes(job) == ranks
-    finish(muster, job, tmp_path, execution=execution)
-
-
-@pytest.mark.endurance
-def test_auto_layout_needs_no_second_process(muster, tmp_path):
-    job = submit(muster, tmp_path, layout={"choice": "auto", "tensor": 2})
-    ranks = muster.rank_processes(job)
-
-    def has_changed():
-        assert muster.rank_processes(job) == ranks
-        events = [event["text"] for event in muster.client.rows(job, "events") if event["kind"] == "LAYOUT"]
-        for code in ("not_measured", "layout_refused"):
-            assert not any(has_code(text, code) for text in events), events
-        return lived(muster, job)[-1]["layout"]["tensor"] == 1
-
-    eventually(has_changed, 120)
-    finish(muster, job, tmp_path, execution="blocks")
-
-
-def test_a_failed_device_quarantines_its_idle_node(muster, tools):
-    node = wait_node(muster, lambda node: node["devices"])
-    assert [(each["index"], each["model"], each["health"]) for each in node["devices"]] == [
-        (0, "910B3", "ok"),
-        (1, "910B3", "ok"),
-    ]
-    assert (node["devices"][1]["utilization"], node["labels"]["npu-type"], node["closed"]) == (0.87, "910B3", "")
-    install_tool(tools, "npu-smi", ASCEND_910B.format(health="Critical"))
-    assert has_code(wait_node(muster, lambda node: node["closed"])["closed"], "device_failed")
-    headers = {"Authorization": f"Bearer {read_token(muster.home, 'operator')}"}
-    lines = httpx.get(f"{load_settings(muster.home).url}/metrics", headers=headers, trust_env=False).text.splitlines()
-    (failed,) = [line for line in lines if 'health="failed"' in line and line.endswith(" 1.0")]
-    assert 'index="1"' in failed
-    assert sum(line.startswith("muster_device_temperature_celsius{") for line in lines) == 2
-    assert "Critical" in cli(muster.home, "nodes").stdout
+def test_the_demo_runs_on_emulated_npus_and_says_so():
+    command = ["make", "--assume-old=setup", "demo-npu"]  # other tests are using the environment
+    ended = subprocess.run(command, cwd=ROOT, env=os.environ | {"MAKEFLAGS": ""}, capture_output=True, text=True)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    for text in ("an emulator, not hardware", "Each rank gets one of 3 NPUs", "The weights are bitwise identical"):
+        assert text in ended.stdout
