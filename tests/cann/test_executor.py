@@ -172,7 +172,7 @@ def test_the_plan_predicts_the_peak_with_recomputation(rank):
 
 def run_startup_checks():
     """Return the error of each check that has a fallback, or that would name another cause."""
-    from workers.compute.device import arithmetic, arrays
+    from workers.compute.device import arithmetic, arrays, downloads
     from workers.compute.device.npu import Ascend
     from workers.compute.internals.autograd import check_autograd
 
@@ -183,6 +183,7 @@ def run_startup_checks():
         Ascend().require_bf16,
         arithmetic.rounds_like_host.__wrapped__,
         partial(arrays._can_write_slices.__wrapped__, False),
+        downloads.open_copy_stream.__wrapped__,  # must not abort in the destructor of an event
     )
     errors = []
     for check in checks:

@@ -28,6 +28,12 @@ log = logging.getLogger(__name__)
 
 MIN_CANN_FOR_STREAMS = [8, 5]
 """The first CANN release known to define a stream's copy to unpinned memory. In 8.0, the result is unpredictable."""
+MAX_KEPT_EVENTS = 4096
+_EVENTS: list[Any] = []
+"""The events since the last successful wait, which must not be destroyed yet.
+
+MindSpore's destructor of an event waits for the dispatch queue, and aborts the process if a queued task has failed.
+"""
 
 
 class CopyStream:
@@ -60,20 +66,30 @@ class SideStream(CopyStream):
 
     def mark(self) -> Any:
         """See CopyStream.mark."""
-        return ms.runtime.current_stream().record_event()
+        return _record_event(ms.runtime.current_stream())
 
     def copy(self, after: Any, value: DeviceArray, into: Array) -> Any:
         """See CopyStream.copy."""
+        _EVENTS.append(after)  # a wait may have dropped it since `mark`
         self._stream.wait_event(after)
         with ms.runtime.StreamCtx(self._stream):
             start_download(value.tensor, into)
-        return self._stream.record_event()
+        return _record_event(self._stream)
 
     def is_done(self, event: Any, *, waits: bool) -> bool:
         """See CopyStream.is_done."""
-        if waits:
-            event.synchronize()
-        return waits or bool(event.query())
+        if not waits and len(_EVENTS) <= MAX_KEPT_EVENTS:
+            return bool(event.query())
+        event.synchronize()
+        _EVENTS.clear()
+        return True
+
+
+def _record_event(stream: Any) -> Any:
+    event = ms.runtime.Event()
+    _EVENTS.append(event)  # before the call, which may raise the error of an earlier task
+    stream.record_event(event)
+    return event
 
 
 @dataclass(slots=True)
