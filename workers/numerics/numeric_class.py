@@ -8,6 +8,13 @@ SOFTWARE_KEYS = frozenset({"code", "data", "rows", "mindspore", "numpy", "mode",
 """All other entries describe the hardware. Library versions can change more than rounding, such as the sample order."""
 REPEATED_CELL = "repeated_cell"
 """An optional entry: the second use of a cell, because of which numerics versions before 4 trained another network."""
+KERNEL_CHOICES = frozenset({"fused", "portable"})
+"""The words of an entry that records, for each use of an operator, whether its fused kernel was accepted."""
+
+
+def select_kernel_choices(numeric_class: Mapping[str, str]) -> dict[str, str]:
+    """Return the entries that record the choice of fused kernels. Each release has its own kernels and comparisons."""
+    return {key: value for key, value in numeric_class.items() if not KERNEL_CHOICES.isdisjoint(str(value).split())}
 
 
 def drop_hardware(numeric_class: Mapping[str, str]) -> dict[str, str]:

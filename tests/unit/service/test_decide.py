@@ -221,6 +221,18 @@ def test_a_job_of_an_earlier_release_starts_again_by_the_rules_of_this_one() -> 
     assert has_code(texts(again), "probe_differs", parts="result")
 
 
+def test_an_upgraded_job_adopts_the_choice_of_fused_kernels_once() -> None:
+    stored = {"device": "Ascend910B2", "rules": "4", "attention": "fused"}
+    state = job(Phase.LAUNCHING, generation=2, probe={"result": "first"}, numeric_class=stored)
+    upgraded = stored | {"rules": "5", "attention": "fused portable", "adamw": "fused"}
+    decision = turn(state, generation(2, seal=1), two_hosts(), both("ready", numeric_class=upgraded))
+    assert has_code(texts(decision), "by_new_rules")
+    assert decision.generation.addresses
+    other = both("ready", numeric_class=upgraded | {"adamw": "portable"})
+    again = turn(decision.job, generation(2, seal=1), two_hosts(), other)
+    assert has_code(texts(again), "class_differs", parts="adamw")
+
+
 def test_a_generation_is_live_when_all_its_members_train() -> None:
     state = job(Phase.LAUNCHING, generation=1)
     planned = generation(seal=1, addresses=("x", "y"))
