@@ -16,7 +16,7 @@ from workers.common.messages.reason import Reason, kinds_in
 from workers.common.wire.protocol import Layout
 from workers.compute.optimizers import search
 from workers.compute.optimizers.adamw import AdamW
-from workers.compute.optimizers.eager.probe import probe_optimizer
+from workers.compute.optimizers.eager.probe import probe_optimizer, time_update
 from workers.compute.optimizers.eager.sharder import OptimizerSharder
 from workers.compute.optimizers.memory import bind, unbind
 from workers.compute.optimizers.unsharded import UnshardedNetwork
@@ -119,6 +119,7 @@ FACTORIES |= {item.__name__: item for item in (Base, Anchored, Pruned, TorchStyl
 FACTORIES |= {name: partial(Faulty, fault) for name, fault in FAULTS.items()}
 FACTORIES["flags"] = set_flags_by_position
 FACTORIES["rate from weight"] = lambda parameters: nn.Adam(parameters, RateFromWeight(parameters[0]))
+FACTORIES["one rate"] = lambda parameters: AdamW(parameters, [0.03])
 
 
 def make_sharder(name, network=None, on_gradients=None):
@@ -173,6 +174,11 @@ def find_refusal(name, stages):
     except ProgramError as error:
         return kinds_in(Reason.from_error(error))
     return set()
+
+
+@pynative_mode()
+def time_optimizer(name):
+    return time_update(make_sharder(name)[0])
 
 
 @pynative_mode()

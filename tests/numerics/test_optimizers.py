@@ -194,6 +194,10 @@ def test_eager_stock_optimizers_keep_all_state_in_place(check):
     assert [name for name in check("list_stock_optimizers") if check("find_refusal", name, 1)] == []
 
 
+def test_the_update_of_a_one_step_job_is_timed(check):
+    assert check("time_optimizer", "one rate") > 0
+
+
 @pytest.mark.endurance
 def test_eager_stock_optimizers_match_compiled_ones(check):
     assert [name for name in check("list_stock_optimizers") if check("compare_stages", name, 2)] == []

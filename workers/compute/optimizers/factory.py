@@ -119,9 +119,14 @@ def _read_initial_value(parameter: Parameter) -> object:
     return parameter.asnumpy() if parameter.init is None else None
 
 
+def count_listed_rates(optimizer: nn.Optimizer) -> list[int]:
+    """Return the length of each list of learning rates."""
+    return [len(cell.learning_rate) for _, cell in optimizer.cells_and_names() if is_rate_list(cell)]
+
+
 def compare_schedule(optimizer: nn.Optimizer, steps: int) -> tuple[str, ...]:
     """Return a note if the list of learning rates is longer than the job. Raise ProgramError if it is shorter."""
-    rates = [len(cell.learning_rate) for _, cell in optimizer.cells_and_names() if is_rate_list(cell)]
+    rates = count_listed_rates(optimizer)
     if min(rates, default=steps) < steps:
         raise ProgramError(Reason.of("refused_rates", rates=min(rates), steps=steps))
     if max(rates, default=steps) == steps:

@@ -18,6 +18,7 @@ from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.runtime import read_clock
 from workers.compute.optimizers.deferred import initialize
 from workers.compute.optimizers.eager.sharder import OptimizerSharder
+from workers.compute.optimizers.factory import count_listed_rates
 from workers.compute.optimizers.memory import allocate_like, bind, restoring_bindings
 from workers.numerics.state import Array
 
@@ -48,9 +49,11 @@ def probe_optimizer(sharder: OptimizerSharder, reseed: Callable[[], None]) -> st
 def time_update(sharder: OptimizerSharder) -> float:
     """Return the seconds of an update of all weights, in scratch memory."""
     seconds: list[float] = []
+    has_one_rate = 1 in count_listed_rates(sharder.search.whole)  # a job of one step has no rate for a second update
 
     def run_timed(update: Callable[[], object]) -> None:
-        update()  # touches the scratch pages
+        if not has_one_rate:
+            update()  # touches the scratch pages
         began = read_clock()
         update()
         seconds.append(read_clock() - began)
