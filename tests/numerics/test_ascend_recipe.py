@@ -24,7 +24,7 @@ PLAIN_ROPE = {"rope_type": "default", "rope_theta": 50.0}
 SCRATCH_MODELS = {
     "llama": {},  # biases and a tied head
     "mistral": {},  # a sliding window
-    "qwen2": {},
+    "qwen2": {"num_key_value_heads": 4},  # the queries and the keys have the same shape
     "qwen3-sliding": {},
     "gemma3_text": {},
     "qwen3_5_text": {"layer_types": ["full_attention"] * 2, "rope_parameters": PLAIN_ROPE},  # partial RoPE, and gates
@@ -32,7 +32,9 @@ SCRATCH_MODELS = {
 CASES = *SCRATCH_MODELS, "lora", "dpo-lora", "dpo-full", "unfused"
 TOLERANCES = {"fp32": 1e-4, "bf16": 0.05, "fp16": 0.01}
 TYPES = {"fp32": "float32", "bf16": "bfloat16", "fp16": "float16"}
-ALWAYS_RUN = ("lora", "bf16"), ("dpo-full", "bf16"), ("gemma3_text", "bf16"), ("llama", "fp32")
+ALWAYS_RUN = ("lora", "bf16"), ("dpo-full", "bf16"), ("gemma3_text", "bf16"), ("llama", "fp32"), ("qwen2", "fp32")
+COMPILED_CASES = ("qwen2",)
+"""The CPU compiles these, because MindSpore's compiler can confuse two calls of a cell that have the same shapes."""
 KERNELS = "attention", "cross_entropy", "rms_norm", "rotary", "swiglu"
 
 
@@ -84,7 +86,7 @@ def describe(tmp_path_factory):
         spec = {"params": params[case] | {"validation": 0}, "shards": 1, "shard_batch": 2}
         spec |= {"eval_on_start": False}
         if compute is None:
-            return spec | {"execution": "eager"}
+            return spec | {"execution": "blocks" if case in COMPILED_CASES else "eager"}
         scaling = {"loss_scale": 1} if compute == "fp16" else {}
         return spec | {"resources": {"npu": 1}, "precision": {"compute": compute} | scaling}
 

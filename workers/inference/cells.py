@@ -60,6 +60,7 @@ def insert_states(network: nn.Cell) -> list[State]:
             tables = [table.asnumpy() for table in (rotary.cos, rotary.sin, rotary.rotate_half)]
             cell.attend = Stateful(KeyValueCache(tables, cell.attend.scale))
             cell.rotary = SplitHeads(cell.size)
+            cell.key_rotary = SplitHeads(cell.size)
         elif isinstance(cell, Features):
             cell.convolve = Stateful(ConvolutionState())
         elif isinstance(cell, GatedDeltaNet):

@@ -86,20 +86,29 @@ def get_length(mask: Any) -> int:
 
 
 class Attention(nn.Cell):  # type: ignore[misc]
-    """Grouped-query attention over some key-value heads. `mask` is the last argument of `attend`."""
+    """Grouped-query attention over some key-value heads. `mask` is the last argument of `attend`.
+
+    The queries and the keys each have their own RoPE cell. If a compiled block calls a cell that defines `bprop` twice
+    with the same shapes, MindSpore 2.10 can give the backward pass the second call's output in place of the first's.
+    """
 
     def __init__(
-        self, projections: Sequence[Linear], norms: Sequence[HeadNorm], rotary: nn.Cell, attend: nn.Cell, swap_axes: Any
+        self,
+        projections: Sequence[Linear],
+        norms: Sequence[HeadNorm],
+        rotaries: Sequence[nn.Cell],
+        attend: nn.Cell,
+        swap_axes: Any,
     ) -> None:
         super().__init__()
         self.q_proj, self.k_proj, self.v_proj, self.o_proj = projections
         self.q_norm: nn.Cell = norms[0] if norms else None
         self.k_norm: nn.Cell = norms[1] if norms else None
-        self.rotary = rotary
+        self.rotary, self.key_rotary = rotaries
         self.attend = attend
         self.swap_axes = swap_axes
-        self.size = rotary.size
-        self.groups = self.k_proj.weight.shape[0] // rotary.size
+        self.size = self.rotary.size
+        self.groups = self.k_proj.weight.shape[0] // self.size
 
     def construct(self, x: Tensor, mask: Tensor, shared: Shared) -> Tensor:
         # The structure of this method determines the order in which the three gradients of x are added.
@@ -110,7 +119,7 @@ class Attention(nn.Cell):  # type: ignore[misc]
             queries = self.q_norm(queries, shared)
             keys = self.k_norm(keys, shared)
         queries = self.rotary(queries, length)
-        keys = self.rotary(keys, length)
+        keys = self.key_rotary(keys, length)
         values = self.swap_axes(self.v_proj(x, shared).reshape(-1, length, self.groups, self.size))
         heads = self.swap_axes(self.attend(queries, keys, values, mask))
         return self.o_proj(heads.reshape(x.shape[0], -1), shared)
