@@ -11,11 +11,12 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from safetensors.numpy import save_file
 
 from service.settings import ROOT
 from tests.migrations.keep import COMBINED, KEPT, RECIPE, ROLLBACK
 from tests.migrations.releases import LATEST, build_environment, extract_release, select_pinned
-from tests.tiny_chat_model import write_model
+from tests.tiny_chat_model import WIDTH, create_weights, write_model
 
 pytestmark = [pytest.mark.release, pytest.mark.mindspore]
 PROGRAM = KEPT / "program"
@@ -95,8 +96,17 @@ def test_program_ends_as_in_the_release(code, changes, train_released, train_cur
     assert train_current(code, changes) == train_released(code, changes)
 
 
+def write_grouped_model(folder: Path) -> Path:
+    """Write a model with grouped queries. Without them, the recipe of 0.3.0 computes wrong gradients of the keys."""
+    write_model(folder, num_key_value_heads=1)
+    weights = create_weights()
+    halved = {name: each[: WIDTH // 2] for name, each in weights.items() if "k_proj" in name or "v_proj" in name}
+    save_file(weights | halved, folder / "model.safetensors")
+    return folder
+
+
 def configure_recipe(folder: Path, **params) -> dict:
-    files = {"model": str(write_model(folder / "base")), "data": str(RECIPE / "chats.jsonl")}
+    files = {"model": str(write_grouped_model(folder / "base")), "data": str(RECIPE / "chats.jsonl")}
     return {"params": files | params, "epochs": None, "steps": 4}
 
 
