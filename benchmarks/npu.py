@@ -19,6 +19,7 @@ which are assumptions. The host's other work and the all-reduce are omitted. MFU
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from benchmarks.emulated.estimate import OPTIMISTIC, PEAK_FLOPS, PESSIMISTIC, estimate_seconds
 from benchmarks.emulated.models import QWEN3, QWEN3_5, QWEN3_MOE, Model
@@ -115,7 +116,7 @@ def report_counts(report: Report, name: str, measured: Measurement) -> Counts:
 def report_dense_model(report: Report, length: int) -> None:
     """Measure Qwen3-8B with and without recomputation, and judge its goals."""
     plain = report_counts(report, QWEN3.name, measure(QWEN3, length))
-    run = train(QWEN3, length, recompute="all")
+    run = train(QWEN3, length, finishes=True, recompute="all")
     whole = report_counts(report, f"{QWEN3.name}, recomputation", Measurement(QWEN3, length, {QWEN3.layers: run}))
     waits = max(plain.synchronizations, whole.synchronizations)
     compiled = sorted({*plain.compiled, *whole.compiled})
@@ -152,8 +153,9 @@ def report_checkpoint(report: Report) -> None:
     """Compare the downloads of a job that saves after every step with those of one that saves only at its end."""
     ranks = 2
     model = QWEN3.change(num_hidden_layers=QWEN3.depths[-1])
-    often = train(model, LENGTHS[0], ranks, checkpoint={"every_seconds": 0, "every_steps": 1}).whole.downloaded_bytes
-    once = train(model, LENGTHS[0], ranks).whole.downloaded_bytes
+    run = partial(train, model, LENGTHS[0], ranks, finishes=True)
+    often = run(checkpoint={"every_seconds": 0, "every_steps": 1}).whole.downloaded_bytes
+    once = run().whole.downloaded_bytes
     adapted = [shape for name, shape in model.list_shapes().items() if "q_proj" in name or "v_proj" in name]
     share = STATE_BYTES_PER_PARAMETER * LORA_RANK * sum(map(sum, adapted)) / ranks
     ratio = (often - once) / (STEPS - 1) / share

@@ -30,10 +30,10 @@ LORA_RANK = 8
 
 @dataclass(frozen=True)
 class Run:
-    """What the first rank of a finished job did."""
+    """What the first rank of a job did."""
 
     peak_bytes: int
-    """From MindSpore's allocator, including the startup."""
+    """From MindSpore's allocator, including the startup. 0 unless the job finished."""
     planned_bytes: int
     """What `muster plan` predicts for one rank from the job's cost profile."""
     whole: Trace
@@ -56,8 +56,8 @@ def build_spec(folder: Path, model: Model, length: int, ranks: int, settings: Js
     return spec | {"checkpoint": {"every_seconds": 0}} | settings
 
 
-def train(model: Model, length: int, ranks: int = 1, **settings: object) -> Run:
-    """Run a job with `workers.local`."""
+def train(model: Model, length: int, ranks: int = 1, *, finishes: bool = False, **settings: object) -> Run:
+    """Run a job with `workers.local`. Unless it `finishes`, it is stopped before it saves and hashes gigabytes."""
     with tempfile.TemporaryDirectory(prefix="muster-npu-") as scratch:
         folder = Path(scratch)
         node = create_node(folder, ranks, shapes_only=True)
@@ -68,7 +68,11 @@ def train(model: Model, length: int, ranks: int = 1, **settings: object) -> Run:
             run.wait_all(("ready",))
             planned = time.time()
             run.send_plan(1)
-            run.wait_all(("finished",), 1)
+            first = run.ranks[0]
+            with run.changed:
+                run.changed.wait_for(lambda: first.report.step == STEPS or first.report.failure or first.exit)
+            if finishes or first.report.step < STEPS:  # the wait raises a failure
+                run.wait_all(("finished",), 1)
         finally:
             run.end()
         whole = next(
@@ -77,10 +81,10 @@ def train(model: Model, length: int, ranks: int = 1, **settings: object) -> Run:
         survey = msgspec.json.decode(FolderStorage(folder / "scratch/storage").read(survey_key("local")), type=Survey)
     prediction = choices(survey, 1)[0].memory
     starts = find_micro_batches(whole, model, planned)
-    first = (STEPS - 2) * MICRO_BATCHES
-    step = Trace(whole.events[starts[first] : starts[first + MICRO_BATCHES]])
-    micro_batch = Trace(whole.events[starts[first + 1] : starts[first + 2]])
-    return Run(run.ranks[0].report.result.peak_device_memory, prediction, whole, step, micro_batch)
+    step = Trace(whole.events[starts[-2 * MICRO_BATCHES] : starts[-MICRO_BATCHES]])
+    micro_batch = Trace(whole.events[starts[1 - 2 * MICRO_BATCHES] : starts[2 - 2 * MICRO_BATCHES]])
+    peak = first.report.result.peak_device_memory if finishes else 0
+    return Run(peak, prediction, whole, step, micro_batch)
 
 
 def find_micro_batches(trace: Trace, model: Model, planned: float) -> list[int]:
