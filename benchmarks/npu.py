@@ -5,8 +5,9 @@ with the published models' shapes, and the emulator (tests/cann) skips the arith
 are on the default projections, and a step has four micro-batches of one sequence. Kernels include copies and fills
 within the device. Memory is the peak of MindSpore's allocator, without the workspaces of CANN's kernels.
 
-Qwen3-8B with recomputation runs with all 36 layers. The other rows are extrapolated from two depths: 2 and 4 layers of
-Qwen3-8B, 2 and 3 of Qwen3-30B-A3B, and 4 and 8 of Qwen3.5-9B. The checkpoints are those of 4 layers on two ranks.
+All figures are extrapolated from two depths: 2 and 3 layers, or 4 and 8 of Qwen3.5-9B. With `--full`, Qwen3-8B with
+recomputation runs all 36 layers, and saves 16 GB. The checkpoints are those of two layers with a small vocabulary, on
+two ranks. A job's first checkpoint also downloads the frozen weights, and so does its final hash.
 
 **The step time and MFU are estimates**, from a replay of one step's trace. The host takes 20 to 40 µs for each launch
 or wait. A kernel starts when it is launched and the previous one has ended, and takes max(FLOPs / 354 TFLOPS,
@@ -20,6 +21,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 from benchmarks.emulated.estimate import OPTIMISTIC, PEAK_FLOPS, PESSIMISTIC, estimate_seconds
 from benchmarks.emulated.models import QWEN3, QWEN3_5, QWEN3_MOE, Model
@@ -34,6 +36,7 @@ MAX_MEMORY_RATIO = 1.3
 MAX_PLAN_ERROR_PERCENT = 10
 MIN_MFU_PERCENT = 30
 FEW_EXPERTS = 32
+SMALL_VOCABULARY = 8192
 STATE_BYTES_PER_PARAMETER = 12
 """A float32 weight, and AdamW's two moments."""
 CHECKPOINT_TOLERANCE = 1.1
@@ -84,9 +87,10 @@ def count_kernels(run: Run) -> int:
     return run.micro_batch.kernels.total()
 
 
-def measure(model: Model, length: int) -> Measurement:
-    """Train the model at its two depths."""
-    return Measurement(model, length, {n: train(model.change(num_hidden_layers=n), length) for n in model.depths})
+def measure(model: Model, length: int, is_whole: bool = False, **settings: Any) -> Measurement:
+    """Train the model at its two depths, or with all its layers."""
+    depths = [model.layers] if is_whole else model.depths
+    return Measurement(model, length, {n: train(model.change(num_hidden_layers=n), length, **settings) for n in depths})
 
 
 def report_counts(report: Report, name: str, measured: Measurement) -> Counts:
@@ -113,15 +117,16 @@ def report_counts(report: Report, name: str, measured: Measurement) -> Counts:
     return Counts(per_layer, synchronizations, compiled, bf16, measured.compute_mfu(slowest))
 
 
-def report_dense_model(report: Report, length: int) -> None:
+def report_dense_model(report: Report, length: int, is_whole: bool) -> None:
     """Measure Qwen3-8B with and without recomputation, and judge its goals."""
     plain = report_counts(report, QWEN3.name, measure(QWEN3, length))
-    run = train(QWEN3, length, finishes=True, recompute="all")
-    whole = report_counts(report, f"{QWEN3.name}, recomputation", Measurement(QWEN3, length, {QWEN3.layers: run}))
-    waits = max(plain.synchronizations, whole.synchronizations)
-    compiled = sorted({*plain.compiled, *whole.compiled})
-    ratio = run.peak_bytes / QWEN3.weight_bytes
-    error = abs(100 * (run.planned_bytes / run.peak_bytes - 1))
+    measured = measure(QWEN3, length, is_whole, finishes=True, recompute="all")
+    recomputed = report_counts(report, f"{QWEN3.name}, recomputation", measured)
+    waits = max(plain.synchronizations, recomputed.synchronizations)
+    compiled = sorted({*plain.compiled, *recomputed.compiled})
+    peak = measured.extrapolate(lambda run: run.peak_bytes)
+    ratio = peak / QWEN3.weight_bytes
+    error = abs(100 * (measured.extrapolate(lambda run: run.planned_bytes) / peak - 1))
     limits = {
         "kernels per layer": (plain.kernels_per_layer, MAX_KERNELS_PER_LAYER),
         "synchronizations per micro-batch": (waits, MAX_SYNCHRONIZATIONS),
@@ -136,7 +141,8 @@ def report_dense_model(report: Report, length: int) -> None:
     report.goal(f"{prefix} at least {MIN_BF16_PERCENT} % of matmul FLOPs in bf16", bf16, bf16 >= MIN_BF16_PERCENT)
     mfu = plain.lowest_mfu
     report.goal(f"{prefix} pessimistic estimate of MFU at least {MIN_MFU_PERCENT} %", mfu, mfu >= MIN_MFU_PERCENT)
-    report.figures[f"{length} tokens"] = {"peak": run.peak_bytes, "planned": run.planned_bytes}
+    by_depth = {depth: [run.peak_bytes, run.planned_bytes] for depth, run in measured.runs.items()}
+    report.figures[f"peak and planned bytes by depth, {length} tokens"] = by_depth
 
 
 def report_experts(report: Report) -> None:
@@ -152,7 +158,7 @@ def report_experts(report: Report) -> None:
 def report_checkpoint(report: Report) -> None:
     """Compare the downloads of a job that saves after every step with those of one that saves only at its end."""
     ranks = 2
-    model = QWEN3.change(num_hidden_layers=QWEN3.depths[-1])
+    model = QWEN3.change(num_hidden_layers=QWEN3.depths[0], vocab_size=SMALL_VOCABULARY)
     run = partial(train, model, LENGTHS[0], ranks, finishes=True)
     often = run(checkpoint={"every_seconds": 0, "every_steps": 1}).whole.downloaded_bytes
     once = run().whole.downloaded_bytes
@@ -173,7 +179,7 @@ def main() -> int:
     given = options(__doc__)
     report = Report("npu", COLUMNS)
     for length in LENGTHS:
-        report_dense_model(report, length)
+        report_dense_model(report, length, given.full)
     report_experts(report)
     report_counts(report, QWEN3_5.name, measure(QWEN3_5, LENGTHS[-1]))
     report_checkpoint(report)
