@@ -178,11 +178,11 @@ def main() -> int:
     """Run the benchmark and report its goals."""
     given = options(__doc__)
     report = Report("npu", COLUMNS)
+    report_checkpoint(report)
     for length in LENGTHS:
         report_dense_model(report, length, given.full)
     report_experts(report)
     report_counts(report, QWEN3_5.name, measure(QWEN3_5, LENGTHS[-1]))
-    report_checkpoint(report)
     return report.end(given.check)
 
 

@@ -50,7 +50,7 @@ def build_spec(folder: Path, model: Model, length: int, ranks: int, settings: Js
     np.save(folder / "tokens.npy", tokens)
     params = {"model": str(model.write(folder / "model")), "data": str(folder / "tokens.npy")}
     params |= {"lora": LORA_RANK, "length": length, "validation": 0}
-    spec = {"params": params, "resources": {"npu": 1}, "precision": {"compute": "bf16"}, "global_batch_size": batch}
+    spec = {"params": params, "resources": {"npu": 1}, "precision": {"compute": "bf16"}, "shards": batch}
     # Skipped kernels have no values for the conformance check to compare.
     spec |= {"epochs": None, "steps": STEPS, "eval_on_start": False, "conformance": "off"}
     return spec | {"checkpoint": {"every_seconds": 0}} | settings
