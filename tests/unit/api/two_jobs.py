@@ -34,7 +34,7 @@ def add_two_jobs(made):
     best = Best(8, "eval_loss", 0.4, "ef" * 32)
     verdicts = (Verdict("tensor=1,stages=1", "passed", "they agree"),)
     counts = StepCounts(9, 1, 2, 0)
-    ended = Result(12, 96, {"eval_loss": 0.5}, "ab" * 32, "cd" * 32, 1, True, best, False, verdicts, counts)
+    ended = Result(12, 96, {"eval_loss": 0.5}, "ab" * 32, "cd" * 32, 1, True, best, False, verdicts, counts, 1 << 30)
     result = msgspec.to_builtins(ended)
     for seen in (Seen({}, result=result), Seen({1: failed(1)})):
         job = made.submit().json()["id"]
