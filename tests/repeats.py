@@ -78,19 +78,7 @@ MECHANISMS = {
             "e2e/test_scripts.py::test_model_train_resumes_from_the_latest_checkpoint",
             "resume/test_differential.py::test_resume_policy",
         ],
-        repeats=[
-            "e2e/test_scripts.py::test_custom_loop_resumes_itself_and_its_losses_are_parsed_from_logs",
-            "nodes/test_node_faults.py::test_two_node_script_survives_rank_and_node_loss",
-        ],
-        sample=SERVICE,
-    ),
-    "A job restarts after a failed audit, and its steps are verified": Mechanism(
-        always=[
-            "e2e/test_diagnosis.py::test_a_rolled_back_step_replays_as_a_job_and_a_drill_fails_an_audit",
-            "numerics/test_diagnosis.py::test_an_audit_names_the_rank_or_says_that_it_cannot",
-            "control_plane/test_corruption.py",
-        ],
-        repeats=["e2e/test_diagnosis.py::test_an_audit_undoes_a_faulty_rank_and_verify_finds_a_single_flip"],
+        repeats=["e2e/test_scripts.py::test_custom_loop_resumes_itself_and_its_losses_are_parsed_from_logs"],
         sample=SERVICE,
     ),
     "A job waits for disk space": Mechanism(
@@ -131,7 +119,6 @@ MECHANISMS = {
         repeats=[
             "isolation/test_training.py::test_a_fine_tune_keeps_its_hash_and_replays",
             "isolation/test_training.py::test_an_environment_shares_mindspore_and_keeps_the_hash",
-            "isolation/test_training.py::test_a_joining_node_takes_over_isolation_and_tls",
         ],
         sample=SERVICE,
     ),

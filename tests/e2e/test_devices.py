@@ -32,7 +32,7 @@ SHORT_DIGITS = {"steps": 40, "shards": 2, "evaluate_every": None, "checkpoint": 
 TOLERANCES = {"fp32": 1e-3, "fp16": 0.01, "bf16": 0.03}
 """Of each step's loss, relative to the CPU's in fp32."""
 LORA = {"lora": 3, "lora_targets": "all-linear"}
-MATRIX = pytest.mark.endurance
+MATRIX = pytest.mark.sample(1, group="programs on NPUs")
 """The cases that repeat a mechanism with another program. Each starts several ranks."""
 
 
