@@ -25,7 +25,9 @@ LOSS_SCALE = 128
 NO_BF16 = ("device_no_bf16", "device_no_bf16_kernels")
 ELASTIC = {"initial": 2, "min": 1, "max": 2}
 TARGETS = {"cpu": "CPU", "npu": "Ascend", "gpu": "GPU"}
-THROUGHPUT_WIDTHS = {"cpu": 256, "npu": 4096, "gpu": 4096}
+THROUGHPUT_WIDTHS = 256, 1024, 4096
+FAST_STEP_SECONDS = 0.1
+"""An accelerator that is faster gets the next width, which has 64 times the work. A slow one would take hours."""
 THROUGHPUT_MICRO_BATCHES = 8
 THROUGHPUT_SECONDS = 5.0
 WARMUP_STEPS = 5
@@ -150,18 +152,18 @@ class TrainingChecks:
     def check_throughput(self) -> str:
         """Measure a wider network on one device, and on all of them up to one per micro-batch. Any speed passes."""
         max_ranks = min(self._launcher.device_count, THROUGHPUT_MICRO_BATCHES)
-        width = THROUGHPUT_WIDTHS["cpu" if self._target == "CPU" else self._launcher.device]
-        batch = THROUGHPUT_MICRO_BATCHES * width
-        fields: Json = {"shards": THROUGHPUT_MICRO_BATCHES, "shard_batch": width, "steps": 1_000_000}
-        fields |= {"params": {"width": width, "samples": 16 * batch}}
-        texts = [f"width {width}, global batch {batch}"]
-        with self._launcher.launch("throughput", {"initial": 1, "min": 1, "max": max_ranks}, **fields) as trial:
-            for ranks in sorted({1, max_ranks}):
-                trial.client.scale(trial.id, ranks)
-                seconds = _measure_step(trial, ranks)
-                share = mean(rank["reduce_share"] for rank in trial.client.rows(trial.id, "ranks"))
-                texts.append(f"ranks={ranks}: {batch / seconds:,.0f} samples/s, {share:.0%} in all-reduce")
-        return "; ".join(texts)
+        widths = THROUGHPUT_WIDTHS[:1] if self._target == "CPU" else THROUGHPUT_WIDTHS
+        for width in widths:
+            batch = THROUGHPUT_MICRO_BATCHES * width
+            fields: Json = {"shards": THROUGHPUT_MICRO_BATCHES, "shard_batch": width, "steps": 1_000_000}
+            fields |= {"params": {"width": width, "samples": 16 * batch}}
+            with self._launcher.launch("throughput", {"initial": 1, "min": 1, "max": max_ranks}, **fields) as trial:
+                seconds, text = _measure_throughput(trial, 1, batch)
+                if seconds < FAST_STEP_SECONDS and width != widths[-1]:
+                    continue
+                others = [_measure_throughput(trial, max_ranks, batch)[1]] if max_ranks > 1 else []
+                break
+        return "; ".join([f"width {width}, global batch {batch}", text, *others])
 
     def _ensure_baseline(self, execution: str = "graph", precision: str = "fp32") -> Result:
         """Return the result on one rank, and train it first if its own check was not selected."""
@@ -241,6 +243,14 @@ def _read_script_results(trial: Trial, ranks: int) -> list[tuple[str, float]]:
     if len(found) != ranks:
         raise CheckFailed(f"{len(found)} of {ranks} ranks printed their final loss")
     return list(found.values())
+
+
+def _measure_throughput(trial: Trial, ranks: int, batch: int) -> tuple[float, str]:
+    """Scale a job, and return its step time and the description of its throughput."""
+    trial.client.scale(trial.id, ranks)
+    seconds = _measure_step(trial, ranks)
+    share = mean(rank["reduce_share"] for rank in trial.client.rows(trial.id, "ranks"))
+    return seconds, f"ranks={ranks}: {batch / seconds:,.0f} samples/s, {share:.0%} in all-reduce"
 
 
 def _measure_step(trial: Trial, ranks: int) -> float:
