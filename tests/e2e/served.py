@@ -3,10 +3,12 @@
 import os
 import shutil
 import socket
+import subprocess
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import httpx
 import pytest
@@ -64,9 +66,12 @@ def chromium() -> Iterator[Browser]:
     path = shutil.which("chromium-headless-shell")
     assert path is not None, "`make test` installs deploy/apt.txt"
     expect.set_options(timeout=EXPECT_TIMEOUT_MS)
-    with sync_playwright() as playwright:
+    with TemporaryDirectory() as folder, sync_playwright() as playwright:
+        library = f"{folder}/no_netlink.so"
+        subprocess.run(["gcc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("no_netlink.c")], check=True)
+        environment = os.environ | {"LD_PRELOAD": library}
         rule = f"--host-resolver-rules=MAP {NAME} 127.0.0.1"
-        browser = playwright.chromium.launch(executable_path=path, args=[*QUIET, *NO_GPU, rule])
+        browser = playwright.chromium.launch(executable_path=path, args=[*QUIET, *NO_GPU, rule], env=environment)
         yield browser
         browser.close()
 
