@@ -396,6 +396,8 @@ class ForwardPass:
         self._unwritten_keys = {cell: keys[cell] for cell in self.blocks.network.shared_generators}
         for cell in generators:
             _write_key(cell, keys[cell])
+        if self.batch.observer is not None:  # it counts the draws by how far each key has advanced
+            self._write_keys()
         random.seed(seed)
         np.random.seed(seed)
 
