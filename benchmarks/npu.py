@@ -5,9 +5,10 @@ with the published models' shapes, and the emulator (tests/cann) skips the arith
 are on the default projections, and a step has four micro-batches of one sequence. Kernels include copies and fills
 within the device. Memory is the peak of MindSpore's allocator, without the workspaces of CANN's kernels.
 
-All figures are extrapolated from two depths: 2 and 3 layers, or 4 and 8 of Qwen3.5-9B. With `--full`, Qwen3-8B with
-recomputation runs all 36 layers, and saves 16 GB. The checkpoints are those of two layers with a small vocabulary, on
-two ranks. A job's first checkpoint also downloads the frozen weights, and so does its final hash.
+All figures are extrapolated from two depths: 3 and 4 layers of Qwen3-8B, 2 and 3 of Qwen3-30B-A3B, and 4 and 8 of
+Qwen3.5-9B. With `--full`, Qwen3-8B with recomputation runs all 36 layers, and saves 16 GB. The checkpoints are those of
+two layers with a small vocabulary, on two ranks. Only later checkpoints count: the first one downloads frozen weights,
+as do the startup checks and the final hash.
 
 **The step time and MFU are estimates**, from a replay of one step's trace. The host takes 20 to 40 µs for each launch
 or wait. A kernel starts when it is launched and the previous one has ended, and takes max(FLOPs / 354 TFLOPS,
@@ -126,6 +127,8 @@ def report_dense_model(report: Report, length: int, is_whole: bool) -> None:
     compiled = sorted({*plain.compiled, *recomputed.compiled})
     peak = measured.extrapolate(lambda run: run.peak_bytes)
     ratio = peak / QWEN3.weight_bytes
+    if ratio < 1:
+        raise RuntimeError("the extrapolated peak is below the weights, so the shallower run peaked at startup")
     error = abs(100 * (measured.extrapolate(lambda run: run.planned_bytes) / peak - 1))
     limits = {
         "kernels per layer": (plain.kernels_per_layer, MAX_KERNELS_PER_LAYER),
@@ -158,7 +161,7 @@ def report_experts(report: Report) -> None:
 def report_checkpoint(report: Report) -> None:
     """Compare the downloads of a job that saves after every step with those of one that saves only at its end."""
     ranks = 2
-    model = QWEN3.change(num_hidden_layers=QWEN3.depths[0], vocab_size=SMALL_VOCABULARY)
+    model = QWEN3.change(num_hidden_layers=2, vocab_size=SMALL_VOCABULARY)
     run = partial(train, model, LENGTHS[0], ranks, finishes=True)
     often = run(checkpoint={"every_seconds": 0, "every_steps": 1}).whole.downloaded_bytes
     once = run().whole.downloaded_bytes
