@@ -87,12 +87,12 @@ def compute_cases(chosen: argparse.Namespace) -> Found:
 
 
 def _guarded(compute: Any) -> dict[str, str]:
-    from workers.compute.checks.determinism import first_line
+    from workers.common.error_text import summarize
 
     try:
         result: dict[str, str] = compute()
     except Exception as error:  # noqa: BLE001 - an operator without a CPU kernel is a finding, not a failure
-        return {"error": NO_KERNEL if "Unsupported op" in str(error) else f"fails: {first_line(error)}"}
+        return {"error": NO_KERNEL if "Unsupported op" in str(error) else f"fails: {summarize(str(error))[:160]}"}
     return result
 
 
