@@ -3,12 +3,12 @@
 **These are counts on an emulator, never on hardware.** MindSpore's real Ascend plugin runs the recipe on zero weights
 with the published models' shapes, and the emulator (tests/cann) skips the arithmetic of large tensors. Rank-8 adapters
 are on the default projections, and a step has four micro-batches of one sequence. Kernels include copies and fills
-within the device. Memory is the peak of MindSpore's allocator, without the workspaces of CANN's kernels.
+within the device. Memory is the most that MindSpore's allocator has reserved, from the startup to the last step. It
+includes fragmentation, but not the workspaces of CANN's kernels.
 
-All figures are extrapolated from two depths: 3 and 4 layers of Qwen3-8B, 2 and 3 of Qwen3-30B-A3B, and 4 and 8 of
-Qwen3.5-9B. With `--full`, Qwen3-8B with recomputation runs all 36 layers, and saves 16 GB. The checkpoints are those of
-two layers with a small vocabulary, on two ranks. Only later checkpoints count: the first one downloads frozen weights,
-as do the startup checks and the final hash.
+Qwen3-8B with recomputation runs all 36 layers. The other rows are extrapolated from 2 and 3 layers, or from 4 and 8 of
+Qwen3.5-9B. The checkpoints are those of two layers with a small vocabulary, on two ranks. Only later checkpoints count:
+the first one downloads frozen weights, as do the startup checks and the final hash.
 
 **The step time and MFU are estimates**, from a replay of one step's trace. The host takes 20 to 40 µs for each launch
 or wait. A kernel starts when it is launched and the previous one has ended, and takes max(FLOPs / 354 TFLOPS,
@@ -22,7 +22,6 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 from benchmarks.emulated.estimate import OPTIMISTIC, PEAK_FLOPS, PESSIMISTIC, estimate_seconds
 from benchmarks.emulated.models import QWEN3, QWEN3_5, QWEN3_MOE, Model
@@ -88,10 +87,9 @@ def count_kernels(run: Run) -> int:
     return run.micro_batch.kernels.total()
 
 
-def measure(model: Model, length: int, is_whole: bool = False, **settings: Any) -> Measurement:
-    """Train the model at its two depths, or with all its layers."""
-    depths = [model.layers] if is_whole else model.depths
-    return Measurement(model, length, {n: train(model.change(num_hidden_layers=n), length, **settings) for n in depths})
+def measure(model: Model, length: int) -> Measurement:
+    """Train the model at its two depths."""
+    return Measurement(model, length, {n: train(model.change(num_hidden_layers=n), length) for n in model.depths})
 
 
 def report_counts(report: Report, name: str, measured: Measurement) -> Counts:
@@ -118,18 +116,16 @@ def report_counts(report: Report, name: str, measured: Measurement) -> Counts:
     return Counts(per_layer, synchronizations, compiled, bf16, measured.compute_mfu(slowest))
 
 
-def report_dense_model(report: Report, length: int, is_whole: bool) -> None:
+def report_dense_model(report: Report, length: int) -> None:
     """Measure Qwen3-8B with and without recomputation, and judge its goals."""
     plain = report_counts(report, QWEN3.name, measure(QWEN3, length))
-    measured = measure(QWEN3, length, is_whole, finishes=True, recompute="all")
+    run = train(QWEN3, length, recompute="all")
+    measured = Measurement(QWEN3, length, {QWEN3.layers: run})
     recomputed = report_counts(report, f"{QWEN3.name}, recomputation", measured)
     waits = max(plain.synchronizations, recomputed.synchronizations)
     compiled = sorted({*plain.compiled, *recomputed.compiled})
-    peak = measured.extrapolate(lambda run: run.peak_bytes)
-    ratio = peak / QWEN3.weight_bytes
-    if ratio < 1:
-        raise RuntimeError("the extrapolated peak is below the weights, so the shallower run peaked at startup")
-    error = abs(100 * (measured.extrapolate(lambda run: run.planned_bytes) / peak - 1))
+    ratio = run.whole.peak_bytes / QWEN3.weight_bytes
+    error = abs(100 * (run.planned_bytes / run.whole.peak_bytes - 1))
     limits = {
         "kernels per layer": (plain.kernels_per_layer, MAX_KERNELS_PER_LAYER),
         "synchronizations per micro-batch": (waits, MAX_SYNCHRONIZATIONS),
@@ -144,8 +140,7 @@ def report_dense_model(report: Report, length: int, is_whole: bool) -> None:
     report.goal(f"{prefix} at least {MIN_BF16_PERCENT} % of matmul FLOPs in bf16", bf16, bf16 >= MIN_BF16_PERCENT)
     mfu = plain.lowest_mfu
     report.goal(f"{prefix} pessimistic estimate of MFU at least {MIN_MFU_PERCENT} %", mfu, mfu >= MIN_MFU_PERCENT)
-    by_depth = {depth: [run.peak_bytes, run.planned_bytes] for depth, run in measured.runs.items()}
-    report.figures[f"peak and planned bytes by depth, {length} tokens"] = by_depth
+    report.figures[f"{length} tokens"] = {"reserved": run.whole.peak_bytes, "planned": run.planned_bytes}
 
 
 def report_experts(report: Report) -> None:
@@ -183,7 +178,7 @@ def main() -> int:
     report = Report("npu", COLUMNS)
     report_checkpoint(report)
     for length in LENGTHS:
-        report_dense_model(report, length, given.full)
+        report_dense_model(report, length)
     report_experts(report)
     report_counts(report, QWEN3_5.name, measure(QWEN3_5, LENGTHS[-1]))
     return report.end(given.check)

@@ -102,7 +102,7 @@ QWEN3 = Model(
     "Qwen3-8B",
     {"model_type": "qwen3", "vocab_size": 151936, "hidden_size": 4096, "intermediate_size": 12288}
     | {"num_hidden_layers": 36, "num_attention_heads": 32, "num_key_value_heads": 8, "head_dim": 128},
-    (3, 4),  # with fewer layers, the startup sets the peak memory
+    (2, 3),
 )
 QWEN3_MOE = Model(
     "Qwen3-30B-A3B",

@@ -32,8 +32,6 @@ LORA_RANK = 8
 class Run:
     """What the first rank of a job did."""
 
-    peak_bytes: int
-    """From MindSpore's allocator, including the startup. 0 unless the job finished."""
     planned_bytes: int
     """What `muster plan` predicts for one rank from the job's cost profile."""
     whole: Trace
@@ -83,8 +81,7 @@ def train(model: Model, length: int, ranks: int = 1, *, finishes: bool = False, 
     starts = find_micro_batches(whole, model, planned)
     step = Trace(whole.events[starts[-2 * MICRO_BATCHES] : starts[-MICRO_BATCHES]])
     micro_batch = Trace(whole.events[starts[1 - 2 * MICRO_BATCHES] : starts[2 - 2 * MICRO_BATCHES]])
-    peak = first.report.result.peak_device_memory if finishes else 0
-    return Run(peak, prediction, whole, step, micro_batch)
+    return Run(prediction, whole, step, micro_batch)
 
 
 def find_micro_batches(trace: Trace, model: Model, planned: float) -> list[int]:
