@@ -15,7 +15,7 @@ from workers.common.storage.profiles import parts_of, timeline
 from workers.common.wire.frames import send_frame
 from workers.common.wire.protocol import ProfileCommand, encode
 from workers.common.wire.reports import Result
-from workers.compute.engine.step import Clock
+from workers.compute.engine.passes import Clock
 from workers.local import TERM, LocalRun
 from workers.rank.step_times import StepTimes
 

@@ -18,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from workers.collectives.group import Group, Outgoing
+from workers.collectives.transport import Transport
 from workers.common.errors import WireError
 from workers.common.messages.reason import Reason
 from workers.common.wire.activity import Activity, ActivityPage
@@ -51,6 +52,7 @@ class TensorParallelGroup:
         self.sums = count()
         """Ids for the network's all-reduces. They match across ranks because all ranks build in the same order."""
         self._group: Group | None = None
+        self.transport: Transport | None = None
         self._page: ActivityPage | None = None
         self._peers: Mapping[int, int] = {}
         """The global rank of each peer, by tensor-parallel rank."""

@@ -25,6 +25,7 @@ from workers.compute.rng.dropout import Hashing, keys
 from workers.compute.rng.substitution import REPLACED
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
 from workers.compute.tensor_parallel.sums import CopyToPartitions, ReduceFromPartitions
+from workers.compute.transport.pipeline import Boundary
 from workers.conformance import recordings
 from workers.conformance.generators import MASK, advance_key, digest_global_generators
 from workers.conformance.recordings import (
@@ -174,7 +175,7 @@ class Recorder(ExecutorWrapper):
         is_full = self._copied_bytes + self._step_bytes > min(MAX_WEIGHT_BYTES, self._spare_bytes // 2)
         self._has_all_steps = is_full or age == STEPS[-1]
 
-    def forward(self, batch: MicroBatch, run: int, received: Array | None) -> Array | None:
+    def forward(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary | None:
         """See Executor.forward."""
         number = batch.key[-1]
         if number >= MICRO_BATCHES:
@@ -186,7 +187,7 @@ class Recorder(ExecutorWrapper):
         observer.close()
         return boundary
 
-    def backward(self, batch: MicroBatch, run: int, received: Array | None) -> BackwardResult:
+    def backward(self, batch: MicroBatch, run: int, received: Boundary | None) -> BackwardResult:
         """See Executor.backward."""
         observer = self._observers.get(batch.key[-1])
         if observer is None:

@@ -93,7 +93,7 @@ def peers_of(plan: Plan, rank: int) -> frozenset[int]:
     if not plan.is_grid:
         return frozenset(range(count)) - {rank}
     groups = find_groups(plan, rank)
-    peers = {groups.before, groups.after, *groups.tp_group, *groups.zero_group}
+    peers = {groups.before, groups.after, *groups.tp_group, *groups.weight_group, *groups.zero_group}
     peers |= {
         (rank + direction * offset) % count
         for offsets in distances(count)

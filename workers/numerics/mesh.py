@@ -1,8 +1,8 @@
 """The device mesh: each rank's coordinates and its data-, tensor- and pipeline-parallel groups.
 
-Ranks are numbered with the tensor-parallel rank varying fastest, then the pipeline stage, the optimizer shard and the
-replica. A replica is a group of ranks that together hold the whole training state once. A mesh position is a rank's
-index within its replica.
+Ranks are numbered with the tensor-parallel rank varying fastest, then the weight shard, the pipeline stage, the
+optimizer shard and the replica. A replica is a group of ranks that together hold the whole training state once. A mesh
+position is a rank's index within its replica.
 """
 
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from workers.numerics.schedules import count_virtual_stages
 
 @dataclass(frozen=True, slots=True)
 class Mesh:
-    """A replica's (optimizer shard, pipeline stage, tensor partition) mesh, and one rank's coordinates in it."""
+    """A replica's (optimizer shard, stage, weight shard, tensor partition) mesh, and one rank's coordinates in it."""
 
     layout: Layout
     mesh_position: int = 0
@@ -24,9 +24,14 @@ class Mesh:
         return self.mesh_position % self.layout.tensor
 
     @property
+    def weight_rank(self) -> int:
+        """The index in the weight sharding group."""
+        return self.mesh_position // self.layout.tensor % self.layout.weights
+
+    @property
     def stage(self) -> int:
         """The index in the pipeline-parallel group."""
-        return self.mesh_position // self.layout.tensor % self.layout.stages
+        return self.mesh_position // (self.layout.tensor * self.layout.weights) % self.layout.stages
 
     @property
     def optimizer_rank(self) -> int:
@@ -53,7 +58,7 @@ class RankGroups:
     """A rank's micro-batches and communication groups in one generation."""
 
     micro_batches: tuple[int, int]
-    """The micro-batches [begin, end) that the rank computes."""
+    """The micro-batches [begin, end) that the rank computes, together with its weight sharding group."""
     dp_group: tuple[int, ...]
     """The data-parallel group: ranks with the same model partition, which all-reduce gradients."""
     state_peers: tuple[int, ...]
@@ -71,7 +76,9 @@ class RankGroups:
     after: int
     """The corresponding rank in the next stage."""
     reports_loss: bool
-    """Whether this rank reports the losses and metrics of its data-parallel replica."""
+    """Whether this rank reports the losses and metrics of the micro-batches that it computes."""
+    weight_group: tuple[int, ...]
+    """The weight sharding (ZeRO-3) group."""
 
 
 def find_groups(plan: Plan, rank: int) -> RankGroups:
@@ -83,7 +90,7 @@ def find_groups(plan: Plan, rank: int) -> RankGroups:
         return tuple(rank + (other - index) * stride for other in range(size))
 
     dp_group = tuple(ranks[mesh.mesh_position % layout.network :: layout.network])
-    pipeline = along(mesh.stage, layout.stages, layout.tensor)
+    pipeline = along(mesh.stage, layout.stages, layout.tensor * layout.weights)
     return RankGroups(
         micro_batches=(plan.members[rank].begin, plan.members[rank].end),
         dp_group=dp_group,
@@ -95,7 +102,20 @@ def find_groups(plan: Plan, rank: int) -> RankGroups:
         before=pipeline[mesh.stage - 1],
         after=pipeline[(mesh.stage + 1) % layout.stages],
         reports_loss=rank == pipeline[-1] and mesh.tensor_rank == 0,
+        weight_group=along(mesh.weight_rank, layout.weights, layout.tensor),
     )
+
+
+def list_communicators(plan: Plan, rank: int) -> tuple[tuple[int, ...], ...]:
+    """Return the ranks of each of a member's communicators, sorted.
+
+    A communicator runs its exchanges in order, so each direction between two stages has its own: (sender, receiver).
+    """
+    groups = find_groups(plan, rank)
+    found = {groups.dp_group, groups.tp_group, groups.weight_group, groups.pp_group}
+    for neighbour in {groups.before, groups.after}:
+        found |= {(rank, neighbour), (neighbour, rank)}
+    return tuple(sorted(ranks for ranks in found if len(set(ranks)) > 1))
 
 
 def find_mesh(plan: Plan, rank: int) -> Mesh:

@@ -13,10 +13,12 @@ from msgspec.structs import replace
 
 from workers.collectives.group import Group
 from workers.collectives.reduce import Reduce
+from workers.collectives.transport import Transport
 from workers.common.storage.copies import LocalCopy
 from workers.common.wire.activity import Activity
 from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Plan, decode, encode
+from workers.compute.transport.host import HostCommunicator
 from workers.numerics.mesh import RankGroups, find_groups
 from workers.numerics.state import Array
 from workers.rank.weights_hash import weights_sha256
@@ -41,6 +43,11 @@ class Generation:
     def groups(self) -> RankGroups:
         """This rank's data-, tensor- and pipeline-parallel groups."""
         return find_groups(self.plan, self.group.rank)
+
+    @cached_property
+    def transport(self) -> Transport:
+        """The communicators for tensors."""
+        return Transport(self.group, HostCommunicator(self.group))
 
     def make_header(self, records: tuple[MicroBatchRecord, ...] = ()) -> Header:
         """Return this rank's header. Only one with the `records` of a step requests scheduled checkpoints."""

@@ -17,7 +17,7 @@ from workers.rank.saving import SaveScheduler
 from workers.rank.step_times import StepTimes
 
 if TYPE_CHECKING:  # it imports MindSpore
-    from workers.compute.engine.step import Clock
+    from workers.compute.engine.passes import Clock
 
 METRIC_KINDS = "metric", "reading"
 SHARED_KINDS = *METRIC_KINDS, "fingerprint", "anomaly"

@@ -22,7 +22,7 @@ from workers.rank.host_channel import HostChannel
 from workers.rank.trace import Mark, StepSpan, clock_events, operator_events
 
 if TYPE_CHECKING:
-    from workers.compute.engine.step import Clock
+    from workers.compute.engine.passes import Clock
 
 
 class Recording:

@@ -12,7 +12,7 @@ from workers.collectives.group import Group
 from workers.collectives.reduce import Reduce
 
 if TYPE_CHECKING:  # the control plane simulation imports this module, and needs no MindSpore
-    from workers.compute.engine.step import Clock
+    from workers.compute.engine.passes import Clock
 
 STEPS_OF_MEDIAN = 32
 MIN_STEPS_MEASURED = 4

@@ -46,7 +46,8 @@ from workers.common.wire.activity import Activity
 from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Plan
 from workers.common.wire.reports import Result
-from workers.compute.engine.step import Clock, Computed
+from workers.compute.engine.passes import Clock
+from workers.compute.engine.step import Computed
 from workers.numerics.anomalies import find_missing_update
 from workers.numerics.mesh import find_groups
 from workers.numerics.metrics import check_finite_losses, check_nonzero_weight, collect_records, sum_tokens
@@ -207,7 +208,7 @@ class Trainer:
             **rank_state.reporting.position(step),
             **rank_state.reporting.describe_step_times(),
         )
-        rank_state.engine.enter(generation.group, generation.groups, rank_state.page)
+        rank_state.engine.enter(generation.transport, generation.groups, rank_state.page)
         rank_state.engine.digests_sums = generation.group.size > 1 and not rank_state.work.is_relaxed
 
     def _compute_gradients(self, index: int) -> Computed:

@@ -111,6 +111,10 @@ class Layout(Section):
     """
     optimizer: Annotated[int, Field(gt=0, le=1024), BeforeValidator(to_int)] = 1
     """Optimizer state sharding (ZeRO-1): the number of data-parallel model copies that the state is sharded across."""
+    weights: Annotated[int, Field(gt=0, le=1024), BeforeValidator(to_int)] = 1
+    """Fully sharded data parallelism (ZeRO-3): the number of data-parallel ranks that weights, gradients and optimizer
+    state are sharded across. It needs `execution: blocks` or `eager`.
+    """
     min: Annotated[int, Field(gt=0, le=1024), BeforeValidator(to_int)] | None = None
     """Minimum number of ranks in a degraded replica, used while capacity is short. Each rank then holds more of the
     network. Default: the full replica size.
@@ -141,8 +145,8 @@ class Layout(Section):
 
     @property
     def network(self) -> int:
-        """Number of ranks that hold one model copy and compute the same micro-batches."""
-        return self.tensor * self.stages
+        """Number of ranks that hold one model copy and share a range of micro-batches."""
+        return self.tensor * self.weights * self.stages
 
     @property
     def ranks(self) -> int:
@@ -152,7 +156,8 @@ class Layout(Section):
     @property
     def wire(self) -> protocol.Layout:
         """The layout in wire format."""
-        return protocol.Layout(self.tensor, self.stages, self.schedule, self.optimizer, protocol.speeds_in(self.speeds))
+        speeds = protocol.speeds_in(self.speeds)
+        return protocol.Layout(self.tensor, self.stages, self.schedule, self.optimizer, speeds, self.weights)
 
     @property
     def even(self) -> Self:
@@ -549,6 +554,10 @@ class JobFields(Section):
     determinism: Literal["strict", "relaxed"] = "strict"
     """strict keeps the job on nodes of one numeric class. relaxed lets it span classes: replicas stay identical and
     each sample is used once per epoch, but the result is not bitwise reproducible.
+    """
+    transport: protocol.TransportChoice = "auto"
+    """How NPUs exchange tensors: through host memory, or directly with HCCL. auto uses HCCL on nodes that have passed
+    `muster doctor --device npu`. It does not change the result.
     """
     goal: Literal["train", "plan"] = "train"
     """With plan, the job does not train: one rank profiles the network's cells for `muster plan`. If the job allows a

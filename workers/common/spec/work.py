@@ -54,6 +54,7 @@ def build_work(spec: JobFields, job: str, host: int, storage: str, **overrides: 
         execution=spec.execution,
         recompute=spec.recompute,
         conformance=spec.conformance,
+        transport=spec.transport,
         memory=MemoryBudget(spec.resources.memory),
         data=spec.data,
         monitor=_build_monitor(spec),

@@ -31,11 +31,13 @@ class Layout(msgspec.Struct, frozen=True):
     """Optimizer state sharding (ZeRO-1) degree."""
     speeds: tuple[int, ...] = ()
     """Relative speeds of the model-parallel ranks, in stage order. Faster ranks get more work. Empty means equal."""
+    weights: int = 1
+    """Weight sharding (ZeRO-3) degree. These ranks hold different weights, and interleave their micro-batches."""
 
     @property
     def network(self) -> int:
-        """The model-parallel size: the number of ranks in one data-parallel replica."""
-        return self.tensor * self.stages
+        """The number of ranks that hold one copy of the model, and share a range of micro-batches."""
+        return self.tensor * self.weights * self.stages
 
     @property
     def ranks(self) -> int:
@@ -201,6 +203,8 @@ Execution = Literal["graph", "blocks", "eager"]
 """The unit of compilation: the whole network, each kind of block, or none (PyNative mode)."""
 Conformance = Literal["auto", "on", "off"]
 """Whether a job is compared with plain MindSpore. With auto it is, unless its code is that of a verified example."""
+TransportChoice = Literal["auto", "host", "hccl"]
+"""How NPUs exchange tensors. With auto they use HCCL if their nodes have passed `muster doctor`."""
 CONFORMANCE_VARIABLE = "MUSTER_CONFORMANCE"
 """Set to off on a node, it turns auto into off."""
 
@@ -227,8 +231,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
       `legacy_numerics`.
     - The reconciler: `nonce`, `peer`, `memory`, `secrets`, `secret_errors`, `log_mib_per_hour` and `profile_events`.
     - The cluster, at launch: `listen`.
-    - The host: `code`, `workspace`, `hub` and `bound_cpus`, and a standby's `is_newcomer`, `layout` and
-      `mesh_position`.
+    - The host: `code`, `workspace`, `hub`, `bound_cpus` and `hccl_scope`, and a standby's `is_newcomer`, `layout`
+      and `mesh_position`.
     - A local run, instead of all these: `code`, `data_paths`, `listen`, `hub`, `layout`, `mesh_position`, `memory` and
       `secrets`.
 
@@ -313,6 +317,9 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     """The job began under a release with unpinned thread pools, and keeps that release's numerics to its end."""
     execution: Execution = "graph"
     conformance: Conformance = "off"
+    transport: TransportChoice = "host"
+    hccl_scope: Literal["none", "node", "cluster"] = "none"
+    """Where HCCL has passed `muster doctor` with this node's software, which the host fills in."""
     secrets: dict[str, str] = {}
     """The values of the job's secrets. The rank adds them to its environment, so a fork server never holds them."""
     secret_errors: dict[str, str] = {}

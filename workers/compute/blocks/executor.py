@@ -29,8 +29,8 @@ from workers.compute.device.arrays import LINK, Value, are_equal, make_full, mak
 from workers.compute.engine.executor import BackwardResult, MicroBatch, restore_scale
 from workers.compute.engine.model import Model
 from workers.compute.internals import autograd
+from workers.compute.transport.pipeline import Boundary
 from workers.numerics.placement import OutputId
-from workers.numerics.state import Array
 
 SHAPE_CACHE_INTERVAL = 16
 """The shape cache is cleared once per this many backward passes that leave no micro-batch in flight."""
@@ -89,7 +89,7 @@ class BlockExecutor:
         """See Executor.needs_samples. Every stage derives masks and positions from the columns itself."""
         return True
 
-    def forward(self, batch: MicroBatch, run: int, received: Array | None) -> Array | None:
+    def forward(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary | None:
         """See Executor.forward."""
         batch.report(Activity.COMPUTE)
         self.model.transfer.flush()
@@ -104,7 +104,7 @@ class BlockExecutor:
                 batch.accumulate(name, value)
         return boundary
 
-    def backward(self, batch: MicroBatch, run: int, received: Array | None) -> BackwardResult:
+    def backward(self, batch: MicroBatch, run: int, received: Boundary | None) -> BackwardResult:
         """See Executor.backward."""
         batch.report(Activity.COMPUTE)
         stage = self._in_flight[run, batch.key]
@@ -115,7 +115,7 @@ class BlockExecutor:
             clear_shape_cache()
         return result
 
-    def evaluate(self, batch: MicroBatch, run: int, received: Array | None) -> Array:
+    def evaluate(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary:
         """See Executor.evaluate."""
         self.model.transfer.flush()
         stage = StagePass(self, self._stages[run], batch, received)
@@ -147,7 +147,9 @@ def _describe_batch(batch: MicroBatch) -> Hashable:
 class StagePass(FollowedPass):
     """The forward and backward passes of one micro-batch through one stage."""
 
-    def __init__(self, executor: BlockExecutor, stage: VirtualStage, batch: MicroBatch, received: Array | None) -> None:
+    def __init__(
+        self, executor: BlockExecutor, stage: VirtualStage, batch: MicroBatch, received: Boundary | None
+    ) -> None:
         self.flow = FlowTracker(stage.remote, executor.label)
         outputs = {} if received is None else unpack(received)
         self._outputs = outputs
@@ -166,7 +168,7 @@ class StagePass(FollowedPass):
         skips_calls = stage.calls is not None and any(call.index < self._last for call in calls[stage.calls.stop :])
         self._examples = executor.find_examples(batch) if skips_calls else ()
 
-    def run_forward(self) -> Array | None:
+    def run_forward(self) -> Boundary | None:
         """Run the stage's blocks, and return the boundary for the next stage."""
         with suppress(StageEnd), self.flow.following(self._stage.calls is not None):
             self.run()
@@ -190,7 +192,7 @@ class StagePass(FollowedPass):
         with super().intercepting(), copying:
             yield
 
-    def run_backward(self, received: Array | None, divisor: float) -> BackwardResult:
+    def run_backward(self, received: Boundary | None, divisor: float) -> BackwardResult:
         """Differentiate the stage's blocks, beginning with the loss or with the next stage's gradients."""
         loss_and_weight = []
         if received is None:

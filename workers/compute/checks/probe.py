@@ -16,8 +16,9 @@ from workers.common.wire.activity import ActivityPage
 from workers.compute.device.cpu import numeric_cpu
 from workers.compute.engine.evaluation import warm_up_evaluation
 from workers.compute.engine.model import Model
+from workers.compute.engine.passes import Clock
 from workers.compute.engine.side_effects import refuse_undeclared
-from workers.compute.engine.step import Clock, Step
+from workers.compute.engine.step import Step
 from workers.compute.graph.executor import GraphExecutor
 from workers.compute.optimizers.eager.update import list_hyperparameters
 from workers.data.digests import columns_digest, data_digest

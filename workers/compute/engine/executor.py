@@ -14,6 +14,7 @@ from workers.common.wire.activity import Activity
 from workers.compute.device.arrays import Value, make_full
 from workers.compute.engine.model import Model
 from workers.compute.rng.dropout import Hashing
+from workers.compute.transport.pipeline import Boundary
 from workers.numerics.state import Array
 
 
@@ -51,7 +52,7 @@ class MicroBatch:
 class BackwardResult:
     """The boundary gradient for the previous stage and, on the last stage, the loss."""
 
-    boundary: Array | None
+    boundary: Boundary | None
     loss: float = 0.0
     weight: float = 1.0
 
@@ -73,13 +74,13 @@ class Executor(Protocol):
     def needs_samples(self, run: int) -> bool:
         """Return whether the stage reads sample columns."""
 
-    def forward(self, batch: MicroBatch, run: int, received: Array | None) -> Array | None:
+    def forward(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary | None:
         """Run the forward pass, and return the boundary for the next stage, if there is one."""
 
-    def backward(self, batch: MicroBatch, run: int, received: Array | None) -> BackwardResult:
+    def backward(self, batch: MicroBatch, run: int, received: Boundary | None) -> BackwardResult:
         """Run the backward pass of a micro-batch whose forward pass is done."""
 
-    def evaluate(self, batch: MicroBatch, run: int, received: Array | None) -> Array:
+    def evaluate(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary:
         """Return the boundary for the next stage in evaluation mode, or on the last stage the user's sums."""
 
     def discard(self) -> None:

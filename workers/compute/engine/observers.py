@@ -11,6 +11,7 @@ from workers.compute.device.arrays import Value, is_floating, to_host
 from workers.compute.engine.executor import BackwardResult, MicroBatch
 from workers.compute.engine.step import Step
 from workers.compute.rng.dropout import Hashing
+from workers.compute.transport.pipeline import Boundary
 from workers.numerics.clipping import square_sum
 from workers.numerics.digests import add_digests, digest_array
 from workers.numerics.state import Array
@@ -39,15 +40,15 @@ class ExecutorWrapper:
         """See Executor.needs_samples."""
         return self._executor.needs_samples(run)
 
-    def forward(self, batch: MicroBatch, run: int, received: Array | None) -> Array | None:
+    def forward(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary | None:
         """See Executor.forward."""
         return self._executor.forward(self._wrap(batch), run, received)
 
-    def backward(self, batch: MicroBatch, run: int, received: Array | None) -> BackwardResult:
+    def backward(self, batch: MicroBatch, run: int, received: Boundary | None) -> BackwardResult:
         """See Executor.backward."""
         return self._executor.backward(self._wrap(batch), run, received)
 
-    def evaluate(self, batch: MicroBatch, run: int, received: Array | None) -> Array:
+    def evaluate(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary:
         """See Executor.evaluate."""
         return self._executor.evaluate(batch, run, received)
 
@@ -81,14 +82,14 @@ class TracingExecutor(ExecutorWrapper):
         finally:
             self._engine.tp_group.on_arrays = None
 
-    def forward(self, batch: MicroBatch, run: int, received: Array | None) -> Array | None:
+    def forward(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary | None:
         """See Executor.forward."""
         self._note([*batch.arrays, received], True)
         output = super().forward(batch, run, received)
         self._note([output], False)
         return output
 
-    def backward(self, batch: MicroBatch, run: int, received: Array | None) -> BackwardResult:
+    def backward(self, batch: MicroBatch, run: int, received: Boundary | None) -> BackwardResult:
         """See Executor.backward."""
         self._note([received], True)
         result = super().backward(batch, run, received)

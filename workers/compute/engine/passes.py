@@ -1,0 +1,285 @@
+"""A rank's forward, backward and evaluation passes, in the order of its pipeline schedule."""
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from numbers import Real
+
+import numpy as np
+
+from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.collectives.transport import Transport
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.wire.activity import Activity, ActivityPage
+from workers.common.wire.headers import MicroBatchRecord
+from workers.compute.engine.accumulation import GradientAccumulator
+from workers.compute.engine.executor import BackwardResult, Executor, MicroBatch
+from workers.compute.transport.pipeline import Boundary, Pipe
+from workers.data.feed import Feed
+from workers.data.prefetch.loader import Loader
+from workers.numerics.anomalies import list_non_finite
+from workers.numerics.mesh import RankGroups
+from workers.numerics.sampling import Sampling
+from workers.numerics.schedules import FORWARD, Backward, Forward, schedule_passes
+from workers.numerics.state import Array, ids_digest
+from workers.rank_hooks import RankHooks
+
+EVALUATION = -1
+"""The micro-batch index of evaluation batches in transfers between stages."""
+COUNTS = ("steps", "micro_batch_count", "transferred")
+"""The fields of Clock that are counts rather than seconds."""
+REPORTED_NAMES = {"tp_all_reduce": "row", "total": "whole"}
+Fetch = Callable[[int, int], Sequence[Array]]
+"""Returns the sample columns of a step's micro-batch."""
+
+
+@dataclass(slots=True)
+class Clock:
+    """Cumulative seconds per step phase, read by step_times.py and the benchmarks."""
+
+    fetch: float = 0.0
+    """Reading samples."""
+    graph: float = 0.0
+    """Computing gradients."""
+    paced: float = 0.0
+    """The artificial delay set by `pace_ms`."""
+    sum: float = 0.0
+    """Local gradient accumulation."""
+    exchange: float = 0.0
+    """Sending, receiving, and waiting for peers."""
+    wait: float = 0.0
+    """The part of `exchange` that was waiting."""
+    add: float = 0.0
+    """Summation within the all-reduce."""
+    apply: float = 0.0
+    """The optimizer's graph."""
+    tp_all_reduce: float = 0.0
+    """The part of `graph` spent in tensor-parallel all-reduces."""
+    bubble: float = 0.0
+    """The pipeline bubble: waiting for adjacent stages."""
+    total: float = 0.0
+    """Total step time."""
+    steps: int = 0
+    micro_batch_count: int = 0
+    transferred: int = 0
+    """Bytes copied between host and device, in both directions."""
+
+    @property
+    def overhead(self) -> float:
+        """The remainder of `total`, including trainer overhead and data loading."""
+        parts = self.graph + self.paced + self.sum + self.exchange + self.add + self.apply
+        return self.total - parts
+
+    def report_seconds(self) -> dict[str, float]:
+        """Return the seconds of each phase, under the names that results and profiles have."""
+        return {REPORTED_NAMES.get(name, name): getattr(self, name) for name in self.__slots__ if name not in COUNTS}
+
+    def since(self, before: "Clock") -> "Clock":
+        """Return what was spent since `before`, an earlier copy."""
+        return Clock(*(getattr(self, name) - getattr(before, name) for name in self.__slots__))
+
+
+class PassRunner:
+    """Loads micro-batches, and runs their passes. It changes no training state."""
+
+    def __init__(
+        self,
+        executor: Executor,
+        feed: Feed,
+        sampling: Sampling,
+        hooks: RankHooks,
+        pace: float,
+        tp_group: TensorParallelGroup,
+    ) -> None:
+        self.executor = executor
+        model = executor.model
+        self.model = model
+        self.feed = feed
+        self.loader = Loader(feed, sampling, hooks)
+        self.sampling = sampling
+        self.tp_group = tp_group
+        self.clock = Clock()
+        self.last_batch: Sequence[Array] = ()
+        """Kept for error messages."""
+        self._stages = model.mesh.virtual_stages
+        self._last_stage = model.mesh.stage_count - 1
+        self._pace = pace / len(self._stages)
+        self._hooks = hooks
+        self._pipe = Pipe(tp_group.zeros, np.float16 if model.precision.activations == "fp16" else np.float32)
+
+    def enter(self, transport: Transport, groups: RankGroups, page: ActivityPage) -> None:
+        """Attach model-parallel communication to a generation."""
+        self.tp_group.enter(transport.group, groups.tp_group, page)
+        self.tp_group.transport = transport
+        self._pipe.attach(transport, groups, page)
+
+    def _run_passes(
+        self,
+        step: int,
+        micro_batches: tuple[int, int],
+        sums: GradientAccumulator,
+        load: Callable[[int, int], MicroBatch],
+        poll: Callable[[], None],
+    ) -> tuple[MicroBatchRecord, ...]:
+        """Give `sums` the gradients of the micro-batches [begin, end), and return the records of this rank's passes."""
+        end = min(micro_batches[1], self.sampling.occupied(step))
+        records = tuple(self._run_schedule(range(micro_batches[0], end), load, poll))
+        self.end_exchanges()
+        return records
+
+    def _select_own(self, micro_batches: tuple[int, int]) -> range:
+        """Return the micro-batches among [begin, end) that this rank computes."""
+        return range(*micro_batches)
+
+    def evaluate(self, arrays: Sequence[Array], number: int) -> tuple[float, ...] | None:
+        """Do this rank's part of evaluation batch `number`. Only the last stage returns the user's sums."""
+        batch = MicroBatch((0, -1, number), len(arrays[0]), arrays)
+        self.last_batch = arrays
+        for run, stage in enumerate(self._stages):
+            output = self.executor.evaluate(batch, run, self._receive_input(stage, EVALUATION))
+            if stage == self._last_stage:
+                return tuple(output.tolist())
+            self._send_output(stage, EVALUATION, output)
+        return None
+
+    def compute_loss(self, arrays: Sequence[Array]) -> BackwardResult:
+        """Run both passes on a batch outside training, and discard the gradients. Not for pipelines."""
+        batch = MicroBatch((self.sampling.seed, 0, 0), len(arrays[0]), arrays)
+        self.executor.forward(batch, 0, None)
+        return self.executor.backward(batch, 0, None)
+
+    def end_exchanges(self) -> None:
+        """Complete model-parallel communication and raise any deferred error."""
+        self.tp_group.raise_deferred()
+        self._pipe.drain()
+        self.clock.bubble = self._pipe.waited
+
+    def drop_metrics(self) -> None:
+        """Discard metrics that user code recorded outside a step, such as during evaluation."""
+        self._hooks.take_metrics()
+
+    def _run_schedule(
+        self, micro_batches: range, load: Callable[[int, int], MicroBatch], poll: Callable[[], None]
+    ) -> Iterator[MicroBatchRecord]:
+        """Run the pipeline schedule, and yield one record per micro-batch. Only the last stage's have the loss."""
+        mesh = self.model.mesh
+        in_flight: dict[tuple[int, int], MicroBatch] = {}
+        schedule = mesh.layout.schedule if mesh.layout.stages > 1 else "1f1b"
+        for each in schedule_passes(schedule, mesh.layout.stages, mesh.stage, micro_batches):
+            is_last = self._stages[each.run] == self._last_stage
+            match each:
+                case Forward(micro_batch, run) if not is_last:
+                    poll()
+                    in_flight[micro_batch, run] = self._forward(load(micro_batch, run), run, FORWARD)
+                    self.drop_metrics()  # the last stage reads the same samples
+                case Backward(micro_batch, run):
+                    poll()
+                    if is_last:  # the last stage runs its forward pass right before the backward pass
+                        batch = self._forward(load(micro_batch, run), run, pace=0.0)
+                        pace = 1.0
+                    else:
+                        batch = in_flight.pop((micro_batch, run))
+                        pace = 1 - FORWARD
+                    result = self._backward(batch, run, pace)
+                    if run == len(self._stages) - 1:
+                        self.clock.micro_batch_count += 1
+                        yield self._make_record(batch, result)
+
+    def _fetch(self, step: int, micro_batch: int) -> Sequence[Array]:
+        fed = self.loader.fetch(step, micro_batch)
+        ids = self.sampling.ids(step, micro_batch)
+        if fed.ids.tobytes() != ids.tobytes():
+            raise ValueError(Reason.of("sample_order_mismatch", found=str(fed.ids[:4]), wanted=str(ids[:4])))
+        return fed.arrays
+
+    def _load(
+        self, step: int, sums: GradientAccumulator, page: ActivityPage, fetch: Fetch, micro_batch: int, run: int
+    ) -> MicroBatch:
+        page.enter(Activity.FETCH, step)
+        began = time.perf_counter()
+        ids = self.sampling.ids(step, micro_batch)
+        self.last_batch = ()
+        if self.executor.needs_samples(run):
+            self.last_batch = fetch(step, micro_batch)
+        self.clock.fetch += time.perf_counter() - began
+        return MicroBatch(
+            (self.sampling.seed, step, micro_batch),
+            len(ids),
+            self.last_batch,
+            partial(self._time_accumulation, sums.push, micro_batch),
+            lambda activity: page.enter(activity, step),
+            partial(self._time_accumulation, sums.advance),
+        )
+
+    def _time_accumulation(self, call: Callable[..., object], *arguments: object) -> None:
+        began = time.perf_counter()
+        call(*arguments)
+        self.clock.sum += time.perf_counter() - began
+
+    def _forward(self, batch: MicroBatch, run: int, pace: float) -> MicroBatch:
+        stage = self._stages[run]
+        micro_batch = batch.key[-1]
+        received = self._receive_input(stage, micro_batch)
+        with self._timed(pace):
+            output = self.executor.forward(batch, run, received)
+        self._send_output(stage, micro_batch, output)
+        return batch
+
+    def _backward(self, batch: MicroBatch, run: int, pace: float) -> BackwardResult:
+        stage = self._stages[run]
+        micro_batch = batch.key[-1]
+        pipe = self._pipe
+        received = None
+        if pipe.is_open and stage < self._last_stage:
+            received = pipe.receive(pipe.after, ("gradient", stage, micro_batch))
+            if self.model.scales_mean:
+                batch = replace(batch, divisor=pipe.receive(pipe.after, ("divisor", stage, micro_batch)).item())
+        with self._timed(pace):
+            result = self.executor.backward(batch, run, received)
+        if pipe.is_open and result.boundary is not None:
+            pipe.send(pipe.before, ("gradient", stage - 1, micro_batch), result.boundary)
+            if self.model.scales_mean:
+                divisor = self.model.find_divisor(result.weight) if stage == self._last_stage else batch.divisor
+                pipe.send(pipe.before, ("divisor", stage - 1, micro_batch), np.array([divisor], np.float64))
+        return result
+
+    def _receive_input(self, stage: int, micro_batch: int) -> Boundary | None:
+        pipe = self._pipe
+        return pipe.receive(pipe.before, ("input", stage, micro_batch)) if pipe.is_open and stage > 0 else None
+
+    def _send_output(self, stage: int, micro_batch: int, output: Boundary | None) -> None:
+        if self._pipe.is_open and output is not None:
+            self._pipe.send(self._pipe.after, ("input", stage + 1, micro_batch), output)
+
+    @contextmanager
+    def _timed(self, pace: float) -> Iterator[None]:
+        """Time a pass, and then sleep for the fraction `pace` of `pace_ms`."""
+        began = time.perf_counter()
+        accumulating = self.clock.sum
+        yield
+        ended = time.perf_counter()
+        self.clock.graph += ended - began - (self.clock.sum - accumulating)
+        if self._pace * pace:
+            time.sleep(self._pace * pace)
+            self.clock.paced += time.perf_counter() - ended
+
+    def _make_record(self, batch: MicroBatch, result: BackwardResult) -> MicroBatchRecord:
+        _, step, micro_batch = batch.key
+        ids = ids_digest(self.sampling.ids(step, micro_batch))
+        tokens = self._count_tokens(batch)
+        metrics = self._hooks.take_metrics(is_first=(step, micro_batch) == (0, 0))
+        is_scaled = self.model.scaler is not None
+        columns = list_non_finite(batch.arrays, self.model.precision.compute, result.loss) if is_scaled else ()
+        return MicroBatchRecord(micro_batch, batch.samples, result.loss, result.weight, ids, metrics, tokens, columns)
+
+    def _count_tokens(self, batch: MicroBatch) -> int | None:
+        count_tokens = self.model.program.count_tokens
+        if count_tokens is None or self._stages[-1] != self._last_stage:
+            return None
+        count: object = count_tokens(*batch.arrays)
+        if not isinstance(count, Real) or not float(count).is_integer() or float(count) < 0:
+            raise ProgramError(Reason.of("token_count", value=repr(count)[:60]))
+        return int(float(count))

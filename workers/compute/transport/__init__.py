@@ -1,0 +1,1 @@
+"""Transfers of tensors between ranks, through the host or HCCL. See docs/decisions/hccl.md."""
