@@ -392,6 +392,11 @@ def make_zeros(shape: tuple[int, ...], dtype: Any) -> Value:
     return np.zeros(shape, dtype)
 
 
+def make_empty(shape: tuple[int, ...], dtype: Any) -> DeviceArray:
+    """Return device memory of a NumPy type, with undefined values."""
+    return _allocate(shape, _to_mindspore_type(np.dtype(dtype)))
+
+
 def allocate_tensor(shape: tuple[int, ...], dtype: Any) -> Tensor:
     """Return a tensor with undefined values from MindSpore's memory pool."""
     return _find_allocator()(shape, dtype=dtype)
