@@ -130,6 +130,7 @@ ERROR_SECTIONS = {
     "datasets.json": "Datasets and pipelines",
     "steps.json": "Steps that are not applied",
     "conformance.json": "The conformance check",
+    "doctor.json": "The HCCL checks of `muster doctor`",
     "scripts.json": "Running and resuming scripts",
     "finetuning.json": "Fine-tuning: models, weights and text data",
     "inference.json": "Text generation",
@@ -141,6 +142,8 @@ ERROR_SECTIONS = {
 }
 """The heading of each catalog, in page order."""
 NESTED = {
+    "hccl_unchecked.where": "hccl_(within_node|across_nodes)",
+    "hccl_outdated.changes": "hccl_version_changed",
     "anomaly_skipped.why": "anomaly_(loss|gradient|buffer|input)(_spike)?",
     "anomaly_ends_job.remedy": "overflow_(static|minimum) rollback_too_long",
     "anomaly_skipped.samples": "anomaly_(samples|everywhere|samples_unknown)",

@@ -1,0 +1,100 @@
+"""The results of `muster doctor`'s HCCL checks, and the decision where `transport: auto` may use HCCL."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Literal
+
+import msgspec
+
+from workers.common.messages.reason import NOTHING, Reason
+
+TRANSPORT_VERSION = 1
+"""Increment it when Muster calls HCCL or the device's runtime in a new way. All nodes then need a new check."""
+CheckedScope = Literal["node", "cluster"]
+"""Whether ranks communicate within one node, or across nodes."""
+HcclScope = Literal["none", "node", "cluster"]
+HcclState = Literal["unchecked", "failed", "outdated", "unreadable", "node", "cluster"]
+"""The result of `muster doctor`'s HCCL checks. A pass holds within the node, or also across the cluster."""
+COMMANDS: Mapping[CheckedScope, str] = {
+    "node": "muster doctor --device npu --check hccl",
+    "cluster": "muster doctor --device npu --node NAME --node NAME",
+}
+
+
+class HcclRecord(msgspec.Struct, frozen=True):
+    """The outcome of a machine's latest checks in one scope."""
+
+    at: str
+    """The time in UTC, in ISO 8601."""
+    software: dict[str, str]
+    """The versions that were checked, by name."""
+    failed: tuple[str, ...]
+    """The names of the failed checks. It is empty for a pass."""
+
+
+class HcclStatus(msgspec.Struct, frozen=True):
+    """What a host knows about HCCL on its node."""
+
+    machine: str = ""
+    """The name under which the node's records are stored."""
+    software: dict[str, str] = {}
+    """The versions that the rank uses."""
+    records: dict[CheckedScope, HcclRecord] = {}
+    errors: dict[CheckedScope, str] = {}
+    """Why a record cannot be read."""
+    unlisted_uid: int | None = None
+    """The rank's uid, if it has no passwd entry."""
+
+
+@dataclass(frozen=True, slots=True)
+class HcclDecision:
+    """Where a node may use HCCL."""
+
+    state: HcclState
+    reason: Reason = NOTHING
+    """Why the scope is not wider, with the remedy."""
+
+    @property
+    def scope(self) -> HcclScope:
+        """The value of `Work.hccl_scope`."""
+        match self.state:
+            case "node" | "cluster":
+                return self.state
+            case _:
+                return "none"
+
+
+def decide_hccl(status: HcclStatus) -> HcclDecision:
+    """Return where a rank may use HCCL. Use across nodes needs a pass in both scopes."""
+    if refusal := _check_record(status, "node"):
+        return refusal
+    if status.unlisted_uid is not None:
+        return HcclDecision("unchecked", Reason.of("hccl_no_account", uid=status.unlisted_uid))
+    if refusal := _check_record(status, "cluster"):
+        return HcclDecision("node", refusal.reason)
+    return HcclDecision("cluster")
+
+
+def _check_record(status: HcclStatus, scope: CheckedScope) -> HcclDecision | None:
+    """Return why a scope has no valid pass, or None."""
+    where = Reason.of("hccl_within_node" if scope == "node" else "hccl_across_nodes", node=status.machine)
+    command = COMMANDS[scope]
+    if error := status.errors.get(scope):
+        return HcclDecision("unreadable", Reason.of("hccl_record_unreadable", where=where, why=error, command=command))
+    record = status.records.get(scope)
+    if record is None:
+        return HcclDecision("unchecked", Reason.of("hccl_unchecked", where=where, command=command))
+    if record.failed:
+        names = ", ".join(record.failed)
+        return HcclDecision("failed", Reason.of("hccl_failed", where=where, names=names, at=record.at, command=command))
+    if changes := _list_changes(record.software, status.software):
+        return HcclDecision("outdated", Reason.of("hccl_outdated", where=where, changes=changes, command=command))
+    return None
+
+
+def _list_changes(checked: Mapping[str, str], current: Mapping[str, str]) -> list[Reason]:
+    return [
+        Reason.of("hccl_version_changed", name=name, before=checked.get(name, "-"), now=current.get(name, "-"))
+        for name in sorted({*checked, *current})
+        if checked.get(name) != current.get(name)
+    ]
