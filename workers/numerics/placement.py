@@ -27,6 +27,22 @@ class ParameterInfo:
     """None if every tensor-parallel rank holds the parameter."""
     is_global: bool
     """Whether every stage holds it: it is frozen, and the code between the blocks may read it without a trace."""
+    is_outer: bool = False
+    """Whether it may be read outside the calls that the trace lists for it, such as by the code between the blocks."""
+    stack: str = ""
+    """The first of the frozen weights with which it is allocated as one tensor, if any."""
+    is_cast: bool = False
+    """Whether it is trained in float32, and read only as bfloat16."""
+
+    @property
+    def is_constant(self) -> bool:
+        """Whether training leaves it unchanged."""
+        return not (self.is_trained or self.is_buffer)
+
+    @property
+    def gathered_bytes(self) -> int:
+        """Its size in a transfer within a weight sharding group."""
+        return self.nbytes // 2 if self.is_cast else self.nbytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +99,7 @@ class Trace:
     pipeline_obstacle: str = ""
     """Why the network cannot be pipelined, if so."""
     tensor_obstacle: str = ""
+    weights_obstacle: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +149,7 @@ def order_calls(trace: Trace) -> Trace:
     """
     calls = sorted(trace.calls, key=lambda call: call.index)
     ancestors = _find_ancestors(len(calls), _list_constraints(trace, calls))
-    frozen = {name for name, info in trace.parameters.items() if not (info.is_trained or info.is_buffer)}
+    frozen = {name for name, info in trace.parameters.items() if info.is_constant}
     keys = [(call.block, *call.parameters & frozen) for call in calls]
     first = {key: call.index for call in reversed(calls) for key in keys[call.index]}
     pending = sorted(range(len(calls)), key=lambda index: min(first[key] for key in keys[index]))
