@@ -436,8 +436,8 @@ class Client(
     def layout(self, job: str, **layout: int | str) -> Job:
         """Change a running job's parallelism.
 
-        Takes `layout` fields such as `tensor` (or `tensor_parallel`), `stages` (or `pipeline_parallel`), `optimizer`
-        and `schedule`. Omitted degrees are 1.
+        Takes `layout` fields such as `tensor` (or `tensor_parallel`), `stages` (or `pipeline_parallel`), `optimizer`,
+        `weights` (or `weight_sharding`) and `schedule`. Omitted degrees are 1.
         """
         return self._call("POST", f"{_job_path(job)}/layout", json=layout)
 

@@ -174,6 +174,32 @@ class JobOptions:
             minimum=1,
         ),
     ] = None
+    weight_sharding: Annotated[
+        int | None,
+        Option(
+            "Parallelism",
+            ("Weight sharding", "权重分片数"),
+            (
+                "number of data-parallel ranks across which weights, gradients and optimizer state are sharded "
+                "(ZeRO-3, FSDP)",
+                "将权重、梯度和优化器状态切分到多少个数据并行的 rank 上（ZeRO-3、FSDP）",
+            ),
+            minimum=1,
+            aliases=["--fsdp"],
+        ),
+    ] = None
+    transport: Annotated[
+        str,
+        Option(
+            "Parallelism",
+            ("Transport", "通信方式"),
+            (
+                "how NPUs exchange tensors: host or hccl; auto selects hccl on nodes that have passed `muster doctor`",
+                "NPU 之间交换张量的方式；auto 表示在通过 muster doctor 检查的节点上使用 hccl，否则经主机内存",
+            ),
+            choices=("auto", "host", "hccl"),
+        ),
+    ] = "auto"
     name: Annotated[
         str | None,
         Option(

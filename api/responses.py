@@ -345,7 +345,8 @@ class _Process(TypedDict):
 class Rank(_Process):
     """A training process, which computes the micro-batches in [first_shard, end_shard).
 
-    The range is empty for a hot standby (see `redundancy`).
+    With `layout.weights`, it computes every `weight_shards`-th of them, from `first_shard + weight_shard`. The range is
+    empty for a hot standby (see `redundancy`).
     """
 
     rank: int
@@ -355,6 +356,10 @@ class Rank(_Process):
     """Pipeline stage, from 0."""
     part: int
     """Index in the tensor-parallel group, from 0."""
+    weight_shard: int
+    """Index in the weight sharding (ZeRO-3) group, from 0."""
+    weight_shards: int
+    """Size of that group."""
 
 
 class Newcomer(_Process):

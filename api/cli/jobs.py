@@ -200,7 +200,8 @@ def scale(
 def layout(
     job: Job,
     wish: Annotated[
-        str, typer.Argument(metavar="LAYOUT", help="auto, or fields such as tensor_parallel=2,stages=2 (omitted: 1)")
+        str,
+        typer.Argument(metavar="LAYOUT", help="auto, or fields such as weights=4 or tensor=2,stages=2 (omitted: 1)"),
     ],
     as_json: AsJson = False,
 ) -> None:

@@ -119,6 +119,8 @@ def status(job: Job, as_json: AsJson = False) -> None:
     joining = [row | {"rank": "joining"} for row in parts["newcomers"]]
     is_partitioned = any(row["stage"] or row["part"] for row in ranks)
     partition_columns = " stage part reduce_share bubble_share" if is_partitioned else ""
+    if any(row.get("weight_shard") for row in ranks):  # absent in the responses of 0.3.0
+        partition_columns = f" weight_shard{partition_columns}"
     show([rank_row(row) for row in (*ranks, *joining)], f"rank{partition_columns} micro_batches memory pid node state")
     for advice in hints:
         out.print(f"performance hint: {advice['text']}")

@@ -130,7 +130,8 @@ def rank_row(rank: Json) -> Json:
     memory = f"{rank['memory'] / (1 << 30):.2g}GiB" if rank["memory"] else None
     count = None
     if rank["first_shard"] is not None:
-        count = (rank["end_shard"] - rank["first_shard"]) or "standby"
+        own = range(rank["first_shard"] + rank.get("weight_shard", 0), rank["end_shard"], rank.get("weight_shards", 1))
+        count = len(own) if rank["first_shard"] < rank["end_shard"] else "standby"
     shares = {name: f"{rank[name]:.0%}" for name in ("reduce_share", "bubble_share")}
     return rank | shares | {"memory": memory, "node": rank["node_name"] or rank["node"], "micro_batches": count}
 

@@ -64,6 +64,19 @@ def keep_device(request: FinetuneRequest, spec: Json, job: str, earlier: Json) -
     )
 
 
+def explain_rank_count(spec: Json, supply: Supply) -> list[Reason]:
+    """Return a note if the job starts with fewer ranks than it asks for, because the cluster has too few NPUs."""
+    fields = read_fields(spec)
+    if fields is None or fields.resources.device != "npu":
+        return []
+    wanted = fields.first_ranks
+    fitting = supply.count_fitting(fields, wanted)
+    count = fitting - fitting % fields.layout.ranks
+    if not fields.min_ranks <= count < wanted:  # admission warns of a job that cannot start
+        return []
+    return [Reason.of("finetune_fewer_ranks", value=wanted, most=fitting, count=count)]
+
+
 def check_precision(request: FinetuneRequest, choice: Choice) -> None:
     """Raise ValueError if the option `precision` asks for bf16 on a device that has none."""
     fields = read_fields(choice.spec)

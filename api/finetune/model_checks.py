@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from service.planning.configs import parse_config
 from workers.common.messages.reason import Reason
 from workers.common.wire.hub_access import HubAccess
 from workers.recipes.finetune.models import read_config
@@ -36,6 +37,8 @@ class CheckedModel:
     revision: str | None
     tokenizer: Path
     vocab_size: int
+    parameters: int | None
+    """The parameter count of the published model, or None if the planner cannot count it."""
     notes: tuple[Reason, ...] = ()
 
 
@@ -51,13 +54,14 @@ def check_model(params: Params, hub: HubAccess, scratch: Path) -> CheckedModel:
         if not is_extended:  # an extended model is untied if its head differs
             check_tied_head(model.folder, config.values, params.config)
     _check_overrides(stored, params.config)
+    parameters = _count_parameters(given, params)
     if not is_extended:
-        return CheckedModel(model.revision, model.folder, config.vocab_size)
+        return CheckedModel(model.revision, model.folder, config.vocab_size, parameters)
     vocab_size = _measure_vocabulary(model, adapter) if adapter else config.vocab_size
     new_ids = write_tokenizer(scratch, model.folder, adapter.folder if adapter else None, params.add_tokens)
     shutil.copyfile(model.folder / "config.json", scratch / "config.json")  # it may name stop tokens
     notes = compare_base(model, adapter)
-    return CheckedModel(model.revision, scratch, max(vocab_size, new_ids.stop), notes)
+    return CheckedModel(model.revision, scratch, max(vocab_size, new_ids.stop), parameters, notes)
 
 
 def _read_config_file(model: PretrainedModel) -> dict[str, Any]:
@@ -66,6 +70,13 @@ def _read_config_file(model: PretrainedModel) -> dict[str, Any]:
     except (OSError, ValueError, TypeError) as error:
         why = getattr(error, "strerror", error)
         raise ValueError(Reason.of("finetune_config", model=model.name, why=why)) from error
+
+
+def _count_parameters(config: Mapping[str, Any], params: Params) -> int | None:
+    try:
+        return parse_config(config, params.config).model.weights
+    except ValueError:  # the count only serves an early warning, and the job estimates its memory itself
+        return None
 
 
 def _read_table_sizes(folder: Path, is_tied: bool, params: Params) -> dict[str, Any]:

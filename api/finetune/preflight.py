@@ -33,7 +33,10 @@ def run_preflight(spec: JobFields, files: Mapping[str, Path], hub: HubAccess, ma
         with _refusing("model"):
             model = check_model(params, hub, Path(scratch))
         report = _check_data(spec, params, model, files, max_records)
-    return report.model_copy(update={"notes": [*map(Message.of, model.notes), *report.notes]})
+    notes = [*map(Message.of, model.notes), *report.notes]
+    is_partly_frozen = params.uses_lora or params.frozen_layers
+    parameters = None if is_partly_frozen else model.parameters
+    return report.model_copy(update={"notes": notes, "trained_parameters": parameters})
 
 
 def _check_data(

@@ -35,6 +35,8 @@ class Report(BaseModel):
     skipped: dict[str, list[int]] = {}
     """The lines or rows of the skipped records among those that were checked, by file name."""
     notes: list[Message] = []
+    trained_parameters: int | None = None
+    """The model's size, if all of it is trained."""
 
 
 class Refusal(ValueError):

@@ -145,7 +145,7 @@ def _add_device_options(spec: Json, device: str, precision: str) -> Json:
 
 
 def _fit_batch_size(request: FinetuneRequest, spec: Json) -> Json:
-    """Give each model copy a micro-batch. The batch size changes the result, so only a default that fails is raised."""
+    """Give each rank a micro-batch. The batch size changes the result, so only a default that fails is raised."""
     size = rename_aliases(spec).get("shard_batch")
     if not request.has_batch_size and isinstance(size, int) and size > 0:
         spec = spec | {GLOBAL_BATCH: math.ceil(spec[GLOBAL_BATCH] / size) * size}
@@ -154,9 +154,10 @@ def _fit_batch_size(request: FinetuneRequest, spec: Json) -> Json:
         return spec
     if fields.layout.choice == "auto":  # it adapts to any rank count
         fields = fields.model_copy(update={"layout": Layout()})
-    copies = fields.computing(fields.max_ranks) // fields.layout.network
+    copies = fields.computing(fields.max_ranks) // fields.layout.model_parallel
     # The spec accepts copies that only hold a shard of the optimizer state, and so did an override of its layout.
-    is_accepted = request.optimizer_sharding is None and fields.busy_ranks >= fields.ranks.most
+    needs_micro_batches = request.optimizer_sharding is not None or fields.layout.weights > 1
+    is_accepted = not needs_micro_batches and fields.busy_ranks >= fields.ranks.most
     if is_accepted or fields.micro_batch_count >= copies:
         return spec
     least = copies * fields.shard_batch

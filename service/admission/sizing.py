@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from pydantic import ValidationError
 
 from workers.common.messages.reason import Reason
-from workers.common.spec.model import JobFields, JobSpec, Layout, check_replica_multiple
+from workers.common.spec.model import JobFields, JobSpec, Layout, check_replica_multiple, find_sharding_conflicts
 from workers.common.spec.validation import describe_value_error
 
 
@@ -55,6 +55,8 @@ def check_layout_request(job: str, spec: JobSpec, layout: Layout, pinned: int | 
         return Reason.of("layout_script")
     if (conflict := next(find_device_conflicts(spec, layout), None)) is not None:
         return conflict[2]
+    if conflicts := [why for _, why in find_sharding_conflicts(spec, layout)]:
+        return Reason.all(conflicts)  # a resumed job could not change these fields either
     try:
         JobSpec.model_validate(spec.model_dump() | {"layout": layout.model_dump(), "shards": spec.micro_batch_count})
     except ValidationError as error:

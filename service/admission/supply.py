@@ -32,18 +32,19 @@ class Supply:
         provider = None if status is None else status.provider
         return cls(back.capacity(), provider, back.autoscaling.load_bounds(), back.teams.load_config().teams)
 
-    def count_fitting(self, spec: JobFields) -> int:
-        """Return how many of a job's minimum ranks fit in the empty cluster at its maximum size."""
+    def count_fitting(self, spec: JobFields, ranks: int = 0) -> int:
+        """Return how many of `ranks`, by default a job's minimum, fit in the empty cluster at its maximum size."""
+        ranks = ranks or spec.min_ranks
         if self.provider is not None:
-            return count_fitting_at_maximum(_build_claim(spec), self.capacity, self.provider, self.bounds)
-        return count_fitting_ranks(spec.resources, spec.min_ranks, Capacity(tuple(self.list_matching(spec))))
+            return count_fitting_at_maximum(_build_claim(spec, ranks), self.capacity, self.provider, self.bounds)
+        return count_fitting_ranks(spec.resources, ranks, Capacity(tuple(self.list_matching(spec))))
 
     def list_matching(self, spec: JobFields) -> list[Node]:
         """Return the nodes that match a job's placement, and a template of each worker that may be added."""
         nodes = list(self.capacity.nodes)
         if self.provider is not None:
             addable = {group.name for group in self.provider.groups if group.max_workers}
-            templates = build_templates(self.provider, nodes, [_build_claim(spec)])
+            templates = build_templates(self.provider, nodes, [_build_claim(spec, spec.min_ranks)])
             nodes += [template for template in templates if template.name in addable]
         return [node for node in nodes if matches_placement(constraint_of(spec), node)]
 
@@ -61,6 +62,5 @@ class Supply:
         return max(own, self.count_total(resource) - sum(quotas.values()))
 
 
-def _build_claim(spec: JobFields) -> Claim:
-    ranks = spec.min_ranks
+def _build_claim(spec: JobFields, ranks: int) -> Claim:
     return Claim("", needs_of(spec.resources), ranks, ranks, ranks, is_waiting=True, constraint=constraint_of(spec))

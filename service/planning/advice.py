@@ -1,6 +1,7 @@
 """Performance advice from the ranks' step-time breakdown: stragglers, pipeline bubbles and all-reduce overhead."""
 
 from collections.abc import Mapping, Sequence
+from math import ceil
 from statistics import median
 from typing import Any
 
@@ -23,12 +24,15 @@ def advice(ranks: Sequence[Mapping[str, Any]], balance: str) -> list[Reason]:
         return []
     suggestions: list[Reason] = []
     times = [rank["shard_seconds"] for rank in busy]
-    if max(times) > UNEVEN * min(times) and balance == "even":
+    slowest = busy[times.index(max(times))]
+    # Balancing moves micro-batches between model copies, but not within a weight sharding group.
+    is_one_group = slowest["weight_shards"] > 1 and len({rank["first_shard"] for rank in busy}) == 1
+    if max(times) > UNEVEN * min(times) and (balance == "even" or is_one_group):
         # A straggler inflates the others' all-reduce and bubble times, so no other advice is reliable.
-        slowest = busy[times.index(max(times))]["rank"]
-        return [Reason.of("advise_balance", rank=slowest, times=f"{max(times) / min(times):.2g}")]
+        straggler = {"rank": slowest["rank"], "times": f"{max(times) / min(times):.2g}"}
+        return [Reason.of("advise_replace", **straggler) if is_one_group else Reason.of("advise_balance", **straggler)]
     stages = 1 + max(rank["stage"] for rank in busy)
-    micro_batch_count = max(rank["end_shard"] - rank["first_shard"] for rank in busy)
+    micro_batch_count = max(ceil((rank["end_shard"] - rank["first_shard"]) / rank["weight_shards"]) for rank in busy)
     bubble_share = median(rank["bubble_share"] for rank in busy)
     wanted = MICRO_BATCHES_PER_STAGE * stages
     if bubble_share > MAX_BUBBLE_SHARE and micro_batch_count < wanted:

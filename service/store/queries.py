@@ -144,15 +144,20 @@ class Queries(Repository):
         return [row | {"nodes": [nodes.get(host) for host in row["hosts"]]} for row in rows]
 
     def ranks(self, job: str) -> Rows:
-        """Return the job's live ranks in order, each with its pipeline stage and tensor partition."""
+        """Return the job's live ranks in order, each with its pipeline stage, tensor partition and weight shard."""
         rows = self._read_job_rows(job, _select_ranks(job).where(t.ranks.c.rank.is_not(None)).order_by(t.ranks.c.rank))
         is_live = sa.and_(t.generations.c.job == t.jobs.c.id, t.generations.c.number == t.jobs.c.generation)
         wanted = sa.select(t.jobs.c.spec, t.jobs.c.layout, t.generations.c.hosts, t.generations.c.smaller)
         [stored] = self._read_rows(wanted.outerjoin(t.generations, is_live).where(t.jobs.c.id == job))
         layout = Layout.model_validate(stored["layout"] or stored["spec"].get("layout", {}))
         smaller = layout_from(stored["smaller"])
-        pieces = [locate_partition(row["rank"], len(stored["hosts"] or ()), layout, smaller) for row in rows]
-        return [row | {"stage": stage, "part": part} for row, (stage, part) in zip(rows, pieces, strict=True)]
+        meshes = [locate_partition(row["rank"], len(stored["hosts"] or ()), layout, smaller) for row in rows]
+        return [
+            row
+            | {"stage": mesh.stage, "part": mesh.tensor_rank}
+            | {"weight_shard": mesh.weight_rank, "weight_shards": mesh.layout.weights}
+            for row, mesh in zip(rows, meshes, strict=True)
+        ]
 
     def balance(self, job: str) -> str:
         """Return the `balance` field of the job's spec."""

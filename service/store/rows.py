@@ -19,6 +19,8 @@ LAYOUT_FIELDS = tuple(Layout.model_fields)
 _build_layout = lru_cache(maxsize=256)(Layout.model_construct)  # thousands of generations share a few layouts
 STORED_DEFAULTS = {"conformance": "off"}
 """What a missing field means in a stored spec. An upgrade must not add a check that can fail a job."""
+STORED_PROGRAM_DEFAULTS = STORED_DEFAULTS | {"transport": "host"}
+"""Nor may it change how a program's ranks communicate."""
 
 
 def _dump_fields(record: Job | Generation | Host) -> Row:
@@ -48,7 +50,7 @@ def spec_in_layout(row: Any) -> Row:
     """
     spec: Row = row["spec"]
     layout = row["whole_layout"] or row["layout"]
-    if layout is None or layout == spec.get("layout"):
+    if layout is None or layout_from(layout) == layout_from(spec.get("layout")):  # an older spec lacks new fields
         return dict(spec)
     return spec | {"layout": layout, "shards": JobSpec.model_validate(spec).micro_batch_count}
 
@@ -56,7 +58,8 @@ def spec_in_layout(row: Any) -> Row:
 def job_from(row: Any) -> Job:
     """Return the job of a row of `jobs`."""
     values = {field.name: row[field.name] for field in fields(Job) if field.name != "full_spec"}
-    values |= {"spec": JobSpec.model_validate(STORED_DEFAULTS | spec_in_layout(row)), "phase": Phase(row["phase"])}
+    defaults = STORED_DEFAULTS if row["spec"].get("script") else STORED_PROGRAM_DEFAULTS
+    values |= {"spec": JobSpec.model_validate(defaults | spec_in_layout(row)), "phase": Phase(row["phase"])}
     values |= {name: message_from(row, name) for name in ("reason", "trouble")}
     values["desired_leaving"] = tuple(row["desired_leaving"])
     values["step_times"] = tuple(StepTime(*item) for item in row["step_times"])

@@ -3,6 +3,7 @@
 An error that matters only to the service is a warning here, so that a job file can be debugged as it is.
 """
 
+import math
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -132,7 +133,7 @@ def checked(fields: Json, ranks: int) -> JobFields:
     """Validate a spec for a run on `ranks` ranks. Raises LocalRefused."""
     spec = validate(fields)
     each = spec.layout.ranks
-    most = spec.micro_batch_count * spec.layout.network
+    most = math.ceil(spec.micro_batch_count / spec.layout.weights) * spec.layout.network
     if ranks % each:
         raise LocalRefused(f"ranks is {ranks}, but the layout needs {each} per replica; use a multiple of {each}")
     if not each <= ranks <= most:

@@ -133,14 +133,17 @@ def split_evenly(micro_batch_count: int, ranks: int) -> tuple[tuple[int, int], .
     return tuple(pairwise(borders))
 
 
-def split_by_cost(micro_batch_count: int, seconds: Sequence[float]) -> tuple[int, ...]:
-    """Return the micro-batch counts (at least one per rank) that minimize the time of the slowest rank.
+def split_by_cost(micro_batch_count: int, seconds: Sequence[float], widths: Sequence[int] = ()) -> tuple[int, ...]:
+    """Return the micro-batch counts (at least one round per model copy) that minimize the time of the slowest copy.
 
-    `seconds` is each rank's time per micro-batch.
+    In a round, which takes its `seconds`, a copy computes as many micro-batches as its `widths`; by default one.
     """
-    counts = [1] * len(seconds)
-    for _ in range(micro_batch_count - len(seconds)):
-        # Greedy assignment to the rank that would finish first is optimal.
-        earliest = min(range(len(seconds)), key=lambda rank: (counts[rank] + 1) * seconds[rank])
-        counts[earliest] += 1
+    widths = widths or [1] * len(seconds)
+    counts = list(widths)
+    left = micro_batch_count - sum(counts)
+    while left > 0:
+        # Greedy assignment to the copy that would finish first is optimal.
+        earliest = min(range(len(seconds)), key=lambda copy: (counts[copy] // widths[copy] + 1) * seconds[copy])
+        counts[earliest] += min(left, widths[earliest])
+        left -= widths[earliest]
     return tuple(counts)

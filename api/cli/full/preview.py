@@ -7,6 +7,7 @@ from pydantic import ValidationError
 from api.cli.shell import connect, read_hub_variables
 from api.client import MusterError, NotReachable
 from api.finetune.devices import CHOSEN_FIELDS, check_precision, choose_device
+from api.finetune.memory import check_npu_memory
 from api.finetune.preflight import run_preflight
 from api.finetune.request import FinetuneRequest, Json, build_spec, explain_batch_size
 from api.finetune_options import FILE_OPTIONS, name_inputs
@@ -34,6 +35,8 @@ def preview_locally(options: Json) -> Json:
         raise ValueError(format_errors(draft.errors))
     limit = None if spec["params"].get("skip_bad_records") else DRY_RUN_RECORDS  # to list every line that the job skips
     report = run_preflight(draft.fields, files, read_hub_access(os.environ | read_hub_variables()), limit)
+    if why := check_npu_memory(draft.fields, report, None):
+        warnings.append(why)
     return {"spec": spec, "preview": report.model_dump(), "warnings": warnings}
 
 

@@ -6,8 +6,9 @@ from tempfile import TemporaryDirectory
 
 from fastapi import APIRouter
 
-from api.finetune.devices import Choice, check_precision, choose_device, keep_device
+from api.finetune.devices import Choice, check_precision, choose_device, explain_rank_count, keep_device
 from api.finetune.isolation import report_skipped, run_isolated
+from api.finetune.memory import check_npu_memory, find_npu_memory
 from api.finetune.report import Refusal, Report
 from api.finetune.request import FinetuneRequest, Json, build_spec, explain_batch_size, read_fields
 from api.rest.access import Principal, resolve_team
@@ -31,7 +32,7 @@ from workers.common.jobfolder import packing
 from workers.common.jobfolder.aliases import AliasError
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.spec.errors import CROSS_FIELD, field_error
-from workers.common.spec.model import JobSpec
+from workers.common.spec.model import JobFields, JobSpec
 from workers.common.spec.validation import SpecDraft
 from workers.isolation.sandbox import open_sandbox
 from workers.recipes.finetune import FOLDER
@@ -83,8 +84,10 @@ def finetune(
         report = Report()
     else:
         report = _check_job(submit_draft(draft, back, by, dry_run=True).spec, back, by.caller)
+    memory_notes = _check_memory(draft.fields, report, back)
     submitted = submit_draft(draft, back, by, dry_run, idempotency_key)
-    chosen = format_warnings([*choice.notes, *explain_batch_size(request, choice.spec)])
+    sizes = [*explain_batch_size(request, choice.spec), *explain_rank_count(choice.spec, Supply.load(back))]
+    chosen = format_warnings([*choice.notes, *sizes, *memory_notes])
     unchecked = [] if report.sample else report.notes
     return FinetuneSubmitted(
         id=submitted.id,
@@ -113,6 +116,15 @@ def _complete_spec(
     with suppress(Problem):  # admission reports it with the other errors
         return choose_device(request, spec, Supply.load(back), resolve_team(caller, fields.team))
     return Choice(spec)
+
+
+def _check_memory(spec: JobFields, report: Report, back: Backend) -> list[Reason]:
+    """Refuse a job that no NPU can hold. If the NPUs' size is unknown, or larger ones may be added, only warn."""
+    npu_bytes = find_npu_memory(back.queries.nodes())
+    why = check_npu_memory(spec, report, npu_bytes)
+    if why and npu_bytes and Supply.load(back).provider is None:
+        raise _create_problem("weight_sharding", why)
+    return [why] if why else []
 
 
 def _check_job(spec: JobSpec, back: Backend, caller: Principal) -> Report:

@@ -118,7 +118,8 @@ def submit(
 ) -> Submitted:
     """Validate a spec and create a job. With `dry_run`, only validate it.
 
-    The aliases `tensor_parallel`, `pipeline_parallel`, `micro_batch_size` and `global_batch_size` are accepted.
+    The aliases `tensor_parallel`, `pipeline_parallel`, `weight_sharding`, `micro_batch_size` and `global_batch_size`
+    are accepted.
     """
     if dry_run:
         skip_audit_log(by.request)

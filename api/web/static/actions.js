@@ -26,6 +26,9 @@ async function scale(job, send) {
 export const formatLayout = ({ choice = "fixed", ...layout }) => choice === "auto" ? choice
   : Object.entries(layout).filter(([, value]) => ![1, "1f1b", null].includes(value)).map((part) => part.join("=")).join(", ");
 
+/** In blocks and eager mode, every program can shard its weights, so a job without a layout may get one. */
+const hasLayouts = ({ desired_layout, spec }) => formatLayout(desired_layout ?? spec.layout ?? {}) || (spec.execution ?? "graph") !== "graph";
+
 async function changeLayout(job, send) {
   const entered = await confirm(words.confirm_layout, { type: "text", value: formatLayout(job.desired_layout ?? job.spec.layout ?? {}) });
   if (entered === null) return;
@@ -93,7 +96,7 @@ function listActions(job, { path, hasCheckpoint, show, latest, followReplays }) 
     trains ? button(words.checkpoint, () => send("checkpoint")) : null,
     button(words.priority_change, () => attempt(async () => show((await changePriority(latest(), path)) ?? latest()))),
     isOperator && job.desired_ranks !== null ? button(words.unpin, () => send("scale", { ranks: "auto" })) : null,
-    isOperator && formatLayout(job.desired_layout ?? job.spec.layout ?? {}) ? button(words.layout, () => changeLayout(latest(), send)) : null,
+    isOperator && hasLayouts(job) ? button(words.layout, () => changeLayout(latest(), send)) : null,
     trains && !job.spec.script?.length ? button(words.profile, () => attempt(() => request(`${path}/profile`, { method: "POST", body: {} }))) : null,
     replayed,
     isOperator && job.phase === "RUNNING" && !job.spec.script?.length ? button(words.drill, () => drill(job, path)) : null,

@@ -117,7 +117,8 @@ async function refreshDetails() {
   lastEventId = events.items.at(-1)?.id ?? lastEventId;
   const nodes = new Map(generations.flatMap((item) => item.hosts.map((host, index) => [host, item.nodes[index]])));
   const nodeOf = (rank) => cell(nodes.get(rank.host) ?? rank.node_name.slice(0, 12));
-  const shardsOf = (rank) => isScript() ? "–" : rank.first_shard < rank.end_shard ? `${rank.first_shard}–${rank.end_shard - 1}` : words.hot_standby;
+  const weightsOf = (rank) => rank.weight_shards > 1 ? fill(words.weight_shard, rank) : "";
+  const shardsOf = (rank) => isScript() ? "–" : rank.first_shard < rank.end_shard ? `${rank.first_shard}–${rank.end_shard - 1}${weightsOf(rank)}` : words.hot_standby;
   const isPartitioned = ranks.items.some((rank) => rank.stage || rank.part);
   rows("ranks", [...ranks.items.map((rank) => [
     number(rank.rank), cell(translateMessage(rank.state)), nodeOf(rank), cell(`${shardsOf(rank)}${isPartitioned ? fill(words.partition, rank) : ""}`), number(formatNumber(1000 * rank.shard_seconds)),

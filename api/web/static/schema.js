@@ -8,7 +8,7 @@ const GROUPS = {
   top: ["name", "program", "script", "team"],
   params: ["params"],
   training: ["epochs", "steps", "shard_batch", "shards", "seed", "shuffle", "execution", "conformance"],
-  ranks: ["ranks", "layout", "redundancy", "compress", "recompute", "precision"],
+  ranks: ["ranks", "layout", "redundancy", "transport", "compress", "recompute", "precision"],
   resources: ["resources", "threads", "python", "environment", "secrets"],
   scheduling: ["priority", "max_runtime", "placement", "determinism"],
   saving: ["checkpoint", "resume", "evaluate_every", "eval_on_start", "keep_best", "early_stopping"],

@@ -56,6 +56,8 @@ const CONFLICT_FIELDS = {
   precision_bf16_on_cpu: "precision.compute", script_relaxed_ranks: "determinism", ranks_min_above_max: "ranks.min",
   ranks_initial_outside: "ranks.initial", layout_min_unused: "layout.min", redundancy_one_replica: "redundancy",
   shards_below_ranks: "shards", batch_too_large: "shards", anomaly_limits_unused: "on_anomaly",
+  layout_weights_graph: "layout.weights", layout_weights_idle: "layout.weights", transport_script: "transport",
+  transport_needs_npu: "transport", transport_shared_npu: "transport",
 };
 
 /** Return the name of the field to correct for an error of the API, or "" if there is none. */

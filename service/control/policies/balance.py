@@ -1,9 +1,11 @@
 """Assignment of micro-batches to model copies: by their rank count, or by speed with `balance: measured`.
 
-The assignment never affects the numerical result.
+A copy whose weights are sharded computes in rounds of one micro-batch per weight shard. The assignment never affects
+the numerical result.
 """
 
 from collections.abc import Sequence
+from itertools import accumulate, pairwise
 from math import ceil
 from statistics import median
 
@@ -13,6 +15,7 @@ from service.control.ranks.standby import hosts_with_standby
 from service.control.state.membership import get_rank_report
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobSpec
+from workers.numerics.reduction import cover
 from workers.numerics.sampling import split_by_cost, split_evenly
 
 
@@ -44,15 +47,34 @@ def assign_micro_batches(spec: JobSpec, ranks: Sequence[int], seconds: Sequence[
     known = [time if spec.balance == "measured" else 0.0 for time in seconds[:busy]]
     if any(known) or min(ranks) < max(ranks):
         # An unmeasured replica is assumed to have the median speed, scaled by its size.
-        rank_seconds = [time * size for time, size in zip(known, ranks, strict=False) if time]
-        usual = median(rank_seconds or [1.0])
-        costs = [time or usual / size for time, size in zip(known, ranks, strict=False)]
-        shares = split_by_cost(spec.micro_batch_count, costs)
+        sizes = [min(size, spec.layout.model_parallel) for size in ranks]
+        usual = median([time * size for time, size in zip(known, sizes, strict=False) if time] or [1.0])
+        costs = [time or usual / size for time, size in zip(known, sizes, strict=False)]
+        shares = split_by_cost(spec.micro_batch_count, costs, _list_weight_shards(spec, ranks[:busy]))
+    elif spec.layout.weights > 1:
+        shares = _split_rounds(spec.micro_batch_count, busy, spec.layout.weights)
     elif busy == len(ranks):
         return ()
     else:
         shares = tuple(end - begin for begin, end in split_evenly(spec.micro_batch_count, busy))
     return (*shares, *[0] * (len(ranks) - busy))
+
+
+def _list_weight_shards(spec: JobSpec, ranks: Sequence[int]) -> list[int]:
+    """Return the weight sharding degree of model copies of these sizes. A degraded one has a lower degree."""
+    return [max(1, size // spec.layout.model_parallel) for size in ranks]
+
+
+def _split_rounds(micro_batch_count: int, copies: int, width: int) -> tuple[int, ...]:
+    """Split evenly in whole rounds, in the order that covers the fewest subtrees: each costs a gradient buffer."""
+    rounds, rest = divmod(micro_batch_count, width)
+    shares = [width * (end - begin) for begin, end in split_evenly(rounds, copies)]
+    shares[-1] += rest
+
+    def count_subtrees(counts: Sequence[int]) -> int:
+        return sum(len(cover(micro_batch_count, *each)) for each in pairwise(accumulate(counts, initial=0)))
+
+    return tuple(min([shares, sorted(shares)], key=count_subtrees))
 
 
 def propose_rebalance(draft: Draft) -> Reason | None:
@@ -65,14 +87,16 @@ def propose_rebalance(draft: Draft) -> Reason | None:
     ranks_per_copy = job.spec.layout.network
     ranges = live.ranges(job.spec.micro_batch_count, ranks_per_copy)[::ranks_per_copy]
     shares = [end - begin for begin, end in ranges if begin < end]
-    seconds = [_time_per_micro_batch(draft, copy) for copy in _split_replicas(job.spec, live.hosts)[: len(shares)]]
+    copies = _split_replicas(job.spec, live.hosts)[: len(shares)]
+    seconds = [_time_per_micro_batch(draft, copy) for copy in copies]
     if len(seconds) < 2 or min(seconds) <= 0:
         return None
     if not has_stabilized(draft, live.live_at):
         return None
-    proposed = split_by_cost(job.spec.micro_batch_count, seconds)
-    now = _estimate_step_time(shares, seconds)
-    then = _estimate_step_time(proposed, seconds)
+    widths = _list_weight_shards(job.spec, [len(copy) for copy in copies])
+    proposed = split_by_cost(job.spec.micro_batch_count, seconds, widths)
+    now = _estimate_step_time(shares, seconds, widths)
+    then = _estimate_step_time(proposed, seconds, widths)
     if not is_accepted(draft, Proposal(now, then, is_rebalance=True)):
         schedule_reevaluation(draft)
         return None
@@ -87,5 +111,5 @@ def _time_per_micro_batch(draft: Draft, copy: Sequence[int]) -> float:
     return max(times) if min(times) > 0 else 0.0
 
 
-def _estimate_step_time(shares: Sequence[int], seconds: Sequence[float]) -> float:
-    return max(count * each for count, each in zip(shares, seconds, strict=True))
+def _estimate_step_time(shares: Sequence[int], seconds: Sequence[float], widths: Sequence[int]) -> float:
+    return max(ceil(count / width) * each for count, each, width in zip(shares, seconds, widths, strict=True))

@@ -22,7 +22,8 @@ def propose_repartition(draft: Draft) -> Job | None:
     """Return the job repartitioned by measured rank speeds, or None to keep the current partitioning."""
     job = draft.job
     layout = job.spec.layout
-    if job.spec.balance == "even" or layout.network == 1:
+    has_partitions_by_speed = layout.network > 1 and layout.weights == 1
+    if job.spec.balance == "even" or not has_partitions_by_speed:
         return None
     if draft.live.smaller is not None or not can_reshard(draft):
         return None

@@ -72,8 +72,9 @@ def _place_in_full_replicas(others: Iterable[Host], copies: int, layout: Layout)
 def _place_in_degraded_replica(draft: Draft, others: list[Host]) -> StandbyTargets:
     """Return the hosts' mesh positions in a new degraded replica; empty if they already form one or cannot form one."""
     degraded = find_degraded_layout(draft.job, len(others))
-    copies = len(draft.live.full_replica_hosts) // draft.job.spec.layout.network
-    if degraded is None or copies >= draft.job.spec.micro_batch_count:
+    spec = draft.job.spec
+    spare_micro_batches = spec.micro_batch_count - len(draft.live.full_replica_hosts) // spec.layout.model_parallel
+    if degraded is None or spare_micro_batches < degraded.weights:
         return {}
     numbers = [host.number for host in others]
     if draft.live.smaller == degraded and set(draft.live.degraded_replica_hosts) <= set(numbers):

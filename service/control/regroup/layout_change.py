@@ -33,7 +33,7 @@ from workers.common.messages.reason import Reason, in_ranks, kind_of
 from workers.common.spec.model import Layout
 from workers.common.wire.features import Feature
 
-PENDING_CHANGE_CODES = ("layout_prepared", "layout_waits")
+PENDING_CHANGE_CODES = ("layout_prepared", "layout_waits", "layout_waits_for_upgrade")
 """Message codes of a running job with a pending layout change."""
 
 
@@ -47,6 +47,8 @@ def change_layout(draft: Draft, staying: Sequence[int], offer: Offer, secret: Ca
     if job is None or target is None or _is_refused(draft, target):
         if kind_of(draft.job.reason) in PENDING_CHANGE_CODES:
             draft.job = replace(draft.job, reason=Reason.of("in_training", ranks=in_ranks(len(staying))))
+        return None
+    if target.weights > 1 and _has_hosts_without_weight_sharding(draft):
         return None
     if any(Feature.STANDBY not in report.features for report in draft.seen.reports(staying)):
         if draft.job.supports_standby:
@@ -70,6 +72,24 @@ def change_layout(draft: Draft, staying: Sequence[int], offer: Offer, secret: Ca
     draft.explain("LAYOUT", Reason.of("layout_prepared", ranks=in_ranks(in_full_replicas)))
     _assign_standbys(draft, [host.number for host in selected[:in_full_replicas]], target)
     return _hand_over(draft, job, secret)
+
+
+def _has_hosts_without_weight_sharding(draft: Draft) -> bool:
+    """Replace joining hosts that would ignore `layout.weights`, and return whether training ones would.
+
+    A restart would fail the job if their nodes still have that release, so the change waits for the user.
+    """
+    for host in _eligible_hosts(draft):
+        report = draft.seen.report(host.number)
+        if report is None or Feature.WEIGHT_SHARDING in report.features:
+            continue
+        if host.number not in draft.live.hosts:
+            reject_host(draft, host.number, Reason.of("weights_node_too_old"))
+            continue
+        _cancel_other_standbys(draft, None)
+        draft.explain("LAYOUT", Reason.of("layout_waits_for_upgrade"))
+        return True
+    return False
 
 
 def _adopt_equivalent_layout(draft: Draft) -> None:

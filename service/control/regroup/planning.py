@@ -1,5 +1,6 @@
 """Planning of the next generation: member selection, addresses and the reason for the change."""
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
@@ -11,7 +12,7 @@ from service.control.ranks.leaving import RECLAIMED
 from service.control.ranks.standby import get_ready_standby
 from service.control.state.job import Generation, GenerationState, Phase
 from service.control.state.membership import forms_grid, get_rank_report
-from service.control.state.replicas import SizeBounds, select_replicas
+from service.control.state.replicas import SizeBounds, group_replicas, select_replicas
 from workers.common.messages.reason import Reason, in_ranks, kind_of
 from workers.common.spec.model import Layout
 
@@ -114,7 +115,8 @@ def select_members(draft: Draft, staying: Sequence[int], ready: Sequence[int], m
         mesh_positions = get_available_positions(draft)
         leaving = [number for number in candidates if number in evicted]
         bounds = SizeBounds(layout.ranks, min_ranks, min(job.target, job.spec.busy_ranks))
-        return select_replicas(free, leaving, holders, mesh_positions, bounds)
+        members = select_replicas(free, leaving, holders, mesh_positions, bounds)
+        return _group_by_node(draft, members, mesh_positions) if layout.weights > 1 else members
     has_free_holder = any(number in holders and number not in evicted for number in staying)
     needed = max(min_ranks - len(free), 0 if has_free_holder else 1)
     leaving = [number for number in staying if number in evicted]
@@ -122,6 +124,16 @@ def select_members(draft: Draft, staying: Sequence[int], ready: Sequence[int], m
     max_ranks = min(job.target, job.spec.busy_ranks - len(kept))
     selected = {*free[:max_ranks], *kept}
     return tuple(number for number in candidates if number in selected)
+
+
+def _group_by_node(draft: Draft, members: tuple[int, ...], mesh_positions: Mapping[int, int]) -> tuple[int, ...]:
+    """Form replicas from the hosts of one node where possible, because weight shards move in every micro-batch."""
+    if set(members) == set(draft.live.full_replica_hosts):
+        return members  # another order alone does not justify a regroup
+    nodes = {host.number: host.node for host in draft.hosts}
+    sizes = Counter(nodes[number] for number in members)
+    by_node = sorted(members, key=lambda number: (-sizes[nodes[number]], nodes[number]))
+    return group_replicas(by_node, mesh_positions, draft.job.spec.layout.ranks)
 
 
 def describe_change(draft: Draft, members: tuple[int, ...], leaving: tuple[int, ...]) -> Reason:

@@ -12,8 +12,9 @@ from itertools import filterfalse
 
 import numpy as np
 
+from service.control.scheduling.claims import Claim
 from service.control.scheduling.ledger import Grant, Ledger
-from service.control.scheduling.placement import FreeCapacity, pack_ranks, spread_ranks
+from service.control.scheduling.placement import MAX_UNITS, FreeCapacity, pack_ranks, spread_ranks
 from service.control.state.teams import Policy
 
 
@@ -126,16 +127,28 @@ def _keep_ranks(plan: Assignment, free: FreeCapacity) -> None:
             missing -= 1
 
 
+def _choose_nodes(
+    claim: Claim, capacity: FreeCapacity, count: int, current_nodes: Sequence[str], policy: Policy, group: int
+) -> list[str]:
+    """Return the nodes of up to `count` more ranks, which are placed `group` at a time."""
+    needs = tuple((name, min(MAX_UNITS, units * group)) for name, units in claim.needs)
+    if policy == "fifo" or claim.preferred_ranks_per_node:
+        preferred = claim.preferred_ranks_per_node // group
+        nodes = spread_ranks(capacity, needs, count // group, sorted(current_nodes)[::group], preferred)
+    else:
+        nodes = pack_ranks(capacity, needs, count // group, current_nodes)
+    return [node for node in nodes for _ in range(group)]
+
+
 def _place_new_ranks(plan: Assignment, free: FreeCapacity, idle: FreeCapacity, policy: Policy) -> bool:
     """Place the missing ranks, on idle capacity if it suffices. Return whether they fit."""
     claim = plan.grant.claim
     count = plan.missing
     current_nodes = [claim.staying[index] for index in plan.kept]
     for capacity in (idle, free):
-        if policy == "fifo" or claim.preferred_ranks_per_node:
-            plan.new = spread_ranks(capacity, claim.needs, count, current_nodes, claim.preferred_ranks_per_node)
-        else:
-            plan.new = pack_ranks(capacity, claim.needs, count, current_nodes)
+        plan.new = _choose_nodes(claim, capacity, count, current_nodes, policy, claim.group)
+        if len(plan.new) < count and claim.group > 1:
+            plan.new = _choose_nodes(claim, capacity, count, current_nodes, policy, 1)
         if len(plan.new) == count:
             free.take(claim.needs, plan.new)
             idle.take(claim.needs, plan.new)

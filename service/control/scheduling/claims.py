@@ -89,6 +89,8 @@ class Claim:
     """The number of actual ranks, all on one node, that each rank of this claim stands for (see constraints.py)."""
     replica: int = 1
     """Ranks are added and removed in multiples of this."""
+    group: int = 1
+    """The number of ranks that should share a node, because they exchange weight shards in every micro-batch."""
     uses_partial_replica: bool = False
     """Whether a different layout can use the ranks beyond the last full replica."""
     is_script: bool = False
@@ -182,6 +184,7 @@ def claim_of(snapshot: Snapshot, config: SchedulerConfig, now: datetime) -> Clai
         is_waiting=job.phase is Phase.WAITING and min_ranks > 0,
         usual_min_ranks=min(min_ranks, spec.min_ranks) if job.is_resizable and staying else None,
         replica=spec.layout.ranks,
+        group=spec.layout.tensor * spec.layout.weights if spec.layout.weights > 1 else 1,
         uses_partial_replica=_may_change_layout(job),
         is_script=bool(spec.script),
         preferred_ranks_per_node=max(0, job.target - spec.layout.ranks) if spreads_ranks else 0,

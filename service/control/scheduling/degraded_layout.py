@@ -8,14 +8,16 @@ from workers.common.spec.model import Layout
 
 
 def shrink_layout(layout: Layout, ranks: int) -> Layout:
-    """Shrink a layout to at most `ranks` ranks, reducing optimizer state sharding before model parallelism."""
+    """Shrink a layout to at most `ranks` ranks, reducing optimizer sharding, then weight sharding, then the rest."""
     if ranks >= layout.network:
         return layout.model_copy(update={"optimizer": ranks // layout.network})
+    if ranks >= layout.model_parallel:
+        return layout.model_copy(update={"weights": ranks // layout.model_parallel, "optimizer": 1})
     layout = layout.even
     tensor = ranks
     if layout.stages > 1:  # the largest tensor-parallel degree that divides `ranks`; pipeline stages do the rest
         tensor = max(count for count in range(1, layout.tensor + 1) if ranks % count == 0)
-    return layout.model_copy(update={"tensor": tensor, "stages": ranks // tensor, "optimizer": 1})
+    return layout.model_copy(update={"tensor": tensor, "stages": ranks // tensor, "weights": 1, "optimizer": 1})
 
 
 def min_ranks_if_degraded(job: Job) -> int:
@@ -49,9 +51,15 @@ def find_degraded_layout(job: Job, ranks: int) -> Layout | None:
     """Return a degraded layout for at most `ranks` ranks, or None if there is none."""
     full = job.spec.layout
     refused = job.refused_layout
-    if refused is not None and _is_degraded(refused, full):  # the program may still support a smaller size
-        ranks = min(ranks, refused.ranks - 1)
-    if full.min is None or not full.min <= ranks < full.ranks:
+    if full.min is None:
+        return None
+    min_ranks = full.min
+    if refused is not None and _is_degraded(refused, full):
+        if full.weights > 1 and refused.model_parallel == full.model_parallel:
+            min_ranks = refused.ranks + 1  # it lacked memory, and fewer weight shards need more
+        else:
+            ranks = min(ranks, refused.ranks - 1)  # the program may still support a smaller size
+    if not min_ranks <= ranks < full.ranks:
         return None
     degraded = shrink_layout(full, ranks)
-    return degraded if degraded.ranks >= full.min else None  # optimizer sharding rounds the size down
+    return degraded if degraded.ranks >= min_ranks else None  # sharding rounds the size down

@@ -34,20 +34,20 @@ class StepDivision:
     """How a job divides a step among its ranks."""
 
     micro_batch_count: int
-    model_copy: int
-    """Ranks per model copy."""
+    model_parallel: int
+    """Ranks that compute one micro-batch together."""
     replica: int
     redundancy: int
 
     @classmethod
     def of(cls, spec: JobSpec) -> "StepDivision":
         """Return the division of a spec in its current layout."""
-        return cls(spec.micro_batch_count, spec.layout.network, spec.layout.ranks, spec.redundancy)
+        return cls(spec.micro_batch_count, spec.layout.model_parallel, spec.layout.ranks, spec.redundancy)
 
     def count_micro_batches(self, ranks: int) -> int:
         """Return the micro-batch count of the busiest rank. Hot standbys compute none."""
-        copies = count_active_ranks(ranks, self.replica, self.redundancy) // self.model_copy
-        return ceil(self.micro_batch_count / max(1, copies))
+        at_once = count_active_ranks(ranks, self.replica, self.redundancy) // self.model_parallel
+        return ceil(self.micro_batch_count / max(1, at_once))
 
 
 def estimate_startup(lived: Sequence[GenerationSpeed], unmeasured: float = 0.0) -> float:

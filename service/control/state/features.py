@@ -63,3 +63,7 @@ def _list_required_at_startup(job: Job) -> Iterator[tuple[Feature, Reason]]:
         yield Feature.DEVICES, Reason.of("device_node_too_old", kind=device.upper())
     if spec.layout.ranks > 1 and spec.goal == "train":
         yield Feature.LAYOUTS, Reason.of("knows_no_layouts")
+    if spec.layout.weights > 1:
+        yield Feature.WEIGHT_SHARDING, Reason.of("weights_node_too_old")
+    if spec.transport == "hccl":
+        yield Feature.HCCL, Reason.of("hccl_node_too_old")

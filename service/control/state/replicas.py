@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from service.control.state.job import Generation, Host, Job
 from workers.common.spec.model import Layout
+from workers.numerics.mesh import Mesh
 
 Place = tuple[str, int]
 """A host's node and mesh position."""
@@ -57,15 +58,12 @@ def has_full_state(hosts: Iterable[Host], numbers: Container[int], ranks: int) -
     return len(covered) == ranks
 
 
-def locate_partition(rank: int, count: int, layout: Layout, smaller: Layout | None) -> tuple[int, int]:
-    """Return the pipeline stage and tensor partition of a rank.
-
-    The last of the `count` ranks may form a degraded replica.
-    """
+def locate_partition(rank: int, count: int, layout: Layout, smaller: Layout | None) -> Mesh:
+    """Return the layout and coordinates of a rank. The last of the `count` ranks may form a degraded replica."""
     if smaller is not None and rank >= count - smaller.ranks:
         rank -= count - smaller.ranks
         layout = smaller
-    return divmod(rank % layout.network, layout.tensor)
+    return Mesh(layout.wire, rank % layout.ranks)
 
 
 def needs_handover(job: Job, hosts: Collection[Host], before: Generation, after: Generation) -> bool:

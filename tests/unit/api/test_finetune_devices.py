@@ -1,6 +1,7 @@
 """The device, the precision and the batch size that a fine-tuning request gets on a cluster."""
 
 import json
+import re
 
 import pytest
 from typer.testing import CliRunner
@@ -9,7 +10,9 @@ from api import client
 from api.cli.__main__ import app
 from api.cli.full import preview
 from api.finetune.devices import check_precision, choose_device
+from api.finetune.preflight import run_preflight
 from api.finetune.request import FinetuneRequest, build_spec, explain_batch_size, read_fields
+from api.rest.routes import finetune
 from service.admission.supply import Supply
 from service.control.state.observation import Capacity, Node
 from service.control.state.teams import Team
@@ -18,6 +21,7 @@ from tests.messages import has_code, pattern
 from tests.tiny_chat_model import write_chats, write_model
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.spec.model import JobSpec
+from workers.common.wire.devices import DeviceStatus
 
 REQUEST = {"model": "m", "data": ["/d.txt"]}
 CPU_NODE = Node("cpu", "cpu", {"CPU": 64}, labels={"cpu-type": "AMD EPYC"})
@@ -137,6 +141,8 @@ def test_bf16_without_npus_is_refused_with_the_cause():
         ({"ranks": 2, "max_ranks": 6, "micro_batch_size": 2}, 12),
         ({"micro_batch_size": 3}, 6),
         ({"optimizer_sharding": 8}, 8),
+        ({"weight_sharding": 8}, 8),
+        ({"weight_sharding": 4, "pipeline_parallel": 2, "ranks": 16}, 8),
         ({"ranks": 16, "overrides": ["redundancy=1"]}, 8),
         ({"overrides": ["ranks={initial: 16}", "tensor_parallel=2"]}, 8),
     ],
@@ -174,6 +180,31 @@ def test_eight_ranks_get_npus_and_a_batch_size_and_the_response_says_so(bench):
     assert (get_device(stored), stored["spec"]["shards"], stored["spec"]["layout"]["optimizer"]) == ((1, "bf16"), 8, 2)
     codes = [parts["kind"] for parts in submitted["warnings_parts"]]
     assert codes == ["finetune_npus_chosen", "finetune_batch_raised", "warning_device_untested"]
+
+
+def test_the_response_says_if_the_job_gets_fewer_npus_than_ranks(bench):
+    show_nodes(bench, npu_node("910B3"))
+    submitted = submit(bench, ranks=12, weight_sharding=3, transport="hccl")
+    assert (submitted["spec"]["layout"]["weights"], submitted["spec"]["transport"]) == (3, "hccl")
+    assert has_code("\n".join(submitted["warnings"]), "finetune_fewer_ranks", value=12, most=8, count=6)
+    assert not has_code("\n".join(submit(bench, ranks=8)["warnings"]), "finetune_fewer_ranks")
+
+
+def test_a_full_fine_tune_that_no_npu_can_hold_is_told_the_option(bench, tmp_path, monkeypatch):
+    monkeypatch.setattr(finetune, "run_isolated", lambda spec, files, hub, box: run_preflight(spec, files, hub, 1))
+    sizes = {"num_hidden_layers": 36, "hidden_size": 4096, "intermediate_size": 12288, "num_attention_heads": 32}
+    model = write_model(tmp_path / "base", **sizes, num_key_value_heads=32, head_dim=128)
+
+    def request(**options):
+        return bench.user.post("/v1/finetune?dry_run=true", json=REQUEST | {"model": str(model), "ranks": 8} | options)
+
+    told = pattern("finetune_npu_memory", limit="64 GB", ranks=8, value=8)
+    show_nodes(bench, npu_node("910B3"))
+    assert re.search(told, "\n".join(request().json()["warnings"])), "NPUs of unknown size refuse nothing"
+    show_nodes(bench, npu_node("910B3", devices=(DeviceStatus("npu", 0, memory_total=64 * 10**9),)))
+    assert re.search(told, request().json()["errors"][0]["problem"])
+    for options in ({"weight_sharding": 8}, {"lora": 8}, {"pipeline_parallel": 8}, {"device": "cpu"}):
+        assert not has_code("\n".join(request(**options).json()["warnings"]), "finetune_npu_memory")
 
 
 @pytest.mark.parametrize(("before", "after"), [(CPU_NODE, npu_node("910B3")), (npu_node("910B3"), CPU_NODE)])

@@ -18,6 +18,7 @@ def rank(
         "end_shard": micro_batch_count,
         "stage": stage,
         "part": 0,
+        "weight_shards": 1,
         "shard_seconds": seconds,
         "reduce_share": 0.0,
         "bubble_share": 0.0,
@@ -33,8 +34,9 @@ def rank(
             pattern("advise_shards", wanted=8),
         ),
         ([rank(0, reduce_share=0.2), rank(1, reduce_share=0.3)], pattern("advise_batch", share="25%")),
+        ([rank(0, weight_shards=2), rank(1, 0.3, weight_shards=2)], pattern("advise_replace", rank=1)),
     ],
-    ids=["a slow rank", "too few micro-batches", "small micro-batches"],
+    ids=["a slow rank", "too few micro-batches", "small micro-batches", "a slow weight shard"],
 )
 def test_advice_includes_its_measurements(ranks: list[dict[str, Any]], text: str) -> None:
     [found] = advice(ranks, "even")

@@ -153,5 +153,6 @@ def test_micro_batches_follow_replica_speed() -> None:
 
 def test_rank_status_shows_each_partition() -> None:
     both = Layout(tensor=2, stages=2)
-    shown = [locate_partition(rank, 7, both, Layout(stages=3)) for rank in range(7)]
+    meshes = [locate_partition(rank, 7, both, Layout(stages=3)) for rank in range(7)]
+    shown = [(mesh.stage, mesh.tensor_rank) for mesh in meshes]
     assert shown == [(0, 0), (0, 1), (1, 0), (1, 1), (0, 0), (1, 0), (2, 0)]

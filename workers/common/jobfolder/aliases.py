@@ -12,9 +12,9 @@ from typing import Any
 from workers.common.messages.reason import Reason
 
 Json = dict[str, Any]
-LAYOUT_FIELDS = ("choice", "tensor", "stages", "schedule", "optimizer", "min", "speeds")
+LAYOUT_FIELDS = ("choice", "tensor", "stages", "schedule", "optimizer", "weights", "min", "speeds")
 """The fields of the spec's `layout`, for the light client, which does not have the spec model."""
-LAYOUT_ALIASES = {"tensor_parallel": "tensor", "pipeline_parallel": "stages"}
+LAYOUT_ALIASES = {"tensor_parallel": "tensor", "pipeline_parallel": "stages", "weight_sharding": "weights"}
 """Accepted both at the top level and inside `layout`."""
 MICRO_BATCH = "micro_batch_size"
 GLOBAL_BATCH = "global_batch_size"

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal, Self, get_args
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationInfo, field_validator, model_validator
 
 from workers.common.jobfolder.aliases import rename_layout_aliases
+from workers.common.jobfolder.names import find_synonym
 from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import (
     HIDDEN,
@@ -113,7 +114,8 @@ class Layout(Section):
     """Optimizer state sharding (ZeRO-1): the number of data-parallel model copies that the state is sharded across."""
     weights: Annotated[int, Field(gt=0, le=1024), BeforeValidator(to_int)] = 1
     """Fully sharded data parallelism (ZeRO-3): the number of data-parallel ranks that weights, gradients and optimizer
-    state are sharded across. It needs `execution: blocks` or `eager`.
+    state are sharded across. It needs `execution: blocks` or `eager`. Without a second replica, the loss of a rank
+    repeats the steps since the last checkpoint. Alias: `weight_sharding`.
     """
     min: Annotated[int, Field(gt=0, le=1024), BeforeValidator(to_int)] | None = None
     """Minimum number of ranks in a degraded replica, used while capacity is short. Each rank then holds more of the
@@ -131,6 +133,8 @@ class Layout(Section):
             return rename_layout_aliases(value)
         if not isinstance(value, str):
             return value
+        if find_synonym(value) == "layout.weights":
+            raise ValueError(Reason.of("layout_weights_degree"))
         if value.strip().lower() != "auto":
             raise ValueError(Reason.of("layout_invalid"))
         return {"choice": "auto"}
@@ -139,9 +143,21 @@ class Layout(Section):
     def _check_rank_counts(self) -> Self:
         if self.min is not None and self.min > self.ranks:
             raise ValueError(Reason.of("layout_min_too_large", value=self.min, count=self.ranks))
+        if self.speeds is not None and self.weights > 1:
+            raise ValueError(Reason.of("layout_weights_speeds", value=self.speeds, count=self.weights))
         if self.speeds is not None and len(self.wire.speeds) != self.network:
             raise ValueError(Reason.of("layout_speeds_count", value=self.speeds, count=self.network))
         return self
+
+    @property
+    def model_parallel(self) -> int:
+        """Number of ranks that compute one micro-batch together."""
+        return self.tensor * self.stages
+
+    @property
+    def data_parallel(self) -> int:
+        """Number of micro-batches that a replica computes at once."""
+        return self.weights * self.optimizer
 
     @property
     def network(self) -> int:
@@ -632,7 +648,7 @@ class JobFields(Section):
     @property
     def busy_ranks(self) -> int:
         """Largest rank count at which every rank computes a micro-batch or is a hot standby."""
-        return max(1, self.micro_batch_count // self.layout.optimizer) * self.layout.ranks * (1 + self.redundancy)
+        return max(1, self.micro_batch_count // self.layout.data_parallel) * self.layout.ranks * (1 + self.redundancy)
 
     @property
     def first_ranks(self) -> int:
@@ -723,6 +739,27 @@ def _hardware_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reas
         yield ("determinism", "script", "ranks"), Reason.of("script_relaxed_ranks")
 
 
+def _transport_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reason]]:
+    share = spec.resources.npu
+    if spec.script and spec.transport != "auto":
+        yield ("script", "transport"), Reason.of("transport_script", value=spec.transport)
+    elif spec.transport == "hccl" and not share:
+        yield ("transport", "resources"), Reason.of("transport_needs_npu", kind=spec.resources.device.upper())
+    elif spec.transport == "hccl" and share < 1:
+        yield ("transport", "resources"), Reason.of("transport_shared_npu", value=format(share, "g"))
+
+
+def find_sharding_conflicts(spec: JobFields, layout: Layout) -> Iterator[tuple[tuple[str, ...], Reason]]:
+    """Yield the errors of a layout's weight sharding that no rank count resolves."""
+    if layout.weights == 1 or spec.script:
+        return
+    if spec.execution == "graph":
+        yield ("layout", "execution"), Reason.of("layout_weights_graph", value=layout.weights)
+    if spec.micro_batch_count < layout.data_parallel:
+        sizes = {"shards": spec.micro_batch_count, "least": layout.data_parallel}
+        yield ("layout", "shards", "ranks"), Reason.of("layout_weights_idle", value=layout.weights, **sizes)
+
+
 def _diagnosis_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reason]]:
     if spec.script:
         if spec.checkpoint.keep_every:
@@ -737,10 +774,12 @@ def _diagnosis_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Rea
 
 def find_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reason]]:
     """Yield each cross-field error as (the fields involved, message)."""
+    yield from find_sharding_conflicts(spec, spec.layout)  # also the initial layout of `auto` must run
     spec = _without_auto_layout(spec)
     yield from _script_conflicts(spec) if spec.script else _length_conflicts(spec)
     yield from _resume_conflicts(spec)
     yield from _hardware_conflicts(spec)
+    yield from _transport_conflicts(spec)
     yield from _diagnosis_conflicts(spec)
     low = spec.ranks.min
     first = spec.ranks.initial

@@ -40,6 +40,10 @@ class Feature(StrEnum):
     """`shuffle: false`."""
     CONTEXT_ARGUMENTS = "context_arguments"
     """The arguments of `ctx` for adapters, new tokens, columns, bad records and an evaluation's `collate`."""
+    WEIGHT_SHARDING = "weight_sharding"
+    """`layout.weights`."""
+    HCCL = "hccl"
+    """`transport: hccl`. With `auto`, ranks that lack it keep their generation on the host transport."""
 
 
 LEGACY_FLAGS = {
