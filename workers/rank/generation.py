@@ -49,6 +49,11 @@ class Generation:
         """The communicators for tensors."""
         return Transport(self.group, HostCommunicator(self.group))
 
+    @cached_property
+    def gradient_reduce(self) -> Reduce:
+        """The all-reduce of a step's gradients."""
+        return self.reduce
+
     def make_header(self, records: tuple[MicroBatchRecord, ...] = ()) -> Header:
         """Return this rank's header. Only one with the `records` of a step requests scheduled checkpoints."""
         rank_state = self.rank_state
