@@ -11,6 +11,7 @@ x-muster: &muster
   user: root
   environment:
     MUSTER_USER: muster
+    MUSTER_MACHINE_NAME: compose  # a pass of the HCCL checks outlives the containers
   # An init process reaps the orphaned children of killed ranks.
   init: true
   restart: unless-stopped

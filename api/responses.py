@@ -269,6 +269,8 @@ class DeviceInfo(TypedDict):
     """In bytes, like memory_used."""
     temperature: float | None
     """In degrees Celsius."""
+    hccl: Literal["unchecked", "failed", "outdated", "unreadable", "node", "cluster"] | None
+    """For an NPU, the result of `muster doctor`'s HCCL checks. A pass holds within the node, or across the cluster."""
 
 
 class Node(TypedDict):

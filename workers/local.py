@@ -48,11 +48,13 @@ from workers.conformance.recordings import read_verdicts
 from workers.data.cache import FOLDER_VARIABLE, find_cache_root
 from workers.host.environment import environment
 from workers.host.forking import ForkServers
+from workers.host.hccl import may_use_hccl, read_node_status, set_hccl_scope
 from workers.host.interpreters import check_imports, interpreter
 from workers.host.output import Output
 from workers.host.packages.cache import depends_on_code
 from workers.host.process import RankProcess, kill_marked, spawn
 from workers.host.redactor import Redactor
+from workers.host.telemetry import read_devices
 from workers.numerics.grid import needs_grid
 from workers.numerics.sampling import split_evenly
 from workers.weights.huggingface.folder import encode_folder
@@ -163,6 +165,9 @@ class LocalRun:
         device = assign_device(work.device, host, work.device_share, os.environ)
         cache = {FOLDER_VARIABLE: str(find_cache_root())}
         env = environment(os.environ | device | cache, work.environment, self.mark, work.device)
+        if may_use_hccl(work):
+            work = msgspec.structs.replace(work, hccl=read_node_status(read_devices(["npu"])))
+            work = set_hccl_scope(work, env, self.servers.python)
         try:
             process = spawn(self.mark, self.scratch / f"rank-{host}", env, self.servers)
         except ForkFailed:

@@ -12,7 +12,7 @@ from api.client import NodeWish
 node_app = add_group("node", "List, drain, cordon or uncordon nodes.")
 
 NODE_COLUMNS = "name id is_alive closed total ranks types class labels"
-DEVICE_COLUMNS = "node device model health utilization memory temperature"
+DEVICE_COLUMNS = "node device model health utilization memory temperature hccl"
 Node = Annotated[str, typer.Argument(help="node name, id or id prefix from `muster nodes`")]
 Reason = Annotated[str, typer.Option(help="reason to show in `muster nodes`")]
 

@@ -122,6 +122,7 @@ def device_rows(node: Json) -> Iterator[Json]:
             "utilization": None if busy is None else f"{busy:.0%}",
             "memory": None if used is None or total is None else f"{used / (1 << 30):.1f}/{total / (1 << 30):.0f}GiB",
             "temperature": None if degrees is None else f"{degrees:.0f}C",
+            "hccl": device.get("hccl"),
         }
 
 

@@ -1,4 +1,4 @@
-"""Per-node checks for `muster doctor`: storage access, clock skew and devices."""
+"""Per-node checks for `muster doctor`: storage access, clock skew, devices and HCCL."""
 
 import os
 import time
@@ -14,6 +14,8 @@ from workers.common.storage.backends import open_storage
 from workers.common.wire.devices import VISIBLE_VARIABLES
 from workers.common.wire.findings import Finding
 from workers.host.devices import DEVICE_FILES, count
+from workers.host.hccl import decide_for_node
+from workers.host.telemetry import read_devices
 
 INSPECTION_TIMEOUT_SECONDS = 30.0
 MAX_CLOCK_SKEW_SECONDS = 2.0
@@ -31,6 +33,16 @@ def _inspect_node(storage: str, key: str) -> Sight:
     return open_storage(storage).read(key), time.time(), devices
 
 
+@ray.remote(num_cpus=0, max_retries=0)  # type: ignore[untyped-decorator]
+def _inspect_hccl() -> tuple[bool | None, str]:
+    """Return whether HCCL has passed on this node, and where. Jobs run without it, so nothing counts as a failure."""
+    decision = decide_for_node(read_devices(["npu"]))
+    if decision.scope == "none":
+        return None, f"`transport: auto` uses the host: {decision.reason}"
+    limit = f", but only within the node: {decision.reason}" if decision.reason else ""
+    return True, f"`transport: auto` uses HCCL{limit}"
+
+
 def check_nodes(address: str, storage: str, key: str, expected: bytes) -> list[Finding]:
     """Read a storage object from every live node. Raises ClusterUnavailable if Ray is unreachable."""
     try:
@@ -45,18 +57,25 @@ def check_nodes(address: str, storage: str, key: str, expected: bytes) -> list[F
 
 def _check_node(node: Mapping[str, Any], storage: str, key: str, expected: bytes) -> Iterator[Finding]:
     name = f"node {node['NodeName']}"
-    task = _inspect_node.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False))
+    place = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
+    task = _inspect_node.options(scheduling_strategy=place)
+    hccl = []
     try:
         # Warm up first: worker startup time would look like clock skew.
         ray.get(task.remote(storage, key), timeout=INSPECTION_TIMEOUT_SECONDS)
         sent = time.time()
         data, clock, devices = ray.get(task.remote(storage, key), timeout=INSPECTION_TIMEOUT_SECONDS)
+        skew = clock - (sent + time.time()) / 2
+        if node["Resources"].get("NPU"):
+            check = _inspect_hccl.options(scheduling_strategy=place).remote()
+            hccl.append((name, *ray.get(check, timeout=INSPECTION_TIMEOUT_SECONDS)))
     except RayError as error:
         yield name, False, f"cannot run a Ray task: {str(error).strip().splitlines()[0]}"
         return
     is_shared = data == expected
     yield name, is_shared, "storage is readable" if is_shared else f"storage is not shared; mount it at {storage}"
-    yield from check_clock(name, clock - (sent + time.time()) / 2)
+    yield from check_clock(name, skew)
+    yield from hccl
     for kind, present in devices.items():
         if (reported := int(node["Resources"].get(kind, 0))) != present:
             text = f"Ray reports {reported} {kind}, but /dev has {present}; restart Ray with the devices visible"

@@ -22,6 +22,7 @@ from workers.common.errors import StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage.backends import open_storage
 from workers.common.storage.config import CONFIG_FILE, S3Config, find_root, load_config, save_config
+from workers.common.storage.hccl_records import JOINED_STORAGE
 from workers.common.storage.interface import Storage
 from workers.isolation.config import Isolation
 
@@ -121,6 +122,7 @@ def save_node_config(settings: Settings, config: NodeConfig) -> None:
     write_private(home / RAY_TOKEN, config.ray_token)
     if config.s3 is None:
         (home / CONFIG_FILE).unlink(missing_ok=True)
+        write_private(home / JOINED_STORAGE, config.storage)
     else:
         save_config(home / CONFIG_FILE, S3Config(**config.s3))
     settings.save()

@@ -119,6 +119,8 @@ class Pod:
                 return self.cluster.kubernetes.read_secret(secret)[key]
             case {"valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}:
                 return self.name
+            case {"valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}:
+                return "machine"
         return variable["value"]
 
     def _start(self, container) -> subprocess.Popen:

@@ -26,6 +26,7 @@ from workers.common.wire.protocol import (
 from workers.common.wire.reports import Failure, HostReport, RankReport, Record, Refused
 from workers.host.devices import wait_free
 from workers.host.disk_faults import attribute_failure, probe_job_disks
+from workers.host.hccl import may_use_hccl, read_node_status
 from workers.host.health import examine
 from workers.host.numa import find_binding
 from workers.host.outbox import Outbox
@@ -159,8 +160,11 @@ class Host(ABC):
         self._folder.mkdir(parents=True, exist_ok=True)
         if self._work.npu == 1:  # a fraction may have other users, and so may a GPU's device file
             wait_free(os.environ.get(VISIBLE_VARIABLES["npu"], ""))
-        if self._work.device != "cpu" and (fault := describe_faults(read_devices([self._work.device]))):
+        devices = [] if self._work.device == "cpu" else read_devices([self._work.device])
+        if fault := describe_faults(devices):
             raise UnfitNode(Reason.of("refused_node", why=fault))  # the host sees only its own device
+        if may_use_hccl(self._work):
+            self._work = msgspec.structs.replace(self._work, hccl=read_node_status(devices))
         health = examine(self._folder, open_host_storage(self._work.storage), self._work.nonce, self._work.peer)
         self._update_report(health=health)
         if health.wrong or health.apart:

@@ -45,6 +45,7 @@ from workers.host.fault_injection import strike
 from workers.host.forking import ForkServers
 from workers.host.gateway import Gateway
 from workers.host.hang_rules import StartupClock
+from workers.host.hccl import set_hccl_scope
 from workers.host.host import Host
 from workers.host.interpreters import check_imports, has_own_python, has_started, job_interpreter, record_start
 from workers.host.packages.installer import UnfitPython
@@ -192,6 +193,7 @@ class RankHost(Host):
         code = unpack(storage, work.code, place)
         install_uploads(work, code, self._scratch, lambda report: self._update_report(rank=report, is_update=False))
         python = job_interpreter(work, code, self._scratch)
+        work = set_hccl_scope(work, variables, python)
         # A job may override only the token. If it could set the endpoint, the node's token would be sent there.
         token = {name: value for name, value in work.secrets.items() if name == "HF_TOKEN"}
         hub = read_hub_access(os.environ | token)

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 import msgspec
 
 from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceHealth, DeviceKind, DeviceStatus, read_cann_version
+from workers.host.hccl import decide_for_node
 
 TOOL_TIMEOUT_SECONDS = 10.0
 MAX_DETAIL_CHARACTERS = 200
@@ -113,8 +114,12 @@ def locate_devices(kind: DeviceKind, timeout: float = TOOL_TIMEOUT_SECONDS) -> l
 
 
 def encode_devices(kinds: Sequence[DeviceKind]) -> bytes:
-    """Return the result of `read_devices` for the controller."""
-    return msgspec.msgpack.encode(read_devices(kinds))
+    """Return the result of `read_devices` for the controller, with the NPUs' HCCL state."""
+    devices = read_devices(kinds)
+    if any(device.kind == "npu" and device.model for device in devices):
+        state = decide_for_node(devices).state
+        devices = [msgspec.structs.replace(each, hccl=state) if each.kind == "npu" else each for each in devices]
+    return msgspec.msgpack.encode(devices)
 
 
 def parse_npu_smi(text: str) -> list[DeviceStatus]:

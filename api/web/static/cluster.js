@@ -37,12 +37,12 @@ function jobUsage(job) {
 }
 
 /** Show one accelerator's health and measurements. An entry without an index is an error of the vendor's tool. */
-function deviceStatus({ kind, index, model, health, detail, utilization, memory_used: used, memory_total: total, temperature }) {
+function deviceStatus({ kind, index, model, health, detail, utilization, memory_used: used, memory_total: total, temperature, hccl }) {
   const name = [`${kind.toUpperCase()} ${index ?? ""}`.trim(), model].filter(Boolean).join(" · ");
   const facts = [
     utilization === null ? null : fill(words.device_utilization, { percent: Math.round(utilization * 100) }),
     used === null || total === null ? null : fill(words.device_memory, { used: bare("memory", used), total: bare("memory", total) }),
-    temperature === null ? null : `${temperature} °C`, detail];
+    temperature === null ? null : `${temperature} °C`, hccl ? words[`device_hccl_${hccl}`] : null, detail];
   return el("li", {}, el("b", {}, name), el("span", { className: `pill ${HEALTH_TONES[health]}` }, words[`device_${health}`]),
     el("small", {}, facts.filter(Boolean).join(" · ")));
 }

@@ -104,7 +104,7 @@ def test_a_node_gets_only_what_it_needs_and_restarts_without_a_valid_token(bench
 
     home = tmp_path / "node"
     settings = load_settings(home)
-    assert {path.name for path in home.iterdir()} == {"settings.json", "ray.token", "node.labels"}
+    assert {path.name for path in home.iterdir()} == {"settings.json", "ray.token", "node.labels", "storage.path"}
     assert (home.stat().st_mode & 0o777, (home / "ray.token").stat().st_mode & 0o777) == (0o700, 0o600)
     assert (read_token(home, "ray"), settings.ray_address) == (read_token(tmp_path, "ray"), "head:6379")
     assert (settings.hub, settings.database, settings.mlflow, settings.cpus) == ("off", "", "", 3)

@@ -8,6 +8,7 @@ from typing import Literal
 import msgspec
 
 from workers.common.messages.reason import Reason
+from workers.common.wire.hccl import HcclState
 
 DeviceKind = Literal["cpu", "npu", "gpu"]
 """The upper-case name is Ray's resource name."""
@@ -68,6 +69,8 @@ class DeviceStatus(msgspec.Struct, frozen=True):
     """In bytes, like `memory_used`."""
     temperature: float | None = None
     """In degrees Celsius."""
+    hccl: HcclState | None = None
+    """The node's state, for an NPU. Only the controller's poll reads it."""
 
 
 def describe_faults(devices: Iterable[DeviceStatus]) -> Reason | None:

@@ -9,6 +9,7 @@ from typing import Any, Literal, TypeVar
 import msgspec
 
 from workers.common.wire.devices import DeviceKind
+from workers.common.wire.hccl import HcclScope, HcclStatus
 from workers.common.wire.hub_access import HubAccess
 from workers.common.wire.message_codes import encode_text, pack_codes, unpack_codes
 
@@ -231,8 +232,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
       `legacy_numerics`.
     - The reconciler: `nonce`, `peer`, `memory`, `secrets`, `secret_errors`, `log_mib_per_hour` and `profile_events`.
     - The cluster, at launch: `listen`.
-    - The host: `code`, `workspace`, `hub`, `bound_cpus` and `hccl_scope`, and a standby's `is_newcomer`, `layout`
-      and `mesh_position`.
+    - The host: `code`, `workspace`, `hub`, `bound_cpus`, `hccl` and `hccl_scope`, and a standby's `is_newcomer`,
+      `layout` and `mesh_position`.
     - A local run, instead of all these: `code`, `data_paths`, `listen`, `hub`, `layout`, `mesh_position`, `memory` and
       `secrets`.
 
@@ -318,8 +319,10 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     execution: Execution = "graph"
     conformance: Conformance = "off"
     transport: TransportChoice = "host"
-    hccl_scope: Literal["none", "node", "cluster"] = "none"
+    hccl_scope: HcclScope = "none"
     """Where HCCL has passed `muster doctor` with this node's software, which the host fills in."""
+    hccl: HcclStatus = HcclStatus()
+    """The host's evidence for that scope, from which `decide_hccl` explains it."""
     secrets: dict[str, str] = {}
     """The values of the job's secrets. The rank adds them to its environment, so a fork server never holds them."""
     secret_errors: dict[str, str] = {}

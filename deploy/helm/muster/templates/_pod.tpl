@@ -112,6 +112,8 @@ name: ray-worker
 env:
   - name: MUSTER_NODE_NAME  # pod IP addresses are reused
     valueFrom: {fieldRef: {fieldPath: metadata.name}}
+  - name: MUSTER_MACHINE_NAME  # a pass of the HCCL checks outlives the pod
+    valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
   - {name: RAY_AUTH_MODE, value: token}
   - {name: RAY_AUTH_TOKEN_PATH, value: /muster/home/ray.token}
 {{- end }}
