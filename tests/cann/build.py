@@ -37,7 +37,7 @@ UNLISTED = {"HcclSetConfig", "InitHugeMemThreadLocal", "UnInitHugeMemThreadLocal
 WITHOUT_EFFECT = re.compile(
     r"""acl(nn)?(Init|Finalize) | aclrtResetDevice | aclrtDestroyContext | aclrtSetExceptionInfoCallback
     # Settings of timeouts, overflow, determinism and the compiler. Emulated kernels have one behavior.
-    | aclrtSet(OpWaitTimeout|OpExecuteTimeOut|DeviceSatMode|StreamFailureMode) | aclrtCtxSetSysParamOpt
+    | aclrtSet(OpWaitTimeout|OpExecuteTimeOut|DeviceSatMode) | aclrtCtxSetSysParamOpt
     | aclSetCompileopt | aclopSetCompileFlag | aclSetTensorDescName | HcclSetConfig
     | aclrtAllocator(Set\w+ToDesc|Register|Unregister|DestroyDesc) | acltdt(Stop|Destroy|Clean)Channel
     # A pool for the host memory of aclnn's first phase.

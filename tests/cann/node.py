@@ -12,10 +12,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.cann.build import SOURCE, build
+from tests.cann.settings import read_settings, write_settings
 from tests.cann.traces import read_trace
 
 VERSION = "9.1.0"
-FAULTS = "out_of_memory", "hang", "lost", "flip"
+FAULTS = (
+    *("out_of_memory", "hang", "lost", "flip"),
+    *("hccl_setup_fails", "hccl_setup_hangs", "hccl_flip", "abort_fails", "abort_hangs"),
+)
 SHAPES_ONLY_BYTES = 6 << 20
 """The shapes-only mode skips larger operands. It computes smaller ones, so that startup comparisons can pass."""
 COMPILER_FOLDER = "opp/built-in/op_impl/ai_core/tbe"
@@ -75,11 +79,9 @@ class Node:
         shutil.copy(SOURCE / "tests/__init__.py", source / "tests")
         (self.home / "lib64").unlink()
         shutil.copytree(build(), self.home / "lib64", symlinks=True)
-        settings = self.home / "emulator/settings"
-        values = dict(line.split("=", 1) for line in settings.read_text().splitlines())
-        values |= {"python": python, "source": source}
-        settings.write_text("".join(f"{name}={value}\n" for name, value in values.items()))
-        devices = Path(values["device_folder"])
+        settings = read_settings(self.home / "emulator") | {"python": python, "source": source}
+        write_settings(self.home / "emulator", settings)
+        devices = Path(settings["device_folder"])
         devices.chmod(0o755)
         for file in devices.iterdir():
             file.chmod(0o666)
@@ -96,9 +98,20 @@ class Node:
 
 
 def create_node(
-    parent, devices=2, *, memory_gib=64, shapes_only=False, tracing=True, chip="Ascend910B2", device_folder=None
+    parent,
+    devices=2,
+    *,
+    memory_gib=64,
+    shapes_only=False,
+    tracing=True,
+    chip="Ascend910B2",
+    device_folder=None,
+    connect_timeout_s=0,
 ):
-    """Create a node in `parent`. Its device files are in `device_folder`, by default a folder of the node."""
+    """Create a node in `parent`. Its device files are in `device_folder`, by default a folder of the node.
+
+    `connect_timeout_s` replaces HCCL's connection timeout, which no variable can set below 140 seconds.
+    """
     home = Path(parent, "cann").resolve()  # MindSpore looks for this name in the library's path
     folder = home / "emulator"
     device_folder = Path(device_folder or folder / "dev")
@@ -108,21 +121,20 @@ def create_node(
         "memory_bytes": int(memory_gib * 2**30),
         "skip_above_bytes": SHAPES_ONLY_BYTES if shapes_only else 0,
         "device_folder": device_folder,
+        "connect_timeout_s": connect_timeout_s,
         "python": sys.executable,
         "source": SOURCE,
     }
-    smi = shlex.join([sys.executable, "-IS", str(Path(__file__).with_name("npu_smi.py")), str(folder)])
-    files = FILES | {
-        "emulator/settings": "".join(f"{name}={value}\n" for name, value in settings.items()),
-        "bin/npu-smi": f'#!/bin/sh\nexec {smi} "$@"\n',
-    }
+    smi = shlex.join([sys.executable, "-PSm", "tests.cann.npu_smi", str(folder)])
+    files = FILES | {"bin/npu-smi": f'#!/bin/sh\nPYTHONPATH={shlex.quote(str(SOURCE))} exec {smi} "$@"\n'}
     for name, text in files.items():
         (home / name).parent.mkdir(parents=True, exist_ok=True)
         (home / name).write_text(text)
     (home / "bin/npu-smi").chmod(0o755)
     (home / "lib64").symlink_to(build())
     for each in folder / "faults", device_folder, *([folder / "traces"] if tracing else []):
-        each.mkdir(exist_ok=True)
+        each.mkdir(parents=True, exist_ok=True)
+    write_settings(folder, settings)
     for name in "davinci_manager", "devmm_svm", "hisi_hdc", *(f"davinci{index}" for index in range(devices)):
         (device_folder / name).touch()
     return Node(home)

@@ -1,9 +1,11 @@
-"""`npu-smi info` for an emulated node, in the table format of a 910B server. It imports only the standard library."""
+"""`npu-smi info` for an emulated node, in the table format of a 910B server. It runs without site packages."""
 
 import fcntl
 import struct
 import sys
 from pathlib import Path
+
+from tests.cann.settings import read_settings
 
 FLOCK = struct.Struct("hhqqi4x")
 RULE = f"+{'=' * 27}+{'=' * 15}+{'=' * 52}+"
@@ -26,7 +28,7 @@ def read_usage(file, start=0, end=2**63 - 1):
 
 
 def describe_node(folder):
-    settings = dict(line.split("=", 1) for line in (folder / "settings").read_text().splitlines())
+    settings = read_settings(folder)
     name = settings["chip"].removeprefix("Ascend")
     total = int(settings["memory_bytes"]) >> 20
     devices = [HEADER, RULE]

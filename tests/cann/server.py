@@ -20,6 +20,7 @@ from pathlib import Path
 import numpy as np
 
 from tests.cann.calls import decode_call
+from tests.cann.settings import read_settings
 from tests.cann.tensors import KernelError
 
 MEMORY_FILE = 3
@@ -27,7 +28,7 @@ MEMORY_FILE = 3
 
 class Device:
     def __init__(self, folder, index):
-        settings = dict(line.split("=", 1) for line in (folder / "settings").read_text().splitlines())
+        settings = read_settings(folder)
         self._skip_above = int(settings["skip_above_bytes"])
         self._flip_file = folder / "faults" / f"{index}.flip"
         self._memory = mmap.mmap(MEMORY_FILE, 0)

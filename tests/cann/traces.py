@@ -1,4 +1,4 @@
-"""Counts of kernels, synchronizations, copies and memory, from the calls that a process made to the runtime.
+"""Counts of kernels, synchronizations, copies, transfers and resources, from a process's calls to the runtime.
 
 `python -m tests.cann.traces FILE` prints a trace, one event per line.
 """
@@ -16,6 +16,7 @@ from pathlib import Path
 from tests.cann.calls import Call, decode_call
 
 MARK_SHAPE = 1, 2, 3, 5, 7
+RESOURCES = "communicators", "streams", "events", "memory"
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,12 +24,19 @@ class Event:
     time: float
     """When the host issued it, as `time.time()`."""
     kind: str
-    """`kernel`, `upload`, `download`, `device` (a copy within it), `host`, `fill`, `wait`, `memory` or `open`."""
+    """`kernel`, `upload`, `download`, `device` (a copy within it), `host`, `fill`, `wait`, `open`, HCCL's `send` and
+    `receive`, or one of RESOURCES."""
     size: int = 0
-    """The bytes that were copied or filled, or are allocated. For `open`, the device's index."""
+    """The bytes that were moved or filled, or the new amount of a resource. For `open`, the device's index."""
     blocks: bool = False
     """Whether a copy or fill returned only after it had run."""
     call: Call | None = None
+    peer: int | None = None
+    """For `send` and `receive`, the index of the peer's device on its node."""
+    stream: int | None = None
+    """For those, the result of `aclrtStreamGetId`."""
+    operation: int | None = None
+    """For those, a number that the items of one HCCL call share."""
 
     def __str__(self):
         return repr(self.call) if self.call else f"{self.kind} {self.size or ''}{' (blocking)' * self.blocks}"
@@ -36,6 +44,10 @@ class Event:
     @property
     def is_launch(self):
         return self.kind in ("kernel", "device", "fill")
+
+    @property
+    def is_transfer(self):
+        return self.kind in ("send", "receive")
 
 
 @dataclass
@@ -66,8 +78,8 @@ class Trace:
         A blocking copy counts once, together with a wait beside it. So do consecutive waits for several streams.
         """
         total = 0
-        waiting = (event for event in self.events if event.kind != "memory")
-        for _, group in itertools.groupby(waiting, key=lambda event: event.is_launch):
+        waiting = (event for event in self.events if event.kind not in RESOURCES)
+        for _, group in itertools.groupby(waiting, key=lambda event: event.is_launch or event.is_transfer):
             events = list(group)
             waits = sum(kind == "wait" for kind, _ in itertools.groupby(event.kind for event in events))
             total += max(waits, sum(event.blocks for event in events))
@@ -80,6 +92,28 @@ class Trace:
     @property
     def downloaded_bytes(self):
         return sum(event.size for event in self.events if event.kind == "download")
+
+    @property
+    def sent_bytes(self):
+        """HCCL's bytes, by the peer's device."""
+        return self._sum_by_peer("send")
+
+    @property
+    def received_bytes(self):
+        return self._sum_by_peer("receive")
+
+    def _sum_by_peer(self, kind):
+        totals = Counter()
+        for event in self.events:
+            if event.kind == kind:
+                totals[event.peer] += event.size
+        return totals
+
+    @property
+    def resources(self):
+        """The amount of each of RESOURCES after the last event. The trace must begin at the start of the process."""
+        changes = {event.kind: event.size for event in self.events if event.kind in RESOURCES}
+        return dict.fromkeys(RESOURCES, 0) | changes
 
     @property
     def peak_bytes(self):
@@ -108,6 +142,9 @@ def _decode_events(lines, calls):
             events.append(Event(time, kind, call=calls[details[0]]))
         elif kind == "copy":
             events.append(Event(time, *details))
+        elif kind == "transfer":
+            direction, size, peer, stream, operation = details
+            events.append(Event(time, direction, size, peer=peer, stream=stream, operation=operation))
         else:
             events.append(Event(time, kind, *([] if kind == "wait" else details)))
     return events

@@ -16,6 +16,7 @@ static int opened_device = -1;
 static int device_file = -1;
 static int trace_file = -1;
 static bool is_forked = false;
+static thread_local bool has_context = false;
 static thread_local std::string recent_error;
 
 Lock lock_runtime() {
@@ -24,7 +25,7 @@ Lock lock_runtime() {
   return is_forked ? Lock() : Lock(*mutex);
 }
 
-static std::string get_node_folder() {
+std::string get_node_folder() {
   const char *home = getenv("ASCEND_HOME_PATH");
   return std::string(home ? home : "") + "/emulator";
 }
@@ -44,11 +45,13 @@ int report(const Error &error) {
 }
 
 void record(const std::string &event) {
-  if (trace_file < 0) return;
+  if (trace_file < 0 || is_forked) return;
   timespec now;
   clock_gettime(CLOCK_REALTIME, &now);
   dprintf(trace_file, "[%ld.%06ld,%s]\n", now.tv_sec, now.tv_nsec / 1000, event.c_str());
 }
+
+void record_count(const char *name, size_t count) { record(std::string("\"") + name + "\"," + std::to_string(count)); }
 
 int get_device() {
   if (is_forked) throw Error{NO_CONTEXT, "a forked process cannot use its parent's device"};
@@ -59,6 +62,11 @@ int get_device() {
 int get_device_file() {
   get_device();
   return device_file;
+}
+
+void check_thread_context() {
+  get_device();
+  if (!has_context) throw Error{NO_CONTEXT, "this thread has set no device or context"};
 }
 
 static bool has_fault(int device, const char *name) {
@@ -125,7 +133,10 @@ API int aclrtGetDeviceCount(uint32_t *count) {
 }
 
 API int aclrtSetDevice(int32_t device) {
-  return guard([&](Lock &) { open_device(device); });
+  return guard([&](Lock &) {
+    open_device(device);
+    has_context = true;
+  });
 }
 
 API int aclrtGetDevice(int32_t *logical) {
@@ -150,7 +161,9 @@ API int aclrtCreateContext(void **context, int32_t device) {
 }
 
 API int aclrtSetCurrentContext(void *context) {
-  return context == &opened_device ? OK : report({NO_CONTEXT, "the context does not exist"});
+  if (context != &opened_device) return report({NO_CONTEXT, "the context does not exist"});
+  has_context = true;
+  return OK;
 }
 
 API int aclrtGetRunMode(int *mode) {

@@ -2,6 +2,7 @@
 // Signatures and behavior follow https://gitcode.com/cann/runtime: include/external/acl and docs/zh/api_ref.
 #pragma once
 
+#include <chrono>
 #include <condition_variable>
 #include <cstdint>
 #include <deque>
@@ -9,6 +10,7 @@
 #include <map>
 #include <memory>
 #include <mutex>
+#include <set>
 #include <string>
 #include <vector>
 
@@ -16,14 +18,27 @@
 
 namespace cann {
 
+using Clock = std::chrono::steady_clock;
 using Dims = std::vector<int64_t>;
 using Lock = std::unique_lock<std::mutex>;
 
+constexpr std::chrono::milliseconds FAULT_POLL(20);
+
 enum Status : int {
   OK = 0,
+  HCCL_PARAMETER = 1,
+  HCCL_POINTER = 2,
+  HCCL_INTERNAL = 4,
+  HCCL_UNSUPPORTED = 5,
+  HCCL_TIMEOUT = 9,
+  HCCL_RUNTIME = 15,
+  HCCL_NETWORK = 19,
+  HCCL_AGAIN = 20,
+  HCCL_OUT_OF_MEMORY = 24,
   INVALID_PARAMETER = 107000,
   INVALID_DEVICE = 107001,
   NO_CONTEXT = 107002,
+  STREAM_ABORTED = 107023,
   INVALID_OPERAND = 161002,
   UNSUPPORTED = 207000,
   OUT_OF_MEMORY = 207001,
@@ -33,6 +48,9 @@ enum Status : int {
   REPORT_TIMEOUT = 507012,
   KERNEL_EXCEPTION = 507015,
   SYNC_TIMEOUT = 507046,
+  EVENT_TIMEOUT = 507047,
+  TRANSFER_TIMEOUT = 507048,
+  TRANSFER_EXCEPTION = 507049,
   DRIVER_ERROR = 507899,
 };
 
@@ -62,13 +80,30 @@ struct Launch {
   std::vector<char *> addresses;
 };
 
+struct Stream;
+
+// The point in a stream after its first `count` tasks.
+struct Position {
+  Stream *stream = nullptr;
+  uint64_t count = 0;
+};
+
+// A task that needs another process.
+struct Transfer {
+  virtual bool try_finish() = 0;  // it does not block
+  virtual void cancel() = 0;
+};
+
 // device.cpp
 Lock lock_runtime();
+std::string get_node_folder();
 std::string read_setting(const std::string &name);
 int get_device();
 int get_device_file();
+void check_thread_context();
 bool has_fault(const char *name);
 void record(const std::string &event);
+void record_count(const char *name, size_t count);
 int report(const Error &error);
 
 // Runs the body of an API call under the lock, and returns its status.
@@ -86,12 +121,26 @@ template <class Body> int guard(Body body) {
 int get_memory_file();
 bool is_device_address(const void *address);
 int64_t locate(const char *address, size_t size);
+void change_usage(int64_t change);
+bool is_skipped(size_t size);
+void fill(char *to, int value, size_t size);
+void copy(char *to, const char *from, size_t size);
 
 // streams.cpp
-struct Stream;
+int get_stream_id(Stream *stream);
+void wait_for_change(Lock &lock);
+void notify_waiters();
+bool is_hanging();
+void check_device_works(Lock &lock);
+bool try_run(Lock &lock, Position end);
+void fail_stream(Stream *stream, const Error &error);
+Position enqueue_transfer(Lock &lock, Stream *stream, std::shared_ptr<Transfer> transfer);
 void enqueue_action(Lock &lock, Stream *stream, std::function<void()> action);
 void enqueue_kernel(Lock &lock, Stream *stream, Launch launch);
 void drain(Lock &lock, Stream *stream, int timeout_ms = -1);
+
+// hccl.cpp
+size_t count_communicators();
 
 // kernel_server.cpp
 size_t plan_kernel(const std::string &call);

@@ -89,7 +89,7 @@ static size_t count_free_bytes() {
   return used > memory.capacity ? 0 : memory.capacity - used;
 }
 
-static void change_usage(int64_t change) {
+void change_usage(int64_t change) {
   Memory &memory = get_memory();
   // The fault leaves the reported free memory alone, as when another process takes it after MindSpore has asked.
   if (change > 0 && (size_t(change) > count_free_bytes() || has_fault("out_of_memory"))) {
@@ -99,7 +99,7 @@ static void change_usage(int64_t change) {
   struct flock range = {short(change > 0 ? F_WRLCK : F_UNLCK), SEEK_SET, end, change, 0};
   fcntl(get_device_file(), F_SETLK, &range);
   memory.used += change;
-  record("\"memory\"," + std::to_string(memory.used));
+  record_count("memory", memory.used);
 }
 
 static size_t round_up(size_t size, size_t unit) { return (size + unit - 1) / unit * unit; }
@@ -230,14 +230,14 @@ static char *resolve(const char *address, size_t size) {
   return is_device_address(address) ? get_memory().bytes + locate(address, size) : const_cast<char *>(address);
 }
 
-static bool is_skipped(size_t size) { return get_memory().skip_above && size > get_memory().skip_above; }
+bool is_skipped(size_t size) { return get_memory().skip_above && size > get_memory().skip_above; }
 
-static void fill(char *to, int value, size_t size) {
+void fill(char *to, int value, size_t size) {
   if (is_device_address(to) && is_skipped(size)) return discard(locate(to, size), size);
   memset(resolve(to, size), value, size);
 }
 
-static void copy(char *to, const char *from, size_t size) {
+void copy(char *to, const char *from, size_t size) {
   const char *source = resolve(from, size);
   if (is_skipped(size)) return fill(to, 0, size);
   memmove(resolve(to, size), source, size);
@@ -257,7 +257,8 @@ static void record_copy(CopyKind kind, size_t size, bool blocks) {
 // Copies at once, without waiting for any stream.
 API int aclrtMemcpy(char *to, size_t capacity, const char *from, size_t size, int) {
   if (size == 0) return OK;
-  return guard([&](Lock &) {
+  return guard([&](Lock &lock) {
+    check_device_works(lock);
     record_copy(check_copy(to, capacity, from, size), size, true);
     copy(to, from, size);
   });
@@ -280,7 +281,8 @@ API int aclrtMemcpyAsync(char *to, size_t capacity, const char *from, size_t siz
 }
 
 API int aclrtMemset(char *to, size_t capacity, int32_t value, size_t size) {
-  return guard([&](Lock &) {
+  return guard([&](Lock &lock) {
+    check_device_works(lock);
     check_copy(to, capacity, to, size);
     record("\"fill\"," + std::to_string(size) + ",true");
     fill(to, value, size);

@@ -1,26 +1,20 @@
 // Streams, events and callbacks. A task runs only when the host waits for it, or when its stream's queue is full.
 #include <pthread.h>
 
-#include <chrono>
+#include <algorithm>
 #include <optional>
-#include <set>
 #include <thread>
+#include <utility>
 
 #include "emulator.h"
 
 namespace cann {
 
-using Clock = std::chrono::steady_clock;
 using std::chrono::milliseconds;
 
 constexpr size_t QUEUE_DEPTH = 2048;
-constexpr milliseconds FAULT_POLL(20);
-
-// The point in a stream after its first `count` tasks.
-struct Position {
-  Stream *stream = nullptr;
-  uint64_t count = 0;
-};
+constexpr size_t MAX_STREAMS = 1984;
+constexpr uint32_t EVENT_SYNC = 1;
 
 struct Callback {
   void (*function)(void *);
@@ -36,9 +30,11 @@ struct Task {
   std::function<void()> action;
   Position dependency;
   std::shared_ptr<Callback> callback;
+  std::shared_ptr<Transfer> transfer;
 };
 
 struct Stream {
+  int id = 0;
   std::deque<Task> tasks;
   uint64_t done = 0;
   uint64_t last_callback = 0;
@@ -46,6 +42,7 @@ struct Stream {
   pthread_t callback_thread = 0;
   std::deque<std::shared_ptr<Callback>> posted;
   std::optional<Error> failure;
+  std::vector<std::pair<uint64_t, uint64_t>> dropped;  // the ranges of tasks that an abort discarded
 
   Position get_end() { return {this, done + tasks.size()}; }
 };
@@ -53,17 +50,40 @@ struct Stream {
 struct Event {
   Position position;
   std::shared_ptr<Clock::time_point> time;
+  bool joins_streams;
 };
 
 static auto &streams = *new std::set<Stream *>;
 static auto &default_stream = *new Stream;
-static auto &callbacks_changed = *new std::condition_variable;
+static auto &changed = *new std::condition_variable;
+static auto &device_failure = *new std::optional<Error>;
+static bool is_device_stuck = false;
+static bool stops_on_failure = false;
+static size_t event_count = 0;
+
+// Faults are files, so nothing announces their end.
+void wait_for_change(Lock &lock) { changed.wait_for(lock, FAULT_POLL); }
+
+void notify_waiters() { changed.notify_all(); }
+
+bool is_hanging() { return is_device_stuck || has_fault("hang"); }
 
 static Stream *check_stream(Stream *stream) {
   get_device();
   streams.insert(&default_stream);
   if (stream && !streams.count(stream)) throw Error{INVALID_PARAMETER, "the stream does not exist"};
   return stream ? stream : &default_stream;
+}
+
+int get_stream_id(Stream *stream) { return check_stream(stream)->id; }
+
+static bool is_dropped(Position position) {
+  auto contains = [&](auto range) { return range.first < position.count && position.count <= range.second; };
+  return std::ranges::any_of(position.stream->dropped, contains);
+}
+
+static bool is_reached(Position position) {
+  return !position.stream || (position.stream->done >= position.count && !is_dropped(position));
 }
 
 static void finish_tasks(Stream *stream, size_t count) {
@@ -90,50 +110,81 @@ static bool run_posted_callback(Lock &lock, Stream *stream) {
   callback->function(callback->argument);
   lock.lock();
   callback->is_done = true;
-  callbacks_changed.notify_all();
+  notify_waiters();
   return true;
 }
 
-static void advance_callback(Lock &lock, Stream *stream, std::shared_ptr<Callback> callback) {
+static bool advance_callback(Lock &lock, Stream *stream, std::shared_ptr<Callback> callback) {
   if (!callback->is_posted) {
     callback->is_posted = true;
     stream->posted.push_back(callback);
-    callbacks_changed.notify_all();
+    notify_waiters();
   }
-  if (callback->is_done || !callback->blocks) return finish_tasks(stream, 1);
-  if (!run_posted_callback(lock, stream)) callbacks_changed.wait_for(lock, FAULT_POLL);
+  if (!callback->is_done && callback->blocks) return run_posted_callback(lock, stream);
+  finish_tasks(stream, 1);
+  return true;
 }
 
-static void run_until(Lock &lock, Position end, Clock::time_point deadline = Clock::time_point::max());
-
-// Works on the first task. It may release the lock, so the caller looks at the stream again afterwards.
-static void advance(Lock &lock, Position end, Clock::time_point deadline) {
+// Works on the first task, and returns false if that is blocked. It may release the lock.
+static bool advance(Lock &lock, Position end) {
   Task &task = end.stream->tasks.front();
-  Position dependency = task.dependency;
-  if (task.kernel) return run_leading_kernels(end);
+  if (task.kernel) {
+    run_leading_kernels(end);
+    return true;
+  }
   if (task.callback) return advance_callback(lock, end.stream, task.callback);
-  if (dependency.stream && dependency.stream->done < dependency.count) return run_until(lock, dependency, deadline);
+  if (!is_reached(task.dependency)) return try_run(lock, task.dependency);
+  if (task.transfer && !task.transfer->try_finish()) return false;
   if (task.action) task.action();
   finish_tasks(end.stream, 1);
+  return true;
 }
 
-static void run_until(Lock &lock, Position end, Clock::time_point deadline) {
+static void cancel_transfers(Stream *stream) {
+  for (Task &task : stream->tasks) {
+    if (task.transfer) std::exchange(task.transfer, nullptr)->cancel();
+  }
+}
+
+static void fail_device(const Error &error) {
+  device_failure = error;
+  for (Stream *stream : streams) fail_stream(stream, error);
+}
+
+void fail_stream(Stream *stream, const Error &error) {
+  if (stream->failure) return;
+  stream->failure = error;
+  cancel_transfers(stream);
+  notify_waiters();
+  // The mode applies to the whole context, so a caller cannot rely on its other streams after a failed transfer.
+  if (stops_on_failure && error.status == TRANSFER_TIMEOUT && !device_failure) fail_device(error);
+}
+
+void check_device_works(Lock &lock) {
+  while (is_device_stuck) wait_for_change(lock);
+  if (device_failure) throw *device_failure;
+}
+
+// Runs the stream until it reaches the position or is blocked, and returns whether it has reached it.
+bool try_run(Lock &lock, Position end) {
   Stream *stream = end.stream;
-  if (has_fault("lost")) stream->failure = Error{LOST_HEARTBEAT, "the device does not respond"};
-  while (!stream->failure && stream->done < end.count) {
-    if (Clock::now() > deadline) throw Error{SYNC_TIMEOUT, "the stream did not finish in time"};
-    if (has_fault("hang")) {
-      callbacks_changed.wait_for(lock, FAULT_POLL);
-      continue;
-    }
-    try {
-      advance(lock, end, deadline);
-    } catch (const Error &error) {
-      if (error.status == SYNC_TIMEOUT) throw;
-      stream->failure = error;
-    }
+  if (has_fault("lost")) fail_stream(stream, {LOST_HEARTBEAT, "the device does not respond"});
+  try {
+    while (!stream->failure && stream->done < end.count && !is_hanging() && advance(lock, end)) continue;
+  } catch (const Error &error) {
+    fail_stream(stream, error);
   }
   if (stream->failure) throw *stream->failure;
+  return is_reached(end);
+}
+
+static void run_until(Lock &lock, Position end, Clock::time_point deadline = Clock::time_point::max(),
+                      Status timeout = SYNC_TIMEOUT) {
+  while (!try_run(lock, end)) {
+    if (is_dropped(end)) throw Error{STREAM_ABORTED, "the stream was aborted"};
+    if (Clock::now() > deadline) throw Error{timeout, "the stream did not finish in time"};
+    wait_for_change(lock);
+  }
 }
 
 static Clock::time_point get_deadline(int timeout_ms) {
@@ -158,30 +209,71 @@ void enqueue_action(Lock &lock, Stream *stream, std::function<void()> action) {
 
 void enqueue_kernel(Lock &lock, Stream *stream, Launch launch) { enqueue(lock, stream, {.kernel = std::move(launch)}); }
 
-// Polling must succeed eventually, so the second query of a position runs the stream up to it.
+Position enqueue_transfer(Lock &lock, Stream *stream, std::shared_ptr<Transfer> transfer) {
+  return enqueue(lock, stream, {.transfer = transfer});
+}
+
+// Polling must succeed eventually, so the second query of a position runs the stream towards it.
 static bool query(Lock &lock, Position position) {
+  if (is_reached(position)) return true;
   Stream *stream = position.stream;
-  if (!stream || stream->done >= position.count) return true;
-  if (stream->last_query >= position.count && !has_fault("hang")) run_until(lock, position);
+  bool is_repeated = stream->last_query >= position.count;
   stream->last_query = std::max(stream->last_query, position.count);
-  return stream->done >= position.count;
+  return is_repeated && try_run(lock, position);
+}
+
+// Discards a stream's tasks. Whether a device recovers from a blocked transfer is unknown, so faults select that.
+static void drop_tasks(Lock &lock, Stream *stream) {
+  bool has_transfer = std::ranges::any_of(stream->tasks, [](Task &task) { return task.transfer != nullptr; });
+  if (has_transfer && has_fault("abort_hangs")) is_device_stuck = true;
+  if (has_transfer && has_fault("abort_fails")) fail_device({DRIVER_ERROR, "the device cannot abort a transfer"});
+  check_device_works(lock);
+  cancel_transfers(stream);
+  stream->dropped.push_back({stream->done, stream->get_end().count});
+  finish_tasks(stream, stream->tasks.size());
+  stream->done++;  // the end of the empty stream is not a dropped position
+  notify_waiters();
 }
 
 API int aclrtCreateStream(Stream **stream) {
+  static int created = 0;
   return guard([&](Lock &) {
-    get_device();
-    *stream = new Stream;
+    check_stream(nullptr);
+    *stream = new Stream{.id = ++created, .failure = device_failure};
     streams.insert(*stream);
+    record_count("streams", streams.size() - 1);
   });
 }
 
 API int aclrtCreateStreamWithConfig(Stream **stream, uint32_t, uint32_t) { return aclrtCreateStream(stream); }
 
+// Each communicator has a stream for its receives.
+API int aclrtGetStreamAvailableNum(uint32_t *count) {
+  return guard([&](Lock &) {
+    check_stream(nullptr);
+    *count = MAX_STREAMS - streams.size() - count_communicators();
+  });
+}
+
+API int aclrtSetStreamFailureMode(Stream *, uint64_t mode) {
+  return guard([&](Lock &) { stops_on_failure |= mode != 0; });
+}
+
+API int aclrtStreamGetId(Stream *stream, int32_t *id) {
+  return guard([&](Lock &) { *id = get_stream_id(stream); });
+}
+
+API int aclrtStreamAbort(Stream *stream) {
+  return guard([&](Lock &lock) { drop_tasks(lock, check_stream(stream)); });
+}
+
 // The object remains, because events may refer to it.
 API int aclrtDestroyStreamForce(Stream *stream) {
-  return guard([&](Lock &) {
-    finish_tasks(check_stream(stream), stream->tasks.size());
+  return guard([&](Lock &lock) {
+    if (check_stream(stream) == &default_stream) throw Error{INVALID_PARAMETER, "the stream is null"};
+    drop_tasks(lock, stream);
     streams.erase(stream);
+    record_count("streams", streams.size() - 1);
   });
 }
 
@@ -210,39 +302,55 @@ API int aclrtStreamQuery(Stream *stream, int *status) {
   return guard([&](Lock &lock) { *status = query(lock, check_stream(stream)->get_end()) ? 0 : 1; });
 }
 
-API int aclrtCreateEventWithFlag(Event **event, uint32_t) {
-  *event = new Event;
-  return OK;
+API int aclrtSynchronizeDevice() { return aclrtSynchronizeDeviceWithTimeout(-1); }
+
+static int create_event(Event **event, bool joins_streams) {
+  return guard([&](Lock &) {
+    *event = new Event{.joins_streams = joins_streams};
+    record_count("events", ++event_count);
+  });
 }
 
-API int aclrtCreateEventExWithFlag(Event **event, uint32_t flags) { return aclrtCreateEventWithFlag(event, flags); }
+API int aclrtCreateEvent(Event **event) { return create_event(event, true); }
+
+API int aclrtCreateEventWithFlag(Event **event, uint32_t) { return create_event(event, true); }
+
+API int aclrtCreateEventExWithFlag(Event **event, uint32_t flags) { return create_event(event, flags & EVENT_SYNC); }
 
 API int aclrtDestroyEvent(Event *event) {
-  return guard([&](Lock &) { delete event; });
+  return guard([&](Lock &) {
+    delete event;
+    record_count("events", --event_count);
+  });
 }
 
 API int aclrtRecordEvent(Event *event, Stream *stream) {
   return guard([&](Lock &lock) {
     auto time = std::make_shared<Clock::time_point>();
-    Position position = enqueue(lock, stream, {.action = [time] { *time = Clock::now(); }});
-    *event = {position, time};
+    event->position = enqueue(lock, stream, {.action = [time] { *time = Clock::now(); }});
+    event->time = time;
   });
 }
 
 API int aclrtResetEvent(Event *event, Stream *) {
-  return guard([&](Lock &) { *event = {}; });
+  return guard([&](Lock &) { event->position = {}; });
 }
 
 API int aclrtStreamWaitEvent(Stream *stream, Event *event) {
-  return guard([&](Lock &lock) { enqueue(lock, stream, {.dependency = event->position}); });
-}
-
-API int aclrtSynchronizeEvent(Event *event) {
   return guard([&](Lock &lock) {
-    record("\"wait\",\"event\"");
-    if (event->position.stream) run_until(lock, event->position);
+    if (!event->joins_streams) throw Error{INVALID_PARAMETER, "the event was created without ACL_EVENT_SYNC"};
+    enqueue(lock, stream, {.dependency = event->position});
   });
 }
+
+API int aclrtSynchronizeEventWithTimeout(Event *event, int32_t timeout_ms) {
+  return guard([&](Lock &lock) {
+    record("\"wait\",\"event\"");
+    if (event->position.stream) run_until(lock, event->position, get_deadline(timeout_ms), EVENT_TIMEOUT);
+  });
+}
+
+API int aclrtSynchronizeEvent(Event *event) { return aclrtSynchronizeEventWithTimeout(event, -1); }
 
 API int aclrtQueryEventStatus(Event *event, int *status) {
   return guard([&](Lock &lock) { *status = query(lock, event->position) ? 1 : 0; });
@@ -251,7 +359,7 @@ API int aclrtQueryEventStatus(Event *event, int *status) {
 API int aclrtEventElapsedTime(float *elapsed_ms, Event *start, Event *end) {
   return guard([&](Lock &) {
     for (Position position : {start->position, end->position}) {
-      bool is_complete = position.stream && position.stream->done >= position.count;
+      bool is_complete = position.stream && is_reached(position);
       if (!is_complete) throw Error{INVALID_PARAMETER, "the event is not complete"};
     }
     *elapsed_ms = std::chrono::duration<float, std::milli>(*end->time - *start->time).count();
@@ -278,10 +386,10 @@ API int aclrtProcessReport(int32_t timeout_ms) {
     Clock::time_point deadline = get_deadline(timeout_ms < 0 ? 100 : timeout_ms);
     do {
       for (Stream *stream : std::set(streams)) has_run |= run_posted_callback(lock, stream);
-    } while (!has_run && callbacks_changed.wait_until(lock, deadline) == std::cv_status::no_timeout);
+    } while (!has_run && changed.wait_until(lock, deadline) == std::cv_status::no_timeout);
     for (Stream *stream : std::set(streams)) {
       bool is_overdue = !has_run && !stream->failure && stream->done < stream->last_callback;
-      if (is_overdue && !has_fault("hang")) run_until(lock, {stream, stream->last_callback});
+      if (is_overdue) try_run(lock, {stream, stream->last_callback});
     }
   });
   return status != OK || has_run ? status : REPORT_TIMEOUT;

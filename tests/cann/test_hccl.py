@@ -1,0 +1,351 @@
+"""The emulator's HCCL, called through its C interface in forked ranks without MindSpore."""
+
+import ctypes
+import multiprocessing
+import os
+import select
+import signal
+import struct
+import time
+from concurrent.futures import ThreadPoolExecutor, wait
+from ctypes import byref, c_int, c_uint32, c_uint64, c_void_p
+
+import numpy as np
+import pytest
+
+from tests.cann.node import create_node
+from tests.cann.test_runtime import DOWNLOAD, DRIVER_ERROR, MIB, SQUARE, SYNC_TIMEOUT, UPLOAD, Runtime
+from tests.cann.traces import read_trace
+from tests.eventually import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")]
+
+SEND = 0
+RECEIVE = 1
+FLOAT32 = 4
+INT128 = 12
+PARAMETER = 1
+POINTER = 2
+INTERNAL = 4
+UNSUPPORTED = 5
+TIMEOUT = 9
+RUNTIME = 15
+NETWORK = 19
+AGAIN = 20
+OUT_OF_MEMORY = 24
+STREAM_ABORTED = 107023
+TRANSFER_TIMEOUT = 507048
+TRANSFER_EXCEPTION = 507049
+STOP_ON_FAILURE = 1
+ROOT_INFO_BYTES = 4108
+VALUES = np.arange(4, dtype=np.float32)
+
+
+class Item(ctypes.Structure):
+    _fields_ = ("direction", c_int), ("address", c_void_p), ("count", c_uint64), ("type", c_int), ("peer", c_uint32)
+
+
+def encode_config(buffer_mib=1, timeout_s=-1, magic=0xF0F0F0F0):
+    """Return version 10 of HcclCommConfig."""
+    return struct.pack("NII8xII256x28xi1912x", 2240, magic, 10, buffer_mib, 0, timeout_s)
+
+
+class Rank(Runtime):
+    def __init__(self, node, rank, barrier, root):
+        super().__init__(node)
+        self.rank = rank
+        self.count = barrier.parties
+        self.meet = barrier.wait
+        self.root = root
+        assert self.aclrtSetDevice(0) == 0
+        self.stream = self.create("aclrtCreateStream")
+        self.communicator = c_void_p()
+
+    def share_root(self):
+        self.meet()
+        if self.rank == 0:
+            assert self.HcclGetRootInfo(self.root) == 0
+        self.meet()
+
+    def join(self, **config):
+        config = encode_config(**config)
+        return self.HcclCommInitRootInfoConfig(self.count, self.root, self.rank, config, byref(self.communicator))
+
+    def open(self, **config):
+        """Create the communicator with the links to all peers."""
+        self.share_root()
+        assert self.join(**config) == 0
+        address = self.upload(VALUES)
+        assert self.start(*[(SEND, address, peer, 0) for peer in range(self.count) if peer != self.rank]) == 0
+        assert self.wait() == 0
+        self.meet()
+
+    def start(self, *items, dtype=FLOAT32):
+        """Queue a batch of (direction, address, peer, count), in which the count defaults to 4."""
+        batch = [Item(direction, address, *(count or [4]), dtype, peer) for direction, address, peer, *count in items]
+        return self.HcclBatchSendRecv((Item * len(batch))(*batch), len(batch), self.communicator, self.stream)
+
+    def wait(self, timeout_ms=60_000):
+        return self.aclrtSynchronizeStreamWithTimeout(self.stream, timeout_ms)
+
+    def record_event(self, stream):
+        event = self.create("aclrtCreateEventExWithFlag", 1)
+        assert self.aclrtRecordEvent(event, stream) == 0
+        return event
+
+    def poll(self, event):
+        """Return whether one of three queries finds the event complete."""
+        is_complete = c_int()
+        assert [self.aclrtQueryEventStatus(event, byref(is_complete)) for _ in range(3)] == [0] * 3
+        return bool(is_complete)
+
+    def read_trace(self):
+        return read_trace(self.node.home / f"emulator/traces/{os.getpid()}.jsonl")
+
+
+def on_ranks(places=((0, 0), (0, 1)), killed=None, **settings):
+    """Run a test in a forked child for each (node, device). The rank `killed` must die of SIGKILL."""
+
+    def decorate(test):
+        def run_in_child(node, device, rank, barrier, root):
+            os.environ.update(node.variables, ASCEND_RT_VISIBLE_DEVICES=str(device))
+            try:
+                test(Rank(node, rank, barrier, root))
+            except BaseException:
+                barrier.abort()
+                raise
+
+        def run(tmp_path):
+            context = multiprocessing.get_context("fork")
+            nodes = {index: create_node(tmp_path / str(index), 4, **settings) for index in dict(places)}
+            shared = context.Barrier(len(places), timeout=60), context.RawArray("c", ROOT_INFO_BYTES)
+            children = [
+                context.Process(target=run_in_child, args=[nodes[node], device, rank, *shared])
+                for rank, (node, device) in enumerate(places)
+            ]
+            for child in children:
+                child.start()
+            for child in children:
+                child.join(120)
+                child.kill()
+            expected = [-signal.SIGKILL if rank == killed else 0 for rank in range(len(places))]
+            assert [child.exitcode for child in children] == expected
+
+        return run
+
+    return decorate
+
+
+@on_ranks(places=[(0, 0), (0, 1), (1, 0)])
+def test_a_batch_moves_several_items_per_peer_across_nodes_and_is_traced(acl):
+    before = acl.read_trace().resources
+    acl.open(buffer_mib=3)
+    assert acl.read_trace().resources["memory"] // MIB == 6
+    pairs = [(peer, part) for part in range(2) for peer in range(3)]
+    sends = [(SEND, acl.upload(VALUES + 100 * acl.rank + 10 * part), peer) for peer, part in pairs]
+    receives = [(RECEIVE, acl.upload(VALUES), peer) for peer, _ in pairs]
+    assert acl.start(*receives, *sends) == 0
+    event = acl.record_event(acl.stream)
+    eventually(lambda: acl.poll(event))
+    assert [acl.download(address)[1] for _, address, _ in receives] == [100 * peer + 10 * i + 1 for peer, i in pairs]
+    trace = acl.read_trace()
+    assert trace.sent_bytes == trace.received_bytes == ({0: 64} if acl.rank == 1 else {0: 32, 1: 32})
+    assert {(each.stream, each.operation) for each in trace.events if each.is_transfer} == {(1, 2)}
+    assert (trace.resources["communicators"], trace.resources["events"]) == (1, 1)
+    assert acl.HcclCommDestroy(acl.communicator) == acl.aclrtDestroyEvent(event) == 0
+    assert acl.read_trace().resources == before | {"memory": 13 * 64}
+
+
+@on_ranks()
+def test_a_transfer_needs_its_match_but_not_the_peers_host_and_moves_bytes_late(acl):
+    acl.open()
+    x, out = acl.prepare_product()
+    if acl.rank == 0:
+        compute = acl.create("aclrtCreateStream")
+        acl.multiply(x, out, compute)
+        acl.meet()
+        acl.start((SEND, out, 1))
+        acl.aclrtStreamWaitEvent(acl.stream, acl.record_event(compute))
+        acl.start((SEND, out, 1))
+        acl.meet()  # the peer receives meanwhile
+        acl.start((SEND, x, 1))
+        acl.aclrtMemcpy(x, 16, (VALUES + 1).tobytes(), 16, UPLOAD)
+        assert acl.wait() == 0
+        acl.meet()
+        return
+    acl.start((RECEIVE, x, 0))
+    assert not acl.poll(acl.record_event(acl.stream))
+    assert acl.wait(30) == SYNC_TIMEOUT
+    assert acl.HcclCommDestroy(acl.communicator) == AGAIN
+    acl.meet()
+    acl.start((RECEIVE, out, 0))
+    assert acl.wait() == 0
+    assert np.isnan(acl.download(x)).all()  # sent without waiting for the kernel
+    assert acl.download(out).tolist() == SQUARE
+    acl.start((RECEIVE, out, 0))
+    acl.meet()
+    acl.meet()  # the peer's send has completed
+    assert np.isnan(acl.download(out)).all()
+    assert acl.wait() == 0
+    assert acl.download(out).tolist() == [1, 2, 3, 4]
+
+
+@on_ranks()
+def test_operations_of_a_communicator_run_in_order_even_on_two_streams(acl):
+    acl.open()
+    acl.start((SEND, acl.upload(VALUES), 1 - acl.rank))
+    acl.stream = acl.create("aclrtCreateStream")
+    acl.start((RECEIVE, acl.upload(VALUES), 1 - acl.rank))
+    assert acl.wait(100) == SYNC_TIMEOUT
+    acl.meet()
+
+
+@on_ranks()
+def test_bad_items_are_refused_a_fault_flips_one_bit_and_sizes_must_match(acl):
+    acl.open()
+    peer = 1 - acl.rank
+    x = acl.upload(VALUES)
+    assert acl.start((SEND, VALUES.ctypes.data, peer)) == PARAMETER
+    assert acl.start((SEND, None, peer, 0)) == POINTER
+    assert acl.start((SEND, x, 2)) == acl.start((SEND, x, acl.rank)) == acl.start() == PARAMETER
+    assert acl.start((SEND, x, peer), dtype=INT128) == UNSUPPORTED
+    assert acl.HcclSend(x, 4, FLOAT32, peer, acl.communicator, None) == POINTER
+    if acl.rank:
+        acl.node.inject("hccl_flip", device=1)
+    assert (acl.HcclRecv if acl.rank else acl.HcclSend)(x, 4, FLOAT32, peer, acl.communicator, acl.stream) == 0
+    assert acl.wait() == 0
+    assert np.unpackbits(acl.download(x).view(np.uint8) ^ VALUES.view(np.uint8)).sum() == acl.rank
+    acl.start((acl.rank, x, peer, 3 + acl.rank))
+    assert acl.wait() == TRANSFER_EXCEPTION
+
+
+@on_ranks(places=[(0, 0), (0, 0)])
+def test_two_ranks_on_one_device_are_refused(acl):
+    acl.share_root()
+    assert acl.join() == PARAMETER
+
+
+@on_ranks(places=[(0, 0)], memory_gib=1 / 4)
+def test_setup_checks_its_configuration_thread_and_memory(acl):
+    assert acl.HcclGetCommConfigCapability() > 8
+    assert acl.join() == PARAMETER  # no root info
+    acl.share_root()
+    assert acl.join(magic=0) == acl.join(buffer_mib=0) == PARAMETER
+    with ThreadPoolExecutor() as pool:
+        assert pool.submit(acl.join).result() == RUNTIME
+    assert acl.HcclCommInitRootInfo(1, acl.root, 0, byref(acl.communicator)) == OUT_OF_MEMORY
+    assert acl.join() == PARAMETER  # a used root info
+
+
+@on_ranks(connect_timeout_s=0.2)
+def test_setup_waits_for_all_ranks_until_the_timeout(acl):
+    acl.share_root()
+    if acl.rank:
+        acl.node.inject("hccl_setup_fails", device=1)
+    assert acl.join() == (NETWORK if acl.rank else TIMEOUT)
+    os.environ["HCCL_CONNECT_TIMEOUT"] = "119"
+    acl.share_root()
+    assert acl.rank or acl.join() == PARAMETER
+
+
+@on_ranks()
+def test_setup_and_the_first_use_of_a_link_block_only_their_thread(acl):
+    x = acl.upload(VALUES)
+    if acl.rank:
+        acl.node.inject("hccl_setup_hangs", device=1)
+    acl.share_root()
+    with ThreadPoolExecutor(1, initializer=acl.aclrtSetDevice, initargs=[0]) as pool:
+        joined = pool.submit(acl.join)
+        assert wait([joined], 0.1).not_done
+        assert acl.download(x).tolist() == VALUES.tolist()
+        acl.meet()
+        if acl.rank:
+            acl.node.repair()
+        assert joined.result() == 0
+        if acl.rank:
+            started = pool.submit(acl.start, (SEND, x, 0))
+            assert wait([started], 0.3).not_done
+            assert acl.HcclCommDestroy(acl.communicator) == 0
+            assert started.result() in (INTERNAL, PARAMETER)
+    acl.meet()
+
+
+def block_on_dead_peer(acl, **config):
+    """Kill rank 1 after it has begun to send. In rank 0, return the buffer and the event of the blocked receive."""
+    acl.aclrtSetStreamFailureMode(acl.stream, STOP_ON_FAILURE)
+    acl.open(**config)
+    x = acl.upload(VALUES)
+    [peer] = {int(file.stem) for file in (acl.node.home / "emulator/traces").iterdir()} - {os.getpid()}
+    peer_exit = os.pidfd_open(peer)
+    acl.meet()
+    if acl.rank:
+        acl.start((SEND, x, 0))
+        acl.wait(1)
+        os.kill(os.getpid(), signal.SIGKILL)
+    select.select([peer_exit], [], [])
+    assert acl.start((RECEIVE, x, 1)) == 0
+    event = acl.record_event(acl.stream)
+    assert not acl.poll(event)
+    return x, event
+
+
+@on_ranks(killed=1)
+def test_a_dead_peer_blocks_the_stream_until_the_timeout_fails_the_device(acl):
+    start = time.monotonic()
+    block_on_dead_peer(acl, timeout_s=1)
+    error = c_int(-1)
+    assert acl.HcclGetCommAsyncError(acl.communicator, byref(error)) == error.value == 0
+    cpu_seconds = time.process_time()
+    assert acl.wait() == acl.aclrtSynchronizeStream(None) == TRANSFER_TIMEOUT
+    assert time.monotonic() - start > 1
+    assert time.process_time() - cpu_seconds < 0.2
+
+
+@on_ranks(killed=1)
+def test_an_abort_frees_the_stream_but_not_its_events_or_communicator(acl):
+    x, event = block_on_dead_peer(acl)
+    dependent = acl.create("aclrtCreateStream")
+    acl.aclrtStreamWaitEvent(dependent, event)
+    assert acl.aclrtStreamAbort(acl.stream) == acl.wait() == 0
+    assert not acl.poll(event)
+    assert acl.aclrtSynchronizeEvent(event) == STREAM_ABORTED
+    assert acl.aclrtSynchronizeStreamWithTimeout(dependent, 30) == SYNC_TIMEOUT
+    assert acl.start((SEND, x, 1)) == INTERNAL
+    assert acl.aclrtDestroyStreamForce(dependent) == acl.HcclCommDestroy(acl.communicator) == 0
+    assert acl.aclrtMemsetAsync(x, 16, 0, 16, acl.stream) == acl.aclrtSynchronizeDevice() == 0
+    assert acl.download(x).tolist() == [0] * 4
+
+
+@on_ranks(killed=1)
+def test_a_failed_abort_leaves_the_device_unusable(acl):
+    x, _ = block_on_dead_peer(acl)
+    acl.node.inject("abort_fails")
+    assert acl.aclrtStreamAbort(acl.stream) == DRIVER_ERROR
+    acl.node.repair()
+    assert acl.aclrtSynchronizeStream(acl.create("aclrtCreateStream")) == DRIVER_ERROR
+    assert acl.aclrtMemcpy(bytes(16), 16, x, 16, DOWNLOAD) == DRIVER_ERROR
+
+
+@on_ranks(killed=1)
+def test_a_hanging_abort_blocks_the_device(acl):
+    x, _ = block_on_dead_peer(acl)
+    acl.node.inject("abort_hangs")
+    aborted = ThreadPoolExecutor().submit(acl.aclrtDestroyStreamForce, acl.stream)
+    eventually(lambda: acl.aclrtMemsetAsync(x, 16, 0, 16, None) or acl.aclrtSynchronizeStreamWithTimeout(None, 50))
+    acl.node.repair()
+    assert acl.aclrtSynchronizeStreamWithTimeout(None, 50) == SYNC_TIMEOUT
+    assert not aborted.done()
+    os._exit(0)  # a normal exit would wait for the thread
+
+
+@on_ranks(shapes_only=True)
+def test_the_shapes_only_mode_counts_large_payloads_and_moves_small_ones(acl):
+    acl.open()
+    size = 32 << 30
+    large = acl.create("aclrtMalloc", size, 0)
+    small = acl.upload(VALUES + acl.rank)
+    acl.start((acl.rank, large, 1 - acl.rank, size // 4), (acl.rank, small, 1 - acl.rank))
+    assert acl.wait() == 0
+    assert acl.download(small).tolist() == VALUES.tolist()
+    trace = acl.read_trace()
+    assert (trace.received_bytes if acl.rank else trace.sent_bytes) == {1 - acl.rank: size + 16}
