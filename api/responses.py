@@ -390,6 +390,9 @@ class LayoutChoice(TypedDict):
     stages: int
     schedule: str
     optimizer: int
+    weights: int
+    transport: str
+    """What the estimates assume: host or hccl."""
     copies: int
     """Data-parallel degree."""
     seconds: float

@@ -19,7 +19,7 @@ JOB = re.compile(r"[a-z0-9]{10}")
 DEVICE_OPTIONS = "batch", "network", "length", "flash", "recompute", "search", "approximate", "transport", "host"
 LOCAL_OPTIONS = "cores", "speeds"
 Json = dict[str, Any]
-DEFAULTS = {"tensor": 1, "stages": 1, "schedule": "1f1b", "optimizer": 1, "runs": 1}
+DEFAULTS = {"tensor": 1, "weights": 1, "stages": 1, "schedule": "1f1b", "optimizer": 1, "runs": 1}
 """Layout values that the table omits."""
 COLUMNS = "layout copies step_seconds memory_MiB fits"
 DEVICE_COLUMNS = "layout copies host_step_s direct_step_s memory_MiB fits"
@@ -47,8 +47,11 @@ def plan(
         float, typer.Option(min=1, help="with --device: inter-node bandwidth of direct links in Gbit/s")
     ] = 800,
     transport: Annotated[
-        str, typer.Option(help="with --device: order by the step time through the host (programs) or direct (scripts)")
-    ] = "host",
+        str,
+        typer.Option(
+            help="with --device: order for host or hccl (programs; default: hccl on a 910B), or for direct (scripts)"
+        ),
+    ] = "",
     host: Annotated[
         str,
         typer.Option(
@@ -83,6 +86,7 @@ def plan(
         parsed = on_devices.read_model(model, changes or (), length, approximate=approximate)
         host_path = parse_option(on_devices.parse_host_path, "--host", host)
         cluster = on_devices.load_cluster(device, network, limit, host_path)
+        transport = on_devices.choose_transport(device, transport)
         shape = replace(parsed.model, flash=flash)
         layouts = on_devices.plan_on_devices(shape, cluster, ranks, batch, search, recompute, transport)
         labels = {"approximate": bool(parsed.untested), "language_model_only": parsed.is_multimodal}
@@ -124,9 +128,17 @@ def _show_plan(layouts: list[Json], limit: int, note: str, as_json: bool) -> Non
         print_json(layouts)
         return
     columns = DEVICE_COLUMNS if "host_seconds" in layouts[0] else COLUMNS
+    if layouts[0].get("hccl_seconds"):
+        columns = columns.replace("host_step_s", "host_step_s hccl_step_s")
     show([_layout_row(choice, limit) for choice in layouts[:MAX_SHOWN]], columns)
     needs = ", ".join(f"{name} {size >> 20:,}" for name, size in layouts[0]["needs"].items())
     lines = [note, f"Memory of the first layout (MiB): {needs}"]
+    first = layouts[0]
+    if first.get("transport") == "hccl":
+        lines.append("Step times and memory assume that the ranks communicate with HCCL.")
+    weights = first.get("weights", 1)
+    if weights > 1 and weights * first.get("optimizer", 1) == first["copies"]:
+        lines.append("The first layout has one replica, so a failure repeats the steps since the last checkpoint.")
     if len(layouts) > MAX_SHOWN:
         lines.append(f"{MAX_SHOWN} of {len(layouts)} layouts; --json lists all")
     out.print("\n".join(filter(None, lines)))
@@ -145,6 +157,7 @@ def _layout_row(choice: Json, limit: int) -> Json:
         "copies": choice["copies"],
         "step_seconds": choice["seconds"],
         "host_step_s": choice.get("host_seconds"),
+        "hccl_step_s": choice.get("hccl_seconds"),
         "direct_step_s": choice["seconds"],
         "memory_MiB": choice["memory"] >> 20,
         "fits": "yes" if choice["fits"] else f"{excess_mib} MiB over",

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from service.planning.devices import DeviceSpec
-from service.planning.host_path import ELEMENT_BYTES, HostPath
+from service.planning.host_path import ELEMENT_BYTES, HcclPath, HostPath
 from service.planning.search import pipelined
 from service.planning.spread import WEIGHT, Cut, Recompute, Spread, count_feed_forward_bytes, count_parameters
 from service.planning.transformer import Transformer
@@ -20,6 +20,8 @@ LATENCY = 15e-6
 """Fixed latency of an all-reduce, in seconds."""
 BACKWARD_SHARE = 2 / 3
 """The backward pass's fraction of a micro-batch."""
+OVERLAP = 0.9
+"""The assumed fraction of a direct transfer of weights that computation can hide."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +93,7 @@ def hop_seconds(model: Transformer, spread: Spread, cluster: ClusterSpec) -> flo
         # Muster has no sequence parallelism, so each rank sends the whole tensor.
         size: float = ELEMENT_BYTES * spread.samples * model.length * model.hidden
         # Muster gives the stages of a replica consecutive ranks.
-        return 2 * cluster.host.send_seconds(size, spread.stages, spread.tensor, cluster.device.each)
+        return 2 * cluster.host.send_seconds(size, spread.stages, spread.tensor * spread.weights, cluster.device.each)
     size = 4 * spread.samples * model.length * model.hidden / spread.tensor
     return size / cluster.link(spread.stages, spread.tensor * spread.copies)
 
@@ -102,11 +104,11 @@ def update_seconds(model: Transformer, spread: Spread, layers: int, cluster: Clu
     optimizer_seconds = 16 * weights / cluster.device.bandwidth
     if cluster.host is not None:
         return optimizer_seconds + _host_gradient_seconds(model, spread, stage, layers, cluster, cluster.host)
-    if spread.copies == 1:
+    copies = spread.copies // spread.weights
+    if copies == 1:
         return optimizer_seconds
-    return optimizer_seconds + 4 * weights * (spread.copies - 1) / spread.copies / cluster.link(
-        spread.copies, spread.tensor
-    )
+    link = cluster.link(copies, spread.tensor * spread.weights)
+    return optimizer_seconds + 4 * weights * (copies - 1) / copies / link
 
 
 def _host_gradient_seconds(
@@ -120,18 +122,40 @@ def _host_gradient_seconds(
     size = ELEMENT_BYTES * count_parameters(model, spread, stage, layers)
     embedding = ELEMENT_BYTES * count_parameters(model, spread, stage, 0)
     backward = BACKWARD_SHARE * layer_seconds(model, spread, "none", cluster)
-    exposed = max(0.0, host.download_seconds(ELEMENT_BYTES * model.of_layer / spread.tensor) - backward)
+    layer = ELEMENT_BYTES * model.of_layer / spread.tensor / spread.weights
+    exposed = max(0.0, host.download_seconds(layer) - backward)
     transfers = layers * exposed + host.download_seconds(embedding) + host.upload_seconds(size)
-    if spread.copies == 1:
+    copies = spread.copies // spread.weights
+    if copies == 1:
         return transfers
-    return transfers + host.all_reduce_seconds(size, spread.copies, spread.tensor * spread.stages, cluster.device.each)
+    stride = spread.tensor * spread.weights * spread.stages
+    return transfers + host.all_reduce_seconds(size, copies, stride, cluster.device.each)
 
 
 def head_seconds(model: Transformer, spread: Spread, cluster: ClusterSpec) -> float:
     """Return the forward and backward time of the output head per micro-batch."""
     logits = spread.samples * model.length * model.words / spread.tensor
     products = cluster.product_seconds(2 * logits * model.hidden, model.hidden)
-    return 3 * (products + cluster.moving_seconds(6 * logits))
+    busy = 3 * (products + cluster.moving_seconds(6 * logits))
+    tables = (2 if spread.stages == 1 else 1) * model.table  # with the embedding
+    return busy + _exposed_gather_seconds(tables, tables, busy, spread, cluster)
+
+
+def _exposed_gather_seconds(total: float, largest: float, busy: float, spread: Spread, cluster: ClusterSpec) -> float:
+    """Return the wait for two gathers of a block's sharded weights and for its gradients, beside `busy` seconds.
+
+    The block has `total` parameters. Muster gives its `largest` tensor to one owner, whereas collectives split it.
+    """
+    if spread.weights == 1:
+        return 0.0
+    share = WEIGHT * total / spread.tensor / spread.weights
+    if cluster.host is None:
+        seconds = 3 * ((spread.weights - 1) * share / cluster.link(spread.weights, spread.tensor) + LATENCY)
+    else:
+        owned = max(share, WEIGHT * largest / spread.tensor)
+        seconds = 3 * cluster.host.scatter_seconds(owned, spread.weights, spread.tensor, cluster.device.each)
+    overlaps = cluster.host is None or isinstance(cluster.host, HcclPath)
+    return seconds - (OVERLAP * min(seconds, busy) if overlaps else 0.0)
 
 
 def layer_seconds(model: Transformer, spread: Spread, recompute: Recompute, cluster: ClusterSpec) -> float:
@@ -155,6 +179,7 @@ def layer_seconds(model: Transformer, spread: Spread, recompute: Recompute, clus
     all_reduces = 6 if recompute == "full" else 4
     passes = 4 if recompute == "full" else 3
     busy = 3 * forward + recomputation + all_reduces * _all_reduce_seconds(model, spread, cluster)
+    busy += _exposed_gather_seconds(model.of_layer, model.hidden * model.active_inner, busy, spread, cluster)
     floor = passes / 4 * cluster.reached.floor * (1 + cluster.reached.more * (spread.tensor - 1))
     return float((busy**8 + floor**8) ** (1 / 8))  # soft maximum: kernel launches overlap with compute
 

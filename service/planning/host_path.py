@@ -1,10 +1,10 @@
-"""Bandwidth model of communication between accelerators through host memory, which Muster's programs use.
+"""Bandwidth models of the transports of Muster's programs on accelerators: through host memory, or with HCCL.
 
 docs/decisions/planner.md gives the source of each default. None was measured on an accelerator.
 """
 
 from dataclasses import dataclass
-from math import ceil
+from math import ceil, inf
 from typing import Final
 
 ELEMENT_BYTES: Final = 4
@@ -52,10 +52,40 @@ class HostPath:
         exchange = self.exchange_seconds((group - 1) * size, node * _count_remote(group, 1, node) * size)
         return self.download_seconds(size) + exchange + self.upload_seconds(size)
 
+    def scatter_seconds(self, size: float, group: int, stride: int, node: int) -> float:
+        """Return the device-to-device time in which a rank exchanges `size` bytes with each other group member."""
+        total = (group - 1) * size
+        exchange = self.exchange_seconds(total, node * _count_remote(group, stride, node) * size)
+        return self.download_seconds(total) + exchange + self.upload_seconds(total)
+
+    @property
+    def speed(self) -> float:
+        """The device-to-device bandwidth of one rank within a node."""
+        return 1 / (2 / self.pcie + 1 / self.copy + 1 / self.reduce)
+
     def send_seconds(self, size: float, group: int, stride: int, node: int) -> float:
         """Return the device-to-device time of a transfer to the next of `group` pipeline stages."""
         senders = min(stride, node) if group * stride > node else 0
         return self.download_seconds(size) + self.exchange_seconds(size, senders * size) + self.upload_seconds(size)
+
+
+@dataclass(frozen=True, slots=True)
+class HcclPath(HostPath):
+    """The same exchanges between the devices of a 910B node, without the host.
+
+    HcclBatchSendRecv sends to one peer after another, so a rank uses one link of the mesh at a time.
+    """
+
+    pcie: float = inf
+    copy: float = inf
+    reduce: float = 0.75 * 28e9
+    """The usable share of one link."""
+    network: float = 8 * 12.5e9
+    """Each of a node's eight devices has its own interface."""
+
+    def partial_sum_seconds(self, size: float, group: int, node: int) -> float:
+        """Return the time of a tensor-parallel sum, as a reduce-scatter and an all-gather."""
+        return self.all_reduce_seconds(size, group, 1, node)
 
 
 def _count_remote(group: int, stride: int, node: int) -> int:

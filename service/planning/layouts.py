@@ -10,11 +10,13 @@ from dataclasses import asdict, dataclass, replace
 from functools import cache
 from itertools import pairwise
 from math import ceil
-from typing import Any, Final
+from typing import Any, Final, Literal
 
+from service.planning.accelerators import OVERLAP
 from service.planning.cores import Slowed
 from service.planning.needs import Needs
 from service.planning.pipeline import StageCost, pipeline_seconds
+from service.planning.plan import SOLE_COPY_PENALTY
 from service.planning.topology import Topology, build_topology
 from workers.common.errors import ProgramError
 from workers.common.wire.costs import CellCost, Cost, Survey
@@ -23,7 +25,7 @@ from workers.memory.costs import tabulate_costs
 from workers.memory.estimate import BlockProfile, estimate_ranks
 from workers.memory.fitting import fit_stages
 from workers.numerics.mesh import Mesh
-from workers.numerics.placement import choose_stages
+from workers.numerics.placement import Trace, choose_stages
 from workers.numerics.sampling import split_by_cost, split_evenly
 from workers.numerics.schedules import Schedule, count_virtual_stages
 from workers.numerics.stage_partition import StageRanges, partition_stages
@@ -49,7 +51,7 @@ class Choice:
     schedule: Schedule
     optimizer: int
     copies: int
-    """Data-parallel degree. Optimizer state is sharded across groups of `optimizer` replicas."""
+    """Data-parallel degree, of which `weights` and `optimizer` are factors."""
     seconds: float
     """Step time."""
     memory: int
@@ -58,6 +60,14 @@ class Choice:
     """Breakdown of `memory`."""
     rank_memory: list[int]
     """Peak memory of each rank, in bytes."""
+    weights: int = 1
+    transport: Literal["host", "hccl"] = "host"
+
+    @property
+    def order(self) -> tuple[float, int]:
+        """The sort key. Sharding the only copy of the weights must pay for the steps that a failure then repeats."""
+        has_sole_shards = self.weights > 1 and self.weights * self.optimizer == self.copies
+        return self.seconds * (SOLE_COPY_PENALTY if has_sole_shards else 1), self.memory
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +83,8 @@ class CostedCut:
     topology: Topology
     profile: BlockProfile | None = None
     """None in graph mode."""
+    weights: int = 1
+    """The weight sharding degree. `slow` has an entry for each of these ranks."""
 
     @property
     def stages(self) -> int:
@@ -93,14 +105,15 @@ def choices(survey: Survey, ranks: int, speeds: Sequence[int] = (), nodes: int =
     """
     candidates: list[Choice] = []
     slow = [max(speeds) / speed for speed in speeds] or [1.0] * ranks
-    topology = build_topology(survey, ranks, nodes)
-    cuts = _cut_blocks(survey, slow, topology, limit) if survey.blocks else _cuts(survey, ranks, slow, topology)
+    if survey.blocks:
+        cuts = _cut_blocks(survey, slow, nodes, limit)
+    else:
+        cuts = _cuts(survey, ranks, slow, build_topology(survey, ranks, nodes))
     for cut in cuts:
         copies = len(cut.slow)
         computing: dict[StageRanges, float] = {}
-        divisors = [count for count in range(1, copies + 1) if copies % count == 0]
-        for optimizer in divisors:
-            if survey.sharding_obstacle and cut.tensor * cut.stages * optimizer > 1:
+        for optimizer in _list_divisors(copies // cut.weights):
+            if survey.sharding_obstacle and cut.tensor * cut.weights * cut.stages * optimizer > 1:
                 continue
             fitted, rank_needs = _estimate_memory(cut, survey, optimizer, nodes)
             if fitted.borders not in computing:
@@ -108,12 +121,15 @@ def choices(survey: Survey, ranks: int, speeds: Sequence[int] = (), nodes: int =
             seconds = computing[fitted.borders] + _update_seconds(fitted, survey, optimizer)
             peaks = [needs.total for needs in rank_needs]
             needs = rank_needs[peaks.index(max(peaks))]
+            choice = Choice(cut.tensor, cut.stages, cut.schedule, optimizer, copies, seconds, max(peaks), needs, peaks)
             candidates.append(
-                Choice(
-                    fitted.tensor, fitted.stages, fitted.schedule, optimizer, copies, seconds, max(peaks), needs, peaks
-                )
+                replace(choice, weights=cut.weights, transport="hccl" if cut.topology.is_direct else "host")
             )
-    return sorted(candidates, key=lambda choice: (choice.seconds, choice.memory))
+    return sorted(candidates, key=lambda choice: choice.order)
+
+
+def _list_divisors(number: int) -> list[int]:
+    return [count for count in range(1, number + 1) if number % count == 0]
 
 
 def serialize_layouts(candidates: Iterable[Choice], limit: int) -> list[dict[str, Any]]:
@@ -141,11 +157,13 @@ def _cuts(survey: Survey, ranks: int, slow: Sequence[float], topology: Topology)
                     yield CostedCut(cost, tensor, schedule, borders, replicas, topology)
 
 
-def _cut_blocks(survey: Survey, slow: Sequence[float], topology: Topology, limit: int) -> Iterator[CostedCut]:
+def _cut_blocks(survey: Survey, slow: Sequence[float], nodes: int, limit: int) -> Iterator[CostedCut]:
     """Like `_cuts`, for blocks and eager mode."""
     profile = BlockProfile.from_json(survey.blocks)
     ranks = len(slow)
     profile = replace(profile, limit=limit or profile.limit)
+    topology = build_topology(survey, ranks, nodes, is_direct=profile.uses_hccl(nodes == 1))
+    can_shard_weights = not profile.trace.weights_obstacle and len(set(slow)) == 1
     for tensor in range(1, min(survey.parts, ranks) + 1):
         cost = tabulate_costs(profile, tensor, survey.whole.update, survey.whole.crowd)
         rows = [max(slow[begin : begin + tensor]) for begin in range(0, ranks, tensor)]
@@ -157,7 +175,8 @@ def _cut_blocks(survey: Survey, slow: Sequence[float], topology: Topology, limit
             for schedule in _list_schedules(stages):
                 with suppress(ProgramError):  # the network cannot have this many stages
                     borders = choose_stages(profile.trace, Mesh(Layout(tensor, stages, schedule)))
-                    yield CostedCut(cost, tensor, schedule, borders, replicas, topology, profile)
+                    for weights in _list_divisors(copies if can_shard_weights else 1):
+                        yield CostedCut(cost, tensor, schedule, borders, replicas, topology, profile, weights)
 
 
 def _list_schedules(stages: int) -> tuple[Schedule, ...]:
@@ -171,9 +190,11 @@ def _estimate_memory(cut: CostedCut, survey: Survey, optimizer: int, nodes: int)
         stages = [_needs(cut, stage, optimizer, survey) for stage in range(cut.stages)]
         return cut, [needs for needs in stages for _ in range(cut.tensor)] * len(cut.slow)
     speeds = tuple(ceil(1000 / max(stage)) for stage in zip(*cut.slow, strict=True) for _ in range(cut.tensor))
-    layout = Layout(cut.tensor, cut.stages, cut.schedule, optimizer, speeds if len(set(speeds)) > 1 else ())
+    layout = Layout(
+        cut.tensor, cut.stages, cut.schedule, optimizer, speeds if len(set(speeds)) > 1 else (), cut.weights
+    )
     borders = fit_stages(cut.profile, layout)
-    ranks = estimate_ranks(cut.profile, layout, borders, layout.network * len(cut.slow), is_one_node=nodes == 1)
+    ranks = estimate_ranks(cut.profile, layout, borders, len(cut.topology.nodes), is_one_node=nodes == 1)
     parts = [((rank.weights, rank.gradients, rank.optimizer, rank.activations), rank.peak) for rank in ranks]
     return replace(cut, borders=borders), [Needs(*each, peak - sum(each)) for each, peak in parts]
 
@@ -205,7 +226,8 @@ def _estimate_stage_costs(cut: CostedCut, survey: Survey) -> list[StageCost]:
     pause = survey.pause / cut.tensor / len(shares)
     backward = cost.micro_batch - cost.loss + all_reduce_seconds
     sent = given / 2 if survey.has_half_activations else given
-    hops = cut.topology.estimate_stage_transfers(cut.tensor, cut.stages, sent) * count_virtual_stages(cut.schedule)
+    hops = cut.topology.estimate_stage_transfers(cut.tensor * cut.weights, cut.stages, sent)
+    hops *= count_virtual_stages(cut.schedule)
     runs = [
         StageCost((forward + all_reduce_seconds / 3) * share, backward * share, pause, hop)
         for share, hop in zip(shares, hops, strict=True)
@@ -213,10 +235,30 @@ def _estimate_stage_costs(cut: CostedCut, survey: Survey) -> list[StageCost]:
     if cut.profile is not None:  # stages keep their activations, and the simulation fuses the last one's passes
         backwards = [sum(cell.backward for cell in cells[begin:end]) for begin, end in cut.borders]
         backwards[-1] += runs[-1].forward
+        if cut.weights > 1:
+            gathers = (_exposed_gather_seconds(cut, cut.profile.trace, *border) for border in cut.borders)
+            backwards = [seconds + gather for seconds, gather in zip(backwards, gathers, strict=True)]
         pairs = zip(runs, backwards, shares, strict=True)
         return [replace(run, backward=seconds + all_reduce_seconds * share * 2 / 3) for run, seconds, share in pairs]
     runs[-1] = replace(runs[-1], backward=runs[-1].backward + cost.loss)
     return runs
+
+
+def _exposed_gather_seconds(cut: CostedCut, trace: Trace, begin: int, end: int) -> float:
+    """Return the time per micro-batch for which a stage waits for two gathers of its weights, and for its gradients."""
+    seconds = 0.0
+    for call, cell in zip(trace.calls[begin:end], cut.cost.cells[begin:end], strict=True):
+        infos = [trace.parameters[name] for name in call.parameters]
+        transfers = 0.0
+        for moved, times in ((infos, 2), ([info for info in infos if info.is_trained], 1)):
+            if sizes := [info.gathered_bytes for info in moved]:
+                # A tensor has one owner, which serves its peers in turn.
+                owned = max(sum(sizes) / cut.tensor / cut.weights, *sizes)
+                sent = (cut.weights - 1) * owned
+                transfers += times * cut.topology.estimate_weight_exchange(cut.tensor * cut.weights, sent)
+        hidden = OVERLAP * min(transfers, cell.forward + cell.backward) if cut.topology.is_direct else 0.0
+        seconds += transfers - hidden
+    return seconds
 
 
 def _assign_micro_batches(cut: CostedCut, runs: Sequence[StageCost], micro_batch_count: int) -> Sequence[int]:
@@ -239,9 +281,9 @@ def _update_seconds(cut: CostedCut, survey: Survey, optimizer: int) -> float:
     cost = cut.cost
     cells = cut.cost.cells
     copies = len(cut.slow)
-    most = max(_weights(cut, stage) for stage in range(cut.stages))
+    most = max(_weights(cut, stage) for stage in range(cut.stages)) / cut.weights
     weights = sum(cell.weights for cell in cells)
-    exchange = cut.topology.estimate_dp_all_reduce(cut.tensor * cut.stages, most)
+    exchange = cut.topology.estimate_dp_all_reduce(cut.tensor * cut.weights * cut.stages, most)
     update = cost.update * most / max(1, weights) / optimizer * max(map(max, cut.slow))
     return _slowed(cut, survey, copies)(copies * cut.stages) * (exchange + update)
 

@@ -13,7 +13,7 @@ class Needs:
     activations: int
     """Activations saved for the backward pass."""
     rest: int = 0
-    """Process overhead, gradient accumulation buffers and checkpoint copies."""
+    """Process overhead, gradient accumulation and communication buffers, and checkpoint copies."""
 
     @property
     def total(self) -> int:

@@ -4,7 +4,7 @@ Enumerates the few hundred combinations of tensor-, pipeline- and data-parallel 
 searches for the best pipeline partition of each.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -28,6 +28,8 @@ REACHED: Final = Efficiency(2.83e6, 0.59, 0.00349, 0.0249)
 """Efficiency factors fitted by `python -m benchmarks.planner`."""
 USABLE_MEMORY_SHARE = 0.9
 """Usable fraction of device memory. The rest is reserved for the runtime and fragmentation."""
+SOLE_COPY_PENALTY = 1.05
+"""Sharding the only copy of the weights counts as this much slower, because a failure then repeats steps."""
 SEARCHES: Final[Mapping[str, Search]] = {
     "dynamic": dynamic,
     "exhaustive": exhaustive,
@@ -50,13 +52,25 @@ class ParallelismPlan:
     """Memory breakdown of the most loaded device."""
     fits: bool
 
+    @property
+    def order(self) -> tuple[bool, float]:
+        """The sort key: whether it exceeds the memory, and its step time."""
+        has_sole_shards = 1 < self.spread.weights == self.spread.copies
+        return not self.fits, self.seconds * (SOLE_COPY_PENALTY if has_sole_shards else 1)
+
 
 def plans(
     model: Transformer, cluster: ClusterSpec, count: int, batch: int, search: Search = dynamic, ways: Ways = RECOMPUTE
 ) -> list[ParallelismPlan]:
-    """Return all plans for `count` devices, ordered by whether they fit in memory, then by step time."""
-    candidates = [_best(model, spread, cluster, search, ways) for spread in spreads(model, count, batch)]
-    return sorted(candidates, key=lambda plan: (not plan.fits, plan.seconds))
+    """Return all plans without weight sharding for `count` devices, ordered by whether they fit, then by step time."""
+    return plan_spreads(model, cluster, spreads(model, count, batch), search, ways)
+
+
+def plan_spreads(
+    model: Transformer, cluster: ClusterSpec, candidates: Iterable[Spread], search: Search, ways: Ways
+) -> list[ParallelismPlan]:
+    """Return the best plan of each configuration, in the order of `plans`."""
+    return sorted((_best(model, spread, cluster, search, ways) for spread in candidates), key=lambda plan: plan.order)
 
 
 def _best(model: Transformer, spread: Spread, cluster: ClusterSpec, search: Search, ways: Ways) -> ParallelismPlan:

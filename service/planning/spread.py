@@ -4,7 +4,7 @@ Assumes mixed precision, Adam and a 1F1B schedule.
 """
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import gcd
 from typing import Final, Literal, Self, get_args
 
@@ -37,6 +37,8 @@ class Spread:
     """Micro-batches per data-parallel replica and step."""
     sequence: bool = False
     """Whether sequence parallelism splits the norms across the tensor-parallel group."""
+    weights: int = 1
+    """Weight sharding (ZeRO-3) degree, a factor of `copies`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,18 +70,24 @@ def spreads(model: Transformer, count: int, batch: int) -> Iterator[Spread]:
                     yield Spread(tensor, stages, copies, samples, batch // copies // samples, tensor > 1)
 
 
+def shard_spread(spread: Spread, node: int) -> list[Spread]:
+    """Return a configuration unsharded, with its weights sharded within a node of `node` devices, and over all."""
+    degrees = {1, gcd(spread.copies, max(1, node // spread.tensor)), spread.copies}
+    return [replace(spread, weights=weights) for weights in sorted(degrees)]
+
+
 def _common_divisors(one: int, other: int) -> list[int]:
     """Return the common divisors."""
     return [each for each in range(1, min(one, other) + 1) if one % each == other % each == 0]
 
 
 def count_parameters(model: Transformer, spread: Spread, stage: int, layers: int) -> float:
-    """Return the number of parameters per device of a stage."""
+    """Return the number of parameters whose state a device of a stage holds."""
     # The first stage has the embedding table, and the last one the output head.
     tables = 1 if stage in (0, spread.stages - 1) else 0
     if spread.stages == 1 and not model.tied:
         tables = 2
-    return (model.of_layer * layers + model.table * tables) / spread.tensor
+    return (model.of_layer * layers + model.table * tables) / spread.tensor / spread.weights
 
 
 def activation_bytes(model: Transformer, spread: Spread, recompute: Recompute) -> float:
@@ -117,11 +125,13 @@ def build_stage_memory(
     """Return the bytes that a device needs, as a function of its stage and layer count. The search calls it often."""
     saved = activation_bytes(model, spread, recompute)
     recomputed = activation_bytes(model, spread, "none") - saved  # the layer being recomputed
+    # With weight sharding: two layers or the output head while they are gathered, and their 16-bit gradients.
+    gathered = 2 * WEIGHT * max(2 * model.of_layer, model.table) / spread.tensor if spread.weights > 1 else 0.0
 
     def count_bytes(stage: int, layers: int) -> float:
         logits = 6 * spread.samples * model.length * model.words / spread.tensor if stage == spread.stages - 1 else 0.0
         activations = count_in_flight(spread, stage, runs) * layers * saved
-        return STATE * count_parameters(model, spread, stage, layers) + activations + max(recomputed, logits)
+        return STATE * count_parameters(model, spread, stage, layers) + activations + gathered + max(recomputed, logits)
 
     return count_bytes
 

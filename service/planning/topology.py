@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from service.planning.host_path import HcclPath, HostPath
 from workers.common.wire.costs import Link, Survey
 from workers.numerics.one_bit import COMPRESSION_RATIO
 from workers.numerics.sampling import split_evenly
@@ -27,12 +28,21 @@ class Topology:
     """Whether gradients are compressed to half their size between nodes."""
     one_bit_micro_batches: int = 0
     """With 1-bit gradients, the micro-batches per step, each of which is sent separately. Otherwise 0."""
+    is_direct: bool = False
+    """Whether the devices use HCCL, whose transfers overlap with computation."""
 
     def estimate_tp_all_reduce(self, tensor: int, size: float) -> float:
         """Return the time of an all-reduce of `size` bytes across `tensor` adjacent ranks."""
+        if self.is_direct:  # a reduce-scatter and an all-gather
+            return 2 * (tensor - 1) / tensor * size / self.speed + INTRA_NODE_LATENCY
         rows = (self.nodes[begin : begin + tensor] for begin in range(0, len(self.nodes), tensor))
         remote_pairs = max(here * (tensor - here) for row in rows for here in Counter(row).values())
         return self._inter_node_seconds(remote_pairs * size) or (tensor - 1) * size / self.speed + INTRA_NODE_LATENCY
+
+    def estimate_weight_exchange(self, ranks: int, size: float) -> float:
+        """Return the time in which a rank sends `size` bytes to the weight shards among `ranks` adjacent ranks."""
+        spans_nodes = any(len({*self.nodes[begin : begin + ranks]}) > 1 for begin in range(0, len(self.nodes), ranks))
+        return self._inter_node_seconds(size * spans_nodes) or size / self.speed + INTRA_NODE_LATENCY
 
     def estimate_stage_transfers(self, tensor: int, stages: int, size: float) -> list[float]:
         """Return the transfer time from each stage to the next, wrapping around from the last to the first.
@@ -76,9 +86,12 @@ class Topology:
         return 0.0 if self.link is None or not size else self.link.turn + size / self.link.speed
 
 
-def build_topology(survey: Survey, ranks: int, nodes: int) -> Topology:
+def build_topology(survey: Survey, ranks: int, nodes: int, *, is_direct: bool = False) -> Topology:
     """Return the topology of `ranks` ranks placed evenly and contiguously on `nodes` nodes."""
     assigned = split_evenly(ranks, min(ranks, nodes) if survey.link else 1)
     placed = [node for node, (begin, end) in enumerate(assigned) for _ in range(begin, end)]
     one_bit_micro_batches = survey.shards if survey.has_one_bit_gradients else 0
-    return Topology(placed, survey.copied, survey.link, survey.has_half_gradients, one_bit_micro_batches)
+    if is_direct:  # the measured link is the hosts'; the devices have their own
+        return Topology(placed, HcclPath().speed, None, is_direct=True)
+    speed = HostPath().speed if survey.device_memory else survey.copied
+    return Topology(placed, speed, survey.link, survey.has_half_gradients, one_bit_micro_batches)

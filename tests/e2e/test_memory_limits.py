@@ -35,7 +35,8 @@ def test_ranks_use_the_planned_memory_and_refuse_a_layout_that_needs_more(muster
     params = {"layers": 2, "width": 3584, "fanout": 1024}
     plan = muster.submit(DENSE, params=params, goal="plan", ranks=ONE)
     assert client.wait(plan, 120)["phase"] == "SUCCEEDED"
-    found = {(row["stages"], row["schedule"], row["optimizer"]): row for row in client.rows(plan, "layouts", ranks=2)}
+    unsharded = [row for row in client.rows(plan, "layouts", ranks=2) if row["weights"] == 1]
+    found = {(row["stages"], row["schedule"], row["optimizer"]): row for row in unsharded}
     pipelined = found[2, "1f1b", 1]
     replicated = found[1, "1f1b", 1]
     limit = (pipelined["memory"] + replicated["memory"]) // 2

@@ -2,17 +2,27 @@
 
 import math
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from itertools import chain
 
 from workers.common.messages.reason import Reason, in_ranks
 from workers.common.wire.devices import DeviceKind
 from workers.common.wire.protocol import Layout, MemoryBudget
 from workers.memory.estimate import BlockProfile, estimate_ranks, estimate_resharding
-from workers.memory.fitting import fit_stages, list_fitting_layouts
+from workers.memory.fitting import estimate_peak, fit_stages, list_fitting_layouts
 from workers.numerics.mesh import Mesh
 
 SUGGESTION_MARGIN = 0.98
 """A suggested layout must also pass with the next job's slightly different measurements."""
+
+
+@dataclass(frozen=True, slots=True)
+class HostMemory:
+    """The RAM of a rank that has an accelerator, in bytes."""
+
+    limit: int
+    used: int
+    """By the process, before it has any gradients or checkpoints."""
 
 
 def check_layout(
@@ -41,25 +51,32 @@ def check_layout(
 
 
 def check_device_layout(
-    profile: BlockProfile, layout: Layout, ranks: int, kind: DeviceKind, host_bytes: int, process_bytes: int
+    profile: BlockProfile,
+    layout: Layout,
+    budget: MemoryBudget,
+    kind: DeviceKind,
+    host: HostMemory,
+    is_supported: Callable[[Layout], bool],
 ) -> Reason | None:
     """Check the training state against an accelerator's memory, and the other buffers against the host's.
 
-    `profile.limit` is a rank's device memory, and `host_bytes` its RAM. Both estimates are lower bounds, because they
-    omit fragmentation and the driver's own memory.
+    `profile.limit` is a rank's device memory. Both estimates are lower bounds, because they omit fragmentation and the
+    driver's own memory.
     """
     stages = fit_stages(profile, layout)
-    estimates = estimate_ranks(profile, layout, stages, ranks)
+    ranks = budget.ranks
+    estimates = estimate_ranks(profile, layout, stages, ranks, is_one_node=budget.node_ranks >= ranks)
     on_device = max(rank.peak for rank in estimates)
     if on_device > profile.limit:
         needs = _format_size(on_device)
         limit = _format_size(profile.limit)
-        return Reason.of("device_memory", needs=needs, limit=limit, kind=kind.upper())
+        why = Reason.of("device_memory", needs=needs, limit=limit, kind=kind.upper())
+        return Reason.all([why, _suggest_layout(profile, is_supported, ranks)])
     host_estimates = estimate_ranks(replace(profile, is_on_device=False), layout, stages, ranks)
     pairs = zip(host_estimates, estimates, strict=True)
-    on_host = process_bytes + min(host.gradients + rank.snapshot for host, rank in pairs)
-    if on_host > host_bytes:
-        return Reason.of("device_host_memory", needs=_format_size(on_host), limit=_format_size(host_bytes))
+    on_host = host.used + min(cpu.gradients * rank.has_host_gradients + rank.snapshot for cpu, rank in pairs)
+    if on_host > host.limit:
+        return Reason.of("device_host_memory", needs=_format_size(on_host), limit=_format_size(host.limit))
     return None
 
 
@@ -81,8 +98,13 @@ def check_graph_rank(state_bytes: int, gradient_bytes: int, limit: int) -> Reaso
     return Reason.of("memory_graph", needs=_format_size(needs), limit=_format_size(limit)) if needs > limit else None
 
 
-def _suggest_layout(profile: BlockProfile, is_supported: Callable[[Layout], bool]) -> Reason:
-    for layout, peak in list_fitting_layouts(profile):
+def _suggest_layout(profile: BlockProfile, is_supported: Callable[[Layout], bool], job_ranks: int = 1) -> Reason:
+    """Name the fitting layout with the fewest ranks, but prefer sharding the weights over the `job_ranks`."""
+    candidates = list_fitting_layouts(profile)
+    if 1 < job_ranks <= profile.micro_batches and not profile.trace.weights_obstacle:
+        sharded = Layout(weights=job_ranks)
+        candidates = chain([(sharded, estimate_peak(profile, sharded))], candidates)
+    for layout, peak in candidates:
         if peak <= SUGGESTION_MARGIN * profile.limit and is_supported(layout):
             ranks = in_ranks(layout.ranks)
             needs = _format_size(peak)
@@ -91,7 +113,12 @@ def _suggest_layout(profile: BlockProfile, is_supported: Callable[[Layout], bool
 
 
 def _format_layout(layout: Layout) -> str:
-    degrees = {"tensor": layout.tensor, "stages": layout.stages, "optimizer": layout.optimizer}
+    degrees = {
+        "tensor": layout.tensor,
+        "weights": layout.weights,
+        "stages": layout.stages,
+        "optimizer": layout.optimizer,
+    }
     return ",".join(f"{name}={degree}" for name, degree in degrees.items() if degree > 1) or "tensor=1,stages=1"
 
 

@@ -16,13 +16,26 @@ from workers.common.storage.checkpoint import assign
 from workers.common.storage.interface import CHUNK_BYTES
 from workers.common.storage.on_demand import MAX_FETCHED_BYTES
 from workers.common.storage.staging import STAGING_BYTES
-from workers.common.wire.protocol import Layout
+from workers.common.wire.hccl import HcclScope
+from workers.common.wire.protocol import Layout, Work
 from workers.numerics.mesh import Mesh
 from workers.numerics.placement import BlockCall, Partition, Trace
-from workers.numerics.reduction import count_partial_sums, cover
-from workers.numerics.sampling import split_evenly
+from workers.numerics.reduction import count_partial_sums, cover, merges_after
+from workers.numerics.sampling import split_rounds
 from workers.numerics.schedules import Forward, Schedule, count_virtual_stages, schedule_passes
 from workers.numerics.stage_partition import StageRanges
+from workers.numerics.weight_sharding import (
+    DEVICE_STAGING_BYTES,
+    HOST_STAGING_BYTES,
+    WeightShards,
+    estimate_exchange_bytes,
+    shard_weights,
+)
+
+HCCL_BYTES = 2 * 200 << 20
+"""The device memory of one communicator: twice the default HCCL_BUFFSIZE, outside MindSpore's pool."""
+BOUNCE_BYTES = 2 * 4 << 20
+"""The shared memory through which a rank exchanges weights and gradients with one peer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +72,26 @@ class BlockProfile:
     """Whether gradients are quantized to one bit."""
     is_on_device: bool = False
     """Whether the estimates are of an accelerator's memory, which has no buffers for all-reduces and checkpoints."""
+    hccl_scope: HcclScope = "none"
+    """Where the job's ranks use HCCL."""
+    has_resident_gradients: bool = False
+    """Whether gradients stay on the device if they need not pass through the host."""
+
+    def uses_hccl(self, is_one_node: bool) -> bool:
+        """Return whether the job's transport is direct."""
+        return self.hccl_scope == "cluster" or (self.hccl_scope == "node" and is_one_node)
+
+    def get_weight_shards(self, mesh: Mesh, stages: StageRanges) -> WeightShards:
+        """Return the weight shards of a rank's group, which the planner needs for each of its ranks."""
+        key = msgspec.structs.replace(mesh.layout, optimizer=1), stages, mesh.stage, mesh.tensor_rank
+        if key not in self._weight_shards:
+            partitions = list_partitions(self.trace, mesh)
+            self._weight_shards[key] = shard_weights(self.trace, stages, mesh, partitions, self.optimizer_bytes)
+        return self._weight_shards[key]
+
+    @cached_property
+    def _weight_shards(self) -> dict[tuple[Layout, StageRanges, int, int], WeightShards]:
+        return {}
 
     @cached_property
     def use_counts(self) -> Counter[str]:
@@ -93,6 +126,15 @@ class RankMemory:
     activations: int
     snapshot: int = 0
     """The host memory of a checkpoint, for a rank on an accelerator."""
+    has_host_gradients: bool = True
+    """Whether the gradients also need their buffers on the host."""
+
+
+def choose_hccl_scope(work: Work) -> HcclScope:
+    """Return where a rank of a job expects to use HCCL."""
+    if work.npu != 1 or work.transport == "host":
+        return "none"
+    return "cluster" if work.transport == "hccl" else work.hccl_scope
 
 
 def estimate_ranks(
@@ -100,7 +142,7 @@ def estimate_ranks(
 ) -> list[RankMemory]:
     """Estimate each rank of a job with `ranks` ranks, or of one replica if that has more."""
     ranks = max(1, ranks // layout.ranks) * layout.ranks
-    shares = split_evenly(profile.micro_batches, ranks // layout.network)
+    shares = split_rounds(profile.micro_batches, ranks // layout.network, layout.weights)
     # Replicas with equal buffer counts are estimated once, because the planner asks for hundreds of ranks.
     kinds = [(end - begin, count_partial_sums(profile.micro_batches, begin, end)) for begin, end in shares]
 
@@ -135,29 +177,69 @@ def estimate_rank(
     mapped = gradients.mapped
     if is_one_node:  # stages read each other's gradients of a tied weight in place
         mapped += sum(size for name, size in trained.items() if uses[name] < all_uses[name])
-    activations = _estimate_activations(profile, mesh, stages, range(*shares[index]), trained)
+    activations = _estimate_activations(profile, mesh, stages, range(*shares[index]))
+    exchange = _estimate_exchange(profile, mesh, stages)
     writers = max(1, len(shares) // mesh.layout.optimizer)
     if profile.is_on_device:
-        # The partial sums exist during the passes. The reduced gradients are uploaded after them.
-        partial_sums = flat * _count_device_sums(profile, *shares[index])
+        is_direct = profile.uses_hccl(is_one_node)
+        is_resident = profile.has_resident_gradients and (is_direct or len(shares) == 1)
         uploaded = sum(trained.values()) // mesh.layout.optimizer
-        activations, held_gradients = max((activations, partial_sums), (0, uploaded), key=sum)
-        peak = max(process.peak, process.resident + weights + optimizer + activations + held_gradients)
+        earlier, last = _count_device_sums(profile, *shares[index], mesh.layout.weights, is_resident)
+        # The gradients of the last round replace its activations. Through the host, they are uploaded afterwards.
+        activations, held_gradients = max((activations, earlier * flat), (0, last * flat), (0, uploaded), key=sum)
+        buffers = exchange + (HCCL_BYTES * count_communicators(mesh.layout, len(shares)) if is_direct else 0)
+        peak = max(process.peak, process.resident + weights + optimizer + activations + held_gradients + buffers)
         frozen = weights - sum(trained.values())
         snapshot = (uploaded + optimizer) // writers + min(frozen // writers, MAX_FETCHED_BYTES)
-        return RankMemory(peak, 0, weights, held_gradients, optimizer, activations, snapshot)
+        return RankMemory(peak, 0, weights, held_gradients, optimizer, activations, snapshot, not is_resident)
     # The staging buffer is filled only if the write lags behind training, so half of it counts.
     staging = min(STAGING_BYTES, (sum(trained.values()) + optimizer) // writers) // 2 + CHUNK_BYTES
-    training = weights + optimizer + gradients.owned + mapped + activations + staging
+    training = weights + optimizer + gradients.owned + mapped + activations + exchange + staging
     loading = weights + process.pool + process.initial_values
     peak = max(process.peak, process.resident + max(training, loading))
     return RankMemory(peak, process.shared + mapped, weights, gradients.owned, optimizer, activations)
 
 
-def _count_device_sums(profile: BlockProfile, begin: int, end: int) -> int:
-    """Return the most partial sums on a device. Each subtree's sum is downloaded once it is complete."""
-    depths = ((last - first).bit_length() - 1 for first, last in cover(profile.micro_batches, begin, end))
-    return 0 if profile.is_one_bit else max(depths, default=0)
+def _count_device_sums(profile: BlockProfile, begin: int, end: int, width: int, is_resident: bool) -> tuple[int, int]:
+    """Return the most partial sums on a device between two rounds of `width` micro-batches, and those after the last.
+
+    Unless the gradients are resident, each subtree's sum is downloaded once it is complete.
+    """
+    if profile.is_one_bit:
+        return 0, 0
+    return _count_sums_by_round(profile.micro_batches, begin, end, width, is_resident)
+
+
+@lru_cache(maxsize=4096)
+def _count_sums_by_round(count: int, begin: int, end: int, width: int, keeps_subtrees: bool) -> tuple[int, int]:
+    depth = 0
+    most = 0
+    for node in cover(count, begin, end):
+        for micro_batch in range(*node):
+            if (micro_batch - begin) % width == 0:
+                most = max(most, depth)
+            depth += 1 - merges_after(node, micro_batch)
+        depth = depth if keeps_subtrees else 0
+    return most, depth
+
+
+def count_communicators(layout: Layout, copies: int) -> int:
+    """Return the most communicators of a rank, as `list_communicators` finds them."""
+    groups = sum(size > 1 for size in (copies, layout.tensor, layout.weights, layout.stages))
+    # Each direction to an adjacent stage has its own. With two stages, one of them is the pipeline group.
+    directions = {1: 0, 2: 1}.get(layout.stages, 4)
+    return groups + directions
+
+
+def _estimate_exchange(profile: BlockProfile, mesh: Mesh, stages: StageRanges) -> int:
+    """Return the buffers for the weights and gradients that pass between the ranks of a weight sharding group."""
+    if mesh.layout.weights == 1:
+        return 0
+    weight_shards = profile.get_weight_shards(mesh, stages)
+    if profile.is_on_device:
+        return estimate_exchange_bytes(profile.trace, weight_shards, mesh, DEVICE_STAGING_BYTES)
+    bounce_buffers = (mesh.layout.weights - 1) * BOUNCE_BYTES
+    return estimate_exchange_bytes(profile.trace, weight_shards, mesh, HOST_STAGING_BYTES) + bounce_buffers
 
 
 def estimate_resharding(profile: BlockProfile, *placements: tuple[Mesh, StageRanges]) -> int:
@@ -168,7 +250,7 @@ def estimate_resharding(profile: BlockProfile, *placements: tuple[Mesh, StageRan
         held = _list_weights(profile, mesh, stages)
         weights |= held
         optimizer |= _list_optimizer_state(profile, mesh, held)
-    activations = _estimate_activations(profile, *placements[0], range(1), {})
+    activations = _estimate_activations(profile, *placements[0], range(1), has_gradients=False)
     return profile.process.resident + activations + sum(weights.values()) + sum(optimizer.values())
 
 
@@ -195,6 +277,15 @@ def _count_uses(calls: Iterable[BlockCall]) -> Counter[str]:
 
 
 def _list_weights(profile: BlockProfile, mesh: Mesh, stages: StageRanges) -> dict[str, int]:
+    """Return the bytes of each parameter in a rank's state."""
+    used = _list_used_weights(profile, mesh, stages)
+    if mesh.layout.weights == 1:
+        return used
+    weight_shards = profile.get_weight_shards(mesh, stages)
+    return {name: size for name, size in used.items() if weight_shards.is_held(name, mesh.weight_rank)}
+
+
+def _list_used_weights(profile: BlockProfile, mesh: Mesh, stages: StageRanges) -> dict[str, int]:
     trace = profile.trace
     local = {None, *list_partitions(profile.trace, mesh)}
     names = {name for name in profile.unplaced if mesh.stage == 0 or trace.parameters[name].is_global}
@@ -223,32 +314,43 @@ def _list_optimizer_state(profile: BlockProfile, mesh: Mesh, held: Mapping[str, 
 
 
 def _estimate_activations(
-    profile: BlockProfile, mesh: Mesh, stages: StageRanges, micro_batches: range, trained: Mapping[str, int]
+    profile: BlockProfile, mesh: Mesh, stages: StageRanges, micro_batches: range, *, has_gradients: bool = True
 ) -> int:
     """Simulate the schedule, and return the high-water mark of saved activations and of one block's temporaries."""
     trace = profile.trace
     layout = mesh.layout
     remote = get_remote_share(profile.trace, mesh)
-    runs = [_estimate_pass(trace, stages[stage], remote, trained) for stage in mesh.virtual_stages]
+    used = _list_used_weights(profile, mesh, stages) if has_gradients else {}
+    is_gathered = layout.weights > 1
+    runs = [_estimate_pass(trace, stages[stage], remote, used, is_gathered) for stage in mesh.virtual_stages]
+    rounds = len(micro_batches[:: layout.weights])
     peaks = (
         runs[run][1] + sum(count * saved for count, (saved, _) in zip(counts, runs, strict=True))
-        for run, *counts in _count_in_flight(layout.schedule, layout.stages, mesh.stage, len(micro_batches))
+        for run, *counts in _count_in_flight(layout.schedule, layout.stages, mesh.stage, rounds)
     )
     # The outputs that recomputation keeps are NumPy's copies, so they cannot reuse the pool's pages.
     kept = sum(sum(call.output_bytes) for call in _list_calls(trace, mesh, stages) if call.cost.is_recomputed)
     return max([profile.process.pool + kept, *peaks])
 
 
-def _estimate_pass(trace: Trace, calls: tuple[int, int], remote: float, trained: Mapping[str, int]) -> tuple[int, int]:
+def _estimate_pass(
+    trace: Trace, calls: tuple[int, int], remote: float, used: Mapping[str, int], is_gathered: bool
+) -> tuple[int, int]:
     """Return the bytes that one micro-batch keeps between its passes through a stage, and its peak."""
     saved = 0
     peak = 0
     for call in trace.calls[slice(*calls)]:
         cost = call.cost
-        others = (trace.parameters[name] for name in call.parameters if name not in trained)
+        others = (trace.parameters[name] for name in call.parameters if name not in used)
         remote_saved = round(remote * cost.partitioned_bytes)
         # A partition's gradients replace its activations, so the peak includes only the larger of the two.
         remote_peak = max(remote_saved, sum(info.nbytes for info in others if info.is_trained))
+        if is_gathered and call.index < len(trace.calls) - 1:
+            # The trace has measured the 16-bit copies of the weights, which the gather buffers replace.
+            infos = (trace.parameters[name] for name in call.parameters if name in used)
+            casts = sum(info.gathered_bytes for info in infos if info.is_cast)
+            remote_saved = min(cost.saved_bytes, remote_saved + casts)
+            remote_peak += casts
         saved += cost.argument_bytes
         peak = max(peak, saved + max(cost.peak_bytes - remote_peak, cost.saved_bytes - remote_saved))
         saved += sum(call.output_bytes) if cost.is_recomputed else cost.saved_bytes - remote_saved

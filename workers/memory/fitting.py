@@ -4,10 +4,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import accumulate, combinations, pairwise, product
+from math import ceil
+
+import msgspec
 
 from workers.common.errors import ProgramError
 from workers.common.wire.protocol import Layout
-from workers.memory.estimate import BlockProfile, estimate_rank, estimate_ranks
+from workers.memory.estimate import BlockProfile, RankMemory, estimate_rank, estimate_ranks
 from workers.numerics.mesh import Mesh
 from workers.numerics.placement import Trace, choose_stages, list_cuts
 from workers.numerics.sampling import split_evenly
@@ -43,8 +46,10 @@ class _BoundarySearch:
 
     def __init__(self, profile: BlockProfile, layout: Layout) -> None:
         self._profile = profile
-        self._layout = layout
-        self._shares = split_evenly(profile.micro_batches, layout.optimizer)
+        # Assigning the weight shards for every candidate would take seconds, so they are assumed to be equal.
+        self._layout = msgspec.structs.replace(layout, weights=1)
+        self._weight_shards = layout.weights
+        self._shares = split_evenly(ceil(profile.micro_batches / layout.weights), layout.optimizer)
         self._peaks: dict[tuple[int, StageRanges], int] = {}
 
     def list_peaks(self, ranges: StageRanges) -> list[int]:
@@ -65,8 +70,13 @@ class _BoundarySearch:
         key = stage, ranges[stage :: layout.stages]
         if key not in self._peaks:
             meshes = (Mesh(layout, stage * layout.tensor + index) for index in range(layout.tensor))
-            self._peaks[key] = max(estimate_rank(self._profile, mesh, ranges, self._shares, 0).peak for mesh in meshes)
+            ranks = (estimate_rank(self._profile, mesh, ranges, self._shares, 0) for mesh in meshes)
+            self._peaks[key] = max(map(self._shard_state, ranks))
         return self._peaks[key]
+
+    def _shard_state(self, rank: RankMemory) -> int:
+        state = rank.weights + rank.gradients + rank.optimizer
+        return rank.peak - state + state // self._weight_shards
 
 
 def _list_shifts(trace: Trace, stages: StageRanges) -> Iterator[StageRanges]:
@@ -100,10 +110,19 @@ def list_fitting_layouts(profile: BlockProfile) -> Iterator[tuple[Layout, int]]:
 
 def _estimate_layouts(profile: BlockProfile, ranks: int) -> Iterator[tuple[Layout, int]]:
     for tensor in _list_divisors(ranks, get_max_tensor_degree(profile.trace)):
-        for optimizer in _list_divisors(ranks // tensor, profile.micro_batches):
-            layout = Layout(tensor, ranks // tensor // optimizer, optimizer=optimizer)
-            with suppress(ProgramError):  # the network cannot have this many stages
-                yield layout, max(rank.peak for rank in estimate_ranks(profile, layout, fit_stages(profile, layout)))
+        for degree in _list_divisors(ranks // tensor, profile.micro_batches):
+            stages = ranks // tensor // degree
+            layouts = [Layout(tensor, stages, optimizer=degree)]
+            if degree > 1 and not profile.trace.weights_obstacle:
+                layouts.append(Layout(tensor, stages, weights=degree))
+            for layout in layouts:
+                with suppress(ProgramError):  # the network cannot have this many stages
+                    yield layout, estimate_peak(profile, layout)
+
+
+def estimate_peak(profile: BlockProfile, layout: Layout) -> int:
+    """Return the peak of the largest rank of one replica. Raises ProgramError."""
+    return max(rank.peak for rank in estimate_ranks(profile, layout, fit_stages(profile, layout)))
 
 
 def _list_divisors(number: int, maximum: int) -> Sequence[int]:

@@ -8,13 +8,14 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from fractions import Fraction
 from functools import lru_cache
-from itertools import pairwise
+from itertools import accumulate, pairwise
 
 import numpy as np
 from numpy.typing import NDArray
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.numerics.reduction import cover
 
 Ids = NDArray[np.int64]
 MAX_STEPS = (1 << 31) - 1
@@ -131,6 +132,20 @@ def split_evenly(micro_batch_count: int, ranks: int) -> tuple[tuple[int, int], .
     small, extra = divmod(micro_batch_count, ranks)
     borders = [rank * small + min(rank, extra) for rank in range(ranks + 1)]
     return tuple(pairwise(borders))
+
+
+def split_rounds(micro_batch_count: int, copies: int, width: int) -> tuple[tuple[int, int], ...]:
+    """Like `split_evenly`, for model copies that compute `width` micro-batches per round (ZeRO-3).
+
+    The ranges are whole rounds, in the order that gives fewer subtrees of the reduction, each of which takes a buffer.
+    """
+    if width == 1 or micro_batch_count < width * copies:
+        return split_evenly(micro_batch_count, copies)
+    rounds, rest = divmod(micro_batch_count, width)
+    counts = [width * (end - begin) for begin, end in split_evenly(rounds, copies)]
+    counts[-1] += rest
+    orders = [tuple(pairwise(accumulate(each, initial=0))) for each in (counts, sorted(counts))]
+    return min(orders, key=lambda ranges: sum(len(cover(micro_batch_count, *each)) for each in ranges))
 
 
 def split_by_cost(micro_batch_count: int, seconds: Sequence[float], widths: Sequence[int] = ()) -> tuple[int, ...]:

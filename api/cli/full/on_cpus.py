@@ -15,6 +15,7 @@ from workers.common.jobfolder.aliases import LAYOUT_ALIASES
 from workers.common.profiler_process import measure
 from workers.common.spec.coercion import normalize_speeds
 from workers.common.wire.costs import Survey
+from workers.memory.estimate import BlockProfile
 
 
 def plan_on_cpus(
@@ -31,7 +32,10 @@ def _describe_obstacle(survey: Survey) -> str:
     """Return which layouts the program rules out, and why."""
     if survey.sharding_obstacle:
         return f"Only data parallelism is listed: {survey.sharding_obstacle}"
-    return f"Tensor parallelism is not listed: {survey.tensor_obstacle}" if survey.tensor_obstacle else ""
+    obstacles = {"Tensor parallelism": survey.tensor_obstacle}
+    if survey.blocks:
+        obstacles["Weight sharding"] = BlockProfile.from_json(survey.blocks).trace.weights_obstacle
+    return "\n".join(f"{name} is not listed: {why}" for name, why in obstacles.items() if why)
 
 
 def _parse_speeds(text: str, ranks: int) -> tuple[int, ...]:

@@ -13,9 +13,9 @@ import yaml
 from service.planning.accelerators import ClusterSpec, step_seconds
 from service.planning.configs import ParsedModel, parse_config
 from service.planning.devices import DeviceSpec, devices
-from service.planning.host_path import HostPath
-from service.planning.plan import REACHED, SEARCHES, USABLE_MEMORY_SHARE, ParallelismPlan, plans
-from service.planning.spread import RECOMPUTE
+from service.planning.host_path import HcclPath, HostPath
+from service.planning.plan import REACHED, SEARCHES, USABLE_MEMORY_SHARE, ParallelismPlan, plan_spreads
+from service.planning.spread import RECOMPUTE, shard_spread, spreads
 from service.planning.transformer import Transformer
 from workers.common.jobfolder import yaml_text
 from workers.common.jobfolder.jobfile import decode_text, with_field
@@ -24,7 +24,9 @@ Json = dict[str, Any]
 GBIT = 1e9 / 8
 HOST_UNITS = {"pcie": 1e9, "copy": 1e9, "reduce": 1e9, "network": GBIT}
 """Bytes/s per unit of each `--host` value."""
-TRANSPORTS = {"host": "through the host", "direct": "with direct links"}
+TRANSPORTS = {"host": "through the host", "hccl": "with HCCL", "direct": "with direct links"}
+NPU = "910B"
+"""The device that HcclPath describes."""
 FILES = (".json", ".yaml", ".yml")
 
 
@@ -59,12 +61,21 @@ def describe_model(parsed: ParsedModel) -> str:
     return "\n".join(lines)
 
 
+def choose_transport(device: str, transport: str) -> str:
+    """Return the given transport, or else the one that a program uses on checked nodes with this device."""
+    is_npu = device.upper() == NPU
+    if transport == "hccl" and not is_npu and not device.endswith(FILES):
+        raise ValueError(f"--transport is hccl, which connects NPUs, but --device is {device}; use host or direct")
+    return transport or ("hccl" if is_npu else "host")
+
+
 def describe_transports(host: HostPath, transport: str) -> str:
-    """Return the meaning of the two step times, and the assumed bandwidths."""
+    """Return the meaning of the step times, and the assumed bandwidths."""
     values = ",".join(f"{name}={getattr(host, name) / unit:g}" for name, unit in HOST_UNITS.items())
     return (
         f"Ordered by the step time {TRANSPORTS[transport]}. Muster's programs communicate through the host "
-        f"(assuming --host {values}); only scripts use direct links (HCCL, NCCL)."
+        f"(assuming --host {values}), or with HCCL on NPUs that have passed `muster doctor` "
+        f"(assuming {HcclPath().reduce / 1e9:g} GB/s per rank). Scripts use the vendor's collectives on direct links."
     )
 
 
@@ -118,13 +129,16 @@ def plan_on_devices(
     if recompute:
         _check_choice("--recompute", recompute, dict.fromkeys(RECOMPUTE))
     ways = tuple(way for way in RECOMPUTE if recompute in ("", way))
-    direct = replace(cluster, host=None)
-    candidates = plans(model, cluster if transport == "host" else direct, count, batch, SEARCHES[search], ways)
+    clusters = {"direct": replace(cluster, host=None), "host": cluster}
+    if transport == "hccl" or cluster.device.source == devices()[NPU].source:
+        clusters["hccl"] = replace(cluster, host=HcclPath())
+    found = [each for spread in spreads(model, count, batch) for each in shard_spread(spread, cluster.device.each)]
+    candidates = plan_spreads(model, clusters[transport], found, SEARCHES[search], ways)
     if not candidates:
         raise ValueError(
             f"no layout on {count} devices divides the model and a batch of {batch} evenly; change --ranks or --batch"
         )
-    return [_plan_row(each, model, cluster, direct) for each in candidates]
+    return [_plan_row(each, model, clusters) for each in candidates]
 
 
 def _check_choice(option: str, value: str, known: Mapping[str, object]) -> None:
@@ -132,14 +146,15 @@ def _check_choice(option: str, value: str, known: Mapping[str, object]) -> None:
         raise ValueError(f"{option} is {value!r}; choose from {', '.join(known)}")
 
 
-def _plan_row(plan: ParallelismPlan, model: Transformer, host: ClusterSpec, direct: ClusterSpec) -> Json:
-    seconds, host_seconds = (step_seconds(model, plan.spread, plan.cut, cluster) for cluster in (direct, host))
+def _plan_row(plan: ParallelismPlan, model: Transformer, clusters: Mapping[str, ClusterSpec]) -> Json:
+    seconds = {name: step_seconds(model, plan.spread, plan.cut, cluster) for name, cluster in clusters.items()}
     spread = {"shards" if name == "micro_batch_count" else name: value for name, value in asdict(plan.spread).items()}
     return {
         **spread,
         **asdict(plan.cut),
-        "seconds": seconds,
-        "host_seconds": host_seconds,
+        "seconds": seconds["direct"],
+        "host_seconds": seconds["host"],
+        "hccl_seconds": seconds.get("hccl"),
         "memory": plan.needs.total,
         "needs": asdict(plan.needs),
         "fits": plan.fits,

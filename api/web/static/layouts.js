@@ -19,8 +19,8 @@ export function fillLayouts(path) {
     if (!byId("choices").open) return;
     try {
       const { items } = await request(`${path}/layouts`);
-      rows("layouts", items.map(({ tensor, stages, schedule, optimizer, ...each }) => [
-        cell(formatLayout({ tensor, stages, schedule, optimizer }) || "tensor=1, stages=1"), number(each.copies),
+      rows("layouts", items.map(({ tensor, weights = 1, stages, schedule, optimizer, ...each }) => [
+        cell(formatLayout({ tensor, weights, stages, schedule, optimizer }) || "tensor=1, stages=1"), number(each.copies),
         number(formatNumber(1000 * each.seconds)), number(formatNumber(each.memory / 2 ** 30)),
       ]));
     } catch (error) {

@@ -18,6 +18,7 @@ from service.planning.layouts import Choice, choices
 from workers.common.messages.reason import Reason, in_ranks
 from workers.common.spec.model import Layout
 from workers.common.wire.costs import Survey
+from workers.common.wire.features import Feature
 
 USABLE_MEMORY_SHARE = 0.9
 """Fraction of a node's memory available to ranks. The rest is reserved for other processes."""
@@ -142,7 +143,10 @@ def _options(draft: Draft, survey: Survey, ranks: int, step: float) -> Iterator[
     nodes = len({host.node for host in draft.select_hosts(draft.live.hosts)})
     predicted = {_layout(job, each).wire: each.seconds for each in _choices(survey, max(1, have // copies), nodes)}
     calibration = step / predicted.get(layout.even.wire, step)
+    can_shard_weights = draft.seen.all_support(draft.live.hosts, Feature.WEIGHT_SHARDING)
     for choice in _choices(survey, max(1, ranks // copies), nodes):
+        if choice.weights > 1 and not can_shard_weights:
+            continue
         option = _layout(job, choice)
         seconds = known.get(option.wire, choice.seconds * calibration)
         yield LayoutOption(option, seconds, choice.memory, ranks // option.ranks)
@@ -155,7 +159,7 @@ def _choices(survey: Survey, ranks: int, nodes: int) -> tuple[Choice, ...]:
 
 def _layout(job: Job, choice: Choice) -> Layout:
     """Convert a planner choice to a layout whose replicas may degrade to the job's minimum rank count."""
-    ranks = choice.tensor * choice.stages * choice.optimizer
+    ranks = choice.tensor * choice.weights * choice.stages * choice.optimizer
     min_ranks = job.spec.ranks.min
     changes = {
         "choice": "auto",
@@ -163,6 +167,7 @@ def _layout(job: Job, choice: Choice) -> Layout:
         "stages": choice.stages,
         "schedule": choice.schedule,
         "optimizer": choice.optimizer,
+        "weights": choice.weights,
         "speeds": None,
         "min": min_ranks if min_ranks < ranks else None,
     }

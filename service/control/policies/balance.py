@@ -5,7 +5,6 @@ the numerical result.
 """
 
 from collections.abc import Sequence
-from itertools import accumulate, pairwise
 from math import ceil
 from statistics import median
 
@@ -15,8 +14,7 @@ from service.control.ranks.standby import hosts_with_standby
 from service.control.state.membership import get_rank_report
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobSpec
-from workers.numerics.reduction import cover
-from workers.numerics.sampling import split_by_cost, split_evenly
+from workers.numerics.sampling import split_by_cost, split_rounds
 
 
 def assign_by_speed(draft: Draft, wanted: Sequence[int]) -> tuple[int, ...]:
@@ -51,30 +49,16 @@ def assign_micro_batches(spec: JobSpec, ranks: Sequence[int], seconds: Sequence[
         usual = median([time * size for time, size in zip(known, sizes, strict=False) if time] or [1.0])
         costs = [time or usual / size for time, size in zip(known, sizes, strict=False)]
         shares = split_by_cost(spec.micro_batch_count, costs, _list_weight_shards(spec, ranks[:busy]))
-    elif spec.layout.weights > 1:
-        shares = _split_rounds(spec.micro_batch_count, busy, spec.layout.weights)
-    elif busy == len(ranks):
+    elif busy == len(ranks) and spec.layout.weights == 1:
         return ()
     else:
-        shares = tuple(end - begin for begin, end in split_evenly(spec.micro_batch_count, busy))
+        shares = tuple(end - begin for begin, end in split_rounds(spec.micro_batch_count, busy, spec.layout.weights))
     return (*shares, *[0] * (len(ranks) - busy))
 
 
 def _list_weight_shards(spec: JobSpec, ranks: Sequence[int]) -> list[int]:
     """Return the weight sharding degree of model copies of these sizes. A degraded one has a lower degree."""
     return [max(1, size // spec.layout.model_parallel) for size in ranks]
-
-
-def _split_rounds(micro_batch_count: int, copies: int, width: int) -> tuple[int, ...]:
-    """Split evenly in whole rounds, in the order that covers the fewest subtrees: each costs a gradient buffer."""
-    rounds, rest = divmod(micro_batch_count, width)
-    shares = [width * (end - begin) for begin, end in split_evenly(rounds, copies)]
-    shares[-1] += rest
-
-    def count_subtrees(counts: Sequence[int]) -> int:
-        return sum(len(cover(micro_batch_count, *each)) for each in pairwise(accumulate(counts, initial=0)))
-
-    return tuple(min([shares, sorted(shares)], key=count_subtrees))
 
 
 def propose_rebalance(draft: Draft) -> Reason | None:

@@ -15,6 +15,7 @@ from service.store.rows import spec_in_layout
 from tests.builders import at, host, live, report, spec, with_feature
 from tests.fakes.world import LINK, SURVEY
 from tests.unit.service.test_regroup import again, running, turn
+from tests.unit.workers.test_memory_planning import make_trained_profile
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobSpec, Layout
 from workers.common.wire import protocol
@@ -22,6 +23,7 @@ from workers.common.wire.costs import Survey
 from workers.common.wire.features import Feature
 from workers.common.wire.protocol import Measure, Plan
 from workers.common.wire.reports import Exit, Failure, RankReport, Standby
+from workers.memory.costs import tabulate_costs
 
 FOUR: dict[str, Any] = {"layout": "auto", "shards": 6, "steps": 1000, "ranks": {"initial": 4, "max": 4}}
 
@@ -64,6 +66,18 @@ def choice(
     draft = Draft(of, snapshot.generation, snapshot.hosts, Seen(observations), LATER, snapshot, [])
     found = propose_layout(draft, room)
     return None if found is None else found.spec.layout, [event.text for event in draft.events]
+
+
+def test_the_only_copy_of_the_weights_is_sharded_only_if_nothing_else_fits() -> None:
+    profile = make_trained_profile(is_on_device=False)
+    profile = replace(profile, trace=replace(profile.trace, pipeline_obstacle="one block"))
+    slow_update = tabulate_costs(profile, 1, 100.0, ())
+    hosts = seen(survey=Survey(slow_update, 1, None, 0, 1e12, 8, memory=10**12, blocks=profile.to_json()))
+    assert choice(job(execution="blocks", shards=8), hosts)[0].ranks == 2
+    tight = job(execution="blocks", shards=8, resources={"memory": "1.8GB"})
+    assert choice(tight, hosts)[0].cli_syntax == "weights=4"
+    released = report(4, features=set(Feature) - {Feature.WEIGHT_SHARDING})
+    assert choice(tight, hosts | {4: released})[0] is None
 
 
 def test_fastest_layout_is_selected_with_a_reason() -> None:

@@ -9,9 +9,10 @@ from typer.testing import CliRunner
 from api.cli.__main__ import app
 from service.planning.accelerators import ClusterSpec, layer_seconds, step_seconds, update_seconds
 from service.planning.devices import devices
-from service.planning.host_path import HostPath
-from service.planning.plan import REACHED, plans
-from service.planning.spread import Cut, Spread, count_parameters
+from service.planning.host_path import HcclPath, HostPath
+from service.planning.plan import REACHED, plan_spreads, plans
+from service.planning.search import dynamic
+from service.planning.spread import Cut, Spread, count_parameters, shard_spread
 from service.planning.topology import Topology
 from service.planning.transformer import Transformer
 from workers.common.wire.costs import Link
@@ -80,13 +81,31 @@ def plan(tmp_path):
 
 
 def test_layouts_are_ordered_by_the_chosen_transport(plan):
-    host, direct, slow = (
-        json.loads(plan("--json", *more).output) for more in ((), ("--transport", "direct"), ("--host", "pcie=1"))
+    def list_unsharded(*options):
+        return [row for row in json.loads(plan("--json", *options).output) if row["weights"] == 1]
+
+    hccl = list_unsharded()
+    host = list_unsharded("--transport=host")
+    direct = list_unsharded("--transport=direct")
+    slow = list_unsharded("--transport=host", "--host=pcie=1")
+    orders = (
+        (host, "host_seconds", "seconds"),
+        (direct, "seconds", "host_seconds"),
+        (hccl, "hccl_seconds", "host_seconds"),
     )
-    for rows, key, other in ((host, "host_seconds", "seconds"), (direct, "seconds", "host_seconds")):
+    for rows, key, other in orders:
         assert rows == sorted(rows, key=lambda row: row[key]) != sorted(rows, key=lambda row: row[other])
-    assert slow[0]["host_seconds"] > host[0]["host_seconds"] > direct[0]["seconds"]
-    assert {"host_step_s", "direct_step_s"} < set(plan().output.split())
+    assert slow[0]["host_seconds"] > host[0]["host_seconds"] > hccl[0]["hccl_seconds"] > direct[0]["seconds"]
+    assert {"host_step_s", "hccl_step_s", "direct_step_s"} < set(plan().output.split())
+
+
+def test_weight_sharding_fits_a_model_that_data_parallelism_does_not():
+    spread = Spread(1, 1, 8, 1, 2)
+    found = plan_spreads(LLAMA, replace(CLUSTER, host=HcclPath()), shard_spread(spread, 8), dynamic, ("full",))
+    sharded, plain = found
+    assert [(plan.spread.weights, plan.fits) for plan in found] == [(8, True), (1, False)]
+    assert sharded.needs.optimizer == pytest.approx(plain.needs.optimizer / 8)
+    assert step_seconds(LLAMA, sharded.spread, sharded.cut, CLUSTER) > 5 * sharded.seconds, "through the host"
 
 
 @pytest.mark.parametrize("option", ["--host=pci=1", "--host=pcie=0", "--host=copy=nan", "--host=pcie", "--transport=x"])

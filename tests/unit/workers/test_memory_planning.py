@@ -7,13 +7,13 @@ import pytest
 from service.planning.layouts import choices
 from tests.messages import has_code
 from workers.common.wire.costs import Survey
-from workers.common.wire.protocol import Layout, MemoryBudget
-from workers.memory.admission import check_device_layout, check_graph_rank, check_layout, check_resharding
+from workers.common.wire.protocol import Layout, Member, MemoryBudget, Plan
+from workers.memory.admission import HostMemory, check_device_layout, check_graph_rank, check_layout, check_resharding
 from workers.memory.costs import tabulate_costs
-from workers.memory.estimate import BlockProfile, ProcessMemory, estimate_ranks
+from workers.memory.estimate import HCCL_BYTES, BlockProfile, ProcessMemory, count_communicators, estimate_ranks
 from workers.memory.fitting import fit_stages
 from workers.memory.system import count_cores, read_available_memory, read_node_memory
-from workers.numerics.mesh import Mesh
+from workers.numerics.mesh import Mesh, list_communicators
 from workers.numerics.placement import BlockCall, CallCost, ParameterInfo, Trace
 
 MB = 10**6
@@ -53,6 +53,11 @@ def check(layout, budget, node=UNLIMITED, is_supported=True):
     return check_layout(make_profile(), Mesh(layout), budget, node, lambda layout: is_supported)
 
 
+def check_device(profile, layout, ranks=1, host_bytes=UNLIMITED):
+    budget = MemoryBudget(ranks=ranks, node_ranks=ranks)
+    return check_device_layout(profile, layout, budget, "npu", HostMemory(host_bytes, 0), lambda layout: True)
+
+
 def test_a_refusal_names_the_smallest_layout_that_is_admitted():
     budget = MemoryBudget(650 * MB)
     assert has_code(check(Layout(), budget), "memory_rank", needs="1,115 MB", limit="650 MB")
@@ -78,8 +83,79 @@ def test_a_device_holds_the_partial_sums_and_its_host_the_checkpoint():
     )
     # Constants, weights, optimizer state, three partial sums of eight micro-batches, and activations.
     assert estimate_ranks(profile, Layout(), ((0, 8),))[0].peak == (5 + 800 + 200 + 300 + 10) * MB
-    assert check_device_layout(profile, Layout(), 1, "npu", UNLIMITED, 0) is None
-    assert has_code(check_device_layout(profile, Layout(), 1, "npu", 0, 0), "device_host_memory", needs="1,300 MB")
+    assert check_device(profile, Layout()) is None
+    assert has_code(check_device(profile, Layout(), host_bytes=0), "device_host_memory", needs="1,300 MB")
+
+
+def make_trained_profile(**changes):
+    """Eight trained blocks of 100 MB with Adam's state, in eight tensors each, on an NPU."""
+    frozen = make_profile()
+    names = [[f"w{i}.{j}" for j in range(8)] for i in range(8)]
+    calls = tuple(replace(call, parameters=frozenset(names[i]), index=i) for i, call in enumerate(frozen.trace.calls))
+    parameters = {name: ParameterInfo(100 * MB // 8, True, False, None, False) for each in names for name in each}
+    fields = {"process": ProcessMemory(0), "is_on_device": True, "has_resident_gradients": True} | changes
+    return replace(
+        frozen, trace=Trace(calls, parameters, ()), optimizer_bytes=dict.fromkeys(parameters, 25 * MB), **fields
+    )
+
+
+@pytest.mark.parametrize("is_on_device", [False, True])
+def test_weight_sharding_divides_the_whole_state(is_on_device):
+    profile = make_trained_profile(is_on_device=is_on_device, micro_batches=32)
+    [whole] = estimate_ranks(profile, Layout(), ((0, 8),))
+    ranks = estimate_ranks(profile, Layout(weights=4), ((0, 8),))
+    assert {(rank.weights, rank.optimizer) for rank in ranks} == {(200 * MB, 400 * MB)}
+    assert all(0 < rank.gradients <= whole.gradients / 4 for rank in ranks)
+    for rank in ranks:
+        state = rank.weights + rank.gradients + rank.optimizer
+        assert state + 150 * MB < rank.peak < whole.peak / 2, "the peers' parts of two blocks are gathered"
+
+
+def test_with_hccl_the_device_has_the_gradients_and_the_communicators():
+    through_host, direct = (make_trained_profile(hccl_scope=scope) for scope in ("none", "node"))
+    peaks = [estimate_ranks(profile, Layout(), ((0, 8),), 8)[0].peak for profile in (through_host, direct)]
+    assert peaks[1] - peaks[0] == HCCL_BYTES
+    assert estimate_ranks(direct, Layout(), ((0, 8),), 8, is_one_node=False)[0].peak == peaks[0]
+    assert check_device(direct, Layout(), 8, 500 * MB) is None
+    assert has_code(check_device(through_host, Layout(), 8, 500 * MB), "device_host_memory")
+
+
+@pytest.mark.parametrize("layout", [Layout(2, 2, weights=2), Layout(stages=3), Layout(stages=4), Layout(weights=4)])
+def test_the_estimate_counts_every_communicator(layout):
+    members = tuple(Member(rank, rank, "", 0, 1) for rank in range(2 * layout.ranks))
+    plan = Plan("j", 1, 1, members, "", None, layout=layout)
+    assert count_communicators(layout, 2) == max(len(list_communicators(plan, each.rank)) for each in members)
+
+
+def test_a_device_refusal_suggests_sharding_the_weights_over_the_ranks():
+    profile = make_trained_profile(limit=1500 * MB)
+    why = check_device(profile, Layout(), 8)
+    assert has_code(why, "device_memory")
+    assert has_code(why, "memory_use_layout", layout="weights=8")
+    assert check_device(profile, Layout(weights=8), 8) is None
+
+
+def plan_trained(ranks, **changes):
+    profile = make_trained_profile(**changes)
+    costs = tabulate_costs(profile, 1, 0.0, ())
+    return choices(Survey(costs, 1, None, 0, 1e12, 8, blocks=profile.to_json(), device_memory=UNLIMITED), ranks)
+
+
+def test_the_plan_prefers_a_layout_that_loses_no_steps_to_equally_fast_weight_sharding():
+    found = [choice for choice in plan_trained(4, hccl_scope="node") if (choice.stages, choice.optimizer) == (1, 1)]
+    plain, sharded = (choice for choice in found if choice.weights != 2)
+    assert (plain.weights, sharded.weights, sharded.transport) == (1, 4, "hccl")
+    assert 0.99 * plain.seconds < sharded.seconds < plain.seconds, "the gathers overlap with computation"
+    assert sharded.memory < plain.memory / 2
+    through_host = next(choice for choice in plan_trained(4) if choice.weights == 4)
+    assert (through_host.transport, through_host.seconds > 1.03 * sharded.seconds) == ("host", True)
+
+
+def test_the_plan_omits_weight_sharding_that_the_program_rules_out():
+    trace = replace(make_trained_profile().trace, weights_obstacle="a side channel")
+    profile = replace(make_trained_profile(), trace=trace)
+    survey = Survey(tabulate_costs(profile, 1, 0.0, ()), 1, None, 0, 1e12, 8, blocks=profile.to_json())
+    assert {choice.weights for choice in choices(survey, 4)} == {1}
 
 
 def test_a_live_change_holds_the_union_of_both_partitions():
@@ -97,7 +173,7 @@ def test_graph_mode_is_checked_against_a_lower_bound():
 def test_planned_stages_do_not_recompute():
     profile = make_profile()
     survey = Survey(tabulate_costs(profile, 1, 0.0, ()), 1, None, 0, 1e12, 8, blocks=profile.to_json())
-    found = {choice.stages: choice for choice in choices(survey, 2) if choice.schedule == "1f1b"}
+    found = {choice.stages: choice for choice in choices(survey, 2) if (choice.schedule, choice.weights) == ("1f1b", 1)}
     assert [found[1].seconds, found[2].seconds] == pytest.approx([4 * 24, (8 + 1) * 12])
     assert [peak // MB for peak in found[2].rank_memory] == [718, 710]
 

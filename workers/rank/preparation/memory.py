@@ -15,8 +15,8 @@ from workers.common.wire.protocol import Layout, MemoryBudget, Work
 from workers.compute.blocks.construction import BlockProgram
 from workers.compute.device.runtime import get_device, is_cpu_target
 from workers.compute.internals.memory_pool import HIGH_WATER_MARK, USED, read_pool
-from workers.memory.admission import check_device_layout, check_layout, check_resharding
-from workers.memory.estimate import BlockProfile, ProcessMemory
+from workers.memory.admission import HostMemory, check_device_layout, check_layout, check_resharding
+from workers.memory.estimate import BlockProfile, ProcessMemory, choose_hccl_scope
 from workers.memory.fitting import fit_stages
 from workers.memory.system import measure_mapped_data, read_counters, read_node_memory
 from workers.numerics.mesh import Mesh
@@ -46,6 +46,8 @@ class MemoryPlanner:
             limit,
             work.precision.is_one_bit,
             is_on_device=work.device != "cpu",
+            hccl_scope=choose_hccl_scope(work),
+            has_resident_gradients=work.device == "npu" and not is_cpu_target(),
         )
 
     def place(self, mesh: Mesh, active: Mesh | None) -> StageRanges:
@@ -80,11 +82,9 @@ class MemoryPlanner:
     def _check_layout(self, profile: BlockProfile, mesh: Mesh, budget: MemoryBudget) -> Reason | None:
         if not self.device_bytes:
             return check_layout(profile, mesh, budget, self._node_bytes, self._is_supported)
-        host_bytes = budget.limit or self._node_bytes // budget.node_ranks
+        host = HostMemory(budget.limit or self._node_bytes // budget.node_ranks, self._process_bytes)
         profile = replace(profile, limit=self.device_bytes)
-        return check_device_layout(
-            profile, mesh.layout, budget.ranks, self._work.device, host_bytes, self._process_bytes
-        )
+        return check_device_layout(profile, mesh.layout, budget, self._work.device, host, self._is_supported)
 
     def _is_supported(self, layout: Layout) -> bool:
         return layout.ranks == 1 or not self.sharding_obstacle
@@ -103,7 +103,8 @@ class MemoryPlanner:
         trace = self.profile.trace
         pairs = zip(trace.calls, first.trace.calls, strict=True)
         calls = tuple(replace(own, seconds=other.seconds, cost=other.cost) for own, other in pairs)
-        return replace(self.profile, trace=replace(trace, calls=calls), process=first.process, limit=first.limit)
+        agreed = replace(self.profile, process=first.process, limit=first.limit, hccl_scope=first.hccl_scope)
+        return replace(agreed, trace=replace(trace, calls=calls))
 
 
 def _measure_device() -> ProcessMemory:
