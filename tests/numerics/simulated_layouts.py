@@ -26,6 +26,7 @@ from workers.common.errors import ProgramError
 from workers.common.local_spec import checked, read_spec, work_of
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.protocol import Layout
+from workers.compute.transport.pipeline import to_array
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.mesh import Mesh, find_groups
 from workers.numerics.placement import choose_stages, list_cuts
@@ -85,7 +86,7 @@ def run_passes(pipeline, index, page):
                     found = getattr(step.executor, name)(batch, run, passed[micro_batch])
                     results += [found] if name == "backward" else []
                     found = found.boundary if name == "backward" else found
-                    passed[micro_batch] = None if found is None else found.copy()
+                    passed[micro_batch] = None if found is None else to_array(found).copy()
     return [each.finish()[0, len(micro_batches)] for each in sums], results[: len(micro_batches)]
 
 

@@ -4,9 +4,11 @@ Sends are asynchronous: they use shared memory within a node and a background th
 """
 
 import math
+import select
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any
 
 import msgspec
@@ -54,7 +56,7 @@ class StageChannel:
         self._free: list[Floats] = []
         self._unread: defaultdict[int, deque[Floats]] = defaultdict(deque)
         """Send buffers by neighbour, which must not change until acknowledged."""
-        self._received: defaultdict[TransferId, deque[Array]] = defaultdict(deque)
+        self._received: defaultdict[TransferId, deque[Any]] = defaultdict(deque)
         """Received arrays that have not been requested yet."""
         self.waited = 0.0
         """The seconds that this rank has waited for its neighbours."""
@@ -76,8 +78,7 @@ class StageChannel:
 
     def send(self, rank: int, what: TransferId, array: Array) -> None:
         """Send an array to a neighbour. Blocks only if MAX_UNREAD arrays are unacknowledged."""
-        while len(self._unread[rank]) >= MAX_UNREAD:
-            self._receive_next(rank)
+        self._wait_for_capacity(rank)
         if array.dtype == np.float32:
             array = array.astype(self._kind, copy=False)
         buffer = self._get_buffer(array.nbytes)
@@ -91,7 +92,8 @@ class StageChannel:
         """Wait for an array from a neighbour."""
         while not self._received[what]:
             self._receive_next(rank)
-        return self._received[what].popleft()
+        array: Array = self._received[what].popleft()
+        return array
 
     def drain(self) -> None:
         """Wait until all sends are acknowledged."""
@@ -104,28 +106,50 @@ class StageChannel:
         assert self._group is not None, "the channel is attached to a process group"
         return self._group
 
+    def _count_unread(self, rank: int) -> int:
+        return len(self._unread[rank])
+
+    def _wait_for_capacity(self, rank: int) -> None:
+        while self._count_unread(rank) >= MAX_UNREAD:
+            self._receive_next(rank)
+
+    def _has_message(self, rank: int) -> bool:
+        ready = select.poll()
+        ready.register(self._entered.links[rank], select.POLLIN)
+        return bool(ready.poll(0))
+
+    def _blaming_neighbour(self) -> AbstractContextManager[object]:
+        """Tell hang detection that this rank waits for a peer."""
+        assert self._page is not None, "the channel is attached to a process group"
+        return self._page.within(Activity.SEND)
+
     def _receive_next(self, rank: int) -> None:
         """Wait for the next message from a neighbour."""
-        group = self._entered
-        began = time.perf_counter()
-        assert self._page is not None, "the channel is attached to a process group"
-        with self._page.within(Activity.SEND):  # lets hang detection blame the neighbour
-            header = decode(ArrayHeader, group.exchange({}, {rank: ()})[rank].header)
+        with self._blaming_neighbour():
+            began = time.perf_counter()
+            message = self._entered.exchange({}, {rank: ()})[rank].header
             self.waited += time.perf_counter() - began
-            if header == ACK:
-                self._free.append(self._unread[rank].popleft())
-                return
-            array = aligned_empty(header.shape, header.kind)
-            places = [as_bytes(array)]
-            copy_received(group.exchange({}, {rank: places})[rank], places)
-            group.confirm()
+            self._handle(rank, message)
+
+    def _handle(self, rank: int, message: bytes) -> None:
+        header = decode(ArrayHeader, message)
+        if header == ACK:
+            self._free.append(self._unread[rank].popleft())
+            return
+        group = self._entered
+        array = aligned_empty(header.shape, header.kind)
+        places = [as_bytes(array)]
+        copy_received(group.exchange({}, {rank: places})[rank], places)
+        group.confirm()
         group.post(rank, Outgoing(encode(ACK)))
-        is_compressed = self._kind != np.float32 and array.dtype == self._kind
-        if is_compressed:
+        if self._is_compressed(array.dtype):
             compressed = array
             array = aligned_empty(header.shape, np.float32)
             array[...] = compressed
         self._received[header.what].append(array)
+
+    def _is_compressed(self, dtype: np.dtype[Any]) -> bool:
+        return bool(self._kind != np.float32 and dtype == self._kind)
 
     def _get_buffer(self, size: int) -> Floats:
         floats = math.ceil(size / 4)

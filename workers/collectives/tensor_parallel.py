@@ -54,6 +54,7 @@ class TensorParallelGroup:
         self._group: Group | None = None
         self.transport: Transport | None = None
         self._page: ActivityPage | None = None
+        self._members: Sequence[int] = ()
         self._peers: Mapping[int, int] = {}
         """The global rank of each peer, by tensor-parallel rank."""
         self._deferred_error: Exception | None = None
@@ -89,11 +90,21 @@ class TensorParallelGroup:
         """Return the summation subtrees of the partitions on one tensor-parallel rank."""
         return cover(parts, *assign_partitions(parts, self.ranks, self._speeds)[place])
 
+    def list_subtrees(self, parts: int) -> dict[int, tuple[Subtree, ...]]:
+        """Return the summation subtrees of each rank, by its rank in the generation."""
+        return {rank: self._subtrees(parts, place) for place, rank in enumerate(self._members)}
+
+    @property
+    def is_direct(self) -> bool:
+        """Whether this rank has peers to which tensors move without the host."""
+        return self.ranks > 1 and self._group is not None and self.transport is not None and self.transport.is_direct
+
     def enter(self, group: Group, ranks: Sequence[int], page: ActivityPage) -> None:
         """Attach to a generation in which `ranks` form this group."""
         self._group = group
         self._page = page
         self._deferred_error = None
+        self._members = ranks
         self._peers = {place: rank for place, rank in enumerate(ranks) if place != self.place}
 
     @contextmanager
@@ -129,6 +140,24 @@ class TensorParallelGroup:
                 self.seconds += time.perf_counter() - began
         return np.zeros_like(sums[0])
 
+    @contextmanager
+    def exchanging(self, number: int, sizes: Sequence[int]) -> Iterator[None]:
+        """Enclose the direct transfers of all-reduce `number`, whose tensors have these sizes in bytes.
+
+        Raises WireError before any starts unless all ranks are at the same all-reduce, since they would block.
+        """
+        assert self._group is not None, "the group is attached to a generation"
+        assert self._page is not None, "the group is attached to a generation"
+        label = f"{number} ({' + '.join(map(str, sizes))} B)"
+        peers = self._peers.values()
+        began = time.perf_counter()
+        with self._page.within(Activity.SEND):
+            received = self._group.exchange(dict.fromkeys(peers, Outgoing(label.encode())), dict.fromkeys(peers, ()))
+            for rank, arrival in received.items():
+                _require_same_sum(rank, arrival.header, label)
+            yield
+        self.seconds += time.perf_counter() - began
+
     def _exchange(self, group: Group, number: int, parts: int, mine: Mapping[Subtree, Array]) -> Array:
         like = next(iter(mine.values()))
         header = str(number).encode()
@@ -137,8 +166,7 @@ class TensorParallelGroup:
         received = group.exchange(dict.fromkeys(incoming, Outgoing(header, self._lend([*mine.values()]))), incoming)
         added = dict(mine)
         for rank, arrival in received.items():
-            if arrival.header != header:
-                raise WireError(Reason.of("sum_order_mismatch", rank=rank, theirs=arrival.header.decode(), mine=number))
+            _require_same_sum(rank, arrival.header, number)
             for node, buffer in zip(nodes[rank], arrival.buffers, strict=True):
                 added[node] = np.frombuffer(buffer, like.dtype).reshape(like.shape)
         total = combine_bf16(parts, added) if like.dtype.name == "bfloat16" else combine(parts, added, np.add)
@@ -170,6 +198,11 @@ def assign_partitions(parts: int, ranks: int, speeds: tuple[int, ...]) -> tuple[
     if not speeds:
         return split_evenly(parts, ranks)
     return tuple(pairwise(accumulate(split_by_cost(parts, [1 / speed for speed in speeds]), initial=0)))
+
+
+def _require_same_sum(rank: int, header: bytes, mine: int | str) -> None:
+    if header.decode() != str(mine):
+        raise WireError(Reason.of("sum_order_mismatch", rank=rank, theirs=header.decode(), mine=mine))
 
 
 def _ensure_capacity(buffer: Floats, count: int, size: int, make: Callable[[int], Floats]) -> Floats:

@@ -11,6 +11,7 @@ from workers.collectives.group import Group
 from workers.collectives.pipe import MAX_UNREAD, StageChannel
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.errors import PeerLost
+from workers.common.messages.reason import Reason, kind_of
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.protocol import Layout
 from workers.numerics.flat_buffer import aligned_zeros
@@ -107,3 +108,20 @@ def test_lost_rank_aborts_the_step_but_not_the_graph(tmp_path: Path) -> None:
 
     with members(2, layout=Layout(tensor=2)) as ranks:
         assert together(ranks, act)[0] == "dropped"
+
+
+@pytest.mark.parametrize("other", [(8, [64]), (7, [64, 4])], ids=["number", "sizes"])
+def test_a_direct_all_reduce_starts_only_if_all_ranks_are_at_the_same_one(other, tmp_path: Path) -> None:
+    started = []
+
+    def act(rank: Rank, group: Group) -> None:
+        row = TensorParallelGroup(3, group.rank)
+        row.enter(group, range(3), ActivityPage(tmp_path / str(group.rank)))
+        for number, sizes in (6, [4]), other if group.rank == 2 else (7, [64]):
+            with row.exchanging(number, sizes):
+                started.append(number)
+
+    with members(3, layout=Layout(tensor=3)) as ranks:
+        errors = together(ranks, act)
+    assert [kind_of(Reason.from_error(error)) for error in errors] == ["sum_order_mismatch"] * 3
+    assert started == [6] * 3

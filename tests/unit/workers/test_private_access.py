@@ -12,8 +12,8 @@ import pytest
 from service.settings import ROOT
 
 INTERNALS = ROOT / "workers/compute/internals"
-PACKAGES = "compute", "conformance", "data", "rank", "recipes", "script", "tools"
-"""The packages of `workers` that handle MindSpore's objects."""
+PACKAGES = "collectives", "compute", "conformance", "data", "rank", "recipes", "script", "tools"
+"""The packages of `workers` that handle MindSpore's objects, and the one with the base class of `Pipe`."""
 OTHER_OWNERS = {"atexit", "np", "os", "runpy", "threading"}
 OTHER_NAMES = {"_fields", "_handle", "_handlerList", "_inst", "_NumpySlicesDataset"}
 """Private names of the standard library, and one class name whose absence only makes a script's resume slower."""

@@ -5,7 +5,6 @@ were received, and placeholders for those that no later block needs. A call of a
 """
 
 import logging
-import math
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
@@ -23,14 +22,12 @@ from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.tracing import Traced, substituting_weights
 from workers.compute.blocks.trees import Tree
-from workers.compute.device.arrays import Value, borrow, digest_arrays, is_floating, to_host, view_tensor
+from workers.compute.device.arrays import LINK, Value, borrow, digest_arrays, is_floating, to_host, view_tensor
 from workers.compute.device.faults import raise_if_fault
-from workers.numerics.flat_buffer import aligned_bytes
+from workers.compute.transport.pipeline import Boundary, PackedTensors, list_offsets, read_index
 from workers.numerics.placement import OutputId, Use, find_live_outputs, list_outputs
 from workers.numerics.stage_partition import StageRanges
 from workers.numerics.state import Array
-
-ALIGNMENT = 64
 
 
 class BoundaryEntry(msgspec.Struct, frozen=True, array_like=True):
@@ -45,44 +42,53 @@ class BoundaryEntry(msgspec.Struct, frozen=True, array_like=True):
     """None if the values are omitted."""
 
 
-def pack(variables: Mapping[OutputId, Variable], values: Mapping[OutputId, Value]) -> Array:
-    """Return one byte array with `values`, the descriptions of all `variables`, and the length of the descriptions."""
-    entries = []
-    arrays = {}
-    size = 0
-    for origin, item in variables.items():
-        offset = size if origin in values else None
-        entries.append(
-            BoundaryEntry(
-                origin, item.array.dtype.name, item.array.shape, item.requires_grad, item.is_compressed, offset
-            )
+def pack(variables: Mapping[OutputId, Variable], values: Mapping[OutputId, Value]) -> Boundary:
+    """Return a copy of `values` with the descriptions of all `variables`. Device memory is not downloaded."""
+    sent = {
+        origin: _convert_for_sending(item, values[origin]) for origin, item in variables.items() if origin in values
+    }
+    offsets = dict(zip(sent, list_offsets([*sent.values()]), strict=False))
+    entries = [
+        BoundaryEntry(
+            origin, item.array.dtype.name, item.array.shape, item.requires_grad, item.is_compressed, offsets.get(origin)
         )
-        if origin in values:
-            arrays[size] = to_host(values[origin].astype(np.float16) if item.is_compressed else values[origin])
-            size += math.ceil(arrays[size].nbytes / ALIGNMENT) * ALIGNMENT
-    index = msgspec.msgpack.encode(entries)
-    packed = aligned_bytes(size + len(index) + 8, np.zeros)
-    packed[size:] = np.frombuffer(index + len(index).to_bytes(8), np.uint8)
-    for offset, array in arrays.items():
-        np.ndarray(array.shape, array.dtype, packed, offset)[...] = array
-    return packed
+        for origin, item in variables.items()
+    ]
+    packed = PackedTensors(msgspec.msgpack.encode(entries), [*sent.values()])
+    return packed if LINK.is_copying else packed.join()
 
 
-def unpack(packed: Array) -> dict[OutputId, Variable]:
+def _convert_for_sending(variable: Variable, value: Value) -> Value:
+    """Device memory is copied, because a graph may reuse its output's memory while the transfer still reads it."""
+    return value.astype(np.float16 if variable.is_compressed else value.dtype, copy=LINK.is_copying)
+
+
+def unpack(boundary: Boundary) -> dict[OutputId, Variable]:
     """Return the tensors of a packed boundary, with placeholders for omitted values."""
+    packed = boundary if isinstance(boundary, PackedTensors) else _split(to_host(boundary))
+    values = iter(packed.values)
     variables = {}
-    index_bytes = int.from_bytes(packed[-8:].tobytes())
-    index = packed[-8 - index_bytes : -8].tobytes()
-    for entry in msgspec.msgpack.decode(index, type=list[BoundaryEntry]):
-        if entry.offset is None:
-            array = borrow(get_placeholders().view(entry.shape, entry.dtype))
-        else:
-            array = np.ndarray(entry.shape, "float16" if entry.is_compressed else entry.dtype, packed, entry.offset)
+    for entry in _decode_entries(packed.index):
+        array = borrow(get_placeholders().view(entry.shape, entry.dtype)) if entry.offset is None else next(values)
         variable = Variable(array.astype(entry.dtype, copy=False), entry.requires_grad)
         variables[entry.origin] = variable
         variable.is_compressed = entry.is_compressed
         variable.origin = entry.origin
     return variables
+
+
+def _split(joined: Array) -> PackedTensors:
+    index = read_index(joined)
+    values: list[Value] = [
+        np.ndarray(entry.shape, "float16" if entry.is_compressed else entry.dtype, joined, entry.offset)
+        for entry in _decode_entries(index)
+        if entry.offset is not None
+    ]
+    return PackedTensors(index, values)
+
+
+def _decode_entries(index: bytes) -> list[BoundaryEntry]:
+    return msgspec.msgpack.decode(index, type=list[BoundaryEntry])
 
 
 class RehearsalPass(ForwardPass):

@@ -6,6 +6,7 @@ Outputs are all-reduced in the forward pass, and input gradients in the backward
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from typing import TypeGuard
 
 import numpy as np
 
@@ -16,11 +17,14 @@ from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable, add
 from workers.compute.blocks.trees import Tree
 from workers.compute.device.arithmetic import adds_like_host
-from workers.compute.device.arrays import LINK, Value, make_zeros, to_host
+from workers.compute.device.arrays import LINK, DeviceArray, Value, make_zeros, to_host
 from workers.compute.internals import autograd
-from workers.numerics.reduction import combine_below, cover
+from workers.compute.transport.partitions import all_reduce_directly
+from workers.numerics.reduction import Subtree, combine_below, cover
 
-AllReduce = Callable[[Mapping[int, Value]], Value]
+Terms = Mapping[int, Value]
+"""A tensor's value in each local partition."""
+AllReduce = Callable[[Sequence[Terms]], list[Value]]
 Columns = Sequence[Mapping[int, Variable]]
 """For each input or output of the sum, its variable in each local partition."""
 
@@ -50,21 +54,37 @@ def run_partitions(
     requires_grad = autograd.is_recording() and (block.is_trained or any(item.requires_grad for item in inputs))
     if not requires_grad and any(item.requires_grad for each in terms for item in each.values()):
         raise ProgramError(Reason.of("blocks_captured_weight", block=block.path))
-    sums = [Variable(all_reduce({index: item.array for index, item in each.items()}), requires_grad) for each in terms]
+    totals = all_reduce([{index: item.array for index, item in each.items()} for each in terms])
+    sums = [Variable(total, requires_grad) for total in totals]
     segments.append(partial(_broadcast_gradients, sums, terms))
     return sums, results[0][1]
 
 
-def _all_reduce(tp_group: TensorParallelGroup, number: int, count: int, terms: Mapping[int, Value]) -> Value:
-    if LINK.is_copying and not adds_like_host(next(iter(terms.values())).dtype):
-        terms = {index: to_host(term) for index, term in terms.items()}  # the host adds the sums of different ranks
-    leaves = {(index, index + 1): term for index, term in terms.items()}
-    sums = [combine_below(node, leaves, add) for node in cover(count, *tp_group.get_range(count))]
+def _all_reduce(tp_group: TensorParallelGroup, number: int, count: int, tensors: Sequence[Terms]) -> list[Value]:
+    """Return each tensor's sum over all partitions. The host adds the types whose sums differ on the device."""
+    nodes = cover(count, *tp_group.get_range(count))
+    sums = dict(enumerate(_add_local(terms, nodes) for terms in tensors))
     if tp_group.ranks == 1:
-        return sums[0]
-    total = tp_group.add(number, count, *map(to_host, sums))
-    tp_group.raise_deferred()
-    return np.asarray(total)
+        return [each[0] for each in sums.values()]
+    totals: dict[int, Value] = {}
+    direct = {index: each for index, each in sums.items() if tp_group.is_direct and _are_on_device(each)}
+    if direct:
+        totals.update(zip(direct, all_reduce_directly(tp_group, number, count, [*direct.values()]), strict=True))
+    for index in sorted(sums.keys() - direct):
+        totals[index] = np.asarray(tp_group.add(number, count, *map(to_host, sums[index])))
+        tp_group.raise_deferred()
+    return [totals[index] for index in sums]
+
+
+def _add_local(terms: Terms, nodes: Sequence[Subtree]) -> list[Value]:
+    if LINK.is_copying and not adds_like_host(next(iter(terms.values())).dtype):
+        terms = {index: to_host(term) for index, term in terms.items()}
+    leaves = {(index, index + 1): term for index, term in terms.items()}
+    return [combine_below(node, leaves, add) for node in nodes]
+
+
+def _are_on_device(values: Sequence[Value]) -> TypeGuard[Sequence[DeviceArray]]:
+    return all(isinstance(value, DeviceArray) for value in values)
 
 
 def _broadcast_gradients(sums: Sequence[Variable], terms: Columns) -> None:
@@ -75,9 +95,10 @@ def _broadcast_gradients(sums: Sequence[Variable], terms: Columns) -> None:
 
 
 def _reduce_gradients(all_reduce: AllReduce, inputs: Sequence[Variable], copies: Columns) -> None:
-    for variable, each in zip(inputs, copies, strict=True):
-        if variable.requires_grad:
-            variable.add_gradient(all_reduce({index: _take_or_zeros(copy) for index, copy in each.items()}))
+    wanted = [(variable, each) for variable, each in zip(inputs, copies, strict=True) if variable.requires_grad]
+    totals = all_reduce([{index: _take_or_zeros(copy) for index, copy in each.items()} for _, each in wanted])
+    for (variable, _), total in zip(wanted, totals, strict=True):
+        variable.add_gradient(total)
 
 
 def _take_or_zeros(variable: Variable) -> Value:

@@ -11,7 +11,7 @@ from workers.compute.device.arrays import Value, is_floating, to_host
 from workers.compute.engine.executor import BackwardResult, MicroBatch
 from workers.compute.engine.step import Step
 from workers.compute.rng.dropout import Hashing
-from workers.compute.transport.pipeline import Boundary
+from workers.compute.transport.pipeline import Boundary, to_array
 from workers.numerics.clipping import square_sum
 from workers.numerics.digests import add_digests, digest_array
 from workers.numerics.state import Array
@@ -97,8 +97,8 @@ class TracingExecutor(ExecutorWrapper):
         self._gradients.clear()
         return result
 
-    def _note(self, arrays: Sequence[Array | None], is_received: bool) -> None:
-        digests = (digest_array(array, str(index)) for index, array in enumerate(arrays) if array is not None)
+    def _note(self, values: Sequence[Boundary | None], is_received: bool) -> None:
+        digests = (digest_array(to_array(item), str(index)) for index, item in enumerate(values) if item is not None)
         self.entries.append((add_digests(digests) & ~1) | is_received)  # the lowest bit marks a received value
 
     def _take_gradient(self, batch: MicroBatch, slot: str, value: Value) -> None:
@@ -130,9 +130,9 @@ class MeasuringExecutor(ExecutorWrapper):
         return replace(super()._wrap(batch), observer=self)
 
     def _take_gradient(self, batch: MicroBatch, slot: str, value: Value) -> None:
-        if slot in self.model.gradient_slots:
+        if slot not in self.model.buffers:  # with weight sharding, another rank may own the slot
             self.squares[slot] = square_sum(to_host(value).astype(np.float32, copy=False))
-        elif slot in self.model.buffers and is_overflow(to_host(value)):
+        elif is_overflow(to_host(value)):
             self.squares[slot] = np.inf  # so that the search for the bad sample follows it
         batch.accumulate(slot, value)
 

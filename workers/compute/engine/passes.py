@@ -17,7 +17,7 @@ from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.headers import MicroBatchRecord
 from workers.compute.engine.accumulation import GradientAccumulator
 from workers.compute.engine.executor import BackwardResult, Executor, MicroBatch
-from workers.compute.transport.pipeline import Boundary, Pipe
+from workers.compute.transport.pipeline import Boundary, Pipe, to_array
 from workers.data.feed import Feed
 from workers.data.prefetch.loader import Loader
 from workers.numerics.anomalies import list_non_finite
@@ -141,7 +141,7 @@ class PassRunner:
         for run, stage in enumerate(self._stages):
             output = self.executor.evaluate(batch, run, self._receive_input(stage, EVALUATION))
             if stage == self._last_stage:
-                return tuple(output.tolist())
+                return tuple(to_array(output).tolist())
             self._send_output(stage, EVALUATION, output)
         return None
 

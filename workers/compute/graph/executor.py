@@ -10,13 +10,13 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-from mindspore import Parameter, nn
+from mindspore import Parameter, Tensor, nn
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.messages.reason import Reason
 from workers.common.wire.activity import Activity
 from workers.compute.cells.graphs import get_dynamic_inputs
-from workers.compute.device.arrays import make_tensor, read_tensor, view_tensor, wait_for
+from workers.compute.device.arrays import LINK, Value, make_tensor, read_tensor, view_tensor, wait_for
 from workers.compute.engine.executor import BackwardResult, MicroBatch, restore_scale
 from workers.compute.engine.model import Model
 from workers.compute.engine.side_effects import SideEffectGuard, refuse_constant_noise
@@ -24,8 +24,8 @@ from workers.compute.graph.partition import Stage, make_dummy_tensor
 from workers.compute.rng import graph_checks
 from workers.compute.tensor_parallel.sliced_layers import ColumnParallelDense, PartitionSum
 from workers.compute.tensor_parallel.sums import Sum
+from workers.compute.transport.pipeline import Boundary, PackedTensors
 from workers.data.seeding import seed_sample
-from workers.numerics.state import Array
 from workers.program import Program
 
 TENSOR_PARALLEL_CELLS = Sum, ColumnParallelDense, PartitionSum
@@ -68,14 +68,14 @@ class GraphExecutor:
         """After the startup probe, the order in which graphs are compiled depends on the rank."""
         constants = {item.name: key for key, item in model.parameters.items() if key not in model.buffers}
         self._guard = SideEffectGuard(constants, model.transfer, model.network.roots)
-        self._inputs: dict[object, Sequence[Array]] = {}
+        self._inputs: dict[object, Sequence[Value]] = {}
         self._compiled: set[tuple[object, ...]] = set()
 
     def needs_samples(self, run: int) -> bool:
         """See Executor.needs_samples."""
         return self.stages[run].stage.is_first or self.stages[run].stage.is_last
 
-    def forward(self, batch: MicroBatch, run: int, received: Array | None) -> Array | None:
+    def forward(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary | None:
         """See Executor.forward."""
         graphs = self.stages[run]
         inputs = _select_inputs(graphs.stage, batch, received)
@@ -83,14 +83,15 @@ class GraphExecutor:
         if graphs.forward is None:
             return None
         with self.model.restoring_buffers():  # buffer updates count once, in the recomputation
-            return read_tensor(self._run_training(graphs.forward, inputs, batch))
+            return _copy_output(self._run_training(graphs.forward, inputs, batch))
 
-    def backward(self, batch: MicroBatch, run: int, received: Array | None) -> BackwardResult:
+    def backward(self, batch: MicroBatch, run: int, received: Boundary | None) -> BackwardResult:
         """See Executor.backward."""
         graphs = self.stages[run]
         model = self.model
         inputs = self._inputs.pop((run, batch.key))
         if not graphs.stage.is_last:
+            assert not isinstance(received, PackedTensors), "a graph's boundary is one tensor"
             output_gradient = make_dummy_tensor(graphs.stage.gives, batch.samples) if received is None else received
             inputs = (*inputs, output_gradient)
         with model.restoring_buffers() as before:
@@ -102,20 +103,20 @@ class GraphExecutor:
         for parameter, gradient in zip(graphs.weights, gradients, strict=True):
             if parameter.name in model.slots:
                 batch.accumulate(parameter.name, restore_scale(view_tensor(gradient), divisor))
-        boundary = None if graphs.stage.is_first else read_tensor(input_gradients[0][0])
+        boundary = None if graphs.stage.is_first else _copy_output(input_gradients[0][0])
         if not graphs.stage.is_last:
             return BackwardResult(boundary)
         total = float(read_tensor(loss)) * divisor / model.loss_scale
         return BackwardResult(boundary, total, float(read_tensor(weight)))
 
-    def evaluate(self, batch: MicroBatch, run: int, received: Array | None) -> Array:
+    def evaluate(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary:
         """See Executor.evaluate."""
         graphs = self.stages[run]
         self.model.reseed(*batch.key)
         with self.model.network.evaluating():
             outputs = self._run(graphs.evaluation, _select_inputs(graphs.stage, batch, received))
         if not graphs.stage.is_last:
-            return read_tensor(outputs)
+            return _copy_output(outputs)
         sums = outputs if isinstance(outputs, tuple) else (outputs,)
         return np.array([float(read_tensor(item)) for item in sums])
 
@@ -149,7 +150,7 @@ class GraphExecutor:
         for graphs in self.stages:
             graph_checks.refuse_hidden(Reason.of("who_evaluation"), graphs.evaluation.get_func_graph_proto(), known)
 
-    def _run_training(self, graph: nn.Cell, arrays: Sequence[Array], batch: MicroBatch) -> Any:
+    def _run_training(self, graph: nn.Cell, arrays: Sequence[Value], batch: MicroBatch) -> Any:
         """Run a graph with the micro-batch's random keys, compiling it first if needed."""
         signature = (id(graph), *(array.shape for array in arrays))
         if signature not in self._compiled:
@@ -162,7 +163,7 @@ class GraphExecutor:
         self._tp_group.raise_deferred()
         return outputs
 
-    def _warm_up(self, graph: nn.Cell, arrays: Sequence[Array], batch: MicroBatch) -> None:
+    def _warm_up(self, graph: nn.Cell, arrays: Sequence[Value], batch: MicroBatch) -> None:
         """Compile a graph and discard its first result: with unpinned threads, only that run flushes denormals."""
         self.model.reseed(*batch.key)
         if self.is_probed:  # the compiler turns draws from the global generators into constants
@@ -174,7 +175,7 @@ class GraphExecutor:
             self._run(graph, arrays)
             self.model.transfer.bind()  # the first run may have moved the parameters
 
-    def _run(self, graph: nn.Cell, arrays: Sequence[Array]) -> Any:
+    def _run(self, graph: nn.Cell, arrays: Sequence[Value]) -> Any:
         tensors = [make_tensor(array) for array in arrays]
         if graph.get_inputs() is None:
             dynamic_inputs = get_dynamic_inputs(self.model.program.network, tensors)
@@ -189,8 +190,14 @@ class GraphExecutor:
         return outputs
 
 
-def _select_inputs(stage: Stage, batch: MicroBatch, received: Array | None) -> Sequence[Array]:
+def _copy_output(tensor: Tensor) -> Value:
+    """Return a boundary that stays on the device. The graph's next run may reuse the tensor's memory."""
+    return view_tensor(tensor).copy() if LINK.is_copying else read_tensor(tensor)
+
+
+def _select_inputs(stage: Stage, batch: MicroBatch, received: Boundary | None) -> Sequence[Value]:
     """Return a stage's activations or first sample column, followed on the last stage by the other columns."""
+    assert not isinstance(received, PackedTensors), "a graph's boundary is one tensor"
     if received is None:
         received = batch.arrays[0] if stage.is_first else make_dummy_tensor(stage.takes, batch.samples)
     return (received, *batch.arrays[1:]) if stage.is_last else (received,)

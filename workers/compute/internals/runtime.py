@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from functools import cache
 from typing import Any
 from unittest.mock import patch
 
@@ -45,6 +46,21 @@ def dispatch_inline() -> None:
     """
     if disable_queues := getattr(ms._c_expression, "disable_multi_thread", None):
         disable_queues()
+
+
+@cache
+def synchronize_streams_only() -> None:
+    """Make MindSpore's `synchronize` wait for its default and current streams, for the rest of the process.
+
+    Otherwise it waits for the whole device, and so for each send that a peer has not yet begun to receive.
+    """
+
+    def synchronize() -> None:
+        ms.runtime.current_stream().synchronize()
+        ms.runtime.default_stream().synchronize()
+
+    ms.runtime.stream.synchronize_ = synchronize
+    ms.hal.stream.synchronize_ = synchronize
 
 
 def share_memory(tensor: Tensor) -> Tensor:

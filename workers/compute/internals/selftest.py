@@ -49,6 +49,9 @@ FEATURES = (
     Feature("the conformance check", {".nn:Cell": "has_bprop _backward_hook _backward_pre_hook"}),
     Feature("falling back from a fused kernel", {".nn.cell": "_pynative_executor.clear_res"}),
     Feature(
+        "pipelines over HCCL", {".runtime.stream": "synchronize_", ".hal.stream": "synchronize_"}, is_required=False
+    ),
+    Feature(
         "diagnosing accelerators",
         {
             "._c_expression": "MSContext.load_plugin_error MSContext.get_ascend_soc_version",

@@ -77,13 +77,6 @@ class SumTree:
     nodes: Mapping[int, Sequence[Subtree]]
     """By rank: the subtrees of which it has the sums. All ranks list the ranks in the same order."""
 
-    def all_reduce(self, sums: Sequence[DeviceArray]) -> DeviceArray:
-        """Return the total, given the sums of this rank's subtrees."""
-        like = sums[0]
-        cuts = self.choose_cuts(like.size, like.dtype.itemsize)
-        part = self.start_reduce_scatter(sums, cuts, like.dtype).finish()
-        return DeviceArray(self.start_all_gather(part, cuts).finish().tensor.view(like.shape))
-
     def choose_cuts(self, size: int, itemsize: int) -> Cuts:
         """Split `size` elements, unless a single exchange is faster or has no more traffic."""
         is_pair = [*map(len, self.nodes.values())] == [1, 1]
@@ -107,11 +100,12 @@ class SumTree:
             stacks[root] = own[root] if root in own else make_empty((len(rows) * length,), dtype)
             for index, node in enumerate(rows):
                 places[node] = view_range(stacks[root], index * length, (index + 1) * length)
-                if node in own and node != root and length:
-                    places[node][...] = own[node]
         sends = {peer: [view_range(item, *cuts[peer]) for item in vectors] for peer in self._list_peers()}
         receives = {peer: [places[node] for node in self.nodes[peer]] for peer in self._list_peers()}
-        return ReduceScatter(self._start(sends, receives), self.count, length, stacks)
+        exchange = self._start(sends, receives)
+        for node in own.keys() - stacks.keys() if length else ():  # after the start, so that it overlaps the transfer
+            places[node][...] = own[node]
+        return ReduceScatter(exchange, self.count, length, stacks)
 
     def start_all_gather(self, part: DeviceArray, cuts: Cuts, into: DeviceArray | None = None) -> AllGather:
         """Start to gather each rank's `part`, into a new vector by default."""
@@ -120,11 +114,12 @@ class SumTree:
             return AllGather(None, part)
         if into is None:
             into = make_empty((max(end for _, end in cuts.values()),), part.dtype)
-        if part.size:
-            view_range(into, *cuts[self.rank])[...] = part
         peers = [] if is_whole else self._list_peers()
         receives = {peer: [view_range(into, *cuts[peer])] for peer in peers}
-        return AllGather(self._start({peer: [part] for peer in peers}, receives), into)
+        exchange = self._start({peer: [part] for peer in peers}, receives)
+        if part.size:
+            view_range(into, *cuts[self.rank])[...] = part
+        return AllGather(exchange, into)
 
     def _list_peers(self) -> list[int]:
         return [peer for peer in self.nodes if peer != self.rank]
