@@ -29,6 +29,7 @@ PLUGIN_FILES = (
     "plugin/ascend/ms_kernels_symmetric_memory/shmem/shmem/lib/libshmem.so",
     "libmindspore_ge_backend.so",
 )
+HCCL_HEADER = "include/mindspore/ccsrc/plugin/ascend/res_manager/hccl_adapter/plugin/hccl_plugin.h"
 LINKED = re.compile(r"_ZNK?2ge|acl|Hccl|rt[A-Z]|hal[A-Z]")
 LOADED = re.compile(rb"(acl(?:nn|rt|op|mdl|tdt|prof|sys)?[A-Z][A-Za-z0-9]+)\0")
 """The names that the plugin passes to `dlsym`."""
@@ -98,7 +99,7 @@ def _write_entries(runtime):
     kernels = [kernel for kernel in load_kernels().values() if not kernel.is_compiled]
     defined = _list_symbols("--defined-only", runtime)
     defined |= {kernel.name + phase for kernel in kernels for phase in ("", "GetWorkspaceSize")}
-    others = sorted((_list_plugin_calls() | UNLISTED) - defined)
+    others = sorted((_list_plugin_calls() | _list_hccl_calls() | UNLISTED) - defined)
     return PROLOGUE + "".join([*map(_write_kernel_entries, kernels), *map(_write_stub, others)])
 
 
@@ -127,10 +128,17 @@ def _list_symbols(*arguments):
     return {line.split()[-1] for line in subprocess.check_output(["nm", *arguments], text=True).splitlines()}
 
 
+def _get_mindspore_folder():
+    return Path(importlib.util.find_spec("mindspore").origin).parent
+
+
+def _list_hccl_calls():
+    return set(re.findall(r"ORIGIN_METHOD\((\w+)", (_get_mindspore_folder() / HCCL_HEADER).read_text()))
+
+
 def _list_plugin_calls():
     """Return the functions of CANN that MindSpore's plugin links to or loads. The search takes seconds, once."""
-    libraries = Path(importlib.util.find_spec("mindspore").origin).with_name("lib")
-    files = [libraries / name for name in PLUGIN_FILES]
+    files = [_get_mindspore_folder() / "lib" / name for name in PLUGIN_FILES]
     saved = OUTPUT / f"calls-{sum(file.stat().st_size for file in files)}.txt"
     if not saved.exists():
         names = set()

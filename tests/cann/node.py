@@ -28,6 +28,7 @@ FILES = {
     "compiler/version.info": f"Version={VERSION}\n",
     f"{COMPILER_FOLDER}/.keep": "",
     f"{PACKAGES}/te/version.py": f'version = "{VERSION}"\n',
+    f"{PACKAGES}/hccl/sys_version.py": f'__sys_version__ = "{VERSION}"\n',
     # MindSpore's own operators for CANN's compiler would import the rest of that compiler.
     f"{PACKAGES}/te/__init__.py": """\
 import sys, types
@@ -107,10 +108,12 @@ def create_node(
     chip="Ascend910B2",
     device_folder=None,
     connect_timeout_s=0,
+    socket_folder="",
 ):
     """Create a node in `parent`. Its device files are in `device_folder`, by default a folder of the node.
 
     `connect_timeout_s` replaces HCCL's connection timeout, which no variable can set below 140 seconds.
+    HCCL's links cross network namespaces only with a `socket_folder`, whose path must be short.
     """
     home = Path(parent, "cann").resolve()  # MindSpore looks for this name in the library's path
     folder = home / "emulator"
@@ -122,6 +125,7 @@ def create_node(
         "skip_above_bytes": SHAPES_ONLY_BYTES if shapes_only else 0,
         "device_folder": device_folder,
         "connect_timeout_s": connect_timeout_s,
+        "socket_folder": socket_folder,
         "python": sys.executable,
         "source": SOURCE,
     }

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 from tests.cann.node import create_node
+from tests.cann.tensors import round_to_bfloat16, widen
 from tests.cann.test_runtime import DOWNLOAD, DRIVER_ERROR, MIB, SQUARE, SYNC_TIMEOUT, UPLOAD, Runtime
 from tests.cann.traces import read_trace
 from tests.eventually import eventually
@@ -22,7 +23,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*fork:Deprec
 
 SEND = 0
 RECEIVE = 1
+FLOAT16 = 3
 FLOAT32 = 4
+FLOAT64 = 10
+BFLOAT16 = 11
+SUM = 0
 INT128 = 12
 PARAMETER = 1
 POINTER = 2
@@ -84,6 +89,15 @@ class Rank(Runtime):
         """Queue a batch of (direction, address, peer, count), in which the count defaults to 4."""
         batch = [Item(direction, address, *(count or [4]), dtype, peer) for direction, address, peer, *count in items]
         return self.HcclBatchSendRecv((Item * len(batch))(*batch), len(batch), self.communicator, self.stream)
+
+    def start_group(self, *items):
+        """Queue (direction, address, peer, count) as a group."""
+        assert self.HcclGroupStart() == 0
+        for direction, address, peer, count in items:
+            call = self.HcclSend if direction == SEND else self.HcclRecv
+            assert call(address, count, FLOAT32, peer, self.communicator, self.stream) == 0
+        assert self.start((SEND, address, peer)) == UNSUPPORTED
+        return self.HcclGroupEnd()
 
     def wait(self, timeout_ms=60_000):
         return self.aclrtSynchronizeStreamWithTimeout(self.stream, timeout_ms)
@@ -151,6 +165,7 @@ def test_a_batch_moves_several_items_per_peer_across_nodes_and_is_traced(acl):
     trace = acl.read_trace()
     assert trace.sent_bytes == trace.received_bytes == ({0: 64} if acl.rank == 1 else {0: 32, 1: 32})
     assert {(each.stream, each.operation) for each in trace.events if each.is_transfer} == {(1, 2)}
+    assert [each.operation for each in trace.events if each.kind == "poll"] == [2]
     assert (trace.resources["communicators"], trace.resources["events"]) == (1, 1)
     assert acl.HcclCommDestroy(acl.communicator) == acl.aclrtDestroyEvent(event) == 0
     assert acl.read_trace().resources == before | {"memory": 13 * 64}
@@ -198,6 +213,49 @@ def test_operations_of_a_communicator_run_in_order_even_on_two_streams(acl):
     acl.start((RECEIVE, acl.upload(VALUES), 1 - acl.rank))
     assert acl.wait(100) == SYNC_TIMEOUT
     acl.meet()
+
+
+@on_ranks(places=[(0, 0), (0, 1), (0, 2)])
+def test_only_a_group_with_a_large_item_serves_a_peer_while_another_is_late(acl):
+    acl.open()
+    x = acl.upload(np.full(1 << 16, acl.rank, np.float32))
+    assert acl.start_group(*[(SEND, x, peer, 0) for peer in range(3) if peer != acl.rank]) == 0
+    for count, status in (1 << 16, 0), (1 << 15, SYNC_TIMEOUT):
+        if acl.rank == 0:
+            acl.start_group((SEND, x, 2, count), (SEND, x, 1, count))
+        if acl.rank == 1:
+            acl.start_group((RECEIVE, x, 0, count))
+            assert acl.wait(100 if status else 60_000) == status
+        acl.meet()
+        if acl.rank == 2:
+            acl.start_group((RECEIVE, x, 0, count))
+        assert acl.wait() == 0
+        assert not acl.download(x, count).any()
+    transfers = {(each.operation, each.is_concurrent) for each in acl.read_trace().events if each.is_transfer}
+    assert transfers == {(3, True), (4, False)}
+    assert acl.start_group((SEND, x, acl.rank, 4)) == 0  # an unmatched item, whose launch fails
+
+
+@on_ranks(places=[(0, 0), (0, 1), (0, 2)])
+def test_an_all_reduce_rounds_each_addition_in_ring_order(acl):
+    acl.open()
+    random = np.random.default_rng(0)
+    values = random.normal(size=(3, 3, 400)) * 2.0 ** random.integers(-26, 13, 400)  # rank, chunk, element
+    for code, encode, decode in (
+        (FLOAT32, np.float32, np.float32),
+        (FLOAT16, np.float16, np.float32),
+        (BFLOAT16, lambda x: round_to_bfloat16(x).astype(np.uint16), lambda bits: widen(bits, "bfloat16")),
+    ):
+        terms = encode(values.astype(np.float32))
+        sums = [
+            encode(decode(encode(decode(terms[i - 2]) + decode(terms[i - 1]))) + decode(terms[i])) for i in range(3)
+        ]
+        x = acl.upload(terms[acl.rank])
+        assert acl.HcclAllReduce(x, x, 1200, code, SUM, acl.communicator, acl.stream) == acl.wait() == 0
+        expected = np.array([sums[chunk][chunk] for chunk in range(3)])
+        assert acl.download(x, expected.nbytes // 4).tobytes() == expected.tobytes()
+        assert expected.tobytes() != sums[0].tobytes()
+    assert acl.HcclAllReduce(x, x, 4, FLOAT64, SUM, acl.communicator, acl.stream) == UNSUPPORTED
 
 
 @on_ranks()

@@ -17,6 +17,7 @@ from tests.cann.calls import Call, decode_call
 
 MARK_SHAPE = 1, 2, 3, 5, 7
 RESOURCES = "communicators", "streams", "events", "memory"
+TRANSFER_FIELDS = "kind", "size", "peer", "stream", "operation", "is_concurrent"
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +26,7 @@ class Event:
     """When the host issued it, as `time.time()`."""
     kind: str
     """`kernel`, `upload`, `download`, `device` (a copy within it), `host`, `fill`, `wait`, `open`, HCCL's `send` and
-    `receive`, or one of RESOURCES."""
+    `receive`, `poll` (the host has seen an event after an HCCL operation complete), or one of RESOURCES."""
     size: int = 0
     """The bytes that were moved or filled, or the new amount of a resource. For `open`, the device's index."""
     blocks: bool = False
@@ -36,7 +37,9 @@ class Event:
     stream: int | None = None
     """For those, the result of `aclrtStreamGetId`."""
     operation: int | None = None
-    """For those, a number that the items of one HCCL call share."""
+    """For those and `poll`, a number that the items of one HCCL call or group share."""
+    is_concurrent: bool = False
+    """Whether that operation serves up to eight peers at once, instead of one in each direction."""
 
     def __str__(self):
         return repr(self.call) if self.call else f"{self.kind} {self.size or ''}{' (blocking)' * self.blocks}"
@@ -78,7 +81,7 @@ class Trace:
         A blocking copy counts once, together with a wait beside it. So do consecutive waits for several streams.
         """
         total = 0
-        waiting = (event for event in self.events if event.kind not in RESOURCES)
+        waiting = (event for event in self.events if event.kind not in (*RESOURCES, "poll"))
         for _, group in itertools.groupby(waiting, key=lambda event: event.is_launch or event.is_transfer):
             events = list(group)
             waits = sum(kind == "wait" for kind, _ in itertools.groupby(event.kind for event in events))
@@ -143,8 +146,9 @@ def _decode_events(lines, calls):
         elif kind == "copy":
             events.append(Event(time, *details))
         elif kind == "transfer":
-            direction, size, peer, stream, operation = details
-            events.append(Event(time, direction, size, peer=peer, stream=stream, operation=operation))
+            events.append(Event(time, **dict(zip(TRANSFER_FIELDS, details, strict=True))))
+        elif kind == "poll":
+            events.append(Event(time, kind, operation=details[0]))
         else:
             events.append(Event(time, kind, *([] if kind == "wait" else details)))
     return events

@@ -83,7 +83,7 @@ def test_a_simulated_npu_gives_the_weights_of_the_cpu(tmp_path, monkeypatch) -> 
 @pytest.mark.ray
 @pytest.mark.parametrize(
     "selection",
-    ["--check isolation --check finetune --check script", pytest.param("", marks=pytest.mark.endurance)],
+    ["--check isolation --check finetune", pytest.param("", marks=pytest.mark.endurance)],
     ids=["fine-tune", "all checks"],
 )
 def test_emulated_npus_pass_and_the_report_says_what_was_not_tested(tmp_path, selection) -> None:
@@ -96,8 +96,8 @@ def test_emulated_npus_pass_and_the_report_says_what_was_not_tested(tmp_path, se
     assert {"isolation", "finetune"} <= set(ended.list_checks("ok")), ended.report
     assert ended.rows["finetune"][1].startswith("LoRA in bf16")
     assert has_code(ended.rows["finetune"][1], "fused_used", name=".*attention.*")
-    assert [name for name in ended.list_checks("-") if name in CHECKS] == ["script"]
-    assert "Scripts that call init() cannot run here" in ended.report
+    assert not set(CHECKS).intersection(ended.list_checks("-")), ended.report
+    assert ("Only the selected checks" in ended.report) == bool(selection)
 
 
 @pytest.mark.ray

@@ -90,6 +90,8 @@ struct Position {
 
 // A task that needs another process.
 struct Transfer {
+  size_t number = 0;  // identifies it in the trace
+
   virtual bool try_finish() = 0;  // it does not block
   virtual void cancel() = 0;
 };

@@ -16,6 +16,9 @@ constexpr uint32_t CONFIG_MAGIC = 0xf0f0f0f0;
 constexpr uint32_t CONFIG_CAPABILITIES = 12;
 constexpr uint32_t TIMEOUT_VERSION = 8;
 constexpr uint32_t NOT_SET = 0xffffffff;
+// A group serves its peers concurrently if one of its items is larger than this.
+constexpr size_t CONCURRENT_ITEM_BYTES = 128 << 10;
+constexpr uint32_t GROUP_LANES = 8;
 
 // HcclCommConfig, up to the last field that has an effect here.
 struct Config {
@@ -44,6 +47,9 @@ struct BatchItem {
   int type;
   uint32_t peer;
 };
+
+static thread_local int group_depth = 0;
+static thread_local std::vector<std::pair<std::shared_ptr<Operation>, Stream *>> group;
 
 int read_hccl_variable(const char *name, int fallback, int lowest, int highest) {
   const char *text = getenv(name);
@@ -226,25 +232,25 @@ API const char *HcclGetErrorString(int status) {
 
 std::shared_ptr<Operation> create_operation(Communicator *handle, Family family, Stream *stream) {
   check_pointers({stream});
+  if (group_depth && family != Family::GROUP) throw Error{HCCL_UNSUPPORTED, "a group takes only sends and receives"};
   auto operation = std::make_shared<Operation>();
   operation->communicator = find_communicator(handle);
   operation->family = family;
-  if (!operation->communicator->listener) throw Error{HCCL_INTERNAL, "an earlier operation failed or was aborted"};
   return operation;
 }
 
 // Turns the items for the rank itself into copies.
 static void pair_own_items(Operation &operation) {
   auto is_own = [&](const Item &item) { return item.peer == operation.communicator->rank; };
-  std::vector<Item> sends;
-  std::vector<Item> receives;
-  std::ranges::copy_if(operation.sends.items, std::back_inserter(sends), is_own);
-  std::ranges::copy_if(operation.receives.items, std::back_inserter(receives), is_own);
+  Items sends;
+  Items receives;
+  std::ranges::copy_if(operation.sends, std::back_inserter(sends), is_own);
+  std::ranges::copy_if(operation.receives, std::back_inserter(receives), is_own);
   if (!std::ranges::equal(sends, receives, {}, &Item::size, &Item::size)) {
     throw Error{HCCL_PARAMETER, "the sends to the rank itself do not match its receives in the same batch"};
   }
-  std::erase_if(operation.sends.items, is_own);
-  std::erase_if(operation.receives.items, is_own);
+  std::erase_if(operation.sends, is_own);
+  std::erase_if(operation.receives, is_own);
   operation.combine = [sends, receives](Operation &) {
     for (size_t index = 0; index < sends.size(); index++) {
       copy(receives[index].address, sends[index].address, sends[index].size);
@@ -252,34 +258,66 @@ static void pair_own_items(Operation &operation) {
   };
 }
 
-static int transfer(const BatchItem *items, uint32_t count, Communicator *handle, Family family, Stream *stream) {
-  return guard_hccl([&](Lock &lock) {
-    check_pointers({items});
-    if (count == 0) throw Error{HCCL_PARAMETER, "the batch is empty"};
-    auto operation = create_operation(handle, family, stream);
-    for (const BatchItem &item : std::vector(items, items + count)) {
-      if (item.direction > BatchItem::RECEIVE) throw Error{HCCL_PARAMETER, "an item has no direction"};
-      check_rank(*operation->communicator, item.peer);
-      Queue &queue = item.direction == BatchItem::SEND ? operation->sends : operation->receives;
-      queue.items.push_back({item.peer, check_buffer(item.address), item.count * get_element_size(item.type)});
-    }
-    pair_own_items(*operation);
-    submit(lock, operation, stream);
-  });
+static void add_item(Operation &operation, const BatchItem &item) {
+  if (item.direction > BatchItem::RECEIVE) throw Error{HCCL_PARAMETER, "an item has no direction"};
+  check_rank(*operation.communicator, item.peer);
+  Items &items = item.direction == BatchItem::SEND ? operation.sends : operation.receives;
+  items.push_back({item.peer, check_buffer(item.address), item.count * get_element_size(item.type)});
+}
+
+static void submit_items(Lock &lock, std::shared_ptr<Operation> operation, Stream *stream) {
+  pair_own_items(*operation);
+  submit(lock, operation, stream);
 }
 
 API int HcclBatchSendRecv(const BatchItem *items, uint32_t count, Communicator *handle, Stream *stream) {
-  return transfer(items, count, handle, Family::BATCH, stream);
+  return guard_hccl([&](Lock &lock) {
+    check_pointers({items});
+    if (count == 0) throw Error{HCCL_PARAMETER, "the batch is empty"};
+    auto operation = create_operation(handle, Family::BATCH, stream);
+    for (uint32_t index = 0; index < count; index++) add_item(*operation, items[index]);
+    submit_items(lock, operation, stream);
+  });
+}
+
+// A group has one operation for each communicator, on the stream of its first item.
+static void add_to_group(const BatchItem &item, Communicator *handle, Stream *stream) {
+  auto entry = std::ranges::find(group, handle, [](auto &each) { return each.first->communicator.get(); });
+  if (entry == group.end()) entry = group.insert(entry, {create_operation(handle, Family::GROUP, stream), stream});
+  add_item(*entry->first, item);
+  if (item.count * get_element_size(item.type) > CONCURRENT_ITEM_BYTES) entry->first->lanes = GROUP_LANES;
+}
+
+static int transfer(const BatchItem &item, Communicator *handle, Stream *stream) {
+  return guard_hccl([&](Lock &lock) {
+    if (group_depth) return add_to_group(item, handle, stream);
+    auto operation = create_operation(handle, Family::SINGLE, stream);
+    add_item(*operation, item);
+    submit_items(lock, operation, stream);
+  });
 }
 
 API int HcclSend(char *address, uint64_t count, int type, uint32_t peer, Communicator *handle, Stream *stream) {
-  BatchItem item = {BatchItem::SEND, address, count, type, peer};
-  return transfer(&item, 1, handle, Family::SINGLE, stream);
+  return transfer({BatchItem::SEND, address, count, type, peer}, handle, stream);
 }
 
 API int HcclRecv(char *address, uint64_t count, int type, uint32_t peer, Communicator *handle, Stream *stream) {
-  BatchItem item = {BatchItem::RECEIVE, address, count, type, peer};
-  return transfer(&item, 1, handle, Family::SINGLE, stream);
+  return transfer({BatchItem::RECEIVE, address, count, type, peer}, handle, stream);
+}
+
+API int HcclGroupStart() {
+  group_depth++;
+  return OK;
+}
+
+// Like HCCL, it logs a launch that fails, but returns success.
+API int HcclGroupEnd() {
+  if (group_depth == 0) return report({HCCL_UNSUPPORTED, "no group has started"});
+  if (--group_depth) return OK;
+  for (auto &entry : std::exchange(group, {})) {
+    guard([&](Lock &lock) { submit_items(lock, entry.first, entry.second); });
+  }
+  return OK;
 }
 
 }  // namespace cann

@@ -1,6 +1,6 @@
 // HCCL's communicators, and the transfers between their processes.
-// The sources are https://gitcode.com/cann/hcomm (include/hccl, docs/zh/api_ref/comm_mgr_c, and the executor of
-// HcclBatchSendRecv) and https://gitcode.com/cann/hccl (docs/zh), for the Atlas A2 series.
+// The sources are https://gitcode.com/cann/hcomm (include/hccl, docs/zh/api_ref/comm_mgr_c, and the executors of
+// HcclBatchSendRecv and of groups) and https://gitcode.com/cann/hccl (docs/zh), for the Atlas A2 series.
 #pragma once
 
 #include <unistd.h>
@@ -30,7 +30,7 @@ struct File {
 };
 
 // Each family of operations has its own links, so an operation matches only one of its family.
-enum class Family { SETUP, BATCH, SINGLE, COLLECTIVE };
+enum class Family { SETUP, BATCH, GROUP, SINGLE, COLLECTIVE };
 
 // The first message on a link. The sender's memory file comes with it.
 struct Greeting {
@@ -64,18 +64,14 @@ struct Link {
 
 struct Item {
   uint32_t peer;
-  char *address;  // null for a receive whose bytes only the operation's `combine` uses
+  char *address;  // null for a barrier, and for a receive whose bytes only the operation's `combine` uses
   size_t size;
   std::shared_ptr<Link> link = nullptr;
   std::string received = "";
-};
-
-// Items that run one after another.
-struct Queue {
-  std::vector<Item> items;
-  size_t done = 0;
   bool is_announced = false;
+  bool is_done = false;
 };
+using Items = std::vector<Item>;
 
 struct Operation;
 
@@ -96,8 +92,9 @@ struct Operation : Transfer {
   std::shared_ptr<Communicator> communicator;
   Family family;
   size_t signature = 0;  // a hash of the arguments that must be equal on all ranks
-  Queue sends;
-  Queue receives;
+  Items sends;
+  Items receives;
+  uint32_t lanes = 1;  // in each direction, the items whose peers are equal modulo this run one after another
   std::function<void(Operation &)> combine;
   Position position;
   std::optional<Clock::time_point> start;

@@ -26,7 +26,9 @@ struct Envelope {
 static sockaddr_un get_address(const Communicator &communicator, uint32_t rank) {
   sockaddr_un address = {AF_UNIX, {}};
   size_t name = std::hash<std::string>()(communicator.name);
-  snprintf(address.sun_path + 1, sizeof address.sun_path - 1, "emulated-hccl-%zx-%u", name, rank);
+  std::string folder = read_setting("socket_folder");  // an abstract name exists in one network namespace only
+  size_t offset = folder.empty() ? 1 : 0;
+  snprintf(address.sun_path + offset, sizeof address.sun_path - 1, "%s/hccl-%zx-%u", folder.c_str(), name, rank);
   return address;
 }
 

@@ -24,16 +24,18 @@ static void mark_wanted(Operation &operation) {
   if (!std::exchange(operation.is_wanted, true)) wake_progress_thread();
 }
 
+static int64_t locate_item(const Item &item) { return item.address ? locate(item.address, item.size) : 0; }
+
 static bool try_send(Operation &operation, Item &item) {
   Link &link = *item.link;
-  if (!std::exchange(operation.sends.is_announced, true)) {
-    send_message(link, {Message::OFFER, locate(item.address, item.size), item.size, operation.signature});
+  if (!std::exchange(item.is_announced, true)) {
+    send_message(link, {Message::OFFER, locate_item(item), item.size, operation.signature});
   }
   if (!link.answer) return false;
   if (std::exchange(link.answer, {})->kind == Message::MISMATCH) {
     throw Error{TRANSFER_EXCEPTION, "rank " + std::to_string(item.peer) + " receives another size or operation"};
   }
-  locate(item.address, item.size);  // the memory must not be freed during the transfer
+  locate_item(item);  // the memory must not be freed during the transfer
   link.requests--;
   return true;
 }
@@ -56,7 +58,7 @@ static bool is_listening(const Link &link) {
 
 static bool try_receive(Operation &operation, Item &item) {
   Link &link = *item.link;
-  if (!std::exchange(operation.receives.is_announced, true)) {
+  if (!std::exchange(item.is_announced, true)) {
     if (item.address) fill(item.address, 0xFF, item.size);  // NaNs, for a kernel that still reads the old bytes
     send_message(link, {Message::REQUEST});
   }
@@ -72,13 +74,16 @@ static bool try_receive(Operation &operation, Item &item) {
   return true;
 }
 
-static bool run_queue(Operation &operation, Queue &queue, bool (*try_item)(Operation &, Item &)) {
-  while (queue.done < queue.items.size() && try_item(operation, queue.items[queue.done])) {
-    queue.done++;
-    queue.is_announced = false;
-    operation.start = Clock::now();  // the timeout applies to each wait for a peer
+static bool run_items(Operation &operation, Items &items, bool (*try_item)(Operation &, Item &)) {
+  std::set<uint32_t> blocked_lanes;
+  for (Item &item : items) {
+    uint32_t lane = item.peer % operation.lanes;
+    if (item.is_done || blocked_lanes.count(lane)) continue;
+    item.is_done = try_item(operation, item);
+    if (item.is_done) operation.start = Clock::now();  // the timeout applies to each wait for a peer
+    else blocked_lanes.insert(lane);
   }
-  return queue.done == queue.items.size();
+  return blocked_lanes.empty();
 }
 
 static void remove_operation(Operation &operation) {
@@ -96,8 +101,8 @@ static bool exchange(Operation &operation) {
     return false;
   }
   if (!operation.start) operation.start = Clock::now();
-  bool is_sent = run_queue(operation, operation.sends, try_send);
-  bool is_received = run_queue(operation, operation.receives, try_receive);
+  bool is_sent = run_items(operation, operation.sends, try_send);
+  bool is_received = run_items(operation, operation.receives, try_receive);
   operation.is_exchanged = is_sent && is_received;
   if (operation.is_exchanged) remove_operation(operation);
   std::chrono::seconds timeout(communicator.timeout_s);
@@ -108,7 +113,7 @@ static bool exchange(Operation &operation) {
 
 bool Operation::try_finish() {
   if (!exchange(*this)) return false;
-  for (Item &item : receives.items) {
+  for (Item &item : receives) {
     if (item.address) copy(item.address, item.received.data(), item.size);
   }
   if (combine) combine(*this);
@@ -126,13 +131,11 @@ static void mark_demands(Communicator &communicator) {
   std::set<Link *> requested;
   std::set<Link *> offered;
   for (auto &operation : communicator.operations) {
-    for (size_t index = operation->sends.done; index < operation->sends.items.size(); index++) {
-      Link *link = operation->sends.items[index].link.get();
-      if (link->requests > 0 && requested.insert(link).second) operation->is_wanted = true;
+    for (Item &item : operation->sends) {
+      operation->is_wanted |= !item.is_done && item.link->requests > 0 && requested.insert(item.link.get()).second;
     }
-    for (size_t index = operation->receives.done; index < operation->receives.items.size(); index++) {
-      Link *link = operation->receives.items[index].link.get();
-      if (link->offer && offered.insert(link).second) operation->is_wanted = true;
+    for (Item &item : operation->receives) {
+      operation->is_wanted |= !item.is_done && item.link->offer && offered.insert(item.link.get()).second;
     }
   }
 }
@@ -192,25 +195,27 @@ static void start_progress_thread() {
   pthread_sigmask(SIG_SETMASK, &previous, nullptr);
 }
 
-static void record_items(const char *kind, const Queue &queue, Stream *stream, size_t number) {
-  for (const Item &item : queue.items) {
+static void record_items(const char *kind, const Items &items, const Operation &operation) {
+  std::string shared = std::to_string(get_stream_id(operation.position.stream)) + "," +
+                       std::to_string(operation.number) + (operation.lanes > 1 ? ",true" : ",false");
+  for (const Item &item : items) {
     record(std::string("\"transfer\",\"") + kind + "\"," + std::to_string(item.size) + "," +
-           std::to_string(item.link->peer.device) + "," + std::to_string(get_stream_id(stream)) + "," +
-           std::to_string(number));
+           std::to_string(item.link->peer.device) + "," + shared);
   }
 }
 
 // Links are created on first use, so the first operation with a peer blocks the host.
 static void attach_links(Lock &lock, Operation &operation) {
   Communicator &communicator = *operation.communicator;
+  if (!communicator.listener) throw Error{HCCL_INTERNAL, "the communicator has failed, or was closed"};
   std::set<uint32_t> peers;
-  for (Queue *queue : {&operation.sends, &operation.receives}) {
-    for (Item &item : queue->items) peers.insert(item.peer);
+  for (Items *items : {&operation.sends, &operation.receives}) {
+    for (Item &item : *items) peers.insert(item.peer);
   }
   connect_peers(lock, communicator, operation.family, {peers.begin(), peers.end()});
-  for (Queue *queue : {&operation.sends, &operation.receives}) {
-    std::erase_if(queue->items, [](Item &item) { return item.size == 0; });
-    for (Item &item : queue->items) item.link = communicator.links.at({operation.family, item.peer});
+  for (Items *items : {&operation.sends, &operation.receives}) {
+    std::erase_if(*items, [](Item &item) { return item.size == 0; });
+    for (Item &item : *items) item.link = communicator.links.at({operation.family, item.peer});
   }
 }
 
@@ -219,19 +224,19 @@ static void sort_items(Operation &operation) {
   uint32_t rank = operation.communicator->rank;
   uint32_t count = operation.communicator->rank_count;
   auto count_below = [=](const Item &item) { return (rank + count - item.peer) % count; };
-  std::ranges::stable_sort(operation.sends.items, std::less(), count_below);
-  std::ranges::stable_sort(operation.receives.items, std::greater(), count_below);
+  std::ranges::stable_sort(operation.sends, std::less(), count_below);
+  std::ranges::stable_sort(operation.receives, std::greater(), count_below);
 }
 
 void submit(Lock &lock, std::shared_ptr<Operation> operation, Stream *stream) {
   static size_t submitted = 0;
   attach_links(lock, *operation);
   sort_items(*operation);
+  operation->number = ++submitted;
   operation->position = enqueue_transfer(lock, stream, operation);
   operation->communicator->operations.push_back(operation);
-  submitted++;
-  record_items("send", operation->sends, stream, submitted);
-  record_items("receive", operation->receives, stream, submitted);
+  record_items("send", operation->sends, *operation);
+  record_items("receive", operation->receives, *operation);
   if (wake_file < 0) start_progress_thread();
   wake_progress_thread();
 }

@@ -39,6 +39,7 @@ struct Stream {
   uint64_t done = 0;
   uint64_t last_callback = 0;
   uint64_t last_query = 0;
+  size_t last_transfer = 0;
   pthread_t callback_thread = 0;
   std::deque<std::shared_ptr<Callback>> posted;
   std::optional<Error> failure;
@@ -51,6 +52,7 @@ struct Event {
   Position position;
   std::shared_ptr<Clock::time_point> time;
   bool joins_streams;
+  size_t transfer = 0;  // the last one before it on its stream, until the host has seen the event complete
 };
 
 static auto &streams = *new std::set<Stream *>;
@@ -210,7 +212,9 @@ void enqueue_action(Lock &lock, Stream *stream, std::function<void()> action) {
 void enqueue_kernel(Lock &lock, Stream *stream, Launch launch) { enqueue(lock, stream, {.kernel = std::move(launch)}); }
 
 Position enqueue_transfer(Lock &lock, Stream *stream, std::shared_ptr<Transfer> transfer) {
-  return enqueue(lock, stream, {.transfer = transfer});
+  Position position = enqueue(lock, stream, {.transfer = transfer});
+  position.stream->last_transfer = transfer->number;
+  return position;
 }
 
 // Polling must succeed eventually, so the second query of a position runs the stream towards it.
@@ -329,6 +333,7 @@ API int aclrtRecordEvent(Event *event, Stream *stream) {
     auto time = std::make_shared<Clock::time_point>();
     event->position = enqueue(lock, stream, {.action = [time] { *time = Clock::now(); }});
     event->time = time;
+    event->transfer = event->position.stream->last_transfer;
   });
 }
 
@@ -343,17 +348,25 @@ API int aclrtStreamWaitEvent(Stream *stream, Event *event) {
   });
 }
 
+static void record_completion(Event *event) {
+  if (event->transfer) record_count("poll", std::exchange(event->transfer, 0));
+}
+
 API int aclrtSynchronizeEventWithTimeout(Event *event, int32_t timeout_ms) {
   return guard([&](Lock &lock) {
     record("\"wait\",\"event\"");
     if (event->position.stream) run_until(lock, event->position, get_deadline(timeout_ms), EVENT_TIMEOUT);
+    record_completion(event);
   });
 }
 
 API int aclrtSynchronizeEvent(Event *event) { return aclrtSynchronizeEventWithTimeout(event, -1); }
 
 API int aclrtQueryEventStatus(Event *event, int *status) {
-  return guard([&](Lock &lock) { *status = query(lock, event->position) ? 1 : 0; });
+  return guard([&](Lock &lock) {
+    *status = query(lock, event->position) ? 1 : 0;
+    if (*status) record_completion(event);
+  });
 }
 
 API int aclrtEventElapsedTime(float *elapsed_ms, Event *start, Event *end) {
