@@ -24,3 +24,7 @@ def run_and_exit(channel):
             value.close()  # as the interpreter does at exit
     sys.stdout.flush()
     os._exit(0)
+
+
+if __name__ == "__main__":  # a rank with an accelerator starts in a new interpreter
+    run_and_exit(int(sys.argv[1]))

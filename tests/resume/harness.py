@@ -17,6 +17,7 @@ from pathlib import Path
 from tests.eventually import eventually
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import files_folder, seal
+from workers.common.wire.devices import DEVICE_VARIABLE
 from workers.common.wire.forks import GROUP_FILE, Fork, Kind
 from workers.common.wire.frames import read_frame, send_frame
 from workers.common.wire.protocol import Cadence, Member, Plan, Restore, Work, decode, encode
@@ -57,7 +58,8 @@ class Process:
         self.channel, other = socket.socketpair()
         with other, log.open("ab") as output:
             request = Fork("MUSTER_TEST=resume", str(folder), variables, 0, os.getpid())
-            self.forked = fork(request, [other.fileno(), output.fileno()], ENVIRONMENT, servers)
+            environment = ENVIRONMENT | variables if DEVICE_VARIABLE in variables else ENVIRONMENT
+            self.forked = fork(request, [other.fileno(), output.fileno()], environment, servers)
         self.reader = threading.Thread(target=self._read, daemon=True)
         self.reader.start()
 

@@ -4,11 +4,13 @@ The loop always starts with the script's own arguments. To resume, it is left af
 at the checkpoint's epoch with the same callback parameters, so callbacks cannot tell the difference.
 """
 
+import contextlib
 import functools
 import inspect
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, Protocol
 
+import mindspore as ms
 from mindspore import nn
 
 from workers.compute.device.runtime import is_graph_mode
@@ -148,7 +150,8 @@ class Loop:
         if is_graph_mode() and batch is not None:
             restored_modes = _read_modes(network)
             _write_modes(initial_modes)
-            network.compile(*batch)
+            with _disable_parameter_broadcast():
+                network.compile(*batch)
             _write_modes(restored_modes)
 
     def _fast_forward(self, resumption: Resumption) -> bool:
@@ -225,6 +228,19 @@ class Loop:
         """See Callback."""
         self._leave()  # before the callbacks, which run again when a restarted script skips this call
         self._manager.on_train_end(self._context)
+
+
+@contextlib.contextmanager
+def _disable_parameter_broadcast() -> Iterator[None]:
+    """Keep a compilation from replacing a rank's restored state, such as batch statistics, with that of rank 0."""
+    is_enabled = ms.get_auto_parallel_context("parameter_broadcast")
+    if is_enabled:
+        ms.set_auto_parallel_context(parameter_broadcast=False)
+    try:
+        yield
+    finally:
+        if is_enabled:
+            ms.set_auto_parallel_context(parameter_broadcast=True)
 
 
 def _read_modes(network: nn.Cell) -> list[tuple[nn.Cell, bool]]:
