@@ -26,6 +26,7 @@ from service.control.effects import (
     required_effects,
     work_of,
 )
+from service.control.health.failure import has_hccl_failed
 from service.control.health.nodes import MISCOMPUTES, OUTVOTED
 from service.control.scheduling.claims import claim_of_unreadable
 from service.control.state.job import Event, Json, Phase, Snapshot
@@ -311,6 +312,7 @@ class Reconciler:
                 work = work_of(snapshot.job, number, self._stores.storage_name, is_newcomer, mesh_position, layout)
                 memory = get_memory_budget(snapshot, number)
                 work = msgspec.structs.replace(work, nonce=self._stores.nonce(), peer=peer, memory=memory)
+                work = msgspec.structs.replace(work, has_hccl_failed=has_hccl_failed(snapshot.past))
                 limits = self._stores.retention.load_rules().resolve_limits(snapshot.job.team)
                 work = msgspec.structs.replace(
                     work, log_mib_per_hour=limits.log_mib_per_hour, profile_events=limits.profile_events

@@ -78,7 +78,7 @@ class BulkStore:
                     connection.execute(sa.update(t.sweeps.trials).filter_by(job=job).values(held))
                 case "resume":
                     events.append(Event("RESUMABLE", Reason(record.name, record.name_parts)))
-                case "rerun" | "conformance":
+                case "rerun" | "conformance" | "transport":
                     events.append(Event(record.kind.upper(), Reason(record.name, record.name_parts)))
         return events
 

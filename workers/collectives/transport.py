@@ -3,10 +3,11 @@
 A transport only moves bytes. Its callers add them, in the order of workers/numerics/reduction.py.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 from workers.collectives.group import Group
+from workers.common.messages.reason import Reason
 
 Parts = Mapping[int, Sequence[Any]]
 """By the peer's rank in the generation: contiguous arrays of any type, in host or device memory (`Value`)."""
@@ -36,14 +37,21 @@ class Transport:
     def __init__(self, group: Group, host: Communicator) -> None:
         self.group = group
         self.host = host
-        self.direct: Mapping[tuple[int, ...], Communicator] = {}
-        """HCCL's communicators by their ranks, once all members use them."""
+        self.direct: Mapping[tuple[int, ...], Communicator] | None = None
+        """HCCL's communicators by their ranks, once all members use them. A degraded replica's rank may have none."""
+        self.refusal: Reason | None = None
+        """Why the generation stays with the host, once that is certain and HCCL was an option."""
+        self.wait_for_direct: Callable[[int], None] = lambda size: None
+        """Waits for HCCL, at most as long as `size` bytes would take through the host, and switches if it is ready.
+
+        All members call it, each with its own size, once `RankState.is_mixed` is known.
+        """
 
     @property
     def is_direct(self) -> bool:
         """Whether tensors move between the devices without the host."""
-        return bool(self.direct)
+        return self.direct is not None
 
     def get_communicator(self, ranks: tuple[int, ...]) -> Communicator:
         """Return the communicator of one of `list_communicators` (workers/numerics/mesh.py)."""
-        return self.direct[ranks] if self.direct else self.host
+        return self.host if self.direct is None else self.direct[ranks]

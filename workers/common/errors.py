@@ -28,6 +28,18 @@ class StepAborted(WorkerError):
     """The step was aborted between two phases, and its results are discarded."""
 
 
+class HcclError(WorkerError):
+    """A call of HCCL or CANN has failed with `status`, or the communicators have failed their self-test."""
+
+    def __init__(self, why: str, *, status: int = 0) -> None:
+        super().__init__(why)
+        self.status = status
+
+
+class DeviceUnusable(WorkerError):
+    """An interrupted transfer has left this process unable to use its device. The rank exits and is replaced."""
+
+
 class ProgramError(WorkerError):
     """The user's program failed to import or build, or violates the program contract. It is never retried."""
 

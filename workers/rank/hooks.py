@@ -55,6 +55,10 @@ class Hook:
         """Run once a step is applied. A generation begins with this call, so it must be safe to repeat."""
 
 
+PROGRAM_HOOKS: list[Callable[[Generation], Hook]] = []
+"""Factories that a diagnostic program of `muster doctor` adds."""
+
+
 class ConformanceRecorder(Hook):
     """Records the first steps in each layout for the conformance check."""
 

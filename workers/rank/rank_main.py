@@ -19,6 +19,7 @@ from workers.common.error_text import format_traceback, log_error, summarize
 from workers.common.errors import (
     BadStep,
     Corruption,
+    DeviceUnusable,
     PartitionReleased,
     PeerLost,
     ProgramError,
@@ -34,6 +35,7 @@ from workers.common.wire.progress import STARTUP
 from workers.common.wire.protocol import Plan, Work
 from workers.common.wire.reports import Failure, Lost
 from workers.compute.device.faults import attribute_to_device
+from workers.compute.transport.hccl_library import set_socket_defaults
 from workers.rank.host_channel import HostChannel
 from workers.rank.notice import on_notice
 
@@ -85,6 +87,8 @@ def run(channel: HostChannel, work: Work) -> None:
     watch = Stopwatch(channel, time.monotonic())
     on_notice(lambda why: channel.update_report(notice=why))
     channel.update_report(state="importing", pid=os.getpid())
+    if work.device == "npu":
+        set_socket_defaults(work.listen)
     from workers.collectives.links import listen  # after the first report, because these imports take seconds
     from workers.collectives.memory import open_memory
     from workers.compute.internals.compiler import report_compilations
@@ -167,7 +171,7 @@ def classify_error(error: WorkerError) -> str:
     """Return the failure kind of an error that Muster raised."""
     if isinstance(error, ProgramError):
         return "user"
-    return "storage" if isinstance(error, StorageError | PartitionReleased) else "muster"
+    return "storage" if isinstance(error, StorageError | PartitionReleased | DeviceUnusable) else "muster"
 
 
 def _failure(error: BaseException, channel: HostChannel, text: str) -> Failure:

@@ -19,6 +19,7 @@ from workers.common.storage.lineage import put_result
 from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.protocol import Plan, Prepare, Work
 from workers.common.wire.reports import Failure, RankReport, Result, Standby
+from workers.compute.transport.hccl_group import close_groups, confirm_device
 from workers.numerics.mesh import Mesh, find_mesh
 from workers.numerics.state import State
 from workers.rank.handover import hand_over, plan_transfer
@@ -52,7 +53,12 @@ class Session:
             channel.update_report(notes=tuple(prepared.notes))
 
     def wait_plan(self, after: int) -> Plan:
-        """Wait for a plan newer than generation `after`, and prepare standbys meanwhile."""
+        """Wait for a plan newer than generation `after`, and prepare standbys meanwhile.
+
+        Raises DeviceUnusable if a transfer of the last generation does not end. The rank has reported the end of that
+        generation by now, so the controller does not take this wait for its loss.
+        """
+        confirm_device()
         while isinstance(command := self._channel.wait_command(after), Prepare):
             self._prepare_standby(command)
         return command
@@ -105,6 +111,7 @@ class Session:
             self._select_partition(find_mesh(transfer.source_plan, rank))
         with self._reshard(plan) as target, self._connected(transfer.plan, rank, listener, is_short=True) as group:
             hand_over(self._rank_state, transfer, group, target)
+        confirm_device()
 
     @contextmanager
     def _reshard(self, plan: Plan) -> Iterator[State]:
@@ -175,6 +182,7 @@ class Session:
                 self._channel.interrupt_by(partial(abort, is_formed=not is_short))
                 yield group
         finally:
+            close_groups()  # after the connections, so that a peer does not trust a transfer from freed memory
             # The generation may have ended in the middle of a step; from now on the rank waits for a plan.
             self._rank_state.page.enter(Activity.IDLE, self._rank_state.state.step)
             self._rank_state.conformance.publish()

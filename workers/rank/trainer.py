@@ -3,7 +3,8 @@
 `Trainer._train` is the loop, and `Trainer._run_step` is one step. All members run the same collective operations in
 this order, and ranks of 0.3.0 share it:
 
-    before_step      RungGate waits at a sweep's rung; Auditor recomputes the next replica's micro-batches
+    before_step      TransportSwitch changes to HCCL once all members are ready; RungGate waits at a sweep's rung;
+                     Auditor recomputes the next replica's micro-batches
     passes           forward and backward, which ConformanceRecorder and Auditor observe. Across nodes, the exchange
                      of gradient buckets may begin here.
     fence            waits until no checkpoint reads the state that the update will modify
@@ -57,12 +58,13 @@ from workers.rank.checkpointer import Checkpointer, Guarantee
 from workers.rank.evaluating import Evaluator, RungGate
 from workers.rank.generation import Generation
 from workers.rank.guarding import AnomalyGuard
-from workers.rank.hooks import NO_OBSERVER, ConformanceRecorder, Hook, ReducedStep
+from workers.rank.hooks import NO_OBSERVER, PROGRAM_HOOKS, ConformanceRecorder, Hook, ReducedStep
 from workers.rank.rank_state import RankState
 from workers.rank.reconciliation import create_step_sync, reconcile
 from workers.rank.regroup import LeaveFor, count_committed_steps, decide_next_action
 from workers.rank.replica_sync import ReplicaSync
 from workers.rank.step_times import StepWatch
+from workers.rank.transport_switch import TransportSwitch, estimate_step_bytes
 
 Outcome = Result | Literal["stopped", "left"]
 """How a generation ends: with the job's result, at a published checkpoint, or by leaving for a newer plan."""
@@ -89,6 +91,7 @@ class Trainer:
         self.generation = Generation(rank_state, plan, group, reduce)
         self._replica_sync: ReplicaSync | None = None
         """Set if the generation spans numeric classes."""
+        self._switch = TransportSwitch(self.generation)
         self._auditor = Auditor(self.generation)
         self._checkpointer = Checkpointer(self.generation)
         self._guard = AnomalyGuard(self.generation, self._auditor, self._checkpointer)
@@ -98,7 +101,7 @@ class Trainer:
     def _create_hooks(self, serve_commands: Callable[[], None]) -> list[Hook]:
         """Return the hooks that the job uses, in the order of their calls."""
         work = self.rank_state.work
-        hooks: list[Hook] = []
+        hooks: list[Hook] = [self._switch]
         if work.rung_divisor > 1:
             leave = self._leave_if_planned
             hooks.append(RungGate(self.generation, self._checkpointer, self._evaluator, leave, serve_commands))
@@ -109,16 +112,18 @@ class Trainer:
         schedules_evaluations = work.evaluate_every or work.eval_on_start or work.monitor is not None
         if schedules_evaluations:
             hooks.append(self._evaluator)
+        hooks += [create(self.generation) for create in PROGRAM_HOOKS]
         return [*hooks, self._checkpointer]
 
     def run(self, serve_commands: Callable[[], None]) -> Outcome:
         """Train until the generation ends. Raise PeerLost if a peer is lost. `serve_commands` runs between steps."""
         self._hooks = self._create_hooks(serve_commands)
         try:
-            self._enter()
-            if self.generation.plan.is_closing:
-                return self._close()
-            return self._train(serve_commands)
+            with self._switch.attach():
+                self._enter()
+                if self.generation.plan.is_closing:
+                    return self._close()
+                return self._train(serve_commands)
         except _Left:
             return "left"
         except DivergenceError as error:
@@ -189,6 +194,8 @@ class Trainer:
         began = time.monotonic()
         reconcile(generation)
         rank_state.holds_state = True
+        if not generation.plan.is_closing:
+            generation.transport.wait_for_direct(estimate_step_bytes(generation))
         self._replica_sync = create_step_sync(generation)
         rank_state.reporting.enter(rank_state.state.step, generation.group.rank, generation.group.size)
         rank_state.saving.enter(generation.plan, rank_state.state.step)
@@ -217,7 +224,7 @@ class Trainer:
         engine = self.rank_state.engine
         seed_and_step = engine.sampling.seed, index
         begin_all_reduce = partial(
-            generation.reduce.begin, seed_and_step, self.rank_state.count_micro_batches(), engine.model.reduced
+            generation.gradient_reduce.begin, seed_and_step, self.rank_state.count_micro_batches(), engine.model.reduced
         )
         with ExitStack() as observers:
             for hook in self._hooks:
@@ -232,7 +239,7 @@ class Trainer:
         rank_state = self.rank_state
         generation = self.generation
         engine = rank_state.engine
-        reduce = generation.reduce
+        reduce = generation.gradient_reduce
         self._checkpointer.fence()  # it may raise, so it precedes the exchange after which a peer may apply the step
 
         # All-gather the headers, and exchange the partial sums.

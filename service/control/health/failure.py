@@ -17,7 +17,14 @@ from workers.common.wire.reports import Exit, Failure, RankReport
 
 DONE = ("finished", "stopped")
 REPORTED_KINDS = {"user": "USER", "step": "STEP", "storage": "STORAGE", "rendezvous": "RENDEZVOUS"}
-ATTRIBUTED_KINDS = {"failed_on_disk": "DISK", "device_out_of_memory": "MEMORY", "device_error": "RANK_CRASH"}
+STRANDED = "STRANDED"
+"""A rank exited because another's failure interrupted its HCCL transfer. Its node is healthy, so it counts as lost."""
+ATTRIBUTED_KINDS = {
+    "hccl_device_unusable": STRANDED,
+    "failed_on_disk": "DISK",
+    "device_out_of_memory": "MEMORY",
+    "device_error": "RANK_CRASH",
+}
 """By message code. Like a segmentation fault, a device's error may come from the node or from the program."""
 CORRUPTION = "CORRUPTION"
 """A failed audit. Its step is the last trusted one, and no rank's state may be used any more."""
@@ -88,6 +95,7 @@ def select_most_severe(causes: Iterable[Cause], past: Iterable[PastFailure]) -> 
         "HANG",
         "STARTUP",
         "RANK_CRASH",
+        STRANDED,
     )
     worst = min(causes, key=lambda cause: (order.index(cause.kind), -cause.step if cause.kind == CORRUPTION else 0))
     return _classify_repeat(worst, tuple(past))
@@ -156,6 +164,8 @@ def _classify_repeat(cause: Cause, past: tuple[PastFailure, ...]) -> Cause:
     is_same = any(identify(item.cause, rank=None) == identify(cause.text, rank=None) for item in at_same_step)
     if cause.kind == "STEP":
         return Cause("USER", cause.text, cause.step, cause.traceback, is_final=is_same)
+    if cause.kind == STRANDED:
+        return Cause("NODE_LOST", cause.text, -1)
     if cause.kind in ("MUSTER", "STORAGE", "RENDEZVOUS"):
         return Cause("STARTUP", cause.text, cause.step, cause.traceback, cause.is_final)
     if cause.kind in ("RANK_CRASH", "HANG") and is_same and not _may_be_external(cause.text):
@@ -173,6 +183,11 @@ def _may_be_external(text: Reason) -> bool:
         if kind in EXTERNAL_HANGS or is_killed or is_blocked_on_storage:
             return True
     return False
+
+
+def has_hccl_failed(past: Iterable[PastFailure]) -> bool:
+    """Return whether HCCL itself has made ranks exit. New ranks would not know that, and would try it again."""
+    return any("hccl_broken" in kinds_in(item.cause) for item in past)
 
 
 def within_budget(spec: JobSpec, kind: str, past: Iterable[PastFailure]) -> bool:

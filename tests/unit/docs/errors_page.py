@@ -78,6 +78,7 @@ event kinds. Lowercase names are activities, states, drill faults or health chec
 | `CHECKPOINT_KEPT` | Retention kept old checkpoints, because no newer one passed verification. |
 | `RESUMABLE`, `RERUN` | After a failure, a script resumes from its checkpoint, or starts again. |
 | `CONFORMANCE` | The [comparison with plain MindSpore](../concepts/conformance.md) has begun, ended or been skipped. |
+| `TRANSPORT` | Whether ranks exchange tensors through the host or [with HCCL](../decisions/hccl.md), and why. |
 | `ANOMALY` | A [bad step](../guides/diagnosis.md#handling-bad-steps) was not applied. |
 | `DIVERGENCE` | A repeated step gave another result or read other samples. |
 | `UPGRADED` | The job continues under the numerics of a newer release. |
@@ -144,6 +145,11 @@ ERROR_SECTIONS = {
 NESTED = {
     "hccl_unchecked.where": "hccl_(within_node|across_nodes)",
     "hccl_outdated.changes": "hccl_version_changed",
+    "hccl_setup_failed.why": "hccl_(function_missing|call_failed|closed|wrong_bytes|setup_timeout)",
+    "hccl_broken.why": "hccl_stalled",
+    "hccl_device_unusable.why": "hccl_(abort_timeout|wrong_sum)",
+    "transport_hccl.why": "transport_(set|checked)",
+    "transport_host.why": "transport_(simulated|needs_whole_npus|mixed|other_sums|no_addresses) hccl_failed_before",
     "anomaly_skipped.why": "anomaly_(loss|gradient|buffer|input)(_spike)?",
     "anomaly_ends_job.remedy": "overflow_(static|minimum) rollback_too_long",
     "anomaly_skipped.samples": "anomaly_(samples|everywhere|samples_unknown)",

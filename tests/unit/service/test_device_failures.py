@@ -4,10 +4,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from service.control.health.failure import find_causes, select_most_severe
+from service.control.health.failure import find_causes, has_hccl_failed, select_most_severe
+from service.control.health.nodes import NODE_FAILURE_KINDS
+from service.control.state.job import PastFailure
 from service.control.state.observation import Seen
 from tests.builders import live, report
-from workers.common.errors import ProgramError
+from workers.common.errors import DeviceUnusable, ProgramError
+from workers.common.messages.reason import Reason
 from workers.compute.device import faults
 from workers.rank.rank_main import _failure
 
@@ -39,3 +42,31 @@ def test_a_device_error_is_not_a_user_error(monkeypatch, error, state, has_accel
     cause = select_most_severe(causes.values(), ())
     assert (cause.kind, cause.is_final) == expected
     assert str(error.__cause__ or error) in cause.text
+
+
+def strand(cause):
+    """Return the report of a rank whose transfer was interrupted for this cause, and could not be aborted."""
+    error = DeviceUnusable(Reason.of("hccl_device_unusable", cause=cause, why=LOST))
+    failure = _failure(error, SimpleNamespace(report=SimpleNamespace(state="parked", applied=3)), "")
+    return report(1, state="failed", failure=failure)
+
+
+def test_a_rank_that_cannot_abort_a_transfer_is_lost_and_its_node_is_not_blamed():
+    causes = find_causes(live(hosts=(1,)), (1,), Seen({1: strand("a peer is lost")}))
+    assert causes[1].kind not in NODE_FAILURE_KINDS
+    past = [PastFailure("NODE_LOST", 3, causes[1].text)]
+    cause = select_most_severe(causes.values(), past)
+    assert (cause.kind, cause.is_final) == ("NODE_LOST", False)
+    assert not has_hccl_failed(past)
+
+
+def test_the_failure_that_has_interrupted_a_transfer_is_the_cause():
+    failure = _failure(ValueError("bug"), SimpleNamespace(report=SimpleNamespace(state="training", applied=3)), "")
+    seen = Seen({1: strand("a peer is lost"), 2: report(2, state="failed", failure=failure)})
+    assert select_most_severe(find_causes(live(hosts=(1, 2)), (1, 2), seen).values(), ()).kind == "USER"
+
+
+def test_ranks_that_replace_those_of_a_stalled_transfer_do_not_use_hccl():
+    stall = Reason.of("hccl_broken", why=Reason.of("hccl_stalled", seconds=60))
+    [cause] = find_causes(live(hosts=(1,)), (1,), Seen({1: strand(stall)})).values()
+    assert has_hccl_failed([PastFailure("NODE_LOST", -1, cause.text)])

@@ -230,7 +230,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
 
     - The controller's `work_of`: `team`, `is_newcomer`, `layout`, `mesh_position`, `npu`, `gpu` and
       `legacy_numerics`.
-    - The reconciler: `nonce`, `peer`, `memory`, `secrets`, `secret_errors`, `log_mib_per_hour` and `profile_events`.
+    - The reconciler: `nonce`, `peer`, `memory`, `secrets`, `secret_errors`, `has_hccl_failed`, `log_mib_per_hour`
+      and `profile_events`.
     - The cluster, at launch: `listen`.
     - The host: `code`, `workspace`, `hub`, `bound_cpus`, `hccl` and `hccl_scope`, and a standby's `is_newcomer`,
       `layout` and `mesh_position`.
@@ -323,6 +324,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     """Where HCCL has passed `muster doctor` with this node's software, which the host fills in."""
     hccl: HcclStatus = HcclStatus()
     """The host's evidence for that scope, from which `decide_hccl` explains it."""
+    has_hccl_failed: bool = False
+    """Whether HCCL has ended an earlier generation of the job although no peer was lost. It then uses the host."""
     secrets: dict[str, str] = {}
     """The values of the job's secrets. The rank adds them to its environment, so a fork server never holds them."""
     secret_errors: dict[str, str] = {}

@@ -190,6 +190,7 @@ class Record(msgspec.Struct, frozen=True, tag="record", omit_defaults=True):
     - 'checkpoint': no name, and the lineage number.
     - 'resume', 'rerun': the text of an event about how a script continues after a restart.
     - 'conformance': the text of an event about the conformance check.
+    - 'transport': the text of an event about the choice between the host and HCCL.
     - 'anomaly': the text of an event about a step that was not applied.
     - 'fingerprint': the step's fingerprint as text (fingerprints.py).
     - 'rung': no name, and the divisor of the rung at which the ranks wait. It follows that step's metrics.

@@ -1,5 +1,6 @@
 """MindSpore's private runtime interfaces: the context, operator dispatch and tensor memory."""
 
+import ctypes
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -21,6 +22,13 @@ def read_plugin_error(library: str) -> str:
 def read_chip_family() -> str:
     """Return the NPU family, such as `ascend910b`, without initializing the device. Empty on other devices."""
     return str(MSContext.get_instance().get_ascend_soc_version())
+
+
+def get_compute_stream() -> int:
+    """Return the driver's handle of the stream on which MindSpore launches operators."""
+    read_capsule = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)
+    capsule = ms.runtime.default_stream().device_stream()
+    return int(read_capsule(("PyCapsule_GetPointer", ctypes.pythonapi))(capsule, None))
 
 
 def map_context_value(key: str, resolve: Callable[[Any], Any]) -> None:

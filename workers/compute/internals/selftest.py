@@ -147,6 +147,7 @@ FEATURES = (
         probes={"libmindspore_frontend: ClearThreadLocal and ClearContext": "branch_threads:can_join_threads"},
         is_required=False,
     ),
+    Feature("transfers through HCCL", {"": "Tensor.data_ptr runtime.Stream.device_stream"}, is_required=False),
     Feature("compilation progress", {"._c_expression": "GraphExecutor_.compile"}, is_required=False),
     Feature(
         "single-threaded operator dispatch",

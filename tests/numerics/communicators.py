@@ -1,0 +1,193 @@
+"""Functions that run in the processes of one group on the CANN emulator; see test_communicators.py."""
+
+import os
+import time
+from datetime import timedelta
+from pathlib import Path
+from types import SimpleNamespace
+
+import mindspore as ms
+import numpy as np
+
+from tests.cann.traces import read_trace
+from tests.eventually import eventually
+from workers.collectives import side_channel
+from workers.collectives.links import listen
+from workers.collectives.rendezvous import form_group
+from workers.common.errors import DeviceUnusable, PeerLost
+from workers.common.messages.reason import Reason, kinds_in
+from workers.common.wire.activity import Activity, ActivityPage
+from workers.common.wire.protocol import Member, Plan
+from workers.compute.device.arrays import DeviceArray, borrow, make_empty, make_zeros, to_host, upload
+from workers.compute.device.transfer import configure_transfer
+from workers.compute.transport import hccl_group
+from workers.compute.transport.hccl import TRAFFIC, addresses_views
+from workers.compute.transport.host import HostCommunicator
+from workers.compute.transport.sums import view_range
+
+TYPES = "float32", "float16", "bfloat16", "float64", "int8", "uint8", "int16", "int32", "int64", "bool"
+SHAPES = (), (1,), (0,), (7, 3), (2, 0), (16411,)
+RANK = SimpleNamespace()
+
+
+def start():
+    """Open the device, with MindSpore's launch threads, which a rank uses only on five or more cores."""
+    ms.set_context(mode=ms.PYNATIVE_MODE)
+    configure_transfer()
+    RANK.page = ActivityPage(Path(f"phase-{os.getpid()}"))
+    side_channel.HEARTBEAT_SECONDS = 0.25
+    hccl_group.HEARTBEAT_SECONDS = 0.25
+    assert addresses_views()
+
+
+def open_listeners():
+    RANK.listeners = listen("127.0.0.1"), listen("127.0.0.1")
+    return [listener.address for listener in RANK.listeners]
+
+
+def connect(rank, addresses, step_timeout):
+    """Form a group with both communicators. Return the codes of the set-up's error."""
+    main, side = zip(*addresses, strict=True)
+    members = tuple(Member(index, index, address, 0, 0) for index, address in enumerate(main))
+    plan = Plan("job", 1, 1, members, "00", None)
+    ranks = tuple(range(len(members)))
+    with RANK.listeners[0].socket:
+        RANK.group = form_group(plan, rank, RANK.listeners[0], timedelta(seconds=60))
+    RANK.hccl = hccl_group.HcclGroup(RANK.group, [ranks], RANK.page, step_timeout)
+    RANK.hccl.start(plan, side, RANK.listeners[1])
+    assert RANK.hccl.is_settled.wait(60)
+    assert RANK.hccl.error is None, RANK.hccl.error
+    RANK.communicators = {"host": HostCommunicator(RANK.group), "hccl": RANK.hccl.create_communicators()[ranks]}
+    RANK.peers = [peer for peer in ranks if peer != rank]
+
+
+def disconnect():
+    """End the generation as the session does. Return the codes of the reason to exit, if there is one."""
+    RANK.group.close()
+    hccl_group.close_groups()
+    try:
+        hccl_group.confirm_device()
+    except DeviceUnusable as error:
+        return kinds_in(Reason.from_error(error))
+    return None
+
+
+def count_resources():
+    eventually(lambda: not any(group._closer.is_alive() for group in hccl_group._groups))
+    resources = read_trace(Path(os.environ["ASCEND_HOME_PATH"], f"emulator/traces/{os.getpid()}.jsonl")).resources
+    return resources["communicators"]
+
+
+def draw(sender, receiver, shape, dtype):
+    values = np.random.default_rng([sender, receiver, *shape]).integers(0, 2 if dtype == "bool" else 100, shape)
+    return np.asarray(values, np.float32).astype(dtype)
+
+
+def exchange_arrays(transport, source, destination):
+    """Exchange arrays of all types and shapes with all peers. Return the number of right ones."""
+    rank = RANK.group.rank
+    cases = [(shape, dtype) for dtype in TYPES for shape in SHAPES]
+    place = {"host": np.copy, "device": upload, "borrowed": borrow}
+    sends = {peer: [place[source](draw(rank, peer, *case)) for case in cases] for peer in RANK.peers}
+    receives = {peer: [place[destination](np.zeros(*case)) for case in cases] for peer in RANK.peers}
+    RANK.communicators[transport].start(sends, receives).wait()
+    found = {peer: [to_host(item).tobytes() for item in items] for peer, items in receives.items()}
+    return sum(
+        data == draw(peer, rank, *case).tobytes()
+        for peer in found
+        for data, case in zip(found[peer], cases, strict=True)
+    )
+
+
+def exchange_views(transport):
+    """Each peer fills three elements in the middle of this rank's vector."""
+    values = upload(np.arange(10, dtype=np.float16) + 100 * RANK.group.rank)
+    into = make_zeros((13,), np.float16)
+    sends = {peer: [view_range(values, 1, 2), view_range(values, 5, 7)] for peer in RANK.peers}
+    receives = {
+        peer: [view_range(into, 4 * peer + 1, 4 * peer + 2), view_range(into, 4 * peer + 2, 4 * peer + 4)]
+        for peer in RANK.peers
+    }
+    RANK.communicators[transport].start(sends, receives).wait()
+    return to_host(into).tolist()
+
+
+def pass_around(transport, turns):
+    """Pass a value around the ring, with queued kernels that produce each array and that read each buffer before it."""
+    group = RANK.group
+    one = upload(np.ones(1000, np.float32))
+    value = upload(np.full(1000, 1000 * group.rank, np.float32))
+    into = make_zeros((1000,), np.float32)
+    total = make_zeros((1000,), np.float32)
+    for _ in range(turns):
+        total = total + into
+        for _ in range(20):
+            value = value + one
+        sends = {(group.rank + 1) % group.size: [value]}
+        RANK.communicators[transport].start(sends, {(group.rank - 1) % group.size: [into]}).wait()
+        value = into + one
+    return set(to_host(value).tolist()), set(to_host(total).tolist())
+
+
+def overlap_exchanges(transport):
+    """Start exchanges of temporary arrays, reuse the free memory, and wait only for an empty exchange after them."""
+    communicator = RANK.communicators[transport]
+    receives = [{peer: [np.zeros(500, np.int32)] for peer in RANK.peers} for _ in range(4)]
+    before = TRAFFIC.sent
+    for number, into in enumerate(receives):
+        communicator.start({peer: [upload(np.full(500, number + 1, np.int32))] for peer in RANK.peers}, into)
+        upload(np.full(500, -1, np.int32))
+    communicator.start({}, {}).wait()
+    return [
+        {*np.concatenate([array for [array] in into.values()]).tolist()} for into in receives
+    ], TRAFFIC.sent - before
+
+
+def transfer_large(transport, size):
+    """Rank 0 sends one array to rank 1, which returns its ends."""
+    if RANK.group.rank > 1:
+        return None
+    array = make_empty((size,), np.uint8)
+    ends = view_range(array, 0, 3), view_range(array, size - 3, size)
+    for number, end in enumerate(ends):
+        end[...] = np.full(3, (number + 1) * (1 - RANK.group.rank), np.uint8)
+    parts = {1 - RANK.group.rank: [array]}
+    RANK.communicators[transport].start(*((parts, {}) if RANK.group.rank == 0 else ({}, parts))).wait()
+    return [to_host(end).tolist() for end in ends]
+
+
+def receive_from(transport, peer):
+    """Return the value, or else the lost rank and the codes of the reason. Also the activities and the CPU share."""
+    into = make_zeros((3,), np.float32)
+    activities = []
+    RANK.page.enter(Activity.COMPUTE, 0)
+    RANK.page.on_change = activities.append
+    began = time.monotonic(), time.thread_time()
+    try:
+        RANK.communicators[transport].start({}, {peer: [into]}).wait()
+        outcome = to_host(into).tolist()
+    except PeerLost as error:
+        outcome = error.rank, kinds_in(Reason.from_error(error))
+    return outcome, activities, (time.thread_time() - began[1]) / (time.monotonic() - began[0])
+
+
+def work_and_send(seconds):
+    time.sleep(seconds)
+    RANK.communicators["hccl"].start({peer: [np.ones(3, np.float32)] for peer in RANK.peers}, {}).wait()
+
+
+def synchronize_during_receive(peer):
+    """Block outside of `wait`, where only the background threads can end the transfer."""
+    exchange = RANK.communicators["hccl"].start({}, {peer: [make_empty((3,), np.float32)]})
+    ms.runtime.synchronize()
+    try:
+        exchange.wait()
+    except PeerLost as error:
+        return error.rank
+    return None
+
+
+def add_on_device():
+    value = upload(np.ones(2, np.float32))
+    assert isinstance(value, DeviceArray)
+    return to_host(value + value).tolist()

@@ -1,0 +1,124 @@
+"""One contract for the host's and HCCL's communicators, and HCCL's failures, with three ranks on the CANN emulator."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.cann.node import create_node
+from tests.cann.worker import Worker
+from tests.numerics import communicators as ranks
+from workers.collectives.side_channel import MIN_STALL_SECONDS
+from workers.common.wire.activity import Activity
+
+pytestmark = pytest.mark.mindspore
+SIZE = 3
+BOTH = pytest.mark.parametrize("transport", ["host", "hccl"])
+
+
+class Members:
+    def __init__(self, node):
+        self.node = node
+        self.workers = [Worker(node, device) for device in range(SIZE)]
+        self.pool = ThreadPoolExecutor(SIZE)
+        self.call_all(ranks.start)
+
+    def call_each(self, *calls):
+        """Make a call, given as a function and its arguments, on each of the first ranks."""
+        futures = [self.pool.submit(worker.call, *call) for worker, call in zip(self.workers, calls, strict=False)]
+        return [future.result(120) for future in futures]
+
+    def call_all(self, *call):
+        return self.call_each(*[call] * len(self.workers))
+
+    def connect(self, step_timeout=60.0):
+        addresses = self.call_all(ranks.open_listeners)
+        self.call_each(*((ranks.connect, rank, addresses, step_timeout) for rank in range(len(addresses))))
+
+
+@pytest.fixture(scope="module")
+def members(tmp_path_factory):
+    members = Members(create_node(tmp_path_factory.mktemp("npu"), SIZE))
+    yield members
+    for worker in members.workers:
+        worker.close()
+    members.pool.shutdown()
+
+
+@pytest.fixture
+def group(members):
+    members.connect()
+    yield members
+    assert members.call_all(ranks.disconnect) == [None] * SIZE
+
+
+@BOTH
+@pytest.mark.parametrize(("source", "destination"), [("device", "host"), ("host", "device"), ("borrowed", "device")])
+def test_arrays_of_all_types_and_sizes_arrive(group, transport, source, destination):
+    count = (SIZE - 1) * len(ranks.TYPES) * len(ranks.SHAPES)
+    assert group.call_all(ranks.exchange_arrays, transport, source, destination) == [count] * SIZE
+
+
+@BOTH
+def test_views_are_read_and_written_at_their_offsets(group, transport):
+    assert group.call_all(ranks.exchange_views, transport)[1] == [0, 1, 5, 6, 0, 0, 0, 0, 0, 201, 205, 206, 0]
+
+
+@BOTH
+def test_transfers_are_ordered_with_kernels(group, transport):
+    value, total = group.call_all(ranks.pass_around, transport, SIZE)[0]
+    assert value == {SIZE * 21}
+    assert total == {2020 + 1041}
+
+
+@BOTH
+def test_a_wait_completes_earlier_exchanges_whose_arrays_the_caller_has_dropped(group, transport):
+    sent = 4 * (SIZE - 1) * 2000 if transport == "hccl" else 0
+    assert group.call_all(ranks.overlap_exchanges, transport) == [([{1}, {2}, {3}, {4}], sent)] * SIZE
+
+
+@pytest.mark.endurance
+@BOTH
+def test_an_array_above_two_gibibytes_arrives(group, transport):
+    assert group.call_all(ranks.transfer_large, transport, 2**31 + 5)[1] == [[1, 1, 1], [2, 2, 2]]
+
+
+@BOTH
+def test_a_lost_peer_ends_the_wait_and_the_device_still_works(members, transport):
+    members.connect()
+    first, second, _ = members.call_each(*[(ranks.receive_from, transport, 2)] * 2, (ranks.disconnect,))
+    assert first[0][0] == second[0][0] == 2
+    assert members.call_each(*[(ranks.disconnect,)] * 2) == [None, None]
+    assert members.call_all(ranks.add_on_device) == [[2, 2]] * SIZE
+    assert members.call_all(ranks.count_resources) == [0] * SIZE
+
+
+def test_a_lost_peer_ends_a_synchronization_of_the_device(members):
+    members.connect()
+    assert members.call_each(*[(ranks.synchronize_during_receive, 2)] * 2, (ranks.disconnect,)) == [2, 2, None]
+    assert members.call_each(*[(ranks.disconnect,)] * 2) == [None, None]
+
+
+def test_a_peer_may_work_for_longer_than_the_timeout_but_a_stall_ends(members):
+    members.connect(step_timeout=1.0)
+    waits = [(ranks.receive_from, "hccl", 2)] * 2
+    (value, activities, cpu_share), _, _ = members.call_each(*waits, (ranks.work_and_send, 1.5 * MIN_STALL_SECONDS))
+    assert value == [1, 1, 1]
+    assert activities[-2:] == [Activity.SEND, Activity.COMPUTE]
+    assert cpu_share < 0.1
+    outcomes = members.call_each(*waits, (ranks.receive_from, "hccl", 0))
+    for rank, ((lost, codes), _, _) in enumerate(outcomes):
+        assert lost == rank
+        assert {"hccl_broken", "hccl_stalled"} <= codes
+    assert members.call_all(ranks.disconnect) == [None] * SIZE
+
+
+def test_a_rank_whose_abort_fails_or_hangs_must_exit(members):
+    """The last test, because it leaves two devices unusable."""
+    members.connect(step_timeout=1.0)
+    members.node.inject("abort_fails", 0)
+    members.node.inject("abort_hangs", 1)
+    members.call_each(*[(ranks.receive_from, "hccl", 2)] * 2, (ranks.disconnect,))
+    failed, hung = members.call_each(*[(ranks.disconnect,)] * 2)
+    assert {"hccl_device_unusable", "hccl_call_failed"} <= failed
+    assert {"hccl_device_unusable", "hccl_abort_timeout"} <= hung
+    assert "hccl_broken" not in failed | hung

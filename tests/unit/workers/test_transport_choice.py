@@ -1,0 +1,89 @@
+"""The choice between the host and HCCL, the order of the set-up, and the detection of stalled transfers."""
+
+import math
+from itertools import chain
+
+import pytest
+from msgspec.structs import replace
+
+from workers.collectives.side_channel import BlockedClock, Heartbeat, has_stalled, schedule_rounds
+from workers.common.messages.reason import Reason, kind_of, kinds_in
+from workers.common.wire.protocol import Layout, Member, Plan
+from workers.numerics.mesh import list_communicators
+from workers.rank.transport_choice import Offer, Why, choose_transport, choose_wait_seconds
+
+UNCHECKED = Why.of(Reason.of("hccl_unchecked", where="here", command="muster doctor"))
+FIRST = Offer("auto", "a", "0", "node", UNCHECKED)
+SECOND = replace(FIRST, device="1")
+
+
+@pytest.mark.parametrize(
+    ("both", "second", "is_direct", "code"),
+    [
+        ({}, {}, True, "transport_checked"),
+        ({}, {"scope": "none"}, False, "hccl_unchecked"),
+        ({}, {"node": "b", "scope": "cluster"}, False, "hccl_unchecked"),
+        ({"scope": "cluster"}, {"node": "b", "device": "0"}, True, "transport_checked"),
+        ({"choice": "hccl", "scope": "none"}, {"node": "b"}, True, "transport_set"),
+        ({"choice": "hccl"}, {"choice": "host"}, False, "transport_set"),
+        ({"choice": "hccl"}, {"device": "0"}, False, "transport_needs_whole_npus"),
+        ({"choice": "hccl"}, {"obstacle": Why.of(Reason.of("transport_other_sums"))}, False, "transport_other_sums"),
+        ({"choice": "hccl"}, {"failure": Why.of(Reason.of("hccl_failed_before"))}, False, "hccl_failed_before"),
+    ],
+)
+def test_hccl_needs_all_members(both, second, is_direct, code):
+    decision = choose_transport([replace(FIRST, **both), replace(SECOND, **both | second)])
+    assert decision.is_direct == is_direct
+    assert code in kinds_in(decision.why)
+
+
+def test_a_message_keeps_its_code_between_members():
+    assert kind_of(UNCHECKED.reason) == "hccl_unchecked"
+
+
+def test_members_wait_for_hccl_if_they_ask_for_it_or_would_move_gigabytes():
+    assert choose_wait_seconds([FIRST, SECOND], 10**9) == 0
+    assert choose_wait_seconds([FIRST, SECOND], 30 * 10**9) == 30
+    asking = replace(FIRST, choice="hccl")
+    assert choose_wait_seconds([asking, asking], 0) == math.inf
+    assert choose_wait_seconds([asking, replace(asking, is_blocked=True)], 0) == 0
+
+
+@pytest.mark.parametrize(
+    ("ranks", "changes", "most"),
+    [
+        (8, {}, 1),
+        (64, {"layout": Layout(tensor=2, stages=8, weights=2), "is_grid": True}, 8),
+        (7, {"layout": Layout(stages=3), "smaller": Layout()}, 8),
+    ],
+)
+def test_each_rank_opens_its_communicators_one_at_a_time_in_few_rounds(ranks, changes, most):
+    plan = Plan("job", 1, 1, tuple(Member(rank, rank, "", 0, 0) for rank in range(ranks)), "", None, **changes)
+    wanted = [list_communicators(plan, rank) for rank in range(ranks)]
+    rounds = schedule_rounds(chain(*wanted))
+    assert len(rounds) <= most
+    for rank, own in enumerate(wanted):
+        joined = [[each for each in communicators if rank in each] for communicators in rounds]
+        assert max(map(len, joined)) <= 1
+        assert sorted(chain(*joined)) == list(own)
+
+
+def count_heartbeats(sample):
+    """Return the first heartbeat at which a member with a timeout of 10 s is blocked."""
+    clock = BlockedClock(10)
+    return next((second for second in range(100) if clock.sample(*sample(second)).is_blocked), None)
+
+
+def test_a_member_is_blocked_only_if_it_neither_works_nor_ends_a_transfer():
+    assert count_heartbeats(lambda second: (50 + second % 2, 7, 0)) == 10
+    assert count_heartbeats(lambda second: (50, 7, 2e9)) == 30
+    assert count_heartbeats(lambda second: (50 + second / 2, None, 0)) is None
+    assert count_heartbeats(lambda second: (50, second // 5, 0)) is None
+
+
+def test_a_transfer_has_stalled_only_if_all_members_are_blocked():
+    awaiting = Heartbeat(is_blocked=True, awaits_transfer=True)
+    blocked = Heartbeat(is_blocked=True, awaits_transfer=False)
+    assert has_stalled([awaiting, blocked])
+    assert not has_stalled([awaiting, Heartbeat(is_blocked=False, awaits_transfer=False)])
+    assert not has_stalled([blocked, blocked])

@@ -1,0 +1,162 @@
+"""One HCCL communicator on a stream of its own: batches of device addresses, their events, and their abort."""
+
+import ctypes
+import threading
+import time
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import product
+
+import numpy as np
+
+from workers.common.errors import HcclError
+from workers.common.messages.reason import Reason
+from workers.compute.transport import hccl_library as cann
+from workers.compute.transport.hccl_library import Item, call, create
+
+GRACE_SECONDS = 0.05
+"""Time in which a batch may still end by itself before its stream is aborted."""
+BLOCKED_SECONDS = 0.5
+"""A launch that takes longer waits for a peer."""
+TEST_SIZES = 4099, 65537
+"""Two arrays per peer, which old releases of HCCL refuse. The odd sizes also make the addresses unaligned."""
+
+
+@dataclass(eq=False, slots=True)
+class Batch:
+    """A launched batch."""
+
+    ready: int
+    """The event of the computation that it waits for."""
+    done: int
+    memory: object = None
+    """The owners of its addresses, which the allocator must not reuse until the batch is over."""
+
+
+class HcclStream:
+    """Owns a communicator's handle. One thread launches and completes batches, and another may `stop` them."""
+
+    def __init__(self, handle: int, ranks: tuple[int, ...], rank: int) -> None:
+        self.ranks = ranks
+        self.was_aborted = False
+        self._rank = rank
+        self._handle = handle
+        self._stream = 0
+        self._launching = threading.RLock()
+        self._is_stopped = False
+        self._is_connected = False
+        self._pending: deque[Batch] = deque()
+        self._spare: list[Batch] = []
+        self._events: list[int] = []
+        self._test_memory = 0
+
+    def launch(self, items: Sequence[Item], memory: object, after: int | None) -> Batch:
+        """Queue a batch behind the present tasks of the stream `after`. Raises HcclError."""
+        with self._launching:
+            self._require_open()
+            self._stream = self._stream or create("aclrtCreateStream")
+            batch = self._spare.pop() if self._spare else self._create_batch()
+            batch.memory = memory
+            self._pending.append(batch)  # a failed launch may have queued some of its tasks
+            if after is not None:
+                call("aclrtRecordEvent", batch.ready, after)
+                call("aclrtStreamWaitEvent", self._stream, batch.ready)
+            cann.launch_batch(self._handle, self._stream, items)
+            call("aclrtRecordEvent", batch.done, self._stream)
+            self._is_connected = True
+        return batch
+
+    def _require_open(self) -> None:
+        if self._is_stopped:
+            raise HcclError(Reason.of("hccl_closed"))
+
+    def _create_batch(self) -> Batch:
+        for flag in cann.EVENT_SYNC, cann.EVENT_PROGRESS:
+            self._events.append(create("aclrtCreateEventExWithFlag", flag))
+        return Batch(*self._events[-2:])
+
+    def complete(self, batch: Batch) -> None:
+        """Release the oldest batch, which has ended. Its events are reused."""
+        self._pending.remove(batch)
+        batch.memory = None
+        self._spare.append(batch)
+
+    def start_test(self) -> Batch:
+        """Exchange patterns with all peers. This creates the links, and so blocks until they do the same."""
+        peers = [index for index, peer in enumerate(self.ranks) if peer != self._rank]
+        sent = b"".join(_draw_pattern(self._rank, self.ranks[peer]) for peer in peers)
+        size = 2 * len(sent)
+        with self._launching:
+            self._require_open()
+            self._test_memory = create("aclrtMalloc", size, 0)
+            call("aclrtMemcpy", self._test_memory, size, sent.ljust(size, b"\0"), size, cann.TO_DEVICE)
+            items = []
+            address = self._test_memory
+            for direction, peer, length in product((cann.SEND, cann.RECEIVE), peers, TEST_SIZES):
+                items.append((direction, peer, address, length))
+                address += length
+            return self.launch(items, None, None)
+
+    def finish_test(self, batch: Batch) -> None:
+        """Check what the ended test has received. Raises HcclError."""
+        self.complete(batch)
+        peers = [peer for peer in self.ranks if peer != self._rank]
+        size = sum(TEST_SIZES)
+        total = size * len(peers)
+        received = ctypes.create_string_buffer(total)
+        call("aclrtMemcpy", received, total, self._test_memory + total, total, cann.TO_HOST)
+        found = received.raw
+        for index, peer in enumerate(peers):
+            if found[index * size : (index + 1) * size] != _draw_pattern(peer, self._rank):
+                raise HcclError(Reason.of("hccl_wrong_bytes", peer=peer))
+
+    def stop(self) -> None:
+        """Refuse new batches, and end the pending ones. It may block forever. Raises HcclError."""
+        self._is_stopped = True
+        while not self._launching.acquire(timeout=BLOCKED_SECONDS):
+            if self._is_connected:
+                self._abort()  # the stream's queue is full
+            else:
+                self._destroy_handle()  # only this ends the wait for a link
+        self._launching.release()
+        give_up_at = time.monotonic() + GRACE_SECONDS
+        while self._pending and not self._is_idle():
+            if time.monotonic() > give_up_at:
+                self._abort()
+                give_up_at = time.monotonic() + BLOCKED_SECONDS
+            time.sleep(GRACE_SECONDS / 10)
+
+    def _is_idle(self) -> bool:
+        return cann.is_stream_idle(self._stream)
+
+    def _abort(self) -> None:
+        self.was_aborted = True
+        call("aclrtStreamAbort", self._stream)
+
+    def destroy(self) -> None:
+        """Free everything, after `stop`. Raises HcclError."""
+        while self._handle:
+            self._destroy_handle()
+        while self._events:
+            call("aclrtDestroyEvent", self._events.pop())
+        if self._stream:
+            call("aclrtDestroyStream", self._stream)
+        if self._test_memory:
+            call("aclrtFree", self._test_memory)
+        for batch in self._pending:  # HCCL's own streams could write until the communicator was destroyed
+            batch.memory = None
+
+    def _destroy_handle(self) -> None:
+        try:
+            if self._handle:
+                call("HcclCommDestroy", self._handle)
+            self._handle = 0
+        except HcclError as error:
+            if error.status != cann.HCCL_E_AGAIN:
+                raise
+            time.sleep(GRACE_SECONDS)
+
+
+def _draw_pattern(sender: int, receiver: int) -> bytes:
+    return np.random.default_rng([sender, receiver]).bytes(sum(TEST_SIZES))

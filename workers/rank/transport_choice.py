@@ -1,0 +1,94 @@
+"""Pure rules by which the members of a process group choose the host or HCCL, and decide how long to wait for HCCL."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import msgspec
+
+from workers.common.messages.reason import Json, Reason
+from workers.common.wire.protocol import TransportChoice
+
+MIN_AWAITED_BYTES = 1 << 30
+"""Fewer bytes pass through the host in less time than HCCL takes to start."""
+HOST_BYTES_PER_SECOND = 1e9
+"""An estimate for a download, an exchange and an upload together."""
+SETUP_SHARE = 5
+"""The set-up timeout as a multiple of `limits.step`. By default it exceeds twice HCCL's connection timeout of 140 s."""
+MAX_FAILED_SETUPS = 3
+
+
+class Why(msgspec.Struct, frozen=True, array_like=True):
+    """A message with its code, as members exchange it."""
+
+    text: str = ""
+    parts: Json | None = None
+
+    @classmethod
+    def of(cls, reason: Reason) -> "Why":
+        """Convert a message."""
+        return cls(str(reason), reason.parts)
+
+    @property
+    def reason(self) -> Reason:
+        """The message."""
+        return Reason(self.text, self.parts)
+
+
+class Offer(msgspec.Struct, frozen=True):
+    """What a member knows about its own use of HCCL."""
+
+    choice: TransportChoice
+    node: str
+    device: str
+    """The NPU's number on the node."""
+    scope: str = "none"
+    """Where the node has passed `muster doctor`."""
+    unchecked: Why = Why()
+    """Why that scope is not wider."""
+    obstacle: Why = Why()
+    """Why the member cannot use HCCL at all."""
+    failed_setups: int = 0
+    failure: Why = Why()
+    """Why the job does not try HCCL again."""
+    is_blocked: bool = False
+    """Whether an earlier set-up still occupies HCCL."""
+    address: str = ""
+    """Its listener for the side channel."""
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """Whether to open HCCL's communicators, and why."""
+
+    is_direct: bool
+    why: Reason
+
+
+def choose_transport(offers: Sequence[Offer]) -> Decision:
+    """Decide from the offers of all members, in rank order."""
+    if any(offer.choice == "host" for offer in offers):
+        return Decision(False, Reason.of("transport_set", value="host"))
+    for rank, offer in enumerate(offers):
+        if offer.failure.text:
+            return Decision(False, offer.failure.reason)
+        if offer.obstacle.text:
+            return Decision(False, Reason.of("of_rank", rank=rank, why=offer.obstacle.reason))
+    if len({(offer.node, offer.device) for offer in offers}) < len(offers):
+        return Decision(False, Reason.of("transport_needs_whole_npus"))
+    if all(offer.choice == "hccl" for offer in offers):
+        return Decision(True, Reason.of("transport_set", value="hccl"))
+    spans_nodes = len({offer.node for offer in offers}) > 1
+    for offer in offers:
+        if offer.scope != "cluster" and (spans_nodes or offer.scope != "node"):
+            return Decision(False, offer.unchecked.reason)
+    return Decision(True, Reason.of("transport_checked"))
+
+
+def choose_wait_seconds(offers: Sequence[Offer], size: int) -> float:
+    """Return how long to wait for the set-up instead of moving `size` bytes through the host.
+
+    A job that asks for HCCL waits until the set-up ends, unless a blocked earlier one would delay it by minutes.
+    """
+    if all(offer.choice == "hccl" and not offer.is_blocked for offer in offers):
+        return float("inf")
+    return size / HOST_BYTES_PER_SECOND if size >= MIN_AWAITED_BYTES else 0.0

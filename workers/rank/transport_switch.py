@@ -1,0 +1,280 @@
+"""The switch of a process group from the host to HCCL, which all members make at the same point.
+
+Members exchange offers, open their communicators in the background, and compare their progress before each step.
+"""
+
+import logging
+import os
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+
+import msgspec
+import numpy as np
+
+from workers.collectives.links import listen
+from workers.collectives.side_channel import Ranks
+from workers.collectives.transport import Communicator
+from workers.common.errors import DeviceUnusable, HcclError, PeerLost
+from workers.common.messages.reason import NOTHING, Reason
+from workers.common.wire.devices import VISIBLE_VARIABLES, is_simulated
+from workers.common.wire.hccl import decide_hccl
+from workers.common.wire.protocol import Work
+from workers.common.wire.reports import Record
+from workers.compute.device.arithmetic import adds_like_host
+from workers.compute.device.faults import is_hardware_fault
+from workers.compute.transport.hccl import TRAFFIC, addresses_views
+from workers.compute.transport.hccl_group import HcclGroup, is_setup_blocked
+from workers.compute.transport.hccl_library import get_context
+from workers.numerics.mesh import list_communicators
+from workers.rank.generation import Generation
+from workers.rank.hooks import Hook
+from workers.rank.transport_choice import (
+    MAX_FAILED_SETUPS,
+    SETUP_SHARE,
+    Offer,
+    Why,
+    choose_transport,
+    choose_wait_seconds,
+)
+
+log = logging.getLogger(__name__)
+
+POLL_SECONDS = 0.1
+"""The interval at which waiting members compare their progress."""
+
+
+@dataclass(slots=True)
+class HcclHistory:
+    """What this process keeps from one generation to the next. Joining ranks learn it from the others' offers."""
+
+    failed_setups: int = 0
+    failure: Reason = NOTHING
+    announced: Reason = NOTHING
+
+
+HISTORY = HcclHistory()
+
+
+class Progress(msgspec.Struct, frozen=True, array_like=True):
+    """A member's progress in the set-up."""
+
+    is_open: bool
+    error: Why
+    waits: bool
+
+
+class TransportSwitch(Hook):
+    """Opens HCCL's communicators, by default those of the plan's mesh. The session closes them."""
+
+    def __init__(self, generation: Generation, communicators: Sequence[Ranks] | None = None) -> None:
+        super().__init__(generation)
+        self._communicators = communicators
+        self._is_decided = False
+        self._offers: list[Offer] = []
+        self._why = NOTHING
+        self._hccl: HcclGroup | None = None
+        self._is_opening = False
+        self._setup_seconds = 0.0
+        self._compared_at = 0.0
+        self._sent = TRAFFIC.sent
+
+    def wait_for_direct(self, size: int) -> None:
+        """See Transport.wait_for_direct."""
+        if not self._is_decided:
+            self._is_decided = True
+            self._decide()
+        wait_until = time.monotonic() + choose_wait_seconds(self._offers, size)
+        while self._hccl is not None and self._compare_progress(waits=time.monotonic() < wait_until):
+            self._hccl.is_settled.wait(POLL_SECONDS)
+
+    def before_step(self) -> None:
+        """Switch if all members are ready."""
+        self._compare_progress(waits=False)
+        self._sent = TRAFFIC.sent
+
+    def after_update(self) -> None:
+        """Record the bytes that this rank has sent in the step."""
+        if self._generation.transport.is_direct:
+            self._rank_state.record(self._generation.plan, "reading", "hccl_bytes", float(TRAFFIC.sent - self._sent))
+
+    @contextmanager
+    def attach(self) -> Iterator[None]:
+        """Serve the generation's transport, remember a failure of HCCL, and attribute errors after a peer's loss."""
+        self._generation.transport.wait_for_direct = self.wait_for_direct
+        try:
+            yield
+        except RuntimeError as error:
+            if self._generation.transport.is_direct and is_hardware_fault(error):
+                self._raise_if_peer_lost(error)
+            raise
+        finally:
+            self._generation.transport.wait_for_direct = lambda size: (
+                None
+            )  # the cycle would keep the generation's buffers
+            if self._hccl is not None:
+                HISTORY.failure = HISTORY.failure or self._hccl.failure
+
+    def _raise_if_peer_lost(self, fault: RuntimeError) -> None:
+        assert self._hccl is not None
+        cause = self._hccl.error
+        try:
+            self._generation.group.poll()
+        except PeerLost as error:
+            cause = cause or error
+        if cause is not None:
+            why = str(fault).strip().partition("\n")[0]
+            raise DeviceUnusable(Reason.of("hccl_device_unusable", cause=cause, why=why)) from None
+
+    def _decide(self) -> None:
+        """Choose the transport, and begin the set-up. Only conditions that all members share may skip the exchange."""
+        if self._generation.group.size == 1 or self._rank_state.work.device != "npu":
+            return
+        if self._rank_state.is_mixed:
+            self._refuse(Reason.of("transport_mixed"))
+        else:
+            self._negotiate()
+
+    def _negotiate(self) -> None:
+        generation = self._generation
+        listener = listen(self._rank_state.work.listen)
+        with ExitStack() as cleanup:
+            cleanup.enter_context(listener.socket)
+            self._offers = generation.all_gather(_make_offer(generation, listener.address), Offer)
+            HISTORY.failed_setups = max(offer.failed_setups for offer in self._offers)
+            HISTORY.failure = next((offer.failure.reason for offer in self._offers if offer.failure.text), NOTHING)
+            decision = choose_transport(self._offers)
+            if not decision.is_direct:
+                self._refuse(decision.why)
+                return
+            communicators = self._communicators or list_communicators(generation.plan, generation.group.rank)
+            self._hccl = HcclGroup(
+                generation.group, communicators, self._rank_state.page, self._rank_state.work.patience
+            )
+            self._hccl.start(generation.plan, [offer.address for offer in self._offers], listener)
+            cleanup.pop_all()
+        self._why = decision.why
+        self._is_opening = True
+        self._compared_at = time.monotonic()
+
+    def _compare_progress(self, *, waits: bool) -> bool:
+        """Switch, or give up, together with all members. Return whether some member wants to wait longer."""
+        hccl = self._hccl
+        if hccl is None or not self._is_opening:
+            return False
+        is_settled = hccl.is_settled.is_set()
+        error = NOTHING if hccl.error is None else Reason.from_error(hccl.error)
+        if not is_settled:
+            error = self._check_timeout()
+        if error and (uid := self._rank_state.work.hccl.unlisted_uid) is not None:  # HCCL gives only a number
+            error = Reason.all([error, Reason.of("hccl_no_account", uid=uid)])
+        members = self._generation.all_gather(Progress(is_settled, Why.of(error), waits), Progress)
+        failed = next((rank for rank, member in enumerate(members) if member.error.text), None)
+        self._is_opening = failed is None and not all(member.is_open for member in members)
+        if failed is not None:
+            self._give_up(hccl, Reason.of("of_rank", rank=failed, why=members[failed].error.reason))
+        elif not self._is_opening:
+            self._generation.transport.direct = hccl.create_communicators()
+            self._announce(Reason.of("transport_hccl", why=self._why))
+        return self._is_opening and any(member.waits for member in members)
+
+    def _check_timeout(self) -> Reason:
+        """A step counts with at most `limits.step`, because a compilation may keep the set-up from the GIL."""
+        step_timeout = self._rank_state.work.patience
+        now = time.monotonic()
+        self._setup_seconds += min(now - self._compared_at, step_timeout)
+        self._compared_at = now
+        timeout = SETUP_SHARE * step_timeout
+        return Reason.of("hccl_setup_timeout", seconds=f"{timeout:g}") if self._setup_seconds > timeout else NOTHING
+
+    def _give_up(self, hccl: HcclGroup, why: Reason) -> None:
+        HISTORY.failed_setups += 1
+        failure = Reason.of("hccl_setup_failed", why=why, count=HISTORY.failed_setups, most=MAX_FAILED_SETUPS)
+        if HISTORY.failed_setups >= MAX_FAILED_SETUPS:
+            HISTORY.failure = failure
+        self._refuse(failure)
+        hccl.close()
+        try:
+            hccl.confirm_device()
+        except DeviceUnusable as error:  # the code keeps the restarted job from HCCL
+            raise DeviceUnusable(Reason.of("hccl_broken", why=[why, Reason.from_error(error)])) from None
+
+    def _refuse(self, why: Reason) -> None:
+        self._generation.transport.refusal = why
+        self._announce(Reason.of("transport_host", why=why))
+
+    def _announce(self, text: Reason) -> None:
+        """Add an event if the transport or its reason has changed. A handover's choice concerns only one copy."""
+        if text == HISTORY.announced or self._communicators is not None:
+            return
+        HISTORY.announced = text
+        if self._generation.group.rank == 0:
+            log.info("Muster: %s", text)
+            channel = self._rank_state.channel
+            generation = self._generation.plan.generation
+            channel.record(Record("transport", generation, self._rank_state.state.step, str(text), 0.0, text.parts))
+            channel.flush()
+
+
+def _make_offer(generation: Generation, address: str) -> Offer:
+    work = generation.rank_state.work
+    failure = Reason.of("hccl_failed_before") if work.has_hccl_failed else NOTHING
+    return Offer(
+        work.transport,
+        address.rpartition(":")[0],
+        os.environ.get(VISIBLE_VARIABLES["npu"], ""),
+        work.hccl_scope,
+        Why.of(decide_hccl(work.hccl).reason),
+        Why.of(NOTHING if work.transport == "host" else _find_obstacle(work)),
+        HISTORY.failed_setups,
+        Why.of(HISTORY.failure or failure),
+        is_setup_blocked(),
+        address,
+    )
+
+
+def _find_obstacle(work: Work) -> Reason:
+    if is_simulated(os.environ):
+        return Reason.of("transport_simulated")
+    if work.npu < 1:
+        return Reason.of("transport_needs_whole_npus")
+    if not adds_like_host(np.dtype(np.float32)):
+        return Reason.of("transport_other_sums")
+    if not addresses_views():
+        return Reason.of("transport_no_addresses")
+    try:
+        get_context()
+    except HcclError as error:
+        return Reason.from_error(error)
+    return NOTHING
+
+
+def estimate_step_bytes(generation: Generation) -> int:
+    """Return roughly how many bytes this rank would move through the host in a step."""
+    rank_state = generation.rank_state
+    groups = generation.groups
+    gradients = rank_state.engine.gradient_layout
+    reduced = 2 * np.float32().nbytes * gradients.size if len(groups.dp_group) > 1 else 0
+    if len(groups.weight_group) == len(groups.tp_group) == 1 or rank_state.work.device != "npu":
+        return reduced
+    # Each micro-batch gathers the sharded weights. Its tensor-parallel sums have about the size of the weights too.
+    weight_bytes = sum(rank_state.state.describe(name).nbytes for name in rank_state.state.weights)
+    return reduced + 2 * weight_bytes * len(range(*groups.micro_batches))
+
+
+@contextmanager
+def open_whole_communicator(generation: Generation, size: int) -> Iterator[Communicator | None]:
+    """Yield an HCCL communicator of all members of a temporary group, or None on all of them.
+
+    `size` is as in `Transport.wait_for_direct`. The session closes the communicator with the group.
+    """
+    ranks = tuple(range(generation.group.size))
+    switch = TransportSwitch(generation, [ranks])
+    with switch.attach():
+        switch.wait_for_direct(size)
+        if not generation.transport.is_direct:
+            yield None
+            return
+        yield generation.transport.get_communicator(ranks)
+        generation.gather_headers()  # a member that left now would fail the others' exchanges
