@@ -56,7 +56,7 @@ from workers.host.process import RankProcess, kill_marked, spawn
 from workers.host.redactor import Redactor
 from workers.host.telemetry import read_devices
 from workers.numerics.grid import needs_grid
-from workers.numerics.sampling import split_evenly
+from workers.numerics.sampling import split_rounds
 from workers.weights.huggingface.folder import encode_folder
 from workers.weights.huggingface.metadata import load_metadata
 from workers.weights.reading import read_weights, write_files
@@ -274,8 +274,9 @@ class LocalRun:
         """Assign micro-batches to hosts, replica by replica. The last replica may be degraded."""
         if not hosts:
             return ()
-        replica_ranks = self.ranks[hosts[0]].layout.network
-        shares = split_evenly(self.spec.micro_batch_count, math.ceil(len(hosts) / replica_ranks))
+        layout = self.ranks[hosts[0]].layout
+        replica_ranks = layout.network
+        shares = split_rounds(self.spec.micro_batch_count, math.ceil(len(hosts) / replica_ranks), layout.weights)
         return tuple(
             Member(rank, host, self.ranks[host].report.address, *shares[rank // replica_ranks])
             for rank, host in enumerate(hosts)

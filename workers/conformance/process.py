@@ -79,7 +79,7 @@ def check_recording(work: Work, recording: str, parts: list[RankRecording]) -> V
         return skip(layout, Reason(*skip_reason))
     weights = _count_bytes(parts[0].shapes)
     spare = measure_spare_memory()
-    trained = {item.parameter for part in parts for item in part.steps[0].passes[0].sketches}
+    trained = {item.parameter for part in parts for each in part.steps[0].passes[:1] for item in each.sketches}
     fits = weights + _count_bytes([parts[0].shapes[index] for index in trained]) < spare
     verdict = _run_reference(ReferenceRequest(work, recording, "pynative")) if fits else skip(layout, NO_MEMORY)
     if work.execution != "graph":  # only then can `build` run without allocating the weights

@@ -122,7 +122,10 @@ class Recorder(ExecutorWrapper):
         self._changing |= {name for name in self._indices if id(self.model.parameters[name]) in extra}
         self._step_bytes = sum(self.model.parameters[name].nbytes for name in self._changing)
         self._owners = {slot: weight.name for weight in self.model.tied for slot, _ in weight.uses}
+        if engine.weight_exchange is not None:  # a rank also computes the gradients of weights that it does not hold
+            self._owners |= engine.weight_exchange.sharding.parameters
         network = self.model.network
+        self._parameters = {item.name: item for item in network.list_parameters()} | self.model.parameters
         self._generators = {cell: inventory.dropouts.get(REPLACED.get(cell)) for cell in network.generators}
         self._generators |= zip(network.shared_generators, recordings.SHARED_GENERATORS, strict=True)
         self._steps: list[StepRecord] = []
@@ -230,13 +233,15 @@ class Recorder(ExecutorWrapper):
         """Record a gradient or buffer update before it is compressed or reduced."""
         name = self._owners.get(slot, slot)
         array = to_host(value)
-        if (info := get_slice_info(self.model.parameters[name])) is not None:
+        if (info := get_slice_info(self._parameters[name])) is not None:
             whole = np.zeros(info.shape, np.float32)
             whole.swapaxes(0, info.axis)[info.offset :][: array.shape[info.axis]] = array.swapaxes(0, info.axis)
             array = whole
         kind = self.model.buffers.get(name, "gradient")
         values = sketch(array) / np.float32(self.model.loss_scale if kind == "gradient" else 1)
-        observer.record.sketches.append(Sketch(self._indices[name], slot, kind, values.tobytes()))
+        # The rank that holds an unknown parameter has the check skipped.
+        if (index := self._inventory.find(self._parameters[name])) is not None:
+            observer.record.sketches.append(Sketch(index, slot, kind, values.tobytes()))
         batch.accumulate(slot, value)
 
 

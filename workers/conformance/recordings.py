@@ -205,6 +205,8 @@ def name_layout(layout: Layout) -> str:
     parts = [f"tensor={layout.tensor}", f"stages={layout.stages}"]
     if layout.stages > 1:
         parts.append(f"schedule={layout.schedule}")
+    if layout.weights > 1:
+        parts.append(f"weights={layout.weights}")
     if layout.speeds:
         parts.append(f"speeds={'-'.join(map(str, layout.speeds))}")
     return ",".join(parts)

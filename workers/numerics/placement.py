@@ -1,7 +1,7 @@
 """Assignment of a network's blocks and parameters to pipeline stages and ranks, in blocks and eager mode."""
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
@@ -113,6 +113,12 @@ class Use:
     """The virtual stage."""
     is_copy: bool = False
     """Whether the stage only reads the parameter, and gets each step's gradient or buffer update from the others."""
+
+
+def mark_outer(trace: Trace, names: Container[object]) -> Trace:
+    """Return the trace in which these parameters may be read outside their calls."""
+    marked = {name: replace(info, is_outer=True) for name, info in trace.parameters.items() if name in names}
+    return replace(trace, parameters={**trace.parameters, **marked})
 
 
 def choose_stages(trace: Trace, mesh: Mesh) -> StageRanges:

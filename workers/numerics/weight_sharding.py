@@ -49,27 +49,37 @@ class GatherSchedule:
     last_slots: tuple[str, ...]
     """The slots of resident weights and of buffers, which are complete after the whole backward pass."""
 
+    @property
+    def windowed(self) -> frozenset[str]:
+        """The weights of all windows."""
+        return frozenset[str]().union(*(window.names for window in self.windows))
+
 
 @dataclass(frozen=True, slots=True)
 class WeightShards:
     """The weights of one weight sharding group."""
 
     owners: Mapping[str, int]
-    """The index in the group of each sharded parameter's owner. The others are replicated."""
+    """The index in the group of each sharded parameter's owner, in all stages. The others are replicated."""
     parameters: Mapping[str, str]
     """The parameter of each slot."""
     schedules: tuple[GatherSchedule, ...]
     """One for each of the group's virtual stages."""
 
+    @property
+    def gathered(self) -> frozenset[str]:
+        """The sharded parameters of the group's own stages."""
+        return frozenset[str]().union(*(each.resident | each.windowed for each in self.schedules))
+
     def is_held(self, name: str, weight_rank: int) -> bool:
-        """Return whether one of the group's parameters is part of a rank's state."""
+        """Return whether the ranks at an index of their groups hold a parameter of their stage."""
         return self.owners.get(name, weight_rank) == weight_rank
 
 
 def shard_weights(
     trace: Trace, stages: StageRanges, mesh: Mesh, partitions: Collection[Partition], optimizer_bytes: Mapping[str, int]
 ) -> WeightShards:
-    """Return the shards of a rank's group, which has the tensor-parallel `partitions`."""
+    """Return the weights of a rank's group, which has the tensor-parallel `partitions`."""
     local = {None, *partitions}
     placed = place_parameters(trace, stages).items()
     table = {name: uses for name, uses in placed if trace.parameters[name].partition in local}
@@ -77,7 +87,7 @@ def shard_weights(
     sharded = {name: uses for name, uses in table.items() if not _is_replicated(trace, name, resident)}
     owners = _assign_owners(trace, sharded, mesh, optimizer_bytes)
     schedules = []
-    parameters = {}
+    parameters: dict[str, str] = {}
     for stage in mesh.virtual_stages:
         uses = {name: found for name, each in table.items() if (found := [x for x in each if x.stage == stage])}
         changing = {name: each for name, each in uses.items() if not trace.parameters[name].is_constant}
@@ -90,8 +100,7 @@ def shard_weights(
         later_slots = {use.slot for name in changing for use in table[name] if use.stage in later}
         last_slots = {use.slot for each in changing.values() for use in each} - in_windows - later_slots
         schedules.append(GatherSchedule(windows, frozenset(gathered & resident), tuple(sorted(last_slots))))
-    own = {name for each in schedules for name in each.resident.union(*(window.names for window in each.windows))}
-    return WeightShards({name: owners[name] for name in sorted(own)}, parameters, tuple(schedules))
+    return WeightShards(owners, parameters, tuple(schedules))
 
 
 def find_window(windows: Sequence[Window], current: int, block: str) -> int | None:
@@ -114,13 +123,13 @@ def find_unscheduled(trace: Trace, calls: Iterable[tuple[str, Collection[str]]])
     return unscheduled
 
 
-def estimate_exchange_bytes(trace: Trace, shards: WeightShards, mesh: Mesh, staging_bytes: int) -> int:
+def estimate_exchange_bytes(trace: Trace, sharding: WeightShards, mesh: Mesh, staging_bytes: int) -> int:
     """Return a rank's memory for gathered weights, 16-bit casts, and gradients that it sends or receives."""
-    sizes = {name: trace.parameters[name].gathered_bytes for name in shards.owners}
-    own = {name for name in sizes if shards.is_held(name, mesh.weight_rank)}
+    sizes = {name: trace.parameters[name].gathered_bytes for name in sharding.gathered}
+    own = {name for name in sizes if sharding.is_held(name, mesh.weight_rank)}
     trained = {name for name in sizes if trace.parameters[name].is_trained}
-    windows = [window.names for each in shards.schedules for window in each.windows]
-    resident = set[str]().union(*(each.resident for each in shards.schedules))
+    windows = [window.names for each in sharding.schedules for window in each.windows]
+    resident = set[str]().union(*(each.resident for each in sharding.schedules))
     buffers = Counter[int]()  # tensors of one size share buffers
     for pair in pairwise([frozenset(), *windows]):
         buffers |= Counter(sizes[name] for name in (pair[0] | pair[1]) - own)
@@ -198,7 +207,7 @@ def _assign_owners(trace: Trace, table: Table, mesh: Mesh, optimizer_bytes: Mapp
     items = list(_list_items(trace, table, mesh.layout.stages, optimizer_bytes))
     totals = sum((item.costs for item in items), Counter[int]())
     loads = {stage: [0] * len(ranks) for stage in totals}
-    owners = {}
+    owners: dict[str, int] = {}
     queued = []
     for item in sorted(items, key=lambda item: (-item.costs.total(), item.names)):
         is_large = any(cost * len(ranks) >= LARGE_SHARE * totals[stage] for stage, cost in item.costs.items())
@@ -209,11 +218,11 @@ def _assign_owners(trace: Trace, table: Table, mesh: Mesh, optimizer_bytes: Mapp
         owners |= dict.fromkeys(item.names, owner)
         for stage, cost in item.costs.items():
             loads[stage][owner] += cost
-    room = {stage: [max(1, totals[stage] // len(ranks) - load) for load in each] for stage, each in loads.items()}
+    capacity = {stage: [max(1, totals[stage] // len(ranks) - load) for load in each] for stage, each in loads.items()}
     given = {stage: [0] * len(ranks) for stage in totals}
     for item in sorted(queued, key=lambda item: item.first_call):
         [(stage, cost)] = item.costs.items()
-        owner = min(ranks, key=lambda rank: (given[stage][rank] + cost) / room[stage][rank])
+        owner = min(ranks, key=lambda rank: (given[stage][rank] + cost) / capacity[stage][rank])
         owners |= dict.fromkeys(item.names, owner)
         given[stage][owner] += cost
     return owners

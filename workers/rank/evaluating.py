@@ -7,7 +7,7 @@ from workers.common.storage.verifying import find_best_step
 from workers.common.wire.activity import Activity
 from workers.common.wire.protocol import Monitor
 from workers.common.wire.reports import Record
-from workers.compute.engine.evaluation import evaluate
+from workers.compute.engine.evaluation import evaluate_share
 from workers.numerics.early_stopping import observe
 from workers.numerics.metrics import EVALUATION_PREFIX, aggregate_metrics, collect_records
 from workers.rank.checkpointer import Checkpointer, Guarantee
@@ -150,7 +150,8 @@ def report_metrics(generation: Generation) -> None:
         return
     rank_state.page.enter(Activity.EVALUATE, rank_state.state.step)
     rank_state.channel.update_report(state="evaluating")
-    records = evaluate(rank_state.engine, rank_state.work.shards, rank_state.work.shard_batch, groups.micro_batches)
+    work = rank_state.work
+    records = evaluate_share(rank_state.engine, work.shards, work.shard_batch, groups.micro_batches)
     rank_state.engine.end_exchanges()
     rank_state.engine.drop_metrics()
     headers = generation.gather_headers(records=records if groups.reports_loss else ())

@@ -50,8 +50,9 @@ def measure_step(generation: Generation) -> list[Measurement]:
 
 def _measure_locally(generation: Generation, micro_batch: int, arrays: Sequence[Array] | None = None) -> Measurement:
     with (observer := MeasuringExecutor(generation.rank_state.engine)).attached():
-        [record] = generation.recompute((micro_batch, micro_batch + 1), arrays).records
-    loss, weight = (record.loss, record.weight) if generation.groups.reports_loss else (0.0, 0.0)
+        records = generation.recompute((micro_batch, micro_batch + 1), arrays).records
+    has_loss = records and generation.groups.reports_loss  # only the first rank of a weight sharding group computes
+    loss, weight = (records[0].loss, records[0].weight) if has_loss else (0.0, 0.0)
     return Measurement(micro_batch, loss, weight, observer.squares, observer.non_finite)
 
 

@@ -14,7 +14,7 @@ from workers.rank.trainer import Trainer
 
 POINTS = {
     "apply": (RankState, "update_weights"),
-    "evaluate": (evaluating, "evaluate"),
+    "evaluate": (evaluating, "evaluate_share"),
     "observe": (evaluating, "observe"),
     "save": (Generation, "begin_save"),
     "write": (checkpoint, "write_piece"),

@@ -1,7 +1,9 @@
 """Construction of a rank's block executor. The program is traced once; another layout needs no recompilation."""
 
+import logging
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.collectives.tied import TiedWeight
@@ -13,6 +15,7 @@ from workers.compute.blocks.dependencies import DependencyFinder
 from workers.compute.blocks.executor import BlockExecutor, VirtualStage
 from workers.compute.blocks.forward import MAX_WATCHED_SIZE, BlockNetwork
 from workers.compute.blocks.memory import ParameterStore, generate_values
+from workers.compute.blocks.sharded import ShardedExecutor
 from workers.compute.blocks.structure import Structure
 from workers.compute.blocks.tracing import (
     Example,
@@ -41,12 +44,14 @@ from workers.compute.rng.substitution import replace_eager_operators
 from workers.compute.tensor_parallel.vocabulary import TablePartition
 from workers.memory.system import read_reservable_memory
 from workers.numerics.mesh import Mesh
-from workers.numerics.placement import Use, order_calls, place_parameters
+from workers.numerics.placement import Partition, Trace, Use, mark_outer, order_calls, place_parameters
 from workers.numerics.stage_partition import StageRanges
 from workers.numerics.state import Array
+from workers.numerics.weight_sharding import WeightShards, find_unscheduled, shard_weights
 from workers.program import Program
 
 Table = Mapping[str, Sequence[Use]]
+log = logging.getLogger(__name__)
 
 
 class BlockProgram:
@@ -119,6 +124,9 @@ class BlockProgram:
         batch = MicroBatch((self.blocks.seed, 0 if is_training else -1, 0), len(arrays[0]), arrays)
         tracing = run_trace(self.blocks, batch, self.traced.weights)
         self._add_dependencies(batch, tracing.examples)
+        calls = ((record.block, [name for name, _ in record.uses]) for record in tracing.tape.records)
+        trace = mark_outer(self.traced.trace, tracing.outer_uses)
+        self.traced = replace(self.traced, trace=mark_outer(trace, find_unscheduled(trace, calls)))
         if not is_training:
             self.traced = replace(self.traced, evaluation_examples=tuple(tracing.examples))
         return [float(item.array.item()) for item in tracing.results]
@@ -134,8 +142,9 @@ class BlockProgram:
         full_table = place_parameters(self.traced.trace, ranges)
         boundaries = [*find_boundaries(blocks, self.traced, ranges, full_table), None]
         table = self._select_partitions(full_table, mesh, tp_group)
+        sharding = self._shard_weights(mesh, ranges, tp_group)
         stages = []
-        for stage in mesh.virtual_stages:
+        for run, stage in enumerate(mesh.virtual_stages):
             slots = dict(_list_slots(table, stage))
             used_by_stage = dict(_list_slots(full_table, stage))  # on any tensor-parallel rank
             held_later = (name for name in blocks.buffers if name in table and table[name][-1].stage > stage)
@@ -148,22 +157,48 @@ class BlockProgram:
                     slots={name: each for name, each in slots.items() if name in self.optimizers.trained},
                     remote=frozenset(full_table.keys() - used_by_stage.keys()),
                     later_buffers=frozenset(held_later),
+                    windowed=() if sharding is None else sharding.schedules[run].windowed,
                 )
             )
-        names = [name for name in table if any(name in stage.parameters for stage in stages)]
+        cast = frozenset() if sharding is None else self._cast_weights
+        used = (name for name in table if any(name in stage.parameters for stage in stages))
+        names = [name for name in used if sharding is None or sharding.is_held(name, mesh.weight_rank)]
         self._allocate(names)
         self._initial = None  # frees the values that `build` made
         held = [blocks.store.parameters[name] for name in names]
         update = self.optimizers.shard(mesh, held, None if previous is None else previous.update)
         shared = (name for name in table if name in self.optimizers.trained or name in blocks.buffers)
-        tied = [_tie(name, table[name], mesh.layout.stages) for name in shared if len(table[name]) > 1]
+        in_pipeline = (name for name in shared if sharding is None or sharding.is_held(name, mesh.weight_rank))
+        tied = [_tie(name, table[name], mesh.layout.stages) for name in in_pipeline if len(table[name]) > 1]
         model = Model(blocks.network, held, update, mesh, blocks.precision, tp_group.zeros, tied)
-        return BlockExecutor(model, blocks, self.traced, stages, tp_group, self._dependencies.saves_buffers)
+        arguments = model, blocks, self.traced, stages, tp_group, self._dependencies.saves_buffers
+        if sharding is None:
+            return BlockExecutor(*arguments)
+        # A fixed loss scale multiplies each micro-batch's gradient, which is then no bfloat16 value.
+        return ShardedExecutor(sharding, () if model.scales_mean else cast, *arguments)
 
     def release_except(self, model: Model) -> None:
         """Free the weights and the optimizer state of all other executors."""
         self.blocks.store.retain({*model.weight_names(), *self._replicated})
         self.optimizers.release_except(model.update)
+
+    def _shard_weights(self, mesh: Mesh, ranges: StageRanges, tp_group: TensorParallelGroup) -> WeightShards | None:
+        trace = self.traced.trace
+        if mesh.layout.weights == 1:
+            return None
+        if trace.weights_obstacle:
+            raise ProgramError(trace.weights_obstacle)
+        return shard_weights(trace, ranges, mesh, _list_partitions(trace, tp_group), self.optimizers.state_bytes)
+
+    @cached_property
+    def _cast_weights(self) -> frozenset[str]:
+        """The weights that are gathered in bfloat16. There are none unless that changes no bit of the trace."""
+        traced = self.traced
+        names = frozenset(name for name, info in traced.trace.parameters.items() if info.is_cast and not info.is_outer)
+        if not names or run_trace(self.blocks, traced.batch, traced.weights, names).digest.hexdigest() == traced.digest:
+            return names
+        log.info("weights are gathered in float32, because gathering them in bfloat16 would change the results")
+        return frozenset()
 
     def _select_half_storage(self, initial: InitialWeights) -> None:
         blocks = self.blocks
@@ -197,14 +232,17 @@ class BlockProgram:
         fewest = min(trace.partition_counts, default=tensor)
         if fewest < tensor:
             raise ProgramError(Reason.of("refused_few_parts", parts=fewest, tensor=tensor))
-        partitions = ((index, count) for count in trace.partition_counts for index in range(*tp_group.parts(count)))
-        local = {None, *partitions}  # None stands for a replicated parameter
+        local = {None, *_list_partitions(trace, tp_group)}  # None stands for a replicated parameter
         for name, uses in table.items():
             speeds = {mesh.get_speeds(use.stage % mesh.layout.stages) for use in uses}
             is_split = tensor > 1 and trace.parameters[name].partition
             if is_split and len(speeds) > 1:
                 raise ProgramError(Reason.of("blocks_tied_speeds", name=name))
         return {name: uses for name, uses in table.items() if trace.parameters[name].partition in local}
+
+
+def _list_partitions(trace: Trace, tp_group: TensorParallelGroup) -> set[Partition]:
+    return {(index, count) for count in trace.partition_counts for index in range(*tp_group.parts(count))}
 
 
 def _tie(name: str, uses: Sequence[Use], ranks: int) -> TiedWeight:

@@ -27,7 +27,7 @@ from workers.compute.device.faults import raise_if_fault
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.internals.autograd import pausing_gradients
 from workers.compute.rng.eager_checks import read_generators
-from workers.numerics.placement import BlockCall, OutputId, Trace
+from workers.numerics.placement import BlockCall, OutputId, Trace, mark_outer
 
 log = logging.getLogger(__name__)
 
@@ -107,6 +107,7 @@ class DependencyFinder:
             raise_if_fault(error)
             log.debug("the code between the blocks does not run on generated values", exc_info=True)
         self.saves_buffers |= not rerun.flow.saved.isdisjoint(self.blocks.buffers)
+        trace = mark_outer(trace, rerun.flow.read.union(*(each.required for each in rerun.needs)))
         needs = dict(enumerate(rerun.needs))
         unmatched = [call for call in trace.calls if call.index not in needs or needs[call.index].block != call.block]
         if unmatched:
@@ -115,11 +116,7 @@ class DependencyFinder:
         calls = (self._amend_call(call, needs[call.index], rerun.flow.may_branch) for call in trace.calls)
         # A cache outlives a layout, so no rank may fill one from placeholders.
         cached = {name: info for name, info in trace.parameters.items() if name in rerun.stored}
-        frozen = {
-            name: replace(info, is_global=True)
-            for name, info in cached.items()
-            if not (info.is_trained or info.is_buffer)
-        }
+        frozen = {name: replace(info, is_global=True) for name, info in cached.items() if info.is_constant}
         return replace(trace, calls=tuple(calls), parameters={**trace.parameters, **frozen})
 
     def _amend_call(self, call: BlockCall, needs: CallNeeds, may_branch: bool) -> BlockCall:

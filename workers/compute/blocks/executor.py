@@ -53,6 +53,8 @@ class VirtualStage:
     """The parameters that only other stages use."""
     later_buffers: Collection[str]
     """The buffers that a later stage holds."""
+    windowed: Collection[str] = ()
+    """With weight sharding, the parameters that have values only while their blocks run."""
 
 
 class BlockExecutor:
@@ -71,7 +73,7 @@ class BlockExecutor:
         self.blocks = blocks
         self.traced = traced
         self.tp_group = tp_group
-        self._stages = stages
+        self.stages = stages
         seconds = [call.seconds for call in traced.trace.calls]
         all_calls = range(len(seconds))
         own_seconds = sum(seconds[index] for stage in stages for index in stage.calls or all_calls)
@@ -93,11 +95,11 @@ class BlockExecutor:
         """See Executor.forward."""
         batch.report(Activity.COMPUTE)
         self.model.transfer.flush()
-        stage = StagePass(self, self._stages[run], batch, received)
+        stage = self._create_pass(run, batch, received)
         self._in_flight[run, batch.key] = stage
         # Each buffer is accumulated once, by this rank's last stage that holds it.
-        buffers = self.model.buffers.keys() & self._stages[run].parameters
-        buffers.difference_update(*(later.parameters for later in self._stages[run + 1 :]))
+        buffers = self.model.buffers.keys() & self.stages[run].parameters
+        buffers.difference_update(*(later.parameters for later in self.stages[run + 1 :]))
         with self.model.restoring_buffers() as before:
             boundary = stage.run_forward()
             for name, value in self.model.read_buffer_updates(buffers, before, batch.samples):
@@ -118,7 +120,7 @@ class BlockExecutor:
     def evaluate(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary:
         """See Executor.evaluate."""
         self.model.transfer.flush()
-        stage = StagePass(self, self._stages[run], batch, received)
+        stage = self._create_pass(run, batch, received)
         with self.model.network.evaluating(), self.model.restoring_buffers():
             boundary = stage.run_forward()
         if boundary is not None:
@@ -138,6 +140,9 @@ class BlockExecutor:
             self._examples[key] = tuple(run_trace(self.blocks, batch, self.traced.weights).examples)
         return self._examples[key]
 
+    def _create_pass(self, run: int, batch: MicroBatch, received: Boundary | None) -> "StagePass":
+        return StagePass(self, self.stages[run], batch, received)
+
 
 def _describe_batch(batch: MicroBatch) -> Hashable:
     is_training = batch.key[1] >= 0
@@ -150,7 +155,7 @@ class StagePass(FollowedPass):
     def __init__(
         self, executor: BlockExecutor, stage: VirtualStage, batch: MicroBatch, received: Boundary | None
     ) -> None:
-        self.flow = FlowTracker(stage.remote, executor.label)
+        self.flow = FlowTracker({*stage.remote, *stage.windowed}, executor.label)
         outputs = {} if received is None else unpack(received)
         self._outputs = outputs
         """The outputs of this stage and the earlier ones, if there is a pipeline. See also `_sending_buffers`."""
@@ -170,7 +175,8 @@ class StagePass(FollowedPass):
 
     def run_forward(self) -> Boundary | None:
         """Run the stage's blocks, and return the boundary for the next stage."""
-        with suppress(StageEnd), self.flow.following(self._stage.calls is not None):
+        has_placeholders = self._stage.calls is not None or bool(self._stage.windowed)
+        with suppress(StageEnd), self.flow.following(has_placeholders):
             self.run()
         self.check_side_effects()
         sends = self._stage.sends
@@ -339,14 +345,15 @@ class StagePass(FollowedPass):
         """Rewind the tape. A slot is accumulated after the earliest call that uses it, and unused slots get zeros."""
         tape = self.tape
         totals: dict[str, Value] = {}
-        earliest_call = {slot: 0 for slots in self._stage.slots.values() for slot in slots.values()}
+        names = {slot: name for name, slots in self._stage.slots.items() for slot in slots.values()}
+        earliest_call = dict.fromkeys(names, 0)
         for index, record in reversed([*enumerate(tape.records)]):
             earliest_call |= {
                 self._find_slot(record, name): index for name, _ in record.uses if name in self._stage.slots
             }
         pending = sorted(earliest_call, key=earliest_call.__getitem__)
         while tape.records:
-            tape.rewind()
+            self._rewind_record()
             self.batch.on_launched()
             record = tape.records.pop()
             for name in [*tape.gradients]:
@@ -357,7 +364,10 @@ class StagePass(FollowedPass):
                 if slot in totals:
                     self.batch.accumulate(slot, restore_scale(totals.pop(slot), divisor))
                 else:
-                    self.batch.accumulate(slot, make_zeros(self._model.slots[slot].shape, np.float32))
+                    self.batch.accumulate(slot, make_zeros(self.blocks.store.parameters[names[slot]].shape, np.float32))
+
+    def _rewind_record(self) -> None:
+        self.tape.rewind()
 
     def _find_slot(self, record: CallRecord, name: str) -> str:
         """Return the gradient slot of a parameter in a call. A use that the trace has not seen gets the first slot."""

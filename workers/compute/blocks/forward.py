@@ -374,7 +374,8 @@ class ForwardPass:
 
     def watch(self, parameters: Sequence[Parameter]) -> None:
         """Have `check_side_effects` verify that these parameters keep their values, unless they are buffers."""
-        names = (item.name for item in parameters if not needs_upcast(item))  # upcasting.py checks those
+        held = (item for item in parameters if item.name in self.blocks.store.arrays)
+        names = (item.name for item in held if not needs_upcast(item))  # upcasting.py checks those
         constant = (name for name in names if name not in self.blocks.buffers and name not in self.blocks.keys)
         self._watched.add({name: self.blocks.store.arrays[name] for name in constant})
 
@@ -382,7 +383,7 @@ class ForwardPass:
         """Watch an assigned parameter. An assignment that changed nothing in the trace may for later samples."""
         if has_half_storage(target):
             refuse_undeclared([target.name])
-        if isinstance(target, Parameter) and target.name in self.blocks.store.arrays:
+        if isinstance(target, Parameter):
             self.watch([target])
 
     def _reseed(self, generators: Sequence[Hashing] = ()) -> None:

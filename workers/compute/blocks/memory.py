@@ -8,7 +8,8 @@ import math
 import mmap
 import os
 import weakref
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
 from typing import Any
@@ -170,6 +171,14 @@ class ParameterStore:
             if name not in self.arrays:
                 self._bind(name, self.arrays.setdefault(name, allocate_like(get_storage(self.parameters[name]))))
 
+    def find_stacks(self) -> dict[str, str]:
+        """Return the first weight of each weight's stack, if holding all of that stack always allocates it as one."""
+        distinct = set(map(tuple, self.stacks))
+        counts = Counter(name for stack in distinct for name in stack)
+        separate = (stack for stack in distinct if all(counts[name] == 1 for name in stack))
+        uniform = (stack for stack in separate if len({get_storage(self.parameters[x]).dtype for x in stack}) == 1)
+        return {name: stack[0] for stack in uniform for name in stack}
+
     def retain(self, names: Collection[str]) -> None:
         """Drop the memory of all other parameters."""
         for name in self.arrays.keys() - names:
@@ -194,6 +203,21 @@ class ParameterStore:
         storages = [get_storage(self.parameters[name]) for name in borrowed]
         with autograd.rebinding(storages, map(make_tensor, copies.values())):
             yield copies
+
+    @contextmanager
+    def lending(self, arrays: Mapping[str, Value]) -> Iterator[Callable[[], list[str]]]:
+        """Bind parameters to other memory for a while. Yield a function that lists those that `set_data` moved."""
+        storages = [get_storage(self.parameters[name]) for name in arrays]
+        tensors = [*map(make_tensor, arrays.values())]
+        try:
+            with autograd.rebinding(storages, tensors):
+                for name, array in arrays.items():
+                    note_stack(self.parameters[name], array)
+                bound = [*zip(arrays, storages, [item.data_ptr() for item in storages], strict=True)]
+                yield lambda: [name for name, item, address in bound if item.data_ptr() != address]
+        finally:
+            for name in arrays:
+                note_stack(self.parameters[name], None)
 
     def reattach(self, buffers: Collection[str], among: Collection[str] | None = None) -> list[str]:
         """Undo `set_data`, which replaces a parameter's memory. Buffers keep the new values; return the others."""

@@ -51,6 +51,13 @@ def capture_state(roots: Iterable[tuple[str, Any]], max_size: int = 0) -> Python
     return _Traversal(max_size).run(list(roots))
 
 
+def list_reachable_parameters(root: Any) -> list[Parameter]:
+    """Return the parameters that a cell or function can reach, including all those of the cells that it can reach."""
+    traversal = _Traversal(0)
+    traversal.run([("", root)])
+    return traversal.list_parameters()
+
+
 @cache
 def is_user_module(name: str | None) -> bool:
     """Return whether a module belongs to the program or to a library that it brings."""
@@ -117,6 +124,11 @@ class _Traversal:
         if self._compared:
             self._watchers.append(Contents(self._compared))
         return PythonState(self._watchers, self._arrays, self._functions)
+
+    def list_parameters(self) -> list[Parameter]:
+        seen = self._seen.values()
+        registered = (item for cell in seen if isinstance(cell, nn.Cell) for item in cell.get_parameters())
+        return [*(item for item in seen if isinstance(item, Parameter)), *registered]
 
     def _follow_names(self) -> None:
         for prefix, namespace, names in self._named.values():

@@ -16,7 +16,7 @@ from workers.common.messages.reason import NOTHING, Reason
 from workers.compute.blocks.carried_state import CarriedState
 from workers.compute.blocks.kinds import Signature
 from workers.compute.blocks.python_state import Change, PythonState
-from workers.compute.blocks.reachable import capture_state
+from workers.compute.blocks.reachable import capture_state, list_reachable_parameters
 from workers.compute.blocks.trees import Tree
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.engine.network import Network
@@ -54,6 +54,12 @@ class Block:
         """The registered parameters, including RNG keys."""
         found = (item for cell in self.cells for item in get_own_parameters(cell).values() if item is not None)
         return list({id(item): item for item in found}.values())
+
+    @cached_property
+    def foreign_parameters(self) -> frozenset[str]:
+        """The names of the parameters that its Python code can reach, and that it does not register."""
+        reachable = frozenset(item.name for item in list_reachable_parameters(self.function))
+        return reachable.difference(item.name for item in self.parameters)
 
     @cached_property
     def is_trained(self) -> bool:

@@ -5,6 +5,7 @@ and return the first one's outputs, and tiled operators compute only a sample of
 """
 
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -13,7 +14,7 @@ from typing import Any
 
 import numpy as np
 import xxhash
-from mindspore import Parameter, Tensor, float32, nn
+from mindspore import Parameter, Tensor, bfloat16, float32, nn
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.errors import ProgramError
@@ -34,6 +35,7 @@ from workers.compute.blocks.reachable import MAX_COPIED_SIZE
 from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.trees import Tree
+from workers.compute.blocks.upcasting import select_castable
 from workers.compute.cells.half_storage import get_storage, has_half_storage, needs_upcast
 from workers.compute.cells.loss_form import Returned, describe_returned
 from workers.compute.cells.parameters import needs_gradient
@@ -46,8 +48,10 @@ from workers.compute.device.arrays import (
     to_device,
     to_host,
     to_numpy_type,
+    view_tensor,
 )
 from workers.compute.device.faults import raise_if_fault
+from workers.compute.device.interface import get_target
 from workers.compute.device.runtime import is_cpu_target
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.engine.side_effects import Watchlist, refuse_undeclared
@@ -98,10 +102,16 @@ class Measured:
 
 
 class TracingPass(ForwardPass):
-    """Runs the first call of each kind forward and at once backward, so that only one block's activations exist."""
+    """Runs the first call of each kind forward and at once backward, so that only one block's activations exist.
 
-    def __init__(self, blocks: BlockNetwork, batch: MicroBatch) -> None:
+    The weights in `cast` are read in bfloat16, and their gradients are rounded to it, as in a weight sharding group.
+    """
+
+    def __init__(self, blocks: BlockNetwork, batch: MicroBatch, cast: Collection[str] = ()) -> None:
         super().__init__(blocks, batch, TensorParallelGroup(), Tape(blocks.store.parameters, tracks_all=True))
+        self._cast = cast
+        self.outer_uses: set[str] = set()
+        """The parameters from which the code between the blocks computes arguments."""
         self.examples: list[Example] = []
         self.seconds: list[float] = []
         self.digest = xxhash.xxh3_128()
@@ -127,6 +137,7 @@ class TracingPass(ForwardPass):
         record = self.tape.records[-1]
         argument_bytes = max(0, read_pool(USED) - self._meter.used_before)
         inputs = self.tape.cut(tensors)
+        self.outer_uses.update(name for name, _ in record.uses)
         self._note_values(inputs)
         key = self.describe_call(block, inputs, tree, block.initial_state.find_changes()) if block.cells else None
         first = None if block.writes_state else self._measured.get(key)
@@ -163,7 +174,9 @@ class TracingPass(ForwardPass):
             uploaded = (item.name for item in block.parameters if item.name in copies and not needs_upcast(item))
             watched = Watchlist()
             watched.add({name: copies[name] for name in uploaded})
-            yield
+            cast = [self.blocks.store.parameters[name] for name in names if name in self._cast]
+            with autograd.rebinding(cast, (make_tensor(_round_to_bf16(view_tensor(item))) for item in cast)):
+                yield
             refuse_undeclared(watched.list_changed())
 
     def _execute(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> Outputs:
@@ -245,6 +258,7 @@ class TracingPass(ForwardPass):
             self.tape.rewind(begin)
         seconds = TILE_SAMPLER.read_clock() - began
         named = self.tape.gradients
+        named |= {name: _round_to_bf16(named[name]).astype(np.float32) for name in named.keys() & self._cast}
         gradients = [*map(Variable.take_gradient, inputs), *map(named.pop, sorted(named))]
         self.digest.update(digest_arrays([item for item in gradients if item is not None]))
         return seconds
@@ -274,6 +288,10 @@ class LossPass(ForwardPass):
     def _weigh_loss(self, value: Any) -> tuple[Tensor, ...]:
         self.returned = describe_returned(value)
         return ()
+
+
+def _round_to_bf16(value: Value) -> Value:
+    return value.astype(to_numpy_type(bfloat16), copy=False)
 
 
 def _name_change(block: Block, change: Change) -> str:
@@ -445,9 +463,11 @@ def _perturb(
     return replace(batch, key=(batch.key[0], 1, 0), arrays=arrays), {**weights, **others}
 
 
-def run_trace(blocks: BlockNetwork, batch: MicroBatch, weights: Mapping[str, Array]) -> TracingPass:
+def run_trace(
+    blocks: BlockNetwork, batch: MicroBatch, weights: Mapping[str, Array], cast: Collection[str] = ()
+) -> TracingPass:
     """Trace one training or evaluation batch."""
-    tracing = TracingPass(blocks, batch)
+    tracing = TracingPass(blocks, batch, cast)
     mode = nullcontext() if tracing.is_training else blocks.network.evaluating()
     with substituting_weights(blocks, weights), mode:
         for name, item in blocks.store.parameters.items():
@@ -503,6 +523,10 @@ def _summarize(blocks: BlockNetwork, tracing: TracingPass) -> Trace:
         partitions.setdefault(name, set()).add(partition)
     crossing = sorted(name for name in own if len(partitions[name]) > 1)
     outer = {item.name for cell in structure.outer.values() for item in cell.get_parameters(expand=False)}
+    call_counts = Counter(name for record in records for name in {name for name, _ in record.uses})
+    is_bf16 = get_target() == "Ascend" and blocks.precision.compute == "bf16"
+    castable = select_castable(structure, compiles=blocks.compiles) if is_bf16 else set()
+    stacks = blocks.store.find_stacks()
     parameters = {
         name: ParameterInfo(
             get_storage(item).nbytes,
@@ -510,6 +534,9 @@ def _summarize(blocks: BlockNetwork, tracing: TracingPass) -> Trace:
             name in blocks.buffers,
             None if name in crossing else next(iter(partitions[name])),
             name in outer and not item.requires_grad,
+            is_outer=name in outer or name in tracing.outer_uses,
+            stack=stacks.get(name, ""),
+            is_cast=name in castable and call_counts[name] == 1,
         )
         for name, item in own.items()
     }
@@ -534,4 +561,5 @@ def _summarize(blocks: BlockNetwork, tracing: TracingPass) -> Trace:
     counts = tuple(len(cell.parts) for cell in structure.sums)
     pipeline_obstacle = next(iter(channels + arrays), "")
     tensor_obstacle = next(iter(channels + ties), "")
-    return Trace(calls, parameters, counts, pipeline_obstacle=pipeline_obstacle, tensor_obstacle=tensor_obstacle)
+    weights_obstacle = next((Reason.of("weights_side_channel", name=name) for name in tracing.side_channels), "")
+    return Trace(calls, parameters, counts, pipeline_obstacle, tensor_obstacle, weights_obstacle)

@@ -31,7 +31,7 @@ from workers.compute.internals import autograd
 from workers.compute.internals.cells import get_own_parameters
 from workers.compute.operators.grouped import GroupedLinear
 from workers.compute.optimizers.memory import allocate_like
-from workers.compute.tensor_parallel.vocabulary import TablePartition, VocabCrossEntropy
+from workers.compute.tensor_parallel.vocabulary import LogitsPartition, TablePartition, VocabCrossEntropy
 
 TYPE_NAMES = {"fp32": "float32", "fp16": "float16", "bf16": "bfloat16"}
 
@@ -59,6 +59,20 @@ def select_half_storage(
         is_readable = read_type == stored_type or key not in read_outside_calls
         if is_storable and is_readable:
             yield HalfStorage(item.name, stored_type, read_type)
+
+
+def select_castable(structure: Structure, *, compiles: bool) -> set[str]:
+    """Return the trained float32 weights that only uncompiled cells register, which take them in the compute type."""
+    castable: set[str] = set()
+    others: set[str] = set()
+    for cell in structure.cells:
+        is_compiled = compiles and structure.blocks[id(cell)].is_compilable
+        takes_half = takes_half_weights(cell) or isinstance(cell, GroupedLinear | LogitsPartition)
+        trained = (item for item in get_own_parameters(cell).values() if item is not None and needs_gradient(item))
+        for item in trained:
+            is_castable = takes_half and not is_compiled and item.dtype == ms.float32
+            (castable if is_castable else others).add(item.name)
+    return castable - others
 
 
 def _find_read_outside_calls(structure: Structure) -> set[int]:

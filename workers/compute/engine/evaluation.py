@@ -22,6 +22,8 @@ from workers.program import Evaluation, Program
 
 ADDITIVE_TOLERANCE = 1e-2
 """The relative error of a batch's sum that rounding in 16 bits can explain."""
+FILLED_PASSES = 4
+"""The passes of `_sum_filled_batch`."""
 log = logging.getLogger(__name__)
 
 
@@ -45,8 +47,28 @@ def batches_of_each_size(program: Program, batch: int) -> Iterator[Sequence[Arra
             yield feed.fetch(ids, 0).arrays
 
 
-def evaluate(engine: Step, micro_batch_count: int, batch: int, mine: tuple[int, int]) -> tuple[MicroBatchRecord, ...]:
-    """Evaluate this rank's logical workers; each record's metrics are (sum, weight) by name."""
+def evaluate_share(
+    engine: Step, micro_batch_count: int, batch: int, workers: tuple[int, int]
+) -> tuple[MicroBatchRecord, ...]:
+    """Evaluate this rank's share of the logical workers [begin, end), which a weight sharding group interleaves."""
+    program = engine.model.program
+    mesh = engine.model.mesh
+    size = mesh.layout.weights
+    if program.evaluate is None or size == 1:
+        return evaluate(engine, micro_batch_count, batch, workers)
+    feed = Feed(program.evaluate.dataset, program, 0, training=False)
+    assigned = split_evenly(_count_batches(feed, batch), micro_batch_count)
+    counts = [_count_passes(program, feed, numbers, batch) for numbers in assigned[slice(*workers)]]
+    passes = [sum(counts[index::size]) for index in range(size)]
+    with engine.serving_weights():
+        records = evaluate(engine, micro_batch_count, batch, (workers[0] + mesh.weight_rank, workers[1], size))
+        for _ in range(max(passes) - passes[mesh.weight_rank]):
+            engine.serve_evaluation()
+    return records
+
+
+def evaluate(engine: Step, micro_batch_count: int, batch: int, mine: tuple[int, ...]) -> tuple[MicroBatchRecord, ...]:
+    """Evaluate the logical workers `range(*mine)`; each record's metrics are (sum, weight) by name."""
     evaluation = engine.model.program.evaluate
     if evaluation is None:
         return ()
@@ -66,6 +88,13 @@ def evaluate(engine: Step, micro_batch_count: int, batch: int, mine: tuple[int, 
             digest = hashlib.sha256(f"evaluation|{micro_batch}".encode()).digest()
             records.append(MicroBatchRecord(micro_batch, samples, 0.0, 0.0, digest, metrics))
     return tuple(records)
+
+
+def _count_passes(program: Program, feed: Feed, numbers: tuple[int, int], batch: int) -> int:
+    """Return the passes that the batches [begin, end) take."""
+    begin, end = numbers
+    is_filled = begin < end and _needs_filling(program, feed, _list_ids(feed, end - 1, batch), batch)
+    return end - begin + (FILLED_PASSES - 1) * is_filled
 
 
 def _count_batches(feed: Feed, batch: int) -> int:

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from numbers import Real
@@ -15,15 +15,17 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.headers import MicroBatchRecord
+from workers.compute.device.arrays import Value, to_host
 from workers.compute.engine.accumulation import GradientAccumulator
 from workers.compute.engine.executor import BackwardResult, Executor, MicroBatch
+from workers.compute.engine.weight_exchange import StepHooks, WeightExchange
 from workers.compute.transport.pipeline import Boundary, Pipe, to_array
 from workers.data.feed import Feed
 from workers.data.prefetch.loader import Loader
 from workers.numerics.anomalies import list_non_finite
 from workers.numerics.mesh import RankGroups
 from workers.numerics.sampling import Sampling
-from workers.numerics.schedules import FORWARD, Backward, Forward, schedule_passes
+from workers.numerics.schedules import FORWARD, Forward, schedule_passes
 from workers.numerics.state import Array, ids_digest
 from workers.rank_hooks import RankHooks
 
@@ -104,6 +106,9 @@ class PassRunner:
         self.clock = Clock()
         self.last_batch: Sequence[Array] = ()
         """Kept for error messages."""
+        self.weight_exchange: WeightExchange | None = None
+        """Set if the weights are sharded."""
+        self._page: ActivityPage | None = None
         self._stages = model.mesh.virtual_stages
         self._last_stage = model.mesh.stage_count - 1
         self._pace = pace / len(self._stages)
@@ -115,6 +120,27 @@ class PassRunner:
         self.tp_group.enter(transport.group, groups.tp_group, page)
         self.tp_group.transport = transport
         self._pipe.attach(transport, groups, page)
+        self._page = page
+        if self.weight_exchange is not None:
+            self.weight_exchange.attach(transport, groups.weight_group)
+
+    @contextmanager
+    def serving_weights(self, sums: GradientAccumulator | None = None) -> Iterator[None]:
+        """Enclose the passes of a step or an evaluation, of which all ranks of a weight sharding group make as many."""
+        if self.weight_exchange is None:
+            yield
+            return
+        self.model.transfer.flush()
+        hooks = StepHooks(waiting=self._waiting_for_weights, note_received=self._note_received)
+        if sums is not None:
+            hooks = replace(hooks, push=partial(self._time_accumulation, sums.push))
+        with self.weight_exchange.serving(hooks):
+            yield
+
+    def free_gathered(self) -> None:
+        """Drop the buffers for other ranks' weights until the next pass."""
+        if self.weight_exchange is not None:
+            self.weight_exchange.memory.free()
 
     def _run_passes(
         self,
@@ -126,24 +152,32 @@ class PassRunner:
     ) -> tuple[MicroBatchRecord, ...]:
         """Give `sums` the gradients of the micro-batches [begin, end), and return the records of this rank's passes."""
         end = min(micro_batches[1], self.sampling.occupied(step))
-        records = tuple(self._run_schedule(range(micro_batches[0], end), load, poll))
+        with self.serving_weights(sums):
+            records = tuple(self._run_schedule(range(micro_batches[0], end), load, poll))
         self.end_exchanges()
         return records
 
     def _select_own(self, micro_batches: tuple[int, int]) -> range:
         """Return the micro-batches among [begin, end) that this rank computes."""
-        return range(*micro_batches)
+        mesh = self.model.mesh
+        return range(*micro_batches)[mesh.weight_rank :: mesh.layout.weights]
 
     def evaluate(self, arrays: Sequence[Array], number: int) -> tuple[float, ...] | None:
         """Do this rank's part of evaluation batch `number`. Only the last stage returns the user's sums."""
         batch = MicroBatch((0, -1, number), len(arrays[0]), arrays)
         self.last_batch = arrays
         for run, stage in enumerate(self._stages):
-            output = self.executor.evaluate(batch, run, self._receive_input(stage, EVALUATION))
+            with self._gathering(run):
+                output = self.executor.evaluate(batch, run, self._receive_input(stage, EVALUATION))
             if stage == self._last_stage:
                 return tuple(to_array(output).tolist())
             self._send_output(stage, EVALUATION, output)
         return None
+
+    def serve_evaluation(self) -> None:
+        """Send this rank's weights for an evaluation batch that only others of its weight sharding group have."""
+        for run in range(len(self._stages)):
+            self._serve_pass(run)
 
     def compute_loss(self, arrays: Sequence[Array]) -> BackwardResult:
         """Run both passes on a batch outside training, and discard the gradients. Not for pipelines."""
@@ -164,29 +198,63 @@ class PassRunner:
     def _run_schedule(
         self, micro_batches: range, load: Callable[[int, int], MicroBatch], poll: Callable[[], None]
     ) -> Iterator[MicroBatchRecord]:
-        """Run the pipeline schedule, and yield one record per micro-batch. Only the last stage's have the loss."""
+        """Run the pipeline schedule, and yield one record per micro-batch. Only the last stage's have the loss.
+
+        The schedule counts rounds, in each of which the ranks of a weight sharding group take one micro-batch each.
+        """
         mesh = self.model.mesh
         in_flight: dict[tuple[int, int], MicroBatch] = {}
         schedule = mesh.layout.schedule if mesh.layout.stages > 1 else "1f1b"
-        for each in schedule_passes(schedule, mesh.layout.stages, mesh.stage, micro_batches):
-            is_last = self._stages[each.run] == self._last_stage
-            match each:
-                case Forward(micro_batch, run) if not is_last:
-                    poll()
-                    in_flight[micro_batch, run] = self._forward(load(micro_batch, run), run, FORWARD)
-                    self.drop_metrics()  # the last stage reads the same samples
-                case Backward(micro_batch, run):
-                    poll()
-                    if is_last:  # the last stage runs its forward pass right before the backward pass
-                        batch = self._forward(load(micro_batch, run), run, pace=0.0)
-                        pace = 1.0
-                    else:
-                        batch = in_flight.pop((micro_batch, run))
-                        pace = 1 - FORWARD
-                    result = self._backward(batch, run, pace)
-                    if run == len(self._stages) - 1:
-                        self.clock.micro_batch_count += 1
-                        yield self._make_record(batch, result)
+        size = mesh.layout.weights
+        rounds = [micro_batches[begin : begin + size] for begin in range(0, len(micro_batches), size)]
+        for each in schedule_passes(schedule, mesh.layout.stages, mesh.stage, range(len(rounds))):
+            run = each.run
+            together = rounds[each.micro_batch]
+            is_last = self._stages[run] == self._last_stage
+            is_forward = isinstance(each, Forward)
+            if is_forward and is_last:  # the last stage runs its forward pass right before the backward pass
+                continue
+            poll()
+            if mesh.weight_rank >= len(together):
+                if is_forward or is_last:
+                    self._serve_pass(run)
+                if not is_forward:
+                    self._serve_pass(run, together)
+                continue
+            micro_batch = together[mesh.weight_rank]
+            if is_forward:
+                in_flight[micro_batch, run] = self._forward(load(micro_batch, run), run, FORWARD)
+                self.drop_metrics()  # the last stage reads the same samples
+                continue
+            batch = self._forward(load(micro_batch, run), run, 0.0) if is_last else in_flight.pop((micro_batch, run))
+            result = self._backward(batch, run, 1.0 if is_last else 1 - FORWARD, together)
+            if run == len(self._stages) - 1:
+                self.clock.micro_batch_count += 1
+                yield self._make_record(batch, result)
+
+    def _gathering(self, run: int, backward: range | None = None) -> AbstractContextManager[None]:
+        """Return the context of a forward pass, or of the backward pass of a round's micro-batches."""
+        exchange = self.weight_exchange
+        if exchange is None:
+            return nullcontext()
+        return exchange.running_forward(run) if backward is None else exchange.running_backward(run, backward)
+
+    def _serve_pass(self, run: int, backward: range | None = None) -> None:
+        with self._gathering(run, backward):
+            pass
+
+    @contextmanager
+    def _waiting_for_weights(self) -> Iterator[None]:
+        assert self._page is not None, "the rank has entered a generation"
+        began = time.perf_counter()
+        with self._page.within(Activity.SEND):  # lets hang detection blame a peer
+            yield
+        self.clock.exchange += time.perf_counter() - began
+
+    def _note_received(self, gradients: Sequence[Value]) -> None:
+        """Show an audit the gradients of other ranks, so that it does not blame their owner for a wrong sum."""
+        if self.tp_group.on_arrays is not None:
+            self.tp_group.on_arrays([*map(to_host, gradients)], True)
 
     def _fetch(self, step: int, micro_batch: int) -> Sequence[Array]:
         fed = self.loader.fetch(step, micro_batch)
@@ -205,11 +273,12 @@ class PassRunner:
         if self.executor.needs_samples(run):
             self.last_batch = fetch(step, micro_batch)
         self.clock.fetch += time.perf_counter() - began
+        push = sums.push if self.weight_exchange is None else partial(self.weight_exchange.take, run)
         return MicroBatch(
             (self.sampling.seed, step, micro_batch),
             len(ids),
             self.last_batch,
-            partial(self._time_accumulation, sums.push, micro_batch),
+            partial(self._time_accumulation, push, micro_batch),
             lambda activity: page.enter(activity, step),
             partial(self._time_accumulation, sums.advance),
         )
@@ -222,13 +291,14 @@ class PassRunner:
     def _forward(self, batch: MicroBatch, run: int, pace: float) -> MicroBatch:
         stage = self._stages[run]
         micro_batch = batch.key[-1]
-        received = self._receive_input(stage, micro_batch)
-        with self._timed(pace):
-            output = self.executor.forward(batch, run, received)
+        with self._gathering(run):
+            received = self._receive_input(stage, micro_batch)
+            with self._timed(pace):
+                output = self.executor.forward(batch, run, received)
         self._send_output(stage, micro_batch, output)
         return batch
 
-    def _backward(self, batch: MicroBatch, run: int, pace: float) -> BackwardResult:
+    def _backward(self, batch: MicroBatch, run: int, pace: float, together: range) -> BackwardResult:
         stage = self._stages[run]
         micro_batch = batch.key[-1]
         pipe = self._pipe
@@ -237,7 +307,7 @@ class PassRunner:
             received = pipe.receive(pipe.after, ("gradient", stage, micro_batch))
             if self.model.scales_mean:
                 batch = replace(batch, divisor=pipe.receive(pipe.after, ("divisor", stage, micro_batch)).item())
-        with self._timed(pace):
+        with self._gathering(run, together), self._timed(pace):
             result = self.executor.backward(batch, run, received)
         if pipe.is_open and result.boundary is not None:
             pipe.send(pipe.before, ("gradient", stage - 1, micro_batch), result.boundary)
@@ -258,10 +328,10 @@ class PassRunner:
     def _timed(self, pace: float) -> Iterator[None]:
         """Time a pass, and then sleep for the fraction `pace` of `pace_ms`."""
         began = time.perf_counter()
-        accumulating = self.clock.sum
+        others = self.clock.sum + self.clock.exchange
         yield
         ended = time.perf_counter()
-        self.clock.graph += ended - began - (self.clock.sum - accumulating)
+        self.clock.graph += ended - began - (self.clock.sum + self.clock.exchange - others)
         if self._pace * pace:
             time.sleep(self._pace * pace)
             self.clock.paced += time.perf_counter() - ended

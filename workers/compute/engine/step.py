@@ -197,6 +197,7 @@ class Step(PassRunner):
     def free_buffers(self) -> None:
         """Return the gradient memory to the OS until the next step. No reduced step may be waiting to be applied."""
         self.loader.stop()  # its process shares the pages
+        self.free_gathered()
         self._pool.free_memory()
 
     def sum_tied(self, group: Group | None = None, groups: RankGroups | None = None) -> None:

@@ -57,8 +57,9 @@ def join_passes(parts: Sequence[RankRecording]) -> Iterator[JobPass]:
             for piece in record.pieces:
                 renewed.setdefault(piece.parameter, []).append((part, piece))
         pieces = pieces | renewed
-        for passes in zip(*(record.passes for record in records), strict=True):
-            yield _join(records[0].step, pieces, passes)
+        passes = [item for record in records for item in record.passes]
+        for number in sorted({item.micro_batch for item in passes}):  # with sharded weights, on different ranks
+            yield _join(records[0].step, pieces, [item for item in passes if item.micro_batch == number])
 
 
 def _join(step: int, pieces: Mapping[int, Sequence[tuple[int, Piece]]], passes: Sequence[Pass]) -> JobPass:

@@ -15,6 +15,7 @@ from workers.common.wire.activity import ActivityPage
 from workers.common.wire.progress import STARTUP
 from workers.common.wire.protocol import Work
 from workers.compute.blocks.construction import BlockProgram
+from workers.compute.blocks.sharded import ShardedExecutor
 from workers.compute.cells.loss_form import Returned, settle_form
 from workers.compute.cells.modes import settle_modes
 from workers.compute.cells.parameters import get_root_cells
@@ -83,7 +84,10 @@ class BlockPartitioner:
         stages = self.admit(mesh, active)
         tp_group = TensorParallelGroup(mesh.layout.tensor, mesh.tensor_rank, self._zeros, mesh.get_speeds(mesh.stage))
         executor = self.program.create_executor(mesh, stages, tp_group, None if active is None else active.step.model)
-        return replace(assemble(self.loaded, executor, tp_group, self._numeric_class, self._probe), partitioner=self)
+        prepared = assemble(self.loaded, executor, tp_group, self._numeric_class, self._probe)
+        if isinstance(executor, ShardedExecutor):
+            prepared.step.weight_exchange = executor.weight_exchange
+        return replace(prepared, partitioner=self)
 
     def release_except(self, active: Prepared) -> None:
         """See Partitioner.release_except."""

@@ -162,7 +162,8 @@ def assemble(
     hooks = loaded.hooks
     notes = [*hooks.notes, *loaded.notes]  # the optimizer factory, which runs after `build`, also adds notes
     notes += list_data_notes(loaded.program, loaded.feed, work.shard_batch)
-    pace = work.pace_seconds / model.mesh.layout.network
+    layout = model.mesh.layout
+    pace = work.pace_seconds / (layout.tensor * layout.stages)
     engine = Step(executor, loaded.feed, loaded.sampling, hooks, pace, tp_group)
     safeguards = create_safeguards(loaded.program, model.optimizer, work.memory)
     engine.loader = Loader(loaded.feed, loaded.sampling, hooks, safeguards)

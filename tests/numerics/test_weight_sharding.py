@@ -1,0 +1,160 @@
+"""Weight sharding (ZeRO-3) keeps the weights, the fingerprints and the metrics of one rank."""
+
+import json
+import os
+import re
+import secrets
+import signal
+
+import pytest
+
+from service.settings import ROOT
+from tests.eventually import eventually
+from tests.fork_servers import SERVERS
+from tests.messages import pattern
+from tests.numerics.forked import run_module
+from tests.numerics.runs import train
+from workers.common.local_spec import read_spec
+from workers.common.wire.fingerprints import Fingerprint
+from workers.common.wire.frames import send_frame
+from workers.common.wire.protocol import Layout, Member, Plan, encode
+from workers.local import LocalRun
+from workers.numerics.sampling import split_evenly
+
+pytestmark = [pytest.mark.mindspore]
+CODE = ROOT / "tests" / "programs" / "sharded"
+LAYOUTS = (
+    Layout(stages=2, weights=2),
+    Layout(stages=2, schedule="interleaved", weights=2),
+    Layout(tensor=2, weights=2),
+    Layout(),
+    Layout(optimizer=2, weights=2),
+    Layout(weights=2),
+)
+REFUSED = {
+    "between": ("weights_not_gathered", "layers.1.inner.down"),
+    "foreign": ("weights_not_gathered", "layers.1.inner.up"),
+    "reorder": ("weights_not_gathered", "layers.0.inner.down"),
+    "write": ("refused_forward_changes", "intruder.inner.up"),
+    "set_data": ("refused_forward_changes", "intruder.inner.up"),
+    "channel": ("weights_side_channel", "intruder.kept"),
+}
+
+
+def summarize(result, records):
+    """Return all that must not depend on the layout."""
+    prints = ((each.step, Fingerprint.from_text(each.name)) for each in records if each.kind == "fingerprint")
+    return {
+        "result": (result.weights_sha256, result.ledger, result.evaluation, result.step_counts),
+        "fingerprints": {(step, each.gradients, each.losses) for step, each in prints},
+        "metrics": {(each.step, each.name, repr(each.value)) for each in records if each.kind == "metric"},
+        "anomalies": {(each.step, each.name) for each in records if each.kind == "anomaly"},
+    }
+
+
+class GatedRun:
+    """Sends plans to ranks that change their layout within their processes, and lets them train two steps in each."""
+
+    def __init__(self, run, gate):
+        self.run = run
+        self.gate = gate
+        self.generation = 1
+        self.layout = run.spec.layout.wire
+        self.hosts = range(len(run.ranks))
+
+    def list_members(self, hosts, layout):
+        shares = split_evenly(self.run.spec.micro_batch_count, len(hosts) // layout.network)
+        addresses = [self.run.ranks[host].report.address for host in hosts]
+        return tuple(Member(at, host, addresses[at], *shares[at // layout.network]) for at, host in enumerate(hosts))
+
+    def change(self, layout, hosts):
+        self.generation += 1
+        source = {"givers": self.list_members(self.hosts, self.layout), "given_in": self.layout}
+        members = self.list_members(hosts, layout)
+        secret = secrets.token_hex(32)
+        plan = Plan("local", self.generation, 1, members, secret, None, layout=layout, **source)
+        for host in hosts:
+            send_frame(self.run.ranks[host].process.channel, encode(plan))
+        self.layout = layout
+        self.hosts = hosts
+
+    def advance(self):
+        first = self.run.ranks[0]
+
+        def has_trained():
+            report = first.report
+            assert not any(rank.report.failure for rank in self.run.ranks)
+            self.gate.write_text(str(report.step + 2))
+            return report.generation == self.generation and report.state == "training" and report.step > report.entered
+
+        eventually(has_trained, 120)
+
+
+@pytest.mark.timeout(600)
+def test_layout_changes_and_a_kill_keep_all_results(tmp_path):
+    fields = {"steps": 36, "evaluate_every": 5, "on_anomaly": "skip", "anomaly": {"budget": 100}}
+    params = {"poisoned": True, "drops": True}
+    alone = train(CODE, 1, tmp_path / "alone", params=params, **fields)
+    gate = tmp_path / "gate"
+    gate.write_text("0")
+    spec = read_spec(CODE) | fields | {"layout": {"weights": 4}, "params": params | {"gate": str(gate)}}
+    run = LocalRun(spec, CODE, 4, tmp_path / "sharded", SERVERS)
+    try:
+        run.wait_all(("ready",))
+        run.send_plan(1)
+        gated = GatedRun(run, gate)
+        gated.advance()
+        for layout in LAYOUTS:
+            gated.change(layout, range(4))
+            gated.advance()
+        os.kill(run.ranks[3].report.pid, signal.SIGKILL)
+        run.wait_all(("parked",), gated.generation, range(3))
+        gated.hosts = range(2)
+        gated.change(Layout(weights=3), range(3))
+        gate.write_text("1000")
+        run.wait_all(("finished",), gated.generation, range(3))
+    finally:
+        run.end()
+    records = [record for rank in run.ranks for record in rank.records]
+    found = summarize(run.ranks[0].report.result, records)
+    assert found == summarize(alone.result, alone.records)
+    assert len(found["fingerprints"]) == fields["steps"]
+    assert found["anomalies"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "variables"),
+    [
+        ({"execution": "blocks", "recompute": "all", "conformance": "on", "audit": 1}, {}),
+        (
+            {"precision": {"compute": "fp16", "loss_scale": 8}, "compress": {"gradients": "bf16"}},
+            {"MUSTER_ROAD": "copied"},
+        ),
+        ({"precision": {"compute": "fp16"}, "compress": {"gradients": "1bit"}, "steps": 8}, {}),
+    ],
+)
+def test_skipped_and_repeated_blocks_keep_all_results(fields, variables, tmp_path, monkeypatch):
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    fields = fields | {"params": {"rare": "skip"}, "checkpoint": {"every_steps": 2}}
+    alone = train(CODE, 1, tmp_path / "alone", **fields | {"conformance": "off", "audit": 0})
+    sharded = train(CODE, 2, tmp_path / "sharded", layout={"weights": 2}, **fields)
+    assert summarize(sharded.result, sharded.records) == summarize(alone.result, alone.records)
+    if "conformance" in fields:
+        [verdict] = sharded.result.conformance
+        assert (verdict.layout, verdict.outcome) == ("tensor=1,stages=1,weights=2", "passed"), verdict.text
+
+
+@pytest.fixture(scope="module")
+def refusals(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("refusals")
+    run_module("tests.numerics.sharded_refusals", *REFUSED, folder=folder)
+    return json.loads((folder / "found.json").read_text())
+
+
+@pytest.mark.parametrize("rare", REFUSED)
+def test_the_owner_and_its_peer_refuse_an_untraced_use_by_name(rare, refusals):
+    code, name = REFUSED[rare]
+    for text in refusals[rare]:
+        assert re.search(pattern(code), text), text
+        assert name in text

@@ -1,0 +1,315 @@
+"""The exchanges of a weight sharding (ZeRO-3) group: weights go to all ranks, and gradients to their owners.
+
+All ranks of the group make the same exchanges, which follow from the GatherSchedule alone. A rank that skips a block,
+or has no micro-batch, still passes through every window. One exchange is in progress at a time. It starts when a
+window is entered, with the weights of the next window and the gradients of the previous one.
+"""
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+import numpy as np
+from mindspore import float32
+
+from workers.collectives.transport import Exchange, Parts, Transport
+from workers.compute.device.arrays import (
+    LINK,
+    DeviceArray,
+    Value,
+    allocate_tensor,
+    make_empty,
+    make_full,
+    make_zeros,
+    view_tensor,
+)
+from workers.numerics.weight_sharding import DEVICE_STAGING_BYTES, HOST_STAGING_BYTES, WeightShards, Window
+
+MIN_POOLED_BYTES = 1 << 16
+NO_NAMES = frozenset[str]()
+Push = Callable[[int, str, Value], None]
+"""Accumulates a micro-batch's value of a slot."""
+
+
+@dataclass(frozen=True, slots=True)
+class SlotFormat:
+    """How a slot's values are sent."""
+
+    shape: tuple[int, ...]
+    dtype: np.dtype[Any]
+    nbytes: int
+
+
+class GatheredMemory(Protocol):
+    """A rank's memory for the weights of its group."""
+
+    def list_tensors(self, names: Collection[str]) -> Iterator[tuple[int, Value]]:
+        """Yield the owner and this rank's memory of each weight, in an order on which all ranks agree."""
+
+    def describe_gradient(self, name: str) -> SlotFormat:
+        """Return the format of a parameter's gradients or buffer updates."""
+
+    def casting(self) -> AbstractContextManager[None]:
+        """Return a context in which the rank's own weights do not change, and have their 16-bit casts."""
+
+    def free(self) -> None:
+        """Drop the memory until it is needed again."""
+
+
+@dataclass(frozen=True, slots=True)
+class Delivery:
+    """One micro-batch's value of a slot, on its way to an owner."""
+
+    slot: str
+    micro_batch: int
+    sender: int
+    value: Value | None
+    """None on all ranks but the sender."""
+    held_bytes: int
+    """The memory that the last sender frees with it."""
+
+
+@dataclass(slots=True)
+class Transfer:
+    """The contents of one exchange. Peers are indices in the group."""
+
+    sends: dict[int, list[Value]] = field(default_factory=lambda: defaultdict(list))
+    receives: dict[int, list[Value]] = field(default_factory=lambda: defaultdict(list))
+    arrivals: list[tuple[Delivery, Value]] = field(default_factory=list)
+    """What this rank accumulates afterwards, in order."""
+    exchange: Exchange | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class StepHooks:
+    """What the exchanges of a step need from the step loop."""
+
+    push: Push = lambda micro_batch, slot, value: None
+    waiting: Callable[[], AbstractContextManager[None]] = nullcontext
+    """Encloses each call that may block."""
+    note_received: Callable[[Sequence[Value]], None] = lambda values: None
+
+
+class WeightExchange:
+    """One rank's part in the exchanges. `index` is its place in the group."""
+
+    def __init__(self, sharding: WeightShards, index: int, memory: GatheredMemory) -> None:
+        self.sharding = sharding
+        self.memory = memory
+        self._index = index
+        self._formats = {slot: memory.describe_gradient(name) for slot, name in sharding.parameters.items()}
+        window_slots = (window.slots for schedule in sharding.schedules for window in schedule.windows)
+        self._window_bytes = max((sum(self._formats[x].nbytes for x in slots) for slots in window_slots), default=0)
+        self._transport: Transport | None = None
+        self._ranks: tuple[int, ...] = ()
+        self._clear(StepHooks())
+
+    def attach(self, transport: Transport, ranks: tuple[int, ...]) -> None:
+        """Attach to a generation."""
+        self._transport = transport
+        self._ranks = ranks
+
+    @contextmanager
+    def serving(self, hooks: StepHooks) -> Iterator[None]:
+        """Enclose the passes of a step or an evaluation. Afterwards, the owners have accumulated all gradients."""
+        self._clear(hooks)
+        try:
+            with self.memory.casting():
+                self._start(NO_NAMES.union(*(schedule.resident for schedule in self.sharding.schedules)))
+                self._finish()
+                yield
+                self._drain(0)
+                self._finish()
+        finally:
+            self._clear(StepHooks())
+
+    @contextmanager
+    def running_forward(self, run: int) -> Iterator[None]:
+        """Enclose a forward pass through a virtual stage."""
+        self._begin_pass([*enumerate(self.sharding.schedules[run].windows)], None)
+        yield
+        self._advance_to(len(self._windows) - 1)
+
+    @contextmanager
+    def running_backward(self, run: int, micro_batches: range) -> Iterator[None]:
+        """Enclose a backward pass. The group's first ranks each compute one of `micro_batches`."""
+        schedule = self.sharding.schedules[run]
+        windows = [(at, window) for at, window in enumerate(schedule.windows) if window.has_backward]
+        self._begin_pass(windows[::-1], (run, micro_batches))
+        yield
+        self._advance_to(len(self._windows) - 1)
+        self._enqueue((*(self._windows[-1].slots if windows else ()), *schedule.last_slots))
+        self._exchange(NO_NAMES, NO_NAMES)
+        for micro_batch in micro_batches:
+            self._computed.pop((run, micro_batch), None)
+
+    def enter_window(self, number: int) -> None:
+        """Pass through the windows up to this one of the schedule, and wait for its weights."""
+        self._advance_to(self._positions[number])
+
+    def take(self, run: int, micro_batch: int, slot: str, value: Value) -> None:
+        """Keep a gradient or buffer update until its slot is due. A slot that has none by then is zero."""
+        is_buffer = self.sharding.parameters[slot] not in self.sharding.owners
+        self._computed[run, micro_batch][slot] = value.copy() if is_buffer else value  # it may be the buffer itself
+
+    def _clear(self, hooks: StepHooks) -> None:
+        self._hooks = hooks
+        self._gathered = NO_NAMES
+        """The weights of windows that have their values, or will after the exchange in progress."""
+        self._transfer = Transfer()
+        self._computed = defaultdict[tuple[int, int], dict[str, Value]](dict)
+        self._backlog = [deque[Delivery]() for _ in self._ranks]
+        """What each owner is yet to receive. All ranks keep the same queues."""
+        self._backlog_bytes = 0
+        self._windows: list[Window] = []
+        self._positions: dict[int, int] = {}
+        self._position = -1
+        self._backward: tuple[int, range] | None = None
+
+    @property
+    def _attached(self) -> Transport:
+        assert self._transport is not None, "the exchange is attached to a generation"
+        return self._transport
+
+    def _begin_pass(self, windows: Sequence[tuple[int, Window]], backward: tuple[int, range] | None) -> None:
+        self._windows = [window for _, window in windows]
+        self._positions = {number: position for position, (number, _) in enumerate(windows)}
+        self._position = -1
+        self._backward = backward
+        if windows and not self._windows[0].names <= self._gathered:
+            self._exchange(self._windows[0].names, NO_NAMES)
+
+    def _advance_to(self, position: int) -> None:
+        windows = self._windows
+        while self._position < position:
+            if self._backward is not None and self._position >= 0:
+                self._enqueue(windows[self._position].slots)
+            self._position += 1
+            is_last = self._position + 1 == len(windows)
+            self._exchange(NO_NAMES if is_last else windows[self._position + 1].names, windows[self._position].names)
+
+    def _enqueue(self, slots: Sequence[str]) -> None:
+        """Queue the present round's values of these slots, in micro-batch order. Every rank accumulates a buffer."""
+        assert self._backward is not None
+        run, micro_batches = self._backward
+        is_computing = self._index < len(micro_batches)
+        computed = self._computed[run, micro_batches[self._index]] if is_computing else {}
+        for slot in slots:
+            form = self._formats[slot]
+            own = _convert(computed.pop(slot, None), form) if is_computing else None
+            owner = self.sharding.owners.get(self.sharding.parameters[slot])
+            for queue in self._backlog if owner is None else [self._backlog[owner]]:
+                for sender, micro_batch in enumerate(micro_batches):
+                    held_bytes = max(1, form.nbytes) if micro_batch == micro_batches[-1] else 0
+                    value = own if sender == self._index else None
+                    queue.append(Delivery(slot, micro_batch, sender, value, held_bytes))
+                    self._backlog_bytes += held_bytes
+
+    def _exchange(self, wanted: frozenset[str], kept: frozenset[str]) -> None:
+        """Start to gather `wanted`, which may overwrite all gathered weights but those `kept`."""
+        missing = wanted - self._gathered
+        if missing:
+            self._gathered = wanted | kept
+        if self._attached.is_direct:
+            self._start(missing)
+            # A large gradient arrives from one sender per window, while the later windows compute.
+            self._drain(self._window_bytes + DEVICE_STAGING_BYTES)
+        else:
+            self._drain(0)
+            self._start(missing)  # without gradients, so that all peers share one copy
+            self._finish()
+
+    def _drain(self, limit: int) -> None:
+        while self._backlog_bytes > limit:
+            self._start(NO_NAMES)
+
+    def _start(self, names: Collection[str]) -> None:
+        """Complete the exchange in progress, and start one with these weights and the oldest queued gradients."""
+        previous = self._transfer
+        self._wait(previous)
+        if not self._attached.is_direct:  # nothing overlaps, so the memory is freed first
+            self._accumulate(previous)
+        transfer = Transfer()
+        self._transfer = transfer
+        self._add_weights(transfer, names)
+        for owner in range(len(self._ranks)):
+            self._add_gradients(transfer, owner)
+        sends = self._address(transfer.sends)
+        receives = self._address(transfer.receives)
+        if sends or receives:
+            with self._hooks.waiting():
+                transfer.exchange = self._attached.get_communicator(self._ranks).start(sends, receives)
+        self._accumulate(previous)
+
+    def _address(self, parts: dict[int, list[Value]]) -> Parts:
+        return {self._ranks[peer]: kept for peer, values in parts.items() if (kept := [x for x in values if x.size])}
+
+    def _finish(self) -> None:
+        self._wait(self._transfer)
+        self._accumulate(self._transfer)
+
+    def _wait(self, transfer: Transfer) -> None:
+        if transfer.exchange is not None:
+            with self._hooks.waiting():
+                transfer.exchange.wait()
+        transfer.exchange = None
+        transfer.sends.clear()
+        transfer.receives.clear()
+
+    def _accumulate(self, transfer: Transfer) -> None:
+        if received := [value for delivery, value in transfer.arrivals if delivery.sender != self._index]:
+            self._hooks.note_received(received)
+        for delivery, value in transfer.arrivals:
+            self._hooks.push(delivery.micro_batch, delivery.slot, value)
+        transfer.arrivals.clear()
+
+    def _add_weights(self, transfer: Transfer, names: Collection[str]) -> None:
+        peers = [peer for peer in range(len(self._ranks)) if peer != self._index]
+        for owner, value in self.memory.list_tensors(names):
+            if owner != self._index:
+                transfer.receives[owner].append(value)
+                continue
+            for peer in peers:
+                transfer.sends[peer].append(value)
+
+    def _add_gradients(self, transfer: Transfer, owner: int) -> None:
+        """Take as much from an owner's queue as its staging memory holds, and at least one value."""
+        queue = self._backlog[owner]
+        limit = DEVICE_STAGING_BYTES if self._attached.is_direct else HOST_STAGING_BYTES
+        staged = 0
+        while queue:
+            form = self._formats[queue[0].slot]
+            size = 0 if queue[0].sender == owner else form.nbytes
+            if staged and size and staged + size > limit:
+                return
+            staged += size
+            delivery = queue.popleft()
+            self._backlog_bytes -= delivery.held_bytes
+            value = delivery.value
+            if owner == self._index:
+                if value is None:
+                    value = _allocate(form)
+                    transfer.receives[delivery.sender].append(value)
+                transfer.arrivals.append((delivery, value))
+            elif value is not None:
+                transfer.sends[owner].append(value)
+
+
+def _allocate(form: SlotFormat) -> Value:
+    """Return staging memory. MindSpore's pool has the pages of freed activations, which spares the page faults."""
+    if LINK.is_copying:
+        return make_empty(form.shape, form.dtype)
+    is_small = form.nbytes < MIN_POOLED_BYTES
+    return np.empty(form.shape, form.dtype) if is_small else view_tensor(allocate_tensor(form.shape, float32))
+
+
+def _convert(value: Value | None, form: SlotFormat) -> Value:
+    """Return a value in the format in which it is sent, as the accumulator would convert it."""
+    if value is None:
+        return make_zeros(form.shape, form.dtype)
+    if not isinstance(value, DeviceArray):
+        return np.asarray(np.broadcast_to(value, form.shape), form.dtype, order="C")
+    value = value.astype(form.dtype, copy=False)
+    return value if value.shape == form.shape else value * make_full(form.shape, 1, form.dtype)
