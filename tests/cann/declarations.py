@@ -9,7 +9,7 @@ from functools import cache
 
 import numpy as np
 
-from tests.cann.tensors import DTYPES, require, widen
+from tests.cann.tensors import DTYPES, get_storage_dtype, require, widen
 
 PLAIN_FORMATS = frozenset({"ND", "NCL", "NCHW", "NHWC", "NCDHW"})
 """Formats that only name the axes. CANN's kernels for ND accept them all."""
@@ -78,7 +78,7 @@ class Value:
 
 def decode_scalar(scalar):
     dtype = DTYPES[scalar["dtype"]]
-    stored = np.frombuffer(bytes.fromhex(scalar["scalar"]), "uint16" if dtype == "bfloat16" else dtype)
+    stored = np.frombuffer(bytes.fromhex(scalar["scalar"]), get_storage_dtype(dtype))
     return widen(stored, dtype).item()
 
 

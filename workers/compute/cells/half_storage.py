@@ -16,7 +16,7 @@ from mindspore import Parameter, Tensor, mint, nn, ops
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.compute.device.arrays import DeviceArray, Value, allocate_tensor, make_tensor, view_tensor
+from workers.compute.device.arrays import DeviceArray, Value, allocate_tensor, convert, make_tensor, view_tensor
 from workers.compute.device.interface import get_target
 from workers.compute.device.runtime import is_cpu_target
 from workers.numerics.state import Array
@@ -74,10 +74,10 @@ def upcast_into(stored: Value, out: Value) -> None:
 def upcast_to_tensor(stored: Value, dtype: Any = ms.float32) -> Tensor:
     """Return 16-bit values as a tensor of `dtype`. MindSpore's pool spares the page faults of a new array."""
     if isinstance(stored, DeviceArray) or stored.dtype == np.float16:
-        return _convert(make_tensor(stored), dtype)
+        return convert(make_tensor(stored), dtype)
     tensor = allocate_tensor(stored.shape, ms.float32)
     upcast(stored, "bfloat16", tensor.asnumpy())
-    return _convert(tensor, dtype)
+    return convert(tensor, dtype)
 
 
 def read_rows(table: Tensor, rows: slice | Array | Tensor, dtype: Any = ms.float32) -> Tensor:
@@ -93,12 +93,8 @@ def read_rows(table: Tensor, rows: slice | Array | Tensor, dtype: Any = ms.float
     if not isinstance(stored, DeviceArray):
         return upcast_to_tensor(stored[rows if isinstance(rows, slice) else rows.asnumpy()], dtype)
     if is_cpu_target() and not isinstance(rows, slice):  # a simulated device cannot gather bfloat16
-        return _convert(_select_rows(upcast_to_tensor(stored), rows), dtype)
-    return _convert(_select_rows(stored.tensor, rows), dtype)
-
-
-def _convert(tensor: Tensor, dtype: Any) -> Tensor:
-    return tensor if tensor.dtype == dtype else _cast(tensor, dtype)
+        return convert(_select_rows(upcast_to_tensor(stored), rows), dtype)
+    return convert(_select_rows(stored.tensor, rows), dtype)
 
 
 def _select_rows(table: Tensor, rows: slice | Tensor) -> Tensor:

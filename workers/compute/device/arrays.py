@@ -375,9 +375,11 @@ def wait_for(tensor: Tensor) -> None:
     """Wait until a tensor is computed, without copying it."""
     if is_cpu_target():
         _read_tensor(tensor)
-    else:
-        ms.runtime.synchronize()  # a graph may use other streams too
-        _wait_for_stream()
+        return
+    # A graph may use other streams too. On Ascend, a wait for all of them would include HCCL's, and thus the peers.
+    if is_graph_mode() or get_target() != "Ascend":
+        ms.runtime.synchronize()
+    _wait_for_stream()
 
 
 def _wait_for_stream() -> None:
@@ -422,6 +424,11 @@ def may_share_memory(tensor: Tensor, value: Value) -> bool:
     if isinstance(value, DeviceArray):
         return bool(tensor.untyped_storage().data_ptr() == value.tensor.untyped_storage().data_ptr())
     return np.may_share_memory(tensor.asnumpy(), value)
+
+
+def convert(x: Tensor, dtype: Any = ms.float32) -> Tensor:
+    """Return a tensor in a type, without copying one that has it."""
+    return x if x.dtype == dtype else _cast(x, dtype)
 
 
 def is_floating(dtype: np.dtype[Any]) -> bool:

@@ -13,8 +13,9 @@ from mindspore import Tensor, mint, ops
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.compute.device.arrays import convert
 from workers.compute.operators.fused import TOLERANCES, Case, FusedOperator, Operator, OperatorSelector, draw_tensors
-from workers.compute.operators.tiles import convert, count_up
+from workers.compute.operators.tiles import count_up
 
 PROBE_ROWS = 264
 MAX_ROTARY_SIZE = 894

@@ -16,14 +16,13 @@ from mindspore import Tensor, float32, int32, ops
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.compute.device.arrays import make_tensor, read_tensor
+from workers.compute.device.arrays import convert, make_tensor, read_tensor
 from workers.compute.device.runtime import is_cpu_target
 from workers.compute.operators.tiles import (
     MASKED,
     TILE_SAMPLER,
     TiledOperator,
     check_tile_size,
-    convert,
     count_up,
     multiply,
     take_rows,

@@ -13,10 +13,11 @@ from mindspore import Parameter, Tensor, ops
 
 from workers.compute.cells.half_storage import read_rows
 from workers.compute.cells.parameters import needs_gradient
+from workers.compute.device.arrays import convert
 from workers.compute.internals.runtime import is_tracked
 from workers.compute.operators.fused import Operator
 from workers.compute.operators.logits import Wanted
-from workers.compute.operators.tiles import AB, ABT, ATB, TiledOperator, convert, count_up, multiply
+from workers.compute.operators.tiles import AB, ABT, ATB, TiledOperator, count_up, multiply
 
 CHUNK_LOGITS = 80 << 20
 """About 12 bytes exist for each. At a vocabulary of 151,936, a chunk has 512 tokens, and takes 0.9 GB."""

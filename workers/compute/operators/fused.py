@@ -14,12 +14,11 @@ from mindspore import Tensor, ops
 from workers.common.error_text import summarize
 from workers.common.messages.reason import NOTHING, Reason
 from workers.compute.cells.precision import COMPUTE_DTYPES
-from workers.compute.device.arrays import read_tensor
+from workers.compute.device.arrays import convert, read_tensor
 from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.interface import get_target
 from workers.compute.device.runtime import is_graph_mode
 from workers.compute.internals.runtime import discard_tape
-from workers.compute.operators.tiles import convert
 from workers.numerics.state import Array
 
 Operator = Callable[..., Any]

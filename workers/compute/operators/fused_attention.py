@@ -14,10 +14,10 @@ from mindspore import Tensor, nn, ops
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import NOTHING, Reason
-from workers.compute.device.arrays import make_tensor
+from workers.compute.device.arrays import convert, make_tensor
 from workers.compute.operators.attention import BlockwiseAttention, check_shapes, create_blockwise, find_hidden_keys
 from workers.compute.operators.fused import HALF_PRECISIONS, Case, FusedOperator, OperatorSelector, draw_tensors
-from workers.compute.operators.tiles import TiledOperator, check_tile_size, convert, count_up
+from workers.compute.operators.tiles import TiledOperator, check_tile_size, count_up
 
 BLOCK_SIZE = 256
 PROBE_LENGTH = 520

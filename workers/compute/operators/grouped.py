@@ -15,11 +15,19 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.cells.half_storage import get_storage, has_half_storage, read_rows
 from workers.compute.cells.parameters import needs_gradient
-from workers.compute.device.arrays import LINK, DeviceArray, allocate_tensor, make_tensor, read_tensor, view_tensor
+from workers.compute.device.arrays import (
+    LINK,
+    DeviceArray,
+    allocate_tensor,
+    convert,
+    make_tensor,
+    read_tensor,
+    view_tensor,
+)
 from workers.compute.device.runtime import is_cpu_target
 from workers.compute.internals.cells import get_own_parameters
 from workers.compute.operators.fused import Case, FusedOperator, OperatorSelector, draw_tensors
-from workers.compute.operators.tiles import AB, ABT, ATB, TiledOperator, convert
+from workers.compute.operators.tiles import AB, ABT, ATB, TiledOperator
 
 Weights = tuple[Tensor, ...]
 Sizes = tuple[int, ...]

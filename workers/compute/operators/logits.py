@@ -13,7 +13,7 @@ from mindspore import Parameter, Tensor, ops
 
 from workers.compute.cells.half_storage import read_rows
 from workers.compute.cells.parameters import needs_gradient
-from workers.compute.device.arrays import read_tensor
+from workers.compute.device.arrays import convert, read_tensor
 from workers.compute.internals.runtime import is_tracked
 from workers.compute.operators.tiles import (
     AB,
@@ -23,7 +23,6 @@ from workers.compute.operators.tiles import (
     TILE_SAMPLER,
     TiledOperator,
     check_tile_size,
-    convert,
     expand_column,
     multiply,
     take_rows,

@@ -4,13 +4,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-import mindspore as ms
 import numpy as np
 from mindspore import Tensor, mint, nn, ops
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.compute.device.arrays import make_tensor
+from workers.compute.device.arrays import convert, make_tensor
 from workers.compute.device.interface import get_target
 from workers.compute.device.runtime import read_clock
 from workers.numerics.state import Array
@@ -21,7 +20,6 @@ AB = ops.MatMul()
 ABT = ops.MatMul(transpose_b=True)
 ATB = ops.MatMul(transpose_a=True)
 """The matrix products A B, A Bᵀ and Aᵀ B."""
-_cast = ops.Cast()
 T = TypeVar("T")
 
 
@@ -88,11 +86,6 @@ def check_tile_size(name: str, size: object) -> None:
     """Raise ProgramError unless the argument `name` is a positive integer."""
     if not isinstance(size, int | np.integer) or size < 1:
         raise ProgramError(Reason.of("operator_tile_size", name=name, size=repr(size)))
-
-
-def convert(x: Tensor, dtype: Any = ms.float32) -> Tensor:
-    """Return a tensor in a type, without copying one that has it."""
-    return x if x.dtype == dtype else _cast(x, dtype)
 
 
 def multiply(product: ops.Primitive, left: Tensor, right: Tensor) -> Tensor:
