@@ -3,7 +3,6 @@
 `auto` selects NPUs only if the job can start on them, and never GPUs, which are experimental.
 """
 
-import re
 from dataclasses import dataclass
 
 from api.finetune.request import FinetuneRequest, Json, read_fields
@@ -13,13 +12,12 @@ from service.admission.teams import check_minimum_size
 from service.control.state.teams import Team
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields, Resources
+from workers.common.wire.devices import npu_lacks_bf16
 
 CHOSEN_FIELDS = ("resources", "precision", "placement")
 """The fields of the spec that depend on the cluster."""
 UNKNOWN_TYPE = "unknown"
 """Stands for the type of a node on which `npu-smi` gave no answer. A worker group that never ran has the type ""."""
-WITHOUT_BF16 = re.compile(rf"310|910(A|B|Pro[AB]|PremiumA)\b|{UNKNOWN_TYPE}", re.IGNORECASE)
-"""Names in `npu-smi`. A 910B without a digit belongs to the first generation, and a plain Ascend910 to the A3."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +108,7 @@ def _choose_npu_precision(spec: Json, supply: Supply) -> Choice:
         return Choice(spec)
     nodes = [node for node in supply.list_matching(fields) if node.is_alive and node.total.get("NPU")]
     types = {node.labels.get("npu-type", UNKNOWN_TYPE) for node in nodes}
-    lacking = sorted(filter(WITHOUT_BF16.search, types))
+    lacking = sorted(name for name in types if name == UNKNOWN_TYPE or npu_lacks_bf16(name))
     in_bf16 = _set_default(spec, "precision", compute="bf16")
     if not lacking:
         return Choice(in_bf16)

@@ -1,6 +1,7 @@
 """Device kinds, their environment variables, and the status that a node reports for each accelerator."""
 
 import contextlib
+import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Literal
@@ -21,6 +22,13 @@ DEVICE_VARIABLE = "MUSTER_DEVICE"
 """The device kind in the environment of a rank that has an accelerator."""
 SIMULATION_VARIABLE = "MUSTER_SIMULATE_DEVICES"
 """If a node sets this to 1, its CPU stands in for its accelerators, with their process model and transfer mode."""
+WITHOUT_BF16 = re.compile(r"310|910(A|B|Pro[AB]|PremiumA)\b", re.IGNORECASE)
+"""A 910B without a digit belongs to the first generation. A plain Ascend910 is the name of an A3 in `npu-smi`."""
+
+
+def npu_lacks_bf16(name: str) -> bool:
+    """Return whether an NPU cannot compute in bfloat16, given its name in `npu-smi` or in MindSpore."""
+    return WITHOUT_BF16.search(name) is not None
 
 
 def is_simulated(environment: Mapping[str, str]) -> bool:

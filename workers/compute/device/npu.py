@@ -2,18 +2,14 @@
 
 import importlib
 import os
-import re
 
 import mindspore as ms
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.common.wire.devices import DeviceKind, read_cann_version
+from workers.common.wire.devices import DeviceKind, npu_lacks_bf16, read_cann_version
 from workers.compute.device.interface import Accelerator
 from workers.compute.internals.runtime import read_plugin_error
-
-WITHOUT_BF16 = re.compile(r"Ascend(310.*|910(A|B|Pro[AB]|PremiumA)?)$")
-"""A chip named 910B without a digit belongs to the first generation, the 910A."""
 
 
 class Ascend(Accelerator):
@@ -42,7 +38,7 @@ class Ascend(Accelerator):
 
     def has_bf16_hardware(self) -> bool:
         """See Device.has_bf16_hardware."""
-        return WITHOUT_BF16.search(self.read_name()) is None
+        return not npu_lacks_bf16(self.read_name())
 
     def find_faults(self) -> list[str]:
         """See Device.find_faults."""
