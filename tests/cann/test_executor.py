@@ -115,7 +115,8 @@ def test_synchronizations_do_not_grow_with_depth_or_dropout(rank, shallow):
 
 
 def test_all_gradients_are_accumulated_by_one_addition(shallow):
-    assert shallow.by_shape[(2 * 2 * RANK * WIDTH,)] == {"aclnnCat": MICRO_BATCHES, "aclnnAdd": MICRO_BATCHES - 1}
+    kernels = shallow.by_shape[(2 * 2 * RANK * WIDTH,)]
+    assert kernels == {"aclnnCat": MICRO_BATCHES, "aclnnInplaceAdd": MICRO_BATCHES - 1}
     assert "aclnnAdd" not in shallow.by_shape[WIDTH, RANK]
 
 

@@ -18,7 +18,9 @@ from workers.common.storage.copies import LocalCopy
 from workers.common.wire.activity import Activity
 from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Plan, decode, encode
+from workers.compute.engine.device_reduce import DeviceReduce
 from workers.compute.transport.host import HostCommunicator
+from workers.conformance.recorder import STEPS as RECORDED_STEPS
 from workers.numerics.mesh import RankGroups, find_groups
 from workers.numerics.state import Array
 from workers.rank.weights_hash import weights_sha256
@@ -51,8 +53,25 @@ class Generation:
 
     @cached_property
     def gradient_reduce(self) -> Reduce:
-        """The all-reduce of a step's gradients."""
-        return self.reduce
+        """The all-reduce of a step's gradients. The host always quantizes and averages 1-bit gradients."""
+        rank_state = self.rank_state
+        engine = rank_state.engine
+        if rank_state.work.precision.is_one_bit or not self._agree_on_device_gradients():
+            return self.reduce
+        # The conformance check records all gradients of a generation's first updates on one rank.
+        complete_steps = 0 if rank_state.work.conformance == "off" else RECORDED_STEPS[-1] + 1
+        return DeviceReduce(
+            engine.model, self.plan, self.transport, self.reduce, rank_state.page, engine.allocator, complete_steps
+        )
+
+    def _agree_on_device_gradients(self) -> bool:
+        """Return whether all members keep gradients on their devices. Unless relaxed, their probes have shown it."""
+        rank_state = self.rank_state
+        model = rank_state.engine.model
+        is_able = model.device_gradients is not None
+        if not (rank_state.work.is_relaxed and rank_state.work.device == "npu"):
+            return is_able
+        return not rank_state.is_mixed and all(self.all_gather(is_able, bool))
 
     def make_header(self, records: tuple[MicroBatchRecord, ...] = ()) -> Header:
         """Return this rank's header. Only one with the `records` of a step requests scheduled checkpoints."""
@@ -97,7 +116,7 @@ class Generation:
 
     def share_weights(self) -> None:
         """All-gather the updated weights if the optimizer is sharded."""
-        self.rank_state.engine.share(self.group, self.groups, self.rank_state.page)
+        self.rank_state.engine.share(self.transport, self.groups, self.rank_state.page)
 
     def hash_weights(self) -> str:
         """Return the SHA-256 of the whole model's weights."""

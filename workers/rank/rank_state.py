@@ -114,7 +114,7 @@ class RankState:
         if self.replay is None:
             notes += warn_of_long_rollbacks(self.step_monitor.history, self.work.anomaly, self.steps_total)
         if not loaded.step:
-            self.step_monitor.note_initial_weights(self.state)
+            self.step_monitor.note_initial_weights(self.state, self.engine.model)
         self.holds_state = True
         report = self.channel.report
         self.channel.update_report(
@@ -279,6 +279,7 @@ class RankState:
             return sum(is_float(array) and not is_finite(array) for array in map(state.read, names))
 
         before = count_non_finite()
+        model.move_gradients_to_host()
         with undoing(lambda: [model.reduced, *(state.arrays[name] for name in names)]), np.errstate(invalid="ignore"):
             model.reseed(self.work.seed, state.step, -1)
             clip_factor = 1.0 if model.program.clip_norm is None else 0.0  # an infinite norm clips with the factor 0
@@ -320,6 +321,7 @@ class RankState:
         sampling = self.engine.sampling
         index = self.state.step
         self.step_commit.end()
+        self.engine.free_unused_buffers()
         changed_counts = self.step_monitor.end()
         for entry in self.list_step_records(plan):
             self.reporting.defer(entry)
@@ -339,7 +341,7 @@ class RankState:
         generation_and_step = (plan.generation, self.state.step + 1)
         records = []
         if step_monitor.is_shared and not self.work.is_relaxed:
-            fingerprint = step_monitor.take_fingerprint(self.step_commit.stats)
+            fingerprint = step_monitor.take_fingerprint(self.step_commit.stats, self.engine.model)
             records.append(Record("fingerprint", *generation_and_step, fingerprint.to_text(), 0.0))
         if step_monitor.anomaly is not None:
             text = step_monitor.describe_anomaly()

@@ -5,6 +5,7 @@ from array import array
 from collections import defaultdict
 from collections.abc import Mapping
 from statistics import median
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -13,6 +14,8 @@ from workers.common.wire.fingerprints import Fingerprint, FingerprintSchema, Ran
 from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import AnomalyPolicy, Plan
 from workers.common.wire.reports import StepCounts
+from workers.compute.device.arrays import DeviceArray
+from workers.compute.device.statistics import digest_values
 from workers.compute.engine.model import Model
 from workers.compute.engine.step import UpdateStats
 from workers.numerics.anomalies import (
@@ -50,9 +53,13 @@ class StepMonitor:
         self._records: tuple[MicroBatchRecord, ...] = ()
         self._plan: Plan | None = None
 
-    def note_initial_weights(self, state: State) -> None:
+    def note_initial_weights(self, state: State, model: Model) -> None:
         """Hash the weights before step 1."""
-        self._initial_weights = {name: digest_array(state.read(name), name) for name in state.weights}
+        if model.device_gradients is None:
+            self._initial_weights = {name: digest_array(state.read(name), name) for name in state.weights}
+            return
+        values = {name: cast(DeviceArray, model.transfer.get_value(name)) for name in state.weights}
+        self._initial_weights = digest_values(values)
 
     def annotate_header(self, header: Header, plan: Plan, model: Model, digests: Mapping[str, int]) -> Header:
         """Add this rank's part of the fingerprint to the header of an all-reduce."""
@@ -139,7 +146,7 @@ class StepMonitor:
         """Return the nonzero counts of unapplied steps, as metrics."""
         return {name: count for name, count in self.history.count_steps(step).metrics.items() if count}
 
-    def take_fingerprint(self, stats: UpdateStats) -> Fingerprint:
+    def take_fingerprint(self, stats: UpdateStats, model: Model) -> Fingerprint:
         """Return the step's fingerprint."""
         blocks: dict[str, int] = defaultdict(int)
         for name, digest in stats.digests.items():
@@ -150,7 +157,8 @@ class StepMonitor:
         contributions = pack_digests(header.contribution or 0 for header in self._headers)
         schema = self._build_schema(tuple(names)) if self._headers[0].slots else None
         digests = [blocks[name] for name in names]
-        return Fingerprint(add_digests(digests), losses, pack_digests(digests), contributions, schema)
+        is_from_device = model.device_gradients is not None
+        return Fingerprint(add_digests(digests), losses, pack_digests(digests), contributions, schema, is_from_device)
 
     def _build_schema(self, blocks: tuple[str, ...]) -> FingerprintSchema:
         assert self._plan is not None, "the step has begun"

@@ -45,10 +45,13 @@ class Fingerprint(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A digest of each rank's input to the all-reduce."""
     schema: FingerprintSchema | None = None
     """Present in the first step of each generation."""
+    is_from_device: bool = False
+    """Whether an NPU has computed the digests, which cannot be compared with those of a host."""
 
     def to_text(self) -> str:
         """Return the form that records and databases hold."""
-        return base64.b64encode(msgspec.msgpack.encode(self)).decode()
+        fields = msgspec.structs.astuple(self)
+        return base64.b64encode(msgspec.msgpack.encode(fields if self.is_from_device else fields[:-1])).decode()
 
     @classmethod
     def from_text(cls, text: str) -> "Fingerprint":

@@ -98,6 +98,7 @@ def mark_corrections(digests: dict[str, str], model: Model, *, has_lazy_rows: bo
         "scale of the mean": model.scales_mean,
         "ignored scalar": model.network.ignores_scalars,
         "lazy rows": has_lazy_rows,
+        "statistics on the device": model.device_gradients is not None,
     }
     marks = "".join(f", {name}" for name, is_applied in applies.items() if is_applied)
     return digests | {"gradient": digests["gradient"] + marks}

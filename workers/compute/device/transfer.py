@@ -49,6 +49,9 @@ class Transfer(Protocol):
     ) -> AbstractContextManager[Mapping[str, Array]]:
         """Yield arrays to send from, and arrays to overwrite. Each parameter is copied in one direction only."""
 
+    def free_staging(self) -> None:
+        """Free the host memory that `exchanging` keeps."""
+
     def flush(self) -> None:
         """Apply the changes made through `views`. Call it before any operator reads the parameters."""
 
@@ -94,6 +97,9 @@ class ZeroCopyTransfer:
     ) -> AbstractContextManager[Mapping[str, Array]]:
         """See Transfer.exchanging."""
         return nullcontext(self.views)
+
+    def free_staging(self) -> None:
+        """See Transfer.free_staging."""
 
     def flush(self) -> None:
         """See Transfer.flush."""
@@ -221,6 +227,10 @@ class CopyTransfer:
         yield self._staging
         for name in received:
             write(self._parameters[name], self._staging[name])
+
+    def free_staging(self) -> None:
+        """See Transfer.free_staging."""
+        self._staging.clear()
 
     def flush(self) -> None:
         """See Transfer.flush."""

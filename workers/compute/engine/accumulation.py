@@ -141,9 +141,10 @@ class GradientAccumulator:
 
 @dataclass(slots=True)
 class Bucket:
-    """Adjacent slots of one kind that the device accumulates as one vector."""
+    """Slots of one kind that the device accumulates as one vector."""
 
     slots: list[Slot]
+    size: int = 0
     arrived: dict[int, dict[str, DeviceArray]] = field(default_factory=lambda: defaultdict(dict))
     """The values of the micro-batches that some slots still lack."""
     partial_sums: list[DeviceArray] = field(default_factory=list)
@@ -158,6 +159,7 @@ def assign_buckets(slots: Iterable[Slot]) -> dict[str, Bucket]:
         if not (is_small and last and _has_room(last, slot)):
             last = Bucket([])
         last.slots.append(slot)
+        last.size += slot.end - slot.begin
         buckets[slot.name] = last
         if not is_small:
             last = None
@@ -165,8 +167,7 @@ def assign_buckets(slots: Iterable[Slot]) -> dict[str, Bucket]:
 
 
 def _has_room(bucket: Bucket, slot: Slot) -> bool:
-    first = bucket.slots[0]
-    return first.kind == slot.kind and slot.end - first.begin <= MAX_BUCKET_ELEMENTS
+    return bucket.slots[0].kind == slot.kind and bucket.size + slot.end - slot.begin <= MAX_BUCKET_ELEMENTS
 
 
 class DeviceAccumulator(GradientAccumulator):
@@ -189,26 +190,37 @@ class DeviceAccumulator(GradientAccumulator):
             return
         assert isinstance(value, DeviceArray)
         bucket = self._buckets[name]
-        value = value.astype(np.float32, copy=False)
-        shape = self._pool.slots[name].shape
-        if value.shape != shape:  # broadcast, as on the host
-            value *= make_full(shape, 1, np.float32)
-        bucket.arrived[micro_batch][name] = value
+        bucket.arrived[micro_batch][name] = self._convert(self._pool.slots[name], value)
         if len(bucket.arrived[micro_batch]) == len(bucket.slots):
             self._merge_bucket(micro_batch, bucket)
 
+    def _convert(self, slot: Slot, value: DeviceArray) -> DeviceArray:
+        value = value.astype(np.float32, copy=False)
+        if value.shape != slot.shape:  # broadcast, as on the host
+            value *= make_full(slot.shape, 1, np.float32)
+        return value
+
     def _merge_bucket(self, micro_batch: int, bucket: Bucket) -> None:
         arrived = bucket.arrived.pop(micro_batch)
-        values = [arrived[slot.name] for slot in bucket.slots]
-        first = bucket.slots[0]
-        is_joined = len(values) > 1
         node = next(node for node in self._nodes if micro_batch < node[1])
-        total = _round(first.kind, concatenate(values) if is_joined else values[0])
-        for _ in range(merges_after(node, micro_batch)):
-            total = _round(first.kind, bucket.partial_sums.pop() + total)
+        total = self._add(bucket, [arrived[slot.name] for slot in bucket.slots], merges_after(node, micro_batch))
         if micro_batch < node[1] - 1:
             bucket.partial_sums.append(total)
-        elif is_joined:  # the flat buffer has padding between the slots
+        else:
+            self._complete(bucket, node, total)
+
+    def _add(self, bucket: Bucket, values: Sequence[DeviceArray], merges: int) -> DeviceArray:
+        """Return the sum of a micro-batch's values and the bucket's last `merges` partial sums, which it replaces."""
+        kind = bucket.slots[0].kind
+        total = _round(kind, concatenate(values) if len(values) > 1 else values[0])
+        for _ in range(merges):
+            total = _round(kind, bucket.partial_sums.pop() + total)
+        return total
+
+    def _complete(self, bucket: Bucket, node: Subtree, total: DeviceArray) -> None:
+        """Download the sum of a subtree."""
+        first = bucket.slots[0]
+        if len(bucket.slots) > 1:  # the flat buffer has padding between the slots
             staged = np.empty(total.shape, np.float32)
             self._downloads.request(total, staged, partial(self._split_bucket, bucket, node, staged))
         else:
@@ -237,11 +249,14 @@ class DeviceAccumulator(GradientAccumulator):
             self._count_subtree(slot.name, node)
 
     def _count_subtree(self, name: str, node: Subtree) -> None:
-        if name in self.digested:
-            self.digests[name] ^= digest_array(self._pool.slots[name].cut(self.sums[node]), f"{name} {node[0]}")
+        self._hash_download(name, node)
         self._depths[name] += 1
         if self._depths[name] == len(self._nodes):
             self.on_ready(name)
+
+    def _hash_download(self, name: str, node: Subtree) -> None:
+        if name in self.digested:
+            self.digests[name] ^= digest_array(self._pool.slots[name].cut(self.sums[node]), f"{name} {node[0]}")
 
 
 def find_device_kinds(layout: FlatLayout) -> frozenset[Kind]:

@@ -17,6 +17,7 @@ from workers.compute.cells.parameters import buffers
 from workers.compute.device.arrays import LINK, Value, make_full, wait_for
 from workers.compute.device.transfer import create_transfer
 from workers.compute.engine.accumulation import find_device_kinds
+from workers.compute.engine.device_gradients import DeviceGradients, find_sum_type
 from workers.compute.engine.network import Network
 from workers.compute.engine.notes import notes_of
 from workers.compute.optimizers.lazy_rows import LazyRows
@@ -24,10 +25,10 @@ from workers.compute.optimizers.learning_rate import create_rate_reader
 from workers.compute.optimizers.sharding import RankOptimizer
 from workers.compute.rng.dropout import keys
 from workers.numerics.digests import GradientHasher, are_finite
-from workers.numerics.flat_buffer import Floats, Kind, lay_out
+from workers.numerics.flat_buffer import Floats, Kind, Slot, lay_out
 from workers.numerics.loss_scale import MIN_SCALE, find_divisor, find_min_scale, resolve_loss_scale, update_loss_scale
 from workers.numerics.mesh import Mesh
-from workers.numerics.state import Setting
+from workers.numerics.state import Array, Setting
 
 GRADIENTS: Mapping[str, Kind] = {"fp32": "gradient", "bf16": "rounded"}
 """The reduction kind for each gradient precision."""
@@ -97,12 +98,16 @@ class Model:
         self.slots = {slot.name: slot for slot in self.layout.slots}
         self.reduced = self.flat()
         """The result of the all-reduce. The next step accumulates in it."""
-        self.gradients = {item.name: self.slots[uses[item.name][0]].view(self.reduced) for item in self.weights}
-        """Each weight's total gradient within `reduced`."""
+        totals = {item.name: self.slots[uses[item.name][0]] for item in self.weights}
+        self.device_gradients = self._create_device_gradients(gradient_kind, totals)
+        """Set on NPUs, where `reduced` holds gradients only on their way through the host."""
+        on_host = {name: slot.view(self.reduced) for name, slot in totals.items()}
+        self.gradients: Mapping[str, Array] = on_host if self.device_gradients is None else self.device_gradients
+        """Each weight's total gradient, for reading. An NPU with ZeRO-1 may have only those that it applies."""
         self.reduced_buffers = {slot.name: slot.view(self.reduced) for slot in self.layout.buffers}
         """Each buffer's reduced update within `reduced`."""
-        totals = {item.name: self.slots[uses[item.name][0]] for item in self.weights}
-        self.hasher = GradientHasher(self.reduced, totals, {item.name for item in tied})
+        hashed = totals if self.device_gradients is None else {}
+        self.hasher = GradientHasher(self.reduced, hashed, {item.name for item in tied})
         self.parameters = dict(self._list_state())
         """The parameters of the training state, by their keys in it."""
         self._lazy_rows = LazyRows(self.optimizer, network.sparse_tables, self.parameters)
@@ -117,7 +122,15 @@ class Model:
         accumulates_on_host = LINK.is_copying and gradient_kind not in self.device_kinds
         if accumulates_on_host and self.weights:
             self.notes += (Reason.of("heard_host_accumulation"),)
-        self._gradients = self.transfer.inputs([self.gradients[item.name] for item in update.updated])
+        inputs = self.transfer.inputs([on_host[item.name] for item in update.updated])
+        self._take_gradients = inputs if self.device_gradients is None else self.device_gradients.take
+
+    def _create_device_gradients(self, kind: Kind, totals: Mapping[str, Slot]) -> DeviceGradients | None:
+        if (dtype := find_sum_type(kind)) is None:
+            return None
+        tied = {name for item in self.tied for name, _ in item.uses + item.copies}
+        updated = [item.name for item in self.update.updated]
+        return DeviceGradients(self.layout, self.reduced, dtype, totals, tied, self.update.shares, updated)
 
     @property
     def loss_scale(self) -> float:
@@ -172,11 +185,16 @@ class Model:
         """Derive the RNG keys of the next pass from (seed, step, micro-batch)."""
         self.transfer.draw(keys(seed, step, micro_batch, self.network.generators))
 
+    def move_gradients_to_host(self) -> None:
+        """Make `reduced` hold the reduced gradients, so that they can be saved or replaced there."""
+        if self.device_gradients is not None:
+            self.device_gradients.unload()
+
     def apply(self, factor: np.float32 = ONE) -> None:
-        """Apply the gradients in `reduced`, multiplied by `factor`."""
+        """Apply the reduced gradients, multiplied by `factor`. This may overwrite or free them."""
         if self.update.graph is not None:
             with self._lazy_rows.keeping_unused(self.gradients, self.transfer):
-                wait_for(self.transfer.run(self.update.graph, self._gradients(factor)))
+                wait_for(self.transfer.run(self.update.graph, self._take_gradients(factor)))
 
     @contextmanager
     def restoring_buffers(self) -> Iterator[Mapping[str, Value]]:

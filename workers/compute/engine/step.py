@@ -22,6 +22,7 @@ from workers.compute.device.arrays import LINK
 from workers.compute.device.downloads import open_copy_stream
 from workers.compute.device.runtime import is_cpu_target
 from workers.compute.engine.accumulation import DeviceAccumulator, GradientAccumulator, Pool
+from workers.compute.engine.device_gradients import ResidentAccumulator
 from workers.compute.engine.executor import Executor, MicroBatch
 from workers.compute.engine.passes import PassRunner
 from workers.compute.internals.memory_pool import HIGH_WATER_MARK, read_pool
@@ -79,6 +80,7 @@ class Step(PassRunner):
         self.digests_sums = False
         """Whether `compute` hashes the partial sums, which are this rank's part of the step's fingerprint."""
         self._pool = Pool(model.layout, model.flat, model.reduced)
+        self._has_resident_buffers = False
         self._copy_stream = open_copy_stream() if LINK.is_copying else None
 
     def compute(
@@ -119,8 +121,11 @@ class Step(PassRunner):
         sums = self._create_accumulator(step, micro_batches)
         if self.model.precision.is_one_bit:
             sums.divert(select_quantized(self.model.layout), lambda *_: None)
+        if isinstance(sums, ResidentAccumulator):
+            sums.keep_on_device()
         computed = self._accumulate(step, micro_batches, sums, partial(self._load, step, sums, page, fetch), poll)
         self.release(list(computed.sums.values()))
+        self._free_device_gradients()
         return computed
 
     def _accumulate(
@@ -180,15 +185,31 @@ class Step(PassRunner):
         """Whether an update ends with an all-gather. One rank may own all weights, and must then still send them."""
         return self.model.mesh.layout.optimizer > 1 and bool(self.model.weights)
 
-    def share(self, group: Group, groups: RankGroups, page: ActivityPage) -> None:
+    def share(self, transport: Transport, groups: RankGroups, page: ActivityPage) -> None:
         """All-gather the updated weights if the optimizer is sharded (ZeRO-1)."""
         if self.shares_weights:
-            shares = self.model.update.shares
-            own = shares[groups.zero_group.index(group.rank)]
-            others = {name for share in shares for name in share}.difference(own)
-            with page.within(Activity.SEND), self.model.transfer.exchanging(own, others) as weights:
-                all_gather_weights(group, groups.zero_group, weights, shares)
+            share = self._share_directly if transport.is_direct else self._share_through_host
+            with page.within(Activity.SEND):
+                share(transport, groups)
         self.clock.transferred = LINK.uploaded + LINK.downloaded  # every step and generation start ends here
+
+    def _share_through_host(self, transport: Transport, groups: RankGroups) -> None:
+        shares = self.model.update.shares
+        own = shares[groups.zero_group.index(transport.group.rank)]
+        others = {name for share in shares for name in share}.difference(own)
+        with self.model.transfer.exchanging(own, others) as weights:
+            all_gather_weights(transport.group, groups.zero_group, weights, shares)
+
+    def _share_directly(self, transport: Transport, groups: RankGroups) -> None:
+        """Receive the weights in place, as `all_gather_weights` does."""
+        transfer = self.model.transfer
+        shares = zip(groups.zero_group, self.model.update.shares, strict=True)
+        receives = {rank: [*map(transfer.get_value, names)] for rank, names in shares}
+        own = receives.pop(transport.group.rank)
+        sends = dict.fromkeys(receives, own) if own else {}
+        receives = {rank: values for rank, values in receives.items() if values}
+        transport.get_communicator(groups.dp_group).start(sends, receives).wait()
+        transfer.free_staging()
 
     def release(self, buffers: list[Floats]) -> None:
         """Keep these flat vectors for the next step."""
@@ -199,10 +220,26 @@ class Step(PassRunner):
         self.loader.stop()  # its process shares the pages
         self.free_gathered()
         self._pool.free_memory()
+        self._free_device_gradients()
+
+    def free_unused_buffers(self) -> None:
+        """End a step. If it is the first that has kept its gradients on the device, free the host's buffers."""
+        if (gradients := self.model.device_gradients) is None:
+            return
+        if self._has_resident_buffers and not gradients.has_used_host:
+            self.free_buffers()
+        self._has_resident_buffers = gradients.has_used_host
+        gradients.has_used_host = False
+
+    def _free_device_gradients(self) -> None:
+        if self.model.device_gradients is not None:
+            self.model.device_gradients.clear()
 
     def sum_tied(self, group: Group | None = None, groups: RankGroups | None = None) -> None:
         """Add up the reduced gradients of each tied weight's uses. Without a group, only local uses count."""
-        if self.model.tied:
+        gradients = self.model.device_gradients
+        is_summed = gradients is not None and gradients.is_loaded  # by DeviceReduce
+        if self.model.tied and not is_summed:
             began = time.perf_counter()
             sum_tied_gradients(group, groups, self.model.tied, self.model.slots, self.model.reduced)
             self.clock.exchange += time.perf_counter() - began
@@ -211,8 +248,12 @@ class Step(PassRunner):
         """Return this rank's statistics for the next update. `is_sampled` adds those that only metrics need."""
         model = self.model
         needs_norm |= is_sampled or model.program.clip_norm is not None or model.scaler is not None
-        squares = {name: square_sum(gradient) for name, gradient in model.gradients.items()} if needs_norm else {}
-        digests = model.hasher.finish()
+        if model.device_gradients is None:
+            squares = {name: square_sum(gradient) for name, gradient in model.gradients.items()} if needs_norm else {}
+            digests = model.hasher.finish()
+        else:
+            all_squares, digests = model.device_gradients.measure()
+            squares = all_squares if needs_norm else {}
         return UpdateStats(squares, model.read_learning_rate(is_sampled), digests, NON_FINITE not in digests.values())
 
     def note_update(self, stats: UpdateStats) -> None:
@@ -256,10 +297,13 @@ class Step(PassRunner):
 
     def _create_accumulator(self, step: int, micro_batches: tuple[int, int]) -> GradientAccumulator:
         nodes = cover(self.sampling.occupied(step), *micro_batches)
+        model = self.model
         if self._copy_stream is None:
             sums = GradientAccumulator(self._pool, nodes)
+        elif model.device_gradients is None:
+            sums = DeviceAccumulator(self._pool, nodes, model.device_kinds, self._copy_stream)
         else:
-            sums = DeviceAccumulator(self._pool, nodes, self.model.device_kinds, self._copy_stream)
+            sums = ResidentAccumulator(self._pool, nodes, model.device_kinds, self._copy_stream, model.device_gradients)
         sums.digested = self.model.gradient_slots if self.digests_sums else ()
         return sums
 

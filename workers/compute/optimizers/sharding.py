@@ -25,7 +25,7 @@ class UnshardableOptimizer(ProgramError):
     """The optimizer would compute other weights in this layout than on one rank."""
 
     def __init__(self, layout: Layout, reason: str) -> None:
-        degrees = {"tensor": layout.tensor, "stages": layout.stages, "optimizer": layout.optimizer}
+        degrees = {name: getattr(layout, name) for name in ("tensor", "weights", "stages", "optimizer")}
         fields = ", ".join(f"layout.{name}={degree}" for name, degree in degrees.items() if degree > 1)
         super().__init__(Reason.of("heard_optimizer_layout", fields=fields, why=reason))
         self.reason = reason
