@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import subprocess
 from pathlib import Path
 
@@ -9,16 +10,18 @@ import httpx
 import numpy as np
 import pytest
 
-from api.client import Client
+from api.client import Client, of_script
 from api.doctor.training import FINETUNE_PARAMS
 from service.settings import ROOT, load_settings, read_token
 from tests.cann.node import create_node
 from tests.e2e.jobs import AT_MOST_TWO, lived, wait_step
 from tests.e2e.npu_jobs import GatedJob, NpuService
 from tests.e2e.test_resharding import PROGRAM as RESHARDED
+from tests.e2e.test_scripts import lines
 from tests.eventually import eventually
 from tests.messages import has_code
 from tests.numerics.finetune import preferences
+from tests.resume.harness import SHAPES
 from tests.service_fixture import DIGITS, cli, invoke, leftovers
 from tests.tiny_chat_model import write_chats, write_model
 from workers.recipes.finetune import FOLDER as RECIPE
@@ -159,6 +162,27 @@ def test_the_only_rank_of_a_job_loses_its_device_and_resumes_after_the_repair(mu
     muster.node.repair()
     reopen_node(muster)
     assert_identical(job.finish(), digits)
+
+
+@pytest.mark.endurance
+def test_a_script_resumes_after_a_kill_that_leaves_its_peer_in_an_all_reduce(muster, tmp_path):
+    gate = tmp_path / "gate"
+    spec, folder = of_script(SHAPES / "on_hccl.py", (), 2, None)
+    spec |= {"resources": {"npu": 1}, "checkpoint": {"every_steps": 2, "every_seconds": 0}}
+    spec |= {"environment": {"FAULT_POINT": "1/step-4", "FAULT_GATE": str(gate)}}
+    job = muster.client.submit(spec, folder)["id"]
+    eventually(gate.exists, 240)
+    os.kill(muster.client.rows(job, "ranks")[0]["pid"], signal.SIGKILL)
+    gate.rmdir()
+    eventually(gate.exists, 240)
+    gate.rmdir()
+    ended = muster.client.wait(job, 240)
+    assert ended["phase"] == "SUCCEEDED", ended["reason"]
+    generations = [(row["outcome"], row["from_step"]) for row in lived(muster, job)]
+    assert generations == [("RANK_CRASH", 0), ("FINISHED", 8)]
+    digests = lines(muster, job, "TRAINED")  # of the undisturbed call, the restored one and the resumed one
+    assert sorted(digests) == sorted(3 * list(set(digests)))
+    assert len(digests) == 6
 
 
 @MATRIX
