@@ -5,6 +5,7 @@ import time
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import mindspore as ms
 import numpy as np
@@ -20,6 +21,7 @@ from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.protocol import Member, Plan
 from workers.compute.device.arrays import DeviceArray, borrow, make_empty, make_zeros, to_host, upload
 from workers.compute.device.transfer import configure_transfer
+from workers.compute.internals.runtime import read_chip_family
 from workers.compute.transport import hccl_group
 from workers.compute.transport.hccl import TRAFFIC, addresses_views
 from workers.compute.transport.host import HostCommunicator
@@ -45,15 +47,16 @@ def open_listeners():
     return [listener.address for listener in RANK.listeners]
 
 
-def connect(rank, addresses, step_timeout):
-    """Form a group with both communicators. Return the codes of the set-up's error."""
+def connect(rank, addresses, step_timeout, chip_family):
+    """Form a group with both communicators. A 910A has no group calls."""
     main, side = zip(*addresses, strict=True)
     members = tuple(Member(index, index, address, 0, 0) for index, address in enumerate(main))
     plan = Plan("job", 1, 1, members, "00", None)
     ranks = tuple(range(len(members)))
     with RANK.listeners[0].socket:
         RANK.group = form_group(plan, rank, RANK.listeners[0], timedelta(seconds=60))
-    RANK.hccl = hccl_group.HcclGroup(RANK.group, [ranks], RANK.page, step_timeout)
+    with patch.object(hccl_group, "read_chip_family", (lambda: chip_family) if chip_family else read_chip_family):
+        RANK.hccl = hccl_group.HcclGroup(RANK.group, [ranks], RANK.page, step_timeout)
     RANK.hccl.start(plan, side, RANK.listeners[1])
     assert RANK.hccl.is_settled.wait(60)
     assert RANK.hccl.error is None, RANK.hccl.error
@@ -72,10 +75,18 @@ def disconnect():
     return None
 
 
-def count_resources():
+def read_own_trace():
+    return read_trace(Path(os.environ["ASCEND_HOME_PATH"], f"emulator/traces/{os.getpid()}.jsonl"))
+
+
+def was_concurrent():
+    """Return whether the latest transfer served its peers concurrently."""
+    return [event for event in read_own_trace().events if event.is_transfer][-1].is_concurrent
+
+
+def count_communicators():
     eventually(lambda: not any(group._closer.is_alive() for group in hccl_group._groups))
-    resources = read_trace(Path(os.environ["ASCEND_HOME_PATH"], f"emulator/traces/{os.getpid()}.jsonl")).resources
-    return resources["communicators"]
+    return read_own_trace().resources["communicators"]
 
 
 def draw(sender, receiver, shape, dtype):

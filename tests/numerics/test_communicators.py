@@ -30,9 +30,11 @@ class Members:
     def call_all(self, *call):
         return self.call_each(*[call] * len(self.workers))
 
-    def connect(self, step_timeout=60.0):
+    def connect(self, step_timeout=60.0, chip_families=("",) * SIZE):
         addresses = self.call_all(ranks.open_listeners)
-        self.call_each(*((ranks.connect, rank, addresses, step_timeout) for rank in range(len(addresses))))
+        self.call_each(
+            *((ranks.connect, rank, addresses, step_timeout, chip) for rank, chip in enumerate(chip_families))
+        )
 
 
 @pytest.fixture(scope="module")
@@ -63,6 +65,14 @@ def test_views_are_read_and_written_at_their_offsets(group, transport):
     assert group.call_all(ranks.exchange_views, transport)[1] == [0, 1, 5, 6, 0, 0, 0, 0, 0, 201, 205, 206, 0]
 
 
+@pytest.mark.parametrize(("last_chip", "is_concurrent"), [("", True), ("ascend910", False)])
+def test_peers_are_served_concurrently_if_all_members_support_it(members, last_chip, is_concurrent):
+    members.connect(chip_families=("", "", last_chip))
+    assert members.call_all(ranks.was_concurrent) == [is_concurrent] * SIZE  # the self-test
+    assert members.call_all(ranks.exchange_views, "hccl")[0] == [0, 0, 0, 0, 0, 101, 105, 106, 0, 201, 205, 206, 0]
+    assert members.call_all(ranks.disconnect) == [None] * SIZE
+
+
 @BOTH
 def test_transfers_are_ordered_with_kernels(group, transport):
     value, total = group.call_all(ranks.pass_around, transport, SIZE)[0]
@@ -89,7 +99,7 @@ def test_a_lost_peer_ends_the_wait_and_the_device_still_works(members, transport
     assert first[0][0] == second[0][0] == 2
     assert members.call_each(*[(ranks.disconnect,)] * 2) == [None, None]
     assert members.call_all(ranks.add_on_device) == [[2, 2]] * SIZE
-    assert members.call_all(ranks.count_resources) == [0] * SIZE
+    assert members.call_all(ranks.count_communicators) == [0] * SIZE
 
 
 def test_a_lost_peer_ends_a_synchronization_of_the_device(members):

@@ -24,6 +24,7 @@ from workers.common.wire.protocol import Work
 from workers.common.wire.reports import Record
 from workers.compute.device.arithmetic import adds_like_host
 from workers.compute.device.faults import is_hardware_fault
+from workers.compute.internals.runtime import synchronize_streams_only
 from workers.compute.transport.hccl import TRAFFIC, addresses_views
 from workers.compute.transport.hccl_group import HcclGroup, is_setup_blocked
 from workers.compute.transport.hccl_library import get_context
@@ -148,6 +149,7 @@ class TransportSwitch(Hook):
             if not decision.is_direct:
                 self._refuse(decision.why)
                 return
+            synchronize_streams_only()
             communicators = self._communicators or list_communicators(generation.plan, generation.group.rank)
             self._hccl = HcclGroup(
                 generation.group, communicators, self._rank_state.page, self._rank_state.work.patience

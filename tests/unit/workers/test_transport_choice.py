@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from workers.collectives.side_channel import BlockedClock, Heartbeat, has_stalled, schedule_rounds
 from workers.common.messages.reason import Reason, kind_of, kinds_in
 from workers.common.wire.protocol import Layout, Member, Plan
+from workers.compute.transport.hccl_library import RECEIVE, SEND, split_group_call
 from workers.numerics.mesh import list_communicators
 from workers.rank.transport_choice import Offer, Why, choose_transport, choose_wait_seconds
 
@@ -87,3 +88,11 @@ def test_a_transfer_has_stalled_only_if_all_members_are_blocked():
     assert has_stalled([awaiting, blocked])
     assert not has_stalled([awaiting, Heartbeat(is_blocked=False, awaits_transfer=False)])
     assert not has_stalled([blocked, blocked])
+
+
+def test_a_large_group_call_is_split_at_the_same_items_on_both_sides():
+    sends = [(SEND, peer, index, 1) for peer in (1, 2) for index in range(1100)]
+    receives = [(RECEIVE, 0, index, 1) for index in range(1100)]
+    sent = [[address for _, peer, address, _ in part if peer == 1] for part in split_group_call(sends, 3)]
+    assert sent == [[address for _, _, address, _ in part] for part in split_group_call(receives, 3)]
+    assert [*map(len, sent)] == [512, 512, 76]

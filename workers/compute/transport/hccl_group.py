@@ -30,6 +30,7 @@ from workers.common.messages.reason import NOTHING, Reason
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.protocol import Plan
 from workers.compute.device.arrays import to_host, upload
+from workers.compute.internals.runtime import read_chip_family
 from workers.compute.transport import hccl_library as cann
 from workers.compute.transport.hccl import HcclCommunicator, Supervision
 from workers.compute.transport.hccl_stream import HcclStream
@@ -65,6 +66,7 @@ class HcclGroup:
         """Why HCCL has failed during training although no peer was lost."""
         self._supervision = Supervision(group, page, cann.get_context(), self._stop)
         self._communicators = tuple(communicators)
+        self._chip_family = read_chip_family()
         self._step_timeout = step_timeout
         self._recovery_seconds = max(MIN_RECOVERY_SECONDS, RECOVERY_SHARE * step_timeout)
         self._streams: list[HcclStream] = []
@@ -85,6 +87,12 @@ class HcclGroup:
     def error(self) -> WorkerError | None:
         """Why the communicators cannot be used."""
         return self._supervision.error
+
+    @property
+    def is_connecting(self) -> bool:
+        """Whether HCCL waits for the peers of a new communicator."""
+        is_linking = not self._is_destroyed.is_set() and not all(stream.is_connected for stream in self._streams)
+        return self._is_initializing or is_linking
 
     def start(self, plan: Plan, addresses: Sequence[str], listener: Listener) -> None:
         """Begin the set-up. `addresses` are those of all members' new listeners, of which it closes this rank's."""
@@ -173,6 +181,7 @@ class HcclGroup:
     def _open(self, side: Group, earlier: Sequence["HcclGroup"]) -> None:
         while any(each._closer.is_alive() for each in earlier):  # set-ups must not overlap, and share device memory
             self._pause(side)
+        has_group_calls = all(all_gather(side, cann.supports_group_calls(self._chip_family), bool))
         wanted = all_gather(side, self._communicators, tuple[Ranks, ...])
         for communicators in schedule_rounds(ranks for each in wanted for ranks in each):
             ranks = next((ranks for ranks in communicators if side.rank in ranks), ())
@@ -180,10 +189,10 @@ class HcclGroup:
             is_root = ranks[:1] == (side.rank,)
             root_infos = all_gather(side, cann.create_root_info() if is_root else b"", bytes)
             if ranks:
-                self._test(self._initialize(ranks, side.rank, root_infos[ranks[0]]), side)
+                self._test(self._initialize(ranks, side.rank, root_infos[ranks[0]], has_group_calls), side)
             all_gather(side, b"", bytes)
 
-    def _initialize(self, ranks: Ranks, rank: int, root_info: bytes) -> HcclStream:
+    def _initialize(self, ranks: Ranks, rank: int, root_info: bytes, has_group_calls: bool) -> HcclStream:
         buffer_mib = PAIR_BUFFER_MIB if len(ranks) == 2 else GROUP_BUFFER_MIB
         timeout = int(np.clip(EXECUTION_TIMEOUT_SHARE * self._step_timeout, *EXECUTION_TIMEOUT_RANGE))
         self._is_initializing = True
@@ -191,7 +200,7 @@ class HcclGroup:
             handle = cann.create_communicator(root_info, ranks.index(rank), len(ranks), buffer_mib, timeout)
         finally:
             self._is_initializing = False
-        stream = HcclStream(handle, ranks, rank)
+        stream = HcclStream(handle, ranks, rank, uses_group_calls=has_group_calls and len(ranks) > 2)
         with self._lock:
             if self.error is None:
                 self._streams.append(stream)
@@ -256,7 +265,7 @@ def _test_device(timeout_seconds: float) -> Reason:
 
 def is_setup_blocked() -> bool:
     """Return whether an earlier set-up waits for a lost peer, which only HCCL's connection timeout ends."""
-    return any(each._is_initializing for each in _groups)
+    return any(each.is_connecting for each in _groups)
 
 
 def close_groups() -> None:

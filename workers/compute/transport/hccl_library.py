@@ -7,15 +7,17 @@ import ctypes
 import os
 import struct
 import threading
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
-from ctypes import byref, c_char_p, c_int32, c_size_t, c_uint32, c_void_p
+from ctypes import byref, c_char_p, c_int32, c_size_t, c_uint32, c_uint64, c_void_p
 from functools import cache
 from typing import Any
 
 from workers.common.errors import HcclError
 from workers.common.messages.reason import Reason
 
-LIBRARIES = "libascendcl.so", "libhccl.so"
+RUNTIME_LIBRARY = "libascendcl.so"
+HCCL_LIBRARY = "libhccl.so"
 SIGNATURES = {
     "aclrtGetCurrentContext": (c_void_p,),
     "aclrtSetCurrentContext": (c_void_p,),
@@ -36,6 +38,10 @@ SIGNATURES = {
     "HcclCommInitRootInfoConfig": (c_uint32, c_char_p, c_uint32, c_char_p, c_void_p),
     "HcclCommDestroy": (c_void_p,),
     "HcclBatchSendRecv": (c_char_p, c_uint32, c_void_p, c_void_p),
+    "HcclGroupStart": (),
+    "HcclGroupEnd": (),
+    "HcclSend": (c_void_p, c_uint64, c_int32, c_uint32, c_void_p, c_void_p),
+    "HcclRecv": (c_void_p, c_uint64, c_int32, c_uint32, c_void_p, c_void_p),
 }
 ROOT_INFO_BYTES = 4108
 CONFIG = struct.Struct("@NIIQ II 256x IIII Q Bi 1778x 0Q")
@@ -53,6 +59,8 @@ EVENT_SYNC = 1
 EVENT_PROGRESS = 2
 TO_DEVICE = 1
 TO_HOST = 2
+MAX_GROUP_ITEMS = 2048
+GROUP_CALL_CHIPS = "ascend910b", "ascend910_93"
 Item = tuple[int, int, int, int]
 """SEND or RECEIVE, the peer's rank in the communicator, a device address, and a number of bytes above zero."""
 
@@ -71,7 +79,7 @@ def set_socket_defaults(address: str) -> None:
 @cache
 def _find_function(name: str) -> Callable[..., int]:
     try:
-        function = getattr(ctypes.CDLL(LIBRARIES[name.startswith("Hccl")]), name)
+        function = getattr(ctypes.CDLL(HCCL_LIBRARY if name.startswith("Hccl") else RUNTIME_LIBRARY), name)
     except (AttributeError, OSError) as error:
         raise HcclError(Reason.of("hccl_function_missing", name=name, why=error)) from error
     function.argtypes = SIGNATURES[name]
@@ -128,9 +136,45 @@ def create_communicator(root_info: bytes, rank: int, size: int, buffer_mib: int,
 
 
 def launch_batch(communicator: int, stream: int, items: Sequence[Item]) -> None:
-    """Queue sends and receives of bytes. The first batch with a peer blocks until that peer has queued its own."""
+    """Queue sends and receives, which use one link at a time. The first call with a peer blocks until its own."""
     packed = b"".join([ITEM.pack(direction, address, size, UINT8, peer) for direction, peer, address, size in items])
     call("HcclBatchSendRecv", packed, len(items), communicator, stream)
+
+
+def supports_group_calls(chip_family: str) -> bool:
+    """Return whether `launch_group_calls` is available."""
+    try:
+        _find_function("HcclGroupEnd")
+    except HcclError:
+        return False
+    return chip_family in GROUP_CALL_CHIPS
+
+
+def launch_group_calls(communicator: int, stream: int, items: Sequence[Item], size: int) -> None:
+    """Do the same as `launch_batch`, on up to eight links at a time. The two kinds of call do not match each other.
+
+    HcclGroupEnd does not report a failed launch. The peers then stay blocked, so the step cannot be committed.
+    """
+    for part in split_group_call(items, size):
+        call("HcclGroupStart")
+        try:
+            for direction, peer, address, length in part:
+                call(
+                    "HcclSend" if direction == SEND else "HcclRecv", address, length, UINT8, peer, communicator, stream
+                )
+        finally:
+            call("HcclGroupEnd")
+
+
+def split_group_call(items: Sequence[Item], size: int) -> list[list[Item]]:
+    """Split items so that a send and its receive have the same part's number, in a communicator of `size` ranks."""
+    per_link = max(1, MAX_GROUP_ITEMS // (2 * (size - 1)))
+    counts = Counter[tuple[int, int]]()
+    parts = defaultdict[int, list[Item]](list)
+    for item in items:
+        parts[counts[item[:2]] // per_link].append(item)
+        counts[item[:2]] += 1
+    return list(parts.values())
 
 
 def is_event_complete(event: int) -> bool:

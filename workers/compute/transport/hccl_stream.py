@@ -19,8 +19,10 @@ GRACE_SECONDS = 0.05
 """Time in which a batch may still end by itself before its stream is aborted."""
 BLOCKED_SECONDS = 0.5
 """A launch that takes longer waits for a peer."""
-TEST_SIZES = 4099, 65537
-"""Two arrays per peer, which old releases of HCCL refuse. The odd sizes also make the addresses unaligned."""
+TEST_SIZES = 4099, (128 << 10) + 3
+"""Two arrays per peer, which old releases of HCCL refuse, at unaligned addresses. Above 128 KiB, a group call uses
+several links at a time.
+"""
 
 
 @dataclass(eq=False, slots=True)
@@ -37,15 +39,17 @@ class Batch:
 class HcclStream:
     """Owns a communicator's handle. One thread launches and completes batches, and another may `stop` them."""
 
-    def __init__(self, handle: int, ranks: tuple[int, ...], rank: int) -> None:
+    def __init__(self, handle: int, ranks: tuple[int, ...], rank: int, *, uses_group_calls: bool) -> None:
         self.ranks = ranks
         self.was_aborted = False
         self._rank = rank
         self._handle = handle
+        self._uses_group_calls = uses_group_calls
         self._stream = 0
         self._launching = threading.RLock()
         self._is_stopped = False
-        self._is_connected = False
+        self.is_connected = False
+        """Whether the first launch, which waits for the peers, has returned."""
         self._pending: deque[Batch] = deque()
         self._spare: list[Batch] = []
         self._events: list[int] = []
@@ -62,9 +66,12 @@ class HcclStream:
             if after is not None:
                 call("aclrtRecordEvent", batch.ready, after)
                 call("aclrtStreamWaitEvent", self._stream, batch.ready)
-            cann.launch_batch(self._handle, self._stream, items)
+            if self._uses_group_calls:
+                cann.launch_group_calls(self._handle, self._stream, items, len(self.ranks))
+            else:
+                cann.launch_batch(self._handle, self._stream, items)
             call("aclrtRecordEvent", batch.done, self._stream)
-            self._is_connected = True
+            self.is_connected = True
         return batch
 
     def _require_open(self) -> None:
@@ -106,6 +113,8 @@ class HcclStream:
         total = size * len(peers)
         received = ctypes.create_string_buffer(total)
         call("aclrtMemcpy", received, total, self._test_memory + total, total, cann.TO_HOST)
+        call("aclrtFree", self._test_memory)
+        self._test_memory = 0
         found = received.raw
         for index, peer in enumerate(peers):
             if found[index * size : (index + 1) * size] != _draw_pattern(peer, self._rank):
@@ -115,8 +124,10 @@ class HcclStream:
         """Refuse new batches, and end the pending ones. It may block forever. Raises HcclError."""
         self._is_stopped = True
         while not self._launching.acquire(timeout=BLOCKED_SECONDS):
-            if self._is_connected:
+            if self.is_connected:
                 self._abort()  # the stream's queue is full
+            elif self._uses_group_calls:  # HcclGroupEnd would read the destroyed communicator
+                return  # nothing is queued yet, and `destroy` waits for HCCL's connection timeout
             else:
                 self._destroy_handle()  # only this ends the wait for a link
         self._launching.release()
@@ -136,6 +147,8 @@ class HcclStream:
 
     def destroy(self) -> None:
         """Free everything, after `stop`. Raises HcclError."""
+        with self._launching:
+            self.stop()
         while self._handle:
             self._destroy_handle()
         while self._events:
