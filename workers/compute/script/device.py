@@ -1,6 +1,6 @@
 """Binding of a script to its rank's device, whichever device the script names.
 
-A rank sees one accelerator, numbered 0. Tested with simulated accelerators; not run on hardware.
+A rank sees one accelerator, numbered 0. Tested on an emulator, never on hardware.
 """
 
 import functools
