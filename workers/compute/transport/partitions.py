@@ -6,18 +6,16 @@ from itertools import accumulate, pairwise
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.compute.device.arrays import DeviceArray, concatenate, to_host
-from workers.compute.transport.sums import SumTree, view_range
+from workers.compute.transport.sums import AllReduce, Sums, SumTree, view_range
 
-Sums = Sequence[DeviceArray]
-"""A tensor's sums over each subtree of this rank's partitions."""
 MAX_JOINED_BYTES = 1 << 20
-"""Up to this size, copying a tensor takes less time than launching its own exchanges and additions."""
+"""Up to this size, copying a tensor takes less time than launching its own additions."""
 
 
 def all_reduce_directly(
     tp_group: TensorParallelGroup, number: int, count: int, tensors: Sequence[Sums]
 ) -> list[DeviceArray]:
-    """Run all-reduce `number` over `count` partitions for several tensors, whose exchanges overlap."""
+    """Run all-reduce `number` over `count` partitions for several tensors together."""
     transport = tp_group.transport
     assert transport is not None, "the group is attached to a generation"
     nodes = tp_group.list_subtrees(count)
@@ -25,7 +23,9 @@ def all_reduce_directly(
     buckets = _assign_buckets([sums[0] for sums in tensors])
     vectors = [[*map(_join, zip(*(tensors[index] for index in bucket), strict=True))] for bucket in buckets]
     with tp_group.exchanging(number, [sums[0].nbytes for sums in tensors]):
-        reduced = _all_reduce(tree, vectors)
+        all_reduce = AllReduce(tree, vectors)
+        all_reduce.add()
+        reduced = all_reduce.finish()
     totals = {}
     for bucket, vector in zip(buckets, reduced, strict=True):
         bounds = pairwise(accumulate((tensors[index][0].size for index in bucket), initial=0))
@@ -36,13 +36,6 @@ def all_reduce_directly(
             tp_group.on_arrays([*map(to_host, sums)], False)
             tp_group.on_arrays([to_host(totals[index])], True)
     return [totals[index] for index in range(len(tensors))]
-
-
-def _all_reduce(tree: SumTree, vectors: Sequence[Sums]) -> list[DeviceArray]:
-    cuts = [tree.choose_cuts(sums[0].size, sums[0].dtype.itemsize) for sums in vectors]
-    scatters = [tree.start_reduce_scatter(sums, each, sums[0].dtype) for sums, each in zip(vectors, cuts, strict=True)]
-    gathers = [tree.start_all_gather(scatter.finish(), each) for scatter, each in zip(scatters, cuts, strict=True)]
-    return [gather.finish() for gather in gathers]
 
 
 def _assign_buckets(values: Sequence[DeviceArray]) -> list[list[int]]:

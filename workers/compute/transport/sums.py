@@ -1,70 +1,30 @@
-"""Reduce-scatter and all-gather of device memory, with the additions in the order of the fixed summation tree.
+"""All-reduce of device memory, with the additions in the order of the fixed summation tree.
 
-Each rank receives all partial sums of one range of the elements, and adds them on its device. Additions are
-element-wise, so the result does not depend on the ranges. Each phase has a start and a finish, between which the
-caller may compute.
+In a reduce-scatter, each rank receives all partial sums of one range of the elements, and adds them on its device. An
+all-gather follows. Additions are element-wise, so the result does not depend on the ranges.
 """
 
 import operator
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import chain
-from typing import Any
 
-import numpy as np
 from mindspore import mint
 
-from workers.collectives.transport import Communicator, Exchange, Parts
+from workers.collectives.transport import Communicator, Exchange
 from workers.compute.device.arrays import DeviceArray, make_empty
 from workers.numerics.flat_buffer import slices
 from workers.numerics.reduction import Subtree, combine, split
 
-Add = Callable[[DeviceArray, DeviceArray], DeviceArray]
-Cuts = Mapping[int, tuple[int, int]]
-"""By rank: the elements [begin, end) that it adds. Either they are disjoint, or every rank has all elements."""
+Sums = Sequence[DeviceArray]
+"""A tensor's sums over each subtree of one rank."""
 MAX_UNSPLIT_BYTES = 1 << 16
 """Up to this size, a second exchange takes longer than sending everything to every rank."""
+MAX_UNSPLIT_SHARE = 1 / 8
+"""A tensor is not split either if all ranks' copies together have at most this share of the largest one's size."""
 MIN_STACKED_ROWS = 8
 """Stacking copies the rank's own partial sum, so fewer rows would save no kernel."""
-
-
-@dataclass(slots=True)
-class ReduceScatter:
-    """A reduce-scatter in progress."""
-
-    exchange: Exchange | None
-    count: int
-    length: int
-    stacks: dict[Subtree, DeviceArray]
-    """By subtree: its partial sums of `length` elements each, ordered so that adding the halves adds siblings."""
-
-    def finish(self, add: Add = operator.add) -> DeviceArray:
-        """Wait for the partial sums, and return the total of this rank's elements. `add` must be element-wise."""
-        if self.exchange is not None:
-            self.exchange.wait()
-        if self.length == 0:
-            return self.stacks.popitem()[1]
-        return combine(self.count, {node: self._fold(self.stacks.pop(node), add) for node in [*self.stacks]}, add)
-
-    def _fold(self, stack: DeviceArray, add: Add) -> DeviceArray:
-        while (size := stack.size) > self.length:
-            stack = add(view_range(stack, 0, size // 2), view_range(stack, size // 2, size))
-        return stack
-
-
-@dataclass(slots=True)
-class AllGather:
-    """An all-gather in progress."""
-
-    exchange: Exchange | None
-    total: DeviceArray
-
-    def finish(self) -> DeviceArray:
-        """Wait for all ranks' elements, and return them."""
-        if self.exchange is not None:
-            self.exchange.wait()
-        return self.total
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,57 +37,110 @@ class SumTree:
     nodes: Mapping[int, Sequence[Subtree]]
     """By rank: the subtrees of which it has the sums. All ranks list the ranks in the same order."""
 
-    def choose_cuts(self, size: int, itemsize: int) -> Cuts:
-        """Split `size` elements, unless a single exchange is faster or has no more traffic."""
-        is_pair = [*map(len, self.nodes.values())] == [1, 1]
-        if is_pair or size * itemsize <= MAX_UNSPLIT_BYTES:
-            return dict.fromkeys(self.nodes, (0, size))
-        return self.split_cuts(size)
-
-    def split_cuts(self, size: int) -> Cuts:
-        """Split `size` elements evenly."""
-        return dict(zip(self.nodes, slices(size, len(self.nodes)), strict=True))
-
-    def start_reduce_scatter(self, sums: Sequence[DeviceArray], cuts: Cuts, dtype: np.dtype[Any]) -> ReduceScatter:
-        """Start to exchange partial sums. `sums` has one for each subtree of this rank, and must not change."""
-        begin, end = cuts[self.rank]
-        length = end - begin
-        vectors = [*map(_flatten, sums)]
-        own = {node: view_range(item, begin, end) for node, item in zip(self.nodes[self.rank], vectors, strict=True)}
-        stacks = {}
-        places = {}
-        for root, rows in _plan_stacks(self.count, frozenset(chain(*self.nodes.values()))):
-            stacks[root] = own[root] if root in own else make_empty((len(rows) * length,), dtype)
-            for index, node in enumerate(rows):
-                places[node] = view_range(stacks[root], index * length, (index + 1) * length)
-        sends = {peer: [view_range(item, *cuts[peer]) for item in vectors] for peer in self._list_peers()}
-        receives = {peer: [places[node] for node in self.nodes[peer]] for peer in self._list_peers()}
-        exchange = self._start(sends, receives)
-        for node in own.keys() - stacks.keys() if length else ():  # after the start, so that it overlaps the transfer
-            places[node][...] = own[node]
-        return ReduceScatter(exchange, self.count, length, stacks)
-
-    def start_all_gather(self, part: DeviceArray, cuts: Cuts, into: DeviceArray | None = None) -> AllGather:
-        """Start to gather each rank's `part`, into a new vector by default."""
-        is_whole = len(set(cuts.values())) == 1
-        if is_whole and into is None:
-            return AllGather(None, part)
-        if into is None:
-            into = make_empty((max(end for _, end in cuts.values()),), part.dtype)
-        peers = [] if is_whole else self._list_peers()
-        receives = {peer: [view_range(into, *cuts[peer])] for peer in peers}
-        exchange = self._start({peer: [part] for peer in peers}, receives)
-        if part.size:
-            view_range(into, *cuts[self.rank])[...] = part
-        return AllGather(exchange, into)
-
-    def _list_peers(self) -> list[int]:
+    @property
+    def peers(self) -> list[int]:
+        """The other ranks."""
         return [peer for peer in self.nodes if peer != self.rank]
 
-    def _start(self, sends: Parts, receives: Parts) -> Exchange | None:
-        sends = _drop_empty(sends)
-        receives = _drop_empty(receives)
-        return self.communicator.start(sends, receives) if sends or receives else None
+    def splits(self, size: int, largest: int) -> bool:
+        """Return whether a tensor of `size` bytes needs two exchanges. For two sums, one has the same traffic."""
+        is_pair = [*map(len, self.nodes.values())] == [1, 1]
+        return not is_pair and size > max(MAX_UNSPLIT_BYTES, MAX_UNSPLIT_SHARE * largest / len(self.nodes))
+
+
+class _Reduction:
+    """One tensor's memory in an all-reduce. Unless it `is_split`, every rank adds all elements."""
+
+    def __init__(self, tree: SumTree, sums: Sums, *, is_split: bool) -> None:
+        self._tree = tree
+        self._sums = [*map(_flatten, sums)]
+        self.is_split = is_split
+        size = sums[0].size
+        bounds = slices(size, len(tree.nodes)) if is_split else [(0, size)] * len(tree.nodes)
+        self._cuts = dict(zip(tree.nodes, bounds, strict=True))
+        """By rank: the elements [begin, end) that it adds."""
+        begin, end = self._cuts[tree.rank]
+        self._length = end - begin
+        self._own = dict(zip(tree.nodes[tree.rank], self.list_sends(tree.rank), strict=True))
+        self._stacks: dict[Subtree, DeviceArray] = {}
+        """By subtree: its partial sums, ordered so that adding the halves adds siblings."""
+        self._rows: dict[Subtree, DeviceArray] = {}
+        for root, rows in _plan_stacks(tree.count, frozenset(chain(*tree.nodes.values()))):
+            stack = self._own[root] if root in self._own else make_empty((len(rows) * self._length,), sums[0].dtype)
+            self._stacks[root] = stack
+            for index, node in enumerate(rows):
+                self._rows[node] = view_range(stack, index * self._length, (index + 1) * self._length)
+        self.total = make_empty((size,), sums[0].dtype) if is_split else self._sums[0]
+
+    def list_sends(self, peer: int) -> list[DeviceArray]:
+        """Return this rank's partial sums of the elements that a rank adds."""
+        return [view_range(item, *self._cuts[peer]) for item in self._sums]
+
+    def list_receives(self, peer: int) -> list[DeviceArray]:
+        """Return the memory for a peer's partial sums."""
+        return [self._rows[node] for node in self._tree.nodes[peer]]
+
+    def view_total(self, rank: int) -> DeviceArray:
+        """Return the elements of the total that a rank adds."""
+        return view_range(self.total, *self._cuts[rank])
+
+    def stack_own(self) -> None:
+        """Copy this rank's partial sums into the stacks that they belong to."""
+        for node in self._own.keys() - self._stacks.keys():
+            self._rows[node][...] = self._own[node]
+
+    def add(self) -> DeviceArray:
+        """Return the sum of this rank's elements, and free the partial sums."""
+        self._rows.clear()
+        sums = {node: self._fold(self._stacks.pop(node)) for node in [*self._stacks]}
+        return combine(self._tree.count, sums, operator.add)
+
+    def _fold(self, stack: DeviceArray) -> DeviceArray:
+        while (size := stack.size) > self._length:
+            stack = view_range(stack, 0, size // 2) + view_range(stack, size // 2, size)
+        return stack
+
+
+class AllReduce:
+    """An all-reduce of several tensors in at most two exchanges. Creating it starts the first.
+
+    Work that an exchange does not need is launched after its start, so that the two overlap.
+    """
+
+    def __init__(self, tree: SumTree, tensors: Sequence[Sums]) -> None:
+        self._tree = tree
+        largest = max(sums[0].nbytes for sums in tensors)
+        self._all = [_Reduction(tree, sums, is_split=tree.splits(sums[0].nbytes, largest)) for sums in tensors]
+        self._nonempty = [each for each in self._all if each.total.size]
+        sends = {peer: [item for each in self._nonempty for item in each.list_sends(peer)] for peer in tree.peers}
+        receives = {peer: [item for each in self._nonempty for item in each.list_receives(peer)] for peer in tree.peers}
+        self._exchange: Exchange | None = tree.communicator.start(sends, receives) if self._nonempty else None
+        for each in self._nonempty:
+            each.stack_own()
+
+    def add(self) -> None:
+        """Wait for the partial sums, add them, and start the all-gather."""
+        tree = self._tree
+        self._wait()
+        parts = {each: each.add() for each in self._nonempty if each.is_split}
+        if parts:
+            receives = {peer: [each.view_total(peer) for each in parts] for peer in tree.peers}
+            self._exchange = tree.communicator.start(dict.fromkeys(tree.peers, (*parts.values(),)), receives)
+        for each in self._nonempty:
+            if each.is_split:
+                each.view_total(tree.rank)[...] = parts[each]
+            else:
+                each.total = each.add()
+
+    def finish(self) -> list[DeviceArray]:
+        """Wait for the all-gather, and return each tensor's total as a vector."""
+        self._wait()
+        return [each.total for each in self._all]
+
+    def _wait(self) -> None:
+        if self._exchange is not None:
+            self._exchange.wait()
+            self._exchange = None
 
 
 def view_range(array: DeviceArray, begin: int, end: int) -> DeviceArray:
@@ -142,10 +155,6 @@ def view_range(array: DeviceArray, begin: int, end: int) -> DeviceArray:
 
 def _flatten(array: DeviceArray) -> DeviceArray:
     return array if array.tensor.ndim == 1 else DeviceArray(array.tensor.view(array.size))
-
-
-def _drop_empty(parts: Parts) -> Parts:
-    return {peer: kept for peer, items in parts.items() if (kept := [item for item in items if item.size])}
 
 
 @lru_cache(maxsize=1024)
