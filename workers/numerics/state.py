@@ -32,6 +32,23 @@ class LazyArrays(Mapping[str, Array]):
     def describe(self, name: str) -> Readable:
         """Return a tensor for reading, without downloading it."""
 
+    @property
+    @abstractmethod
+    def digests_on_device(self) -> bool:
+        """Whether `digest_all` is available."""
+
+    @abstractmethod
+    def digest_all(self, names: Iterable[str]) -> dict[str, int]:
+        """Return the device's 64-bit digests of some tensors, without downloading them."""
+
+    @abstractmethod
+    def get_value(self, name: str) -> Any:
+        """Return a tensor's device memory for reading."""
+
+    @abstractmethod
+    def write(self, name: str, value: Any) -> None:
+        """Overwrite a tensor with values in host or device memory, and keep no host copy."""
+
 
 @dataclass(frozen=True, slots=True)
 class Setting:
@@ -63,11 +80,20 @@ class State:
     """The tensors of all ranks that a resumed job may change, by name."""
     half_stored: frozenset[str] = frozenset()
     """The float32 weights that are stored in 16 bits."""
+    is_relaxed: bool = False
+    """Whether peers may have other hardware or another release, so that only the host's digests are comparable."""
     names: tuple[str, ...] = field(init=False)
     """All names, sorted."""
 
     def __post_init__(self) -> None:
         self.names = tuple(sorted(self.arrays))
+
+    @property
+    def on_device(self) -> LazyArrays | None:
+        """The tensors, if the device can hash them, and so verify copies that bypass the host."""
+        if self.is_relaxed or not isinstance(self.arrays, LazyArrays):
+            return None
+        return self.arrays if self.arrays.digests_on_device else None
 
     def describe(self, name: str) -> Readable:
         """Return a tensor for reading. One in device memory has its type and shape, and is not downloaded yet."""
@@ -76,6 +102,10 @@ class State:
     def describe_all(self, names: Iterable[str]) -> dict[str, Readable]:
         """Return `describe` of each name."""
         return {name: self.describe(name) for name in names}
+
+    def count_bytes(self, names: Iterable[str]) -> int:
+        """Return the size of some tensors."""
+        return sum(self.describe(name).nbytes for name in names)
 
     def read(self, name: str) -> Array:
         """Return a tensor's values for reading only, which saves an upload if they are in device memory."""
@@ -101,12 +131,15 @@ class State:
     def digest(self) -> bytes:
         """Return a digest of the step, the ledgers and the tensors in name order.
 
-        All members block on this, so it uses the fast, non-cryptographic XXH3.
+        All members block on this, so it uses the fast, non-cryptographic XXH3, or the device's digests.
         """
         total = xxhash.xxh3_128(self.step.to_bytes(8, "big") + self.ledger + self.epoch_ledger)
-        for name in self.names:
-            if name in self.others:
-                continue
+        names = [name for name in self.names if name not in self.others]
+        if (arrays := self.on_device) is not None:
+            digests = arrays.digest_all(names)
+            total.update(b"".join(digests[name].to_bytes(8) for name in names))
+            return total.digest()
+        for name in names:
             total.update(name.encode())
             # View as bytes: NumPy's buffer protocol does not support bfloat16.
             total.update(np.ascontiguousarray(self.read(name)).reshape(-1).view(np.uint8).data)

@@ -2,7 +2,8 @@
 
 This is needed when the layout changes, or when the only holder of a partition leaves. Senders (`Plan.givers`) and
 receivers form a temporary group. Senders list their tensors, and a receiver requests each tensor that it lacks from one
-sender. A rank that reshards within its process (resharding.py) is both.
+sender. A rank that reshards within its process (resharding.py) is both. A large state moves between the
+devices if HCCL is available (device_copies.py).
 """
 
 import hmac
@@ -24,9 +25,11 @@ from workers.common.storage.tensors import DeviceTensor, Readable, read_array
 from workers.common.wire.protocol import Member, Plan, decode, encode
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.state import Array, State
+from workers.rank.device_copies import DeviceCopier, Request, create_copier
 from workers.rank.generation import Generation
 from workers.rank.reconciliation import follow_reconciliation, reconcile
-from workers.rank.state_sync import StateExtras
+from workers.rank.state_sync import StateExtras, adopt_position
+from workers.rank.transport_switch import open_whole_communicator
 
 if TYPE_CHECKING:  # it imports MindSpore
     from workers.rank.rank_state import RankState
@@ -96,14 +99,22 @@ def hand_over(rank_state: "RankState", transfer: Handover, group: Group, target:
         generation.wait_saved()
     if is_resharding:
         rank_state.engine.free_buffers()
-    extras = transfer_state(transfer, group, held, rank_state.export_extras(), target)
+    missing_bytes = target.count_bytes(target.arrays.keys() - held.keys()) if group.rank in transfer.receivers else 0
+    with open_whole_communicator(generation, missing_bytes) as communicator:
+        copier = create_copier(group, communicator, state, target)
+        extras = transfer_state(transfer, group, held, rank_state.export_extras(), target, copier)
     if not is_sender:
         rank_state.adopt_extras(extras, state.step if held else applied)
     rank_state.holds_state = True
 
 
-def transfer_state(
-    transfer: Handover, group: Group, held: Mapping[str, Readable], extras: StateExtras, target: State
+def transfer_state(  # noqa: PLR0913
+    transfer: Handover,
+    group: Group,
+    held: Mapping[str, Readable],
+    extras: StateExtras,
+    target: State,
+    copier: DeviceCopier | None = None,
 ) -> StateExtras:
     """Send from `held` and fill `target`, as far as this rank has these roles. Return the non-tensor state.
 
@@ -120,14 +131,15 @@ def transfer_state(
     missing = [name for name in target.names if name not in held] if is_receiver else []
     sizes = {sender: each.tensors for sender, each in inventories.items()}
     requests = choose_senders(missing, sizes, set(senders) - group.far, group.rank)
-    _exchange_tensors(group, held, receivers, target.arrays, requests)
+    if copier is None:
+        _exchange_tensors(group, held, receivers, target.arrays, requests)
+    else:
+        copier.copy(receivers, {sender: Request(names, {}) for sender, names in requests.items()})
     if not is_sender:
         extras = inventories[senders[0]].extras
     if is_receiver:
-        _copy_unshared(held, target)
-        target.step = extras.step
-        target.ledger = extras.ledger
-        target.epoch_ledger = extras.epoch_ledger
+        _copy_unshared(held, target, copier)
+        adopt_position(target, extras)
     return extras
 
 
@@ -173,10 +185,14 @@ def _exchange_tensors(
             raise DivergenceError(Reason.of("refused_handover", rank=sender))
 
 
-def _copy_unshared(source: Mapping[str, Readable], target: State) -> None:
+def _copy_unshared(source: Mapping[str, Readable], target: State, copier: DeviceCopier | None) -> None:
     for name in source.keys() & target.names:
-        if not _share_memory(source[name], target.describe(name)):
+        if _share_memory(source[name], target.describe(name)):
+            continue
+        if copier is None:
             np.copyto(target.arrays[name], read_array(source[name]), casting="no")
+        else:
+            copier.target.write(name, copier.source.get_value(name))
 
 
 def _share_memory(first: Readable, second: Readable) -> bool:

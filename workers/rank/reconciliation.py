@@ -5,6 +5,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from workers.collectives.transport import Communicator
 from workers.common.wire.headers import Header
 from workers.rank.generation import Generation
 from workers.rank.regroup import find_partial_step
@@ -34,9 +35,13 @@ def reconcile(generation: Generation) -> None:
     # A rank must know the pending saves before it gets the state, since it may outlive their holders.
     rank_state.checkpointing.resume_queue(headers, plan.generation, group.rank)
     applied = headers[group.rank].applied
-    if any(header.applied > applied for header in headers):
+    is_behind = any(header.applied > applied for header in headers)
+    if is_behind:
         generation.fence()
-    received = synchronize_state(state, group, generation.reduce, headers, rank_state.export_extras(), plan)
+    is_copied = len({header.applied for header in headers}) > 1
+    communicator = _find_communicator(generation, is_behind) if is_copied else None
+    extras = rank_state.export_extras()
+    received = synchronize_state(state, group, generation.reduce, headers, extras, plan, communicator)
     generation.share_weights()
     if received is None:
         return
@@ -45,11 +50,21 @@ def reconcile(generation: Generation) -> None:
     rank_state.adopt_extras(received, applied)
 
 
+def _find_communicator(generation: Generation, is_behind: bool) -> Communicator | None:
+    """Return the direct communicator for state copies, if there is one. All members wait for it if a state is large."""
+    state = generation.rank_state.state
+    transport = generation.transport
+    transport.wait_for_direct(state.count_bytes(state.names) if is_behind else 0)
+    has_peers = len(generation.groups.state_peers) > 1
+    return transport.get_communicator(generation.groups.dp_group) if transport.is_direct and has_peers else None
+
+
 def follow_reconciliation(generation: Generation) -> int:
     """Join only the header exchanges by which the senders of a handover reconcile. Return their step."""
     headers = _gather_states(generation, has_peers=False)
     generation.rank_state.moved_at = time.monotonic()  # the senders have finished their last step
     headers = _settle_step(generation, has_peers=False, headers=headers)
+    generation.rank_state.is_mixed = any(header.pending is None for header in headers)
     generation.rank_state.checkpointing.resume_queue(headers, generation.plan.generation, generation.group.rank)
     applied = {header.applied for header in headers}
     if len(applied) > 1:  # `synchronize_state` then ends with one more exchange

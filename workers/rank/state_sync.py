@@ -1,7 +1,8 @@
 """State synchronization at the start of a generation.
 
 Members compare step counts and state digests. A member that is behind copies the latest state in parallel from all
-connected peers that hold it, one slice from each. Different digests for the same step are an error.
+connected peers that hold it, one slice from each. Different digests for the same step are an error. With a direct
+transport, the tensors that differ move between the devices (device_copies.py).
 """
 
 import io
@@ -9,13 +10,16 @@ import logging
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
 
 import msgspec
+import numpy as np
 
 from workers.collectives.buffers import as_bytes, copy_received
 from workers.collectives.group import Group, Outgoing
 from workers.collectives.reduce import Reduce
+from workers.collectives.transport import Communicator
 from workers.common.errors import DivergenceError
 from workers.common.messages.reason import Reason
 from workers.common.storage.staging import STAGING_BYTES
@@ -28,7 +32,8 @@ from workers.numerics.early_stopping import MonitorState
 from workers.numerics.flat_buffer import slices
 from workers.numerics.grid import peers_of
 from workers.numerics.mesh import find_groups
-from workers.numerics.state import Array, State
+from workers.numerics.state import Array, LazyArrays, State
+from workers.rank.device_copies import DeviceCopier, Request, create_copier
 from workers.rank.regroup import find_start, plan_copy_rounds
 
 log = logging.getLogger(__name__)
@@ -56,18 +61,19 @@ class StateExtras(msgspec.Struct, frozen=True, array_like=True):
     pending_completions: tuple[int, ...] = ()
 
 
-def synchronize_state(
+def synchronize_state(  # noqa: PLR0913
     state: State,
     group: Group,
     reduce: Reduce,
     headers: Sequence[Header],
     extras: StateExtras,
     plan: Plan,
+    communicator: Communicator | None = None,
 ) -> StateExtras | None:
     """Synchronize all members to the highest applied step. Raise DivergenceError if their digests differ.
 
     `headers` holds all members' steps and digests, and `extras` belongs to this member's state. Returns the received
-    extras if this member was behind, and None otherwise.
+    extras if this member was behind, and None otherwise. `communicator` is the data-parallel group's, if it is direct.
     """
     state_peers = find_groups(plan, group.rank).state_peers
     start = find_start(headers, state_peers)
@@ -75,11 +81,18 @@ def synchronize_state(
     if all(other.applied == start.step for other in headers):
         return None
     received = None
+    copier = create_copier(group, communicator, state, state)
     for copy_round in plan_copy_rounds(start, partial(peers_of, plan)):
         if group.rank in copy_round:
-            received = _receive_state(state, group, copy_round[group.rank], has_state=header.applied >= 0)
+            receive = _receive_state if copier is None else partial(_receive_directly, copier)
+            received = receive(state, group, copy_round[group.rank], has_state=header.applied >= 0)
+            adopt_position(state, received)
         elif receivers := {receiver: sources for receiver, sources in copy_round.items() if group.rank in sources}:
-            _send_state(state, group, receivers, received or extras)
+            if copier is None:
+                _send_state(state, group, receivers, received or extras)
+            else:
+                group.exchange(dict.fromkeys(receivers, Outgoing(encode(received or extras))), {})
+                copier.copy([*receivers], {})
     digest = b"" if len(state_peers) == 1 else state.digest()
     updated_header = msgspec.structs.replace(header, step=state.step, applied=state.step, state=digest)
     if find_start(reduce.gather_headers(updated_header), state_peers).receivers:
@@ -108,11 +121,28 @@ def _receive_state(state: State, group: Group, sources: tuple[int, ...], *, has_
         for source, arrival in received.items():
             copy_received(arrival, incoming[source])
         group.confirm()
-        extras = decode(StateExtras, received[sources[0]].header)
+        return decode(StateExtras, received[sources[0]].header)
+
+
+def _receive_directly(
+    copier: DeviceCopier, state: State, group: Group, sources: tuple[int, ...], *, has_state: bool
+) -> StateExtras:
+    extras = decode(StateExtras, group.exchange({}, dict.fromkeys(sources, ()))[sources[0]].header)
+    names = sorted(state.names, key=lambda name: state.describe(name).nbytes)  # dealing them in turn balances the load
+    shares = {source: names[index :: len(sources)] for index, source in enumerate(sources)}
+    requests = {source: Request(share, copier.target.digest_all(share)) for source, share in shares.items()}
+    with ExitStack() as undo:
+        if has_state:
+            copier = replace(copier, before_write=lambda batch: undo.enter_context(_restoring(copier.target, batch)))
+        copier.copy((), requests)
+    return extras
+
+
+def adopt_position(state: State, extras: StateExtras) -> None:
+    """Give a state the step and the ledgers of the one that its tensors came from."""
     state.step = extras.step
     state.ledger = extras.ledger
     state.epoch_ledger = extras.epoch_ledger
-    return extras
 
 
 def _split_bytes(arrays: Sequence[Readable], sources: Sequence[int]) -> tuple[tuple[int, int], ...]:
@@ -151,6 +181,21 @@ def rollback_on_error(arrays: Sequence[Array]) -> Iterator[None]:
             file.seek(0)
             for view in views:
                 file.readinto(view)
+            raise
+
+
+@contextmanager
+def _restoring(arrays: LazyArrays, names: Sequence[str]) -> Iterator[None]:
+    """As `rollback_on_error`, for tensors in device memory. The host keeps no copy beyond the log."""
+    with _write_log([as_bytes(read_array(arrays.describe(name))) for name in names]) as file:
+        try:
+            yield
+        except BaseException:
+            file.seek(0)
+            for name in names:
+                array = np.empty(arrays.describe(name).shape, arrays.describe(name).dtype)
+                file.readinto(as_bytes(array))
+                arrays.write(name, array)
             raise
 
 

@@ -28,6 +28,7 @@ from workers.compute.device.arrays import (
     wrap_array,
 )
 from workers.compute.device.runtime import is_cpu_target
+from workers.compute.device.statistics import digest_values, has_device_statistics
 from workers.numerics.state import Array, LazyArrays
 
 
@@ -173,6 +174,26 @@ class HostCopies(LazyArrays):
             read_checksum = partial(self._read_checksum, name, tensor)
         read = partial(self._download, name, tensor)
         return DeviceTensor(to_numpy_type(tensor.dtype), tuple(tensor.shape), read, tensor.data_ptr, read_checksum)
+
+    @property
+    def digests_on_device(self) -> bool:
+        """See LazyArrays.digests_on_device."""
+        return has_device_statistics()
+
+    def digest_all(self, names: Iterable[str]) -> dict[str, int]:
+        """See LazyArrays.digest_all."""
+        return digest_values({name: self.get_value(name) for name in names})
+
+    def get_value(self, name: str) -> Any:
+        """See LazyArrays.get_value."""
+        self.write_back()
+        return view_tensor(self._parameters[name])
+
+    def write(self, name: str, value: Value) -> None:
+        """See LazyArrays.write."""
+        self._lent.pop(name, None)
+        self._checksums.pop(name, None)
+        view_tensor(self._parameters[name])[...] = value
 
     def write_back(self) -> None:
         """Write all copies into their parameters, and forget them."""

@@ -178,6 +178,7 @@ def assemble(
         unsharded_optimizer=model.unsharded_optimizer,
         settings=model.settings,
         half_stored=model.half_stored,
+        is_relaxed=work.is_relaxed,
     )
     origins = find_origins(model.program, model.views, loaded.loss_names)
     origins = {key: replace(origin, is_compact=key in model.half_stored) for key, origin in origins.items()}
