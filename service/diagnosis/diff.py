@@ -85,11 +85,17 @@ def _find_causes(back: Backend, one: Job, other: Job) -> Iterator[tuple[str, Rea
         yield "data", Reason.of("diff_data_files", file=abridge(data))
     elif _have_other_samples(one, other):
         yield "data", Reason.of("diff_samples")
-    schemas = filter(None, (back.fingerprints.find_schema(job.id, 1) for job in (one, other)))
-    if len({schema.initial_weights for schema in schemas} - {None}) > 1:
+    if _have_other_initial_weights(back, one, other):
         yield "initial_weights", Reason.of("diff_initial_weights")
     if changes := list_platform_changes(one.numeric_class, other.numeric_class):
         yield "numeric_class", Reason.of("diff_numeric_class", changes=changes)
+
+
+def _have_other_initial_weights(back: Backend, one: Job, other: Job) -> bool:
+    texts = (text for job in (one, other) for text in back.fingerprints.list_texts(job.id, 0, 1).values())
+    first_steps = [*map(Fingerprint.from_text, texts)]
+    digests = {each.schema.initial_weights for each in first_steps if each.schema} - {None}
+    return len(digests) > 1 and len({each.is_from_device for each in first_steps}) == 1
 
 
 def _have_other_samples(one: Job, other: Job) -> bool:

@@ -31,7 +31,7 @@ def put_fingerprints(connection: Connection, job: str, records: Sequence[Record]
         if known and known["text"] == record.name:
             continue
         parsed = Fingerprint.from_text(record.name)
-        if known and known["gradients"] != parsed.gradients:
+        if known and parsed.contradicts(Fingerprint.from_text(known["text"])):
             differing.append(record.step)
         if known is None or known["generation"] < record.generation:
             rows[record.step] = {"job": job, "step": record.step, "generation": record.generation, "text": record.name}

@@ -11,13 +11,13 @@ from service.control.state.observation import Node
 from tests.builders import NOW, host, live
 from tests.unit.api.bench import Bench
 from workers.common.messages.reason import Reason
-from workers.common.wire.fingerprints import Fingerprint, FingerprintSchema, pack_digests
+from workers.common.wire.fingerprints import Fingerprint, FingerprintSchema, list_digest_changes, pack_digests
 from workers.common.wire.reports import Record
 
 SKIPPED = Reason.of("anomaly_skipped", step=2, why=Reason.of("anomaly_gradient"), samples="<b>x</b>.jsonl")
 
 
-def train(bench, wrong=99, initial=0, numerics=(), **spec):
+def train(bench, wrong=99, initial=0, numerics=(), is_from_device=False, **spec):
     """Store a finished job that skipped step 2, and whose block `head` deviates from step `wrong` on."""
     job = bench.submit(**spec).json()["id"]
     stores = bench.lead()
@@ -31,7 +31,9 @@ def train(bench, wrong=99, initial=0, numerics=(), **spec):
     for step in range(1, 13):
         parts = pack_digests([0, step >= wrong])
         schema = FingerprintSchema(1, ("body", "head"), (), (), initial)
-        text = Fingerprint((step >= wrong) << 62, parts, parts, b"", schema if step == 1 else None).to_text()
+        text = Fingerprint(
+            (step >= wrong) << 62, parts, parts, b"", schema if step == 1 else None, is_from_device
+        ).to_text()
         records += [Record("fingerprint", 1, step, text, 0.0), Record("metric", 1, step, "loss", 1 / step)]
     assert stores.bulk.keep(job, records * 2, NOW) == []
     return job
@@ -44,6 +46,7 @@ def train(bench, wrong=99, initial=0, numerics=(), **spec):
         ({"numerics": {"data": "1"}}, "data"),
         ({"initial": 1}, "initial_weights"),
         ({"numerics": {"device": "NPU"}}, "numeric_class"),
+        ({"numerics": {"device": "NPU"}, "initial": 1, "is_from_device": True}, "numeric_class"),
         ({"layout": {"stages": 2}}, "computation"),
     ],
 )
@@ -51,6 +54,19 @@ def test_a_diff_names_the_step_and_the_cause(bench, change, cause):
     found = bench.user.get(f"/v1/jobs/{train(bench)}/diff?other={train(bench, 7, **change)}").json()
     assert (found["step"], found["micro_batches"], found["blocks"]) == (7, [1], ["head"])
     assert [each["kind"] for each in found["causes"]] == [cause]
+
+
+@pytest.mark.parametrize(("is_from_device", "events"), [(False, ["DIVERGENCE"]), (True, [])])
+def test_a_repeated_step_is_compared_only_with_digests_of_the_same_origin(bench, is_from_device, events):
+    job = train(bench)
+    text = Fingerprint(5, b"", b"", b"", None, is_from_device).to_text()
+    found = bench.lead().bulk.keep(job, [Record("fingerprint", 2, 12, text, 0.0)], NOW)
+    assert [event.kind for event in found] == events
+    assert bool(list_digest_changes([text], is_from_device=False)) == is_from_device
+
+
+def test_the_text_of_a_hosts_fingerprint_is_that_of_earlier_releases():
+    assert Fingerprint(1, b"a", b"b", b"c").to_text() == "lQHEAWHEAWLEAWPA"
 
 
 def test_a_diff_does_not_reveal_another_teams_job(bench):

@@ -58,9 +58,20 @@ class Fingerprint(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Parse the result of `to_text`."""
         return msgspec.msgpack.decode(base64.b64decode(text), type=cls)
 
+    def contradicts(self, other: "Fingerprint") -> bool:
+        """Return whether two results of a step are known to have different gradients."""
+        return self.is_from_device == other.is_from_device and self.gradients != other.gradients
+
     def list_losses(self) -> list[float]:
         """Return each micro-batch's loss."""
         return [loss for (loss,) in struct.iter_unpack("<f", self.losses)]
+
+
+def list_digest_changes(texts: Iterable[str], *, is_from_device: bool) -> list[str]:
+    """Describe why stored fingerprints cannot be compared with new ones, if any of them has the other origin."""
+    if all(Fingerprint.from_text(text).is_from_device == is_from_device for text in texts):
+        return []
+    return ["fingerprints host → NPU" if is_from_device else "fingerprints NPU → host"]
 
 
 def pack_digests(digests: Iterable[int]) -> bytes:
