@@ -60,9 +60,7 @@ class Generation:
             return self.reduce
         # The conformance check records all gradients of a generation's first updates on one rank.
         complete_steps = 0 if rank_state.work.conformance == "off" else RECORDED_STEPS[-1] + 1
-        return DeviceReduce(
-            engine.model, self.plan, self.transport, self.reduce, rank_state.page, engine.allocator, complete_steps
-        )
+        return DeviceReduce(engine.model, self.plan, self.transport, self.reduce, engine.allocator, complete_steps)
 
     def _agree_on_device_gradients(self) -> bool:
         """Return whether all members keep gradients on their devices. Unless relaxed, their probes have shown it."""

@@ -6,7 +6,6 @@ host's all-reduce. So the results do not depend on the transport. See docs/decis
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from typing import Any
 
@@ -184,14 +183,12 @@ class ResidentAccumulator(DeviceAccumulator):
         self._assign(gradients.buckets)
         self._hasher = Digests()
         self._is_kept = False
-        self._waiting: Callable[[], AbstractContextManager[None]] = nullcontext
         self.completed: list[int] = []
         """The buckets whose sums are final, in that order."""
 
-    def keep_on_device(self, waiting: Callable[[], AbstractContextManager[None]] = nullcontext) -> None:
-        """Put the sums into `DeviceGradients.sums`, and advance its all-reduce within the context `waiting`."""
+    def keep_on_device(self) -> None:
+        """Put the sums into `DeviceGradients.sums`, instead of downloading them."""
         self._is_kept = True
-        self._waiting = waiting
 
     def divert(self, names: Collection[str], consume: Callable[[int, str, Array], None]) -> None:
         """See GradientAccumulator.divert."""
@@ -215,8 +212,7 @@ class ResidentAccumulator(DeviceAccumulator):
         # The host waits for all streams after a graph, and must not wait for a peer in that way.
         if all_reduce is not None and all_reduce.can_advance and not is_graph_mode():
             self._hasher.launch()  # the all-reduce overwrites the sums
-            with self._waiting():
-                all_reduce.advance()
+            all_reduce.advance()
 
     def finish(self) -> dict[Subtree, Floats]:
         """See GradientAccumulator.finish."""

@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 
 import msgspec
 import numpy as np
@@ -19,7 +18,6 @@ from workers.collectives.reduce import Reduce, create_all_reduce
 from workers.collectives.tied import TiedWeight, sum_tied_gradients
 from workers.collectives.transport import Transport
 from workers.collectives.tree import Accumulator, Totals
-from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import Plan
 from workers.compute.device.arrays import DeviceArray, Value, download
@@ -38,13 +36,12 @@ class DeviceReduce:
     With ZeRO-1, a rank gets only the gradients that it applies, except in its first `complete_steps` steps.
     """
 
-    def __init__(  # noqa: PLR0913
+    def __init__(
         self,
         model: Model,
         plan: Plan,
         transport: Transport,
         host: Reduce,
-        page: ActivityPage,
         zeros: Callable[[int], Floats],
         complete_steps: int,
     ) -> None:
@@ -56,7 +53,6 @@ class DeviceReduce:
         self._groups = find_groups(plan, self._rank)
         self._has_degraded_replica = plan.smaller is not None
         self._host = host
-        self._page = page
         layout = model.layout
         self._buffers = slice(layout.buffers[0].begin if layout.buffers else layout.size, layout.size)
         self._buffer_reduce = host
@@ -87,9 +83,12 @@ class DeviceReduce:
             for memory in self._transport.group.near.values():
                 memory.release()
         self._completed = sums.completed
-        sums.keep_on_device(partial(self._page.within, Activity.SEND))
+        sums.keep_on_device()
         if has_peers:
             self._gradients.all_reduce = self._create_all_reduce(micro_batch_count)
+            # A rank that only serves weights in the last round starts its exchanges after it. If a peer waited for
+            # them, and meanwhile did not serve its own weights, two weight sharding groups could block each other.
+            self._gradients.all_reduce.may_wait = self._model.mesh.layout.weights == 1
 
     def gather_headers(self, header: Header) -> tuple[Header, ...]:
         """See Reduce.gather_headers."""

@@ -64,10 +64,14 @@ class DeviceAllReduce:
         self._scatters: deque[_Scatter] = deque()
         self._latest: Exchange | None = None
         self._totals: dict[int, DeviceArray] = {}
+        self.may_wait = True
+        """Whether `advance` may wait for peers. Otherwise it starts only the first WINDOW rounds."""
 
     @property
     def can_advance(self) -> bool:
-        """Whether this rank has all its sums for the next round."""
+        """Whether this rank has all its sums for the next round, and may start it."""
+        if len(self._scatters) == WINDOW and not self.may_wait:
+            return False
         count = len(self._nodes[self._rank])
         return bool(self._waiting) and all(len(self._sums[piece.bucket]) == count for piece in self._waiting[0])
 
@@ -82,6 +86,7 @@ class DeviceAllReduce:
 
     def finish(self) -> dict[int, DeviceArray]:
         """Complete all rounds, and return the total of each bucket that this rank is a holder of."""
+        self.may_wait = True
         while self._waiting:
             assert self.can_advance, "every bucket got every micro-batch"
             self.advance()

@@ -1,0 +1,95 @@
+"""A model with tied weights and a buffer, whose all-reduce between devices takes many rounds.
+
+With `params.plans`, each of that many generations trains three steps, of which the first goes through the host.
+"""
+
+import time
+from contextlib import nullcontext
+from unittest.mock import patch
+
+import numpy as np
+from mindspore import Parameter, mint, nn, ops
+from msgspec.structs import replace
+
+from workers.collectives.transport import Transport
+from workers.compute.engine import accumulation, device_reduce
+from workers.compute.transport import all_reduce
+from workers.rank.generation import Generation
+from workers.rank.trainer import Trainer
+
+VOCABULARY = 24
+WIDTH = 16
+HIDDEN = 1001
+SAMPLES = 2 * 12 + 5
+"""Each third step ends an epoch, and has no micro-batch for the last rank."""
+
+
+class Block(nn.Cell):
+    def __init__(self, ctx):
+        super().__init__()
+        parts = [nn.SequentialCell(nn.Dense(WIDTH, HIDDEN), nn.ReLU(), nn.Dense(HIDDEN, WIDTH)) for _ in range(2)]
+        self.feed = ctx.Sum(parts) if ctx.params.get("splits") else parts[0]
+
+    def construct(self, x):
+        return x + self.feed(x)
+
+
+class Counter(nn.Cell):
+    def __init__(self):
+        super().__init__()
+        self.total = Parameter(np.zeros(WIDTH, np.float32), requires_grad=False)
+
+    def construct(self, x):
+        y = x + self.total * 0.01
+        ops.assign(self.total, self.total + ops.stop_gradient(mint.sum(x, 0)))
+        return y
+
+
+class Head(nn.Cell):
+    def __init__(self, table):
+        super().__init__()
+        self.table = table
+
+    def construct(self, x):
+        return mint.matmul(x, self.table.T)
+
+
+def install_schedule(plans):
+    run_step = Trainer._run_step
+    make_header = Generation.make_header
+
+    def run_scheduled_step(trainer):
+        rank_state = trainer.rank_state
+        generation = trainer.generation.plan.generation
+        while generation < plans and rank_state.channel.newest_plan() <= generation:
+            time.sleep(0.01)
+        on_host = patch.multiple(Transport, is_direct=False, get_communicator=lambda transport, _: transport.host)
+        with on_host if rank_state.state.step % 3 == 0 else nullcontext():
+            return run_step(trainer)
+
+    def hide_plan(generation, *arguments):
+        header = make_header(generation, *arguments)
+        return header if header.step % 3 == 2 else replace(header, plan=generation.plan.generation)
+
+    Trainer._run_step = run_scheduled_step
+    Generation.make_header = hide_plan
+
+
+def build(ctx):
+    if plans := ctx.params.get("plans"):
+        install_schedule(plans)
+        accumulation.MAX_JOINED_ELEMENTS = 2000
+        device_reduce.ROUND_ELEMENTS = 15_000
+        all_reduce.ROUND_ELEMENTS = 300
+        all_reduce.WINDOW = 2
+    tokens = np.random.default_rng(5).integers(0, VOCABULARY, SAMPLES).astype(np.int32)
+    embedding = nn.Embedding(VOCABULARY, WIDTH)
+    counter = Counter()
+    return ctx.Program(
+        network=nn.SequentialCell(embedding, Block(ctx), counter, Block(ctx), Head(embedding.embedding_table)),
+        loss=nn.CrossEntropyLoss(),
+        dataset=(tokens, (tokens * 5 + 1) % VOCABULARY),
+        buffers={"2.total": "sum"},
+        clip_norm=0.01,
+        optimizer=lambda parameters: ctx.AdamW(parameters, 0.003),
+    )
