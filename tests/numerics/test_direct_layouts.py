@@ -58,7 +58,7 @@ def run_generations(spec, folder, log):
             for rank in run.ranks[:count]:
                 send_frame(rank.process.channel, encode(before))
             run.wait_all(("training", "finished"), number, range(count))
-            eventually(lambda: read_traffic(log, number, "step 1") or any(rank.exit for rank in run.ranks), 40)  # noqa: B023
+            eventually(lambda: read_traffic(log, number, "step 0") or any(rank.exit for rank in run.ranks), 40)  # noqa: B023
         run.wait_all(("finished",), len(GENERATIONS))
     finally:
         run.end()

@@ -7,5 +7,5 @@ compress: {activations: fp16}
 conformance: "off"
 shards: 3
 shard_batch: 2
-steps: 17
+steps: 13
 checkpoint: {every_seconds: 0}

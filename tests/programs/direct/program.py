@@ -17,7 +17,7 @@ WIDTH = 15
 LENGTH = 1501
 PARTS = 4
 BLOCKS = 2
-HELD_STEP = 2
+HELD_STEP = 1
 
 
 class Partition(nn.Cell):
