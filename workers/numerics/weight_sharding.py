@@ -132,7 +132,8 @@ def estimate_exchange_bytes(trace: Trace, sharding: WeightShards, mesh: Mesh, st
     resident = set[str]().union(*(each.resident for each in sharding.schedules))
     buffers = Counter[int]()  # tensors of one size share buffers
     for pair in pairwise([frozenset(), *windows]):
-        buffers |= Counter(sizes[name] for name in (pair[0] | pair[1]) - own)
+        buffers |= Counter(sizes[name] for name in pair[0] | pair[1])
+    buffers &= Counter(sizes[name] for name in sizes.keys() - own - resident)
     gathered = sum(buffers.elements()) + sum(sizes[name] for name in resident - own)
     casts = sum(sizes[name] for name in own if trace.parameters[name].is_cast)
     groups = [names & trained for names in (*windows, resident)]

@@ -50,13 +50,21 @@ class GatherBuffers:
         self._stacks = {name: names for names in sharded for name in names}
         self._places = self._assign_places(sharding)
         self._buffers: dict[tuple[Form, int], Value] = {}
+        self._contents: dict[tuple[Form, int], str] = {}
+        """The weight in each buffer of the ranks that do not own it."""
         self._addresses: set[int] = set()
         self._views: dict[str, Value] = {}
         self._casts: dict[str, Value] = {}
 
+    def claim(self, names: Collection[str]) -> list[str]:
+        """See GatheredMemory.claim. A stack goes by its first name. A weight that shares no buffer is sent once."""
+        missing = sorted(x for x in set(map(self._get_first, names)) if self._contents.get(self._places[x]) != x)
+        self._contents |= {self._places[name]: name for name in missing}
+        return missing
+
     def list_tensors(self, names: Collection[str]) -> Iterator[tuple[int, Value]]:
-        """See GatheredMemory.list_tensors. A stack is one tensor."""
-        for name in sorted(set(map(self._get_first, names))):
+        """See GatheredMemory.list_tensors."""
+        for name in names:
             value = self._get_value(name)
             if name in self._stacks:
                 assert isinstance(value, StackedArray), "the owner holds all matrices of a stack"
@@ -67,17 +75,18 @@ class GatherBuffers:
         """See GatheredMemory.describe_gradient."""
         item = self._store.parameters[name]
         dtype = to_numpy_type(bfloat16 if name in self.cast else float32)
-        return SlotFormat(tuple(item.shape), dtype, item.size * dtype.itemsize)
+        return SlotFormat(tuple(item.shape), dtype)
 
     @contextmanager
-    def casting(self) -> Iterator[None]:
-        """See GatheredMemory.casting."""
+    def keeping_values(self) -> Iterator[None]:
+        """See GatheredMemory.keeping_values."""
         own = (name for name in sorted(self.cast) if self._owners[name] == self._index)
         self._casts = {name: self._store.arrays[name].astype(to_numpy_type(bfloat16)) for name in own}
         try:
             yield
         finally:
             self._casts = {}
+            self._contents = {}
 
     def free(self) -> None:
         """See GatheredMemory.free."""
@@ -127,10 +136,10 @@ class GatherBuffers:
         return Form((*matrices, *item.shape), to_numpy_type(bfloat16 if name in self.cast else item.dtype))
 
     def _assign_places(self, sharding: WeightShards) -> dict[str, tuple[Form, int]]:
-        """Give the weights of other ranks different buffers if they are needed together, by greedy graph coloring."""
+        """Give weights different buffers if they are needed together, by greedy graph coloring. All ranks agree."""
         resident = frozenset[str]().union(*(schedule.resident for schedule in sharding.schedules))
         together = [resident, *(names | resident for names in _list_adjacent(sharding))]
-        groups = [{self._get_first(x) for x in names if self._owners[x] != self._index} for names in together]
+        groups = [set(map(self._get_first, names)) for names in together]
         memberships = defaultdict[str, list[int]](list)
         for number, group in enumerate(groups):
             for name in sorted(group):

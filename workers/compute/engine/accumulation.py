@@ -194,16 +194,23 @@ class DeviceAccumulator(GradientAccumulator):
         if len(bucket.arrived[micro_batch]) == len(bucket.slots):
             self._merge_bucket(micro_batch, bucket)
 
+    def push_subtree(self, name: str, subtree: Subtree, total: DeviceArray) -> None:
+        """Accumulate the sum of a slot's next micro-batches. The slot must have more than MAX_JOINED_ELEMENTS."""
+        last = subtree[1] - 1
+        self._buckets[name].arrived[last][name] = total
+        self._merge_bucket(last, self._buckets[name], merges_after(subtree, last))
+
     def _convert(self, slot: Slot, value: DeviceArray) -> DeviceArray:
         value = value.astype(np.float32, copy=False)
         if value.shape != slot.shape:  # broadcast, as on the host
             value *= make_full(slot.shape, 1, np.float32)
         return value
 
-    def _merge_bucket(self, micro_batch: int, bucket: Bucket) -> None:
+    def _merge_bucket(self, micro_batch: int, bucket: Bucket, merged: int = 0) -> None:
         arrived = bucket.arrived.pop(micro_batch)
         node = next(node for node in self._nodes if micro_batch < node[1])
-        total = self._add(bucket, [arrived[slot.name] for slot in bucket.slots], merges_after(node, micro_batch))
+        merges = merges_after(node, micro_batch) - merged
+        total = self._add(bucket, [arrived[slot.name] for slot in bucket.slots], merges)
         if micro_batch < node[1] - 1:
             bucket.partial_sums.append(total)
         else:

@@ -15,8 +15,9 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.headers import MicroBatchRecord
+from workers.compute.device.arithmetic import FLOAT32, adds_like_host
 from workers.compute.device.arrays import Value, to_host
-from workers.compute.engine.accumulation import GradientAccumulator
+from workers.compute.engine.accumulation import DeviceAccumulator, GradientAccumulator
 from workers.compute.engine.executor import BackwardResult, Executor, MicroBatch
 from workers.compute.engine.weight_exchange import StepHooks, WeightExchange
 from workers.compute.transport.pipeline import Boundary, Pipe, to_array
@@ -125,7 +126,7 @@ class PassRunner:
             self.weight_exchange.attach(transport, groups.weight_group)
 
     @contextmanager
-    def serving_weights(self, sums: GradientAccumulator | None = None) -> Iterator[None]:
+    def serving_weights(self, sums: GradientAccumulator | None = None, micro_batch_count: int = 0) -> Iterator[None]:
         """Enclose the passes of a step or an evaluation, of which all ranks of a weight sharding group make as many."""
         if self.weight_exchange is None:
             yield
@@ -133,7 +134,12 @@ class PassRunner:
         self.model.transfer.flush()
         hooks = StepHooks(waiting=self._waiting_for_weights, note_received=self._note_received)
         if sums is not None:
-            hooks = replace(hooks, push=partial(self._time_accumulation, sums.push))
+            push = partial(self._time_accumulation, sums.push)
+            hooks = replace(hooks, push=lambda slot, micro_batch, value: push(micro_batch, slot, value))
+        precision = self.model.precision
+        is_compressed = precision.gradients != "fp32" or precision.is_one_bit
+        if isinstance(sums, DeviceAccumulator) and not is_compressed and adds_like_host(FLOAT32):
+            hooks = replace(hooks, push_subtree=sums.push_subtree, micro_batch_count=micro_batch_count)
         with self.weight_exchange.serving(hooks):
             yield
 
@@ -152,7 +158,7 @@ class PassRunner:
     ) -> tuple[MicroBatchRecord, ...]:
         """Give `sums` the gradients of the micro-batches [begin, end), and return the records of this rank's passes."""
         end = min(micro_batches[1], self.sampling.occupied(step))
-        with self.serving_weights(sums):
+        with self.serving_weights(sums, self.sampling.occupied(step)):
             records = tuple(self._run_schedule(range(micro_batches[0], end), load, poll))
         self.end_exchanges()
         return records

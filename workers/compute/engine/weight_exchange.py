@@ -5,10 +5,12 @@ or has no micro-batch, still passes through every window. One exchange is in pro
 window is entered, with the weights of the next window and the gradients of the previous one.
 """
 
+import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Protocol
 
 import numpy as np
@@ -25,12 +27,16 @@ from workers.compute.device.arrays import (
     make_zeros,
     view_tensor,
 )
+from workers.compute.engine.accumulation import MAX_JOINED_ELEMENTS
+from workers.compute.engine.piecewise_sum import PiecewiseSum
+from workers.compute.transport.sums import view_range
+from workers.numerics.reduction import Subtree, cover
 from workers.numerics.weight_sharding import DEVICE_STAGING_BYTES, HOST_STAGING_BYTES, WeightShards, Window
 
 MIN_POOLED_BYTES = 1 << 16
-NO_NAMES = frozenset[str]()
-Push = Callable[[int, str, Value], None]
-"""Accumulates a micro-batch's value of a slot."""
+PIECE_ALIGNMENT = 512
+Accumulate = Callable[[int, Value], None]
+"""Takes a micro-batch's value."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,20 +45,27 @@ class SlotFormat:
 
     shape: tuple[int, ...]
     dtype: np.dtype[Any]
-    nbytes: int
+
+    @property
+    def nbytes(self) -> int:
+        """The size of one value."""
+        return math.prod(self.shape) * self.dtype.itemsize
 
 
 class GatheredMemory(Protocol):
     """A rank's memory for the weights of its group."""
 
+    def claim(self, names: Collection[str]) -> list[str]:
+        """Assign these weights their buffers, and return those that must be sent. It is the same on all ranks."""
+
     def list_tensors(self, names: Collection[str]) -> Iterator[tuple[int, Value]]:
-        """Yield the owner and this rank's memory of each weight, in an order on which all ranks agree."""
+        """Yield the owner and this rank's memory of each weight that `claim` has returned."""
 
     def describe_gradient(self, name: str) -> SlotFormat:
         """Return the format of a parameter's gradients or buffer updates."""
 
-    def casting(self) -> AbstractContextManager[None]:
-        """Return a context in which the rank's own weights do not change, and have their 16-bit casts."""
+    def keeping_values(self) -> AbstractContextManager[None]:
+        """Return a context in which no weight changes, so that gathered values and 16-bit casts stay valid."""
 
     def free(self) -> None:
         """Drop the memory until it is needed again."""
@@ -60,13 +73,13 @@ class GatheredMemory(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """One micro-batch's value of a slot, on its way to an owner."""
+    """One micro-batch's value of a slot, or a piece of it, on its way to an owner."""
 
-    slot: str
-    micro_batch: int
     sender: int
+    form: SlotFormat
     value: Value | None
     """None on all ranks but the sender."""
+    accumulate: Callable[[Value], None]
     held_bytes: int
     """The memory that the last sender frees with it."""
 
@@ -86,7 +99,10 @@ class Transfer:
 class StepHooks:
     """What the exchanges of a step need from the step loop."""
 
-    push: Push = lambda micro_batch, slot, value: None
+    push: Callable[[str, int, Value], None] = lambda slot, micro_batch, value: None
+    push_subtree: Callable[[str, Subtree, DeviceArray], None] | None = None
+    """None unless the gradients are added in float32 on the device."""
+    micro_batch_count: int = 0
     waiting: Callable[[], AbstractContextManager[None]] = nullcontext
     """Encloses each call that may block."""
     note_received: Callable[[Sequence[Value]], None] = lambda values: None
@@ -116,8 +132,8 @@ class WeightExchange:
         """Enclose the passes of a step or an evaluation. Afterwards, the owners have accumulated all gradients."""
         self._clear(hooks)
         try:
-            with self.memory.casting():
-                self._start(NO_NAMES.union(*(schedule.resident for schedule in self.sharding.schedules)))
+            with self.memory.keeping_values():
+                self._start(self.memory.claim([name for each in self.sharding.schedules for name in each.resident]))
                 self._finish()
                 yield
                 self._drain(0)
@@ -141,7 +157,7 @@ class WeightExchange:
         yield
         self._advance_to(len(self._windows) - 1)
         self._enqueue((*(self._windows[-1].slots if windows else ()), *schedule.last_slots))
-        self._exchange(NO_NAMES, NO_NAMES)
+        self._exchange(())
         for micro_batch in micro_batches:
             self._computed.pop((run, micro_batch), None)
 
@@ -156,8 +172,6 @@ class WeightExchange:
 
     def _clear(self, hooks: StepHooks) -> None:
         self._hooks = hooks
-        self._gathered = NO_NAMES
-        """The weights of windows that have their values, or will after the exchange in progress."""
         self._transfer = Transfer()
         self._computed = defaultdict[tuple[int, int], dict[str, Value]](dict)
         self._backlog = [deque[Delivery]() for _ in self._ranks]
@@ -178,8 +192,8 @@ class WeightExchange:
         self._positions = {number: position for position, (number, _) in enumerate(windows)}
         self._position = -1
         self._backward = backward
-        if windows and not self._windows[0].names <= self._gathered:
-            self._exchange(self._windows[0].names, NO_NAMES)
+        if windows and (missing := self.memory.claim(self._windows[0].names)):
+            self._start(missing)
 
     def _advance_to(self, position: int) -> None:
         windows = self._windows
@@ -187,8 +201,7 @@ class WeightExchange:
             if self._backward is not None and self._position >= 0:
                 self._enqueue(windows[self._position].slots)
             self._position += 1
-            is_last = self._position + 1 == len(windows)
-            self._exchange(NO_NAMES if is_last else windows[self._position + 1].names, windows[self._position].names)
+            self._exchange(windows[self._position + 1].names if self._position + 1 < len(windows) else ())
 
     def _enqueue(self, slots: Sequence[str]) -> None:
         """Queue the present round's values of these slots, in micro-batch order. Every rank accumulates a buffer."""
@@ -200,21 +213,46 @@ class WeightExchange:
             form = self._formats[slot]
             own = _convert(computed.pop(slot, None), form) if is_computing else None
             owner = self.sharding.owners.get(self.sharding.parameters[slot])
-            for queue in self._backlog if owner is None else [self._backlog[owner]]:
-                for sender, micro_batch in enumerate(micro_batches):
-                    held_bytes = max(1, form.nbytes) if micro_batch == micro_batches[-1] else 0
-                    value = own if sender == self._index else None
-                    queue.append(Delivery(slot, micro_batch, sender, value, held_bytes))
-                    self._backlog_bytes += held_bytes
+            if owner is not None and self._needs_pieces(form, len(micro_batches)):
+                self._enqueue_pieces(owner, slot, own, micro_batches)
+                continue
+            accumulate = partial(self._hooks.push, slot)
+            for receiver in range(len(self._ranks)) if owner is None else (owner,):
+                self._enqueue_round(receiver, form, own, micro_batches, accumulate)
 
-    def _exchange(self, wanted: frozenset[str], kept: frozenset[str]) -> None:
-        """Start to gather `wanted`, which may overwrite all gathered weights but those `kept`."""
-        missing = wanted - self._gathered
-        if missing:
-            self._gathered = wanted | kept
+    def _needs_pieces(self, form: SlotFormat, senders: int) -> bool:
+        can_add = self._attached.is_direct and self._hooks.push_subtree is not None
+        is_large = math.prod(form.shape) > MAX_JOINED_ELEMENTS and (senders - 1) * form.nbytes > DEVICE_STAGING_BYTES
+        return can_add and is_large
+
+    def _enqueue_pieces(self, owner: int, slot: str, own: Value | None, micro_batches: range) -> None:
+        assert self._hooks.push_subtree is not None
+        form = self._formats[slot]
+        nodes = cover(self._hooks.micro_batch_count, micro_batches.start, micro_batches.stop)
+        total = PiecewiseSum(form.shape, nodes, partial(self._hooks.push_subtree, slot))
+        size = math.prod(form.shape)
+        length = DEVICE_STAGING_BYTES // len(micro_batches) // PIECE_ALIGNMENT * PIECE_ALIGNMENT // form.dtype.itemsize
+        for begin in range(0, size, length):
+            end = min(size, begin + length)
+            piece = view_range(own, begin, end) if isinstance(own, DeviceArray) else None
+            piece_form = SlotFormat((end - begin,), form.dtype)
+            self._enqueue_round(owner, piece_form, piece, micro_batches, partial(total.add, begin))
+
+    def _enqueue_round(
+        self, receiver: int, form: SlotFormat, own: Value | None, micro_batches: range, accumulate: Accumulate
+    ) -> None:
+        for sender, micro_batch in enumerate(micro_batches):
+            held_bytes = max(1, form.nbytes) if micro_batch == micro_batches[-1] else 0
+            value = own if sender == self._index else None
+            self._backlog[receiver].append(Delivery(sender, form, value, partial(accumulate, micro_batch), held_bytes))
+            self._backlog_bytes += held_bytes
+
+    def _exchange(self, wanted: Collection[str]) -> None:
+        """Start to gather those of these weights that their buffers do not hold."""
+        missing = self.memory.claim(wanted)
         if self._attached.is_direct:
             self._start(missing)
-            # A large gradient arrives from one sender per window, while the later windows compute.
+            # A large gradient arrives while the later windows compute.
             self._drain(self._window_bytes + DEVICE_STAGING_BYTES)
         else:
             self._drain(0)
@@ -223,7 +261,7 @@ class WeightExchange:
 
     def _drain(self, limit: int) -> None:
         while self._backlog_bytes > limit:
-            self._start(NO_NAMES)
+            self._start(())
 
     def _start(self, names: Collection[str]) -> None:
         """Complete the exchange in progress, and start one with these weights and the oldest queued gradients."""
@@ -262,7 +300,7 @@ class WeightExchange:
         if received := [value for delivery, value in transfer.arrivals if delivery.sender != self._index]:
             self._hooks.note_received(received)
         for delivery, value in transfer.arrivals:
-            self._hooks.push(delivery.micro_batch, delivery.slot, value)
+            delivery.accumulate(value)
         transfer.arrivals.clear()
 
     def _add_weights(self, transfer: Transfer, names: Collection[str]) -> None:
@@ -280,7 +318,7 @@ class WeightExchange:
         limit = DEVICE_STAGING_BYTES if self._attached.is_direct else HOST_STAGING_BYTES
         staged = 0
         while queue:
-            form = self._formats[queue[0].slot]
+            form = queue[0].form
             size = 0 if queue[0].sender == owner else form.nbytes
             if staged and size and staged + size > limit:
                 return
