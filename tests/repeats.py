@@ -51,6 +51,17 @@ MECHANISMS = {
         ],
         sample=SERVICE,
     ),
+    "Sharded weights give the results of one rank": Mechanism(
+        always=[
+            "numerics/test_weight_sharding.py::test_layout_changes_and_a_kill_keep_all_results",
+            "numerics/test_sharded_recipe.py::test_hccl_moves_bfloat16_and_keeps_all_results",
+        ],
+        repeats=[
+            "numerics/test_weight_sharding.py::test_other_features_keep_all_results",
+            "numerics/test_sharded_recipe.py::test_cpus_keep_all_results",
+        ],
+        sample=LOCAL,
+    ),
     "A replica trains degraded": Mechanism(
         always=[
             "numerics/test_handover.py::test_survivor_trains_as_a_degraded_replica",

@@ -23,7 +23,7 @@ def find_refusal(partitioner, index, page):
         step = partitioner.prepare(Mesh(Layout(weights=2), index)).step
         step._page = page
         step.weight_exchange.attach(Transport(None, SILENT), (0, 1))
-        step.compute(0, (0, 7), page, lambda: None)
+        step.compute(0, (0, 5), page, lambda: None)
     except ProgramError as error:
         return str(error)
     return ""

@@ -100,6 +100,15 @@ def draw_layout(choice):
             return ranks, {"tensor": tensor, "stages": stages, "optimizer": optimizer, "schedule": schedule}
 
 
+def add_weight_sharding(number, ranks, layout):
+    """Shard the weights over the replicas, or over as many further ranks as are allowed, in most draws."""
+    each = layout["tensor"] * layout["stages"] * layout["optimizer"]
+    weights = MAX_RANKS // each
+    if weights == 1 or number % 8 == 0:
+        return ranks, layout
+    return each * weights, layout | {"weights": weights}
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("execution", "number"),
@@ -111,7 +120,7 @@ def draw_layout(choice):
 )
 def test_weights_do_not_depend_on_the_layout(execution, number, tmp_path):
     choice = random.Random(f"layout {number}")
-    ranks, layout = draw_layout(choice)
+    ranks, layout = add_weight_sharding(number, *draw_layout(choice))
     is_cheap = execution == "eager"  # an evaluation and a smaller last batch are compiled separately
     fields = {"execution": execution, "params": {"number": number, "evaluates": is_cheap, "samples": 18 - 3 * is_cheap}}
     fields |= choice.choice(

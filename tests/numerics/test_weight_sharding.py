@@ -1,6 +1,7 @@
 """Weight sharding (ZeRO-3) keeps the weights, the fingerprints and the metrics of one rank."""
 
 import json
+import math
 import os
 import re
 import secrets
@@ -21,16 +22,9 @@ from workers.common.wire.protocol import Layout, Member, Plan, encode
 from workers.local import LocalRun
 from workers.numerics.sampling import split_evenly
 
-pytestmark = [pytest.mark.mindspore]
+pytestmark = [pytest.mark.mindspore, pytest.mark.timeout(600)]
 CODE = ROOT / "tests" / "programs" / "sharded"
-LAYOUTS = (
-    Layout(stages=2, weights=2),
-    Layout(stages=2, schedule="interleaved", weights=2),
-    Layout(tensor=2, weights=2),
-    Layout(),
-    Layout(optimizer=2, weights=2),
-    Layout(weights=2),
-)
+PAIRS = Layout(weights=2)
 REFUSED = {
     "between": ("weights_not_gathered", "layers.1.inner.down"),
     "foreign": ("weights_not_gathered", "layers.1.inner.up"),
@@ -53,7 +47,7 @@ def summarize(result, records):
 
 
 class GatedRun:
-    """Sends plans to ranks that change their layout within their processes, and lets them train two steps in each."""
+    """Sends plans to ranks that change their layout within their processes, and holds them after a few steps."""
 
     def __init__(self, run, gate):
         self.run = run
@@ -63,26 +57,25 @@ class GatedRun:
         self.hosts = range(len(run.ranks))
 
     def list_members(self, hosts, layout):
-        shares = split_evenly(self.run.spec.micro_batch_count, len(hosts) // layout.network)
+        shares = split_evenly(self.run.spec.micro_batch_count, math.ceil(len(hosts) / layout.network))
         addresses = [self.run.ranks[host].report.address for host in hosts]
         return tuple(Member(at, host, addresses[at], *shares[at // layout.network]) for at, host in enumerate(hosts))
 
-    def change(self, layout, hosts):
+    def change(self, layout, hosts, smaller=None):
+        """Plan a layout. The first full replica sends the state."""
         self.generation += 1
-        source = {"givers": self.list_members(self.hosts, self.layout), "given_in": self.layout}
+        source = {"givers": self.list_members(self.hosts[: self.layout.ranks], self.layout), "given_in": self.layout}
         members = self.list_members(hosts, layout)
         secret = secrets.token_hex(32)
-        plan = Plan("local", self.generation, 1, members, secret, None, layout=layout, **source)
+        plan = Plan("local", self.generation, 1, members, secret, None, layout=layout, smaller=smaller, **source)
         for host in hosts:
             send_frame(self.run.ranks[host].process.channel, encode(plan))
         self.layout = layout
         self.hosts = hosts
 
     def advance(self):
-        first = self.run.ranks[0]
-
         def has_trained():
-            report = first.report
+            report = self.run.ranks[0].report
             assert not any(rank.report.failure for rank in self.run.ranks)
             self.gate.write_text(str(report.step + 2))
             return report.generation == self.generation and report.state == "training" and report.step > report.entered
@@ -90,53 +83,63 @@ class GatedRun:
         eventually(has_trained, 120)
 
 
-@pytest.mark.timeout(600)
-def test_layout_changes_and_a_kill_keep_all_results(tmp_path):
-    fields = {"steps": 36, "evaluate_every": 5, "on_anomaly": "skip", "anomaly": {"budget": 100}}
-    params = {"poisoned": True, "drops": True}
-    alone = train(CODE, 1, tmp_path / "alone", params=params, **fields)
-    gate = tmp_path / "gate"
+def change_layouts(folder, layouts, params, **fields):
+    """Start with four shards, and pass through `layouts`. Then kill a rank, and end with three shards."""
+    fields |= {"steps": 4 * (len(layouts) + 4), "evaluate_every": 5}
+    alone = train(CODE, 1, folder / "alone", params=params, **fields)
+    gate = folder / "gate"
     gate.write_text("0")
     spec = read_spec(CODE) | fields | {"layout": {"weights": 4}, "params": params | {"gate": str(gate)}}
-    run = LocalRun(spec, CODE, 4, tmp_path / "sharded", SERVERS)
+    run = LocalRun(spec, CODE, 4, folder / "sharded", SERVERS)
     try:
         run.wait_all(("ready",))
         run.send_plan(1)
         gated = GatedRun(run, gate)
         gated.advance()
-        for layout in LAYOUTS:
+        for layout in (*layouts, PAIRS):
             gated.change(layout, range(4))
             gated.advance()
+        gate.write_text(str(run.ranks[0].report.step + 3))
         os.kill(run.ranks[3].report.pid, signal.SIGKILL)
         run.wait_all(("parked",), gated.generation, range(3))
-        gated.hosts = range(2)
+        gated.change(PAIRS, range(3), smaller=Layout())
+        gated.advance()
         gated.change(Layout(weights=3), range(3))
         gate.write_text("1000")
         run.wait_all(("finished",), gated.generation, range(3))
     finally:
         run.end()
-    records = [record for rank in run.ranks for record in rank.records]
-    found = summarize(run.ranks[0].report.result, records)
+    found = summarize(run.ranks[0].report.result, [record for rank in run.ranks for record in rank.records])
     assert found == summarize(alone.result, alone.records)
     assert len(found["fingerprints"]) == fields["steps"]
     assert found["anomalies"]
 
 
+def test_layout_changes_and_a_kill_keep_all_results(tmp_path):
+    params = {"rare": "skip", "poisoned": True, "drops": True}
+    change_layouts(tmp_path, [Layout()], params, on_anomaly="skip")
+
+
+@pytest.mark.endurance
+def test_pipelines_and_rollbacks_keep_all_results(tmp_path):
+    layouts = [Layout(stages=2, schedule=schedule, weights=2) for schedule in ("1f1b", "gpipe", "interleaved")]
+    layouts += [Layout(tensor=2, weights=2), Layout(optimizer=2, weights=2)]
+    limits = {"budget": 100, "rollback_steps": 2}
+    change_layouts(tmp_path, layouts, {"poisoned": True}, on_anomaly="rollback", anomaly=limits)
+
+
 @pytest.mark.parametrize(
-    ("fields", "variables"),
+    ("fields", "road"),
     [
-        ({"execution": "blocks", "recompute": "all", "conformance": "on", "audit": 1}, {}),
-        (
-            {"precision": {"compute": "fp16", "loss_scale": 8}, "compress": {"gradients": "bf16"}},
-            {"MUSTER_ROAD": "copied"},
-        ),
-        ({"precision": {"compute": "fp16"}, "compress": {"gradients": "1bit"}, "steps": 8}, {}),
+        ({"execution": "blocks", "recompute": "all", "conformance": "on", "audit": 1}, ""),
+        ({"precision": {"compute": "fp16", "loss_scale": 8}, "compress": {"gradients": "bf16"}}, "copied"),
+        ({"precision": {"compute": "fp16"}, "compress": {"gradients": "1bit"}, "steps": 8}, ""),
     ],
+    ids=["compiled and checked", "fixed scale", "dynamic scale"],
 )
-def test_skipped_and_repeated_blocks_keep_all_results(fields, variables, tmp_path, monkeypatch):
-    for name, value in variables.items():
-        monkeypatch.setenv(name, value)
-    fields = fields | {"params": {"rare": "skip"}, "checkpoint": {"every_steps": 2}}
+def test_other_features_keep_all_results(fields, road, tmp_path, monkeypatch):
+    monkeypatch.setenv("MUSTER_ROAD", road)
+    fields = fields | {"params": {"rare": "skip"}}
     alone = train(CODE, 1, tmp_path / "alone", **fields | {"conformance": "off", "audit": 0})
     sharded = train(CODE, 2, tmp_path / "sharded", layout={"weights": 2}, **fields)
     assert summarize(sharded.result, sharded.records) == summarize(alone.result, alone.records)

@@ -142,6 +142,7 @@ class Auditor(Hook):
         for name in names:
             array = rank_state.state.arrays[name]
             array[...] = 1 if array.dtype.kind in "biu" else 0.3
+        model.move_gradients_to_host()
         model.reduced.fill(0.7)
         model.reseed(0, 0, -1)
         with rank_state.page.within(Activity.APPLY):

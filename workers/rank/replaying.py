@@ -13,7 +13,14 @@ from workers.collectives.group import Group
 from workers.common.messages.reason import NOTHING, Reason, abridge
 from workers.common.storage.lineage import Json, number_of
 from workers.common.storage.replays import complete_report, describe
-from workers.common.wire.fingerprints import Fingerprint, FingerprintSchema, list_unequal, pack_digests, unpack_names
+from workers.common.wire.fingerprints import (
+    Fingerprint,
+    FingerprintSchema,
+    list_digest_changes,
+    list_unequal,
+    pack_digests,
+    unpack_names,
+)
 from workers.common.wire.protocol import Plan
 from workers.common.wire.reports import Result
 from workers.compute.checks.debugging import find_non_finite_cell, run_as_python, stopping_in
@@ -59,6 +66,10 @@ class Replayer(Trainer):
         self._request = rank_state.replay
         self._platform_changes = list_platform_changes(
             rank_state.replay.numeric_class, rank_state.checkpointing.numeric_class
+        )
+        model = rank_state.engine.model
+        self._platform_changes = self._platform_changes or list_digest_changes(
+            self._request.fingerprints.values(), is_from_device=model.device_gradients is not None
         )
         self._suspect = 0
         """The micro-batch with the largest gradient norm."""

@@ -1,7 +1,7 @@
 name: sharded
 program: program:build
 execution: eager
-shards: 7
+shards: 5
 shard_batch: 2
 steps: 4
 shuffle: false

@@ -18,7 +18,7 @@ from workers.rank.trainer import Trainer
 
 VOCABULARY, WIDTH, HIDDEN = 150, 48, 400
 SAMPLES = 34
-"""The last step of an epoch has three micro-batches."""
+"""The last step of an epoch has two micro-batches."""
 POISONED = 21
 
 

@@ -83,7 +83,9 @@ class BlockPartitioner:
         """See Partitioner.prepare. Without `active`, the state gets its initial values."""
         stages = self.admit(mesh, active)
         tp_group = TensorParallelGroup(mesh.layout.tensor, mesh.tensor_rank, self._zeros, mesh.get_speeds(mesh.stage))
-        executor = self.program.create_executor(mesh, stages, tp_group, None if active is None else active.step.model)
+        previous = None if active is None else active.step.model
+        with self.loaded.hooks.aside():  # its checks run the program's code
+            executor = self.program.create_executor(mesh, stages, tp_group, previous)
         prepared = assemble(self.loaded, executor, tp_group, self._numeric_class, self._probe)
         if isinstance(executor, ShardedExecutor):
             prepared.step.weight_exchange = executor.weight_exchange
