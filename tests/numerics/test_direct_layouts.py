@@ -9,7 +9,7 @@ from service.settings import ROOT
 from tests.cann.node import create_node
 from tests.eventually import eventually
 from tests.fork_servers import SERVERS
-from tests.numerics.runs import DIGITS, train
+from tests.numerics.runs import SPREAD, train
 from workers.common.local_spec import read_spec
 from workers.common.wire.frames import send_frame
 from workers.common.wire.protocol import Layout, Member, Plan, Restore, encode
@@ -29,7 +29,7 @@ GENERATIONS = {
 TOKENS = 3 * 2 * 1501
 ACTIVATIONS = 15 * TOKENS
 SAMPLE_BYTES = 2 * 4 * TOKENS
-STATE_BYTES = 12 * 2462
+STATE_BYTES = 12 * 1546
 
 
 def list_members(run, layout, count):
@@ -82,8 +82,8 @@ def test_every_layout_has_one_ranks_results_and_moves_its_tensors_between_the_de
     # Each boundary carries float16 values in both directions.
     assert count_sent("interleaved") == 3 * 2 * 2 * ACTIVATIONS
     assert count_sent("stages", "step 0") == 2 * 2 * 2 * ACTIVATIONS
-    # The embedding and the three input gradients are float32, and the two blocks' outputs bfloat16.
-    ring = 2 * (3 - 1) * ((4 * 4 + 2 * 2) * ACTIVATIONS + 4 * 5 * TOKENS)
+    # The embedding and the two input gradients are float32, and the block's output bfloat16.
+    ring = 2 * (3 - 1) * ((3 * 4 + 2) * ACTIVATIONS + 4 * 5 * TOKENS)
     assert ring <= count_sent("tensor") <= 1.1 * ring
     for name in "replicas", "joined":
         assert count_sent(name, "entry") == pytest.approx(STATE_BYTES, abs=16)
@@ -96,6 +96,6 @@ def test_a_pipeline_of_graphs_has_one_ranks_hash(tmp_path):
     node = create_node(tmp_path, 2)
     common = {"environment": node.variables, "resources": {"npu": 1}, "execution": "graph", "conformance": "off"}
     common |= {"epochs": None, "steps": 3, "compress": {"activations": "fp16"}}
-    piped = train(DIGITS, 2, tmp_path / "piped", layout={"stages": 2}, transport="hccl", **common)
+    piped = train(SPREAD, 2, tmp_path / "piped", layout={"stages": 2}, transport="hccl", **common)
     assert min(record.value for record in piped.records if record.name == "hccl_bytes") > 0
-    assert piped.result.weights_sha256 == train(DIGITS, 1, tmp_path / "alone", **common).result.weights_sha256
+    assert piped.result.weights_sha256 == train(SPREAD, 1, tmp_path / "alone", **common).result.weights_sha256

@@ -16,7 +16,6 @@ VOCABULARY = 13
 WIDTH = 15
 LENGTH = 1501
 PARTS = 4
-BLOCKS = 2
 HELD_STEP = 1
 
 
@@ -44,14 +43,12 @@ class Network(nn.Cell):
     def __init__(self, ctx):
         super().__init__()
         self.embed = ctx.VocabEmbedding(ctx.vocab_table(VOCABULARY, WIDTH, PARTS, "normal"))
-        self.blocks = nn.CellList([Block(ctx) for _ in range(BLOCKS)])
+        self.block = Block(ctx)
         self.mix = nn.Dense(WIDTH, WIDTH)
         self.score = ctx.VocabCrossEntropy(ctx.vocab_table(VOCABULARY, WIDTH, PARTS, "normal"))
 
     def construct(self, ids, labels):
-        x = self.embed(ids.reshape(-1))
-        for block in self.blocks:
-            x = block(x)
+        x = self.block(self.embed(ids.reshape(-1)))
         return self.score(self.mix(x), labels)
 
 
