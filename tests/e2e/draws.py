@@ -35,7 +35,6 @@ NAN_STEPS = ((41, 95), (51, 99))
 """Among them are the steps after a restore point and after the rung. Few choices let draws share baselines."""
 LEARNING_RATES = (0.02, 0.0001)
 """Those of a sweep's winner and loser."""
-MAX_RANKS = 3
 EXECUTIONS = ("graph", "graph", "graph", "graph", "blocks", "eager")
 """Graph mode has the cheapest steps."""
 CANDIDATES = 4
@@ -62,6 +61,12 @@ class Draw:
     execution: str
     nan_steps: tuple[int, ...]
     faults: tuple[Fault, ...]
+    weights: int
+    """The weight sharding degree. With 2, a job of two ranks has one replica, so a kill needs a checkpoint."""
+
+    @property
+    def rank_counts(self) -> tuple[int, ...]:
+        return (2, 4) if self.weights > 1 else (1, 2, 3)
 
     def build_plain_spec(self, learning_rate: float) -> Json:
         """Return the fields that determine the result."""
@@ -79,7 +84,8 @@ class Draw:
             "name": f"draw-{self.seed}",
             "labels": {"draw": str(self.seed)},
             "params": spec["params"] | {"gate": str(gate)},
-            "ranks": {"initial": 2, "min": 1, "max": MAX_RANKS},
+            "ranks": {"initial": 2, "min": 1, "max": max(self.rank_counts)},
+            "layout": {"weights": self.weights},
             "resources": {"cpu": 0.25},
             "limits": {"step": 600},  # the gate must not look like a hang
             "scaling": {"patience": 3600},
@@ -100,7 +106,9 @@ def make_draw(seed: int) -> Draw:
     nan_steps = rng.choice(NAN_STEPS) if "rollback" in features else ()
     starts = sorted(rng.sample(range(0, STEPS, THIRD), rng.choice((2, 2, 2, 3))))
     faults = tuple(draw_fault(rng, start, nan_steps) for start in starts)
-    return Draw(seed, features, rng.choice(EXECUTIONS), nan_steps, faults)
+    execution = rng.choice(EXECUTIONS)
+    weights = 2 if execution != "graph" and rng.random() < 0.7 else 1
+    return Draw(seed, features, execution, nan_steps, faults, weights)
 
 
 def draw_fault(rng: random.Random, start: int, nan_steps: tuple[int, ...]) -> Fault:
@@ -125,7 +133,7 @@ def list_mechanisms(draw: Draw) -> set[str]:
 def count_extra_processes(draw: Draw) -> int:
     """Estimate the ranks and reference processes that a draw's features and faults start."""
     changes = sum(fault.change is not None for fault in draw.faults)
-    return changes + 5 * ("sweep" in draw.features) + 2 * ("conformance" in draw.features)
+    return changes * draw.weights + 5 * ("sweep" in draw.features) + 2 * ("conformance" in draw.features)
 
 
 def select_covering_seeds(seed: int, count: int) -> list[int]:
@@ -240,7 +248,7 @@ class Driver:
             storage_step = min(step for step in self._draw.list_storage_steps() if step >= first)
             last = min(first + OUTAGE_STEPS, storage_step - 2)
             self._move_gate(last)
-            if len(ranks) > 1 or fault.change != "kill":  # a job that loses its only rank needs the store
+            if len(ranks) > self._draw.weights or fault.change != "kill":  # losing the only replica needs the store
                 self._change_ranks(fault.change, ranks)
             while (step := self._read_step()) < last:
                 assert self._passes(step), f"the job stopped at step {step}, in an outage that began at step {first}"
@@ -256,7 +264,7 @@ class Driver:
         if change == "kill":
             self._kill(self._rng.choice(ranks))
         elif change == "rescale":
-            self._ranks = self._rng.choice([count for count in range(1, MAX_RANKS + 1) if count != self._ranks])
+            self._ranks = self._rng.choice([count for count in self._draw.rank_counts if count != self._ranks])
             self._client.scale(self.job, self._ranks)
 
     def _kill(self, rank: psutil.Process) -> None:

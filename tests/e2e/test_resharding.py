@@ -17,11 +17,11 @@ PROGRAM = ROOT / "tests" / "programs" / "resharded"
 class Job:
     """A job that trains slowly until `finish`."""
 
-    def __init__(self, muster, folder, ranks=2, execution="blocks", hook=False, cpus=1, **spec):
+    def __init__(self, muster, folder, ranks=2, execution="blocks", hook=False, cpus=1, shards=None, **spec):
         self.muster = muster
         self.client = muster.client
         self.folder = folder
-        self.numerics = {"execution": execution}
+        self.numerics = {"execution": execution} | ({"shards": shards} if shards else {})
         (folder / "slow").touch()
         spec |= {"ranks": {"initial": ranks, "min": 1, "max": ranks}, "checkpoint": {"every_steps": 7}}
         params = {"faults": str(folder), "hook": hook}
@@ -37,7 +37,7 @@ class Job:
         self.wait_layout(**layout)
 
     def wait_layout(self, **layout):
-        degrees = {"tensor": 1, "stages": 1, "optimizer": 1} | layout
+        degrees = {"tensor": 1, "weights": 1, "stages": 1, "optimizer": 1} | layout
 
         def has_trained():
             step = wait_step(self.muster, self.id, 0)["step"]
@@ -54,6 +54,15 @@ class Job:
         self.client.layout(self.id, **layout)
         eventually(lambda: not trigger.exists(), 60)
         return pid
+
+    def kill_last_rank(self, **layout):
+        """Return the other ranks' pids once the job trains in this layout on all ranks again."""
+        *survivors, victim = self.list_pids()
+        os.kill(victim, signal.SIGKILL)
+        eventually(lambda: victim not in self.list_pids(), 60)
+        wait_ranks(self.muster, self.id, len(survivors) + 1)
+        self.wait_layout(**layout)
+        return set(survivors)
 
     def has_event(self, code):
         return any(has_code(event["text"], code) for event in self.client.rows(self.id, "events"))
@@ -80,6 +89,20 @@ def test_layouts_change_within_the_same_processes(muster, tmp_path, execution):
     job.wait_layout(stages=2)
     assert pids[0] in job.list_pids()
     assert job.finish() == 0
+
+
+def test_weight_sharding_is_switched_on_resized_and_switched_off_between_failures(muster, tmp_path):
+    job = Job(muster, tmp_path, ranks=4, shards=4, cpus=0.5)
+    pids = set(job.list_pids())
+    job.change_layout(weights=2)
+    assert [row["weight_shard"] for row in job.client.rows(job.id, "ranks")] == [0, 1, 0, 1]
+    survivors = job.kill_last_rank(weights=2)
+    job.change_layout(weights=4)
+    assert survivors == pids & set(job.list_pids())
+    assert all(generation["is_in_place"] for generation in lived(muster, job.id)[1:]), "a replica has survived"
+    job.kill_last_rank(weights=4)
+    job.change_layout()
+    assert job.finish() == 1
 
 
 @pytest.mark.endurance
@@ -117,13 +140,14 @@ def test_a_refused_layout_does_not_stop_training(muster, tmp_path):
 
 
 @pytest.mark.endurance
-def test_a_survivor_becomes_a_degraded_replica_and_returns(muster, tmp_path):
-    job = Job(muster, tmp_path, ranks=4, layout={"stages": 2, "min": 1})
+@pytest.mark.parametrize("axis", ["stages", "weights"])
+def test_a_survivor_becomes_a_degraded_replica_and_returns(muster, tmp_path, axis):
+    job = Job(muster, tmp_path, ranks=4, shards=4, layout={axis: 2, "min": 1})
     *survivors, victim = job.list_pids()
     with closed(muster):
         os.kill(victim, signal.SIGKILL)
         wait_ranks(muster, job.id, 3)
-        job.wait_layout(stages=2)
+        job.wait_layout(**{axis: 2})
     wait_ranks(muster, job.id, 4)
     assert set(survivors) < set(job.list_pids())
     assert job.finish() == 0
