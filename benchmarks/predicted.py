@@ -43,7 +43,7 @@ LAYOUTS: dict[str, tuple[int, dict[str, Any]]] = {
     "stages 2, 2 replicas, optimizer 2": (4, {"stages": 2, "optimizer": 2}),
 }
 """Rank count and `layout` field, by configuration name."""
-USUAL = {"tensor": 1, "stages": 1, "schedule": "1f1b", "optimizer": 1}
+USUAL = {"tensor": 1, "stages": 1, "schedule": "1f1b", "optimizer": 1, "weights": 1}
 PAUSE_MS = 400
 MAX_SLOWDOWN = 0.1
 

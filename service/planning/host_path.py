@@ -11,6 +11,8 @@ ELEMENT_BYTES: Final = 4
 """Gradients, partial sums and activations are exchanged in fp32."""
 LATENCY: Final = 1e-4
 """Fixed time of an exchange between ranks, in seconds."""
+MESH_LINKS: Final = 7
+"""The links of a 910B to the other devices of its node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,9 +36,13 @@ class HostPath:
         """Return the time to move `size` bytes to a device."""
         return size / self.pcie
 
-    def exchange_seconds(self, received: float, from_other_nodes: float) -> float:
+    def get_bandwidth(self, peers: int) -> float:
+        """Return the bandwidth of a rank that exchanges data with this many peers at once."""
+        return self.reduce
+
+    def exchange_seconds(self, received: float, from_other_nodes: float, peers: int = 1) -> float:
         """Return the time in which each rank receives `received` bytes and its node `from_other_nodes` bytes."""
-        return LATENCY + max(received / self.reduce, from_other_nodes / self.network)
+        return LATENCY + max(received / self.get_bandwidth(peers), from_other_nodes / self.network)
 
     def all_reduce_seconds(self, size: float, group: int, stride: int, node: int) -> float:
         """Return the time of a reduce-scatter and an all-gather in host memory.
@@ -45,7 +51,8 @@ class HostPath:
         other member, so the members on one node do not combine their traffic.
         """
         chunks = 2 * size / group
-        return self.exchange_seconds((group - 1) * chunks, node * _count_remote(group, stride, node) * chunks)
+        from_other_nodes = node * _count_remote(group, stride, node) * chunks
+        return self.exchange_seconds((group - 1) * chunks, from_other_nodes, group - 1)
 
     def partial_sum_seconds(self, size: float, group: int, node: int) -> float:
         """Return the device-to-device time of a tensor-parallel sum, in which each rank reads all partial sums."""
@@ -55,7 +62,7 @@ class HostPath:
     def scatter_seconds(self, size: float, group: int, stride: int, node: int) -> float:
         """Return the device-to-device time in which a rank exchanges `size` bytes with each other group member."""
         total = (group - 1) * size
-        exchange = self.exchange_seconds(total, node * _count_remote(group, stride, node) * size)
+        exchange = self.exchange_seconds(total, node * _count_remote(group, stride, node) * size, group - 1)
         return self.download_seconds(total) + exchange + self.upload_seconds(total)
 
     @property
@@ -71,10 +78,7 @@ class HostPath:
 
 @dataclass(frozen=True, slots=True)
 class HcclPath(HostPath):
-    """The same exchanges between the devices of a 910B node, without the host.
-
-    HcclBatchSendRecv sends to one peer after another, so a rank uses one link of the mesh at a time.
-    """
+    """The same exchanges between the devices of 910B nodes, which have one link to each peer in their node."""
 
     pcie: float = inf
     copy: float = inf
@@ -82,6 +86,10 @@ class HcclPath(HostPath):
     """The usable share of one link."""
     network: float = 8 * 12.5e9
     """Each of a node's eight devices has its own interface."""
+
+    def get_bandwidth(self, peers: int) -> float:
+        """See HostPath.get_bandwidth."""
+        return self.reduce * min(max(1, peers), MESH_LINKS)
 
     def partial_sum_seconds(self, size: float, group: int, node: int) -> float:
         """Return the time of a tensor-parallel sum, as a reduce-scatter and an all-gather."""

@@ -252,10 +252,9 @@ def _exposed_gather_seconds(cut: CostedCut, trace: Trace, begin: int, end: int) 
         transfers = 0.0
         for moved, times in ((infos, 2), ([info for info in infos if info.is_trained], 1)):
             if sizes := [info.gathered_bytes for info in moved]:
-                # A tensor has one owner, which serves its peers in turn.
+                # A tensor has one owner, which sends it to every peer.
                 owned = max(sum(sizes) / cut.tensor / cut.weights, *sizes)
-                sent = (cut.weights - 1) * owned
-                transfers += times * cut.topology.estimate_weight_exchange(cut.tensor * cut.weights, sent)
+                transfers += times * cut.topology.estimate_scatter(cut.tensor * cut.weights, cut.weights - 1, owned)
         hidden = OVERLAP * min(transfers, cell.forward + cell.backward) if cut.topology.is_direct else 0.0
         seconds += transfers - hidden
     return seconds

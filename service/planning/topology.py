@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from service.planning.host_path import HcclPath, HostPath
+from service.planning.host_path import LATENCY, HcclPath, HostPath
 from workers.common.wire.costs import Link, Survey
 from workers.numerics.one_bit import COMPRESSION_RATIO
 from workers.numerics.sampling import split_evenly
@@ -34,15 +34,17 @@ class Topology:
     def estimate_tp_all_reduce(self, tensor: int, size: float) -> float:
         """Return the time of an all-reduce of `size` bytes across `tensor` adjacent ranks."""
         if self.is_direct:  # a reduce-scatter and an all-gather
-            return 2 * (tensor - 1) / tensor * size / self.speed + INTRA_NODE_LATENCY
+            return self.estimate_scatter(tensor, tensor - 1, 2 * size / tensor)
         rows = (self.nodes[begin : begin + tensor] for begin in range(0, len(self.nodes), tensor))
         remote_pairs = max(here * (tensor - here) for row in rows for here in Counter(row).values())
         return self._inter_node_seconds(remote_pairs * size) or (tensor - 1) * size / self.speed + INTRA_NODE_LATENCY
 
-    def estimate_weight_exchange(self, ranks: int, size: float) -> float:
-        """Return the time in which a rank sends `size` bytes to the weight shards among `ranks` adjacent ranks."""
-        spans_nodes = any(len({*self.nodes[begin : begin + ranks]}) > 1 for begin in range(0, len(self.nodes), ranks))
-        return self._inter_node_seconds(size * spans_nodes) or size / self.speed + INTRA_NODE_LATENCY
+    def estimate_scatter(self, ranks: int, peers: int, size: float) -> float:
+        """Return the time in which a rank sends `size` bytes to each of `peers` among `ranks` adjacent ranks."""
+        rows = (self.nodes[begin : begin + ranks] for begin in range(0, len(self.nodes), ranks))
+        remote_pairs = max(here * (ranks - here) for row in rows for here in Counter(row).values())
+        across_nodes = self._inter_node_seconds(remote_pairs * peers / (ranks - 1) * size)
+        return max(across_nodes, peers * size / self._get_bandwidth(peers) + INTRA_NODE_LATENCY)
 
     def estimate_stage_transfers(self, tensor: int, stages: int, size: float) -> list[float]:
         """Return the transfer time from each stage to the next, wrapping around from the last to the first.
@@ -73,7 +75,10 @@ class Topology:
         )
         if inter_node_seconds and self.link:
             return inter_node_seconds + self.link.turn
-        return (copies - 1) * bytes_per_peer / self.speed
+        return (copies - 1) * bytes_per_peer / self._get_bandwidth(copies - 1)
+
+    def _get_bandwidth(self, peers: int) -> float:
+        return HcclPath().get_bandwidth(peers) if self.is_direct else self.speed
 
     def _compute_traffic_ratio(self, copies: int) -> float:
         """Return the inter-node gradient traffic relative to float32."""
@@ -88,10 +93,10 @@ class Topology:
 
 def build_topology(survey: Survey, ranks: int, nodes: int, *, is_direct: bool = False) -> Topology:
     """Return the topology of `ranks` ranks placed evenly and contiguously on `nodes` nodes."""
-    assigned = split_evenly(ranks, min(ranks, nodes) if survey.link else 1)
+    assigned = split_evenly(ranks, min(ranks, nodes) if survey.link or is_direct else 1)
     placed = [node for node, (begin, end) in enumerate(assigned) for _ in range(begin, end)]
     one_bit_micro_batches = survey.shards if survey.has_one_bit_gradients else 0
     if is_direct:  # the measured link is the hosts'; the devices have their own
-        return Topology(placed, HcclPath().speed, None, is_direct=True)
+        return Topology(placed, HcclPath().speed, Link(LATENCY, HcclPath().network), is_direct=True)
     speed = HostPath().speed if survey.device_memory else survey.copied
     return Topology(placed, speed, survey.link, survey.has_half_gradients, one_bit_micro_batches)

@@ -12,16 +12,17 @@ from tests.messages import has_code
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 PROGRAM = ROOT / "tests" / "programs" / "resharded"
+FOUR_MICRO_BATCHES = {"shards": 4, "steps": 90}
 
 
 class Job:
     """A job that trains slowly until `finish`."""
 
-    def __init__(self, muster, folder, ranks=2, execution="blocks", hook=False, cpus=1, shards=None, **spec):
+    def __init__(self, muster, folder, ranks=2, execution="blocks", hook=False, cpus=1, changes=None, **spec):
         self.muster = muster
         self.client = muster.client
         self.folder = folder
-        self.numerics = {"execution": execution} | ({"shards": shards} if shards else {})
+        self.numerics = {"execution": execution} | (changes or {})
         (folder / "slow").touch()
         spec |= {"ranks": {"initial": ranks, "min": 1, "max": ranks}, "checkpoint": {"every_steps": 7}}
         params = {"faults": str(folder), "hook": hook}
@@ -92,7 +93,7 @@ def test_layouts_change_within_the_same_processes(muster, tmp_path, execution):
 
 
 def test_weight_sharding_is_switched_on_resized_and_switched_off_between_failures(muster, tmp_path):
-    job = Job(muster, tmp_path, ranks=4, shards=4, cpus=0.5)
+    job = Job(muster, tmp_path, ranks=4, changes=FOUR_MICRO_BATCHES, cpus=0.5)
     pids = set(job.list_pids())
     job.change_layout(weights=2)
     assert [row["weight_shard"] for row in job.client.rows(job.id, "ranks")] == [0, 1, 0, 1]
@@ -142,7 +143,7 @@ def test_a_refused_layout_does_not_stop_training(muster, tmp_path):
 @pytest.mark.endurance
 @pytest.mark.parametrize("axis", ["stages", "weights"])
 def test_a_survivor_becomes_a_degraded_replica_and_returns(muster, tmp_path, axis):
-    job = Job(muster, tmp_path, ranks=4, shards=4, layout={axis: 2, "min": 1})
+    job = Job(muster, tmp_path, ranks=4, changes=FOUR_MICRO_BATCHES, layout={axis: 2, "min": 1})
     *survivors, victim = job.list_pids()
     with closed(muster):
         os.kill(victim, signal.SIGKILL)

@@ -75,7 +75,7 @@ def describe_transports(host: HostPath, transport: str) -> str:
     return (
         f"Ordered by the step time {TRANSPORTS[transport]}. Muster's programs communicate through the host "
         f"(assuming --host {values}), or with HCCL on NPUs that have passed `muster doctor` "
-        f"(assuming {HcclPath().reduce / 1e9:g} GB/s per rank). Scripts use the vendor's collectives on direct links."
+        f"(assuming {HcclPath().reduce / 1e9:g} GB/s per link). Scripts use the vendor's collectives on direct links."
     )
 
 
