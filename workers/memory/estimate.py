@@ -16,7 +16,7 @@ from workers.common.storage.checkpoint import assign
 from workers.common.storage.interface import CHUNK_BYTES
 from workers.common.storage.on_demand import MAX_FETCHED_BYTES
 from workers.common.storage.staging import STAGING_BYTES
-from workers.common.wire.hccl import HcclScope
+from workers.common.wire.hccl import HcclScope, choose_buffer_mib
 from workers.common.wire.protocol import Layout, Work
 from workers.numerics.mesh import Mesh
 from workers.numerics.placement import BlockCall, Partition, Trace
@@ -32,8 +32,8 @@ from workers.numerics.weight_sharding import (
     shard_weights,
 )
 
-HCCL_BYTES = 2 * 200 << 20
-"""The device memory of one communicator: twice the default HCCL_BUFFSIZE, outside MindSpore's pool."""
+ALL_REDUCE_BYTES = 1 << 30
+"""The most staging memory of an all-reduce between devices (workers/compute/transport/all_reduce.py)."""
 BOUNCE_BYTES = 2 * 4 << 20
 """The shared memory through which a rank exchanges weights and gradients with one peer."""
 
@@ -76,6 +76,8 @@ class BlockProfile:
     """Where the job's ranks use HCCL."""
     has_resident_gradients: bool = False
     """Whether gradients stay on the device if they need not pass through the host."""
+    has_half_sums: bool = False
+    """Whether the device keeps their sums in bfloat16."""
 
     def uses_hccl(self, is_one_node: bool) -> bool:
         """Return whether the job's transport is direct."""
@@ -182,12 +184,13 @@ def estimate_rank(
     writers = max(1, len(shares) // mesh.layout.optimizer)
     if profile.is_on_device:
         is_direct = profile.uses_hccl(is_one_node)
-        is_resident = profile.has_resident_gradients and (is_direct or len(shares) == 1)
+        is_resident = profile.has_resident_gradients and not profile.is_one_bit and (is_direct or len(shares) == 1)
         uploaded = sum(trained.values()) // mesh.layout.optimizer
-        earlier, last = _count_device_sums(profile, *shares[index], mesh.layout.weights, is_resident)
-        # The gradients of the last round replace its activations. Through the host, they are uploaded afterwards.
-        activations, held_gradients = max((activations, earlier * flat), (0, last * flat), (0, uploaded), key=sum)
-        buffers = exchange + (HCCL_BYTES * count_communicators(mesh.layout, len(shares)) if is_direct else 0)
+        earlier, last = _estimate_device_sums(profile, trained, flat, shares[index], mesh.layout.weights, is_resident)
+        staging = min(flat, ALL_REDUCE_BYTES) if is_resident and len(shares) > 1 else 0
+        # The gradients of the last round replace its activations. The update gets them in float32.
+        activations, held_gradients = max((activations, earlier), (0, last + staging), (0, uploaded), key=sum)
+        buffers = exchange + (estimate_hccl_buffers(mesh.layout, len(shares)) if is_direct else 0)
         peak = max(process.peak, process.resident + weights + optimizer + activations + held_gradients + buffers)
         frozen = weights - sum(trained.values())
         snapshot = (uploaded + optimizer) // writers + min(frozen // writers, MAX_FETCHED_BYTES)
@@ -200,35 +203,46 @@ def estimate_rank(
     return RankMemory(peak, process.shared + mapped, weights, gradients.owned, optimizer, activations)
 
 
-def _count_device_sums(profile: BlockProfile, begin: int, end: int, width: int, is_resident: bool) -> tuple[int, int]:
-    """Return the most partial sums on a device between two rounds of `width` micro-batches, and those after the last.
+def _estimate_device_sums(
+    profile: BlockProfile, trained: Mapping[str, int], flat: int, share: tuple[int, int], width: int, is_resident: bool
+) -> tuple[int, int]:
+    """Return the most bytes of partial sums on a device between two rounds of `width` micro-batches, and at the end.
 
     Unless the gradients are resident, each subtree's sum is downloaded once it is complete.
     """
-    if profile.is_one_bit:
+    if profile.is_one_bit or not trained:
         return 0, 0
-    return _count_sums_by_round(profile.micro_batches, begin, end, width, is_resident)
+    # A gradient keeps its own type until it is added to another.
+    leaf = sum(profile.trace.parameters[name].gathered_bytes for name in trained) / sum(trained.values())
+    total = 0.5 if profile.has_half_sums else 1.0
+    stacks = _list_stacks(profile.micro_batches, *share, width, is_resident)
+    *earlier, last = (round(flat * (sums * total + leaves * min(leaf, total))) for sums, leaves in stacks)
+    return max(earlier, default=0), last
 
 
 @lru_cache(maxsize=4096)
-def _count_sums_by_round(count: int, begin: int, end: int, width: int, keeps_subtrees: bool) -> tuple[int, int]:
+def _list_stacks(count: int, begin: int, end: int, width: int, keeps_subtrees: bool) -> list[tuple[int, int]]:
+    """Return the distinct numbers of sums and of unadded gradients before a round, followed by the final ones."""
+    found = set()
     depth = 0
-    most = 0
     for node in cover(count, begin, end):
+        leaves = 0
         for micro_batch in range(*node):
             if (micro_batch - begin) % width == 0:
-                most = max(most, depth)
-            depth += 1 - merges_after(node, micro_batch)
+                found.add((depth - leaves, leaves))
+            merges = merges_after(node, micro_batch)
+            depth += 1 - merges
+            leaves = int(merges == 0)
         depth = depth if keeps_subtrees else 0
-    return most, depth
+    return [*found, (depth, 0)]
 
 
-def count_communicators(layout: Layout, copies: int) -> int:
-    """Return the most communicators of a rank, as `list_communicators` finds them."""
-    groups = sum(size > 1 for size in (copies, layout.tensor, layout.weights, layout.stages))
+def estimate_hccl_buffers(layout: Layout, copies: int) -> int:
+    """Return the most device memory that a rank's communicators take (see `list_communicators`)."""
     # Each direction to an adjacent stage has its own. With two stages, one of them is the pipeline group.
     directions = {1: 0, 2: 1}.get(layout.stages, 4)
-    return groups + directions
+    sizes = (copies, layout.tensor, layout.weights, layout.stages, *[2] * directions)
+    return sum(2 * choose_buffer_mib(size) << 20 for size in sizes if size > 1)
 
 
 def _estimate_exchange(profile: BlockProfile, mesh: Mesh, stages: StageRanges) -> int:

@@ -7,10 +7,11 @@ import pytest
 from service.planning.layouts import choices
 from tests.messages import has_code
 from workers.common.wire.costs import Survey
+from workers.common.wire.hccl import choose_buffer_mib
 from workers.common.wire.protocol import Layout, Member, MemoryBudget, Plan
 from workers.memory.admission import HostMemory, check_device_layout, check_graph_rank, check_layout, check_resharding
 from workers.memory.costs import tabulate_costs
-from workers.memory.estimate import HCCL_BYTES, BlockProfile, ProcessMemory, count_communicators, estimate_ranks
+from workers.memory.estimate import BlockProfile, ProcessMemory, estimate_hccl_buffers, estimate_ranks
 from workers.memory.fitting import fit_stages
 from workers.memory.system import count_cores, read_available_memory, read_node_memory
 from workers.numerics.mesh import Mesh, list_communicators
@@ -114,7 +115,7 @@ def test_weight_sharding_divides_the_whole_state(is_on_device):
 def test_with_hccl_the_device_has_the_gradients_and_the_communicators():
     through_host, direct = (make_trained_profile(hccl_scope=scope) for scope in ("none", "node"))
     peaks = [estimate_ranks(profile, Layout(), ((0, 8),), 8)[0].peak for profile in (through_host, direct)]
-    assert peaks[1] - peaks[0] == HCCL_BYTES
+    assert peaks[1] - peaks[0] == 800 * MB + (128 << 20), "the all-reduce's staging, and one communicator"
     assert estimate_ranks(direct, Layout(), ((0, 8),), 8, is_one_node=False)[0].peak == peaks[0]
     assert check_device(direct, Layout(), 8, 500 * MB) is None
     assert has_code(check_device(through_host, Layout(), 8, 500 * MB), "device_host_memory")
@@ -124,7 +125,8 @@ def test_with_hccl_the_device_has_the_gradients_and_the_communicators():
 def test_the_estimate_counts_every_communicator(layout):
     members = tuple(Member(rank, rank, "", 0, 1) for rank in range(2 * layout.ranks))
     plan = Plan("j", 1, 1, members, "", None, layout=layout)
-    assert count_communicators(layout, 2) == max(len(list_communicators(plan, each.rank)) for each in members)
+    buffers = [sum(choose_buffer_mib(len(ranks)) for ranks in list_communicators(plan, each.rank)) for each in members]
+    assert estimate_hccl_buffers(layout, 2) == 2 * max(buffers) << 20
 
 
 def test_a_device_refusal_suggests_sharding_the_weights_over_the_ranks():

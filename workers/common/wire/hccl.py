@@ -64,6 +64,14 @@ class HcclDecision:
                 return "none"
 
 
+def choose_buffer_mib(ranks: int) -> int:
+    """Return the buffer size of a communicator, which takes twice as much device memory.
+
+    HCCL cuts larger arrays into pieces. Its default is 200 MiB.
+    """
+    return 16 if ranks == 2 else 64
+
+
 def decide_hccl(status: HcclStatus) -> HcclDecision:
     """Return where a rank may use HCCL. Use across nodes needs a pass in both scopes."""
     if refusal := _check_record(status, "node"):

@@ -28,6 +28,7 @@ from workers.collectives.side_channel import (
 from workers.common.errors import DeviceUnusable, HcclError, PeerLost, StepAborted, WorkerError
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.wire.activity import ActivityPage
+from workers.common.wire.hccl import choose_buffer_mib
 from workers.common.wire.protocol import Plan
 from workers.compute.device.arrays import to_host, upload
 from workers.compute.internals.runtime import read_chip_family
@@ -37,9 +38,6 @@ from workers.compute.transport.hccl_stream import HcclStream
 
 log = logging.getLogger(__name__)
 
-PAIR_BUFFER_MIB = 16
-GROUP_BUFFER_MIB = 64
-"""A communicator takes twice its buffer of device memory. HCCL cuts larger arrays into pieces; its default is 200."""
 EXECUTION_TIMEOUT_SHARE = 120
 """HCCL's own timeout as a multiple of `limits.step`. It fails every stream of the process, so it is the last resort,
 and exceeds the time that hang detection gives a compiling peer.
@@ -193,7 +191,7 @@ class HcclGroup:
             all_gather(side, b"", bytes)
 
     def _initialize(self, ranks: Ranks, rank: int, root_info: bytes, has_group_calls: bool) -> HcclStream:
-        buffer_mib = PAIR_BUFFER_MIB if len(ranks) == 2 else GROUP_BUFFER_MIB
+        buffer_mib = choose_buffer_mib(len(ranks))
         timeout = int(np.clip(EXECUTION_TIMEOUT_SHARE * self._step_timeout, *EXECUTION_TIMEOUT_RANGE))
         self._is_initializing = True
         try:

@@ -38,6 +38,7 @@ class MemoryPlanner:
             limit = int(get_device(work.device).read_memory() * work.device_share)
             self.device_bytes = limit
             process = _measure_device()
+        is_ascend = work.device == "npu" and not is_cpu_target()
         self.profile = BlockProfile(
             program.traced.trace,
             program.optimizers.state_bytes,
@@ -47,7 +48,8 @@ class MemoryPlanner:
             work.precision.is_one_bit,
             is_on_device=work.device != "cpu",
             hccl_scope=choose_hccl_scope(work),
-            has_resident_gradients=work.device == "npu" and not is_cpu_target(),
+            has_resident_gradients=is_ascend,
+            has_half_sums=is_ascend and work.precision.gradients == "bf16",
         )
 
     def place(self, mesh: Mesh, active: Mesh | None) -> StageRanges:
