@@ -190,7 +190,9 @@ def estimate_rank(
         staging = min(flat, ALL_REDUCE_BYTES) if is_resident and len(shares) > 1 else 0
         # The gradients of the last round replace its activations. The update gets them in float32.
         activations, held_gradients = max((activations, earlier), (0, last + staging), (0, uploaded), key=sum)
-        buffers = exchange + (estimate_hccl_buffers(mesh.layout, len(shares)) if is_direct else 0)
+        # Within a round, an owner adds its peers' gradients of one tensor at a time, along a subtree.
+        round_sums = (mesh.layout.weights - 1).bit_length() * max(trained.values(), default=0)
+        buffers = exchange + round_sums + (estimate_hccl_buffers(mesh.layout, len(shares)) if is_direct else 0)
         peak = max(process.peak, process.resident + weights + optimizer + activations + held_gradients + buffers)
         frozen = weights - sum(trained.values())
         snapshot = (uploaded + optimizer) // writers + min(frozen // writers, MAX_FETCHED_BYTES)
