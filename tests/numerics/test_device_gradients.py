@@ -84,7 +84,8 @@ def compare_with_one_rank(folder, ranks, generations, **spec):
         alone=read_largest([alone], "host_device_bytes"),
         copied=read_largest(found, "host_device_bytes"),
         sent=read_largest(found, "hccl_bytes"),
-        result=found[0].report.result,
+        sent_late=read_largest(found, "late_bytes"),
+        on_host=read_largest(found, "host_bytes"),
     )
 
 
@@ -99,6 +100,8 @@ def test_all_paths_give_one_result_and_the_direct_one_keeps_the_gradients_on_the
     assert max(found.alone[step] for step in range(2, 13)) < 0.1
     assert min(found.copied[step] for step in (1, 4, 7)) > 1.9
     assert max(found.copied[step] for step in (2, 3, 5, 6, 8, 9, 11, 12)) < 0.1
+    assert found.on_host[1] > 0.05 > found.on_host[2] == 0
+    assert found.sent_late[2] < 0.95 * found.sent[2]
     ring = 2 * (3 - 1) / 3
     assert found.sent[2] == pytest.approx(ring, rel=0.02)
     assert found.sent[8] < 1.1 * 1.5  # the owner of two of the four matrices sends them twice

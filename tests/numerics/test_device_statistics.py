@@ -138,6 +138,20 @@ def test_hundreds_of_small_tensors_share_their_launches_and_one_download(npu):
     assert (synchronizations, downloaded) == (1, 200 * 20)
 
 
+def measure_queued_bytes():
+    from workers.compute.device.statistics import Digests
+    from workers.compute.internals.memory_pool import USED, read_pool
+
+    before = read_pool(USED)
+    digests = Digests()
+    digests.add("large", upload_all({"": draw(LARGE)})[""])
+    return read_pool(USED) - before
+
+
+def test_a_queued_digest_does_not_keep_a_large_tensor(npu):
+    assert npu.call(measure_queued_bytes) < LARGE / 10
+
+
 def run_self_test():
     from workers.compute.device import statistics
 

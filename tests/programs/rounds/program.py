@@ -1,6 +1,7 @@
 """A model with tied weights and a buffer, whose all-reduce between devices takes many rounds.
 
 With `params.plans`, each of that many generations trains three steps, of which the first goes through the host.
+Ranks then record the gradient bytes in their host buffer, and the bytes that they send after their passes.
 """
 
 import time
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 from workers.collectives.transport import Transport
 from workers.compute.engine import accumulation, device_reduce
 from workers.compute.transport import all_reduce
+from workers.compute.transport.hccl import TRAFFIC
 from workers.rank.generation import Generation
 from workers.rank.trainer import Trainer
 
@@ -56,7 +58,9 @@ class Head(nn.Cell):
 
 def install_schedule(plans):
     run_step = Trainer._run_step
+    compute_gradients = Trainer._compute_gradients
     make_header = Generation.make_header
+    sent_in_passes = []
 
     def run_scheduled_step(trainer):
         rank_state = trainer.rank_state
@@ -65,13 +69,23 @@ def install_schedule(plans):
             time.sleep(0.01)
         on_host = patch.multiple(Transport, is_direct=False, get_communicator=lambda transport, _: transport.host)
         with on_host if rank_state.state.step % 3 == 0 else nullcontext():
-            return run_step(trainer)
+            headers = run_step(trainer)
+        plan = trainer.generation.plan
+        rank_state.record(plan, "reading", "host_bytes", 4.0 * np.count_nonzero(rank_state.engine.model.reduced))
+        rank_state.record(plan, "reading", "late_bytes", float(TRAFFIC.sent - sent_in_passes.pop()))
+        return headers
+
+    def note_sent(trainer, index):
+        computed = compute_gradients(trainer, index)
+        sent_in_passes.append(TRAFFIC.sent)
+        return computed
 
     def hide_plan(generation, *arguments):
         header = make_header(generation, *arguments)
         return header if header.step % 3 == 2 else replace(header, plan=generation.plan.generation)
 
     Trainer._run_step = run_scheduled_step
+    Trainer._compute_gradients = note_sent
     Generation.make_header = hide_plan
 
 

@@ -183,7 +183,7 @@ def _condense_words(words: Tensor) -> Pieces:
         return [words]
     width = math.isqrt(words.size) | 1  # an even number of flipped signs would cancel in a row's sum
     matrix, rest = _split_rows(words, width)
-    return [_sum_words(matrix, 0), _sum_words(matrix, 1), *rest]
+    return [_join([_sum_words(matrix, 0), _sum_words(matrix, 1), *rest])]  # a queued view would keep the whole tensor
 
 
 def _hash_rows(words: Tensor) -> Tensor:
