@@ -31,6 +31,7 @@ class Outcome:
 def start_doctor(folder, arguments, muster=MUSTER, **variables):
     (folder / "tmp").mkdir(parents=True)
     own = {"PYTHONPATH": str(ROOT) if muster[-1] == MUSTER[-1] else "", "TMPDIR": str(folder / "tmp")}
+    own["MUSTER_HOME"] = str(folder / "home")  # receives the result of the HCCL checks
     command = [*muster, "doctor", *arguments.split(), "--report", "report.md"]
     return subprocess.Popen(command, cwd=folder, env=os.environ | own | variables)
 

@@ -147,15 +147,15 @@ class Machines:
 
 
 @contextmanager
-def machines(folder: Path, nodes: int = 3, cpus: int = 2) -> Iterator[Machines]:
-    """Start a head and the given number of nodes, and wait until they are ready."""
+def machines(folder: Path, nodes: int = 3, cpus: int = 2, started: int | None = None) -> Iterator[Machines]:
+    """Start a head and the given number of nodes, or only `started` of them, and wait until they are ready."""
     names = [f"node-{number}" for number in range(1, nodes + 1)]
     with switched([HEAD, *names]) as addresses:
         made = Machines(folder, addresses, cpus=cpus)
         made.configure()
         try:
             made.up(HEAD)
-            made.resize(nodes)
+            made.resize(nodes if started is None else started)
             yield made
         finally:
             made.muster.client.close()

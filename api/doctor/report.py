@@ -3,6 +3,8 @@
 import re
 from dataclasses import dataclass, field
 
+from service.webhooks.chat_text import translate
+from workers.common.messages.reason import Reason, parts_of
 from workers.common.redaction import HUB_TOKEN, MASK, redact_urls
 
 STATES = {True: "ok", False: "BAD", None: "-"}
@@ -19,6 +21,11 @@ class Result:
     text: str
     seconds: float | None = None
     log: str = ""
+
+    @property
+    def chinese(self) -> str:
+        """The text in Chinese, or "" if it is not a catalog message."""
+        return translate(self.text) if isinstance(self.text, Reason) and parts_of(self.text) else ""
 
 
 @dataclass(slots=True)
@@ -63,7 +70,12 @@ class Report:
         lines += ["", "## Checks", "", "| Result | Check | Seconds | Details |", "|---|---|---|---|"]
         for result in self.results:
             seconds = "" if result.seconds is None else f"{result.seconds:.1f}"
-            cells = (STATES[result.passed], result.name, seconds, result.text)
+            cells = (
+                STATES[result.passed],
+                result.name,
+                seconds,
+                "<br>".join(filter(None, (result.text, result.chinese))),
+            )
             escaped = [" ".join(cell.split()).replace("|", "\\|") for cell in cells]
             lines.append(f"| {' | '.join(escaped)} |")
         for result in self.results:

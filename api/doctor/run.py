@@ -4,9 +4,8 @@ import json
 import os
 import platform
 import tempfile
-import time
-import traceback
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -14,19 +13,23 @@ from typing import Any
 
 import psutil
 
-from api.client import MusterError
-from api.doctor import training
-from api.doctor.errors import CheckFailed, CheckSkipped
+from api.client import Client
+from api.doctor import hccl, training
+from api.doctor.errors import CheckFailed
+from api.doctor.hccl_records import Recorder
 from api.doctor.isolation import OPERATOR, check_team_access
 from api.doctor.jobs import Launcher
 from api.doctor.processes import PrivateService, parse_findings, run_module
 from api.doctor.report import Report, Result
+from api.doctor.runner import CheckRunner
 from api.installation import describe_version
 from service.clock import utc_now
 from service.settings import ROOT, Settings
+from workers.common.messages.reason import Reason
 from workers.common.wire.devices import SIMULATION_VARIABLE, VISIBLE_VARIABLES, DeviceKind, is_simulated
+from workers.common.wire.hccl import HcclStatus
 
-CHECKS = ("internals", "operators", "isolation", *training.CHECKS)
+CHECKS = ("internals", "operators", "isolation", *training.CHECKS, *hccl.CHECKS)
 TOOL_TIMEOUT_SECONDS = 3600.0
 """Timeout of building a Python environment, and of compiling all operators."""
 REPORTED_VARIABLES = (*VISIBLE_VARIABLES.values(), "ASCEND_HOME_PATH", "CUDA_HOME", "MUSTER_ROAD", SIMULATION_VARIABLE)
@@ -40,20 +43,57 @@ class DoctorRequest:
     """What to test."""
 
     device: DeviceKind
+    home: Path
+    """The installation for which the result of the HCCL checks is recorded."""
+    checks: Sequence[str]
     python: str = ""
     operators: Sequence[str] = ()
-    checks: Sequence[str] = CHECKS
+
+
+def list_checks(device: DeviceKind) -> list[str]:
+    """Return all checks of a machine's devices, in their order."""
+    return [name for name in CHECKS if device == "npu" or name not in hccl.CHECKS]
 
 
 def run_acceptance(request: DoctorRequest, report: Report, notify: Callable[[Result], None]) -> None:
     """Run the checks, add their results to `report`, and call `notify` after each."""
     report.facts |= _describe_machine()
-    if request.operators or set(request.checks) != set(CHECKS):
+    if request.operators or set(request.checks) != set(list_checks(request.device)):
         report.limits.append("Only the selected checks and operators ran.")
     report.planned = [name for name in CHECKS if name in request.checks]
     with tempfile.TemporaryDirectory(prefix="muster-doctor-", ignore_cleanup_errors=True) as scratch:
-        AcceptanceRun(request, report, notify, Path(scratch).resolve()).run()
+        AcceptanceRun(request, CheckRunner(report, notify), Path(scratch).resolve()).run()
     report.is_complete = True
+
+
+def run_across_nodes(
+    request: DoctorRequest, target: hccl.Target, report: Report, notify: Callable[[Result], None]
+) -> None:
+    """Run the HCCL checks as jobs of a running service, and record their result for the nodes that they used."""
+    runner = CheckRunner(report, notify)
+    report.facts |= {"Started": _describe_machine()["Started"], "Service": describe_version()}
+    report.limits.append("Only HCCL was tested, between two nodes.")
+    report.planned = [name for name in hccl.CHECKS if name in request.checks]
+    statuses: dict[str, HcclStatus] = {}
+    with tempfile.TemporaryDirectory(prefix="muster-doctor-") as scratch, Client.of_home(request.home) as client:
+        try:
+            launcher = Launcher(client, "npu", target.ranks, request.python, Path(scratch))
+            _run_hccl_checks(runner, launcher, target, report.planned, statuses)
+        finally:
+            runner.run("hccl_record", partial(Recorder(request.home, "cluster").record, report.results, statuses))
+    report.is_complete = True
+
+
+def _run_hccl_checks(
+    runner: CheckRunner, launcher: Launcher, target: hccl.Target, names: Sequence[str], statuses: dict[str, HcclStatus]
+) -> None:
+    """Run HCCL checks, and add the machines that took part to `statuses`, also if the run is interrupted."""
+    checks = hccl.HcclChecks(launcher, target, names, statuses)
+    with closing(checks):
+        for name in names:
+            runner.run(name, partial(checks.run, name))
+    for machine, status in statuses.items():
+        runner.report.facts[f"HCCL on {machine}"] = ", ".join(" ".join(item) for item in status.software.items())
 
 
 def _describe_machine() -> dict[str, str]:
@@ -68,10 +108,10 @@ def _describe_machine() -> dict[str, str]:
 class AcceptanceRun:
     """The state of one run. A failed check skips only the checks that cannot run without it."""
 
-    def __init__(self, request: DoctorRequest, report: Report, notify: Callable[[Result], None], scratch: Path) -> None:
+    def __init__(self, request: DoctorRequest, runner: CheckRunner, scratch: Path) -> None:
         self._request = request
-        self._report = report
-        self._notify = notify
+        self._runner = runner
+        self._report = runner.report
         self._scratch = scratch
         self._is_simulated = request.device != "cpu" and is_simulated(os.environ)
         paths = filter(None, (str(ROOT), os.environ.get("PYTHONPATH")))
@@ -79,67 +119,54 @@ class AcceptanceRun:
         self._inventory: dict[str, Any] = {}
         self._free: list[str] = []
         self._service: PrivateService | None = None
+        self._statuses: dict[str, HcclStatus] = {}
+        """This machine's, once the HCCL checks have begun."""
 
     def run(self) -> None:
         """Run the requested checks in their fixed order."""
         names = [name for name in CHECKS if name in self._request.checks]
-        if not self._check("python", self._check_python) or not self._check("devices", self._check_devices):
-            self._skip(names, "it needs a working Python environment and a free device")
+        if not self._runner.run("python", self._check_python) or not self._runner.run("devices", self._check_devices):
+            self._runner.skip(names, "it needs a working Python environment and a free device")
             return
-        training_checks = [name for name in names if name in training.CHECKS]
+        training_checks = [name for name in names if name in training.CHECKS or name in hccl.CHECKS]
         for name in names:
             if name == "isolation":
-                self._check(name, self._check_isolation)
-            elif name not in training.CHECKS:
-                self._check(name, partial(self._collect_findings, name))
+                self._runner.run(name, self._check_isolation)
+            elif name not in training_checks:
+                self._runner.run(name, partial(self._collect_findings, name))
         try:
             if training_checks:
                 self._run_training_checks(training_checks)
         finally:
             if self._service is not None:
-                self._check("shutdown", partial(_stop_service, self._service))
+                self._runner.run("shutdown", partial(_stop_service, self._service))
+            if self._statuses:
+                recorder = Recorder(self._request.home, "node")
+                self._runner.run("hccl_record", partial(recorder.record, self._report.results, self._statuses))
 
     def _run_training_checks(self, names: Sequence[str]) -> None:
-        if not self._check("service", self._start_service):
-            self._skip(names, "the service did not start")
+        if not self._runner.run("service", self._start_service):
+            self._runner.skip(names, "the service did not start")
             return
         assert self._service is not None
         python = self._inventory["python"] if self._request.python else ""
         launcher = Launcher(self._service.client, self._request.device, len(self._free), python, self._scratch)
         checks = training.TrainingChecks(launcher, self._inventory["no_collectives"], is_simulated=self._is_simulated)
         for name in names:
-            self._check(name, partial(training.CHECKS[name], checks))
+            if name in training.CHECKS:
+                self._runner.run(name, partial(training.CHECKS[name], checks))
+        if hccl_names := [name for name in names if name in hccl.CHECKS]:
+            self._check_hccl(launcher, hccl_names)
 
-    def _check(self, name: str, check: Callable[[], str]) -> bool:
-        """Run a check, record its result, and return whether it passed."""
-        began = time.monotonic()
-        log = ""
-        passed: bool | None = False
-        try:
-            text = check()
-            passed = True
-        except CheckSkipped as error:
-            passed = None
-            text = f"skipped: {error}"
-        except CheckFailed as error:
-            text = str(error)
-            log = error.log
-        except MusterError as error:
-            text = f"the service refused a request: {error.detail}"
-            log = json.dumps(error.errors, indent=1)
-        except Exception as error:  # noqa: BLE001 - the operator still needs the report and the other checks
-            text = f"{type(error).__name__}: {error}"
-            log = traceback.format_exc() + (self._service.read_logs() if self._service else "")
-        self._record(Result(name, passed, text, time.monotonic() - began, log))
-        return bool(passed)
-
-    def _skip(self, names: Sequence[str], why: str) -> None:
+    def _check_hccl(self, launcher: Launcher, names: Sequence[str]) -> None:
+        ranks = min(hccl.MAX_RANKS, len(self._free)) // 2 * 2
+        if ranks and not self._is_simulated and not self._inventory["no_collectives"]:
+            # A failure revokes the pass even if no rank starts.
+            self._statuses = {self._inventory["machine"]: HcclStatus()}
+            _run_hccl_checks(self._runner, launcher, hccl.Target(ranks), names, self._statuses)
+            return
         for name in names:
-            self._record(Result(name, None, f"skipped: {why}"))
-
-    def _record(self, result: Result) -> None:
-        self._report.results.append(result)
-        self._notify(result)
+            self._runner.record(Result(name, None, Reason.of("doctor_needs_devices")))
 
     def _run_tool(self, step: str, cwd: Path, *argv: str, **variables: str) -> tuple[int, str, str]:
         command = ["workers.tools.device_check", step, self._request.device, *argv]
@@ -196,7 +223,7 @@ class AcceptanceRun:
         code, output, log = self._run_tool(step, self._scratch, self._inventory["python"], *self._request.operators)
         findings = parse_findings(output)
         for name, passed, text in findings:
-            self._record(Result(name, passed, text))
+            self._runner.record(Result(name, passed, text))
         failed = [name for name, passed, _ in findings if passed is False]
         if code and "device" not in failed:  # without a device, the check ends after saying why
             raise CheckFailed(f"exited with code {code} after {len(findings)} finding(s)", log)
@@ -213,6 +240,7 @@ class AcceptanceRun:
         resources = {kind: float(len(self._free))} if self._is_simulated else {}
         settings = Settings(home=self._scratch / "home", cpus=SERVICE_CPUS, hub="off", resources=resources)
         self._service = PrivateService(settings, self._env)
+        self._runner.read_logs = self._service.read_logs
         self._report.secrets += self._service.tokens
         self._service.wait_ready()
         found = self._service.client.nodes()[0]["total"].get(kind, 0)

@@ -39,7 +39,7 @@ LOOKALIKES = {
 def render_event(event: Json, reason_parts: Json | None, language: str) -> str:
     """Return the message for an event's payload, with a title as its first line."""
     lines = _describe_event(event, reason_parts)
-    text = "\n".join(_neutralize(_translate(line) if language == "zh" else line) for line in lines)
+    text = "\n".join(_neutralize(translate(line) if language == "zh" else line) for line in lines)
     if len(text.encode()) <= MAX_TEXT_BYTES:
         return text
     return text.encode()[: MAX_TEXT_BYTES - len(ELLIPSIS.encode())].decode(errors="ignore") + ELLIPSIS
@@ -91,7 +91,8 @@ def _describe_job(data: Json, status: Reason) -> list[Reason]:
     return lines
 
 
-def _translate(line: Reason) -> str:
+def translate(line: Reason) -> str:
+    """Return a message in Chinese."""
     try:
         return _render_chinese(parts_of(line))
     except KeyError:  # a code or an argument of another release

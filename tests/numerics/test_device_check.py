@@ -83,21 +83,26 @@ def test_a_simulated_npu_gives_the_weights_of_the_cpu(tmp_path, monkeypatch) -> 
 @pytest.mark.ray
 @pytest.mark.parametrize(
     "selection",
-    ["--check isolation --check finetune", pytest.param("", marks=pytest.mark.endurance)],
+    [
+        "--check isolation --check finetune --check hccl_ordering --check hccl_speed",
+        pytest.param("", marks=pytest.mark.endurance),
+    ],
     ids=["fine-tune", "all checks"],
 )
 def test_emulated_npus_pass_and_the_report_says_what_was_not_tested(tmp_path, selection) -> None:
     # Landlock lets a team write in /tmp, as it must to the device files.
     with public_folder() as folder, TemporaryDirectory(dir="/tmp") as devices:
         python, code = create_environment(folder)
-        node = create_node(folder, tracing=False, device_folder=devices).publish(python, code)
+        node = create_node(folder, memory_gib=1, tracing=False, device_folder=devices).publish(python, code)
         ended = run_doctor(tmp_path, f"--device npu {selection}", (python, *MUSTER[1:]), **node.variables)
     assert ended.code == 0, ended.report
-    assert {"isolation", "finetune"} <= set(ended.list_checks("ok")), ended.report
+    assert {"isolation", "finetune", "hccl_ordering"} <= set(ended.list_checks("ok")), ended.report
     assert ended.rows["finetune"][1].startswith("LoRA in bf16")
     assert has_code(ended.rows["finetune"][1], "fused_used", name=".*attention.*")
     assert not set(CHECKS).intersection(ended.list_checks("-")), ended.report
     assert ("Only the selected checks" in ended.report) == bool(selection)
+    assert has_code(ended.rows["hccl_speed"][1], "doctor_speed_inconclusive")
+    assert has_code(ended.rows["hccl_record"][1], "doctor_record_kept" if selection else "doctor_record_node")
 
 
 @pytest.mark.ray

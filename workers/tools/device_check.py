@@ -27,6 +27,7 @@ from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceKind, DeviceSta
 from workers.host.cann import prepare_kernel_cache
 from workers.host.devices import find_users, list_device_files, list_visible
 from workers.host.environment import environment
+from workers.host.hccl import identify_machine
 from workers.host.interpreters import interpreter
 from workers.host.team_server import run_as_team
 from workers.host.telemetry import read_devices, resolve_device_ids
@@ -63,13 +64,13 @@ def take_inventory(kind: DeviceKind, asked: str) -> dict[str, Any]:
     if kind == "cpu":
         return found | {"devices": {str(core): "" for core in sorted(os.sched_getaffinity(0))}}
     if kind == "npu" and not is_simulated(os.environ):
-        found["no_collectives"] = explain_missing_hccl()
+        found |= {"no_collectives": explain_missing_hccl(), "machine": identify_machine(os.environ)}
     statuses = read_devices([kind])
     return found | {"statuses": msgspec.to_builtins(statuses), "devices": find_obstacles(kind, statuses, os.environ)}
 
 
 def explain_missing_hccl(library: str = "libhccl.so") -> str:
-    """Return the reason if CANN is installed without HCCL, which only scripts need.
+    """Return the reason if CANN is installed without HCCL.
 
     A library that is present but fails to load is a fault, which the script's own run reports.
     """

@@ -1,32 +1,41 @@
 """`muster doctor`: diagnostics of an installation, and the acceptance run for a device."""
 
 import json
+import os
 import signal
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, cast, get_args
 
 import typer
 
 from api.cli.render import sanitize
-from api.cli.shell import JOB_FAILED, command, err, load_home_settings, out, show
+from api.cli.shell import JOB_FAILED, command, err, home, load_home_settings, out, show
+from api.client import Client
 from api.doctor.report import STATES, Report, Result
 from service.clock import utc_now
 from service.install.commands import service_environment
 from workers.common.jobfolder.names import did_you_mean
 
+Run = Callable[[Report, Callable[[Result], None]], None]
+"""Runs checks, adds their results to the report, and calls the function after each."""
+
 
 @command
-def doctor(
+def doctor(  # noqa: PLR0913, PLR0917 - options
     device: Annotated[
         str | None, typer.Option(help="instead, run the acceptance test on this machine's cpu, npu or gpu")
     ] = None,
     operator: Annotated[list[str] | None, typer.Option(help="with --device: operator to test; repeatable")] = None,
     python: Annotated[str, typer.Option(help="with --device: Python environment, as in a job's `python`")] = "",
     check: Annotated[
-        list[str] | None, typer.Option(help="with --device: check to run, such as operators or kill; repeatable")
+        list[str] | None, typer.Option(help="with --device: check to run, such as operators, kill or hccl; repeatable")
+    ] = None,
+    node: Annotated[
+        list[str] | None, typer.Option(help="with --device npu, twice: test HCCL between these nodes of the service")
     ] = None,
     report: Annotated[
         Path | None, typer.Option(help="with --device: the report to write (default: muster-DEVICE-DATE-TIME.md)")
@@ -35,9 +44,10 @@ def doctor(
     """Diagnose the installation: tokens, disk, database, ports, nodes, secrets and stored files."""
     if device is not None:
         path = report or Path(f"muster-{device}-{utc_now():%Y%m%d-%H%M%S}.md")
-        has_passed = _test_device(device, python, operator or [], check or [], path)
-    elif check or report or operator or python:
-        raise ValueError("--check, --operator, --python and --report need --device")
+        run = _plan_run(device, python, operator or [], check or [], node or [])
+        has_passed = _test_device(run, Report(device), path)
+    elif any((check, report, operator, python, node)):
+        raise ValueError("--check, --node, --operator, --python and --report need --device")
     else:
         has_passed = _diagnose_installation()
     if not has_passed:
@@ -55,17 +65,30 @@ def _diagnose_installation() -> bool:
     return all(result.passed is not False for result in results)
 
 
-def _test_device(device: str, python: str, operators: Sequence[str], checks: Sequence[str], path: Path) -> bool:
-    """Run the acceptance test. The report is rewritten after each check, so that it survives a crash of the machine."""
-    from api.doctor.run import CHECKS, DoctorRequest, run_acceptance  # deferred to keep CLI startup fast
+def _plan_run(device: str, python: str, operators: Sequence[str], checks: Sequence[str], nodes: Sequence[str]) -> Run:
+    """Return the run that the options request. Raises ValueError if they are invalid."""
+    from api.doctor import hccl, run  # deferred to keep CLI startup fast
+    from api.doctor.nodes import choose_target
     from workers.common.wire.devices import DeviceKind
 
     _check_choices("--device", [device], get_args(DeviceKind))
-    _check_choices("--check", checks, CHECKS)
-    selected = list(checks or CHECKS)
-    if checks and operators:
-        selected.append("operators")
-    report = Report(device)
+    if nodes and (device != "npu" or operators):
+        raise ValueError("--node tests only HCCL; use it with --device npu, and without --operator")
+    kind = cast(DeviceKind, device)
+    known = list(hccl.CHECKS) if nodes else run.list_checks(kind)
+    _check_choices("--check", checks, [*known, "hccl"] if kind == "npu" else known)
+    selected = [*(checks or known), *(hccl.CHECKS if "hccl" in checks else ()), *(["operators"] if operators else ())]
+    request = run.DoctorRequest(kind, home(), selected, python, operators)
+    if not nodes:
+        return partial(run.run_acceptance, request)
+    if load_home_settings().joined:
+        raise ValueError("--node needs the operator's token; run it on a machine that serves the API")
+    with Client.of_home(home()) as client:
+        return partial(run.run_across_nodes, request, choose_target(client.nodes(), nodes))
+
+
+def _test_device(run: Run, report: Report, path: Path) -> bool:
+    """Run the acceptance test. The report is rewritten after each check, so that it survives a crash of the machine."""
 
     def save(result: Result | None = None) -> None:
         path.write_text(report.render(), encoding="utf-8", errors="replace")
@@ -73,20 +96,26 @@ def _test_device(device: str, python: str, operators: Sequence[str], checks: Seq
             err.print(f"{STATES[result.passed]:<3} {result.name} ({result.seconds:.0f} s)")
 
     save()
-    err.print("testing operators and training jobs; this takes several minutes")
+    err.print("running the checks; this takes several minutes")
     for number in (signal.SIGTERM, signal.SIGHUP):  # clean up as after Ctrl-C
         if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
             signal.signal(number, signal.default_int_handler)
     try:
-        run_acceptance(DoctorRequest(cast(DeviceKind, device), python, operators, selected), report, save)
+        run(report, save)
     except KeyboardInterrupt:
         report.limits.append("The run was interrupted.")
     save()
     shown = [result for result in report.results if result.text != "deterministic"]  # the report lists each operator
-    rows = [_format_row(result) | {"text": sanitize(report.mask(result.text))} for result in shown]
+    rows = [_format_row(result) | {"text": sanitize(report.mask(_localize(result)))} for result in shown]
     show(rows, "state check text")
     out.print(sanitize(f"{report.describe_verdict()} Report: {path}"))
     return report.has_passed
+
+
+def _localize(result: Result) -> str:
+    """Return a result's text in the terminal's language. The report has both."""
+    locale = os.environ.get("LC_ALL") or os.environ.get("LC_MESSAGES") or os.environ.get("LANG", "")
+    return (result.chinese if locale.startswith("zh") else "") or result.text
 
 
 def _check_choices(option: str, values: Sequence[str], known: Sequence[str]) -> None:

@@ -17,6 +17,10 @@ def build(ctx: Any) -> Any:
     """Return the program."""
     hold = ctx.params.get("hold")
     width = ctx.params.get("width", reference.WIDTH)
+    if probe := ctx.params.get("probe"):
+        from workers.tools.hccl_probe import install_probe
+
+        install_probe(**probe)
 
     def collate_slowly(items: list[tuple[np.ndarray, np.ndarray]]) -> tuple[np.ndarray, ...]:
         if os.path.exists(hold):

@@ -1,0 +1,209 @@
+"""The acceptance checks of HCCL: its start, and the five conditions of docs/decisions/hccl.md.
+
+They share one job, whose weights after all of them are compared with the host path's. A failed check ends that job,
+and the next one starts another.
+"""
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+
+from api.doctor import hccl_rules as rules
+from api.doctor.errors import CheckFailed, CheckSkipped
+from api.doctor.hccl_job import ProbedJob
+from api.doctor.jobs import BUDGETS, Json, Launcher
+from workers.common.messages.reason import Reason
+from workers.common.wire.hccl import HcclStatus
+from workers.tools.hccl_reports import DEGREES, KillReport, OrderingReport, SpeedReport, StartReport, StepReport, Task
+
+MAX_RANKS = 8
+MIN_MICRO_BATCHES = 4
+MICRO_BATCH_SIZE = 32
+MAX_STEPS = 5000
+"""The doctor cancels the job. This ends it if the doctor is killed."""
+TASKS: Mapping[str, Task] = {"hccl_ordering": "ordering", "hccl_speed": "speed", "hccl_kill": "kill"}
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """Where the checks run."""
+
+    ranks: int
+    """An even number, so that each layout can use all of them."""
+    nodes: int = 1
+    fields: Json = field(default_factory=dict)
+    """The spec's fields that place the ranks there."""
+
+
+class HcclChecks:
+    """The checks, of which `names` will run in that order."""
+
+    def __init__(
+        self, launcher: Launcher, target: Target, names: Sequence[str], statuses: dict[str, HcclStatus]
+    ) -> None:
+        """`statuses` receives what the ranks' hosts knew, by machine."""
+        self._launcher = launcher
+        self._target = target
+        self._remaining = list(names)
+        self._stack = ExitStack()
+        self._job: ProbedJob | None = None
+        self._can_start = True
+        self._statuses = statuses
+
+    def run(self, name: str) -> str:
+        """Run the next check, and return what it showed. Raises CheckFailed or CheckSkipped."""
+        self._remaining = self._remaining[self._remaining.index(name) :]
+        if not self._can_start:
+            raise CheckSkipped(Reason.of("doctor_needs_start"))
+        with ExitStack() as on_failure:
+            on_failure.callback(self.close)
+            try:
+                text = CHECKS[name](self, self._job or self._start_job())
+            except CheckFailed as error:
+                error.log = error.log or (self._job.trial.collect_evidence() if self._job else "")
+                raise
+            except CheckSkipped:
+                on_failure.pop_all()
+                raise
+            on_failure.pop_all()
+        return text
+
+    def close(self) -> None:
+        """Cancel the shared job."""
+        if job := self._job:
+            self._job = None
+            self._statuses |= {start.status.machine: start.status for start in job.list_reports(StartReport)}
+            job.trial.cancel()  # also after Ctrl-C, because the service may not be the doctor's own
+        self._stack.close()
+
+    def _build_fields(self, transport: str, tasks: Sequence[Task], steps: int) -> Json:
+        ranks = self._target.ranks
+        return self._target.fields | {
+            "transport": transport,
+            "execution": "blocks",
+            "conformance": "off",
+            "steps": steps,
+            "shards": max(MIN_MICRO_BATCHES, ranks),
+            "shard_batch": MICRO_BATCH_SIZE,
+            "params": {"probe": {"ranks": ranks, "tasks": tasks}},
+            "limits": {"step": rules.STEP_TIMEOUT_SECONDS},
+            "budgets": BUDGETS | {"RANK_CRASH": ranks if "kill" in tasks else 0},  # the survivors may exit too
+        }
+
+    def _start_job(self) -> ProbedJob:
+        """Start the shared job, and wait until it trains with HCCL."""
+        ranks = self._target.ranks
+        fields = self._build_fields("auto", [TASKS[name] for name in self._remaining if name in TASKS], MAX_STEPS)
+        self._can_start = False
+        launch = self._launcher.launch("doctor_hccl", {"initial": ranks, "min": 1, "max": ranks}, **fields)
+        job = ProbedJob(self._stack.enter_context(launch))
+        self._job = job
+        try:
+            self._wait_for_all(job)
+        except CheckFailed as error:
+            for start in job.list_reports(StartReport):
+                if start.status.unlisted_uid is not None:  # this says nothing about the node
+                    raise CheckSkipped(Reason.of("hccl_no_account", uid=start.status.unlisted_uid)) from error
+            raise
+        self._can_start = True
+        return job
+
+    def _wait_for_all(self, job: ProbedJob, layout: str = "", after: int = 0) -> list[StepReport]:
+        """Wait until all ranks train with HCCL on the target's nodes, and return those steps."""
+        steps = job.wait_steps(self._target.ranks, layout, after)
+        if steps[0].nodes != self._target.nodes:
+            raise CheckSkipped(Reason.of("doctor_not_spread"))
+        rules.check_traffic(steps)
+        return steps
+
+    def _rescale(self, job: ProbedJob, ranks: int, after: int) -> list[StepReport]:
+        """Train on fewer ranks, and then on all. Return the steps of the latter."""
+        job.trial.client.scale(job.trial.id, ranks)
+        fewer = job.wait_steps(ranks, after=after)
+        if ranks > 1:
+            rules.check_traffic(fewer)
+        job.trial.client.scale(job.trial.id, self._target.ranks)
+        return self._wait_for_all(job, after=fewer[0].generation)
+
+    def check_start(self, job: ProbedJob) -> str:
+        """Open the communicators, and train with them."""
+        devices = ", ".join(sorted(job.list_devices(job.list_reports(StepReport))))
+        return Reason.of("doctor_hccl_started", names=devices)
+
+    def check_ordering(self, job: ProbedJob) -> str:
+        """Transfer among queued kernels, under allocator pressure."""
+        return rules.check_ordering(job.wait_reports(OrderingReport, self._target.ranks))
+
+    def check_speed(self, job: ProbedJob) -> str:
+        """Send a large model's gradients with both transports."""
+        return rules.compare_speeds(job.wait_reports(SpeedReport, self._target.ranks))
+
+    def check_kill(self, job: ProbedJob) -> str:
+        """Let a rank die during a transfer, and wait until all devices train with HCCL again."""
+        [victim] = job.wait_reports(KillReport, 1)
+        generation = max(step.generation for step in job.list_reports(StepReport) if step.host == victim.host)
+        before = [step for step in job.list_reports(StepReport) if step.generation == generation]
+        survivors = {step.host for step in before} - {victim.host}
+        seconds = _wait_for_survivors(job, survivors, generation)
+        rules.check_survivors(survivors, [], seconds)  # a blocked one would delay the next wait
+        steps = self._wait_for_all(job, after=generation)
+        devices = job.list_devices(before)
+        if job.list_devices(steps) != devices:  # a spare device was free sooner
+            steps = self._rescale(job, 1, steps[0].generation)
+        if unused := sorted(devices - job.list_devices(steps)):
+            raise CheckFailed(Reason.of("doctor_device_unused", names=", ".join(unused)))
+        later = [step for step in job.list_reports(StepReport) if step.generation > generation]
+        return rules.check_survivors(survivors, later, seconds)
+
+    def check_rescale(self, job: ProbedJob) -> str:
+        """Scale down and up twice."""
+        ranks = self._target.ranks
+        generations = [self._wait_for_all(job)]
+        for fewer in (ranks - 1, ranks // 2):
+            generations.append(self._rescale(job, fewer, generations[-1][0].generation))
+        steps = [step for step in job.list_reports(StepReport) if step.generation > generations[0][0].generation]
+        seconds = rules.check_pauses(steps)
+        rules.check_usage(generations)
+        return Reason.of("doctor_rescale_passed", count=2 * (len(generations) - 1), seconds=f"{seconds:.1f}")
+
+    def check_weights(self, job: ProbedJob) -> str:
+        """Train in each layout, and then repeat all of the job's steps through the host."""
+        for degree in DEGREES:
+            job.trial.client.layout(job.trial.id, **{degree: 2})
+            self._wait_for_all(job, f"{degree}=2")
+        steps = job.list_reports(StepReport)
+        self.close()
+        last = max(step.step for step in steps)
+        with self._launcher.launch("doctor_host", 2, **self._build_fields("host", [], last)) as trial:
+            baseline = ProbedJob(trial)
+            baseline.wait_until(lambda: last in _map_weights(baseline), "the result")
+        return rules.compare_weights(steps, _map_weights(baseline))
+
+
+CHECKS: Mapping[str, Callable[[HcclChecks, ProbedJob], str]] = {
+    "hccl_start": HcclChecks.check_start,
+    "hccl_ordering": HcclChecks.check_ordering,
+    "hccl_speed": HcclChecks.check_speed,
+    "hccl_kill": HcclChecks.check_kill,
+    "hccl_rescale": HcclChecks.check_rescale,
+    "hccl_weights": HcclChecks.check_weights,
+}
+
+
+def _map_weights(job: ProbedJob) -> dict[int, str]:
+    return {step.step: step.weights_sha256 for step in job.list_reports(StepReport)}
+
+
+def _wait_for_survivors(job: ProbedJob, survivors: set[int], generation: int) -> float:
+    """Return the seconds until each survivor of a generation has trained again or exited, or until the timeout."""
+    began = time.monotonic()
+
+    def have_recovered() -> bool:
+        running = {rank["host"] for rank in job.trial.client.rows(job.trial.id, "ranks")}
+        training = {step.host for step in job.list_reports(StepReport) if step.generation > generation}
+        blocked = (survivors & running) - training
+        return not blocked or time.monotonic() - began > rules.STEP_TIMEOUT_SECONDS
+
+    job.wait_until(have_recovered, "the survivors")
+    return time.monotonic() - began

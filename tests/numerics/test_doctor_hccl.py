@@ -1,0 +1,101 @@
+"""The HCCL checks of `muster doctor` on emulated NPUs, and their effect on `transport: auto`."""
+
+import os
+import shutil
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from api.doctor.hccl import CHECKS
+from api.doctor.jobs import PROGRAM, WORKLOAD
+from tests.acceptance import Outcome, run_doctor
+from tests.cann.node import create_node
+from tests.eventually import eventually
+from tests.machines import HEAD, machines
+from tests.messages import has_code
+from tests.network import needs_root
+from workers.common.wire.hccl import COMMANDS
+from workers.host.hccl import MACHINE_VARIABLE
+from workers.local import run_local
+
+pytestmark = [pytest.mark.mindspore, pytest.mark.ray, pytest.mark.endurance]
+MEMORY_GIB = 1
+"""Small devices make the doctor scale its tensors down."""
+JOB = PROGRAM | {"resources": {"npu": 1}, "execution": "blocks", "conformance": "off", "steps": 12, "pace_ms": 250}
+
+
+def use_node(folder, **options):
+    node = create_node(folder, memory_gib=MEMORY_GIB, tracing=False, **options)
+    os.environ |= node.variables | {"MUSTER_HOME": str(folder / "home")}
+    return node
+
+
+def check_node(folder, check="hccl"):
+    return run_doctor(folder, f"--device npu --check {check}", MUSTER_HOME=os.environ["MUSTER_HOME"])
+
+
+def explain_transport(scratch):
+    """Train locally with `transport: auto`, and return the event about the transport."""
+    [text] = (record.name for record in run_local(JOB, WORKLOAD, 2, scratch).records if record.kind == "transport")
+    return text
+
+
+def assert_passed(ended, code):
+    assert ended.code == 0, ended.report
+    assert [name for name in CHECKS if name not in ended.list_checks("ok")] == ["hccl_speed"], ended.report
+    assert has_code(ended.rows["hccl_speed"][1], "doctor_speed_inconclusive")
+    assert has_code(ended.rows["hccl_record"][1], code)
+    for degree in ("tensor", "stages", "weights", "optimizer"):
+        assert f"{degree}=2" in ended.rows["hccl_weights"][1]
+
+
+def test_auto_uses_hccl_from_a_pass_until_a_failure(tmp_path):
+    node = use_node(tmp_path)
+    assert has_code(explain_transport(tmp_path / "before"), "hccl_unchecked", command=COMMANDS["node"])
+
+    assert_passed(check_node(tmp_path / "pass"), "doctor_record_node")
+    assert has_code(explain_transport(tmp_path / "passed"), "transport_checked")
+
+    node.inject("hccl_setup_fails")
+    ended = check_node(tmp_path / "failure")
+    assert (ended.code, ended.list_checks("BAD")) == (1, ["hccl_start"]), ended.report
+    assert has_code(ended.rows["hccl_start"][1], "hccl_setup_failed")
+    node.repair()
+    assert has_code(explain_transport(tmp_path / "failed"), "hccl_failed", names="hccl_start")
+
+
+def test_a_corrupt_transfer_fails_the_start(tmp_path):
+    use_node(tmp_path).inject("hccl_flip")
+    ended = check_node(tmp_path / "run")
+    assert (ended.code, ended.list_checks("BAD")) == (1, ["hccl_start"]), ended.report
+    assert has_code(ended.rows["hccl_start"][1], "hccl_wrong_bytes")
+    assert has_code(ended.rows["hccl_record"][1], "doctor_record_revoked")
+
+
+def test_a_survivor_may_exit(tmp_path):
+    use_node(tmp_path).inject("abort_fails")
+    ended = check_node(tmp_path / "run", "hccl_kill")
+    assert has_code(ended.rows["hccl_kill"][1], "doctor_kill_passed", kept="0", exited="1"), ended.report
+    assert has_code(ended.rows["hccl_record"][1], "doctor_record_kept")
+
+
+@needs_root
+def test_the_checks_run_across_two_nodes(tmp_path):
+    with TemporaryDirectory(dir="/tmp") as sockets, machines(tmp_path, 2, started=0) as cluster:
+        use_node(tmp_path, socket_folder=sockets)
+        for device, name in enumerate(("node-1", "node-2")):
+            os.environ |= {"ASCEND_RT_VISIBLE_DEVICES": str(device), MACHINE_VARIABLE: name}
+            cluster.resize(device + 1)
+        options = [f"--node={cluster.addresses[name]}" for name in ("node-1", "node-2")]
+        report = tmp_path / "report.md"
+        code = cluster.start(HEAD, tmp_path / HEAD, "doctor", "--device=npu", *options, f"--report={report}").wait()
+        assert_passed(Outcome(code, report.read_text()), "doctor_record_cluster")
+        records = cluster.home / "storage/hccl"
+        assert {path.stem for path in records.glob("cluster/*")} == {"node-1", "node-2"}
+
+        def list_states():
+            return [device["hccl"] for node in cluster.muster.client.nodes() for device in node["devices"]]
+
+        eventually(lambda: list_states() == ["unchecked"] * 2, 30)  # each node needs its own pass too
+        shutil.copytree(records / "cluster", records / "node")
+        eventually(lambda: list_states() == ["cluster"] * 2, 60)

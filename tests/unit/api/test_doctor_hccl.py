@@ -1,0 +1,143 @@
+"""The rules of the HCCL checks, their placement across nodes, and what they record."""
+
+import pytest
+from msgspec.structs import replace
+
+from api.doctor import hccl_rules as rules
+from api.doctor.errors import CheckError, CheckFailed, CheckSkipped
+from api.doctor.hccl import CHECKS
+from api.doctor.hccl_records import Recorder
+from api.doctor.nodes import choose_target
+from api.doctor.report import Report, Result
+from workers.common.messages.reason import MESSAGES, Reason, kind_of
+from workers.common.storage.hccl_records import read_records
+from workers.common.wire.hccl import HcclStatus, decide_hccl
+from workers.tools.hccl_reports import OrderingReport, SpeedReport, StepReport, format_report, parse_report
+
+USAGE = {"device_mib": 900, "streams": -1000, "threads": 40, "sockets": 5}
+STEP = StepReport(1, 1, 1, 2, 1, "", "a", 100, 0.1, USAGE)
+FASTER = SpeedReport(1, 36, 10**9, True, 0.5, 0.05)
+STATUS = HcclStatus("a", {"CANN": "9.1.0"})
+PASSED = [Result(name, True, "") for name in CHECKS]
+
+
+def find_error(rule, *arguments):
+    with pytest.raises((CheckError, ValueError)) as caught:
+        rule(*arguments)
+    return caught.type, kind_of(Reason.from_error(caught.value))
+
+
+def test_a_report_survives_the_log():
+    assert parse_report(f"a driver's output {format_report(STEP)}") == STEP
+
+
+def test_every_step_must_send_through_hccl():
+    assert rules.check_traffic([STEP, STEP]) == 200
+    assert find_error(rules.check_traffic, [STEP, replace(STEP, sent_bytes=0)]) == (CheckFailed, "doctor_no_traffic")
+
+
+@pytest.mark.parametrize("field", ["wrong", "moved"])
+def test_one_bad_transfer_fails(field):
+    good = OrderingReport(1, 6, 0, 0)
+    assert kind_of(rules.check_ordering([good, good])) == "doctor_ordering_passed"
+    assert find_error(rules.check_ordering, [good, replace(good, **{field: 1})])[1] == "doctor_ordering_failed"
+
+
+def test_hccl_must_be_faster_on_the_slowest_rank_at_full_size():
+    assert "20.00 GB/s" in rules.compare_speeds([FASTER])
+    slower = replace(FASTER, hccl_seconds=0.6)
+    assert find_error(rules.compare_speeds, [FASTER, slower]) == (CheckFailed, "doctor_speed_failed")
+    small = replace(slower, is_full_size=False)
+    assert find_error(rules.compare_speeds, [small]) == (CheckSkipped, "doctor_speed_inconclusive")
+
+
+def test_each_survivor_trains_or_exits_in_time():
+    later = [replace(STEP, pause_seconds=4.5), replace(STEP, pause_seconds=70), replace(STEP, host=4)]
+    assert rules.check_survivors({1, 2}, later, 2).parts["values"] == {"kept": 1, "exited": 1, "seconds": 5}
+    for steps, waited_seconds in ((later[1:], 2), ([], 61)):
+        assert find_error(rules.check_survivors, {1}, steps, waited_seconds)[1] == "doctor_survivor_blocked"
+
+
+def test_a_long_pause_fails():
+    assert rules.check_pauses([STEP]) == 0.1
+    assert find_error(rules.check_pauses, [STEP, replace(STEP, pause_seconds=31)])[1] == "doctor_rescale_stalled"
+
+
+@pytest.mark.parametrize("name", USAGE)
+def test_only_repeated_growth_is_a_leak(name):
+    def grow(*generations):
+        return [[replace(STEP, usage=USAGE | {name: USAGE[name] + more}) for more in steps] for steps in generations]
+
+    rules.check_usage(grow([0], [3], [3]))
+    rules.check_usage(grow([0], [3, 0], [6, 0]))
+    assert find_error(rules.check_usage, grow([0], [3], [6])) == (CheckFailed, "doctor_leak")
+
+
+def test_a_leak_cannot_hide_behind_restarts():
+    assert find_error(rules.check_usage, [[STEP], [replace(STEP, host=3)]])[1] == "doctor_rescale_restarted"
+
+
+def test_the_first_differing_step_names_its_layout():
+    steps = [replace(STEP, step=3, layout="stages=2"), replace(STEP, step=2, layout="tensor=2"), STEP]
+    assert "ranks=2; ranks=2 tensor=2" in rules.compare_weights(steps, dict.fromkeys((1, 2, 3), "a"))
+    with pytest.raises(CheckFailed, match=r"step 2 \(ranks=2 tensor=2"):
+        rules.compare_weights(steps, {1: "a", 2: "b", 3: "b"})
+
+
+def record(home, results):
+    """Return the code of the record's row, and the node's state afterwards."""
+    try:
+        text = Recorder(home, "node").record(results, {"a": STATUS})
+    except CheckError as error:
+        text = Reason.from_error(error)
+    return kind_of(text), decide_hccl(replace(read_records(home, "a"), software=STATUS.software)).state
+
+
+def change(name, passed):
+    return [*(result for result in PASSED if result.name != name), Result(name, passed, "")]
+
+
+@pytest.mark.parametrize("results", [PASSED[:-1], change("hccl_kill", None), change("shutdown", False)])
+def test_a_partial_run_neither_grants_nor_revokes(tmp_path, results):
+    assert record(tmp_path, results) == ("doctor_record_kept", "unchecked")
+    assert record(tmp_path, change("hccl_speed", None)) == ("doctor_record_node", "node")
+    assert record(tmp_path, results) == ("doctor_record_kept", "node")
+
+
+@pytest.mark.parametrize("name", CHECKS)
+def test_any_failure_revokes_even_in_a_partial_run(tmp_path, name):
+    assert record(tmp_path, PASSED) == ("doctor_record_node", "node")
+    assert record(tmp_path, [Result(name, False, "")]) == ("doctor_record_revoked", "failed")
+
+
+def test_an_unwritable_home_fails_the_run(tmp_path):
+    (tmp_path / "hccl").touch()
+    assert record(tmp_path, PASSED)[0] == "doctor_record_failed"
+
+
+def test_the_report_has_both_languages():
+    text = Report("npu", results=[Result("hccl_kill", None, Reason.of("doctor_needs_start"))]).render()
+    assert "<br>".join(MESSAGES["doctor_needs_start"]) in text
+
+
+def make_node(name, npus=8, **fields):
+    total = {"CPU": 65, "NPU": npus}
+    return {"id": f"id-{name}", "name": name, "total": total, "is_alive": True, "closed": "", "ranks": 0} | fields
+
+
+NODES = [*map(make_node, "abc"), make_node("one", 1), make_node("head", 0), make_node("busy", ranks=1)]
+
+
+def test_the_ranks_fill_both_nodes_and_no_other():
+    target = choose_target(NODES, ["a", "id-b"])
+    assert (target.ranks, target.nodes, target.fields["resources"]["cpu"]) == (4, 2, 32.5)
+    assert target.fields["placement"]["exclude_nodes"] == ["busy", "c", "one"]
+    assert choose_target(NODES, ["a", "one"]).ranks == 2
+
+
+@pytest.mark.parametrize(
+    ("names", "code"),
+    [("a", "count"), ("a id-a", "count"), ("a b c", "count"), ("a head", "unknown"), ("a busy", "busy")],
+)
+def test_other_nodes_are_refused(names, code):
+    assert find_error(choose_target, NODES, names.split()) == (ValueError, f"doctor_node_{code}")
