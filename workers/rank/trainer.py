@@ -64,7 +64,7 @@ from workers.rank.reconciliation import create_step_sync, reconcile
 from workers.rank.regroup import LeaveFor, count_committed_steps, decide_next_action
 from workers.rank.replica_sync import ReplicaSync
 from workers.rank.step_times import StepWatch
-from workers.rank.transport_switch import TransportSwitch, estimate_step_bytes
+from workers.rank.transport_switch import TransportSwitch
 
 Outcome = Result | Literal["stopped", "left"]
 """How a generation ends: with the job's result, at a published checkpoint, or by leaving for a newer plan."""
@@ -123,6 +123,7 @@ class Trainer:
                 self._enter()
                 if self.generation.plan.is_closing:
                     return self._close()
+                self._switch.prepare_steps()  # after the report, so that the controller's deadlines do not count it
                 return self._train(serve_commands)
         except _Left:
             return "left"
@@ -194,8 +195,6 @@ class Trainer:
         began = time.monotonic()
         reconcile(generation)
         rank_state.holds_state = True
-        if not generation.plan.is_closing:
-            generation.transport.wait_for_direct(estimate_step_bytes(generation))
         self._replica_sync = create_step_sync(generation)
         rank_state.reporting.enter(rank_state.state.step, generation.group.rank, generation.group.size)
         rank_state.saving.enter(generation.plan, rank_state.state.step)

@@ -14,6 +14,8 @@ HOST_BYTES_PER_SECOND = 1e9
 """An estimate for a download, an exchange and an upload together."""
 SETUP_SHARE = 5
 """The set-up timeout as a multiple of `limits.step`. By default it exceeds twice HCCL's connection timeout of 140 s."""
+COPY_WAIT_SHARE = 1 / 4
+"""The wait of `transport: hccl` before a state copy, as a multiple of `limits.step`, which limits a whole handover."""
 MAX_FAILED_SETUPS = 3
 
 
@@ -84,11 +86,11 @@ def choose_transport(offers: Sequence[Offer]) -> Decision:
     return Decision(True, Reason.of("transport_checked"))
 
 
-def choose_wait_seconds(offers: Sequence[Offer], size: int) -> float:
+def choose_wait_seconds(offers: Sequence[Offer], size: int, asked_seconds: float) -> float:
     """Return how long to wait for the set-up instead of moving `size` bytes through the host.
 
-    A job that asks for HCCL waits until the set-up ends, unless a blocked earlier one would delay it by minutes.
+    A job that asks for HCCL waits at least `asked_seconds`, unless a blocked earlier set-up may take minutes.
     """
-    if all(offer.choice == "hccl" and not offer.is_blocked for offer in offers):
-        return float("inf")
-    return size / HOST_BYTES_PER_SECOND if size >= MIN_AWAITED_BYTES else 0.0
+    seconds = size / HOST_BYTES_PER_SECOND if size >= MIN_AWAITED_BYTES else 0.0
+    is_asked = all(offer.choice == "hccl" and not offer.is_blocked for offer in offers)
+    return max(seconds, asked_seconds) if is_asked else seconds

@@ -4,6 +4,7 @@ Members exchange offers, open their communicators in the background, and compare
 """
 
 import logging
+import math
 import os
 import time
 from collections.abc import Iterator, Sequence
@@ -32,6 +33,7 @@ from workers.numerics.mesh import list_communicators
 from workers.rank.generation import Generation
 from workers.rank.hooks import Hook
 from workers.rank.transport_choice import (
+    COPY_WAIT_SHARE,
     MAX_FAILED_SETUPS,
     SETUP_SHARE,
     Offer,
@@ -83,10 +85,18 @@ class TransportSwitch(Hook):
 
     def wait_for_direct(self, size: int) -> None:
         """See Transport.wait_for_direct."""
+        is_closing = self._generation.plan.is_closing
+        self._wait(size, 0.0 if is_closing else COPY_WAIT_SHARE * self._rank_state.work.patience)
+
+    def prepare_steps(self) -> None:
+        """Wait for HCCL if the job asks for it, or if a step through the host would take long."""
+        self._wait(_estimate_step_bytes(self._generation), math.inf)
+
+    def _wait(self, size: int, asked_seconds: float) -> None:
         if not self._is_decided:
             self._is_decided = True
             self._decide()
-        wait_until = time.monotonic() + choose_wait_seconds(self._offers, size)
+        wait_until = time.monotonic() + choose_wait_seconds(self._offers, size, asked_seconds)
         while self._hccl is not None and self._compare_progress(waits=time.monotonic() < wait_until):
             self._hccl.is_settled.wait(POLL_SECONDS)
 
@@ -103,17 +113,17 @@ class TransportSwitch(Hook):
     @contextmanager
     def attach(self) -> Iterator[None]:
         """Serve the generation's transport, remember a failure of HCCL, and attribute errors after a peer's loss."""
-        self._generation.transport.wait_for_direct = self.wait_for_direct
+        transport = self._generation.transport
+        detached = transport.wait_for_direct
+        transport.wait_for_direct = self.wait_for_direct
         try:
             yield
         except RuntimeError as error:
-            if self._generation.transport.is_direct and is_hardware_fault(error):
+            if transport.is_direct and is_hardware_fault(error):
                 self._raise_if_peer_lost(error)
             raise
         finally:
-            self._generation.transport.wait_for_direct = lambda size: (
-                None
-            )  # the cycle would keep the generation's buffers
+            transport.wait_for_direct = detached  # the engine keeps the transport, which would keep the generation
             if self._hccl is not None:
                 HISTORY.failure = HISTORY.failure or self._hccl.failure
 
@@ -252,7 +262,7 @@ def _find_obstacle(work: Work) -> Reason:
     return NOTHING
 
 
-def estimate_step_bytes(generation: Generation) -> int:
+def _estimate_step_bytes(generation: Generation) -> int:
     """Return roughly how many bytes this rank would move through the host in a step."""
     rank_state = generation.rank_state
     groups = generation.groups

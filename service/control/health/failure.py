@@ -186,8 +186,13 @@ def _may_be_external(text: Reason) -> bool:
 
 
 def has_hccl_failed(past: Iterable[PastFailure]) -> bool:
-    """Return whether HCCL itself has made ranks exit. New ranks would not know that, and would try it again."""
-    return any("hccl_broken" in kinds_in(item.cause) for item in past)
+    """Return whether HCCL itself has made ranks exit. New ranks would not know that, and would try it again.
+
+    A faulty device also causes errors in HCCL's calls, so one of those must repeat without progress. A stall need not.
+    """
+    broken = [item for item in past if "hccl_broken" in kinds_in(item.cause)]
+    has_repeated = len({item.highest_step for item in broken}) < len(broken)
+    return has_repeated or any("hccl_stalled" in kinds_in(item.cause) for item in broken)
 
 
 def within_budget(spec: JobSpec, kind: str, past: Iterable[PastFailure]) -> bool:

@@ -70,3 +70,9 @@ def test_ranks_that_replace_those_of_a_stalled_transfer_do_not_use_hccl():
     stall = Reason.of("hccl_broken", why=Reason.of("hccl_stalled", seconds=60))
     [cause] = find_causes(live(hosts=(1,)), (1,), Seen({1: strand(stall)})).values()
     assert has_hccl_failed([PastFailure("NODE_LOST", -1, cause.text)])
+
+
+@pytest.mark.parametrize(("steps", "has_failed"), [([5], False), ([5, 900], False), ([5, 900, 900], True)])
+def test_an_error_that_a_device_may_have_caused_must_repeat_to_end_the_use_of_hccl(steps, has_failed):
+    error = Reason.of("hccl_broken", why=Reason.of("hccl_call_failed", name="aclrtQueryEventStatus", status=507010))
+    assert has_hccl_failed([PastFailure("NODE_LOST", -1, error, step) for step in steps]) == has_failed

@@ -1,6 +1,5 @@
 """The choice between the host and HCCL, the order of the set-up, and the detection of stalled transfers."""
 
-import math
 from itertools import chain
 
 import pytest
@@ -43,11 +42,11 @@ def test_a_message_keeps_its_code_between_members():
 
 
 def test_members_wait_for_hccl_if_they_ask_for_it_or_would_move_gigabytes():
-    assert choose_wait_seconds([FIRST, SECOND], 10**9) == 0
-    assert choose_wait_seconds([FIRST, SECOND], 30 * 10**9) == 30
+    assert choose_wait_seconds([FIRST, SECOND], 10**9, 15) == 0
+    assert choose_wait_seconds([FIRST, SECOND], 30 * 10**9, 15) == 30
     asking = replace(FIRST, choice="hccl")
-    assert choose_wait_seconds([asking, asking], 0) == math.inf
-    assert choose_wait_seconds([asking, replace(asking, is_blocked=True)], 0) == 0
+    assert choose_wait_seconds([asking, asking], 0, 15) == 15
+    assert choose_wait_seconds([asking, replace(asking, is_blocked=True)], 0, 15) == 0
 
 
 @pytest.mark.parametrize(

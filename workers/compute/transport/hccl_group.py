@@ -130,6 +130,8 @@ class HcclGroup:
         return self._teardown_error or _test_device(self._recovery_seconds)
 
     def _wait_until_stopped(self) -> bool:
+        """The timeout begins with the first wait, because the training thread may have held the GIL until then."""
+        self._stop_by = self._stop_by or time.monotonic() + self._recovery_seconds
         return self._is_stopped.wait(max(0.0, self._stop_by - time.monotonic()))
 
     def _fail(self, error: WorkerError) -> None:
@@ -139,7 +141,6 @@ class HcclGroup:
                 return
             self._supervision.error = error
             self._cause = Reason.from_error(error)
-            self._stop_by = time.monotonic() + self._recovery_seconds
             self._closer.start()
         self._abort.set(self._cause)
         self.is_settled.set()
