@@ -142,6 +142,26 @@ def test_device_faults_are_named_and_keep_the_hash(muster, tmp_path, digits):
     assert_identical(job.finish(), digits)
 
 
+@pytest.mark.endurance
+def test_the_peer_of_a_hung_device_aborts_its_hccl_transfer_or_is_replaced(muster, tmp_path, digits):
+    job = GatedJob(muster, tmp_path, DIGITS, SHORT_DIGITS, transport="hccl", limits={"step": 12})
+    assert any(has_code(text, "transport_hccl") for text in muster.list_events(job.id))
+    survivor, _ = job.list_ranks()
+    for has_abort in True, False:
+        if not has_abort:
+            muster.node.inject("abort_fails", job.list_devices()[0])
+        job.inject("hang")
+        assert has_code(job.wait_failure("HANG"), "hangs_in", rank="1")
+        if not has_abort:
+            eventually(lambda: any(has_code(text, "hccl_device_unusable") for text in muster.list_events(job.id)), 60)
+        muster.node.repair()
+        job.wait_recovery()
+        assert (survivor in job.list_ranks()) == has_abort
+    assert_identical(job.finish(), digits)
+    assert not any(has_code(text, "transport_host") for text in muster.list_events(job.id))
+    assert not muster.client.nodes()[0]["closed"]
+
+
 def assert_reports_failed_device(muster, device):
     headers = {"Authorization": f"Bearer {read_token(muster.home, 'operator')}"}
     lines = httpx.get(f"{load_settings(muster.home).url}/metrics", headers=headers, trust_env=False).text.splitlines()

@@ -1,0 +1,76 @@
+"""Jobs that choose HCCL, fall back to the host, lose ranks and rescale, on the CANN emulator."""
+
+import pytest
+
+from benchmarks.emulated.elasticity import LAYOUTS, open_job, run_kills, run_rescales
+from workers.common.messages.reason import Reason, kinds_in
+
+pytestmark = pytest.mark.mindspore
+ASKED = {"transport": "hccl"}
+
+
+def list_records(job, kind):
+    return [each for each in job.ranks[0].records if (each.kind, each.generation) == (kind, job.generation)]
+
+
+def read_event(job):
+    """Return the codes in the generation's event about its transport."""
+    job.wait(lambda: list_records(job, "transport"))
+    [record] = list_records(job, "transport")
+    return kinds_in(Reason(record.name, record.name_parts))
+
+
+def start_generation(job, work, *, forgets=False, **changes):
+    """Return whether the members use HCCL in their first step, with these changes to their configuration."""
+    [is_direct] = {entry["is_direct"] for entry in job.hold(order={"work": work, "forgets_stall": forgets}, **changes)}
+    return is_direct
+
+
+def test_a_job_trains_until_hccl_is_ready_and_falls_back_to_the_host():
+    with open_job(2, 10**6) as job:
+        assert not start_generation(job, {"transport": "auto"}, restores=True)
+        assert {"transport_host", "hccl_unchecked"} <= read_event(job)
+
+        job.node.inject("hccl_setup_hangs", 1)
+        job.plan({"work": {"transport": "auto", "hccl_scope": "node"}})
+        job.wait(lambda: list_records(job, "fingerprint"))
+        assert not list_records(job, "transport")
+        job.node.repair()
+        assert read_event(job) == {"transport_hccl", "transport_checked"}
+        job.wait(lambda: any(each.name == "hccl_bytes" and each.value > 0 for each in list_records(job, "reading")))
+
+        job.plan({"stalls": True, "work": ASKED | {"patience": 4.0}})
+        job.wait(lambda: all(rank.report.lost for rank in job.ranks))
+        assert not start_generation(job, ASKED)
+        assert {"transport_host", "hccl_broken", "hccl_stalled"} <= read_event(job)
+
+        for fault, work, code in [
+            ("hccl_setup_fails", ASKED, "hccl_call_failed"),
+            ("hccl_flip", ASKED, "hccl_wrong_bytes"),
+            ("hccl_setup_hangs", ASKED | {"patience": 0.2}, "hccl_setup_timeout"),
+        ]:
+            for device in job.hosts:
+                job.node.inject(fault, device)
+            assert not start_generation(job, work, forgets=True)
+            assert {"transport_host", "hccl_setup_failed", code} <= read_event(job)
+            job.node.repair()
+        assert not start_generation(job, {"patience": 20.0}), "three failures are final"
+
+
+def test_kills_during_transfers_and_the_set_up_keep_the_hash():
+    assert run_kills(3, ranks=2, layouts=LAYOUTS[:1]) == {
+        "kills": 3,
+        "kills_in_setup": 1,
+        "kills_in_transfers": 2,
+        "survivors_continued": 1,
+        "survivors_replaced": 1,
+        "checkpoint_restarts": 1,
+        "wrong_hashes": 0,
+    }
+
+
+def test_rescales_leak_nothing():
+    counts = run_rescales(6, LAYOUTS[2:3])
+    assert counts.pop("rescales") == 6
+    assert counts.pop("layout_changes") == 2
+    assert {name: count for name, count in counts.items() if count > 0} == {}
