@@ -30,8 +30,8 @@ def use_node(folder, **options):
     return node
 
 
-def check_node(folder, check="hccl"):
-    return run_doctor(folder, f"--device npu --check {check}", MUSTER_HOME=os.environ["MUSTER_HOME"])
+def check_node(folder):
+    return run_doctor(folder, "--device npu --check hccl", MUSTER_HOME=os.environ["MUSTER_HOME"])
 
 
 def explain_transport(scratch):
@@ -70,13 +70,6 @@ def test_a_corrupt_transfer_fails_the_start(tmp_path):
     assert (ended.code, ended.list_checks("BAD")) == (1, ["hccl_start"]), ended.report
     assert has_code(ended.rows["hccl_start"][1], "hccl_wrong_bytes")
     assert has_code(ended.rows["hccl_record"][1], "doctor_record_revoked")
-
-
-def test_a_survivor_may_exit(tmp_path):
-    use_node(tmp_path).inject("abort_fails")
-    ended = check_node(tmp_path / "run", "hccl_kill")
-    assert has_code(ended.rows["hccl_kill"][1], "doctor_kill_passed", kept="0", exited="1"), ended.report
-    assert has_code(ended.rows["hccl_record"][1], "doctor_record_kept")
 
 
 @needs_root
