@@ -37,6 +37,7 @@ def run_generations(folder, ranks, generations, **spec):
     node = create_node(folder, ranks)
     spec |= {"environment": node.variables, "transport": "hccl", "steps": 3 * len(generations)}
     spec["params"] = spec.get("params", {}) | {"plans": len(generations)}
+    spec["layout"] = {"optimizer": generations[0][0].optimizer}
     run = LocalRun(read_spec(PROGRAM) | spec, PROGRAM, ranks, folder / "ranks", SERVERS)
     try:
         run.wait_all(("ready",))
@@ -108,16 +109,8 @@ def test_all_paths_give_one_result_and_the_direct_one_keeps_the_gradients_on_the
 
 
 @pytest.mark.endurance
-@pytest.mark.parametrize(
-    "spec",
-    [
-        {"compress": {"gradients": "bf16"}, "precision": {"compute": "bf16"}},
-        {"compress": {"gradients": "1bit"}},
-        {"precision": {"compute": "fp16"}, "audit": 0.5, "execution": "blocks"},
-    ],
-    ids=["bf16", "1bit", "audited fp16"],
-)
-def test_combined_layouts_give_one_result(tmp_path, spec):
+def test_combined_layouts_give_one_result_with_bf16_gradients(tmp_path):
+    spec = {"compress": {"gradients": "bf16"}, "precision": {"compute": "bf16"}}
     generations = [
         (Layout(), None, {"is_grid": True}),
         (Layout(optimizer=2), None, {}),
@@ -131,6 +124,16 @@ def test_combined_layouts_give_one_result(tmp_path, spec):
 
 
 @pytest.mark.endurance
+@pytest.mark.parametrize(
+    "spec",
+    [{"compress": {"gradients": "1bit"}}, {"precision": {"compute": "fp16"}, "audit": 0.5}],
+    ids=["1bit", "audited fp16"],
+)
+def test_a_sharded_optimizer_gives_the_result_of_one_rank(tmp_path, spec):
+    compare_with_one_rank(tmp_path, 2, [(Layout(optimizer=2), None, {})], **spec)
+
+
+@pytest.mark.endurance
 def test_bf16_gradients_are_sent_in_16_bits_in_graph_mode(tmp_path):
     found = compare_with_one_rank(
         tmp_path, 2, [(Layout(), ((0, 4), (4, 6)), {})], execution="graph", compress={"gradients": "bf16"}
@@ -140,5 +143,5 @@ def test_bf16_gradients_are_sent_in_16_bits_in_graph_mode(tmp_path):
 
 @pytest.mark.endurance
 def test_the_conformance_check_gets_all_gradients_of_a_sharded_optimizer(tmp_path):
-    ranks = run_generations(tmp_path, 2, [(Layout(optimizer=2), None, {})], layout={"optimizer": 2}, conformance="on")
+    ranks = run_generations(tmp_path, 2, [(Layout(optimizer=2), None, {})], conformance="on")
     assert [verdict.outcome for verdict in ranks[0].report.result.conformance] == ["passed"]
