@@ -76,7 +76,7 @@ class GatedRun:
     def advance(self):
         def has_trained():
             report = self.run.ranks[0].report
-            assert not any(rank.report.failure for rank in self.run.ranks)
+            assert [rank.report.failure for rank in self.run.ranks if rank.report.failure] == []
             self.gate.write_text(str(report.step + 2))
             return report.generation == self.generation and report.state == "training" and report.step > report.entered
 
@@ -124,7 +124,7 @@ def test_layout_changes_and_a_kill_keep_all_results(tmp_path):
 def test_pipelines_and_rollbacks_keep_all_results(tmp_path):
     layouts = [Layout(stages=2, schedule=schedule, weights=2) for schedule in ("1f1b", "gpipe", "interleaved")]
     layouts += [Layout(tensor=2, weights=2), Layout(optimizer=2, weights=2)]
-    limits = {"budget": 100, "rollback_steps": 2}
+    limits = {"budget": 100, "rollback_steps": 1}
     change_layouts(tmp_path, layouts, {"poisoned": True}, on_anomaly="rollback", anomaly=limits)
 
 
@@ -151,8 +151,13 @@ def test_other_features_keep_all_results(fields, road, tmp_path, monkeypatch):
 @pytest.fixture(scope="module")
 def refusals(tmp_path_factory):
     folder = tmp_path_factory.mktemp("refusals")
-    run_module("tests.numerics.sharded_refusals", *REFUSED, folder=folder)
+    run_module("tests.numerics.sharded_refusals", "skip", *REFUSED, folder=folder)
     return json.loads((folder / "found.json").read_text())
+
+
+def test_a_rank_trains_while_it_has_memory_for_another_layout(refusals):
+    """The second rank is prepared in the process of the first, as a standby is."""
+    assert refusals["skip"] == ["", ""]
 
 
 @pytest.mark.parametrize("rare", REFUSED)

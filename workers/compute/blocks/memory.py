@@ -209,15 +209,20 @@ class ParameterStore:
         """Bind parameters to other memory for a while. Yield a function that lists those that `set_data` moved."""
         storages = [get_storage(self.parameters[name]) for name in arrays]
         tensors = [*map(make_tensor, arrays.values())]
+        addresses = {name: self._addresses[name] for name in arrays}
         try:
             with autograd.rebinding(storages, tensors):
                 for name, array in arrays.items():
                     note_stack(self.parameters[name], array)
-                bound = [*zip(arrays, storages, [item.data_ptr() for item in storages], strict=True)]
-                yield lambda: [name for name, item, address in bound if item.data_ptr() != address]
+                bound = dict(zip(arrays, storages, strict=True))
+                # `reattach` sees those for which the store also has memory, as during a layout change.
+                lent = {name: item.data_ptr() for name, item in bound.items()}
+                self._addresses |= lent
+                yield lambda: [name for name, item in bound.items() if item.data_ptr() != lent[name]]
         finally:
+            self._addresses |= addresses
             for name in arrays:
-                note_stack(self.parameters[name], None)
+                note_stack(self.parameters[name], self.arrays.get(name))
 
     def reattach(self, buffers: Collection[str], among: Collection[str] | None = None) -> list[str]:
         """Undo `set_data`, which replaces a parameter's memory. Buffers keep the new values; return the others."""
