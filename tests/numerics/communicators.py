@@ -47,7 +47,7 @@ def open_listeners():
     return [listener.address for listener in RANK.listeners]
 
 
-def connect(rank, addresses, step_timeout, chip_family):
+def connect(rank, addresses, step_timeout, chip_family, closes=False):
     """Form a group with both communicators. A 910A has no group calls."""
     main, side = zip(*addresses, strict=True)
     members = tuple(Member(index, index, address, 0, 0) for index, address in enumerate(main))
@@ -57,11 +57,32 @@ def connect(rank, addresses, step_timeout, chip_family):
         RANK.group = form_group(plan, rank, RANK.listeners[0], timedelta(seconds=60))
     with patch.object(hccl_group, "read_chip_family", (lambda: chip_family) if chip_family else read_chip_family):
         RANK.hccl = hccl_group.HcclGroup(RANK.group, [ranks], RANK.page, step_timeout)
+    if closes:
+        return close_during_set_up(plan, side)
     RANK.hccl.start(plan, side, RANK.listeners[1])
     assert RANK.hccl.is_settled.wait(60)
     assert RANK.hccl.error is None, RANK.hccl.error
     RANK.communicators = {"host": HostCommunicator(RANK.group), "hccl": RANK.hccl.create_communicators()[ranks]}
     RANK.peers = [peer for peer in ranks if peer != rank]
+    return None
+
+
+def close_during_set_up(plan, side):
+    """The last rank closes just before the root info is exchanged, which the others could otherwise finish alone."""
+    gather = hccl_group.all_gather
+
+    def close_and_gather(group, value, kind):
+        if kind is bytes and group.rank == group.size - 1:
+            RANK.hccl.close()
+        elif kind is bytes:
+            time.sleep(0.2)
+        return gather(group, value, kind)
+
+    with patch.object(hccl_group, "all_gather", close_and_gather):
+        RANK.hccl.start(plan, side, RANK.listeners[1])
+        eventually(lambda: RANK.hccl.error or RANK.hccl._streams, 10)
+        eventually(lambda: not RANK.hccl._is_initializing, 10)
+    return disconnect()
 
 
 def disconnect():
@@ -85,7 +106,7 @@ def was_concurrent():
 
 
 def count_communicators():
-    eventually(lambda: not any(group._closer.is_alive() for group in hccl_group._groups))
+    eventually(lambda: not any(group._closer.is_alive() for group in hccl_group._groups), 30)
     return read_own_trace().resources["communicators"]
 
 

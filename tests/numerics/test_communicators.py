@@ -102,6 +102,13 @@ def test_a_lost_peer_ends_the_wait_and_the_device_still_works(members, transport
     assert members.call_all(ranks.count_communicators) == [0] * SIZE
 
 
+def test_a_rank_that_closes_during_the_set_up_leaves_no_peer_blocked_in_it(members):
+    addresses = members.call_all(ranks.open_listeners)
+    calls = [(ranks.connect, rank, addresses, 60.0, "ascend910", True) for rank in range(SIZE)]
+    assert members.call_each(*calls) == [None] * SIZE
+    assert members.call_all(ranks.count_communicators) == [0] * SIZE
+
+
 def test_a_lost_peer_ends_a_synchronization_of_the_device(members):
     members.connect()
     assert members.call_each(*[(ranks.synchronize_during_receive, 2)] * 2, (ranks.disconnect,)) == [2, 2, None]

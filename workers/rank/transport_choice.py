@@ -56,6 +56,8 @@ class Offer(msgspec.Struct, frozen=True):
     """Whether an earlier set-up still occupies HCCL."""
     address: str = ""
     """Its listener for the side channel."""
+    size: int = 0
+    """The bytes that it is about to move."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,3 +96,8 @@ def choose_wait_seconds(offers: Sequence[Offer], size: int, asked_seconds: float
     seconds = size / HOST_BYTES_PER_SECOND if size >= MIN_AWAITED_BYTES else 0.0
     is_asked = all(offer.choice == "hccl" and not offer.is_blocked for offer in offers)
     return max(seconds, asked_seconds) if is_asked else seconds
+
+
+def is_worth_waiting(offers: Sequence[Offer]) -> bool:
+    """Return whether any member would wait for HCCL. Otherwise a temporary group ends before it could use it."""
+    return any(choose_wait_seconds(offers, offer.size, 1.0) > 0 for offer in offers)

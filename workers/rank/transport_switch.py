@@ -40,6 +40,7 @@ from workers.rank.transport_choice import (
     Why,
     choose_transport,
     choose_wait_seconds,
+    is_worth_waiting,
 )
 
 log = logging.getLogger(__name__)
@@ -95,7 +96,7 @@ class TransportSwitch(Hook):
     def _wait(self, size: int, asked_seconds: float) -> None:
         if not self._is_decided:
             self._is_decided = True
-            self._decide()
+            self._decide(size)
         wait_until = time.monotonic() + choose_wait_seconds(self._offers, size, asked_seconds)
         while self._hccl is not None and self._compare_progress(waits=time.monotonic() < wait_until):
             self._hccl.is_settled.wait(POLL_SECONDS)
@@ -138,26 +139,29 @@ class TransportSwitch(Hook):
             why = str(fault).strip().partition("\n")[0]
             raise DeviceUnusable(Reason.of("hccl_device_unusable", cause=cause, why=why)) from None
 
-    def _decide(self) -> None:
+    def _decide(self, size: int) -> None:
         """Choose the transport, and begin the set-up. Only conditions that all members share may skip the exchange."""
         if self._generation.group.size == 1 or self._rank_state.work.device != "npu":
             return
         if self._rank_state.is_mixed:
             self._refuse(Reason.of("transport_mixed"))
         else:
-            self._negotiate()
+            self._negotiate(size)
 
-    def _negotiate(self) -> None:
+    def _negotiate(self, size: int) -> None:
         generation = self._generation
         listener = listen(self._rank_state.work.listen)
         with ExitStack() as cleanup:
             cleanup.enter_context(listener.socket)
-            self._offers = generation.all_gather(_make_offer(generation, listener.address), Offer)
+            self._offers = generation.all_gather(_make_offer(generation, listener.address, size), Offer)
             HISTORY.failed_setups = max(offer.failed_setups for offer in self._offers)
             HISTORY.failure = next((offer.failure.reason for offer in self._offers if offer.failure.text), NOTHING)
             decision = choose_transport(self._offers)
             if not decision.is_direct:
                 self._refuse(decision.why)
+                return
+            is_temporary = self._communicators is not None
+            if is_temporary and not is_worth_waiting(self._offers):
                 return
             synchronize_streams_only()
             communicators = self._communicators or list_communicators(generation.plan, generation.group.rank)
@@ -229,7 +233,7 @@ class TransportSwitch(Hook):
             channel.flush()
 
 
-def _make_offer(generation: Generation, address: str) -> Offer:
+def _make_offer(generation: Generation, address: str, size: int) -> Offer:
     work = generation.rank_state.work
     failure = Reason.of("hccl_failed_before") if work.has_hccl_failed else NOTHING
     return Offer(
@@ -243,6 +247,7 @@ def _make_offer(generation: Generation, address: str) -> Offer:
         Why.of(HISTORY.failure or failure),
         is_setup_blocked(),
         address,
+        size,
     )
 
 

@@ -10,7 +10,7 @@ from workers.common.messages.reason import Reason, kind_of, kinds_in
 from workers.common.wire.protocol import Layout, Member, Plan
 from workers.compute.transport.hccl_library import RECEIVE, SEND, split_group_call
 from workers.numerics.mesh import list_communicators
-from workers.rank.transport_choice import Offer, Why, choose_transport, choose_wait_seconds
+from workers.rank.transport_choice import Offer, Why, choose_transport, choose_wait_seconds, is_worth_waiting
 
 UNCHECKED = Why.of(Reason.of("hccl_unchecked", where="here", command="muster doctor"))
 FIRST = Offer("auto", "a", "0", "node", UNCHECKED)
@@ -44,6 +44,8 @@ def test_a_message_keeps_its_code_between_members():
 def test_members_wait_for_hccl_if_they_ask_for_it_or_would_move_gigabytes():
     assert choose_wait_seconds([FIRST, SECOND], 10**9, 15) == 0
     assert choose_wait_seconds([FIRST, SECOND], 30 * 10**9, 15) == 30
+    assert not is_worth_waiting([FIRST, replace(SECOND, size=10**9)])
+    assert is_worth_waiting([FIRST, replace(SECOND, size=2**30)])
     asking = replace(FIRST, choice="hccl")
     assert choose_wait_seconds([asking, asking], 0, 15) == 15
     assert choose_wait_seconds([asking, replace(asking, is_blocked=True)], 0, 15) == 0

@@ -7,8 +7,8 @@ The closer thread aborts and destroys them. The training thread waits for either
 import logging
 import threading
 import time
-from collections.abc import Sequence
-from contextlib import closing
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
 from typing import NoReturn
 
 import numpy as np
@@ -142,7 +142,8 @@ class HcclGroup:
             self._supervision.error = error
             self._cause = Reason.from_error(error)
             self._closer.start()
-        self._abort.set(self._cause)
+            if not self._is_initializing:
+                self._abort.set(self._cause)
         self.is_settled.set()
 
     def _stop(self, error: WorkerError) -> NoReturn:
@@ -179,26 +180,38 @@ class HcclGroup:
 
     def _open(self, side: Group, earlier: Sequence["HcclGroup"]) -> None:
         while any(each._closer.is_alive() for each in earlier):  # set-ups must not overlap, and share device memory
-            self._pause(side)
+            self._pause(side, 10 * POLL_SECONDS)
         has_group_calls = all(all_gather(side, cann.supports_group_calls(self._chip_family), bool))
         wanted = all_gather(side, self._communicators, tuple[Ranks, ...])
         for communicators in schedule_rounds(ranks for each in wanted for ranks in each):
             ranks = next((ranks for ranks in communicators if side.rank in ranks), ())
-            # A set-up cannot be interrupted, so each begins right after all members have shown that they are alive.
-            is_root = ranks[:1] == (side.rank,)
-            root_infos = all_gather(side, cann.create_root_info() if is_root else b"", bytes)
-            if ranks:
-                self._test(self._initialize(ranks, side.rank, root_infos[ranks[0]], has_group_calls), side)
+            with self._initializing():
+                is_root = ranks[:1] == (side.rank,)
+                root_infos = all_gather(side, cann.create_root_info() if is_root else b"", bytes)
+                stream = self._initialize(ranks, side.rank, root_infos[ranks[0]], has_group_calls) if ranks else None
+            if stream is not None:
+                self._test(stream, side)
             all_gather(side, b"", bytes)
+
+    @contextmanager
+    def _initializing(self) -> Iterator[None]:
+        """Defer a `close`. HCCL's set-up cannot be interrupted, so a rank that has announced one must join it."""
+        with self._lock:
+            if self.error is not None:
+                raise StepAborted(self._cause)
+            self._is_initializing = True
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._is_initializing = False
+                if self.error is not None:
+                    self._abort.set(self._cause)
 
     def _initialize(self, ranks: Ranks, rank: int, root_info: bytes, has_group_calls: bool) -> HcclStream:
         buffer_mib = choose_buffer_mib(len(ranks))
         timeout = int(np.clip(EXECUTION_TIMEOUT_SHARE * self._step_timeout, *EXECUTION_TIMEOUT_RANGE))
-        self._is_initializing = True
-        try:
-            handle = cann.create_communicator(root_info, ranks.index(rank), len(ranks), buffer_mib, timeout)
-        finally:
-            self._is_initializing = False
+        handle = cann.create_communicator(root_info, ranks.index(rank), len(ranks), buffer_mib, timeout)
         stream = HcclStream(handle, ranks, rank, uses_group_calls=has_group_calls and len(ranks) > 2)
         with self._lock:
             if self.error is None:
@@ -217,9 +230,9 @@ class HcclGroup:
             self._pause(side)
         raise HcclError(Reason.of("hccl_stalled", seconds=f"{4 * self._recovery_seconds:g}"))
 
-    def _pause(self, side: Group) -> None:
+    def _pause(self, side: Group, seconds: float = POLL_SECONDS) -> None:
         side.poll()
-        time.sleep(POLL_SECONDS)
+        time.sleep(seconds)
 
     def _watch(self, side: Group) -> None:
         """Exchange heartbeats. A lost peer also ends the transfers if the training thread is blocked elsewhere."""
