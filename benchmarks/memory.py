@@ -1,25 +1,29 @@
-"""Peak memory per rank under tensor parallelism, pipeline parallelism and optimizer state sharding (ZeRO-1).
+"""Peak memory per rank under tensor parallelism, pipeline parallelism, ZeRO-1 and ZeRO-3.
 
 The weights and Adam's two moments total 400 MB. Each job trains and saves a checkpoint, which new ranks restore and
 train on. The peak is the highest RSS of any rank in either run, above that of a rank with a trivial model in the same
 mode. The goals apply to blocks mode, which is meant for large models. In graph mode every rank builds the whole model.
 
 ZeRO-1 is compared with data parallelism on as many ranks, because RSS includes the all-reduce buffers of peers.
+
+ZeRO-3 is compared with PyTorch's FSDP2 over Gloo, which shards each decoder layer. Both fine-tune all weights of a
+model with SmolLM2-360M's shapes in fp32 with AdamW. A rank has one thread, and one sequence of 256 tokens per step.
+These peaks are whole processes. Muster's includes its startup and a checkpoint, and FSDP2's only training. For the
+step times, the frameworks alternate for three runs of three steps, and PyTorch keeps freed memory in its heap.
 """
 
 import sys
 import tempfile
-from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import suppress
 from pathlib import Path
 
+from benchmarks.finetuning.sharding import report_sharding
+from benchmarks.peaks import watch_peak
 from benchmarks.report import Json, Report, options
 from service.settings import ROOT
 from tests.fork_servers import SERVERS
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import read_lineage
 from workers.local import LocalRun
-from workers.memory.system import read_counters
 
 CODE = ROOT / "benchmarks" / "programs" / "wide"
 BLOCKS = 8
@@ -36,33 +40,6 @@ LAYOUTS: dict[str, tuple[int, dict[str, int]]] = {
 PEAK = "peak per rank above an idle rank, MB"
 
 
-def watch_peak(run: LocalRun) -> float:
-    """Train to the end, and return the highest peak RSS of any rank, in MB."""
-
-    def train() -> None:
-        run.wait_all(("ready",))
-        run.send_plan(1)
-        if run.wait_all(("finished", "parked"), 1) != "finished":
-            raise ConnectionError("the ranks lost their connections")
-
-    peaks = [0] * len(run.ranks)
-    with ThreadPoolExecutor(1) as pool:
-        training = pool.submit(train)
-        try:
-            while wait([training], 0.02).not_done:
-                for index, rank in enumerate(run.ranks):
-                    with suppress(FileNotFoundError, ProcessLookupError):  # it has exited
-                        peaks[index] = read_counters(Path(f"/proc/{rank.process.pid}/status")).get(
-                            "VmHWM", peaks[index]
-                        )
-            training.result()
-        finally:
-            run.end()
-    if not all(peaks):
-        raise RuntimeError("a rank was never observed")
-    return max(peaks) / MB
-
-
 def measure_peaks(execution: str, blocks: int, ranks: int, layout: dict[str, int]) -> tuple[float, float]:
     """Return the peak memory of a new job and of one that restores its checkpoint, in MB."""
     spec: Json = {"name": "wide", "program": "program:build", "shards": 2, "shard_batch": 8, "execution": execution}
@@ -75,7 +52,7 @@ def measure_peaks(execution: str, blocks: int, ranks: int, layout: dict[str, int
         second = watch_peak(run)
     if any(rank.report.restored is None or rank.report.restored.step != STEPS for rank in run.ranks):
         raise RuntimeError(f"the second run did not restore step {STEPS}")
-    return first, second
+    return first / MB, second / MB
 
 
 def measure_mode(report: Report, execution: str) -> dict[str, float]:
@@ -100,6 +77,7 @@ def main() -> int:
     report.goal("tensor 2, stages 2: at most 0.35 × single-rank memory", share, share <= 0.35)
     saved = (found["data parallel 2"] - found["optimizer 2"]) / MOMENTS_MB
     report.goal("ZeRO-1 on 2 ranks: saves at least 0.4 × the optimizer state size", saved, saved >= 0.4)
+    report_sharding(report, chosen.full)
     return report.end(chosen.check)
 
 

@@ -1,4 +1,4 @@
-"""Qwen3 model folders with generated bfloat16 weights, written one tensor at a time."""
+"""Qwen3 and Llama model folders with generated bfloat16 weights, written one tensor at a time."""
 
 import json
 from math import prod
@@ -26,6 +26,8 @@ def list_shapes(config: Json) -> dict[str, tuple[int, ...]]:
     layer |= {"self_attn.q_proj": (queries, hidden), "self_attn.k_proj": (keys, hidden), "self_attn.q_norm": (head,)}
     layer |= {"self_attn.o_proj": (hidden, queries), "self_attn.v_proj": (keys, hidden), "self_attn.k_norm": (head,)}
     layer |= {"mlp.gate_proj": (inner, hidden), "mlp.up_proj": (inner, hidden), "mlp.down_proj": (hidden, inner)}
+    if config.get("model_type") == "llama":
+        del layer["self_attn.q_norm"], layer["self_attn.k_norm"]
     shapes = {f"layers.{n}.{name}": shape for n in range(config["num_hidden_layers"]) for name, shape in layer.items()}
     shapes |= {"embed_tokens": (config["vocab_size"], hidden), "norm": (hidden,)}
     return {f"model.{name}.weight": shape for name, shape in shapes.items()}

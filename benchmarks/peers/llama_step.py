@@ -1,4 +1,4 @@
-"""Baseline fine-tuning with transformers on PyTorch: fp32, SDPA attention, fused AdamW, and DDP on several ranks.
+"""Baseline fine-tuning with transformers on PyTorch: fp32, SDPA attention, fused AdamW, and DDP or FSDP2.
 
 Launched by torch_run with one process per rank. Rank 0 writes one JSON line to --out.
 """
@@ -9,6 +9,7 @@ import json
 import re
 import time
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -16,6 +17,8 @@ import torch
 import torch.distributed as dist
 import transformers
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from transformers import LlamaForCausalLM
 
@@ -31,6 +34,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--learning-rate", type=float, required=True)
     parser.add_argument("--micro-batch", type=int, nargs="+", default=[1], help="sizes, which the steps cycle through")
     parser.add_argument("--keep-heap", action="store_true", help="do not return freed memory to the system")
+    parser.add_argument("--fsdp", action="store_true", help="shard the model with FSDP2, in place of DDP")
     parser.add_argument("--threads", type=int, default=1)
     parser.add_argument("--ranks", type=int, required=True)
     parser.add_argument("--rank", type=int, required=True)
@@ -52,6 +56,23 @@ def load_model(folder: str) -> LlamaForCausalLM:
     if any(problems.values()):
         raise RuntimeError(f"{folder} does not match its configuration: {problems}")
     return model.train()
+
+
+def shard_model(model: LlamaForCausalLM) -> LlamaForCausalLM:
+    """Shard each decoder layer, and the rest as one group. The peak memory of loading the whole model is forgotten."""
+    mesh = init_device_mesh("cpu", (dist.get_world_size(),))
+    for module in (*model.model.layers, model):
+        fully_shard(module, mesh=mesh)
+    Path("/proc/self/clear_refs").write_text("5")
+    return model
+
+
+def average_losses(steps: list[dict[str, float]]) -> None:
+    """Replace each step's local loss by the mean of all ranks."""
+    losses = torch.tensor([step["loss"] for step in steps], dtype=torch.float64)
+    dist.all_reduce(losses)
+    for step, loss in zip(steps, losses.tolist(), strict=True):
+        step["loss"] = loss / dist.get_world_size()
 
 
 def train_step(model: nn.Module, optimizer: torch.optim.Optimizer, batch: torch.Tensor, size: int) -> dict[str, float]:
@@ -84,7 +105,8 @@ def main() -> None:
     batches = torch.from_numpy(np.load(options.batches)).long()
     if options.ranks > 1:
         dist.init_process_group("gloo", f"file://{options.meet}", rank=options.rank, world_size=options.ranks)
-        model = DistributedDataParallel(model, gradient_as_bucket_view=True, broadcast_buffers=False)
+        replicate = partial(DistributedDataParallel, gradient_as_bucket_view=True, broadcast_buffers=False)
+        model = shard_model(model) if options.fsdp else replicate(model)
     groups = [{"params": [item for item in model.parameters() if item.ndim > 1]}]
     groups += [{"params": [item for item in model.parameters() if item.ndim == 1], "weight_decay": 0}]
     optimizer = torch.optim.AdamW(groups, options.learning_rate, fused=True)
@@ -94,6 +116,8 @@ def main() -> None:
         train_step(model, optimizer, batch.chunk(options.ranks)[options.rank], sizes[index % len(sizes)])
         for index, batch in enumerate(batches)
     ]
+    if options.ranks > 1:
+        average_losses(steps)
     if options.rank == 0:
         peak = 1024 * int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0])
         report = {"torch": torch.__version__, "transformers": transformers.__version__}
