@@ -1,21 +1,29 @@
-"""An estimate of the time that a trace would take on an Ascend 910B. None of its constants was measured by Muster."""
+"""An estimate of the time that a job's traces would take on Ascend 910Bs. Muster measured none of its constants."""
 
-from dataclasses import dataclass
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 
 from tests.cann.calls import Call
-from tests.cann.traces import Event, Trace
+from tests.cann.traces import RESOURCES, Event, Trace
 
 PEAK_FLOPS = 354e12
 """In bf16."""
 FP32_SLOWDOWN = 4
 MEMORY_BYTES_PER_SECOND = 1.6e12
 HOST_BYTES_PER_SECOND = 20e9
+LINK_BYTES_PER_SECOND = 28e9
+"""Between two devices of a node, in each direction."""
+LINK_LATENCY_SECONDS = 20e-6
 MIN_KERNEL_SECONDS = 5e-6
+LAUNCHES_PER_OPERATION = 3
+"""The host's cost of an HCCL operation with its events. Each of its items adds LAUNCHES_PER_ITEM."""
+LAUNCHES_PER_ITEM = 0.25
 
 
 @dataclass(frozen=True)
 class Assumptions:
-    """The host's time for one launch or wait, and the share of the device's peak rates that a kernel reaches."""
+    """The host's time for one launch or wait, and the share of the peak rates that kernels and links reach."""
 
     launch_seconds: float
     efficiency: float
@@ -25,18 +33,98 @@ PESSIMISTIC = Assumptions(40e-6, 0.5)
 OPTIMISTIC = Assumptions(20e-6, 0.7)
 
 
-def estimate_seconds(trace: Trace, assumed: Assumptions) -> float:
-    """Replay a trace on two clocks. The device starts work once the host has launched it, and a wait joins them."""
+@dataclass(eq=False)
+class Operation:
+    """An HCCL operation of one rank."""
+
+    previous: "Operation | None"
+    """The one before it on its stream."""
+    is_concurrent: bool
+    items: list[tuple[Event, "Operation"]] = field(default_factory=list)
+    """Each send and receive, with the peer's operation that matches it."""
+    issued: float | None = None
+    """When the computation before it has ended. None until the replay reaches it."""
+    end: float | None = None
+
+    @property
+    def start(self) -> float | None:
+        """When it can begin, if that is known."""
+        before = 0.0 if self.previous is None else self.previous.end
+        return None if self.issued is None or before is None else max(self.issued, before)
+
+
+def estimate_seconds(traces: Sequence[Trace], assumed: Assumptions) -> float:
+    """Replay each rank's trace on two clocks, and return the latest end.
+
+    The device starts work once the host has launched it, and a wait joins them. A transfer needs both its ranks.
+    """
+    operations = _match_operations(traces)
+    replays = [_replay(trace, own, assumed) for trace, own in zip(traces, operations, strict=True)]
+    ends: list[float | None] = [None] * len(traces)
+    while None in ends:
+        ends = [next(replay) if end is None else end for replay, end in zip(replays, ends, strict=True)]
+        pending = [each for own in operations for each in own.values() if each.end is None and each.issued is not None]
+        for operation in pending:
+            operation.end = _estimate_end(operation, assumed.efficiency)
+        if None in ends and all(each.end is None for each in pending):
+            raise RuntimeError("the ranks wait for each other")
+    return max(ends)
+
+
+def _match_operations(traces: Sequence[Trace]) -> list[dict[int, Operation]]:
+    """Return each rank's operations by number. The transfers between two ranks match in order."""
+    operations: list[dict[int, Operation]] = [{} for _ in traces]
+    transfers = defaultdict(list)
+    for rank, trace in enumerate(traces):
+        latest: dict[int, Operation] = {}
+        for event in (event for event in trace.events if event.is_transfer):
+            if event.operation not in operations[rank]:
+                latest[event.stream] = Operation(latest.get(event.stream), event.is_concurrent)
+                operations[rank][event.operation] = latest[event.stream]
+            transfers[event.kind, rank, event.peer].append((event, operations[rank][event.operation]))
+    for (kind, rank, peer), own in [*transfers.items()]:
+        theirs = transfers["send" if kind == "receive" else "receive", peer, rank]
+        for (event, operation), (other, matching) in zip(own, theirs, strict=True):
+            if event.size != other.size:
+                raise RuntimeError(f"the transfers of ranks {rank} and {peer} do not match")
+            operation.items.append((event, matching))
+    return operations
+
+
+def _replay(trace: Trace, operations: dict[int, Operation], assumed: Assumptions) -> Iterator[float | None]:
+    """Yield None while the rank waits for an operation whose end is unknown, and then the time of its last event."""
     host = 0.0
     device = 0.0
-    for event in trace.events:
-        if event.kind == "memory":
+    for event in (event for event in trace.events if event.kind not in RESOURCES):
+        operation = operations.get(event.operation)
+        if event.is_transfer:
+            if operation.issued is None:
+                host += assumed.launch_seconds * (LAUNCHES_PER_OPERATION + LAUNCHES_PER_ITEM * len(operation.items))
+                operation.issued = max(host, device)
             continue
         host += assumed.launch_seconds
+        if event.kind == "poll":
+            while operation is not None and operation.end is None:
+                yield None
+            host = max(host, operation.end) if operation else host
+            continue
         device = max(host, device) + _estimate_device_seconds(event, assumed.efficiency)
         if event.blocks or event.kind == "wait":
             host = device
-    return device
+    yield max(host, device)
+
+
+def _estimate_end(operation: Operation, efficiency: float) -> float | None:
+    """Return when an operation ends, or None if a peer has not reached its part yet."""
+    start = operation.start
+    if start is None or any(matching.start is None for _, matching in operation.items):
+        return None
+    ends: dict[object, float] = Counter()
+    for event, matching in operation.items:
+        queue = (event.kind, event.peer) if operation.is_concurrent else event.kind
+        seconds = LINK_LATENCY_SECONDS + event.size / (LINK_BYTES_PER_SECOND * efficiency)
+        ends[queue] = max(ends[queue], start, matching.start) + seconds
+    return max(ends.values())
 
 
 def _estimate_device_seconds(event: Event, efficiency: float) -> float:

@@ -104,6 +104,12 @@ QWEN3 = Model(
     | {"num_hidden_layers": 36, "num_attention_heads": 32, "num_key_value_heads": 8, "head_dim": 128},
     (2, 3),
 )
+QWEN3_32B = Model(
+    "Qwen3-32B",
+    QWEN3.config
+    | {"hidden_size": 5120, "intermediate_size": 25600, "num_hidden_layers": 64, "num_attention_heads": 64},
+    (2, 3),
+)
 QWEN3_MOE = Model(
     "Qwen3-30B-A3B",
     {"model_type": "qwen3_moe", "vocab_size": 151936, "hidden_size": 2048, "intermediate_size": 6144}

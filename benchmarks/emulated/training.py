@@ -1,4 +1,4 @@
-"""LoRA jobs on an emulated node in the shapes-only mode, and the steps and micro-batches in their traces."""
+"""Fine-tuning jobs on an emulated node in the shapes-only mode, and the steps and micro-batches in their traces."""
 
 import os
 import tempfile
@@ -13,45 +13,71 @@ import numpy as np
 from benchmarks.emulated.models import Model
 from benchmarks.finetuning.workload import PROGRAM
 from benchmarks.report import Json
-from service.planning.layouts import choices
 from tests.cann.node import create_node
 from tests.cann.traces import Trace
 from workers.common.local_spec import read_spec
+from workers.common.spec.model import JobFields
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import survey_key
 from workers.common.wire.costs import Survey
-from workers.local import LocalRun
+from workers.local import LocalRank, LocalRun
 
 STEPS = 3
 MICRO_BATCHES = 4
-"""For each rank, as in the recipe's default batch."""
+"""For each data-parallel rank, as in the recipe's default batch."""
 LORA_RANK = 8
+UPDATE_KERNEL = "aclnnApplyAdamWV2"
 
 
 @dataclass(frozen=True)
 class Run:
-    """What the first rank of a job did."""
+    """What the ranks of a job did."""
 
-    planned_bytes: int
-    """What `muster plan` predicts for one rank from the job's cost profile."""
-    whole: Trace
-    step: Trace
-    """The last step but one, up to the first kernel of the next."""
-    micro_batch: Trace
-    """That step's second micro-batch, up to the first kernel of the third."""
+    model: Model
+    spec: JobFields
+    survey: Survey
+    """The job's cost profile, from which `muster plan` predicts."""
+    traces: list[Trace]
+    """By rank, from its start."""
+    planned_at: float
+    """When the startup had ended."""
+
+    @property
+    def peak_bytes(self) -> int:
+        """The most memory that a rank has held on its device."""
+        return max(trace.peak_bytes for trace in self.traces)
+
+    @property
+    def training(self) -> Trace:
+        """The first rank's events after its startup."""
+        return self.traces[0].between(self.planned_at)
+
+    @property
+    def steps(self) -> list[Trace]:
+        """Each rank's second step, from the end of the first optimizer update to that of the second."""
+        traces = [trace.between(self.planned_at) for trace in self.traces]
+        return [Trace(trace.events[slice(*find_updates(trace)[:2])]) for trace in traces]
+
+    @property
+    def micro_batch(self) -> Trace:
+        """The second micro-batch of the first rank's second step, up to the first kernel of the third."""
+        step = self.steps[0]
+        table = -(-self.model.config["vocab_size"] // self.spec.params["parts"]), self.model.config["hidden_size"]
+        return Trace(step.events[slice(*find_micro_batches(step, table)[1:3])])
 
 
 def build_spec(folder: Path, model: Model, length: int, ranks: int, settings: Json) -> Json:
     """Write the model and random tokens to a folder, and return the changes to the recipe's spec."""
-    batch = ranks * MICRO_BATCHES
+    layout = settings.get("layout", {})
+    batch = ranks // layout.get("tensor", 1) // layout.get("stages", 1) * MICRO_BATCHES
     tokens = np.random.default_rng(0).integers(0, model.config["vocab_size"], STEPS * batch * (length + 1), np.int32)
     np.save(folder / "tokens.npy", tokens)
     params = {"model": str(model.write(folder / "model")), "data": str(folder / "tokens.npy")}
-    params |= {"lora": LORA_RANK, "length": length, "validation": 0}
-    spec = {"params": params, "resources": {"npu": 1}, "precision": {"compute": "bf16"}, "shards": batch}
+    params |= {"lora": LORA_RANK, "length": length, "validation": 0, "parts": layout.get("tensor", 1)}
+    spec = {"resources": {"npu": 1}, "precision": {"compute": "bf16"}, "shards": batch, "transport": "hccl"}
     # Skipped kernels have no values for the conformance check to compare.
     spec |= {"epochs": None, "steps": STEPS, "eval_on_start": False, "conformance": "off"}
-    return spec | {"checkpoint": {"every_seconds": 0}} | settings
+    return spec | {"checkpoint": {"every_seconds": 0}} | settings | {"params": params | settings.get("params", {})}
 
 
 def train(model: Model, length: int, ranks: int = 1, *, finishes: bool = False, **settings: object) -> Run:
@@ -61,39 +87,58 @@ def train(model: Model, length: int, ranks: int = 1, *, finishes: bool = False, 
         node = create_node(folder, ranks, shapes_only=True)
         spec = read_spec(PROGRAM) | build_spec(folder, model, length, ranks, settings)
         with patch.dict(os.environ, node.variables):
-            run = LocalRun(spec, PROGRAM, ranks, folder / "scratch")
-        try:
-            run.wait_all(("ready",))
-            planned = time.time()
-            run.send_plan(1)
-            first = run.ranks[0]
-            with run.changed:
-                run.changed.wait_for(lambda: first.report.step == STEPS or first.report.failure or first.exit)
-            if finishes or first.report.step < STEPS:  # the wait raises a failure
-                run.wait_all(("finished",), 1)
-        finally:
-            run.end()
-        whole = next(
-            trace for trace in node.read_traces() if trace.events[0].size == 0 and trace.between(planned).calls
-        )
+            run = LocalRun(spec, PROGRAM, ranks, folder / "scratch", started=0)
+            try:
+                planned_at = _run_steps(run, ranks, finishes)
+            finally:
+                run.end()
+        traces = [trace for trace in node.read_traces() if trace.between(planned_at).calls]
         survey = msgspec.json.decode(FolderStorage(folder / "scratch/storage").read(survey_key("local")), type=Survey)
-    prediction = choices(survey, 1)[0].memory
-    starts = find_micro_batches(whole, model, planned)
-    step = Trace(whole.events[starts[-2 * MICRO_BATCHES] : starts[-MICRO_BATCHES]])
-    micro_batch = Trace(whole.events[starts[1 - 2 * MICRO_BATCHES] : starts[2 - 2 * MICRO_BATCHES]])
-    return Run(prediction, whole, step, micro_batch)
+    return Run(model, run.spec, survey, sorted(traces, key=lambda trace: trace.events[0].size), planned_at)
 
 
-def find_micro_batches(trace: Trace, model: Model, planned: float) -> list[int]:
-    """Return the index of each micro-batch's first lookup in the embedding table."""
-    table = model.config["vocab_size"], model.config["hidden_size"]
+def _run_steps(run: LocalRun, ranks: int, finishes: bool) -> float:
+    """Train, and return the time at which training began."""
+    for _ in range(ranks):  # one at a time, because a startup needs gigabytes of host memory
+        run.add()
+        run.wait_all(("ready",))
+    planned_at = time.time()
+    run.send_plan(1)
+    with run.changed:
+        run.changed.wait_for(lambda: any(map(_has_ended, run.ranks)))
+    if finishes or all(each.report.step < STEPS for each in run.ranks):  # the wait raises a failure
+        run.wait_all(("finished",), 1)
+    return planned_at
+
+
+def _has_ended(rank: LocalRank) -> bool:
+    return bool(rank.report.step == STEPS or rank.report.failure or rank.exit)
+
+
+def find_updates(trace: Trace) -> list[int]:
+    """Return the index after each optimizer update. Matrix products separate the updates."""
+    ends = []
+    is_separate = True
+    for index, event in enumerate(trace.events):
+        if event.call and event.call.name == UPDATE_KERNEL:
+            ends[len(ends) if is_separate else -1 :] = [index + 1]
+            is_separate = False
+        elif event.call and event.call.flops:
+            is_separate = True
+    if len(ends) < STEPS - 1:
+        raise RuntimeError(f"a rank has {len(ends)} optimizer updates")
+    return ends
+
+
+def find_micro_batches(step: Trace, table: tuple[int, int]) -> list[int]:
+    """Return the index of each micro-batch's first lookup in the embedding table, which has the shape `table`."""
     lookups = [
         index
-        for index, event in enumerate(trace.events)
-        if event.time > planned and event.call and event.call.tensors[0].shape == table and not event.call.flops
+        for index, event in enumerate(step.events)
+        if event.call and event.call.tensors[0].shape == table and not event.call.flops
         if any(tensor.dtype.startswith("int") for tensor in event.call.tensors)
     ]
-    per_micro_batch, rest = divmod(len(lookups), STEPS * MICRO_BATCHES)
+    per_micro_batch, rest = divmod(len(lookups), MICRO_BATCHES)
     if rest or not lookups:
-        raise RuntimeError(f"{len(lookups)} lookups do not divide into {STEPS * MICRO_BATCHES} micro-batches")
+        raise RuntimeError(f"{len(lookups)} lookups do not divide into {MICRO_BATCHES} micro-batches")
     return lookups[::per_micro_batch]
