@@ -105,6 +105,7 @@ nav:
           - decisions/blocks.md
           - decisions/conformance.md
           - decisions/optimizers.md
+          - decisions/weight-sharding.md
           - decisions/planner.md
           - decisions/memory.md
           - decisions/grids.md
