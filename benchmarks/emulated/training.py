@@ -1,6 +1,7 @@
 """Fine-tuning jobs on an emulated node in the shapes-only mode, and the steps and micro-batches in their traces."""
 
 import os
+import shutil
 import tempfile
 import time
 from dataclasses import dataclass
@@ -23,10 +24,16 @@ from workers.common.wire.costs import Survey
 from workers.local import LocalRank, LocalRun
 
 STEPS = 3
+MEASURED_STEP = 2
 MICRO_BATCHES = 4
 """For each data-parallel rank, as in the recipe's default batch."""
 LORA_RANK = 8
 UPDATE_KERNEL = "aclnnApplyAdamWV2"
+SHARED_PLACEHOLDERS = """
+import workers.compute.blocks.memory as memory
+memory.ResidentValues = memory.RepeatedValues
+"""
+"""Maps one tile for all placeholders, as on CPUs. Eight ranks would otherwise hold 40 GB of them on the host."""
 
 
 @dataclass(frozen=True)
@@ -70,13 +77,13 @@ def build_spec(folder: Path, model: Model, length: int, ranks: int, settings: Js
     """Write the model and random tokens to a folder, and return the changes to the recipe's spec."""
     layout = settings.get("layout", {})
     batch = ranks // layout.get("tensor", 1) // layout.get("stages", 1) * MICRO_BATCHES
-    tokens = np.random.default_rng(0).integers(0, model.config["vocab_size"], STEPS * batch * (length + 1), np.int32)
+    tokens = np.random.default_rng(0).integers(0, model.config["vocab_size"], (STEPS + 1) * batch * (length + 1), np.int32)
     np.save(folder / "tokens.npy", tokens)
     params = {"model": str(model.write(folder / "model")), "data": str(folder / "tokens.npy")}
     params |= {"lora": LORA_RANK, "length": length, "validation": 0, "parts": layout.get("tensor", 1)}
     spec = {"resources": {"npu": 1}, "precision": {"compute": "bf16"}, "shards": batch, "transport": "hccl"}
     # Skipped kernels have no values for the conformance check to compare.
-    spec |= {"epochs": None, "steps": STEPS, "eval_on_start": False, "conformance": "off"}
+    spec |= {"epochs": None, "eval_on_start": False, "conformance": "off"}
     return spec | {"checkpoint": {"every_seconds": 0}} | settings | {"params": params | settings.get("params", {})}
 
 
@@ -86,8 +93,12 @@ def train(model: Model, length: int, ranks: int = 1, *, finishes: bool = False, 
         folder = Path(scratch)
         node = create_node(folder, ranks, shapes_only=True)
         spec = read_spec(PROGRAM) | build_spec(folder, model, length, ranks, settings)
+        spec["steps"] = STEPS if finishes else STEPS + 1
+        code = shutil.copytree(PROGRAM, folder / "code", ignore=shutil.ignore_patterns("__pycache__"))
+        with (code / "program.py").open("a", encoding="utf-8") as file:
+            file.write(SHARED_PLACEHOLDERS)
         with patch.dict(os.environ, node.variables):
-            run = LocalRun(spec, PROGRAM, ranks, folder / "scratch", started=0)
+            run = LocalRun(spec, code, ranks, folder / "scratch", started=0)
             try:
                 planned_at = _run_steps(run, ranks, finishes)
             finally:
@@ -106,13 +117,13 @@ def _run_steps(run: LocalRun, ranks: int, finishes: bool) -> float:
     run.send_plan(1)
     with run.changed:
         run.changed.wait_for(lambda: any(map(_has_ended, run.ranks)))
-    if finishes or all(each.report.step < STEPS for each in run.ranks):  # the wait raises a failure
+    if finishes or all(each.report.step < MEASURED_STEP for each in run.ranks):  # the wait raises a failure
         run.wait_all(("finished",), 1)
     return planned_at
 
 
 def _has_ended(rank: LocalRank) -> bool:
-    return bool(rank.report.step == STEPS or rank.report.failure or rank.exit)
+    return bool(rank.report.step >= MEASURED_STEP or rank.report.failure or rank.exit)
 
 
 def find_updates(trace: Trace) -> list[int]:
@@ -125,7 +136,7 @@ def find_updates(trace: Trace) -> list[int]:
             is_separate = False
         elif event.call and event.call.flops:
             is_separate = True
-    if len(ends) < STEPS - 1:
+    if len(ends) < MEASURED_STEP:
         raise RuntimeError(f"a rank has {len(ends)} optimizer updates")
     return ends
 
