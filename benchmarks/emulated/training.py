@@ -21,6 +21,7 @@ from workers.common.spec.model import JobFields
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import survey_key
 from workers.common.wire.costs import Survey
+from workers.common.wire.protocol import MemoryBudget
 from workers.local import LocalRank, LocalRun
 
 STEPS = 3
@@ -73,6 +74,14 @@ class Run:
         return Trace(step.events[slice(*find_micro_batches(step, table)[1:3])])
 
 
+class ShapesOnlyRun(LocalRun):
+    """Starts no rank by itself. Each is admitted as if it had a node to itself, since skipped copies take no memory."""
+
+    def __init__(self, spec: Json, code: Path, ranks: int, scratch: Path) -> None:
+        super().__init__(spec, code, ranks, scratch, started=0)
+        self._memory = MemoryBudget(ranks=ranks, node_ranks=1)
+
+
 def build_spec(folder: Path, model: Model, length: int, ranks: int, settings: Json) -> Json:
     """Write the model and random tokens to a folder, and return the changes to the recipe's spec."""
     layout = settings.get("layout", {})
@@ -98,7 +107,7 @@ def train(model: Model, length: int, ranks: int = 1, *, finishes: bool = False, 
         with (code / "program.py").open("a", encoding="utf-8") as file:
             file.write(SHARED_PLACEHOLDERS)
         with patch.dict(os.environ, node.variables):
-            run = LocalRun(spec, code, ranks, folder / "scratch", started=0)
+            run = ShapesOnlyRun(spec, code, ranks, folder / "scratch")
             try:
                 planned_at = _run_steps(run, ranks, finishes)
             finally:

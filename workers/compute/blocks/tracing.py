@@ -42,7 +42,6 @@ from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import (
     Value,
     borrow,
-    digest_arrays,
     is_floating,
     make_tensor,
     to_device,
@@ -53,6 +52,7 @@ from workers.compute.device.arrays import (
 from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.interface import get_target
 from workers.compute.device.runtime import is_cpu_target
+from workers.compute.device.statistics import digest_in_place
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.engine.side_effects import Watchlist, refuse_undeclared
 from workers.compute.internals import autograd
@@ -201,7 +201,7 @@ class TracingPass(ForwardPass):
             fallbacks.setdefault(block.path, fallbacks[measured.path])
 
     def _note_values(self, variables: Sequence[Variable]) -> None:
-        digest = digest_arrays([item.array for item in variables])
+        digest = digest_in_place([item.array for item in variables])
         self.digest.update(digest)
         self.arguments.update(digest)
 
@@ -260,7 +260,7 @@ class TracingPass(ForwardPass):
         named = self.tape.gradients
         named |= {name: _round_to_bf16(named[name]).astype(np.float32) for name in named.keys() & self._cast}
         gradients = [*map(Variable.take_gradient, inputs), *map(named.pop, sorted(named))]
-        self.digest.update(digest_arrays([item for item in gradients if item is not None]))
+        self.digest.update(digest_in_place([item for item in gradients if item is not None]))
         return seconds
 
 

@@ -19,7 +19,7 @@ import numpy as np
 from mindspore import Tensor, mint, ops
 
 from workers.compute.device.arithmetic import FLOAT32, adds_like_host
-from workers.compute.device.arrays import DeviceArray, read_tensors, upload
+from workers.compute.device.arrays import DeviceArray, Value, digest_arrays, read_tensors, upload
 from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.interface import get_target
 from workers.numerics.digests import NON_FINITE, digest_array
@@ -102,6 +102,19 @@ def digest_values(values: Mapping[str, DeviceArray]) -> dict[str, int]:
     for name, value in values.items():
         digests.add(name, value)
     return digests.finish()
+
+
+def digest_in_place(values: Sequence[Value]) -> bytes:
+    """Return a hash of the values, for which an NPU downloads no large one. It is `digest_arrays` on other devices."""
+
+    def condense(value: Value) -> Value:
+        is_large = type(value) is DeviceArray and value.nbytes > 4 * MAX_BATCHED_WORDS
+        if not (is_large and has_device_statistics()):
+            return value
+        assert isinstance(value, DeviceArray)
+        return DeviceArray(_join(_list_words(value)))
+
+    return digest_arrays([*map(condense, values)])
 
 
 def sum_squares(values: Mapping[str, DeviceArray]) -> dict[str, float]:
