@@ -5,7 +5,8 @@ with the published models' shapes, and the emulator (tests/cann) skips the arith
 says "full", rank-8 adapters are on the default projections. A step has four micro-batches of one sequence for each
 data-parallel rank. Kernels include copies and fills within the device. Memory is the most that a process has held on
 its device, from the startup to the last step. It includes fragmentation and HCCL's buffers, but not the workspaces of
-CANN's kernels.
+CANN's kernels. A device has 64 × 10⁹ bytes, of which MindSpore's allocator takes at most 15/16. To fit one machine, the
+ranks' placeholder weights share host memory, and each rank is admitted as if it were alone.
 
 Qwen3-8B runs all 36 layers with recomputation, and on eight ranks. The other rows are extrapolated from 2 and 3 layers,
 or from 4 and 8 of Qwen3.5-9B. The checkpoints and the other layouts' transfers are those of two layers with a small

@@ -2,14 +2,13 @@
 
 from benchmarks.emulated.counts import Measurement, measure, report_counts
 from benchmarks.emulated.models import QWEN3, QWEN3_32B
-from benchmarks.emulated.training import MICRO_BATCHES, Run, train
+from benchmarks.emulated.training import DEVICE_BYTES, MICRO_BATCHES, Run, train
 from benchmarks.report import Report
 from service.planning.layouts import choices
 
 NODE_RANKS = 8
 LENGTH = 4096
 SMALL_VOCABULARY = 8192
-DEVICE_BYTES = 64e9
 MAX_HOST_BYTES = 1e6
 MAX_RING_RATIO = 1.1
 MIN_FULL_MFU_PERCENT = 30

@@ -24,6 +24,7 @@ from workers.common.wire.costs import Survey
 from workers.common.wire.protocol import MemoryBudget
 from workers.local import LocalRank, LocalRun
 
+DEVICE_BYTES = 64e9
 STEPS = 3
 MEASURED_STEP = 2
 MICRO_BATCHES = 4
@@ -86,7 +87,9 @@ def build_spec(folder: Path, model: Model, length: int, ranks: int, settings: Js
     """Write the model and random tokens to a folder, and return the changes to the recipe's spec."""
     layout = settings.get("layout", {})
     batch = ranks // layout.get("tensor", 1) // layout.get("stages", 1) * MICRO_BATCHES
-    tokens = np.random.default_rng(0).integers(0, model.config["vocab_size"], (STEPS + 1) * batch * (length + 1), np.int32)
+    tokens = np.random.default_rng(0).integers(
+        0, model.config["vocab_size"], (STEPS + 1) * batch * (length + 1), np.int32
+    )
     np.save(folder / "tokens.npy", tokens)
     params = {"model": str(model.write(folder / "model")), "data": str(folder / "tokens.npy")}
     params |= {"lora": LORA_RANK, "length": length, "validation": 0, "parts": layout.get("tensor", 1)}
@@ -100,7 +103,7 @@ def train(model: Model, length: int, ranks: int = 1, *, finishes: bool = False, 
     """Run a job with `workers.local`. Unless it `finishes`, it is stopped before it saves and hashes gigabytes."""
     with tempfile.TemporaryDirectory(prefix="muster-npu-") as scratch:
         folder = Path(scratch)
-        node = create_node(folder, ranks, shapes_only=True)
+        node = create_node(folder, ranks, memory_gib=DEVICE_BYTES / 2**30, shapes_only=True)
         spec = read_spec(PROGRAM) | build_spec(folder, model, length, ranks, settings)
         spec["steps"] = STEPS if finishes else STEPS + 1
         code = shutil.copytree(PROGRAM, folder / "code", ignore=shutil.ignore_patterns("__pycache__"))
