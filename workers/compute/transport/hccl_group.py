@@ -205,7 +205,7 @@ class HcclGroup:
         finally:
             with self._lock:
                 self._is_initializing = False
-                if self.error is not None:
+                if self._supervision.error is not None:  # set by another thread meanwhile
                     self._abort.set(self._cause)
 
     def _initialize(self, ranks: Ranks, rank: int, root_info: bytes, has_group_calls: bool) -> HcclStream:
