@@ -19,8 +19,8 @@ from workers.compute.operators.fused import Operator
 from workers.compute.operators.logits import Wanted
 from workers.compute.operators.tiles import AB, ABT, ATB, TiledOperator, count_up, multiply
 
-CHUNK_LOGITS = 80 << 20
-"""About 12 bytes exist for each. At a vocabulary of 151,936, a chunk has 512 tokens, and takes 0.9 GB."""
+CHUNK_LOGITS = 40 << 20
+"""About 12 bytes exist for each. At a vocabulary of 151,936, a chunk has 256 tokens, and takes 0.5 GB."""
 ALIGNMENT = 128
 """Chunks are a multiple of this if possible, to fill the tiles of the matrix products."""
 
