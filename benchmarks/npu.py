@@ -8,10 +8,12 @@ its device, from the startup to the last step. It includes fragmentation and HCC
 CANN's kernels. A device has 64 × 10⁹ bytes, of which MindSpore's allocator takes at most 15/16. To fit one machine, the
 ranks' placeholder weights share host memory, and each rank is admitted as if it were alone.
 
-Qwen3-8B runs all 36 layers with recomputation, and on eight ranks. The other rows are extrapolated from 2 and 3 layers,
-or from 4 and 8 of Qwen3.5-9B. The checkpoints and the other layouts' transfers are those of two layers with a small
-vocabulary. Only later checkpoints count: the first one downloads frozen weights, as do the startup checks and the final
-hash. The ring algorithms all-reduce fp32 gradients and bf16 tensor-parallel sums; with ZeRO-3, they gather bf16 weights
+Qwen3-8B runs all 36 layers with recomputation, and on eight ranks, which recompute six layers. The other rows are
+extrapolated from 2 and 3 layers, or from 4 and 8 of Qwen3.5-9B. The checkpoints and the other layouts' transfers are
+those of two layers with a small vocabulary. Only later checkpoints count: the first one downloads frozen weights, as
+does the final hash.
+
+The ring algorithms all-reduce fp32 gradients and bf16 tensor-parallel sums; with ZeRO-3, they gather bf16 weights
 twice per micro-batch, and reduce-scatter bf16 gradients. The kills and rescales use a small network, real arithmetic
 and a minimal controller.
 

@@ -13,6 +13,8 @@ MAX_HOST_BYTES = 1e6
 MAX_RING_RATIO = 1.1
 MIN_FULL_MFU_PERCENT = 30
 MIN_TENSOR_MFU_PERCENT = 20
+RECOMPUTED_LAYERS = 6
+"""Without any, `muster plan` gives 64.1 GB, and admission refuses the job."""
 FULL = {"lora": 0}
 LAYOUTS = {
     "data parallel 4": (4, {}),
@@ -25,7 +27,8 @@ LAYOUTS = {
 
 def report_full_fine_tuning(report: Report) -> None:
     """Train all weights of Qwen3-8B with ZeRO-3 on one node."""
-    run = train(QWEN3, LENGTH, NODE_RANKS, params=FULL, layout={"weights": NODE_RANKS})
+    recomputed = [f"layers.{index}" for index in range(RECOMPUTED_LAYERS)]
+    run = train(QWEN3, LENGTH, NODE_RANKS, params=FULL, layout={"weights": NODE_RANKS}, recompute=recomputed)
     name = f"{QWEN3.name}, full, weights {NODE_RANKS}"
     mfu = report_counts(report, name, Measurement(QWEN3, LENGTH, {QWEN3.layers: run})).lowest_mfu
     _report_mfu(report, name, mfu, MIN_FULL_MFU_PERCENT)

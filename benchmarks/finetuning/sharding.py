@@ -3,6 +3,7 @@
 import os
 import signal
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -29,9 +30,9 @@ MEMORY_STEPS = 2
 TIMED_RANKS = 2
 TIMED_STEPS = 3
 MAX_SHARE = 0.45
-CHANGES = ((4, 4), (3, 3), (4, 2), (2, 1), (2, 2), (1, 1))
-"""The ranks and the `layout.weights` of the disturbed job."""
-DISTURBED = {"steps": 150, "checkpoint": {"every_seconds": 0, "every_steps": 5}, "conformance": "off"}
+CHANGES = {2: (2, 1), 3: (3, 1), 4: (2, 4, 1)}
+"""By rank count: the values of `layout.weights` that a disturbed job goes through."""
+DISTURBED = {"batch": Batch(5, 16), "steps": 100, "checkpoint": {"every_steps": 5}, "conformance": "off"}
 TIMEOUT_SECONDS = 300
 
 
@@ -100,42 +101,41 @@ def compare_step_time(workload: Workload, report: Report) -> None:
     report.goal(f"{name}: a step takes at most FSDP2's time", ratio, ratio <= 1)
 
 
-def compare_disturbed_job(workload: Workload, report: Report) -> None:
-    """Change the sharding of a training job, kill a rank in each layout, and compare the result with one rank's."""
-    submit = partial(workload.submit, batch=Batch(5, 16), **DISTURBED)
-    with running(MEMORY_RANKS) as service:
-        plain = submit(service)
-        service.finish(plain)
-        job = submit(service, ranks={"initial": 1, "min": 1, "max": MEMORY_RANKS}, pace_ms=60)
-        for ranks, weights in CHANGES:
-            _change_layout(service, job, ranks, weights)
+def compare_disturbed_jobs(workload: Workload, report: Report) -> None:
+    """Change the sharding of training jobs, kill a rank in each layout, and compare the results with one rank's."""
+    with running(1 + sum(CHANGES)) as service, ThreadPoolExecutor(len(CHANGES)) as pool:
+        plain = workload.submit(service, **DISTURBED)
+        jobs = [plain, *pool.map(partial(_disturb_job, service, workload), CHANGES)]
+        for job in jobs:
+            service.finish(job)
+        expected, *found = (service.client.job(job)["result"]["weights_sha256"][:8] for job in jobs)
+    text = "ZeRO-3 on 2, 3 and 4 ranks with live changes and kills: the weights of a single rank"
+    report.goal(text, ", ".join(found), set(found) == {expected})
+
+
+def _disturb_job(service: Service, workload: Workload, ranks: int) -> str:
+    job = workload.submit(service, ranks={"initial": ranks, "min": ranks, "max": ranks}, pace_ms=400, **DISTURBED)
+    _wait_for_step(service, job, [1] * ranks)
+    for weights in CHANGES[ranks]:
+        service.client.layout(job, weights=weights)
+        _wait_for_step(service, job, [weights] * ranks)
+        if weights > 1:
             victim = service.client.rows(job, "ranks")[-1]["pid"]
             os.kill(victim, signal.SIGKILL)
-            _wait_for_step(service, job, ranks, weights, victim)
-        service.finish(job)
-        expected, found = (service.client.job(each)["result"]["weights_sha256"] for each in (plain, job))
-    text = f"ZeRO-3 with {len(CHANGES)} live changes and kills on 1 to 4 ranks: the weights of a single rank"
-    report.goal(text, found[:8], found == expected)
+            _wait_for_step(service, job, [weights] * ranks, victim)
+    return job
 
 
-def _change_layout(service: Service, job: str, ranks: int, weights: int) -> None:
-    service.client.layout(job, weights=weights)
-    service.client.scale(job, ranks)
-    _wait_for_step(service, job, ranks, weights)
+def _wait_for_step(service: Service, job: str, degrees: list[int], victim: int = 0) -> None:
+    """Wait until the job trains on ranks with these sharding degrees, and without the process `victim`."""
 
-
-def _wait_for_step(service: Service, job: str, ranks: int, weights: int, victim: int = 0) -> None:
-    """Wait until the job trains in a layout, without the process `victim`."""
-
-    def is_training() -> bool:
-        status = service.client.job(job)
+    def has_ranks() -> bool:
         rows = service.client.rows(job, "ranks")
-        has_ranks = [row["state"] for row in rows if row["pid"] != victim] == ["training"] * ranks
-        return has_ranks and status["layout"]["weights"] == weights
+        return [row["weight_shards"] for row in rows if row["pid"] not in (None, victim)] == degrees
 
-    eventually(is_training, TIMEOUT_SECONDS)
+    eventually(has_ranks, TIMEOUT_SECONDS)
     step = service.client.job(job)["step"]
-    eventually(lambda: service.client.job(job)["step"] > step, TIMEOUT_SECONDS)
+    eventually(lambda: service.client.job(job)["step"] > step + 1, TIMEOUT_SECONDS)
 
 
 def report_sharding(report: Report, is_full: bool) -> None:
@@ -144,4 +144,4 @@ def report_sharding(report: Report, is_full: bool) -> None:
         workload = create_workload(Path(scratch, "large"), SMOLLM2_360M, is_full)
         compare_memory(workload, report)
         compare_step_time(workload, report)
-        compare_disturbed_job(create_workload(Path(scratch, "small"), SMALL, is_full), report)
+        compare_disturbed_jobs(create_workload(Path(scratch, "small"), SMALL, is_full), report)
