@@ -134,12 +134,11 @@ def clone(
     client = connect()
     stored = client.job(job)["spec"]
     _note_new_params(stored, changes or ())
-    body = resolve_aliases(changed(stored, changes or ()))
+    resumed = {"start_from": {"job": job}} if is_resumed else {}
+    body = resolve_aliases(changed(stored | resumed, changes or ()))
     fields = {name: value for name, value in body.items() if value != stored.get(name)}
     fields |= {name: None for name in stored if name not in body}
     fields |= drop_none(team=team, priority=priority, max_runtime=max_runtime)
-    if is_resumed:
-        fields = {"start_from": {"job": job}} | fields
     with upload_bar() as progress:
         submission = client.clone(job, fields, dry_run, progress)
     report_submission(client, submission, as_json, follow_it)

@@ -122,6 +122,15 @@ def test_jobs_are_found_by_unique_name_or_id_prefix(bench, muster):
     assert [job["id"] for job in json.loads(muster("ls", "--json")) if job["desired_run"] == "cancel"] == ["j2"]
 
 
+def test_a_resumed_clone_takes_the_chosen_step_of_the_cloned_job(bench, muster):
+    bench.save(bench.submit().json()["id"])
+    muster("clone", "j1", "--resume")
+    bench.save("j2")
+    for job in ("j1", "j2"):
+        output = muster("clone", job, "--resume", "--set=start_from.step=4", "--json")
+        assert json.loads(output)["spec"]["start_from"] == {"job": job, "step": 4}
+
+
 def test_paused_job_is_displayed_as_paused(bench, muster):
     bench.submit(name="first")
     bench.submit(name="second")
