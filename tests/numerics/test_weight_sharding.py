@@ -146,6 +146,7 @@ def test_other_features_keep_all_results(fields, road, tmp_path, monkeypatch):
     if "conformance" in fields:
         [verdict] = sharded.result.conformance
         assert (verdict.layout, verdict.outcome) == ("tensor=1,stages=1,weights=2", "passed"), verdict.text
+        assert "layout.weights" in verdict.text, "the remedy for the unchecked evaluation must name this layout"
 
 
 @pytest.fixture(scope="module")
