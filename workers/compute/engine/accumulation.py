@@ -97,18 +97,38 @@ class GradientAccumulator:
         if micro_batch == self._nodes[-1][1] - 1:
             self.on_ready(name)
 
+    def push_piece(self, name: str, subtree: Subtree, begin: int, total: Array) -> None:
+        """Accumulate the sum of a slot's next micro-batches, from element `begin` on. Pieces must come in order."""
+        slot = self._pool.slots[name]
+        last = subtree[1] - 1
+        node = next(node for node in self._nodes if last < node[1])
+        merges = merges_after(node, last) - merges_after(subtree, last)
+        write = _add_down if merges else _copy_to
+        end = begin + total.size
+        write(slot.kind, [slot.cut(flat)[begin:end] for flat in self._select_buffers(name, merges)], total)
+        if end < slot.end - slot.begin:
+            return
+        self._depths[name] += 1 - merges
+        if subtree[1] == node[1] and name in self.digested:
+            self.digests[name] ^= digest_array(slot.cut(self.sums[node]), f"{name} {node[0]}")
+        if subtree[1] == self._nodes[-1][1]:
+            self.on_ready(name)
+
+    def _select_buffers(self, name: str, merges: int) -> list[Floats]:
+        """Return the last `merges` buffers with a slot's partial sums, or without a merge its next free one."""
+        depth = self._depths[name]
+        if merges == 0 and depth == len(self._stack):
+            self._stack.append(self._pool.take())
+        return self._stack[depth - merges : depth] if merges else self._stack[depth : depth + 1]
+
     def _merge(self, micro_batch: int, name: str, value: Array) -> None:
         """Push a slot's next micro-batch on its stack. If a merge is due, add it directly to the top."""
         slot = self._pool.slots[name]
-        depth = self._depths[name]
         node = next(node for node in self._nodes if micro_batch < node[1])
         merges = merges_after(node, micro_batch)
-        self._depths[name] = depth + 1 - merges
-        if merges == 0 and depth == len(self._stack):
-            self._stack.append(self._pool.take())
         write = _add_down if merges else _copy_to
-        buffers = self._stack[depth - merges : depth] if merges else self._stack[depth : depth + 1]
-        tops = [slot.view(flat) for flat in buffers]
+        tops = [slot.view(flat) for flat in self._select_buffers(name, merges)]
+        self._depths[name] += 1 - merges
         completes_subtree = micro_batch >= node[1] - 1
         if not completes_subtree or name not in self.digested:
             write(slot.kind, tops, value)

@@ -16,7 +16,7 @@ from workers.common.messages.reason import Reason
 from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.headers import MicroBatchRecord
 from workers.compute.device.arithmetic import FLOAT32, adds_like_host
-from workers.compute.device.arrays import Value, to_host
+from workers.compute.device.arrays import LINK, Value, to_host
 from workers.compute.engine.accumulation import DeviceAccumulator, GradientAccumulator
 from workers.compute.engine.executor import BackwardResult, Executor, MicroBatch
 from workers.compute.engine.weight_exchange import StepHooks, WeightExchange
@@ -140,6 +140,9 @@ class PassRunner:
         is_compressed = precision.gradients != "fp32" or precision.is_one_bit
         if isinstance(sums, DeviceAccumulator) and not is_compressed and adds_like_host(FLOAT32):
             hooks = replace(hooks, push_subtree=sums.push_subtree, micro_batch_count=micro_batch_count)
+        elif sums is not None and not is_compressed and not LINK.is_copying:
+            push_piece = partial(self._time_accumulation, sums.push_piece)
+            hooks = replace(hooks, push_piece=push_piece, micro_batch_count=micro_batch_count)
         with self.weight_exchange.serving(hooks):
             yield
 

@@ -2,7 +2,7 @@
 
 Receiving it from one rank after another would use one link of the owner's device. Instead, all ranks send the same
 piece together, and the owner adds the pieces in the order of the fixed tree. Additions are element-wise, so the bits
-are those of adding whole tensors.
+are those of adding whole tensors. On CPUs, pieces bound the owner's memory in the same way.
 """
 
 from collections.abc import Callable, Sequence
@@ -11,7 +11,8 @@ import numpy as np
 
 from workers.compute.device.arrays import DeviceArray, Value, make_empty
 from workers.compute.transport.sums import view_range
-from workers.numerics.reduction import Subtree, combine_below
+from workers.numerics.reduction import Subtree, combine_below, merges_after
+from workers.numerics.state import Array
 
 
 class PiecewiseSum:
@@ -49,3 +50,24 @@ def _add(left: DeviceArray, right: DeviceArray) -> DeviceArray:
 
 def _to_float32(value: DeviceArray) -> DeviceArray:
     return value.astype(np.float32, copy=False)
+
+
+class HostSum:
+    """Adds one subtree's vectors in place, and passes on their total. It leaves this rank's `own` vector unchanged."""
+
+    def __init__(self, node: Subtree, own: Array | None, push: Callable[[Array], None]) -> None:
+        self._node = node
+        self._own = own
+        self._push = push
+        self._stack: list[Array] = []
+
+    def add(self, micro_batch: int, value: Value) -> None:
+        """Take the next micro-batch's vector."""
+        assert not isinstance(value, DeviceArray)
+        for _ in range(merges_after(self._node, micro_batch)):
+            left = self._stack.pop()
+            value = np.add(left, value, out=value if left is self._own else left)
+        if micro_batch == self._node[1] - 1:
+            self._push(value)
+        else:
+            self._stack.append(value)

@@ -28,9 +28,10 @@ from workers.compute.device.arrays import (
     view_tensor,
 )
 from workers.compute.engine.accumulation import MAX_JOINED_ELEMENTS
-from workers.compute.engine.piecewise_sum import PiecewiseSum
+from workers.compute.engine.piecewise_sum import HostSum, PiecewiseSum
 from workers.compute.transport.sums import view_range
 from workers.numerics.reduction import Subtree, cover
+from workers.numerics.state import Array
 from workers.numerics.weight_sharding import DEVICE_STAGING_BYTES, HOST_STAGING_BYTES, WeightShards, Window
 
 MIN_POOLED_BYTES = 1 << 16
@@ -102,6 +103,8 @@ class StepHooks:
     push: Callable[[str, int, Value], None] = lambda slot, micro_batch, value: None
     push_subtree: Callable[[str, Subtree, DeviceArray], None] | None = None
     """None unless the gradients are added in float32 on the device."""
+    push_piece: Callable[[str, Subtree, int, Array], None] | None = None
+    """None unless they are added in float32 in host memory."""
     micro_batch_count: int = 0
     waiting: Callable[[], AbstractContextManager[None]] = nullcontext
     """Encloses each call that may block."""
@@ -216,6 +219,10 @@ class WeightExchange:
             if owner is not None and self._needs_pieces(form, len(micro_batches)):
                 self._enqueue_pieces(owner, slot, own, micro_batches)
                 continue
+            adds_on_host = self._hooks.push_piece is not None and len(micro_batches) > 2 and form.nbytes > 0
+            if owner is not None and adds_on_host:
+                self._enqueue_host_pieces(owner, slot, own, micro_batches)
+                continue
             accumulate = partial(self._hooks.push, slot)
             for receiver in range(len(self._ranks)) if owner is None else (owner,):
                 self._enqueue_round(receiver, form, own, micro_batches, accumulate)
@@ -238,10 +245,26 @@ class WeightExchange:
             piece_form = SlotFormat((end - begin,), form.dtype)
             self._enqueue_round(owner, piece_form, piece, micro_batches, partial(total.add, begin))
 
+    def _enqueue_host_pieces(self, owner: int, slot: str, own: Value | None, micro_batches: range) -> None:
+        """Have the owner add each subtree in its staging memory, which spares it a buffer for its whole shard."""
+        assert self._hooks.push_piece is not None
+        assert not isinstance(own, DeviceArray)
+        form = self._formats[slot]
+        size = math.prod(form.shape)
+        length = HOST_STAGING_BYTES // len(micro_batches) // form.dtype.itemsize
+        for node in cover(self._hooks.micro_batch_count, micro_batches.start, micro_batches.stop):
+            for begin in range(0, size, length):
+                piece = None if own is None else own.reshape(-1)[begin : begin + length]
+                total = HostSum(node, piece, partial(self._hooks.push_piece, slot, node, begin))
+                piece_form = SlotFormat((min(length, size - begin),), form.dtype)
+                self._enqueue_round(owner, piece_form, piece, range(*node), total.add)
+
     def _enqueue_round(
         self, receiver: int, form: SlotFormat, own: Value | None, micro_batches: range, accumulate: Accumulate
     ) -> None:
-        for sender, micro_batch in enumerate(micro_batches):
+        assert self._backward is not None
+        for micro_batch in micro_batches:
+            sender = micro_batch - self._backward[1].start
             held_bytes = max(1, form.nbytes) if micro_batch == micro_batches[-1] else 0
             value = own if sender == self._index else None
             self._backlog[receiver].append(Delivery(sender, form, value, partial(accumulate, micro_batch), held_bytes))
