@@ -86,7 +86,7 @@ def test_a_regression_exceeds_the_noise(cost, baseline, expected):
 
 def test_every_tracked_column_is_recorded_once_per_row_name():
     for name, (_, units) in verdict.TRACKED_COLUMNS.items():
-        costs = [cost for cost, _ in verdict.list_costs(report.load_result(name))]
+        costs = [cost for cost, _ in verdict.list_costs(report.load_result(name) | {"comparisons": ()})]
         assert len(costs) == len(set(costs))
         assert {cost.rpartition(": ")[2] for cost in costs} == units.keys()
 
