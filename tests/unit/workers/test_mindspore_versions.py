@@ -25,6 +25,6 @@ def test_the_doctor_reports_an_untested_release(tmp_path, monkeypatch):
     (tmp_path / "mindspore-2.11.0.dist-info").mkdir()
     (tmp_path / "mindspore-2.11.0.dist-info" / "METADATA").write_text("Name: mindspore\nVersion: 2.11.0\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    run_acceptance(DoctorRequest("cpu", checks=()), report := Report("cpu"), lambda result: None)
+    run_acceptance(DoctorRequest("cpu", tmp_path, checks=()), report := Report("cpu"), lambda result: None)
     assert report.has_passed
     assert describe_untested("2.11.0")[0] in report.describe_verdict()
