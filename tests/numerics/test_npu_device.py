@@ -131,8 +131,9 @@ def test_a_checkpoint_downloads_each_ranks_share_of_the_trained_state(job):
     assert len(traces) == 2
     for trace in traces:
         _, first, none, second, _ = (each.downloaded_bytes for each in split_at_updates(trace))
-        # Of two trained matrices with two moments each, a rank saves half. The first time, it adds a frozen one.
-        assert (first - none) / MATRIX_BYTES == pytest.approx(4, abs=0.05)
+        # Of two trained matrices with two moments each, a rank saves half. The first time, it also reads a frozen
+        # one twice: for the checksum that shows whether it is stored, and to store it.
+        assert (first - none) / MATRIX_BYTES == pytest.approx(5, abs=0.05)
         assert (second - none) / MATRIX_BYTES == pytest.approx(3, abs=0.05)
 
 
