@@ -57,7 +57,6 @@ class Rendezvous:
 @pytest.fixture(autouse=True)
 def _host_memory(monkeypatch):
     monkeypatch.setattr(pipeline, "make_empty", np.empty)
-    monkeypatch.setattr(pipeline, "synchronize_streams_only", lambda: None)
 
 
 def attach(rank, group, links, folder):

@@ -163,7 +163,7 @@ class TransportSwitch(Hook):
             is_temporary = self._communicators is not None
             if is_temporary and not is_worth_waiting(self._offers):
                 return
-            synchronize_streams_only()
+            synchronize_streams_only()  # two stages that wait for their devices would wait for each other
             communicators = self._communicators or list_communicators(generation.plan, generation.group.rank)
             self._hccl = HcclGroup(
                 generation.group, communicators, self._rank_state.page, self._rank_state.work.patience

@@ -3,7 +3,7 @@
 With a direct transport, only headers and acknowledgements use TCP. The sender starts its exchange before it posts the
 header, and the receiver starts its own when it reads the header, so both have the same order. A host waits only for an
 exchange that both sides have started, and acknowledges all that it has read before it waits for the same neighbour
-again. No schedule can therefore deadlock that does not through the host.
+again. So a schedule that is free of deadlocks through the host is also free of them here.
 """
 
 import math
@@ -23,7 +23,6 @@ from workers.collectives.transport import Exchange, Transport
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.protocol import decode, encode
 from workers.compute.device.arrays import DeviceArray, Value, make_empty, to_host
-from workers.compute.internals.runtime import synchronize_streams_only
 from workers.numerics.flat_buffer import Floats, aligned_bytes, aligned_zeros
 from workers.numerics.mesh import RankGroups
 from workers.numerics.state import Array
@@ -174,7 +173,6 @@ class Pipe(StageChannel):
         parts = {peer: [value for value in values if value.size]}
         if not parts[peer]:
             return None
-        synchronize_streams_only()  # two stages that wait for their devices would wait for each other
         own = self._entered.rank
         if is_sender:
             return self._transport.get_communicator((own, peer)).start(parts, {})
