@@ -5,6 +5,7 @@ import shutil
 import tempfile
 import time
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from unittest.mock import patch
 
@@ -61,7 +62,7 @@ class Run:
         """The first rank's events after its startup."""
         return self.traces[0].between(self.planned_at)
 
-    @property
+    @cached_property
     def steps(self) -> list[Trace]:
         """Each rank's second step, from the end of the first optimizer update to that of the second."""
         traces = [trace.between(self.planned_at) for trace in self.traces]
