@@ -209,6 +209,14 @@ def list_failures(results: dict[str, Json]) -> list[tuple[str, str, str]]:
     return failures
 
 
+def group_by_machine(results: dict[str, Json]) -> list[tuple[str, list[str]]]:
+    """Return each machine with the benchmarks that ran on it. The machine with the most comes first."""
+    groups = dict[str, list[str]]()
+    for name, result in results.items():
+        groups.setdefault("{cpu} with {cores} cores".format(**result["machine"]), []).append(name)
+    return sorted(groups.items(), key=lambda group: -len(group[1]))
+
+
 def render_page(benchmarks: dict[str, str], results: dict[str, Json]) -> str:
     """Render the performance page from its template."""
     comparisons = collect_comparisons(results)
@@ -224,7 +232,7 @@ def render_page(benchmarks: dict[str, str], results: dict[str, Json]) -> str:
         results=results,
         outdated=[name for name, result in results.items() if is_outdated(result, benchmarks[name])],
         verdict=verdict,
-        machines=sorted({"{cpu} with {cores} cores".format(**result["machine"]) for result in results.values()}),
+        machines=group_by_machine(results),
         counts=count_goals(*results.values()),
         failures=render_table(("Benchmark", "Goal", "Result"), list_failures(results)),
         compare=render_comparisons,

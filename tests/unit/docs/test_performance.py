@@ -35,6 +35,15 @@ def test_the_summary_page_finds_its_figures_and_has_an_anchor_for_each_benchmark
     assert [name for name in publish.find_benchmarks() if anchors.count(name) != 1] == []
 
 
+def test_the_summary_page_names_the_cpu_of_each_benchmark():
+    results = publish.load_results()
+    moved = {"llm": "Kunpeng 920", "hang": "Kunpeng 920"}
+    for name, result in results.items():
+        result["machine"] |= {"cpu": moved.get(name, "AMD EPYC"), "cores": 2}
+    page = re.sub(r"\[`(\w+)`\]\(.*?\)", r"\1", publish.render_page(publish.find_benchmarks(), results))
+    assert "GPU. llm and hang ran on the Kunpeng 920 with 2 cores. The other benchmarks ran on the AMD EPYC" in page
+
+
 def test_the_readme_shows_at_most_six_figures_and_a_loss_if_there_is_one():
     comparisons = publish.collect_comparisons(publish.load_results())
     losses = {name for name, each in comparisons.items() if each["muster"] > min(each["peers"].values())}
