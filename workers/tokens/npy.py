@@ -38,6 +38,8 @@ class Header:
 
 def parse_header(head: bytes, file: File) -> Header:
     """Parse a file's first bytes. Raise ProgramError unless it is a complete vector or matrix of numbers."""
+    if not file.size:
+        raise ProgramError(Reason.of("tokens_npy_empty", file=str(file)))
     if not head.startswith(MAGIC):
         return _describe_raw(file)
     start = 10 if head[6:7] == b"\x01" else 12

@@ -131,6 +131,7 @@ INVALID = {
     "wrong boundary": ("a.idx", INDEX[:-16] + struct.pack("<qq", 99, 7), "tokens_index_damaged"),
     "lone data": ("b.bin", DATA, "tokens_unpaired"),
     "lone index": ("b.idx", INDEX, "tokens_unpaired"),
+    "empty array file": ("b.npy", b"", "tokens_npy_empty"),
     "few raw tokens": ("b.npy", DATA, "tokens_npy_raw"),
     **{f"raw, {name}": ("b.npy", content, "tokens_npy_raw") for name, content in NOT_RAW.items()},
     "short array": ("b.npy", ARRAY[:-1], "tokens_size"),
