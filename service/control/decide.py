@@ -55,7 +55,7 @@ from service.control.state.membership import (
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
 from service.control.state.replicas import assign_mesh_positions
 from workers.common.messages.reason import Reason, in_ranks, is_repeat, kind_of
-from workers.common.wire.reports import RankReport
+from workers.common.wire.reports import RankReport, Restored
 from workers.numerics.grid import needs_grid
 
 
@@ -275,16 +275,22 @@ def _go_live(draft: Draft, reports: list[RankReport]) -> None:
         draft.live, state=GenerationState.LIVE, live_at=draft.now, from_step=from_step, seconds=seconds
     )
     draft.job = replace(job, runtime=job.runtime_at(draft.now), started_at=draft.now)
-    source = Reason.of("beginning")
-    if restored.lineage:
-        source = Reason.of("from_checkpoint", number=restored.lineage, step=from_step)
     draft.move(
         Phase.RUNNING,
-        Reason.of("trains" if len(reports) == 1 else "train", count=len(reports), source=source),
+        _describe_start(job, restored, len(reports)),
         replaying_from=from_step if from_step < job.step else None,
         steps_total=reports[0].steps_total,
     )
     _update_progress(draft, reports)
+
+
+def _describe_start(job: Job, restored: Restored, ranks: int) -> Reason:
+    if job.spec.is_tokenizing:  # it resumes from its output, which the ranks have not listed yet
+        return Reason.of("tokenizing_on", ranks=in_ranks(ranks))
+    source = Reason.of("beginning")
+    if restored.lineage:
+        source = Reason.of("from_checkpoint", number=restored.lineage, step=restored.step)
+    return Reason.of("trains" if ranks == 1 else "train", count=ranks, source=source)
 
 
 def _reconcile_running(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:

@@ -147,5 +147,8 @@ def release_hosts(draft: Draft) -> bool:
     if not draft.live.is_closing or not any(report is not None and report.state == "stopped" for report in reports):
         return False
     # A rank stops only after it has seen the checkpoint published: one that stopped is enough.
-    end_stopped_generation(draft, Reason.of("saved_and_waits", why=draft.live.why, step=draft.committed_step))
+    reason = Reason.of("saved_and_waits", why=draft.live.why, step=draft.committed_step)
+    if draft.job.spec.is_tokenizing:  # it saves no checkpoint
+        reason = Reason.of("tokenizing_waits", why=draft.live.why)
+    end_stopped_generation(draft, reason)
     return True

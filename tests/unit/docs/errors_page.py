@@ -228,6 +228,7 @@ NESTED = {
     "text_field.expected": "text_expects_.*",
     "text_in_record.where": "text_line text_row",
     "text_skipped.places": "text_(lines|rows|more_skipped)",
+    "tokenizing_on.ranks": "one_rank ranks",
     "tokens_negative.where": "tokens_(in_documents?|in_rows?|at_tokens?)",
     "train.source": "beginning from_checkpoint",
     "unsliced_layers.layers": "and_more",

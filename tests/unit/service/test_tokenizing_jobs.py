@@ -7,9 +7,9 @@ from service.control.lifecycle.stopping import describe_timeout
 from service.control.scheduling.claims import Offer, claim_of
 from service.control.state.job import Phase, Snapshot
 from service.control.state.observation import Seen
-from tests.builders import at, capacity, job, live, report
+from tests.builders import at, capacity, generation, job, live, report
 from tests.unit.service.scheduling.builders import ELASTIC, FIFO, claim, offers_for
-from tests.unit.service.test_scripts import HOSTS, running, script, turn
+from tests.unit.service.test_scripts import HOSTS, closing, running, script, turn
 from workers.common.messages.reason import Reason
 
 RANKS = {"initial": 1, "min": 1, "max": 4}
@@ -48,6 +48,16 @@ def test_it_restarts_to_grow_only_if_that_pays():
     assert decide_restart(entered=6) is None
     assert decide_restart(parts=11) is None
     assert decide_restart(pinned=2) is None
+
+
+def test_a_restart_claims_neither_a_checkpoint_nor_a_start_from_the_beginning():
+    stopped = {number: report(number, "stopped", received=2, step=9, lived=2, entered=9) for number in (1, 2)}
+    decision = turn(running(spec=TOKENIZE), stopped, closing(), now=3)
+    assert decision.job.reason == Reason.of("tokenizing_waits", why=closing().why)
+    state = job(Phase.LAUNCHING, generation=1, step=9, spec=script(**TOKENIZE))
+    planned = generation(seal=1, addresses=("x", "y"))
+    decision = turn(state, {number: report(number) for number in (1, 2)}, current=planned)
+    assert decision.job.reason == Reason.of("tokenizing_on", ranks="2 ranks")
 
 
 def test_its_timeout_suggests_a_clone_without_a_checkpoint():
