@@ -7,8 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from tests.e2e.jobs import lived, wait_ranks, wait_step
+from tests.e2e.jobs import ONE, held, lived, wait_ranks, wait_step
 from tests.eventually import eventually
+from tests.messages import has_code
 from tests.s3_server import ACCESS_KEY, BUCKET, SECRET_KEY, FaultProxy, run_moto
 from tests.service_fixture import invoke
 from tests.unit.tokenizing.conftest import TEXTS, format_lines
@@ -84,3 +85,41 @@ def test_output_survives_a_kill_and_a_rescale(muster, store, tmp_path, monkeypat
     assert again.returncode == 0, again.stdout
     assert f"documents {len(expected)}" in again.stdout
     assert f"muster pretrain CONFIG.json {tmp_path / 'out'} --tokens {tokens}" in again.stderr
+
+
+@pytest.mark.endurance
+def test_the_scheduler_shrinks_and_grows_it_without_changing_the_output(muster, store, tmp_path):
+    """The node has room for two ranks of three cores. Slow reads make the job outlast `scaling.patience`."""
+    client = muster.client
+    parts = 400
+    write_chat_tokenizer(tmp_path / "qwen")
+    with store.upstream.connect() as bucket:
+        for index in range(parts):  # each file is more than half of a part
+            bucket.put_object(Bucket=BUCKET, Key=f"many/{index:03}.txt", Body=f"file {index:03} ".encode() * 100)
+    store.fault = "slow"
+    words = ["tokenize", f"s3://{BUCKET}/many", f"--tokenizer={tmp_path / 'qwen'}", f"--output={tmp_path / 'out'}"]
+    words += [f"--s3-endpoint={store.config().endpoint}", "--part-size=1KiB", "--set=resources.cpu=3"]
+    submitted = invoke(muster.home, *words, "--max-ranks=2", "--detach")
+    assert submitted.returncode == 0, submitted.stderr
+    job = submitted.stdout.strip()
+    wait_ranks(muster, job, 2)
+    wait_step(muster, job, 2)
+
+    other = muster.submit(params=held(tmp_path), ranks=ONE, resources={"cpu": 3})
+    wait_ranks(muster, other, 1)
+    wait_ranks(muster, job, 1)
+    (tmp_path / "held").unlink()
+    assert client.wait(other, 120)["phase"] == "SUCCEEDED"
+    wait_ranks(muster, job, 2)
+    store.fault = None
+    ended = client.wait(job, 300)
+    assert (ended["phase"], ended["step"]) == ("SUCCEEDED", parts), ended["reason"]
+    generations = [row for row in lived(muster, job) if not row["is_closing"]]
+    outcomes = [(len(row["hosts"]), row["outcome"]) for row in generations]
+    assert outcomes == [(2, "RESCALE"), (1, "RESCALE"), (2, "FINISHED")]
+    assert has_code(generations[0]["cause"], "asked_back")
+    assert has_code(generations[1]["cause"], "more")
+
+    settings = replace(parse_arguments(ended["spec"]["script"][2:]), output=str(tmp_path / "plain"))
+    LocalJob(tmp_path, settings, environment=store.job_variables()).run()
+    assert read_tree(tmp_path / "out") == read_tree(tmp_path / "plain")
