@@ -194,7 +194,9 @@ def run_kills(count: int, seed: int = 0, ranks: int = 4, layouts: Sequence[Layou
                 job.hold(layout=layout)
             restores = _kill_and_replace(job, generator, moment, fault, counts, restores=restores)
         hashes = job.finish(restores=restores)
-        moments = Counter(entry["moment"] for entry in job.read_log("kill"))
+        # A victim's timer and its main thread may both log the kill before the process ends.
+        victims = {(entry["generation"], entry["pid"]): entry["moment"] for entry in job.read_log("kill")}
+        moments = Counter(victims.values())
         return {
             "kills": moments.total(),
             "kills_in_setup": sum(moments[name] for name in SETUP_MOMENTS),
