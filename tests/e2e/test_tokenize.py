@@ -48,6 +48,13 @@ def store(muster):
         muster.client.delete_secret(name)
 
 
+def tokenize_undisturbed(job, store, folder):
+    """Repeat a job on one rank in this process, and return the files of its output."""
+    settings = replace(parse_arguments(job["spec"]["script"][2:]), output=str(folder / "plain"))
+    LocalJob(folder, settings, environment=store.job_variables()).run()
+    return read_tree(folder / "plain")
+
+
 def test_output_survives_a_kill_and_a_rescale(muster, store, tmp_path, monkeypatch):
     library = write_chat_tokenizer(tmp_path / "qwen")
     monkeypatch.chdir(tmp_path)
@@ -75,9 +82,7 @@ def test_output_survives_a_kill_and_a_rescale(muster, store, tmp_path, monkeypat
 
     expected = [[*library.encode(text).ids, 0] for text in [*TEXTS, "held " * 1000]]
     assert read_documents(tmp_path / "out") == expected
-    settings = replace(parse_arguments(ended["spec"]["script"][2:]), output=str(tmp_path / "plain"))
-    LocalJob(tmp_path, settings, environment=store.job_variables()).run()
-    assert read_tree(tmp_path / "out") == read_tree(tmp_path / "plain")
+    assert read_tree(tmp_path / "out") == tokenize_undisturbed(ended, store, tmp_path)
 
     again = invoke(muster.home, *words)
     tokens = sum(map(len, expected))
@@ -120,6 +125,4 @@ def test_the_scheduler_shrinks_and_grows_it_without_changing_the_output(muster, 
     assert has_code(generations[0]["cause"], "asked_back")
     assert has_code(generations[1]["cause"], "more")
 
-    settings = replace(parse_arguments(ended["spec"]["script"][2:]), output=str(tmp_path / "plain"))
-    LocalJob(tmp_path, settings, environment=store.job_variables()).run()
-    assert read_tree(tmp_path / "out") == read_tree(tmp_path / "plain")
+    assert read_tree(tmp_path / "out") == tokenize_undisturbed(ended, store, tmp_path)
