@@ -17,6 +17,7 @@ import numpy as np
 from .asset import Asset
 from .common.errors import ProgramError
 from .common.messages.reason import Reason
+from .numerics.averaging import check_decay
 from .numerics.lr_schedule import Schedule, check_warmup
 from .rank_hooks import RankHooks
 from .weights.huggingface.declaration import HuggingFace
@@ -82,6 +83,8 @@ class Program:
     - `largest_sample` is the index of the sample that needs the most memory, if `collate` pads to several lengths. In
       blocks and eager mode, the memory estimate then covers it.
     - `export` enables exports as a Hugging Face model folder.
+    - `ema_decay` keeps an exponential moving average of the weights, which evaluations and exports use. It is a number
+      in [0, 1), or a function that returns one for the number of applied updates, counted from 1.
     """
 
     network: Any
@@ -103,9 +106,11 @@ class Program:
     prefetch: bool = True
     largest_sample: int | None = None
     flops_per_token: float | None = None
+    ema_decay: float | Callable[[int], float] | None = None
 
     def __post_init__(self) -> None:
-        """Reject a non-positive `clip_norm` or `flops_per_token`."""
+        """Reject an invalid `ema_decay`, and a non-positive `clip_norm` or `flops_per_token`."""
+        check_decay(self.ema_decay)
         if self.clip_norm is not None and not self.clip_norm > 0:
             raise ProgramError(Reason.of("refused_clip", limit=self.clip_norm))
         flops = self.flops_per_token
