@@ -131,6 +131,28 @@ def small_alone(tmp_path_factory: pytest.TempPathFactory) -> Result:
     return spread(SPREAD, 1, tmp_path_factory.mktemp("small"))
 
 
+@pytest.fixture(scope="module")
+def small_alone_in_blocks(tmp_path_factory: pytest.TempPathFactory) -> Result:
+    return trained(SPREAD, 1, tmp_path_factory.mktemp("blocks"), execution="blocks").result
+
+
+@pytest.mark.parametrize(
+    ("execution", "ranks", "layout"),
+    [
+        ("graph", 3, {}),
+        ("graph", 4, {"tensor": 2, "optimizer": 2}),
+        ("graph", 3, {"stages": 3}),
+        ("blocks", 4, {"tensor": 2, "optimizer": 2}),
+        ("blocks", 4, {"stages": 2, "weights": 2}),
+    ],
+    ids=["data", "tensor and ZeRO-1", "pipeline", "tensor and ZeRO-1 in blocks", "pipeline and ZeRO-3 in blocks"],
+)
+def test_each_kind_of_parallelism_gives_the_weights_of_one_rank(request, execution, ranks, layout, tmp_path):
+    """test_sharded_recipe.py has expert parallelism."""
+    expected = request.getfixturevalue("small_alone" if execution == "graph" else "small_alone_in_blocks")
+    assert like(trained(SPREAD, ranks, tmp_path, execution=execution, layout=layout).result, expected)
+
+
 @pytest.mark.parametrize("wrap", [{"chained": True}, full({"shift_dropout": True})], ids=str)
 def test_changed_summation_order_or_rng_changes_the_weights(
     small_alone: Result, wrap: dict[str, Any], tmp_path: Path

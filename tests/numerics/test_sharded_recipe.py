@@ -43,11 +43,12 @@ def describe_params(case, folder):
     return common | {"model": str(FIXTURES / "qwen3_moe")} | (EXPERT_ADAPTERS if case == "frozen experts" else {})
 
 
-def compare(case, ranks, folder, **spec):
-    """Return a run with sharded weights, after comparing it with one rank."""
-    spec |= {"program": "recipe:build", "params": describe_params(case, folder), "shard_batch": 1, "steps": 2}
+def compare(case, ranks, folder, kind="weights", **spec):
+    """Return a run with sharded weights, or another `kind` of parallelism, after comparing it with one rank."""
+    params = describe_params(case, folder) | ({"parts": ranks} if kind == "tensor" else {})
+    spec |= {"program": "recipe:build", "params": params, "shard_batch": 1, "steps": 2}
     alone = train(CODE, 1, folder / "alone", **spec)
-    sharded = train(CODE, ranks, folder / "sharded", layout={"weights": ranks}, **spec)
+    sharded = train(CODE, ranks, folder / "sharded", layout={kind: ranks}, **spec)
     assert summarize(sharded.result, sharded.records) == summarize(alone.result, alone.records)
     return sharded
 
@@ -62,6 +63,10 @@ def compare_on_npus(case, ranks, folder, **spec):
 )
 def test_cpus_keep_all_results(case, execution, tmp_path):
     compare(case, 2, tmp_path, execution=execution, shards=3)
+
+
+def test_expert_parallelism_keeps_all_results(tmp_path):
+    compare("experts", 2, tmp_path, "tensor", execution="eager", shards=2)
 
 
 @pytest.mark.parametrize(("case", "ranks", "count"), [("full", 2, 4), ("pretrain", 2, 4), longer("full", 3, 7)])
