@@ -21,6 +21,8 @@ NOT_CI := endurance or arm
 # Starts the slowest files first; see tests/durations.py.
 BY_FILE := --dist loadfile --no-loadscope-reorder --durations=25
 SAMPLE := --sample
+# A sampled case that fails runs every time from then on; see tests/failed_cases.py.
+SUITE = $(BIN)/pytest -q $(SAMPLE) --record-failures
 # Three workers keep two cores busy. A fourth only prolongs each test, and with it the polling of its service.
 TEST_WORKERS ?= 3
 # Two fifths of the installed source. Python compiles these modules when they are first imported.
@@ -88,7 +90,7 @@ lint:
 	$(BIN)/mypy
 
 quick:
-	$(BIN)/pytest -q $(SAMPLE) -n logical --dist worksteal -m "not ($(SLOW) or $(RANKS) or claim or $(NOT_CI))" $(SLOW_IMPORTS:%=--ignore=%)
+	$(SUITE) -n logical --dist worksteal -m "not ($(SLOW) or $(RANKS) or claim or $(NOT_CI))" $(SLOW_IMPORTS:%=--ignore=%)
 
 lint-js: $(JS_TOOLS)/.installed ## lint and type-check the web UI's JavaScript; needs npm
 	$(JS_TOOLS)/node_modules/.bin/biome lint --error-on-warnings api/web/static
@@ -132,11 +134,11 @@ micromamba create --quiet --yes --always-copy --override-channels -c conda-forge
 endef
 
 test: system check lint-js ## run the checks, the fast tests, and a real run for each claim of the README (limit: 15 minutes)
-	$(BIN)/pytest -q $(SAMPLE) -n $(TEST_WORKERS) $(BY_FILE) -m "(claim or ($(SLOW)) and not ($(RANKS))) and not ($(NOT_CI))"
+	$(SUITE) -n $(TEST_WORKERS) $(BY_FILE) -m "(claim or ($(SLOW)) and not ($(RANKS))) and not ($(NOT_CI))"
 
 test-mechanisms: system setup cann ## run the other tests with real ranks; needs root and the Git history, and installs PyTorch (limit, with make test: 35 minutes)
 	@test $$(id -u) = 0 || { echo "the node and isolation tests need root; run make test-mechanisms as root"; exit 2; }
-	$(BIN)/pytest -q $(SAMPLE) -n $(TEST_WORKERS) $(BY_FILE) -m "($(RANKS)) and not (claim or $(NOT_CI))"
+	$(SUITE) -n $(TEST_WORKERS) $(BY_FILE) -m "($(RANKS)) and not (claim or $(NOT_CI))"
 
 test-all: ## run make test and make test-mechanisms with every case instead of a sample
 	@$(MAKE) --no-print-directory SAMPLE= test test-mechanisms

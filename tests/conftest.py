@@ -6,6 +6,7 @@ import signal
 import sys
 from collections.abc import Iterator
 from functools import cache
+from pathlib import Path
 
 import pytest
 import structlog
@@ -13,6 +14,7 @@ from typer.main import get_command
 
 from api.cli.overview import CompactHelp
 from service.proxies import bypass_proxies
+from tests.changes import is_touched, list_changed_files
 from tests.claims import CLAIM_TESTS, list_selectors
 from tests.durations import (
     COLLECTED,
@@ -24,9 +26,10 @@ from tests.durations import (
     order_files,
     read_durations,
 )
+from tests.failed_cases import FAILED_CASES, FailureRecorder, read_failed_cases
 from tests.postgres import Postgres, running
-from tests.repeats import RUNS_ALWAYS, find_sample
-from tests.sampling import SEED_VARIABLE, find_omitted, runs_always, session_seed
+from tests.repeats import RUNS_ALWAYS, SAMPLED, find_mechanism
+from tests.sampling import ROOT, SEED_VARIABLE, find_omitted, runs_always, session_seed
 
 # The tests connect to loopback servers, which must bypass any configured proxy.
 os.environ.update(bypass_proxies(os.environ))
@@ -63,6 +66,8 @@ class FailOnSkip:
 def pytest_addoption(parser):
     parser.addoption("--record-durations", action="store_true", help="update tests/durations.json, and summarize it")
     parser.addoption("--sample", action="store_true", help="run only a sample of the cases marked `sample`")
+    parser.addoption("--record-failures", action="store_true", help="add failed samples to the --failed-cases")
+    parser.addoption("--failed-cases", type=Path, default=FAILED_CASES, help="the sampled cases that always run")
     parser.addoption(
         "--fail-on-skip", action="store_true", help="fail the tests that lack root or another prerequisite"
     )
@@ -72,9 +77,12 @@ def pytest_configure(config):
     gc.set_threshold(YOUNG_OBJECTS)
     config.stash[COLLECTED] = {}
     config.stash[RUNS_ALWAYS] = {}
+    config.stash[SAMPLED] = set()
     session_seed()  # before xdist starts its workers, which inherit the seed
     if config.getoption("record_durations"):
         config.pluginmanager.register(DurationRecorder())
+    if config.getoption("record_failures") and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(FailureRecorder(config.getoption("failed_cases")))
     if config.getoption("fail_on_skip"):
         config.pluginmanager.register(FailOnSkip())
 
@@ -99,8 +107,10 @@ def pytest_collection():
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Add the markers that follow from tests/claims.py, repeats.py and durations.json, before `-m` reads them."""
-    if sample := find_sample(item.nodeid):
-        item.add_marker(sample, append=False)
+    if mechanism := find_mechanism(item.nodeid):
+        item.add_marker(mechanism.sample, append=False)
+    if item.get_closest_marker("sample"):
+        item.config.stash[SAMPLED].add(item.nodeid)
     item.config.stash[RUNS_ALWAYS][item.nodeid] = runs_always(item)
     item.config.stash[COLLECTED][item.nodeid] = needs_entry(item)
     if list_selectors(item.nodeid) & CLAIM_TESTS:
@@ -109,10 +119,24 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker("slow")
 
 
+def list_touched_cases(sampled: set[str]) -> set[str]:
+    """Return the sampled cases that concern the change under test."""
+    files = list_changed_files(ROOT)
+
+    def list_packages(test: str) -> list[str]:
+        mechanism = find_mechanism(test)
+        return mechanism.packages if mechanism else []
+
+    return {test for test in sampled if is_touched(test, list_packages(test), files)}
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Sample the cases that `-m` and `-k` left, and order them."""
-    omitted = set(find_omitted(items, session_seed()) if config.getoption("sample") else ())
+    omitted = set()
+    if config.getoption("sample"):
+        failed = read_failed_cases(config.getoption("failed_cases"))
+        omitted.update(find_omitted(items, session_seed(), list_touched_cases(config.stash[SAMPLED]), failed))
     if config.getoption("record_durations"):  # this session is the remedy for that test's failure
         omitted.update(item for item in items if item.nodeid == CURRENCY_TEST)
     config.hook.pytest_deselected(items=list(omitted))

@@ -19,6 +19,8 @@ INSTALLATIONS = pytest.mark.sample(1, group="repeats with their own installation
 LOCAL = pytest.mark.sample(3, group="repeats with local ranks")
 RUNS_ALWAYS = pytest.StashKey[dict[str, bool]]()
 """Every collected test, including the deselected ones, and whether its function is part of every CI run."""
+SAMPLED = pytest.StashKey[set[str]]()
+"""The collected tests that belong to a sample."""
 
 
 @dataclass(frozen=True)
@@ -28,6 +30,8 @@ class Mechanism:
     always: list[str]
     repeats: list[str]
     sample: pytest.MarkDecorator
+    packages: list[str]
+    """The source folders or files that implement it. A change to one of them makes the repeats more likely."""
 
 
 MECHANISMS = {
@@ -38,6 +42,7 @@ MECHANISMS = {
         ],
         repeats=["e2e/test_service.py::test_kills_during_the_all_reduce_and_the_computation_preserve_the_weights"],
         sample=SERVICE,
+        packages=["service/control/regroup/", "workers/collectives/", "workers/rank/"],
     ),
     "A rank leaves after a notice": Mechanism(
         always=[
@@ -50,6 +55,7 @@ MECHANISMS = {
             "nodes/test_node_faults.py::test_sole_replica_checkpoints_before_its_node_is_removed",
         ],
         sample=SERVICE,
+        packages=["service/control/regroup/", "workers/host/"],
     ),
     "Sharded weights give the results of one rank": Mechanism(
         always=[
@@ -61,6 +67,7 @@ MECHANISMS = {
             "numerics/test_sharded_recipe.py::test_cpus_keep_all_results",
         ],
         sample=LOCAL,
+        packages=["workers/compute/blocks/", "workers/compute/engine/"],
     ),
     "A replica trains degraded": Mechanism(
         always=[
@@ -69,6 +76,7 @@ MECHANISMS = {
         ],
         repeats=["e2e/test_degraded_replica.py"],
         sample=SERVICE,
+        packages=["service/control/regroup/", "workers/rank/"],
     ),
     "New ranks take over in another layout": Mechanism(
         always=[
@@ -78,11 +86,13 @@ MECHANISMS = {
         ],
         repeats=["e2e/test_layout_change.py::test_job_continues_in_a_new_layout"],
         sample=SERVICE,
+        packages=["service/control/regroup/", "workers/rank/"],
     ),
     "The Ray head is lost": Mechanism(
         always=["e2e/test_faults.py::test_api_responds_during_a_ray_outage_and_the_job_resumes"],
         repeats=["nodes/test_node_faults.py::test_head_loss_is_reported_and_the_job_resumes_from_a_checkpoint"],
         sample=SERVICE,
+        packages=["service/cluster/", "service/install/"],
     ),
     "A script restarts after a fault": Mechanism(
         always=[
@@ -91,6 +101,7 @@ MECHANISMS = {
         ],
         repeats=["e2e/test_scripts.py::test_custom_loop_resumes_itself_and_its_losses_are_parsed_from_logs"],
         sample=SERVICE,
+        packages=["workers/script/", "workers/compute/script/"],
     ),
     "A job waits for disk space": Mechanism(
         always=[
@@ -103,6 +114,7 @@ MECHANISMS = {
             "nodes/test_full_disk.py::test_the_service_starts_on_a_full_disk",
         ],
         sample=SERVICE,
+        packages=["service/housekeeping/", "workers/common/storage/"],
     ),
     "A sweep scores its trials, and a job keeps its best checkpoint": Mechanism(
         always=[
@@ -114,11 +126,13 @@ MECHANISMS = {
             "e2e/test_early_stopping.py::test_the_best_checkpoint_outlives_retention_and_starts_a_longer_job",
         ],
         sample=SERVICE,
+        packages=["service/admission/", "workers/rank/evaluating.py"],
     ),
     "A planning job profiles a program": Mechanism(
         always=["e2e/test_memory_limits.py::test_ranks_use_the_planned_memory_and_refuse_a_layout_that_needs_more"],
         repeats=["e2e/test_auto_layout.py::test_planning_job_profiles_without_training"],
         sample=SERVICE,
+        packages=["service/planning/", "workers/rank/profiling/"],
     ),
     "Jobs run under isolation and TLS": Mechanism(
         always=[
@@ -133,14 +147,7 @@ MECHANISMS = {
             "isolation/test_training.py::test_an_environment_shares_mindspore_and_keeps_the_hash",
         ],
         sample=SERVICE,
-    ),
-    "A job runs from the command line to its export, with a kill, a rescale and a pause": Mechanism(
-        always=[
-            "e2e/test_demo.py",
-            "e2e/test_job_operations.py::test_job_checkpoints_pauses_resumes_to_the_same_weights_and_is_exported",
-        ],
-        repeats=["e2e/test_tutorial.py"],
-        sample=INSTALLATIONS,
+        packages=["workers/isolation/", "workers/host/"],
     ),
     "The wheels work outside the checkout": Mechanism(
         always=[
@@ -153,14 +160,7 @@ MECHANISMS = {
             "e2e/test_light_client.py",
         ],
         sample=INSTALLATIONS,
-    ),
-    "Separate components survive a controller failover and a database outage": Mechanism(
-        always=[
-            "nodes/test_no_shared_folder.py",
-            "unit/service/test_lease.py",
-        ],
-        repeats=["deploy/test_compose_services.py"],
-        sample=INSTALLATIONS,
+        packages=["client/", "deploy/package/", "pyproject.toml"],
     ),
     "A job resumes from an object store": Mechanism(
         always=[
@@ -169,11 +169,11 @@ MECHANISMS = {
         ],
         repeats=["e2e/test_storage_migration.py"],
         sample=INSTALLATIONS,
+        packages=["workers/common/storage/"],
     ),
     "The weights do not depend on the layout": Mechanism(
         always=[
-            "numerics/test_layouts.py::test_partially_applied_step_is_completed_by_all_ranks",
-            "numerics/test_layouts.py::test_missing_zero1_weight_shards_are_resent",
+            "numerics/test_layouts.py::test_each_kind_of_parallelism_gives_the_weights_of_one_rank",
             "numerics/test_training_metrics.py::test_metrics_match_numpy_in_any_layout",
             "numerics/test_blocks.py::test_weights_do_not_depend_on_the_layout",
             "e2e/test_resharding.py::test_layouts_change_within_the_same_processes",
@@ -187,6 +187,7 @@ MECHANISMS = {
             "numerics/test_optimizers.py::test_training_with_frozen_layers_or_groups",
         ],
         sample=LOCAL,
+        packages=["workers/compute/", "workers/numerics/", "workers/collectives/"],
     ),
     "DPO trains as in TRL": Mechanism(
         always=[
@@ -195,6 +196,7 @@ MECHANISMS = {
         ],
         repeats=["numerics/test_dpo.py::test_lora_matches_trl_without_a_second_copy_in_any_layout"],
         sample=LOCAL,
+        packages=["workers/recipes/finetune/objectives/"],
     ),
     "Sliced layers train and are exported as whole ones": Mechanism(
         always=["numerics/test_export.py::test_export_reproduces_the_evaluation"],
@@ -203,6 +205,7 @@ MECHANISMS = {
             "numerics/test_export.py::test_on_gradients_acts_on_whole_gradients",
         ],
         sample=LOCAL,
+        packages=["workers/compute/tensor_parallel/", "workers/weights/"],
     ),
     "A program trains as in plain MindSpore": Mechanism(
         always=[
@@ -215,6 +218,7 @@ MECHANISMS = {
             "numerics/test_pipelines.py::test_programs_match_plain_mindspore",
         ],
         sample=LOCAL,
+        packages=["workers/compute/", "workers/data/"],
     ),
     "The conformance check passes a correct program": Mechanism(
         always=[
@@ -226,6 +230,7 @@ MECHANISMS = {
             "conformance/test_jobs.py::test_mixed_precision_and_compression_raise_no_alarm",
         ],
         sample=LOCAL,
+        packages=["workers/conformance/"],
     ),
     "Ranks rescale and resume in the copying mode": Mechanism(
         always=[
@@ -234,6 +239,7 @@ MECHANISMS = {
         ],
         repeats=["numerics/test_regroup.py::test_scale_up_and_down_happen_between_steps"],
         sample=LOCAL,
+        packages=["workers/compute/device/", "workers/rank/"],
     ),
     "Ranks train while their checkpoints wait for the store": Mechanism(
         always=[
@@ -248,6 +254,7 @@ MECHANISMS = {
             "numerics/test_pending_saves.py::test_a_trial_reports_its_rung_only_after_its_checkpoints_are_published",
         ],
         sample=LOCAL,
+        packages=["workers/common/storage/", "workers/rank/"],
     ),
     "A rank dies during a change of the membership or the layout": Mechanism(
         always=[
@@ -256,16 +263,19 @@ MECHANISMS = {
         ],
         repeats=["numerics/test_handover.py::test_senders_continue_after_a_failed_handover"],
         sample=LOCAL,
+        packages=["workers/collectives/", "workers/rank/"],
     ),
     "A job waits for the conformance verdict": Mechanism(
         always=["e2e/test_conformance.py::test_a_job_succeeds_only_after_the_check_and_fails_on_a_mismatch"],
         repeats=["conformance/test_jobs.py::test_a_job_waits_for_the_verdict_and_a_new_leader_finishes_the_check"],
         sample=LOCAL,
+        packages=["workers/conformance/"],
     ),
     "Frozen weights in 16 bits give the results of float32": Mechanism(
         always=["numerics/test_half_storage.py::test_results_equal_those_of_float32_storage"],
         repeats=["numerics/test_half_storage.py::test_the_recipe_has_the_hash_of_a_float32_model"],
         sample=LOCAL,
+        packages=["workers/compute/blocks/", "workers/weights/"],
     ),
     "A script resumes at the step of its interruption": Mechanism(
         always=[
@@ -277,6 +287,7 @@ MECHANISMS = {
             "resume/test_differential.py::test_repeated_kills_end_with_the_final_weights_of_the_last_network",
         ],
         sample=LOCAL,
+        packages=["workers/compute/script/", "workers/snapshot/"],
     ),
     "Checkpoints of the releases before the latest are read": Mechanism(
         always=[
@@ -291,14 +302,22 @@ MECHANISMS = {
             "resume/test_differential.py::test_checkpoint_of_6bc8056_resumes",
         ],
         sample=LOCAL,
+        packages=["workers/common/storage/", "workers/common/wire/"],
     ),
 }
-SAMPLES = {f"tests/{test}": mechanism.sample for mechanism in MECHANISMS.values() for test in mechanism.repeats}
+REPEATS = {f"tests/{test}": mechanism for mechanism in MECHANISMS.values() for test in mechanism.repeats}
+NEVER_SAMPLED = [
+    "e2e/test_tutorial.py",
+    "deploy/test_compose_services.py",
+    "numerics/test_layouts.py::test_each_kind_of_parallelism_gives_the_weights_of_one_rank",
+    "numerics/test_sharded_recipe.py::test_expert_parallelism_keeps_all_results",
+]
+"""Tests of which every CI run has every case, whatever else shows their mechanisms."""
 
 
-def find_sample(test: str) -> pytest.MarkDecorator | None:
-    """Return the `sample` marker of a repeat, or None for any other test."""
-    return next((SAMPLES[name] for name in list_selectors(test) if name in SAMPLES), None)
+def find_mechanism(test: str) -> Mechanism | None:
+    """Return the mechanism that a test repeats, or None for any other test."""
+    return next((REPEATS[name] for name in list_selectors(test) if name in REPEATS), None)
 
 
 def list_problems(mechanisms: Mapping[str, Mechanism], runs_always: Mapping[str, bool]) -> list[str]:
@@ -310,6 +329,8 @@ def list_problems(mechanisms: Mapping[str, Mechanism], runs_always: Mapping[str,
     certain = {name for test, is_certain in runs_always.items() if is_certain for name in list_selectors(test)}
     problems = []
     for title, mechanism in mechanisms.items():
+        moved = (package for package in mechanism.packages if not (ROOT / package).exists())
+        problems += [f"{package} does not exist; name the source of {title!r}" for package in moved]
         for test in (*mechanism.always, *mechanism.repeats):
             file = f"tests/{get_file(test)}"
             if file not in existing and (ROOT / file).exists():

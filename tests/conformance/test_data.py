@@ -5,8 +5,7 @@ import pytest
 
 from service.settings import ROOT
 from tests.conformance.reference_runs import make_request, run_references
-from tests.numerics.runs import list_selected
-from tests.sampling import session_seed
+from tests.sampling import draw_seeds
 from workers.common.local_spec import read_spec
 from workers.common.messages.reason import kind_of, kinds_in, walk
 from workers.common.storage.folder import FolderStorage
@@ -38,41 +37,50 @@ SMALL = [
 ]
 
 
-def request_comparison(name, folder):
+def request_comparison(name, seed, folder):
     """Return the request for a recording without steps, of which only the data can be compared."""
     recording = recordings.locate_recording("local", Layout(), 1)
-    recordings.put_rank_recording(FolderStorage(folder / name), recording, 0, recordings.RankRecording([], []), [])
-    spec = read_spec(CODE) | {"params": {"data": name, "optimizer": "adam"}, "seed": session_seed() % 1000}
-    return make_request(spec, CODE, folder / name)
+    recordings.put_rank_recording(FolderStorage(folder), recording, 0, recordings.RankRecording([], []), [])
+    spec = read_spec(CODE) | {"params": {"data": name, "optimizer": "adam"}, "seed": seed % 1000}
+    return make_request(spec, CODE, folder)
 
 
 @pytest.fixture(scope="module")
 def verdicts(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("data")
-    names = [*list_selected(request, "verdicts"), "shared_samples"]
-    return run_references({name: request_comparison(name, folder) for name in names}, folder)
+    items = (item for item in request.session.items if item.path == request.path and "verdicts" in item.fixturenames)
+    cases = {"{name}-{seed}".format_map(item.callspec.params): item.callspec.params for item in items}
+    return run_references({key: request_comparison(**case, folder=folder / key) for key, case in cases.items()}, folder)
+
+
+@pytest.fixture
+def verdict(verdicts, name, seed):
+    return verdicts[f"{name}-{seed}"]
 
 
 @pytest.mark.mindspore
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("name", SMALL)
-def test_correct_data_agrees(verdicts, name):
+@draw_seeds()
+def test_correct_data_agrees(verdict):
     expected = {"all", "conformance_skipped", "conformance_other_network", "conformance_data_agrees"}
     names = {"conformance_training_set", "conformance_evaluation_set"}
-    assert kinds_in(verdicts[name].reason) - names == expected, verdicts[name].text
+    assert kinds_in(verdict.reason) - names == expected, verdict.text
 
 
 @pytest.mark.mindspore
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["large", "large_pipeline"])
-def test_large_data_is_sampled(verdicts, name):
-    [sampled] = (x["values"] for x in walk(verdicts[name].text_parts) if x["kind"] == "conformance_data_sampled")
+@draw_seeds()
+def test_large_data_is_sampled(verdict):
+    [sampled] = (x["values"] for x in walk(verdict.text_parts) if x["kind"] == "conformance_data_sampled")
     assert 0 < sampled["count"] < sampled["total"] == 300_000
 
 
 @pytest.mark.mindspore
-def test_samples_in_both_sets_are_a_warning(verdicts):
-    verdict = verdicts["shared_samples"]
+@pytest.mark.parametrize("name", ["shared_samples"])
+@draw_seeds()
+def test_samples_in_both_sets_are_a_warning(verdict):
     [shared] = (x["values"] for x in walk(verdict.text_parts) if x["kind"] == "conformance_shared_samples")
     assert (verdict.outcome != "failed", shared) == (True, {"count": 5, "total": 5})
 

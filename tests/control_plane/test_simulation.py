@@ -3,14 +3,15 @@
 import pytest
 
 from tests.control_plane.simulation import anything, choosing, databases, run_schedule, run_seed
-from tests.sampling import session_seed
+from tests.sampling import draw_seeds
 
 
 @pytest.mark.slow
-def test_schedules_with_crashes_keep_every_invariant() -> None:
+@draw_seeds()
+def test_schedules_with_crashes_keep_every_invariant(seed) -> None:
     """Runs one schedule of each kind, among the 2,000 of `make endurance`."""
-    first = 4 * (session_seed() % 500)
-    assert [run_seed(seed) for seed in range(first, first + 4)] == [None] * 4
+    first = 4 * (seed % 500)
+    assert [run_seed(number) for number in range(first, first + 4)] == [None] * 4
 
 
 @pytest.mark.slow

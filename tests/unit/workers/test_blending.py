@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from tests.messages import has_code, pattern
-from tests.sampling import session_seed
+from tests.sampling import draw_seeds
 from workers.common.errors import ProgramError
 from workers.numerics.blending import Blend, SourcePlan, compute_quotas, create_blend, find_change, plan_sources
 from workers.numerics.permutation import Permutation
@@ -70,8 +70,9 @@ def test_the_permutation_and_the_blend_never_change():
 
 
 @pytest.mark.parametrize("length", [1, 2, 3, 63, 64, 65, 1000])
-def test_a_permutation_has_each_index_once(length):
-    assert sorted(list_order(length, session_seed())) == list(range(length))
+@draw_seeds()
+def test_a_permutation_has_each_index_once(length, seed):
+    assert sorted(list_order(length, seed)) == list(range(length))
     for place in (-1, length):
         with pytest.raises(IndexError):
             Permutation(length, 0, "a", 0)[place]
@@ -93,8 +94,9 @@ def test_a_permutation_is_as_even_as_a_full_shuffle():
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 8])
-def test_the_blend_equals_the_brute_force_reference(count):
-    weights = draw_weights(Random(session_seed() + count), count)
+@draw_seeds()
+def test_the_blend_equals_the_brute_force_reference(count, seed):
+    weights = draw_weights(Random(seed + count), count)
     expected = list(assign_by_brute_force(weights, min(1500, 2 * sum(weights.values()) + 7)))
     blend = Blend({0: weights})
     assert [blend.locate(position) for position in range(len(expected))] == expected
@@ -112,8 +114,9 @@ def test_the_blend_equals_the_brute_force_reference(count):
     ],
     ids=["rounded", "hundred", "dominant", "extreme"],
 )
-def test_each_share_of_any_window_is_right_within_two_samples(weights):
-    begin = Random(session_seed()).randrange(10**12)
+@draw_seeds()
+def test_each_share_of_any_window_is_right_within_two_samples(weights, seed):
+    begin = Random(seed).randrange(10**12)
     assert measure_window_error({0: weights}, begin, begin + 2 * WINDOW) < 2
     counts = Blend({0: weights}).count_before(begin)
     quotas = compute_quotas(weights)
@@ -132,8 +135,9 @@ def test_a_phase_makes_up_for_the_remainders_of_the_one_before():
     assert measure_window_error(phases, border - WINDOW, border + WINDOW) < 2
 
 
-def test_each_source_counts_its_own_draws_through_the_phases():
-    random = Random(session_seed())
+@draw_seeds()
+def test_each_source_counts_its_own_draws_through_the_phases(seed):
+    random = Random(seed)
     phases = {begin: draw_weights(random, 6) for begin in (0, *random.sample(range(1, 600), 12))}
     blend = Blend(phases)
     drawn = dict.fromkeys(blend.names, 0)
