@@ -19,6 +19,10 @@ UNKNOWN_PRETRAINING_API = re.compile(
     r"|\b(?:Context\.(?:lr_schedule|pretrained)|Program\.__init__)\(\) got an unexpected keyword argument "
     r"'(cooldown|decay_steps|steps|weights|flops_per_token)'"
 )
+UNKNOWN_METRICS_OR_EMA = re.compile(
+    r"\b(?:Evaluation\.__init__\(\) got an unexpected keyword argument '(metrics)'"
+    r"|Program\.__init__\(\) got an unexpected keyword argument '(ema_decay)')"
+)
 
 
 def find_missing_support(job: Job, seen: Seen, number: int) -> Reason | None:
@@ -36,6 +40,8 @@ def _list_required_by_program(report: HostReport) -> Iterator[tuple[Feature, Rea
         yield Feature.CONTEXT_ARGUMENTS, Reason.of("argument_node_too_old", name=match[1])
     if failure and (match := UNKNOWN_PRETRAINING_API.search(failure.summary)):
         yield Feature.PRETRAINING, Reason.of("argument_node_too_old", name=match[1] or match[2])
+    if failure and (match := UNKNOWN_METRICS_OR_EMA.search(failure.summary)):
+        yield Feature.METRICS_AND_EMA, Reason.of("argument_node_too_old", name=match[1] or match[2])
 
 
 def _list_required(job: Job, seen: Seen) -> Iterator[tuple[Feature, Reason]]:

@@ -86,6 +86,19 @@ def test_a_host_of_release_0_3_0_is_named_if_its_ctx_lacks_an_argument(function,
     assert (explain(features=old), explain(failure=failure)) == (None, None)
 
 
+def test_a_host_of_release_0_4_0_is_named_if_it_lacks_metrics_or_the_moving_average():
+    def explain(form, name, features):
+        error = f"{form}.__init__() got an unexpected keyword argument '{name}'"
+        failure = Failure("user", Reason.of("refused_raised", entry="a:b", type="TypeError", why=error), "", 0)
+        return find_missing_support(job(), Seen({1: report(1, features=features, failure=failure)}), 1)
+
+    old = set(Feature) - {Feature.METRICS_AND_EMA}
+    for form, name in [("Evaluation", "metrics"), ("Program", "ema_decay")]:
+        assert explain(form, name, old) == Reason.of("argument_node_too_old", name=name)
+        assert explain(form, name, set(Feature)) is None
+    assert explain("Program", "metrics", old) is None, "no release has this argument"
+
+
 def test_a_host_of_release_0_3_0_gets_no_pretraining_job():
     old = set(Feature) - {Feature.PRETRAINING}
 

@@ -46,6 +46,8 @@ class Feature(StrEnum):
     """`transport: hccl`. With `auto`, ranks that lack it keep their generation on the host transport."""
     PRETRAINING = "pretraining"
     """Token datasets, mixtures and the cooldown of `ctx.lr_schedule`."""
+    METRICS_AND_EMA = "metrics_and_ema"
+    """An evaluation's `metrics`, and a program's `ema_decay`."""
 
 
 LEGACY_FLAGS = {
