@@ -17,6 +17,7 @@ from workers.conformance.recordings import read_recording
 pytestmark = [pytest.mark.mindspore]
 CODE = ROOT / "tests" / "programs" / "two_faced"
 JOBS = {"right": {}, "wrong": {"job": "gradient"}, "chaotic": {"job": "rounding", "chaotic": True}}
+JOBS["unclipped"] = {"job": "clipping", "clips": True}
 
 
 def make_spec(**params):
@@ -45,6 +46,7 @@ def verdicts(folder):
     [
         ("right", "passed", "conformance_passed_pynative"),
         ("wrong", "failed", "conformance_gradient"),
+        ("unclipped", "failed", "conformance_clipped"),
         ("wrong reference", "passed", "conformance_job_right"),
         ("chaotic", "passed", "conformance_passed_pynative"),
         ("error", "skipped", "conformance_error"),

@@ -11,7 +11,7 @@ from unittest.mock import patch
 from weakref import WeakValueDictionary
 
 import numpy as np
-from mindspore import Parameter, nn
+from mindspore import Parameter, Tensor, nn
 
 from workers.common.messages.reason import Reason
 from workers.common.wire.activity import Activity
@@ -298,12 +298,22 @@ class UpdateRecorder:
         scale = np.float32(self._model.loss_scale)
         gradients = [self._describe(name, self._file.append(x / scale)) for name, x in self._model.gradients.items()]
         before = {item.name: self._read_weight(item.name) for item in self._model.update.updated}
-        apply(step, stats)
+        clipped: list[tuple[Piece, bytes]] = []
+        self._model.observe_update = lambda tensors: clipped.extend(self._sketch_clipped(tensors))
+        try:
+            apply(step, stats)
+        finally:
+            self._model.observe_update = None
         changes = [(self._describe(name), sketch(self._read_weight(name) - x).tobytes()) for name, x in before.items()]
-        self.records.append(OptimizerUpdate(step, gradients, changes))
+        self.records.append(OptimizerUpdate(step, gradients, changes, clipped))
         is_full = (len(self.records) + 1) * self._update_bytes > self._spare_bytes
         if is_full or len(self.records) == UPDATES:
             self.stop()
+
+    def _sketch_clipped(self, gradients: Sequence[Tensor]) -> Iterator[tuple[Piece, bytes]]:
+        for weight, gradient in zip(self._model.update.updated, gradients, strict=True):
+            values = sketch(read_tensor(gradient)) / np.float32(self._model.scale)
+            yield self._describe(weight.name), values.tobytes()
 
     def _read_weight(self, name: str) -> Array:
         return self._model.transfer.read(name).astype(np.float32)

@@ -111,6 +111,8 @@ class OptimizerUpdate(msgspec.Struct, frozen=True):
     """The reduced gradients in float32, before clipping and without a loss scale."""
     changes: list[tuple[Piece, bytes]]
     """The sketch of the change of each weight that this rank updated."""
+    clipped: list[tuple[Piece, bytes]] = []
+    """The sketch of the gradient that the optimizer got for each of these weights, without its own loss scale."""
 
 
 class StateTensor(msgspec.Struct, frozen=True):

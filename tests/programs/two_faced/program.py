@@ -57,9 +57,13 @@ def build(ctx):
     is_rank = "workers.rank.session" in sys.modules
     if not is_rank:
         misbehave_in_reference(ctx.params)
-    network, rng = Network(ctx.params.get("job" if is_rank else "plain"), ctx.params.get("chaotic")), np.random.default_rng(0)
+    fault = ctx.params.get("job" if is_rank else "plain")
+    network, rng = Network(fault, ctx.params.get("chaotic")), np.random.default_rng(0)
     for item in network.get_parameters():
         item.set_data(Tensor(0.3 * rng.standard_normal(item.shape, np.float32)))
     dataset = tuple(rng.standard_normal((2, 16, 20), np.float32))
     evaluate = ctx.Evaluation(tuple(rng.standard_normal((2, 6, 20), np.float32) / 10)) if ctx.params.get("evaluates") else None
+    if ctx.params.get("clips"):  # Adam's first update is the same without clipping
+        clip_norm = None if fault == "clipping" else 0.05
+        return ctx.Program(network=network, loss=nn.MSELoss(), optimizer=nn.Adam, dataset=dataset, clip_norm=clip_norm)
     return ctx.Program(evaluate=evaluate, network=network, loss=nn.MSELoss(), optimizer=lambda weights: nn.SGD(weights, 1e-9 if ctx.params.get("chaotic") else 0.1), dataset=dataset)

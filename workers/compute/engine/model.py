@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import numpy as np
-from mindspore import Parameter
+from mindspore import Parameter, Tensor
 
 from workers import get_package_name
 from workers.collectives.tied import TiedWeight
@@ -124,6 +124,8 @@ class Model:
             self.notes += (Reason.of("heard_host_accumulation"),)
         inputs = self.transfer.inputs([on_host[item.name] for item in update.updated])
         self._take_gradients = inputs if self.device_gradients is None else self.device_gradients.take
+        self.observe_update: Callable[[Sequence[Tensor]], None] | None = None
+        """Called with the gradients that the optimizer is about to get, in the order of `update.updated`."""
 
     def _create_device_gradients(self, kind: Kind, totals: Mapping[str, Slot]) -> DeviceGradients | None:
         if (dtype := find_sum_type(kind)) is None:
@@ -194,7 +196,10 @@ class Model:
         """Apply the reduced gradients, multiplied by `factor`. This may overwrite or free them."""
         if self.update.graph is not None:
             with self._lazy_rows.keeping_unused(self.gradients, self.transfer):
-                wait_for(self.transfer.run(self.update.graph, self._take_gradients(factor)))
+                gradients = self._take_gradients(factor)
+                if self.observe_update is not None:
+                    self.observe_update(gradients)
+                wait_for(self.transfer.run(self.update.graph, gradients))
 
     @contextmanager
     def restoring_buffers(self) -> Iterator[Mapping[str, Value]]:

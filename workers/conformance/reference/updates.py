@@ -2,6 +2,7 @@
 
 Both get the job's reduced gradients, because Adam would turn the rounding error of a tiny gradient into a full step.
 The reference's optimizer keeps its own state over consecutive updates, so they also compare state and learning rates.
+Adam's update hardly depends on the scale of the gradients, so the clipped gradients are compared too.
 """
 
 import os
@@ -22,6 +23,7 @@ from workers.common.messages.reason import Reason
 from workers.compute.device.runtime import is_graph_mode, set_graph_mode
 from workers.conformance.recordings import OptimizerUpdate, Piece, RankRecording, ReferenceRequest, Unchecked, sketch
 from workers.conformance.reference.findings import (
+    FP32,
     PERTURBATIONS,
     SPREAD_FACTOR,
     Finding,
@@ -39,6 +41,8 @@ Semantics = Literal["pynative", "in_place", "graph"]
 IN_PLACE = "__iadd__", "__isub__", "__imul__", "__itruediv__", "add_", "sub_", "mul_", "div_", "exp_"
 ROUNDING_STEPS = 4
 """How many units in the last place an update may round a weight differently."""
+MIN_GRADIENT_NORM = 1e-30
+"""Smaller differences do not count, because a device may flush subnormal numbers to zero."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +78,9 @@ class UpdateComparison:
             raise Unchecked(Reason(*skip_reason))
         if not self._updates:
             raise Unchecked(Reason.of("conformance_no_update"))
+        for updates in self._updates:
+            if difference := self._compare_clipping(updates):
+                return Finding(difference)
         agreement = Reason.of("conformance_updates_agree", count=len(self._updates))
         is_graph = self._request.work.execution == "graph"
         if self._request.method == "graph" or self._has_lazy_rows():
@@ -90,6 +97,21 @@ class UpdateComparison:
             return Finding(self._find_difference("in_place") and difference, agreement)
         warning = Reason.of("conformance_update_modes_differ", difference=difference)
         return Finding(self._find_difference("graph"), warning)
+
+    def _compare_clipping(self, updates: Sequence[OptimizerUpdate]) -> Reason | None:
+        """Compare the optimizer's inputs. Both sides scale the same float32 gradients, whatever the job's precision."""
+        network = self._network
+        trained = {piece.parameter for update in updates for piece in update.gradients}
+        reduced = self._read_gradients(updates, [network.parameters[index] for index in trained], None)
+        clipped = dict(zip(reduced, _clip(list(reduced.values()), network.program.clip_norm), strict=True))
+        floor = max(FP32.floor * max(map(norm, clipped.values()), default=0.0), MIN_GRADIENT_NORM)
+        for piece, values in (item for update in updates for item in update.clipped):
+            job = np.frombuffer(values, np.float32)
+            plain = sketch(cut_piece(clipped[piece.parameter], piece))
+            if norm(job - plain) > FP32.tensor * norm(plain) + floor:
+                what = Reason.of("conformance_clipped", name=network.names[piece.parameter], step=updates[0].step + 1)
+                return describe_tensor(what, job, plain)
+        return None
 
     def _has_lazy_rows(self) -> bool:
         """Return whether the update needs sparse gradients, which only graph mode has."""
