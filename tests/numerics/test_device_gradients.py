@@ -1,16 +1,18 @@
-"""Gradients on emulated NPUs: one hash and one fingerprint on every path, and the bytes that each path moves."""
+"""Gradients on emulated NPUs: one hash and fingerprint on every path, the CPU's weights, and the bytes that move."""
 
 import secrets
 from collections import defaultdict
 from types import SimpleNamespace
 
 import msgspec
+import numpy as np
 import pytest
 
 from service.settings import ROOT
 from tests.cann.node import create_node
 from tests.fork_servers import SERVERS
 from tests.numerics.runs import train
+from tests.numerics.test_export import export
 from workers.common.local_spec import read_spec
 from workers.common.wire.fingerprints import Fingerprint
 from workers.common.wire.frames import send_frame
@@ -23,6 +25,8 @@ PROGRAM = ROOT / "tests" / "programs" / "rounds"
 GRADIENT_BYTES = 4 * (2 * (33 * 1001 + 16) + 2 * 24 * 16)
 WITH_STANDBY = (0, 1), (1, 6), (6, 6)
 """The second rank has three subtrees, and the third none."""
+SGD = {"sgd": True, "clip_norm": 0.2}
+"""Unlike Adam's, these updates depend on the scale of the gradients."""
 
 
 def list_members(run, layout, ranges=None):
@@ -58,12 +62,15 @@ def run_generations(folder, ranks, generations, **spec):
     return run.ranks
 
 
+def read_norms(records):
+    return {each.step: each.value for each in records if each.name == "gradient_norm"}
+
+
 def read_results(records, result):
     found = {each.step: Fingerprint.from_text(each.name) for each in records if each.kind == "fingerprint"}
     assert all(each.is_from_device for each in found.values())
     digests = {step: (each.gradients, each.blocks) for step, each in found.items()}
-    norms = {each.step: each.value for each in records if each.name == "gradient_norm"}
-    return digests, norms, found[1].schema.initial_weights, result.weights_sha256
+    return digests, read_norms(records), found[1].schema.initial_weights, result.weights_sha256
 
 
 def read_largest(ranks, name):
@@ -82,12 +89,23 @@ def compare_with_one_rank(folder, ranks, generations, **spec):
     records = [record for rank in found for record in rank.records]
     assert read_results(records, found[0].report.result) == read_results(alone.records, alone.result)
     return SimpleNamespace(
+        norms=read_norms(records),
         alone=read_largest([alone], "host_device_bytes"),
         copied=read_largest(found, "host_device_bytes"),
         sent=read_largest(found, "hccl_bytes"),
         sent_late=read_largest(found, "late_bytes"),
         on_host=read_largest(found, "host_bytes"),
     )
+
+
+def compare_with_cpu(folder, norms):
+    """Compare the NPUs' gradient norms and final weights with a CPU's. The two share no code that scales gradients."""
+    on_cpu = train(PROGRAM, 1, folder / "cpu", params=SGD, resources={}, steps=len(norms))
+    assert norms == pytest.approx(read_norms(on_cpu.records), rel=1e-3)
+    assert min(norms.values()) < SGD["clip_norm"] < max(norms.values()) / 1.5, "only some steps are clipped"
+    weights = export(folder / "ranks")
+    for name, expected in export(folder / "cpu").items():
+        assert np.linalg.norm(weights[name] - expected) < 1e-3 * np.linalg.norm(expected), name
 
 
 def test_all_paths_give_one_result_and_the_direct_one_keeps_the_gradients_on_the_device(tmp_path):
@@ -97,7 +115,8 @@ def test_all_paths_give_one_result_and_the_direct_one_keeps_the_gradients_on_the
         (Layout(optimizer=3), None, {}),
         (Layout(stages=3), None, {}),
     ]
-    found = compare_with_one_rank(tmp_path, 3, generations)
+    found = compare_with_one_rank(tmp_path, 3, generations, params=SGD)
+    compare_with_cpu(tmp_path, found.norms)
     assert max(found.alone[step] for step in range(2, 13)) < 0.1
     assert min(found.copied[step] for step in (1, 4, 7)) > 1.9
     assert max(found.copied[step] for step in (2, 3, 5, 6, 8, 9, 11, 12)) < 0.1

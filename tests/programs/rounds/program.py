@@ -6,6 +6,7 @@ Ranks then record the gradient bytes in their host buffer, and the bytes that th
 
 import time
 from contextlib import nullcontext
+from functools import partial
 from unittest.mock import patch
 
 import numpy as np
@@ -23,7 +24,7 @@ VOCABULARY = 24
 WIDTH = 16
 HIDDEN = 1001
 SAMPLES = 2 * 12 + 5
-"""Each third step ends an epoch, and has no micro-batch for the last rank."""
+"""Each third step ends an epoch, and has no micro-batch for the last rank. Its loss weights are 2, 2 and 1."""
 
 
 class Block(nn.Cell):
@@ -89,6 +90,10 @@ def install_schedule(plans):
     Generation.make_header = hide_plan
 
 
+def create_optimizer(ctx, parameters):
+    return nn.Momentum(parameters, 0.1, 0.5) if ctx.params.get("sgd") else ctx.AdamW(parameters, 0.003)
+
+
 def build(ctx):
     if plans := ctx.params.get("plans"):
         install_schedule(plans)
@@ -104,6 +109,6 @@ def build(ctx):
         loss=nn.CrossEntropyLoss(),
         dataset=(tokens, (tokens * 5 + 1) % VOCABULARY),
         buffers={"2.total": "sum"},
-        clip_norm=0.01,
-        optimizer=lambda parameters: ctx.AdamW(parameters, 0.003),
+        clip_norm=ctx.params.get("clip_norm", 0.01),
+        optimizer=partial(create_optimizer, ctx),
     )
