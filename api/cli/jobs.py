@@ -136,7 +136,9 @@ def clone(
     _note_new_params(stored, changes or ())
     resumed = {"start_from": {"job": job}} if is_resumed else {}
     body = resolve_aliases(changed(stored | resumed, changes or ()))
-    fields = {name: value for name, value in body.items() if value != stored.get(name)}
+    # A job shows `execution: graph` also if it is unset, and setting it is a change.
+    chosen = {change.partition("=")[0].strip() for change in changes or ()} & {"execution"}
+    fields = {name: value for name, value in body.items() if value != stored.get(name) or name in chosen}
     fields |= {name: None for name in stored if name not in body}
     fields |= drop_none(team=team, priority=priority, max_runtime=max_runtime)
     with upload_bar() as progress:

@@ -20,7 +20,7 @@ from service.control.health.drill import Fault
 from service.control.profile import MAX_STEPS
 from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import check_storable
-from workers.common.spec.model import JobSpec
+from workers.common.spec.model import JobSpec, fill_execution
 
 Item = TypeVar("Item")
 
@@ -74,6 +74,11 @@ class JobView(derive_model(responses.Job)):  # type: ignore[misc]
 
     metrics: dict[str, float | None]
     non_finite_metrics: dict[str, responses.NonFinite]
+
+    @field_validator("spec")
+    @classmethod
+    def _fill_execution(cls, spec: dict[str, Any]) -> dict[str, Any]:
+        return fill_execution(spec)
 
 
 class ListedJob(JobView):

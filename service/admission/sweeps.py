@@ -183,7 +183,7 @@ def build_jobs(sweep: SweepSpec, base: JobSpec, number: int, values: Json) -> It
         fields = fields | {"script": [*base.script, *options]}
     spec = _validate(fields)
     _check_job(sweep, base, spec)
-    fields = spec.model_dump(mode="json")
+    fields = spec.dump_for_storage()
     # A trial that ran out of retries would change the ranking.
     fields["budgets"] = {"RANK_CRASH": None, "NODE_LOST": None} | fields["budgets"]
     is_data_parallel = not spec.script and spec.layout.ranks == 1 and not spec.redundancy

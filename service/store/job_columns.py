@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Any
 
 from service.store.tables import jobs
+from workers.common.spec.model import fill_execution
 
 Row = Mapping[Any, Any]
 SOURCES = {
@@ -69,7 +70,7 @@ def suggest_columns(rows: Sequence[Row]) -> list[str]:
 
 def _read_section(row: Row, prefix: str) -> Any:
     if prefix != "metrics":
-        return row["spec"] if prefix == "spec" else row["spec"].get(prefix, {})
+        return fill_execution(row["spec"]) if prefix == "spec" else row["spec"].get(prefix, {})
     # A job may end without the controller having seen its last report.
     final = (row["result"] or {}).get("evaluation", {})
     return row["metrics"] | {name: value for name, value in final.items() if value is not None}

@@ -204,7 +204,7 @@ def _merge_labels(current: Mapping[str, str], changes: Mapping[str, str | None])
 
 def insert_job(connection: Connection, job: str, spec: JobSpec, now: datetime, **columns: Any) -> None:
     """Add a job and its first event."""
-    body = spec.model_dump(mode="json")
+    body = spec.dump_for_storage()
     connection.execute(
         sa.insert(t.jobs).values(
             id=job,
@@ -250,7 +250,7 @@ def _find_by_key(connection: Connection, key: str, owner: str, spec: JobSpec | N
     if spec is not None and spec.labels == known.submitted_labels:  # a retry does not know of later edits
         spec = spec.model_copy(update={"labels": known.spec["labels"]})
     # Validation adds the defaults of fields that did not exist when the job was stored.
-    if spec is not None and known.spec != spec.model_dump(mode="json") and JobSpec.model_validate(known.spec) != spec:
+    if spec is not None and known.spec != spec.dump_for_storage() and JobSpec.model_validate(known.spec) != spec:
         raise Conflict(Reason.of("idempotency_other_spec", value=key, job=known.id))
     return str(known.id)
 

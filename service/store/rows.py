@@ -17,7 +17,7 @@ NOT_CONTROLLER_FIELDS = ("id", "spec", "created", "owner", "team", "full_spec")
 HOST_COLUMNS = {"mesh_position": "seat", "next_mesh_position": "next_seat"}
 LAYOUT_FIELDS = tuple(Layout.model_fields)
 _build_layout = lru_cache(maxsize=256)(Layout.model_construct)  # thousands of generations share a few layouts
-STORED_DEFAULTS = {"conformance": "off"}
+STORED_DEFAULTS = {"conformance": "off", "execution": "graph"}
 """What a missing field means in a stored spec. An upgrade must not add a check that can fail a job."""
 STORED_PROGRAM_DEFAULTS = STORED_DEFAULTS | {"transport": "host"}
 """Nor may it change how a program's ranks communicate."""

@@ -18,6 +18,7 @@ const tabs = ["form", "yaml"].map((name) => document.getElementById(`tab-${name}
 const isYaml = () => tabs[1].getAttribute("aria-selected") === "true";
 const [schema, teams] = await Promise.all([request("/v1/schema/job"), listTeams()]);
 Object.assign(schema.properties.team, { enum: teams, default: defaultTeam() || null, "x-hidden": teams.length < 2 });
+delete schema.properties.execution.default;  // choosing graph differs from leaving the field unset
 const form = new Form(document.getElementById("form"), schema);
 form.show({ name: "", program: "program:build" });
 /** The job being cloned, or null. */
@@ -49,6 +50,8 @@ async function originOf(id) {
   if (!id) return null;
   try {
     const job = await call(`/v1/jobs/${encodeURIComponent(id)}`), { bundle, start_from, replay_of, ...spec } = job.spec;
+    // The service knows whether graph mode was chosen, and the clone inherits that.
+    if (spec.execution === "graph") for (const each of [spec, job.spec]) delete each.execution;
     showOrigin(job);
     form.show(withoutDefaults(schema, { ...spec, team: job.team }));
     return job;

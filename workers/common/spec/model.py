@@ -489,7 +489,8 @@ class JobFields(Section):
     """
     execution: protocol.Execution = "graph"
     """Execution mode. graph compiles the whole network. blocks compiles each kind of block once, for large models.
-    eager runs in PyNative mode. The weights depend on this value.
+    eager runs in PyNative mode. The weights depend on this value. If it is unset, a program that graph mode would not
+    train as its Python code does is refused; an explicit graph trains it with a warning.
     """
     conformance: Annotated[protocol.Conformance, BeforeValidator(_to_switch)] = "auto"
     """Compare the first steps with plain MindSpore beside training, and fail the job if they differ. auto skips the
@@ -638,6 +639,16 @@ class JobFields(Section):
         return value
 
     @property
+    def is_execution_default(self) -> bool:
+        """Whether the job is in graph mode without the user having chosen it."""
+        return "execution" not in self.model_fields_set
+
+    def dump_for_storage(self) -> dict[str, Any]:
+        """Return the fields as JSON, from which the same spec validates. An unset `execution` stays null."""
+        fields = self.model_dump(mode="json")
+        return fields | {"execution": None} if self.is_execution_default else fields
+
+    @property
     def keeps_best(self) -> bool:
         """Whether the job monitors a metric and keeps its best checkpoint."""
         return self.keep_best is not None or self.early_stopping is not None
@@ -702,6 +713,12 @@ class JobSpec(JobFields):
     def budget(self, kind: str) -> int | None:
         """Return the retry budget for a failure kind, or None if it is unlimited."""
         return self.budgets.get(kind, BUDGETS[kind])  # type: ignore[call-overload, no-any-return]
+
+
+def fill_execution(stored: dict[str, Any]) -> dict[str, Any]:
+    """Return a stored spec as clients see it, with the execution mode that applies."""
+    is_unset = "execution" in stored and stored["execution"] is None
+    return stored | {"execution": JobFields.model_fields["execution"].default} if is_unset else stored
 
 
 def check_replica_multiple(ranks: int, each: int) -> Reason | None:

@@ -52,6 +52,7 @@ def build_work(spec: JobFields, job: str, host: int, storage: str, **overrides: 
         is_relaxed=spec.determinism == "relaxed",
         layout=spec.layout.wire,
         execution=spec.execution,
+        is_execution_default=spec.is_execution_default,
         recompute=spec.recompute,
         conformance=spec.conformance,
         transport=spec.transport,

@@ -318,6 +318,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     legacy_numerics: bool = True
     """The job began under a release with unpinned thread pools, and keeps that release's numerics to its end."""
     execution: Execution = "graph"
+    is_execution_default: bool = False
+    """Whether the spec leaves `execution` unset. A difference from the program's Python code then fails the job."""
     conformance: Conformance = "off"
     transport: TransportChoice = "host"
     hccl_scope: HcclScope = "none"
