@@ -414,7 +414,7 @@ class Context:
         )
         data = self._hooks.text_loader.load_for_program(self, files, tokenizer, options, validation_files)
         self._hooks.notes += data.notes
-        self._hooks.data_marks.update(self._hooks.text_loader.list_data_marks(options, is_corrected=data.is_corrected))
+        self._hooks.data_marks.update(self._hooks.text_loader.list_data_marks(options, data))
         return data
 
     def mixture(

@@ -12,7 +12,7 @@ from api.finetune.source_checks import SourceAccess
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
 from workers.common.wire.hub_access import HubAccess
-from workers.inference.prompts import read_evaluation_prompts
+from workers.inference.prompts import describe_prompts, read_evaluation_prompts
 from workers.numerics.lr_schedule import check_warmup
 from workers.numerics.sampling import Sampling
 from workers.recipes.finetune.objectives import select_objective
@@ -33,9 +33,25 @@ def run_preflight(
         params = _read_params(spec)
         if not params.is_pretraining:
             select_objective(params)  # it may refuse an option
-    if params.eval_prompts and params.eval_prompts in files:
-        with refusing("eval_prompts"):
-            read_evaluation_prompts(files[params.eval_prompts])
+    notes = _check_prompts(files[params.eval_prompts]) if params.eval_prompts and params.eval_prompts in files else []
+    report = _check_training(spec, params, files, hub, max_records, access)
+    return report.model_copy(update={"notes": [*report.notes, *map(Message.of, notes)]})
+
+
+def _check_prompts(path: Path) -> list[Reason]:
+    with refusing("eval_prompts"):
+        notes = describe_prompts(read_evaluation_prompts(path))
+    return [Reason.of("text_in_record", where="eval_prompts", why=note) for note in notes]
+
+
+def _check_training(
+    spec: JobFields,
+    params: Params,
+    files: Mapping[str, Path],
+    hub: HubAccess,
+    max_records: int | None,
+    access: SourceAccess | None,
+) -> Report:
     if params.is_pretraining:
         with TemporaryDirectory(prefix="muster-tokenizer-") as scratch:
             return check_pretraining(spec, params, hub, access or SourceAccess(), Path(scratch))

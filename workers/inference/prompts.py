@@ -1,6 +1,7 @@
 """Reading of prompts, in the formats and schemas of the training data."""
 
 import json
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import islice
@@ -10,6 +11,8 @@ from typing import Any
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.text import schemas
+from workers.text.columns import INDEX
+from workers.text.copied_answers import CopiedAnswers, contains_answer, describe_copies, ends_with_copy
 from workers.text.loss_flags import collect_unused_fields
 from workers.text.preferences import PAIR_FIELDS, PREFERENCE_FIELDS, parse_preference
 from workers.text.readers.files import read_file
@@ -32,6 +35,8 @@ class Prompt:
     """Further variables of the chat template, such as enable_thinking."""
     ignored: tuple[str, ...] = ()
     """The record's fields that are neither in the prompt nor an answer."""
+    record: Record | None = field(default=None, compare=False, repr=False)
+    """The record that it was read from."""
 
     @property
     def text(self) -> str:
@@ -57,6 +62,26 @@ def read_evaluation_prompts(path: Path) -> list[Prompt]:
     return prompts
 
 
+def describe_prompts(prompts: Sequence[Prompt], unused: Iterable[str] = ()) -> list[Reason]:
+    """Return notes on answers in the prompts of a file, and on joined and ignored fields, which include `unused`."""
+    records = [prompt.record for prompt in prompts if prompt.record]
+    copies = CopiedAnswers()
+    for record in records:
+        copies.add(record)
+    notes = describe_copies([copies])
+    if joined := [record for record in records if record.joined]:
+        fields = _list_names(INDEX.sub("", name) for record in joined for name in record.joined)
+        counts = {"count": len(joined), "total": len(records)}
+        notes.append(Reason.of("text_fields_joined", **counts, fields=fields, where=joined[0].location))
+    if ignored := [*(name for prompt in prompts for name in prompt.ignored), *unused]:
+        notes.append(Reason.of("generate_fields_ignored", fields=_list_names(ignored)))
+    return notes
+
+
+def _list_names(names: Iterable[object]) -> str:
+    return ", ".join(map(str, dict.fromkeys(names)))
+
+
 def _parse_prompt(record: Record) -> Prompt:
     """Return a record's conversation without its final answer."""
     messages: list[Message] = []
@@ -69,6 +94,10 @@ def _parse_prompt(record: Record) -> Prompt:
     elif all(find_field(record, names) for names in PAIR_FIELDS):
         with suppress(ProgramError):  # its advice is about training
             messages = parse_preference(record, is_plain=False)[0].messages
+    answers = [record[name] for name in ANSWER_FIELDS if isinstance(record.get(name), str)]
+    has_answer = bool(messages) and messages[-1]["role"] == "assistant"
+    is_copied = has_answer and ends_with_copy(messages)
+    record.has_copied_answer = is_copied or any(contains_answer(messages, answer) for answer in answers)
     while messages and messages[-1]["role"] == "assistant":
         messages.pop()
     if not any(message["role"] == "user" for message in messages):
@@ -77,7 +106,7 @@ def _parse_prompt(record: Record) -> Prompt:
     variables = _parse_variables(record)
     collect_unused_fields(record)
     ignored = tuple(name for name in record.ignored if name in record and name not in ANSWER_FIELDS)
-    return Prompt(conversation.messages, conversation.tools, variables, ignored)
+    return Prompt(conversation.messages, conversation.tools, variables, ignored, record)
 
 
 def _parse_variables(record: Record) -> dict[str, Any]:

@@ -6,13 +6,15 @@ templates that format a turn differently once another follows it, such as Qwen3'
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
+from dataclasses import dataclass
 from functools import cached_property
 from itertools import accumulate, compress
 from os.path import commonprefix
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.text.omissions import CALL_TEXT, OmissionFinder
 from workers.text.sandbox import GENERATION_END, GENERATION_START, TemplateSandbox
 from workers.text.schemas import INLINE_REASONING, Conversation, Message, Span
 
@@ -28,15 +30,25 @@ THINK_END = re.compile(r"</think>\s*")
 GENERATION_MARKER = re.compile(f"[{GENERATION_START}{GENERATION_END}]")
 
 
+@dataclass(frozen=True, slots=True)
+class Rendering:
+    """A conversation's text, and the spans to train on, each including its end-of-turn token."""
+
+    text: str
+    spans: list[Span]
+    omits_call_text: bool
+    """Whether the template dropped the text of an answer that has tool calls."""
+
+
 class ChatRenderer:
     """A chat template, and what a probe conversation reveals about its turn boundaries."""
 
     def __init__(self, sandbox: TemplateSandbox, added_tokens: Mapping[str, int]) -> None:
         self._sandbox = sandbox
-        self._verified: set[str] = set()
         turn = [{"role": "user", "content": PROMPT}, ANSWER_PLACEHOLDER]
         calls = {"messages": turn[:1], "add_generation_prompt": True}, {"messages": turn * 2}
         prompt, chat = map(_strip_markers, sandbox.render(*calls))
+        self._omissions = OmissionFinder(sandbox, sandbox.source + chat)
         *contexts, tail = chat.split(ANSWER)
         if len(contexts) != 2 or not all(PROMPT in context for context in contexts):
             raise ProgramError(Reason.of("text_template_omits", field="messages"))
@@ -66,29 +78,33 @@ class ChatRenderer:
         unmoved, moved = self._sandbox.render(*calls)
         return REASONING in moved and unmoved.count("</think>") > moved.count("</think>") > 0
 
-    def render(self, conversation: Conversation) -> tuple[str, list[Span]]:
-        """Return the rendered text and the spans to train on, each including its end-of-turn token."""
+    def render(self, conversation: Conversation) -> Rendering:
+        """Render a conversation. Raise ProgramError if the template omits a message, a tool call or the tools."""
         messages = conversation.messages
-        trained = conversation.trained
         if self.moves_reasoning(conversation):
             messages = list(map(_move_reasoning, messages))
         call = {"messages": messages, "tools": conversation.tools}
         blanked = [ANSWER_PLACEHOLDER if message["role"] == "assistant" else message for message in messages]
         marked, skeleton = self._sandbox.render(call, call | {"messages": blanked})
-        for feature, change in _vary_features(messages, conversation.tools, self._verified):
-            if self._sandbox.render(call | change) == [marked]:
-                raise ProgramError(Reason.of("text_template_omits", field=feature))
-            self._verified.add(feature)
+        text = _strip_markers(marked)
+        has_all_answers = skeleton.count(ANSWER) == len(conversation.trained)
+        omitted = self._omissions.list_omitted(call, text, skeleton, has_all_answers=has_all_answers)
+        if feature := next((each for each in omitted if each != CALL_TEXT), None):
+            raise ProgramError(Reason.of("text_template_omits", field=feature))
+        return Rendering(text, self._locate_answers(conversation, call, marked, skeleton), CALL_TEXT in omitted)
+
+    def _locate_answers(self, conversation: Conversation, call: Message, marked: str, skeleton: str) -> list[Span]:
+        trained = conversation.trained
         text = _strip_markers(marked)
         spans = self._read_tags(marked, text)
         if spans and all(trained) and not conversation.masked:
-            return text, spans
+            return spans
         if len(spans) != len(trained):
             spans = self._align(text, _strip_markers(skeleton)) or self._align(text, self._blank_reasoning(call))
         if len(spans) != len(trained):
             raise ProgramError(Reason.of("text_template_mask"))
         answers = enumerate(zip(spans, _list_answers(conversation), strict=True))
-        return text, [
+        return [
             piece
             for index, (span, answer) in compress(answers, trained)
             for piece in _subtract_parts(text, span, answer["content"], conversation.masked.get(index, []))
@@ -221,20 +237,3 @@ def _subtract_around_reasoning(text: str, span: Span, block: re.Match[str], mask
 
 def _strip_markers(text: str) -> str:
     return text.replace(GENERATION_START, "").replace(GENERATION_END, "")
-
-
-def _vary_features(messages: list[Message], tools: object, verified: set[str]) -> Iterator[tuple[str, Message]]:
-    """Yield a change to each unverified feature. If the output stays the same, the template drops that feature."""
-    if tools and "tools" not in verified:
-        yield "tools", {"tools": None}
-    for index, message in enumerate(messages):
-        change: Message
-        if calls := message.get("tool_calls"):
-            renamed = [call | {"function": call["function"] | {"name": PROMPT}} for call in calls]
-            feature = "tool_calls"
-            change = {"tool_calls": renamed}
-        else:
-            feature = f"role: {message['role']}"
-            change = {"content": PROMPT}
-        if feature not in verified:
-            yield feature, {"messages": [*messages[:index], message | change, *messages[index + 1 :]]}

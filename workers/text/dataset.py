@@ -28,7 +28,7 @@ from workers.text.readers.record import Record
 from workers.text.templates import is_template_file, read_source
 from workers.text.tokenizer import Tokenizer, Tokens, list_tokenizer_files, read_eos_ids, unmask
 
-CACHE_VERSION = 7
+CACHE_VERSION = 8
 """Increment when the same input would give different cache files."""
 RECORD_OPTIONS = ("rename_columns", "ignore_columns", "skip_bad_records")
 """The options that decide which records and fields are read."""
@@ -126,6 +126,8 @@ class TextData:
     """The lines or rows of the skipped records, by file name."""
     is_corrected: bool
     """Whether release 0.3.0 gave one of the records other tokens or another loss mask."""
+    is_corrected_since_0_4: bool
+    """Whether release 0.4.0 may have trained on other tokens."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -311,6 +313,7 @@ def _open_dataset(tokens: Path, index: Path, tokenizer: Path | None, options: Te
         notes=tuple(notes),
         skipped=summary.skipped.numbers,
         is_corrected=summary.is_corrected,
+        is_corrected_since_0_4=summary.is_corrected_since_0_4,
     )
 
 

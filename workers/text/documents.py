@@ -17,10 +17,17 @@ import numpy as np
 import xxhash
 
 from workers.common.errors import ProgramError
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Reason, kinds_in
 from workers.common.wire.progress import STARTUP
-from workers.text.chat import REPEATED_THINK_BLOCK, ChatRenderer, list_omitted_reasoning, subtract_empty_think_blocks
+from workers.text.chat import (
+    REPEATED_THINK_BLOCK,
+    ChatRenderer,
+    Rendering,
+    list_omitted_reasoning,
+    subtract_empty_think_blocks,
+)
 from workers.text.columns import INDEX, ColumnMap
+from workers.text.copied_answers import CopiedAnswers, describe_copies, ends_with_copy
 from workers.text.loss_flags import collect_unused_fields, is_likely_flag
 from workers.text.preferences import PREFERENCE_FIELDS, parse_preference
 from workers.text.readers.decoding import read_chunks
@@ -117,13 +124,22 @@ class Summary:
     is_template_replaced: bool = False
     """Whether `chat_template` takes the place of a different template of the model."""
     is_corrected: bool = False
+    is_corrected_since_0_4: bool = False
+    joined_fields: list[str] = field(default_factory=list)
+    copied_answers: dict[str, CopiedAnswers] = field(default_factory=dict)
+    """By file name."""
 
     def count_record(self, record: Record) -> None:
         """Count a record and its warnings."""
         self.records += 1
         self.is_corrected |= record.is_corrected
+        self.is_corrected_since_0_4 |= record.is_corrected_since_0_4
+        self.copied_answers.setdefault(record.file, CopiedAnswers()).add(record)
         for code in record.warnings:
             self.warn(code, record)
+        if record.joined:
+            self.warn("text_fields_joined", record)
+            _add_names(self.joined_fields, record.joined)
 
     def count_document(self, record: Record, sequences: Sequence[Tokens], length: int) -> bool:
         """Count a document, and return whether each of its sequences has a token to train on after truncation."""
@@ -145,17 +161,17 @@ class Summary:
         self.examples.setdefault(code, (record.file, record.number, record.is_row))
 
     def add_ignored(self, record: Record) -> None:
-        """Remember the first distinct names of ignored fields, without their list indices."""
-        for names, paths in ((self.ignored_fields, record.ignored), (self.ignored_flags, record.flags)):
-            for name in (INDEX.sub("", path) for path in paths):
-                if name not in names and len(names) < MAX_IGNORED_FIELDS:
-                    names.append(name)
+        """Remember the names of a record's ignored fields."""
+        _add_names(self.ignored_fields, record.ignored)
+        _add_names(self.ignored_flags, record.flags)
 
     def describe_warnings(self, length: int) -> list[Reason]:
         """Return one message per kind of warning."""
         places = {code: Record({}, *example).location for code, example in self.examples.items()}
-        notes = [
-            Reason.of(code, count=count, total=self.records, length=length, where=places[code])
+        details = {"text_fields_joined": {"fields": ", ".join(map(_quote, self.joined_fields))}}
+        notes = describe_copies(self.copied_answers.values())
+        notes += [
+            Reason.of(code, count=count, total=self.records, length=length, where=places[code], **details.get(code, {}))
             for code, count in self.warnings.items()
         ]
         named = {
@@ -246,6 +262,8 @@ class DocumentEncoder(ExitStack):
             raise ProgramError(Reason.of("text_bad_record", why=error)) from error
         self.summary.records += 1
         self.summary.skipped.add(record, error)
+        # Earlier releases kept such a record if the template had rendered the feature in one before it.
+        self.summary.is_corrected_since_0_4 |= "text_template_omits" in kinds_in(Reason.from_error(error))
 
     def _encode_file(self, path: Path) -> Iterator[tuple[Record, Document]]:
         match detect_format(path, self._columns.fields):
@@ -329,26 +347,35 @@ class DocumentEncoder(ExitStack):
         renderer = self._open_renderer(record, has_tools=bool(conversation.tools))
         try:
             record.is_corrected |= renderer.moves_reasoning(conversation)
-            text, spans = renderer.render(conversation)
+            rendering = renderer.render(conversation)
         except ProgramError as error:
             raise ProgramError(Reason.of("text_in_record", where=record.location, why=error)) from error
-        *earlier, last = list_omitted_reasoning(conversation, text)
-        if last or any(earlier):
-            record.warnings.append("text_reasoning_omitted" if last else "text_earlier_reasoning_omitted")
-        if renderer.prefill not in text:
-            record.warnings.append("text_prefill_omitted")
-        if REPEATED_THINK_BLOCK.search(text):
-            record.warnings.append("text_think_repeated")
+        self._check_rendering(record, conversation, rendering, renderer.prefill)
         self._check_messages(record, conversation, renderer.stop_text)
+        text = rendering.text
+        spans = rendering.spans
         limit = MAX_TOKEN_CHARACTERS * (self._options.length + 2)
         if spans[-1][1] > limit:
-            spans.append((limit - 1, limit))  # stands for the skipped answers, so that they count as truncated
+            spans = [*spans, (limit - 1, limit)]  # stands for the skipped answers, so that they count as truncated
         if self._options.mask_empty_think:
             spans = subtract_empty_think_blocks(text, spans)
         return len(text), map(self.tokenizer.encode_chat, [text[:limit]], [spans])
 
+    def _check_rendering(self, record: Record, conversation: Conversation, rendering: Rendering, prefill: str) -> None:
+        """Count a conversation whose answers the template shortens, or starts otherwise than in generation."""
+        *earlier, last = list_omitted_reasoning(conversation, rendering.text)
+        if last or any(earlier):
+            record.warnings.append("text_reasoning_omitted" if last else "text_earlier_reasoning_omitted")
+        if rendering.omits_call_text:
+            record.warnings.append("text_call_text_omitted")
+        if prefill not in rendering.text:
+            record.warnings.append("text_prefill_omitted")
+        if REPEATED_THINK_BLOCK.search(rendering.text):
+            record.warnings.append("text_think_repeated")
+
     def _check_messages(self, record: Record, conversation: Conversation, stop: str) -> None:
         """Count a conversation with missing or consecutive messages, or one that already has a template's tokens."""
+        record.has_copied_answer |= ends_with_copy(conversation.messages)
         if any(message["role"] == "user" and not message["content"].strip() for message in conversation.messages):
             record.warnings.append("text_empty_prompt")
         if any(first["role"] == second["role"] == "assistant" for first, second in pairwise(conversation.messages)):
@@ -433,6 +460,13 @@ def split_pair(document: Tokens) -> list[Tokens]:
 
 def _are_names(names: Iterable[object]) -> bool:
     return all(isinstance(name, str) and name.strip() for name in names)
+
+
+def _add_names(names: list[str], paths: Iterable[str]) -> None:
+    """Remember the first distinct names of fields, without their list indices."""
+    for name in (INDEX.sub("", path) for path in paths):
+        if name not in names and len(names) < MAX_IGNORED_FIELDS:
+            names.append(name)
 
 
 def _quote(name: str) -> str:

@@ -62,12 +62,14 @@ def read_records(
         notes += [note for note in skipped.describe(total) if note not in notes]
 
 
-def list_data_marks(options: TextOptions, *, is_corrected: bool = False) -> list[str]:
+def list_data_marks(options: TextOptions, data: TextData | None = None) -> list[str]:
     """Return the additions to the digest of the job's data, which covers only some samples and could miss these."""
     digest = digest_record_options(options)
     marks = [f"record options {digest}"] if digest else []
-    if is_corrected:
+    if data and data.is_corrected:
         marks.append("corrected text records")
+    if data and data.is_corrected_since_0_4:
+        marks.append("corrected prompts")
     return marks
 
 

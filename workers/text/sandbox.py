@@ -28,6 +28,7 @@ class TemplateSandbox:
 
     def __init__(self, source: str, variables: Mapping[str, Any]) -> None:
         import_library("jinja2")
+        self.source = source
         self._process = subprocess.Popen(
             [sys.executable, "-P", Path(__file__).with_name("render_process.py")],
             stdin=subprocess.PIPE,

@@ -173,9 +173,56 @@ def parse_prompt(record: Record, field: str) -> list[Message]:
             record["tools"] = request["tools"]
     if _holds_messages(record.require(field), may_be_serialized=True):
         return mask_answers(parse_messages(record, field))
-    names = (field, *INPUT_FIELDS) if field == "problem" else PROMPT_FIELDS + INPUT_FIELDS
-    texts = [record.text(name) for name in names if find_field(record, (name,))]
+    prompts = _list_filled(record, (field,)) if field == "problem" else _select_prompts(record)
+    texts = [text for names in (prompts, _list_filled(record, INPUT_FIELDS)) for text in _read_synonyms(record, names)]
     return [{"role": "user", "content": "\n".join(dict.fromkeys(texts))}]
+
+
+def _select_prompts(record: Record) -> list[str]:
+    """Return the prompt columns to read: the renamed ones, or else those that do not repeat another."""
+    filled = _list_filled(record, PROMPT_FIELDS)
+    is_renamed = record.renamed.keys() & PROMPT_FIELDS
+    unread = set(filled) - record.renamed.keys() if is_renamed else _find_repeats(record, filled)
+    kept = [name for name in filled if name not in unread]
+    for name in unread:
+        if any(record[name] == record[other] for other in kept):  # nothing is lost, so it needs no note
+            record.used.add(name)
+        else:
+            record.used.discard(name)
+            record.is_corrected_since_0_4 = True
+    return kept
+
+
+def _find_repeats(record: Record, filled: list[str]) -> set[str]:
+    """Return the columns that are redundant because `prompt` is a formatted version of another.
+
+    Beside Alpaca's `instruction`, it is the whole example, often with the answer. Beside a question, it adds what the
+    model needs, such as a passage or choices.
+    """
+    has_others = len(filled) > 1 or "instruction" in record
+    if "prompt" not in filled or not has_others:
+        return set()
+
+    def is_in_prompt(name: str) -> bool:
+        part, whole = (" ".join(record.convert_text(each, record[each]).split()) for each in (name, "prompt"))
+        return part in whole
+
+    request = find_field(record, ("instruction", "input")) if record.get("instruction") is not None else None
+    if request and is_in_prompt(request):
+        return {"prompt"}
+    return {name for name in filled if name in ("question", "query") and is_in_prompt(name)}
+
+
+def _read_synonyms(record: Record, names: list[str]) -> list[str]:
+    """Return the texts of columns with one meaning. Note that they are joined, unless the user renamed them so."""
+    texts = [record.text(name) for name in names]
+    if len(set(texts)) > 1 and not record.renamed.keys() >= set(names):
+        record.joined += names
+    return texts
+
+
+def _list_filled(fields: Message, names: tuple[str, ...]) -> list[str]:
+    return [name for name in names if name in fields and find_field(fields, (name,))]
 
 
 def mask_answers(messages: list[Message]) -> list[Message]:
@@ -355,8 +402,19 @@ def parse_message(record: Record, field: str, item: Any) -> Message:
     if message["role"] == "assistant":
         _add_answer_options(record, field, message, item)
     if isinstance(content, list):
+        given = {name: message[name] for name in ("reasoning_content", "tool_calls") if name in message}
         _add_parts(record, f"{field}.{key}", message, content)
+        record.joined += [f"{field}.{each}" for name in given if given[name] != message[name] for each in (name, key)]
+    if len(item) > 2:
+        _note_unread_synonyms(record, field, item)
     return message
+
+
+def _note_unread_synonyms(record: Record, field: str, item: Message) -> None:
+    """Name the keys of a message that differ from the synonym that was read."""
+    for names in (("value", "content"), REASONING_KEYS, ("tool_calls", "function_call")):
+        first, *others = _list_filled(item, names) or names[:1]
+        record.ignored |= {f"{field}.{name}": item[name] for name in others if item[name] != item[first]}
 
 
 def _select_content_key(item: Message, role_key: str) -> str:

@@ -69,6 +69,12 @@ class Record(dict[str, Any]):
         """Whether the record is a whole text, to which no chat template adds anything."""
         self.is_corrected = False
         """Whether release 0.3.0 accepted the record, but gave it other tokens or another loss mask."""
+        self.is_corrected_since_0_4 = False
+        """Whether release 0.4.0 may have trained on other tokens for the record."""
+        self.joined: list[str] = []
+        """The paths of synonymous fields whose contents were concatenated."""
+        self.has_copied_answer = False
+        """Whether the prompt contains the answer."""
 
     @classmethod
     def of_error(cls, error: ProgramError, file: str, line: int) -> "Record":
