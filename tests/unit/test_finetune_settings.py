@@ -38,6 +38,7 @@ def read_config(changes, **params):
         ("rope_scaling", {"type": "longrope", "factor": 4}),
         ("rope_scaling", {"type": "yarn", "factor": 4}),
         ("rope_scaling", {"type": "yarn", "factor": 4, "original_max_position_embeddings": 8, "truncate": False}),
+        ("rope_scaling", {"type": "yarn", "factor": 4, "original_max_position_embeddings": 8, "truncate": None}),
         ("rope_scaling", {"rope_type": "llama3", "factor": 8}),
         ("rope_parameters", {"partial_rotary_factor": 0.5}),
         ("rope_parameters", {"full_attention": {"rope_theta": 5}}),
@@ -127,6 +128,7 @@ def test_transformers_4_and_5_spellings_are_equal():
 
 
 LINEAR = {"rope_type": "linear", "factor": 2}
+FREQUENCIES = {"low_freq_factor": 1, "high_freq_factor": 4}
 YARN = {"rope_type": "yarn", "factor": 4, "original_max_position_embeddings": 8}
 
 
@@ -224,6 +226,10 @@ def test_each_layer_gets_its_window(changes, windows):
         (MISTRAL, "layer_types", [FULL, "linear_attention"]),
         (QWEN | {"use_sliding_window": False}, "layer_types", [FULL, SLIDING]),
         ({"rope_scaling": YARN}, "original_max_position_embeddings", 4),
+        ({"rope_scaling": YARN | {"rope_type": "llama3"} | FREQUENCIES}, "original_max_position_embeddings", 4),
+        (QWEN | {"model_type": "qwen3_moe"}, "layer_types", [FULL, SLIDING]),
+        (GEMMA, "rope_scaling", {"type": "linear", "factor": 2}),
+        (QWEN, "per_layer_config", {"1": {"sliding_window": 2}}),
     ],
 )
 def test_unsupported_option_of_a_family_is_refused_by_name(base, name, value):

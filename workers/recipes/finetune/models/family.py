@@ -11,6 +11,7 @@ from .rope_config import (
     PARTIAL,
     ROPE_KEYS,
     SLIDING_THETA,
+    check_split_scaling,
     merge_rope,
     merge_split_rope,
     read_rope,
@@ -117,6 +118,8 @@ class Family:
 
     def _read_attention(self, config: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
         kinds = split_rope("config.json: ", config) if self.splits_rope else [config] * 2
+        if self.splits_rope:
+            check_split_scaling(config)
         [rotary_dim] = {read_rotary_dim(each, config["head_dim"], PARTIAL in self.defaults) for each in kinds}
         ropes = {"rope": read_rope(kinds[0]), "sliding_rope": read_rope(kinds[1]), "rotary_dim": rotary_dim}
         require_integer(f"config.json: {self.attention_scalar}", config.get(self.attention_scalar))
@@ -131,6 +134,7 @@ class Family:
         expected = "no value; use the unquantized model"
         method = quantization.get("quant_method", quantization) if isinstance(quantization, dict) else quantization
         require(quantization is None, "config.json: quantization_config", method, expected)
+        require_choice("config.json: per_layer_config", config.get("per_layer_config") or None, [None])
         own = {self.activation_field: self.activation, "architectures": [self.architecture]}
         for name, supported in {**FIXED, **self.fixed, **own}.items():
             require_choice(f"config.json: {name}", config.get(name, supported), [supported])

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ..options import require, require_integer
-from .config import ExpertsConfig, Window
+from .config import FULL, ExpertsConfig, Window
 from .family import Family
 
 EXPERT_SIZES = ("num_experts", "num_experts_per_tok", "moe_intermediate_size", "decoder_sparse_step")
@@ -25,8 +25,12 @@ def read_experts(config: Mapping[str, Any]) -> ExpertsConfig:
 
 
 def read_window(config: Mapping[str, Any]) -> Window:
-    """Unlike in Qwen3, `use_sliding_window` applies to all layers."""
+    """Unlike in Qwen3, `use_sliding_window` applies to all layers, and transformers ignores `layer_types`."""
     size = config.get("sliding_window") if config.get("use_sliding_window") else None
+    kinds = config.get("layer_types")
+    has_full_layers = isinstance(kinds, list) and FULL in kinds
+    expected = "no value, because transformers gives all layers of this model the sliding window"
+    require(not (size and has_full_layers), "config.json: layer_types", kinds, expected)
     return size, () if size is None else range(config["num_hidden_layers"])
 
 

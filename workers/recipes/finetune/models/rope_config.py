@@ -62,6 +62,14 @@ def split_rope(prefix: str, config: Mapping[str, Any]) -> tuple[dict[str, Any], 
     return full | ({"rope_scaling": None} if removes_scaling else {}), sliding
 
 
+def check_split_scaling(config: Mapping[str, Any]) -> None:
+    """Raise ValueError for the old key `type`, which transformers 5 ignores if it supplies split RoPE's defaults."""
+    scaling = config.get("rope_scaling") or {}
+    is_ignored = "rope_type" not in scaling and "rope_parameters" not in config and scaling.get("type") != "default"
+    expected = "the key rope_type instead of type, which transformers 5 ignores for this model"
+    require(not (is_ignored and scaling.get("type")), "config.json: rope_scaling", scaling, expected)
+
+
 def check_rope_overrides(overrides: Mapping[str, Any], changes: Mapping[str, Any], kind: str) -> None:
     """Raise ValueError for an override that would have no effect."""
     theta, parameters, scaling = map(overrides.get, ROPE_KEYS)
@@ -95,9 +103,12 @@ def read_rope(config: Mapping[str, Any]) -> dict[str, Any]:
     kind = nested.get("rope_type", "default")
     require_choice(f"{where}.rope_type", kind, list(ROPE_FIELDS))
     values = {"rope_theta": 10000, CONTEXT: config.get(CONTEXT, config.get("max_position_embeddings")), **nested}
+    if CONTEXT in ROPE_FIELDS[kind]:  # transformers 5 prefers the top-level field, and transformers 4 the nested one
+        outer = config.get(CONTEXT, values[CONTEXT])
+        expected = f"{values[CONTEXT]!r}, as in {select_rope_key(config)}"
+        require(outer == values[CONTEXT], f"config.json: {CONTEXT}", outer, expected)
     if kind == "yarn":
-        require_choice(f"{where}.truncate", nested.get("truncate", True), [True])
-        require_choice(f"config.json: {CONTEXT}", config.get(CONTEXT, values[CONTEXT]), [values[CONTEXT]])
+        require_choice(f"{where}.truncate", config[select_rope_key(config)].get("truncate", True), [True])
         return read_yarn(where, values)
     names = ("rope_theta", *ROPE_FIELDS[kind])
     return {"rope_type": kind, **{name: read_number(f"{where}.{name}", values.get(name)) for name in names}}
