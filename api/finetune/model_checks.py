@@ -13,7 +13,8 @@ from workers.common.wire.hub_access import HubAccess
 from workers.recipes.finetune.models import read_config
 from workers.recipes.finetune.settings import Params
 from workers.weights.huggingface.extension import compare_base, fetch_parts, read_trainable_adapter
-from workers.weights.huggingface.tokens import write_tokenizer
+from workers.weights.huggingface.token_rows import describe_own_rows, find_own_rows
+from workers.weights.huggingface.tokens import describe_changed_text, write_tokenizer
 from workers.weights.pretrained.files import index_weights
 from workers.weights.pretrained.hub import ModelSource, PretrainedModel
 from workers.weights.pretrained.tying import HEAD, check_tied_head, find_embedding
@@ -58,10 +59,14 @@ def check_model(params: Params, hub: HubAccess, scratch: Path) -> CheckedModel:
     notes = _check_context(config.values, params)
     if not is_extended:
         return CheckedModel(model.revision, model.folder, config.vocab_size, parameters, notes)
-    vocab_size = _measure_vocabulary(model, adapter) if adapter else config.vocab_size
+    vocab_size, own_rows = _read_vocabulary(model, adapter) if adapter else (config.vocab_size, [])
     new_ids = write_tokenizer(scratch, model.folder, adapter.folder if adapter else None, params.add_tokens)
     shutil.copyfile(model.folder / "config.json", scratch / "config.json")  # it may name stop tokens
     notes += compare_base(model, adapter)
+    notes += (
+        *describe_own_rows(own_rows, new_ids, params.add_tokens),
+        *describe_changed_text(scratch, params.add_tokens),
+    )
     return CheckedModel(model.revision, scratch, max(vocab_size, new_ids.stop), parameters, notes)
 
 
@@ -117,8 +122,9 @@ def _check_overrides(stored: Mapping[str, Any], overrides: Mapping[str, Any]) ->
             raise ValueError(Reason.of("finetune_shape_override", name=name, value=value, stored=stored[name]))
 
 
-def _measure_vocabulary(model: PretrainedModel, adapter: PretrainedModel) -> int:
-    """Check the adapter's tensors, which may resize the tables. For a download, only the job can."""
+def _read_vocabulary(model: PretrainedModel, adapter: PretrainedModel) -> tuple[int, list[int]]:
+    """Check the adapter's tensors, and return the size of its tables and its own rows. For a download, the job does."""
     if model.revision or adapter.revision:
-        return UNKNOWN_VOCAB_SIZE
-    return read_trainable_adapter(adapter.folder, model.folder).vocab_size
+        return UNKNOWN_VOCAB_SIZE, []
+    found = read_trainable_adapter(adapter.folder, model.folder)
+    return found.vocab_size, find_own_rows(found, adapter.folder, model.folder)

@@ -84,6 +84,7 @@ def test_a_continued_adapter_starts_at_the_loss_of_peft(tmp_path, kind):
     export_both(tmp_path)
     assert_adapter_gives_merged_model(tmp_path, base)
     given, trained = (read_adapter(each, base) for each in (folder, tmp_path / "peft"))
+    assert given.config.lora_dropout == trained.config.lora_dropout
     assert given.updates.keys() == trained.updates.keys()
     assert given.weights.keys() == trained.weights.keys()
     after = read_arrays(trained.weights)
@@ -106,12 +107,14 @@ def test_new_tokens_are_trained_identically_in_every_layout(tmp_path):
     base = write_model(tmp_path / "base", num_key_value_heads=2)
     data = write_chats(tmp_path / "chats.jsonl")
     params = {"model": str(base), "data": str(data), "lora": 2, "add_tokens": "你好,<unused>", "parts": 2}
+    params["lora_dropout"] = 0.25
     spec = {"params": params, "epochs": None, "steps": 3, "execution": "eager"}
     single = train(PROGRAM, 1, tmp_path, **spec).result
     parallel = train(PROGRAM, 2, tmp_path / "parallel", layout={"tensor": 2}, **spec).result
     assert parallel.weights_sha256 == single.weights_sha256
     export_both(tmp_path)
     assert_adapter_gives_merged_model(tmp_path, base)
+    assert read_adapter(tmp_path / "peft", base).config.lora_dropout == 0.25
     used, unused = load_file(tmp_path / "hf" / "model.safetensors")[EMBEDDING][VOCABULARY:]
     assert np.abs(used - unused).max() > 1e-4
     for format in ("hf", "peft"):

@@ -16,11 +16,12 @@ from workers.compute.internals.lazy_imports import deferring_scipy
 from workers.conformance.process import measure_spare_memory, yield_to_ranks
 from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.inference.decoding import Completion
-from workers.inference.folder import RECORD, ModelFiles
+from workers.inference.folder import ModelFiles
 from workers.inference.process import CompletionRequest, write_result
 from workers.inference.prompts import read_evaluation_prompts
 from workers.inference.sampling import TokenSampling
 from workers.weights.huggingface.folder import encode_folder
+from workers.weights.huggingface.token_rows import RECORD
 from workers.weights.reading import read_weights, write_files
 
 GREEDY = TokenSampling(max_new_tokens=128)

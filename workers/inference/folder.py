@@ -9,12 +9,12 @@ from tempfile import TemporaryDirectory
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.weights.huggingface.adapter import read_adapter
 from workers.weights.huggingface.adapter_config import read_adapter_config, read_json
+from workers.weights.huggingface.token_rows import RECORD, describe_own_rows, find_own_rows
 from workers.weights.huggingface.tokens import write_tokenizer
 from workers.weights.pretrained.hub import ModelSource
 from workers.weights.pretrained.snapshots import ADAPTER_CONFIG
-
-RECORD = "muster.json"
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +34,12 @@ class ModelFiles:
             write_tokenizer(Path(name), self.weights, self.adapter)
             shutil.copyfile(self.weights / "config.json", Path(name, "config.json"))  # it may name stop tokens
             yield Path(name)
+
+    def describe_unreachable_rows(self) -> list[Reason]:
+        """Return a note if the adapter has rows for tokens that the tokenizer lacks."""
+        if self.adapter is None:
+            return []
+        return describe_own_rows(find_own_rows(read_adapter(self.adapter, self.weights), self.adapter, self.weights))
 
 
 def is_model_folder(folder: Path) -> bool:

@@ -22,7 +22,7 @@ from workers.common.wire.hub_access import read_hub_access
 from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.inference.decoding import CausalModel, Completion
 from workers.inference.folder import is_model_folder, locate_base, locate_model
-from workers.inference.prompts import VARIABLES_FIELD, Prompt
+from workers.inference.prompts import VARIABLES_FIELD, Prompt, describe_prompts
 from workers.inference.sampling import TokenSampling, read_generation_config
 from workers.weights.huggingface.adapter_config import read_json
 from workers.weights.huggingface.tokens import GENERATION_CONFIG
@@ -79,11 +79,9 @@ def run_chat(session: ChatSession, system: str | None) -> None:
 
 def print_completions(session: ChatSession, prompts: list[Prompt], as_json: bool) -> None:
     """Print each model's completion of each prompt."""
-    ignored = [name for prompt in prompts for name in prompt.ignored]
-    if session.chat_tokenizer.is_raw and any(prompt.variables for prompt in prompts):
-        ignored.append(VARIABLES_FIELD)
-    if ignored:
-        _print_note(Reason.of("generate_fields_ignored", fields=", ".join(map(str, dict.fromkeys(ignored)))))
+    ignores_variables = session.chat_tokenizer.is_raw and any(prompt.variables for prompt in prompts)
+    for note in describe_prompts(prompts, [VARIABLES_FIELD] if ignores_variables else []):
+        _print_note(note)
     for number, prompt in enumerate(prompts):
         if not as_json:
             separator = "\n" if number else ""
@@ -143,6 +141,8 @@ def open_session(
         with files["model"].opening_tokenizer() as tokenizer:
             chat_tokenizer = ChatTokenizer(tokenizer, **tokenizer_options)
             sampling = read_sampling(given, tokenizer if uses_config else None)
+        for note in files["model"].describe_unreachable_rows():
+            _print_note(note)
         base_chat_tokenizer = chat_tokenizer.with_vocabulary(files["base"].weights) if has_base else None
         os.environ.setdefault("GLOG_v", "3")  # MindSpore's warnings would interrupt the answers
         from workers.inference.model import LanguageModel, start_runtime  # deferred, because it loads MindSpore

@@ -19,6 +19,7 @@ from tests.builders import write
 from tests.messages import has_code, pattern
 from tests.mock_hub import replace_hub_variables, serve_hub
 from tests.tiny_chat_model import ANSWER, create_weights, write_adapter, write_chats, write_model
+from tests.unit.workers.test_adapters import write_table_adapter
 from workers.common.errors import ProgramError
 from workers.common.jobfolder import packing
 from workers.recipes.finetune import FOLDER as PROGRAM
@@ -127,6 +128,16 @@ def test_an_adapter_is_checked_and_stands_for_its_base(tmp_path):
     assert has_code(run_dry("base chats.jsonl --adapter moved").output, "adapter_other_base", named="/elsewhere")
     write_adapter(tmp_path / "wider", "base", r=3)
     assert has_code(run_dry("wider chats.jsonl").output, "adapter_tensor_shape")
+
+
+def test_a_dry_run_names_an_adapters_own_rows_and_the_answers_in_evaluation_prompts(tmp_path):
+    (tmp_path / "tables").mkdir()
+    _, adapter, _ = write_table_adapter(tmp_path / "tables", 0, 2, [0, 1])
+    (tmp_path / "prompts.jsonl").write_text(json.dumps({"prompt": "1 + 1? Answer: 2", "completion": "2"}))
+    output = run_dry(f"{adapter} chats.jsonl --add-tokens <call> --eval-prompts prompts.jsonl").output
+    assert has_code(output, "adapter_rows_kept", tokens="'<call>'")
+    assert has_code(output, "adapter_rows_unreachable", count=1)
+    assert has_code(output, "text_answer_in_prompt", count=1, total=1)
 
 
 def test_small_data_is_packed_only_on_request():

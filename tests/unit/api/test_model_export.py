@@ -102,7 +102,7 @@ def test_a_model_folder_is_merged_complete_and_free_of_secrets(bench, client, ba
 @pytest.mark.slow
 def test_the_cli_writes_an_adapter_and_never_mixes_exports(bench, client, base, tmp_path, monkeypatch):
     monkeypatch.setattr("api.cli.read.connect", lambda: client)
-    job = create_job(bench, HuggingFace(base, lora_alpha=3), ["0.q.lora_A.weight"])
+    job = create_job(bench, HuggingFace(base, lora_alpha=3, lora_dropout=0.25), ["0.q.lora_A.weight"])
     folder = tmp_path / "out"
     assert bench.user.get(f"/v1/jobs/{job}/export/formats").json()["items"] == [{"format": "hf"}, {"format": "peft"}]
     (folder / ".git").mkdir(parents=True)
@@ -111,6 +111,7 @@ def test_the_cli_writes_an_adapter_and_never_mixes_exports(bench, client, base, 
     np.testing.assert_equal(load_file(folder / "adapter_model.safetensors"), expected)
     config = read_json(folder, "adapter_config")
     assert [config[key] for key in ("r", "lora_alpha", "target_modules", "revision")] == [2, 3, ["q"], "abc"]
+    assert config["lora_dropout"] == 0.25
     before = set(folder.iterdir())
     assert folder / "config.json" not in before
     assert "new or empty folder" in CliRunner().invoke(app, ["export", job, str(folder), "--format", "hf"]).output
@@ -202,6 +203,7 @@ def test_a_model_from_scratch_names_its_special_tokens(tmp_path, ids, named, exp
 def test_an_invalid_declaration_is_refused(base, tmp_path):
     for declared, code in (
         (HuggingFace(base), "export_lora_alpha"),
+        (HuggingFace(base, lora_alpha=1, lora_dropout=1), "export_lora_dropout"),
         (HuggingFace(base, lora_alpha=1, modules_to_save=["lm_head"]), "export_saved_module"),
         (HuggingFace(tmp_path, lora_alpha=1), "export_base_file"),
         (HuggingFace(base, {"labels": {"a"}}, 1), "export_config"),

@@ -7,22 +7,25 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
+from tokenizers import Tokenizer as Backend
+from tokenizers import decoders, models, normalizers
 
 from api.cli.full.completions import _opening_folder
 from service.settings import ROOT
-from tests.messages import pattern
+from tests.messages import has_code, pattern
 from tests.mock_hub import serve_hub
 from tests.tiny_chat_model import VOCABULARY, WIDTH, create_weights, write_adapter, write_model
 from workers.common.errors import ProgramError
 from workers.common.wire.hub_access import read_hub_access
 from workers.inference.chat_tokenizer import ChatTokenizer
-from workers.inference.folder import locate_model
+from workers.inference.folder import ModelFiles, locate_model
 from workers.inference.prompts import Prompt
 from workers.text.tokenizer import Tokenizer
 from workers.weights.dtypes import read_array
 from workers.weights.huggingface.adapter import PREFIX, read_adapter
 from workers.weights.huggingface.extension import _open_array, extend_model, read_trainable_adapter
 from workers.weights.huggingface.lora import extract_adapter
+from workers.weights.huggingface.tokens import write_tokenizer
 from workers.weights.pretrained.files import index_weights
 from workers.weights.pretrained.hub import ModelSource
 
@@ -154,6 +157,63 @@ def test_new_tokens_get_the_mean_row_and_use_spare_rows_first(tmp_path, spare, r
     prompt = Prompt([{"role": "user", "content": "你好<call>"}])
     assert chat_tokenizer.encode(prompt) == [VOCABULARY + 1, VOCABULARY]
     assert chat_tokenizer.with_vocabulary(base).encode(prompt) == ChatTokenizer(base, is_raw=True).encode(prompt)
+
+
+def write_table_adapter(tmp_path, spare, rows, changed):
+    """Return a tied base with `spare` rows, an adapter whose table has `rows` beyond the tokenizer, and that table."""
+    base = write_model(tmp_path / "base", vocab_size=VOCABULARY + spare)
+    weights = create_weights()
+    table = np.concatenate([weights[EMBEDDING], np.full((max(spare, rows), WIDTH), 9, np.float32)])
+    save_file(weights | {EMBEDDING: table[: VOCABULARY + spare]}, base / "model.safetensors")
+    table = table[: VOCABULARY + rows] * np.float32(1.003)  # as much as rounding to bfloat16
+    table[VOCABULARY:][changed] = np.arange(len(changed))[:, None]
+    settings = {"modules_to_save": ["embed_tokens", "lm_head"], "ensure_weight_tying": True}
+    adapter = write_adapter(tmp_path / "adapter", str(base), **settings)
+    path = adapter / "adapter_model.safetensors"
+    save_file(load_file(path) | {PREFIX + EMBEDDING: table, f"{PREFIX}lm_head.weight": table.copy()}, path)
+    return base, adapter, table
+
+
+@pytest.mark.parametrize(
+    ("spare", "rows", "changed"),
+    [(0, 2, [0, 1]), (5, 5, [0, 1]), (5, 2, [])],
+    ids=["grown", "spare", "shrunken and frozen"],
+)
+def test_tokens_that_are_added_again_keep_the_rows_of_the_adapter(tmp_path, spare, rows, changed):
+    base, adapter, table = write_table_adapter(tmp_path, spare, rows, changed)
+    model = extend(tmp_path, base, adapter, ["<call>", "</call>", "<new>"])
+    found = read_tensor(model.folder, EMBEDDING)
+    np.testing.assert_equal(found[: VOCABULARY + 2], table[: VOCABULARY + 2])
+    np.testing.assert_allclose(found[VOCABULARY + 2], table[:VOCABULARY].mean(0), atol=1e-7)
+    [note] = model.notes
+    assert has_code(note, "adapter_rows_kept", tokens="'<call>', '</call>'")
+    shutil.rmtree(model.folder)
+    for [note] in (extend(tmp_path, base, adapter).notes, ModelFiles(base, adapter).describe_unreachable_rows()):
+        assert has_code(note, "adapter_rows_unreachable", count=2, first=VOCABULARY)
+
+
+@pytest.mark.parametrize(
+    ("spare", "rows", "tokens"), [(5, 5, ["<old>"]), (0, 7, ["<old>"]), (5, 5, [])], ids=["spare", "padded", "export"]
+)
+def test_unused_rows_of_an_adapter_with_its_tokenizer_start_as_the_mean(tmp_path, spare, rows, tokens):
+    base, adapter, table = write_table_adapter(tmp_path, spare, rows, list(range(rows)))
+    write_tokenizer(adapter, base, None, tokens)
+    if not tokens:
+        (adapter / "muster.json").write_text("{}")
+    model = extend(tmp_path, base, adapter, ["<new>"])
+    count = VOCABULARY + len(tokens)
+    np.testing.assert_allclose(read_tensor(model.folder, EMBEDDING)[count], table[:count].mean(0), atol=1e-7)
+    assert not model.notes
+
+
+def test_a_space_that_the_tokenizer_inserts_after_a_new_token_gets_a_note(tmp_path):
+    base = write_model(tmp_path / "base")
+    tokenizer = Backend(models.BPE({"▁": 0, "a": 1, "b": 2}, []))  # with the pipeline of Llama 2
+    tokenizer.normalizer = normalizers.Sequence([normalizers.Prepend("▁"), normalizers.Replace(" ", "▁")])
+    tokenizer.decoder = decoders.Sequence([decoders.Replace("▁", " "), decoders.Fuse(), decoders.Strip(" ", 1, 0)])
+    tokenizer.save(str(base / "tokenizer.json"))
+    [note] = extend(tmp_path, base, tokens=["<call>"]).notes
+    assert has_code(note, "tokens_change_text", decoded="'a<call> b'")
 
 
 def test_a_token_of_the_tokenizer_configuration_keeps_its_id(tmp_path):

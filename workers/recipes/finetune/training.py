@@ -110,8 +110,11 @@ def declare_export(ctx: "Context", params: Params, setup: Setup) -> Any:
         return None
     prompts = params.eval_prompts
     is_asset = prompts and not prompts.startswith("/")
+    # A host of release 0.4.0 or earlier can train the job, but lacks this argument.
+    dropout = {"lora_dropout": params.lora_dropout} if hasattr(ctx.HuggingFace, "lora_dropout") else {}
     return ctx.HuggingFace(
         **setup.export,
+        **dropout,
         lora_alpha=setup.root.extension.alphas if params.adapter else (params.lora_alpha or None),
         modules_to_save=setup.root.list_saved_modules(),
         eval_prompts=ctx.asset(str(prompts)) if is_asset else prompts,

@@ -17,6 +17,7 @@ class HuggingFace:
     - `config` overrides top-level fields of config.json.
     - `lora_alpha` is required with LoRA: `M.weight` + lora_alpha / rank × `M.lora_B.weight` @ `M.lora_A.weight`.
       A mapping gives the value of each module M.
+    - `lora_dropout` is recorded in an adapter, so that continued training uses it too.
     - `chat_template` is Jinja source that replaces the base's template.
     - `stop_tokens` are token ids that end generation, in addition to the base's.
     - `data_digest` identifies the training data in the export's record.
@@ -34,6 +35,7 @@ class HuggingFace:
     modules_to_save: Sequence[str] = ()
     eval_prompts: str | Path | None = None
     tokenizer: Any = None
+    lora_dropout: float = 0.0
 
     def locate_base(self) -> tuple[Path, str, str | None]:
         """Return the folder, name and revision of the base model."""

@@ -4,19 +4,18 @@ The folder has the changed configuration, tokenizer and tensors, and a shard ind
 the rest. Ranks read their slices from it as from any model, so the initial weights are the same in every layout.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
-import numpy as np
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.storage.index import TensorSpec
-from workers.common.storage.interface import Chunk
+from workers.common.storage.lineage import Json
 from workers.numerics.state import Array
 from workers.weights.dtypes import cast_tensor
 from workers.weights.formats import LazyTensor, encode_safetensors
@@ -25,7 +24,8 @@ from workers.weights.huggingface.adapter_config import read_adapter_config, read
 from workers.weights.huggingface.experts import find_stacks
 from workers.weights.huggingface.lora import FACTORS
 from workers.weights.huggingface.metadata import TEXT, TIED, encode_json
-from workers.weights.huggingface.tokens import list_model_files, write_tokenizer
+from workers.weights.huggingface.token_rows import RECORD, describe_own_rows, encode_rows, find_own_rows
+from workers.weights.huggingface.tokens import describe_changed_text, list_model_files, write_tokenizer
 from workers.weights.pretrained.files import index_weights
 from workers.weights.pretrained.hub import ModelSource, PretrainedModel
 from workers.weights.pretrained.snapshots import ADAPTER_CONFIG, ADAPTER_WEIGHTS
@@ -33,11 +33,11 @@ from workers.weights.pretrained.tensors import FileTensor
 from workers.weights.pretrained.tying import HEAD, find_embedding, is_head_tied
 from workers.weights.reading import write_files
 
-CACHE_VERSION = 1
+CACHE_VERSION = 2
 """Increment when the same input would give different files."""
 CHANGED_WEIGHTS = "changed.safetensors"
 SUMMARY = "extension.json"
-CHUNK_ROWS = 256
+NOTES = "notes.json"
 UNTRAINABLE = ("embed_tokens", "lm_head", ".mlp.gate")
 """Modules whose LoRA factors can be merged for generation, but not trained."""
 OpenCache = Callable[[str, Sequence[Path], Mapping[str, Any], Callable[[Path], object]], Path]
@@ -94,14 +94,16 @@ def extend_model(
     adapter_folder = adapter_model.folder if adapter_model else None
     inputs = [*list_model_files(base.folder, adapter_folder).values(), base.folder / "config.json"]
     if adapter_folder:
-        inputs += [adapter_folder / ADAPTER_CONFIG, adapter_folder / ADAPTER_WEIGHTS]
+        inputs += [adapter_folder / ADAPTER_CONFIG, adapter_folder / ADAPTER_WEIGHTS, *adapter_folder.glob(RECORD)]
     # Hashing the base's weights would read all of them on every node.
     shards = sorted({tensor.path for tensor in index_weights([base.folder]).values()})
     stamps = [(path, path.stat().st_size, path.stat().st_mtime_ns) for path in shards]
     key = {"version": CACHE_VERSION, "names": [path.name for path in inputs], "base": stamps, "tokens": list(tokens)}
     folder = open_cache("model", inputs, key, partial(_write_model, base.folder, adapter_folder, tokens))
     extension = msgspec.json.decode((folder / SUMMARY).read_bytes(), type=Extension)
-    return ExtendedModel(folder, base.name, base.revision, extension, compare_base(base, adapter_model))
+    stored = msgspec.json.decode((folder / NOTES).read_bytes(), type=list[tuple[str, Json]])
+    notes = *compare_base(base, adapter_model), *(Reason(*note) for note in stored)
+    return ExtendedModel(folder, base.name, base.revision, extension, notes)
 
 
 def compare_base(base: PretrainedModel, adapter: PretrainedModel | None) -> tuple[Reason, ...]:
@@ -142,9 +144,10 @@ def _write_model(base: Path, adapter_folder: Path | None, tokens: Sequence[str],
     stored = index_weights([base]) | replaced
     embedding = find_embedding(stored)
     changed = {name: _open_stored(tensor) for name, tensor in replaced.items()}
+    own_rows = find_own_rows(adapter, adapter_folder, base) if adapter and adapter_folder else []
     if new_ids := write_tokenizer(folder, base, adapter_folder, tokens):
         tables = [embedding] if is_tied else [embedding, HEAD]
-        changed |= {name: _add_rows(stored[name], new_ids) for name in tables}
+        changed |= {name: _add_rows(stored[name], new_ids, set(own_rows)) for name in tables}
     extension = _summarize(adapter, [*changed], has_new_tokens=bool(new_ids), tied=embedding if is_tied else None)
     updates = adapter.updates if adapter else {}
     for module, update in updates.items():
@@ -154,7 +157,9 @@ def _write_model(base: Path, adapter_folder: Path | None, tokens: Sequence[str],
     # If the head is tied, this also hides a copy of the old embedding that the base may store as its head.
     shards |= dict.fromkeys([*changed, HEAD] if is_tied else changed, CHANGED_WEIGHTS)
     vocab_size = max(stored[embedding].shape[0], new_ids.stop)
+    notes = [*describe_own_rows(own_rows, new_ids, tokens), *describe_changed_text(folder, tokens)]
     files = {
+        NOTES: [encode_json([(note, note.parts) for note in notes])],
         "config.json": [encode_json(_describe_tables(config, vocab_size, is_tied))],
         "model.safetensors.index.json": [encode_json({"weight_map": shards})],
         SUMMARY: [msgspec.json.encode(extension)],
@@ -177,31 +182,11 @@ def _summarize(adapter: Adapter | None, weights: list[str], *, has_new_tokens: b
     return Extension(ranks, alphas, adapter.config.lora_dropout, *modules)
 
 
-def _add_rows(table: FileTensor, new_ids: range) -> LazyTensor:
-    """Return a table in which each new token has the mean of the old tokens' rows, as in transformers.
-
-    Some models have spare rows, which were never trained. New tokens take those first.
-    """
+def _add_rows(table: FileTensor, new_ids: range, kept: Collection[int]) -> LazyTensor:
+    """Return a table with rows for the new tokens, which take its spare rows first."""
     shape = max(table.shape[0], new_ids.stop), table.shape[1]
-    return cast_tensor(LazyTensor(TensorSpec("float32", shape), partial(_encode_rows, table, new_ids)), table.dtype)
-
-
-def _encode_rows(table: FileTensor, new_ids: range) -> Iterator[Chunk]:
-    count = min(table.shape[0], new_ids.start)
-    total = np.zeros(table.shape[1], np.float64)
-    for rows in _read_rows(table, 0, count):
-        for row in rows:  # the order of the additions must not depend on the CPU
-            total += row
-        yield rows.tobytes()
-    yield np.tile((total / count).astype(np.float32), new_ids.stop - count).tobytes()
-    yield from (rows.tobytes() for rows in _read_rows(table, new_ids.stop, table.shape[0]))
-
-
-def _read_rows(table: FileTensor, begin: int, end: int) -> Iterator[Array]:
-    for start in range(begin, end, CHUNK_ROWS):
-        rows = np.empty((min(CHUNK_ROWS, end - start), table.shape[1]), np.float32)
-        table.read_into(rows, offset=start)
-        yield rows
+    rows = LazyTensor(TensorSpec("float32", shape), partial(encode_rows, table, new_ids, kept))
+    return cast_tensor(rows, table.dtype)
 
 
 def _open_stored(tensor: FileTensor) -> LazyTensor:

@@ -117,6 +117,8 @@ def _build_adapter(tensors: Tensors, metadata: ModelMetadata) -> tuple[Tensors, 
     if metadata.changes:
         raise ExportError(Reason.of("export_incomplete_adapter", names=", ".join(metadata.changes[:MAX_NAMED])))
     adapter, config = extract_adapter(tensors, metadata.lora_alpha, metadata.modules_to_save)
+    if metadata.lora_dropout:
+        config["lora_dropout"] = metadata.lora_dropout
     base = {"base_model_name_or_path": metadata.base, "revision": metadata.revision}
     classes = metadata.config.get("architectures")
     if classes and is_multimodal(tensors):

@@ -6,6 +6,7 @@ Ranks store them with the job, because the API server may not have the base mode
 import json
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from numbers import Real
 from pathlib import Path
 from typing import Any, Literal
 
@@ -76,6 +77,7 @@ class ModelMetadata:
     """The base's tensors that a model export includes unchanged, such as a vision encoder."""
     initial: dict[str, bytes] = field(default_factory=dict)
     """Samples of the trained weights before training, which show what rounding removes."""
+    lora_dropout: float = 0.0
 
     def list_formats(self) -> list[ModelFormat]:
         """Return the formats in which the model can be exported."""
@@ -139,6 +141,7 @@ def resolve_metadata(declared: HuggingFace, names: Collection[str], changed: Col
     files |= _build_tokenizer_files(folder, declared.chat_template, {}, has_base=True)
     copied = find_copied_tensors(folder, names)
     metadata = ModelMetadata(str(base), revision, config, digest, alpha, tuple(changes), files, saved_modules, copied)
+    metadata = replace(metadata, lora_dropout=_check_dropout(declared.lora_dropout))
     return PendingMetadata(metadata, folder, changed=tuple(changed))
 
 
@@ -166,6 +169,12 @@ def _resolve_alpha(alpha: Alpha | None, modules: Sequence[str]) -> float | dict[
     if missing := [module for module in modules if module not in alpha]:
         raise ProgramError(Reason.of("export_lora_alpha", module=missing[0]))
     return {module: float(alpha[module]) for module in modules}
+
+
+def _check_dropout(dropout: object) -> float:
+    if not (isinstance(dropout, Real) and 0 <= float(dropout) < 1):
+        raise ProgramError(Reason.of("export_lora_dropout", value=repr(dropout)))
+    return float(dropout)
 
 
 def _check_saved_modules(names: Collection[str], modules: Sequence[str]) -> Collection[str]:

@@ -43,6 +43,34 @@ def write_tokenizer(folder: Path, base: Path, adapter: Path | None, tokens: Sequ
     return _add_tokens(folder, tokens) if tokens else range(0)
 
 
+def count_ids(base: Path, adapter: Path | None = None) -> int | None:
+    """Return the highest token id plus one, or None without a tokenizer. Raises ProgramError."""
+    files = list_model_files(base, adapter)
+    if TOKENIZER not in files:
+        return None
+    config = read_json(files[TOKENIZER_CONFIG]) if TOKENIZER_CONFIG in files else {}
+    return int(max(_load_tokenizer(files[TOKENIZER], config)[1].get_vocab().values())) + 1
+
+
+def describe_changed_text(folder: Path, tokens: Sequence[str]) -> list[Reason]:
+    """Return a note if the text around an added token does not survive tokenization.
+
+    Llama 2's normalizer prepends a space to the text after each added token. Changing that would also change the tokens
+    after the model's special tokens.
+    """
+    if not tokens:
+        return []
+    _, tokenizer = _load_tokenizer(folder / TOKENIZER, {})
+    tokenizer.no_padding()
+    tokenizer.no_truncation()
+    for token in tokens:
+        text = f"a{token}b"
+        decoded = tokenizer.decode(tokenizer.encode(text, add_special_tokens=False).ids).lstrip(" ")
+        if decoded != text:
+            return [Reason.of("tokens_change_text", token=repr(token), text=repr(text), decoded=repr(decoded))]
+    return []
+
+
 def _find_files(folder: Path) -> dict[str, Path]:
     paths = (path for pattern in COPIED_FILES for path in sorted(folder.glob(pattern)) if path.is_file())
     return {path.relative_to(folder).as_posix(): path for path in paths}
