@@ -14,7 +14,7 @@ Functions = Iterable[Callable[..., Any]]
 def list_written(functions: Functions) -> Iterator[str]:
     """Yield the attributes that functions assign, and the containers of others that they change, as source text."""
     for function in functions:
-        nodes = [*ast.walk(_parse(function.__code__))]
+        nodes = [*ast.walk(parse_function(function.__code__))]
         local = {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
         local |= {node.kwarg.arg for node in nodes if isinstance(node, ast.arguments) and node.kwarg}
         for node in nodes:
@@ -33,7 +33,7 @@ def list_written(functions: Functions) -> Iterator[str]:
 
 def find_overwritten(functions: Functions) -> set[str]:
     """Return the attributes that functions assign in every call, without reading the previous value."""
-    return {name for function in functions for name in _find_assigned(_parse(function.__code__).body)}
+    return {name for function in functions for name in _find_assigned(parse_function(function.__code__).body)}
 
 
 def _find_assigned(statements: Iterable[ast.stmt]) -> set[str]:
@@ -54,7 +54,8 @@ def _find_attributes(expression: ast.expr) -> set[str]:
 
 
 @cache
-def _parse(code: CodeType) -> ast.Module:
+def parse_function(code: CodeType) -> ast.Module:
+    """Return the syntax tree of a function, whose first line has the number 1. It is empty if there is no source."""
     try:
         return ast.parse(textwrap.dedent(inspect.getsource(code)))
     except (OSError, SyntaxError):  # generated code, or a lambda within a longer expression

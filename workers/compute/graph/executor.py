@@ -5,7 +5,7 @@ recompute the forward pass. Before the first generation, dummy tensors replace i
 """
 
 from collections.abc import Callable, Collection, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -57,6 +57,8 @@ class GraphExecutor:
         self.model = model
         self._make_graphs = make_graphs
         self._tp_group = tp_group
+        self.watch_compilation: Callable[[], AbstractContextManager[object]] = nullcontext
+        """Encloses the first run of a graph on inputs of a shape."""
         self.reset_graphs()
         self.load = sum(each.stage.load for each in self.stages)
 
@@ -70,6 +72,7 @@ class GraphExecutor:
         self._guard = SideEffectGuard(constants, model.transfer, model.network.roots)
         self._inputs: dict[object, Sequence[Value]] = {}
         self._compiled: set[tuple[object, ...]] = set()
+        self._evaluated: set[tuple[object, ...]] = set()
 
     def needs_samples(self, run: int) -> bool:
         """See Executor.needs_samples."""
@@ -78,7 +81,7 @@ class GraphExecutor:
     def forward(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary | None:
         """See Executor.forward."""
         graphs = self.stages[run]
-        inputs = _select_inputs(graphs.stage, batch, received)
+        inputs = select_inputs(graphs.stage, batch, received)
         self._inputs[run, batch.key] = inputs
         if graphs.forward is None:
             return None
@@ -113,8 +116,12 @@ class GraphExecutor:
         """See Executor.evaluate."""
         graphs = self.stages[run]
         self.model.reseed(*batch.key)
-        with self.model.network.evaluating():
-            outputs = self._run(graphs.evaluation, _select_inputs(graphs.stage, batch, received))
+        inputs = select_inputs(graphs.stage, batch, received)
+        signature = (run, *(array.shape for array in inputs))
+        watch = nullcontext() if signature in self._evaluated else self.watch_compilation()
+        self._evaluated.add(signature)
+        with self.model.network.evaluating(), watch:
+            outputs = self._run(graphs.evaluation, inputs)
         if not graphs.stage.is_last:
             return _copy_output(outputs)
         sums = outputs if isinstance(outputs, tuple) else (outputs,)
@@ -171,7 +178,7 @@ class GraphExecutor:
         is_partitioned = self.load * self._tp_group.load < 1
         check = refuse_constant_noise() if is_partitioned else nullcontext()
         # Peers may have compiled already, and would not join the all-reduces of this run.
-        with self.model.restoring_buffers(), check, self._tp_group.alone():
+        with self.model.restoring_buffers(), check, self.watch_compilation(), self._tp_group.alone():
             self._run(graph, arrays)
             self.model.transfer.bind()  # the first run may have moved the parameters
 
@@ -195,7 +202,7 @@ def _copy_output(tensor: Tensor) -> Value:
     return view_tensor(tensor).copy() if LINK.is_copying else read_tensor(tensor)
 
 
-def _select_inputs(stage: Stage, batch: MicroBatch, received: Boundary | None) -> Sequence[Value]:
+def select_inputs(stage: Stage, batch: MicroBatch, received: Boundary | None) -> Sequence[Value]:
     """Return a stage's activations or first sample column, followed on the last stage by the other columns."""
     assert not isinstance(received, PackedTensors), "a graph's boundary is one tensor"
     if received is None:

@@ -114,13 +114,15 @@ def _writing_in_place(constants: Collection[int]) -> Iterator[None]:
     """
     spared: dict[str, Collection[int]] = dict.fromkeys(METHODS, ()) | dict.fromkeys(OPERATORS, constants)
     methods: Any = {
-        name: _write_back(getattr(Tensor, name), ids) for name, ids in spared.items() if hasattr(Tensor, name)
+        name: write_back(getattr(Tensor, name), ids) for name, ids in spared.items() if hasattr(Tensor, name)
     }
     with patch.multiple(Tensor, **methods), patch.object(Parameter, "assign_value", _assign, create=True):
         yield
 
 
-def _write_back(method: Callable[..., Tensor], spared: Collection[int]) -> Callable[..., Tensor]:
+def write_back(method: Callable[..., Tensor], spared: Collection[int]) -> Callable[..., Tensor]:
+    """Return an in-place method that writes its result to the tensor, unless that tensor's id is in `spared`."""
+
     def run(tensor: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         if id(tensor) in spared:  # on accelerators, the method itself would write
             return method(tensor.copy(), *args, **kwargs)
