@@ -7,12 +7,15 @@ import runpy
 import sys
 import threading
 
+from workers.compute.script.cells import Cells
 from workers.script import agreement, rank
 
 
 def run_and_exit(channel):
     if "PLAIN_SHAPE" not in os.environ:
         agreement.POLL_INTERVAL_SECONDS = 0  # a pause takes effect at the chosen step
+        if "OMITS_RENAMED" in os.environ:  # as release 0.4.0 does
+            Cells.list_renamed = lambda self: None
         rank.run_and_exit(channel)
     # Importing Muster's modules patches nothing in MindSpore; only rank.run_and_exit does.
     sys.argv = ["train.py", os.environ["PLAIN_SHAPE"]]

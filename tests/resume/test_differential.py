@@ -16,6 +16,7 @@ from workers.numerics.state import sha256_of
 
 pytestmark = pytest.mark.mindspore
 
+GANS = ["pynative_gan", "pynative_gan_loop"]
 RESUMED = [
     "stock",
     "schedule",
@@ -29,6 +30,8 @@ RESUMED = [
     "buffered_csv",
     "pynative",
     "pynative_scheduler",
+    *GANS,
+    "pynative_seq2seq",
     "with_mindcv",
     "two_ranks",
     "sigterm_exit",
@@ -55,7 +58,7 @@ RERUN_AT_RESTART = {
 ALL = [*RESUMED, *RERUN, *RERUN_AT_RESTART]
 RANKS = {"two_ranks": 2, "one_rank_opaque": 2}
 EXPENSIVE = {*RANKS, "with_mindcv", "workers", "native_augmentation", "pynative_scheduler", "own_initial_epoch"}
-REDUNDANT = {"callback_state", "student", "cached_graph", "random_function"}
+REDUNDANT = {"callback_state", "student", "cached_graph", "random_function", *GANS}
 """Shapes that other tests in this file also interrupt."""
 
 
@@ -135,6 +138,17 @@ def test_sampled_interruption(new_job, plain, shape):
 )
 def test_interruption_after_the_last_step_of_a_call(new_job, plain, shape, fault, point):
     check_interruption(new_job(shape), plain(shape), fault, point)
+
+
+@pytest.mark.parametrize("shape", GANS)
+def test_a_gan_whose_parameters_are_renamed_resumes_after_a_kill(new_job, plain, shape):
+    check_interruption(new_job(shape), plain(shape), "kill", "0/step-6")
+
+
+def test_renamed_parameters_of_an_earlier_release_cause_a_rerun(new_job, plain):
+    job = new_job("pynative_gan", variables=lambda rank: {"OMITS_RENAMED": "1"}).run("kill", "0/step-6")
+    assert job.run().files() == plain("pynative_gan").files()
+    assert (job.events[0].kind, "critic.0.bias" in job.events[0].name) == ("rerun", True)
 
 
 @pytest.mark.endurance

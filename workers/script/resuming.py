@@ -130,7 +130,7 @@ class Resumer:
         is_forced = self._attempt.is_forced
         apply, failure = self._prepare_restore(snapshot)
         failure = agree_on_reason(failure, self._gather)
-        own_problem = snapshot.problem or self._find_mismatch(call, snapshot) or failure
+        own_problem = snapshot.problem or self._find_mismatch(call, snapshot) or self._find_renamed(stored) or failure
         why = agree_on_reason(own_problem, self._gather)
         if why and not is_forced:
             if why.startswith((compact("heard_resume_other_inputs"), compact("heard_resume_other_output"))):
@@ -149,6 +149,7 @@ class Resumer:
         self.job_step = snapshot.job_step
 
         def restore(skipped_rngs: Collection[str]) -> None:
+            self._cells.rename(snapshot.renamed or {})
             self._write_parameters(stored.tensors, snapshot.ranks, place)
             restore_python = None if failure else apply
             if restore_python is not None and self._state is not None:
@@ -186,6 +187,14 @@ class Resumer:
         missing = set(snapshot.path_parts) - self._state.strings
         return compact("heard_resume_other_output", max(missing, key=len)) if missing else ""
 
+    def _find_renamed(self, stored: Stored) -> str:
+        """Return why an earlier release's snapshot is unusable, if it has parameters under names that are unknown."""
+        if stored.snapshot.renamed is not None:
+            return ""
+        saved = {key for key in stored.tensors if key != KEY and not key.startswith("rank-")}
+        unknown = saved - self._cells.list_keys()
+        return compact("heard_resume_unrestorable", min(unknown)) if unknown else ""
+
     def _resume_weights(self, call: Call, saved: Place) -> Resumption | None:
         """Resume from a checkpoint that has no usable snapshot."""
         place = convert_place(saved, call.epochs, call.start, has_state=False)
@@ -213,6 +222,7 @@ class Resumer:
         """Set the parameters to those of the checkpoint."""
         head = self._attempt.start.head
         self._check_ranks(head["ranks"], head["is_apart"])
+        self._cells.rename(head.get("renamed", {}))
         self._write_parameters(checkpoint_tensors(self._attempt), head["ranks"], place)
 
     def _check_ranks(self, saved_ranks: int, is_apart: bool) -> None:
@@ -264,6 +274,7 @@ class Resumer:
             path_parts=parts,
             problem=agree_on_reason(self.problem or problem, self._gather),
             is_apart=is_apart,
+            renamed=self._cells.list_renamed(),
         )
 
 

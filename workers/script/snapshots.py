@@ -45,6 +45,8 @@ class Snapshot(msgspec.Struct, frozen=True):
     """Why the state is incomplete on some rank."""
     is_apart: bool = False
     """Whether the ranks hold different trainable weights."""
+    renamed: dict[str, str] | None = None
+    """See `Cells.list_renamed`. Release 0.4.0 and earlier did not record it."""
 
     def as_tensor(self) -> dict[str, Array]:
         """Return the snapshot in the form in which it is stored."""

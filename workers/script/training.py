@@ -310,6 +310,7 @@ class Training:
             "records": msgspec.to_builtins(attempt.take_unsaved()),
             "networks": networks,
             "main_network": main,
+            "renamed": self._cells.list_renamed(),
             "resume": msgspec.to_builtins(status),
         }
 

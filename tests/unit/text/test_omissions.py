@@ -59,7 +59,11 @@ def test_ordinary_records_need_no_further_rendering(model, monkeypatch):
     monkeypatch.setattr(
         TemplateSandbox, "render", lambda self, *calls: counts.append(len(calls)) or render(self, *calls)
     )
-    records = chat("Hello.", "a"), with_calls("", "lookup") | TOOLS, chat("Why?", "<think>Hmm.</think>So.", "Oh.", "Yes.")
+    records = (
+        chat("Hello.", "a"),
+        with_calls("", "lookup") | TOOLS,
+        chat("Why?", "<think>Hmm.</think>So.", "Oh.", "Yes."),
+    )
     found = preview([write_records(model.parent, *records)], model, TextOptions(256, template=TURNS))
     assert "text_earlier_reasoning_omitted" in list_codes(found.notes)
     assert set(counts) == {2}

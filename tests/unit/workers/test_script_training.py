@@ -52,6 +52,12 @@ class Cells:
     def digest(self):
         return ""
 
+    def list_renamed(self):
+        return {}
+
+    def rename(self, names):
+        assert not names
+
     def networks(self):
         return [{name: name for name in self.arrays}], 0
 

@@ -37,6 +37,8 @@ class Cells:
         self._cells: list[nn.Cell] = []
         self._networks: list[list[tuple[str, Parameter]]] = []
         self._main = 0
+        self._first_names: dict[str, str] = {}
+        """Each parameter's name when its cell was registered, by attribute path."""
 
     def add(self, *cells: nn.Cell, are_networks: bool = False) -> None:
         """Register cells, the main network first. With `are_networks`, all but optimizers are networks."""
@@ -45,6 +47,29 @@ class Cells:
         indices = [self._add_network(cell) for cell in candidates if not _is_optimizer(cell)]
         if indices:
             self._main = indices[0]
+        for path, item in self._list_paths():
+            self._first_names.setdefault(path, item.name)
+
+    def _list_paths(self) -> Iterator[tuple[str, Parameter]]:
+        for number, cell in enumerate(self._cells):
+            yield from ((f"{number}/{path}", item) for path, item in cell.parameters_and_names())
+
+    def list_renamed(self) -> dict[str, str]:
+        """Return the names that training has changed, by attribute path.
+
+        MindSpore renames parameters in a cell's first call if two have the same name, and when a container is sliced.
+        """
+        return {path: item.name for path, item in self._list_paths() if item.name != self._first_names.get(path)}
+
+    def rename(self, names: Mapping[str, str]) -> None:
+        """Apply the result of `list_renamed`, so that a restarted script has the keys of its checkpoint."""
+        for path, item in self._list_paths():
+            if path in names:
+                item.name = names[path]
+
+    def list_keys(self) -> set[str]:
+        """Return the keys of all parameters."""
+        return {key for key, _ in self._parameters()}
 
     def _add_network(self, cell: nn.Cell) -> int:
         network = cell.network if isinstance(cell, nn.TrainOneStepCell) else cell

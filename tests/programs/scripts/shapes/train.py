@@ -1,4 +1,4 @@
-"""Ways in which scripts keep state: `train.py SHAPE`. None of them knows about Muster."""
+"""Ways in which scripts keep state: `train.py SHAPE`. Only the custom loop knows about Muster."""
 
 import collections
 import csv
@@ -408,6 +408,81 @@ def sink():
     net, optimizer, model = build()
     model._train_process = lambda *args: model._train_dataset_sink_process(*args[:4], 2, *args[4:])
     model.train(3, data(), [Points()], dataset_sink_mode=True, sink_size=2)
+    report(net, optimizer)
+
+
+class Gan(nn.Cell):
+    """Each call updates the critic and then the generator, with an optimizer for each."""
+
+    def __init__(self):
+        super().__init__(auto_prefix=False)  # equal names, which MindSpore replaces in the first call
+        self.generator = nn.SequentialCell(nn.Dense(3, 5), nn.BatchNorm1d(5), nn.ReLU(), nn.Dense(5, 8))
+        self.critic = nn.SequentialCell(nn.Dense(8, 5), nn.LeakyReLU(), nn.Dense(5, 1))
+        self.for_generator = nn.Adam(self.generator.trainable_params(), 0.01, beta1=0.5)
+        self.for_critic = nn.Adam(self.critic.trainable_params(), 0.02, beta1=0.5)
+
+    def construct(self, real, _):
+        noise = ms.Tensor(np.random.randn(len(real), 3), ms.float32)
+        fake = self.generator(noise)
+        self.descend(self.for_critic, lambda: ops.softplus(-self.critic(real)) + ops.softplus(self.critic(fake)))
+        return self.descend(self.for_generator, lambda: ops.softplus(-self.critic(self.generator(noise))))
+
+    @staticmethod
+    def descend(optimizer, compute_losses):
+        loss, gradients = ms.value_and_grad(lambda: compute_losses().mean(), None, optimizer.parameters)()
+        optimizer(gradients)
+        return loss
+
+
+def pynative_gan():
+    gan = Gan()
+    ms.Model(gan).train(2, data(), [Points()])
+    report(gan.generator, gan.for_generator, critic=digest(gan.critic.get_parameters()))
+
+
+def pynative_gan_loop():
+    from muster import script
+
+    gan = Gan().set_train()
+    for step in range(script.resume(gan), 6):
+        point(f"0/step-{step + 1}")
+        np.random.seed(step)
+        script.step(loss=gan(ms.Tensor(arrays(step)[0]), None))
+    report(gan.generator, gan.for_generator, critic=digest(gan.critic.get_parameters()))
+
+
+class Translator(nn.Cell):
+    """A sequence-to-sequence model with random teacher forcing."""
+
+    def __init__(self):
+        super().__init__()
+        self.embed = nn.Embedding(7, 4)
+        self.encoder = nn.GRUCell(4, 5)
+        self.decoder = nn.GRUCell(4, 5)
+        self.head = nn.Dense(5, 7)
+
+    def construct(self, source, target):
+        state = ops.zeros((len(source), 5))
+        for place in range(source.shape[1]):
+            state = self.encoder(self.embed(source[:, place]), state)
+        token = target[:, 0]
+        loss = 0
+        for place in range(1, target.shape[1]):
+            state = self.decoder(self.embed(token), state)
+            logits = self.head(state)
+            loss += ops.cross_entropy(logits, target[:, place])
+            token = target[:, place] if random.random() < 0.5 else logits.argmax(1)
+        return loss
+
+
+def pynative_seq2seq():
+    """The batches are buckets of different lengths."""
+    random.seed(2)
+    sentences = [np.random.randint(0, 7, 3 + number % 3, np.int32) for number in range(12)]
+    rows = ds.GeneratorDataset([(each, each[::-1].copy()) for each in sentences], ["source", "target"], shuffle=True)
+    net = Translator()
+    optimizer = nn.Adam(net.trainable_params(), 0.01)
+    ms.Model(net, optimizer=optimizer).train(2, rows.bucket_batch_by_length(["source"], [4, 5], [4, 4, 4]), [Points()])
     report(net, optimizer)
 
 
