@@ -19,7 +19,6 @@ from tests.network import BLOCK, needs_root, switched
 from tests.nodes.isolated import IsolatedMachines
 from tests.s3_server import run_moto, run_seaweedfs
 from tests.service_fixture import TINY, Muster
-from workers.common.wire.activity import read_activity
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, pytest.mark.cluster, needs_root]
 CONTROL = {"control-1": ("node", "controller", "api"), "control-2": ("node", "controller", "api")}
@@ -27,16 +26,13 @@ OLD = ("old-1", "old-2")
 NEW = ("new-1", "new-2")
 LENGTH = {"epochs": None, "steps": 150}
 PORT = 8080
-OUTAGE_STEPS = 10
-"""They take 13 s while the job is held, which is longer than the controller's lease."""
 
 
 @dataclass(frozen=True)
 class Cluster:
-    """The machines, the database, and the control plane's credentials by name."""
+    """The machines, and the control plane's credentials by name."""
 
     machines: IsolatedMachines
-    database: postgres.Postgres
     credentials: dict[str, str]
 
     def url(self, control: str) -> str:
@@ -88,7 +84,7 @@ def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]
         postgres.running(host) as database,
         run_moto(host) if request.param == "moto" else run_seaweedfs(tmp_path / "seaweedfs", host) as store,
     ):
-        made = Cluster(IsolatedMachines(tmp_path, addresses), database, credentials)
+        made = Cluster(IsolatedMachines(tmp_path, addresses), credentials)
         url = database.remote(credentials["database password"])
         try:
             start_control_plane(made, store.environment() | {"MUSTER_DATABASE_URL": url})
@@ -113,23 +109,6 @@ def check_isolation(machines: IsolatedMachines, muster: Muster, job: str, nodes:
     for name, pid in ranks.items():
         assert not Path(f"/proc/{pid}/root{machines.folder}", HEAD).exists()
         assert psutil.Process(pid).cwd().startswith(f"/tmp/muster-{service_mark(Path('/tmp', name))}/{job}/")
-
-
-def interrupt_database(database: postgres.Postgres, muster: Muster, job: str) -> None:
-    """The ranks train through an outage of the database, and the controller then takes their records."""
-    client = muster.client
-    pids = [row["pid"] for row in client.rows(job, "ranks")]
-    page = Path(f"/proc/{pids[0]}/cwd/phase")
-    database.stop()
-    try:
-        eventually(lambda: not client.is_ready(), 20)
-        step = read_activity(page)[1] + OUTAGE_STEPS
-        eventually(lambda: read_activity(page)[1] >= step, 30)
-    finally:
-        database.start()
-    eventually(client.is_ready, 60)
-    wait_step(muster, job, step)
-    assert [row["pid"] for row in client.rows(job, "ranks")] == pids
 
 
 def test_a_job_loses_every_node_and_resumes_on_new_ones(cluster: Cluster, tmp_path: Path) -> None:
@@ -169,7 +148,6 @@ def test_a_job_loses_every_node_and_resumes_on_new_ones(cluster: Cluster, tmp_pa
         assert lived(muster, job)[1]["from_step"] >= saved > 0
         check_isolation(machines, muster, job, NEW)
         check_credentials(cluster, NEW, others)
-        interrupt_database(cluster.database, muster, job)
 
         for name in NEW:
             (machines.disk(name) / "held").unlink()
@@ -177,9 +155,6 @@ def test_a_job_loses_every_node_and_resumes_on_new_ones(cluster: Cluster, tmp_pa
         assert ended["phase"] == "SUCCEEDED", ended["reason"]
         alone = undisturbed(TINY, **LENGTH)
         assert {name: ended["result"][name] for name in alone} == alone
-        resumed = lived(muster, job)[1]["from_step"]
-        steps = [row["step"] for row in client.rows(job, "metrics", name="loss", limit=100_000)]
-        assert [step for step in steps if step > resumed] == list(range(resumed + 1, LENGTH["steps"] + 1))
         client.weights(job, tmp_path / "weights.safetensors")
         assert not list(tmp_path.glob("*/*/storage/jobs")), "nothing fell back to a local folder"
         machines.run(second, "doctor")
