@@ -116,7 +116,7 @@ def change_layouts(folder, layouts, params, **fields):
 
 
 def test_layout_changes_and_a_kill_keep_all_results(tmp_path):
-    params = {"rare": "skip", "poisoned": True, "drops": True}
+    params = {"rare": "skip", "poisoned": True, "drops": True, "ema_decay": 0.8}
     change_layouts(tmp_path, [Layout()], params, on_anomaly="skip")
 
 
@@ -125,7 +125,7 @@ def test_pipelines_and_rollbacks_keep_all_results(tmp_path):
     layouts = [Layout(stages=2, schedule=schedule, weights=2) for schedule in ("1f1b", "gpipe", "interleaved")]
     layouts += [Layout(tensor=2, weights=2), Layout(optimizer=2, weights=2)]
     limits = {"budget": 100, "rollback_steps": 1}
-    change_layouts(tmp_path, layouts, {"poisoned": True}, on_anomaly="rollback", anomaly=limits)
+    change_layouts(tmp_path, layouts, {"poisoned": True, "ema_decay": 0.8}, on_anomaly="rollback", anomaly=limits)
 
 
 @pytest.mark.parametrize(

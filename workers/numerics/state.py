@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from workers.common.errors import DivergenceError
 from workers.common.messages.reason import Reason
 from workers.common.storage.tensors import Readable, read_array
+from workers.numerics.averaging import AVERAGE_PREFIX
 from workers.numerics.upcasting import upcast_chunks
 
 Array = NDArray[Any]
@@ -65,7 +66,7 @@ class State:
     arrays: Mapping[str, Array]
     """Views into the parameters' memory, by name; to be written in place only."""
     weights: tuple[str, ...]
-    """The names of the tensors that `weights_sha256` covers."""
+    """The names of the parameters of the network and the loss."""
     step: int = 0
     """Number of applied steps."""
     ledger: bytes = EMPTY
@@ -82,11 +83,18 @@ class State:
     """The float32 weights that are stored in 16 bits."""
     is_relaxed: bool = False
     """Whether peers may have other hardware or another release, so that only the host's digests are comparable."""
+    averaged: tuple[str, ...] = ()
+    """The weights whose moving averages this rank holds."""
     names: tuple[str, ...] = field(init=False)
     """All names, sorted."""
 
     def __post_init__(self) -> None:
         self.names = tuple(sorted(self.arrays))
+
+    @property
+    def hashed(self) -> tuple[str, ...]:
+        """The names of the tensors that `weights_sha256` covers."""
+        return *self.weights, *(AVERAGE_PREFIX + name for name in self.averaged)
 
     @property
     def on_device(self) -> LazyArrays | None:
@@ -147,7 +155,7 @@ class State:
 
     def weights_sha256(self) -> str:
         """Return the hash of the network's parameters, as docs/concepts/reproducibility.md defines it."""
-        return sha256_of(self.describe_all(self.weights), self.half_stored)
+        return sha256_of(self.describe_all(self.hashed), self.half_stored)
 
     def feed(
         self, records: tuple[tuple[int, bytes], ...], ends_epoch: bool, restore_step: int | None = None

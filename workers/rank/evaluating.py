@@ -126,6 +126,7 @@ class RungGate(Hook):
         if step < rank_state.rung:
             return
         if not rank_state.evaluates_after(step):
+            self._checkpointer.fence()  # this step may be pinned, and a moving average replaces the weights
             report_metrics(generation)
             self._evaluator.generate_deferred_completions()
         self._checkpointer.wait_pinned()  # the sweep may end the trial, and export its best checkpoint
@@ -151,8 +152,9 @@ def report_metrics(generation: Generation) -> None:
     rank_state.page.enter(Activity.EVALUATE, rank_state.state.step)
     rank_state.channel.update_report(state="evaluating")
     work = rank_state.work
-    records = evaluate_share(rank_state.engine, work.shards, work.shard_batch, groups.micro_batches)
-    rank_state.engine.end_exchanges()
+    with generation.using_averages():
+        records = evaluate_share(rank_state.engine, work.shards, work.shard_batch, groups.micro_batches)
+        rank_state.engine.end_exchanges()
     rank_state.engine.drop_metrics()
     headers = generation.gather_headers(records=records if groups.reports_loss else ())
     rank_state.evaluation = aggregate_metrics(collect_records(headers), prefix=EVALUATION_PREFIX)

@@ -4,7 +4,8 @@ Ranks of two releases may share a group, so the order of collective operations i
 """
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -19,6 +20,7 @@ from workers.common.wire.activity import Activity
 from workers.common.wire.headers import Header, MicroBatchRecord
 from workers.common.wire.protocol import Plan, decode, encode
 from workers.compute.engine.device_reduce import DeviceReduce
+from workers.compute.optimizers.averaging import swapping_averages
 from workers.compute.transport.host import HostCommunicator
 from workers.conformance.recorder import STEPS as RECORDED_STEPS
 from workers.numerics.mesh import RankGroups, find_groups
@@ -116,12 +118,32 @@ class Generation:
         """All-gather the updated weights if the optimizer is sharded."""
         self.rank_state.engine.share(self.transport, self.groups, self.rank_state.page)
 
+    @contextmanager
+    def using_averages(self) -> Iterator[None]:
+        """Give the weights the values of their moving averages, if any. No checkpoint may begin within the context.
+
+        After an exception, each weight is restored on the rank that updates it, from which `reconcile` all-gathers it.
+        """
+        model = self.rank_state.engine.model
+        if model.program.ema_decay is None:
+            yield
+            return
+        self.fence()
+        with swapping_averages(model.transfer, model.averaged):
+            self.share_weights()
+            yield
+        self.share_weights()
+
     def hash_weights(self) -> str:
-        """Return the SHA-256 of the whole model's weights."""
+        """Return the SHA-256 of the whole model's weights and their moving averages."""
+        rank_state = self.rank_state
         header = self.make_header()
-        ranks = self.plan.layout.network
-        is_legacy = self.rank_state.work.legacy_numerics
-        return weights_sha256(self.rank_state.state, self.group, self.reduce, header, ranks, is_legacy=is_legacy)
+        layout = self.plan.layout
+        is_legacy = rank_state.work.legacy_numerics
+        shards = 1 if rank_state.engine.model.program.ema_decay is None else layout.optimizer
+        return weights_sha256(
+            rank_state.state, self.group, self.reduce, header, layout.network, is_legacy=is_legacy, shards=shards
+        )
 
     def begin_save(self, copy: LocalCopy | None = None) -> None:
         """Begin a checkpoint of the current step, from live memory or from a copy."""

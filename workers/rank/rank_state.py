@@ -34,9 +34,12 @@ from workers.common.wire.headers import MicroBatchRecord, PendingSave
 from workers.common.wire.protocol import Plan, Restore, Work
 from workers.common.wire.reports import Record, Restored
 from workers.compute.engine.step import UpdateStats
+from workers.compute.optimizers.averaging import update_averages
 from workers.compute.optimizers.factory import has_user_code
 from workers.conformance.checker import Checker
 from workers.numerics.anomalies import Anomaly, History, warn_of_long_rollbacks
+from workers.numerics.averaging import DECAY_KEY, compute_decay, describe_decay_change
+from workers.numerics.clipping import overflows
 from workers.numerics.digests import add_digests
 from workers.numerics.early_stopping import MonitorState, should_stop
 from workers.numerics.metrics import aggregate_metrics, is_sampled_step
@@ -115,6 +118,7 @@ class RankState:
             self.pending_completions = tuple(
                 step for step, reason in loaded.head.get("pins", ()) if reason == COMPLETIONS
             )
+        notes += tuple(describe_decay_change(loaded.head, self._find_latest_decay()))
         if self.replay is None:
             notes += warn_of_long_rollbacks(self.step_monitor.history, self.work.anomaly, self.steps_total)
         if not loaded.step:
@@ -146,7 +150,17 @@ class RankState:
         extras["step_counts"] = msgspec.to_builtins(self.step_monitor.count_steps(self.state.step))
         if not self.is_reproducible:
             extras["bitwise_reproducible"] = False
+        if (decay := self._find_latest_decay()) is not None:
+            extras[DECAY_KEY] = decay
         return stable, self.list_frozen(), extras
+
+    def _find_latest_decay(self) -> float | None:
+        """Return the moving average's decay in the latest applied update, or else in the first. None without one."""
+        decay = self.engine.model.program.ema_decay
+        return None if decay is None else compute_decay(decay, max(1, self._count_updates()))
+
+    def _count_updates(self) -> int:
+        return self.step_monitor.count_steps(self.state.step).applied
 
     def _list_pins(self) -> list[Pin]:
         history = self.step_monitor.history
@@ -302,11 +316,23 @@ class RankState:
             return
         if anomaly is None:
             self.engine.apply(self.state.step, commit.stats)
+            self._update_averages(commit.stats)
         else:
             self.engine.note_update(commit.stats)
             if anomaly.action == "rollback":
                 self._roll_back(plan, anomaly.restore_step)
         commit.is_begun = self.engine.shares_weights
+
+    def _update_averages(self, stats: UpdateStats) -> None:
+        """Advance the moving average after an update. An overflow has changed only the loss scale."""
+        model = self.engine.model
+        if (decay := model.program.ema_decay) is None:
+            return
+        has_overflowed = model.scaler is not None and overflows(stats.squares)
+        if not has_overflowed:
+            began = time.perf_counter()
+            update_averages(model.transfer, model.averaged, compute_decay(decay, self._count_updates() + 1))
+            self.engine.clock.apply += time.perf_counter() - began
 
     def _roll_back(self, plan: Plan, step: int) -> None:
         """Restore the tensors of a checkpoint. The step count and the data position stay."""

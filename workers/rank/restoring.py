@@ -5,7 +5,7 @@ the tensors that it holds, in place. It can also verify the checksums of the oth
 damaged checkpoints.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Never
 
 from workers.common.errors import DivergenceError, StorageError
@@ -17,6 +17,7 @@ from workers.common.storage.loading import Loaded, load_newest
 from workers.common.storage.tensors import DeviceTensor
 from workers.common.wire.protocol import Plan
 from workers.common.wire.reports import Restored
+from workers.numerics.averaging import AVERAGE_PREFIX, find_averages
 from workers.numerics.numeric_class import PLATFORM_KEYS, REPEATED_CELL
 from workers.numerics.optimizer_state import map_stored_tensors
 from workers.numerics.sampling import Sampling
@@ -58,6 +59,9 @@ def restore(  # noqa: PLR0913
         state.step = loaded.step
         state.ledger = bytes.fromhex(loaded.head["ledger"])
         state.epoch_ledger = bytes.fromhex(loaded.head["epoch_ledger"])
+    for name in state.averaged:
+        if AVERAGE_PREFIX + name not in loaded.tensors:  # an average starts at the weights
+            state.arrays[AVERAGE_PREFIX + name][...] = state.read(name)
     return loaded
 
 
@@ -77,7 +81,8 @@ def _select_targets(
     stored = read_specs(checkpoint)
     _check_slicing(state, stored, origins)
     shapes = {name: spec.shape for name, spec in stored.items()}
-    targets, ignored = map_stored_tensors(shapes, state, _find_unchanged(state, checkpoint))
+    kept = *_find_unchanged(state, checkpoint), *_find_unmatched_averages(state, checkpoint, stored.keys())
+    targets, ignored = map_stored_tensors(shapes, state, kept)
     unexpected = stored.keys() - targets.keys() - ignored if is_whole else set()
     missing = targets.keys() - stored.keys()
     if mismatched := sorted(unexpected | missing):
@@ -91,6 +96,14 @@ def _select_targets(
         if found != expected:
             raise DivergenceError(Reason.of("refused_tensor", name=name, stored=found, mine=expected))
     return targets
+
+
+def _find_unmatched_averages(state: State, checkpoint: Checkpoint, stored: Collection[str]) -> set[str]:
+    """Return the moving averages that only the state or only another job's checkpoint has."""
+    head = checkpoint.manifest["head"]
+    if "source" not in head:
+        return set()
+    return {AVERAGE_PREFIX + name for name in state.averaged} ^ {*find_averages(head, stored).values()}
 
 
 def _find_unchanged(state: State, checkpoint: Checkpoint) -> Iterator[str]:

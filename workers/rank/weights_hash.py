@@ -1,12 +1,13 @@
 """SHA-256 of weights that are partitioned across ranks.
 
 Rank 0 streams the tensors through one hash in name order, holding one remote chunk at a time, and broadcasts the
-digest.
+digest. Under ZeRO-1, the first optimizer shard's ranks relay the other shards' moving averages, because rank 0 may not
+be connected to their holders.
 """
 
 import hashlib
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from math import prod
 
 import msgspec
@@ -15,7 +16,7 @@ import numpy as np
 from workers.collectives.buffers import as_bytes, copy_received
 from workers.collectives.group import Group, Outgoing
 from workers.collectives.reduce import Reduce
-from workers.common.storage.interface import CHUNK_BYTES, Chunk
+from workers.common.storage.interface import CHUNK_BYTES
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import decode, encode
 from workers.numerics.state import State, encode_hash_prefix
@@ -23,28 +24,52 @@ from workers.numerics.upcasting import upcast
 
 Named = tuple[str, str, tuple[int, ...]]
 """A weight's name, type and shape."""
+Holders = Mapping[str, tuple[int, Named]]
+"""For each weight, the rank from which this one gets it, and its description."""
 
 
-def weights_sha256(state: State, group: Group, reduce: Reduce, header: Header, ranks: int, *, is_legacy: bool) -> str:
+def weights_sha256(  # noqa: PLR0913
+    state: State, group: Group, reduce: Reduce, header: Header, ranks: int, *, is_legacy: bool, shards: int = 1
+) -> str:
     """Return to every member of the group the hash of the weights, which the first `ranks` members hold together.
 
-    `is_legacy`: some members may run an earlier release, which expects one message per tensor.
+    `is_legacy`: some members may run an earlier release, which expects one message per tensor. With several optimizer
+    `shards`, the averages are on that many times more members.
     """
-    if ranks == 1:
+    if ranks * shards == 1:
         return state.weights_sha256()
     total = hashlib.sha256()
     limit = sys.maxsize if is_legacy else CHUNK_BYTES
+    sources = _list_sources(group.rank, ranks, shards)
     if group.rank == 0:
-        for chunk in _stream_weights(state, group, _request_weights(state, group, ranks), limit):
-            total.update(chunk)
-    elif group.rank < ranks:
-        group.exchange({0: Outgoing(encode(_describe_weights(state)))}, {})
-        request = group.exchange({}, {0: ()})[0]
-        for name in decode(list[str], request.header):
-            for chunk in _split_weight(state, name, limit):
-                group.exchange({0: Outgoing(b"", [chunk])}, {})
+        holders = _find_holders(state, group, sources)
+        _request_weights(group, sources, holders, sorted(holders))
+        for name in sorted(holders):
+            total.update(encode_hash_prefix(*holders[name][1]))
+            for chunk in _stream_weight(state, group, *holders[name], limit):
+                total.update(chunk)
+    elif group.rank < ranks * shards:
+        _serve_weights(state, group, sources, 0 if group.rank < ranks else group.rank % ranks, limit)
     headers = reduce.gather_headers(msgspec.structs.replace(header, state=total.hexdigest().encode()))
     return headers[0].state.decode()
+
+
+def _list_sources(rank: int, ranks: int, shards: int) -> list[int]:
+    """Return the members that send weights to a rank."""
+    partitions = range(1, ranks) if rank == 0 else ()
+    other_shards = range(rank + ranks, ranks * shards, ranks) if rank < ranks else ()
+    return [*partitions, *other_shards]
+
+
+def _serve_weights(state: State, group: Group, sources: Sequence[int], receiver: int, limit: int) -> None:
+    """Offer the weights of this rank and its sources, and send those that the receiver requests."""
+    holders = _find_holders(state, group, sources)
+    group.exchange({receiver: Outgoing(encode([named for _, named in holders.values()]))}, {})
+    names = decode(list[str], group.exchange({}, {receiver: ()})[receiver].header)
+    _request_weights(group, sources, holders, names)
+    for name in names:
+        for chunk in _stream_weight(state, group, *holders[name], limit):
+            group.exchange({receiver: Outgoing(b"", [chunk])}, {})
 
 
 def _split_weight(state: State, name: str, limit: int) -> Iterator[memoryview]:
@@ -57,33 +82,33 @@ def _split_weight(state: State, name: str, limit: int) -> Iterator[memoryview]:
         yield as_bytes(upcast(values, flat.dtype.name) if has_half_storage else values)
 
 
-def _stream_weights(state: State, group: Group, holders: list[tuple[int, Named]], limit: int) -> Iterator[Chunk]:
-    """Yield the input of the hash, receiving remote weights in messages of at most `limit` bytes."""
-    for rank, (name, dtype, shape) in holders:
-        yield encode_hash_prefix(name, dtype, shape)
-        if rank == group.rank:
-            yield from _split_weight(state, name, limit)
-            continue
-        size = prod(shape) * np.dtype(dtype).itemsize
-        for begin in range(0, max(size, 1), limit):
-            buffers = [memoryview(bytearray(min(limit, size - begin)))]
-            copy_received(group.exchange({}, {rank: buffers})[rank], buffers)
-            yield buffers[0]
+def _stream_weight(state: State, group: Group, holder: int, named: Named, limit: int) -> Iterator[memoryview]:
+    """Yield the hashed bytes of a weight, receiving a remote one in messages of at most `limit` bytes."""
+    name, dtype, shape = named
+    if holder == group.rank:
+        yield from _split_weight(state, name, limit)
+        return
+    size = prod(shape) * np.dtype(dtype).itemsize
+    for begin in range(0, max(size, 1), limit):
+        buffers = [memoryview(bytearray(min(limit, size - begin)))]
+        copy_received(group.exchange({}, {holder: buffers})[holder], buffers)
+        yield buffers[0]
 
 
-def _request_weights(state: State, group: Group, ranks: int) -> list[tuple[int, Named]]:
-    """Return each weight in name order with its lowest holding rank, and request the remote ones."""
-    others = range(1, ranks)
-    received = group.exchange({}, dict.fromkeys(others, ()))
+def _find_holders(state: State, group: Group, sources: Sequence[int]) -> Holders:
+    """Return the lowest rank that offers each weight, among this one and its sources."""
+    received = group.exchange({}, dict.fromkeys(sources, ())) if sources else {}
     held = {rank: decode(list[Named], arrival.header) for rank, arrival in received.items()}
-    held[0] = _describe_weights(state)
-    lowest_holder = {named[0]: (rank, named) for rank in sorted(held, reverse=True) for named in held[rank]}
-    holders = [lowest_holder[name] for name in sorted(lowest_holder)]
-    requests = {other: [name for rank, (name, _, _) in holders if rank == other] for other in others}
-    group.exchange({other: Outgoing(encode(names)) for other, names in requests.items()}, {})
-    return holders
+    held[group.rank] = _describe_weights(state)
+    return {named[0]: (rank, named) for rank in sorted(held, reverse=True) for named in held[rank]}
+
+
+def _request_weights(group: Group, sources: Sequence[int], holders: Holders, names: Sequence[str]) -> None:
+    requests = {source: [name for name in names if holders[name][0] == source] for source in sources}
+    if requests:
+        group.exchange({source: Outgoing(encode(wanted)) for source, wanted in requests.items()}, {})
 
 
 def _describe_weights(state: State) -> list[Named]:
-    arrays = state.describe_all(state.weights).items()
+    arrays = state.describe_all(state.hashed).items()
     return [(name, "float32" if name in state.half_stored else array.dtype.name, array.shape) for name, array in arrays]

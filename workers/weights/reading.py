@@ -18,6 +18,7 @@ from workers.common.messages.reason import Reason
 from workers.common.storage.index import StoredTensor, TensorReader, TensorSpec, locate_tensors
 from workers.common.storage.interface import CHUNK_BYTES, Chunk, Storage
 from workers.common.storage.lineage import Checkpoint, Json
+from workers.numerics.averaging import DECAY_KEY, find_averages
 from workers.numerics.state import encode_hash_prefix
 from workers.numerics.upcasting import HALF_TYPES, upcast
 from workers.weights.dtypes import ExportDtype, cast_tensor, cast_weights
@@ -83,22 +84,25 @@ class Weights:
 def read_weights(storage: Storage, checkpoint: Checkpoint, *, raw: bool = False) -> Weights:
     """Open the weights of a verified checkpoint; with `raw`, under their stored keys and without merging slices.
 
+    A moving average replaces its weight. With `raw`, both are present.
     Raises StorageError if a shard is unreadable, and ExportError if the user's parameters cannot be reconstructed.
     """
     manifest = checkpoint.manifest
     index = _read_raw_index(manifest) if raw else _read_index(manifest)
-    wanted = {key for origins in (*index.networks, index.loss) for key in origins}
+    averages = {} if raw else find_averages(manifest["head"], _read_shapes(manifest))
+    wanted = {averages.get(key, key): key for origins in (*index.networks, index.loss) for key in origins}
     tensors: dict[str, StoredTensor] = {}
     for piece in manifest["pieces"]:
-        for key, tensor in locate_tensors(storage, piece).items():
-            if key not in wanted:
+        for stored_key, tensor in locate_tensors(storage, piece).items():
+            if (key := wanted.get(stored_key)) is None:
                 continue
             is_duplicate = tensors.setdefault(key, tensor) is not tensor
             if is_duplicate and not raw:  # earlier releases stored a replicated tensor once per rank
                 check_equal(key, [open_tensor(storage, tensors[key]), open_tensor(storage, tensor)])
     marked = {key for key, origin in _read_origins(manifest).items() if origin.is_compact}
     half_stored = {tensor for key, tensor in tensors.items() if key in marked and tensor.spec.dtype in HALF_TYPES}
-    return Weights(storage, index, tensors, _describe_origin(checkpoint), half_stored)
+    decay = {DECAY_KEY: str(manifest["head"][DECAY_KEY])} if averages else {}
+    return Weights(storage, index, tensors, _describe_origin(checkpoint) | decay, half_stored)
 
 
 def _describe_origin(checkpoint: Checkpoint) -> dict[str, str]:
@@ -163,6 +167,7 @@ def _read_raw_index(manifest: Json) -> WeightIndex:
     # Optimizer state and other state have a prefix that ends in a slash, but the user's names may contain one too.
     keys = [key for key in _read_shapes(manifest) if "/" not in key]
     keys += [key for key in _read_origins(manifest) if not key.startswith("extra/")]
+    keys += find_averages(manifest["head"], _read_shapes(manifest)).values()
     return WeightIndex(({key: Origin(key) for key in keys},))
 
 

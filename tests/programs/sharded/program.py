@@ -158,5 +158,6 @@ def build(ctx):
         drop_remainder=bool(ctx.params.get("drops")),
         evaluate=ctx.Evaluation(held_out),
         clip_norm=1.0,
+        ema_decay=ctx.params.get("ema_decay"),
         optimizer=lambda parameters: ctx.AdamW(parameters, learning_rate=0.003),
     )

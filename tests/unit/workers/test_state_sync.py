@@ -3,6 +3,7 @@
 import tracemalloc
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ from workers.collectives.group import Group
 from workers.collectives.tree import TreeReduce
 from workers.common.errors import PeerLost
 from workers.common.wire.headers import Header
+from workers.common.wire.protocol import Layout
 from workers.common.wire.reports import Record
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.state import EMPTY, Array, State, sha256_of
@@ -85,3 +87,21 @@ def test_the_hash_of_partitioned_weights_covers_a_tied_weight_once(is_legacy, mo
 
     with members(2) as ranks:
         assert together(ranks, act) == [sha256_of(whole)] * 2
+
+
+def test_the_hash_covers_the_averages_of_all_optimizer_shards_over_the_links_of_a_grid(monkeypatch):
+    monkeypatch.setattr("workers.rank.weights_hash.CHUNK_BYTES", 48)
+    whole = {"a": np.arange(35.0), "b": np.array(2.0), "c": np.zeros(0), "d": np.arange(13.0)}
+    whole |= {f"ema/{name}": np.asarray(value + 1) for name, value in whole.items()}
+
+    def act(rank, group):
+        names = ("ab", "cd")[rank.rank % 2]
+        state = State(whole, tuple(names), averaged=(names[rank.rank // 2],))
+        ranges = tuple((member.begin, member.end) for member in rank.plan.members)
+        tree = TreeReduce(group, LAYOUT, ranges, aligned_zeros(LAYOUT.size))
+        linked = Mock(rank=group.rank, exchange=Mock(wraps=group.exchange))
+        found = weights_sha256(state, linked, tree, Header(0, 0, 1, False, b"", ()), 2, is_legacy=False, shards=2)
+        return found, {peer for call in linked.exchange.call_args_list for peers in call.args for peer in peers}
+
+    with members(4, layout=Layout(stages=2, optimizer=2)) as ranks:
+        assert together(ranks, act) == [(sha256_of(whole), peers) for peers in ({1, 2}, {0, 3}, {0}, {1})]

@@ -170,7 +170,7 @@ class BlockProgram:
         shared = (name for name in table if name in self.optimizers.trained or name in blocks.buffers)
         in_pipeline = (name for name in shared if sharding is None or sharding.is_held(name, mesh.weight_rank))
         tied = [_tie(name, table[name], mesh.layout.stages) for name in in_pipeline if len(table[name]) > 1]
-        model = Model(blocks.network, held, update, mesh, blocks.precision, tp_group.zeros, tied)
+        model = Model(blocks.network, held, update, mesh, blocks.precision, tp_group.zeros, tied, previous)
         arguments = model, blocks, self.traced, stages, tp_group, self._dependencies.saves_buffers
         if sharding is None:
             return BlockExecutor(*arguments)

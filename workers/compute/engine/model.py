@@ -20,6 +20,7 @@ from workers.compute.engine.accumulation import find_device_kinds
 from workers.compute.engine.device_gradients import DeviceGradients, find_sum_type
 from workers.compute.engine.network import Network
 from workers.compute.engine.notes import notes_of
+from workers.compute.optimizers.averaging import allocate_averages
 from workers.compute.optimizers.lazy_rows import LazyRows
 from workers.compute.optimizers.learning_rate import create_rate_reader
 from workers.compute.optimizers.sharding import RankOptimizer
@@ -40,6 +41,7 @@ class Model:
 
     `views` holds the values (see Transfer.views), and `notes` holds warnings for the user. `tied` lists the trained
     weights and buffers with several uses in this rank's pipeline. Each local use of a weight gets its own slot.
+    `previous` is the rank's model in another layout, whose moving averages this one shares.
     """
 
     def __init__(  # noqa: PLR0913
@@ -51,6 +53,7 @@ class Model:
         precision: Precision,
         zeros: Callable[[int], Floats],
         tied: Sequence[TiedWeight] = (),
+        previous: "Model | None" = None,
     ) -> None:
         self.network = network
         self.program = network.program
@@ -113,7 +116,12 @@ class Model:
         self._lazy_rows = LazyRows(self.optimizer, network.sparse_tables, self.parameters)
         self.notes += tuple(self._lazy_rows.notes)
         self.half_stored = frozenset(name for name, item in self._held.items() if has_half_storage(item))
-        stored = {name: get_storage(item) for name, item in self.parameters.items()}
+        self.averaged = tuple(self._list_averaged())
+        """The weights and buffers whose moving averages this rank holds."""
+        shared = {} if previous is None else previous.averages
+        self.averages: Mapping[str, Tensor] = allocate_averages([self._held[name] for name in self.averaged], shared)
+        """The rest of the training state, by key. No graph reads it."""
+        stored = {name: get_storage(item) for name, item in self.parameters.items()} | dict(self.averages)
         self.transfer = create_transfer(stored, [cell.key for cell in network.generators])
         self.views = self.transfer.views
         self.read_learning_rate = create_rate_reader(update, self.parameters, self.transfer)
@@ -227,6 +235,12 @@ class Model:
 
     def _read_scale(self) -> float:
         return float(self.transfer.read(LOSS_SCALE_KEY)[0])
+
+    def _list_averaged(self) -> Iterator[str]:
+        """Yield the weights that this rank updates, and the statistics. A count or a maximum has no useful average."""
+        if self.program.ema_decay is not None:
+            yield from (item.name for item in self.update.updated)
+            yield from (name for name, kind in self.buffers.items() if kind == "mean")
 
     def _list_state(self) -> Iterator[tuple[str, Parameter]]:
         seen = {id(cell.key) for cell in self.network.generators} | {id(item) for item in self.update.scratch}

@@ -130,6 +130,8 @@ class Check:
     def _compare_parts(self, passes: Verdict, parts: Sequence[Part]) -> Iterator[Verdict]:
         """Add the parts' notes to the verdict on the passes. The process may be stopped during any of them."""
         notes = [passes.reason]
+        if self._program.ema_decay is not None:
+            notes.append(Reason.of("conformance_average"))
         for number, (what, compare) in enumerate(parts):
             unfinished = [_note_omission(each, Reason.of("conformance_limits")) for each, _ in parts[number:]]
             yield make_verdict(self._layout, passes.outcome, Reason.all([*notes, *unfinished]))

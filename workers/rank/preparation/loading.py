@@ -51,6 +51,7 @@ from workers.data.digests import code_digest
 from workers.data.evaluation_batches import list_metric_names
 from workers.data.feed import Feed
 from workers.data.prefetch.loader import Loader
+from workers.numerics.averaging import describe_average
 from workers.numerics.early_stopping import resolve_metric
 from workers.numerics.numeric_class import REPEATED_CELL
 from workers.numerics.sampling import Sampling
@@ -179,6 +180,7 @@ def assemble(
         notes.append(Reason.of("heard_note_alike", ranks=tp_group.ranks))
     notes += compare_schedule(model.optimizer, loaded.sampling.steps_total(*work.duration))
     notes += compare_rate(model.optimizer, work.shards * work.shard_batch)
+    notes += describe_average(loaded.program.ema_decay, loaded.sampling.steps_total(*work.duration))
     state = State(
         model.views,
         model.weight_names(),
@@ -187,6 +189,7 @@ def assemble(
         settings=model.settings,
         half_stored=model.half_stored,
         is_relaxed=work.is_relaxed,
+        averaged=model.averaged,
     )
     origins = find_origins(model.program, model.views, loaded.loss_names)
     origins = {key: replace(origin, is_compact=key in model.half_stored) for key, origin in origins.items()}

@@ -9,6 +9,7 @@ from workers.common.storage.index import TensorSpec
 from workers.common.storage.interface import Chunk, Storage
 from workers.common.storage.lineage import Checkpoint, Json
 from workers.common.storage.replays import list_reports, summarize_verification
+from workers.numerics.averaging import DECAY_KEY
 from workers.weights.dtypes import ExportDtype, cast_weights
 from workers.weights.formats import LazyTensor, encode_safetensors
 from workers.weights.huggingface.lora import Tensors, extract_adapter, merge_adapter
@@ -83,6 +84,7 @@ def _encode_record(
         "job": checkpoint.manifest["job"],
         "step": checkpoint.step,
         "step_counts": checkpoint.manifest["head"].get("step_counts"),
+        DECAY_KEY: checkpoint.manifest["head"].get(DECAY_KEY),
         "base": {"name": metadata.base, "revision": metadata.revision},
         "data_digest": metadata.data_digest,
         "weights_sha256": hash_weights(storage, checkpoint),

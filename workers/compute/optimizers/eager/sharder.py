@@ -37,7 +37,7 @@ class OptimizerSharder:
 
     @cached_property
     def state_bytes(self) -> dict[str, int]:
-        """The bytes of optimizer state for each trained weight. Shared state, such as the step count, is omitted."""
+        """The bytes of each trained weight's optimizer state and moving average. Shared state is omitted."""
         weights = self.search.trained
         sizes = dict.fromkeys(self.trained, 0)
         shapes = {item.name: item.shape for item in weights}
@@ -50,7 +50,8 @@ class OptimizerSharder:
                 owner = min((each for each in shapes if shapes[each] == shape), key=sizes.__getitem__, default=None)
             if owner is not None:
                 sizes[owner] += item.nbytes
-        return sizes
+        averaged = [] if self.program.ema_decay is None else weights
+        return sizes | {item.name: sizes[item.name] + item.nbytes for item in averaged}
 
     def shard(self, mesh: Mesh, held: Sequence[Parameter], previous: RankOptimizer | None = None) -> RankOptimizer:
         """Return the optimizer of the rank that holds the parameters `held`. Raises UnshardableOptimizer.
