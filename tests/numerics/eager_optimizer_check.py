@@ -122,9 +122,10 @@ FACTORIES["rate from weight"] = lambda parameters: nn.Adam(parameters, RateFromW
 FACTORIES["one rate"] = lambda parameters: AdamW(parameters, [0.03])
 
 
-def make_sharder(name, network=None, on_gradients=None):
+def make_sharder(name, network=None, on_gradients=None, ema_decay=None):
     network = network or load_program()["make_network"](DEFAULTS)
-    program = Program(network, partial(load_program()["make_optimizer"], name, network), (), on_gradients=on_gradients)
+    optimizer = partial(load_program()["make_optimizer"], name, network)
+    program = Program(network, optimizer, (), on_gradients=on_gradients, ema_decay=ema_decay)
     return OptimizerSharder(program, UnshardedNetwork(program)), list(network.get_parameters())
 
 
@@ -208,7 +209,7 @@ def read_megabytes(field):
 
 
 @pynative_mode()
-def measure_memory(name):
+def measure_memory(name, ema_decay):
     """Return the peak growth in MB for a rank that holds 16 of 384 MB of weights, and the state per weight byte."""
     with no_init_parameters():
         network = nn.SequentialCell([nn.Dense(2048, 2048, has_bias=False) for _ in range(24)])
@@ -216,6 +217,6 @@ def measure_memory(name):
         unbind(item)
     Path("/proc/self/clear_refs").write_text("5")
     before = read_megabytes("VmRSS")
-    sharder, weights = make_sharder(name, network)
+    sharder, weights = make_sharder(name, network, ema_decay=ema_decay)
     sharder.release_except(sharder.shard(Mesh(Layout(stages=24)), weights[:1]))
     return read_megabytes("VmHWM") - before, {sharder.state_bytes[item.name] / item.nbytes for item in weights}

@@ -99,6 +99,16 @@ def test_a_model_folder_is_merged_complete_and_free_of_secrets(bench, client, ba
     assert "s3cr3t" not in str(record)
 
 
+def test_a_model_folder_has_the_moving_average_and_says_so(bench, client, base, tmp_path):
+    job = create_job(bench, HuggingFace(base, lora_alpha=3))
+    stored = STORED | {f"ema/{key}": 2 * STORED[key] for key in ("a0", "a1", "b")}
+    save(bench, job, 5, stored, ema_decay=0.5)
+    client.export_model(job, folder := tmp_path / "model")
+    assert load_file(folder / "model.safetensors") == {"0.q.weight": pytest.approx(WEIGHT + 4 * 1.5 * UP @ DOWN)}
+    record = read_json(folder, "muster")
+    assert (record["ema_decay"], record["weights_sha256"]) == (0.5, sha256_of(stored))
+
+
 @pytest.mark.slow
 def test_the_cli_writes_an_adapter_and_never_mixes_exports(bench, client, base, tmp_path, monkeypatch):
     monkeypatch.setattr("api.cli.read.connect", lambda: client)

@@ -239,7 +239,7 @@ NESTED = {
 CONTEXTS = {
     "*A part of a conformance verdict:* {}": (
         "conformance_(data_agrees|data_sampled|evaluation_agrees|updates_agree|part_skipped)"
-        " conformance_(stream_agrees|sources_agree|source_pipelines|overlap_unchecked)"
+        " conformance_(stream_agrees|sources_agree|source_pipelines|overlap_unchecked|average)"
     ),
     "*An error that concerns a part of a mixture:* {}": "mixture_in_(phase|source)",
     "*A note at the start of a job with a mixture:* {}": "mixture_plan",
