@@ -1,11 +1,11 @@
 """Detection of data whose prompts contain their answers, by a substring test that tolerates labels and quoted spans."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from workers.common.messages.reason import Reason
 from workers.text.readers.record import Record
-from workers.text.schemas import Message
 
 MIN_ANSWER_BYTES = 40
 """Class labels and the spans of extractive question answering are mostly shorter."""
@@ -14,14 +14,14 @@ MIN_PROMPT_FRACTION = 0.25
 COLONS = (":", "\N{FULLWIDTH COLON}")
 
 
-def contains_answer(prompt: Iterable[Message], answer: str) -> bool:
+def contains_answer(prompt: Iterable[Mapping[str, Any]], answer: str) -> bool:
     """Return whether a system or user message ends with the answer after a colon, or consists largely of it."""
     answer = answer.strip()
     texts = (message["content"] for message in prompt if message["role"] in ("system", "user"))
-    return bool(answer) and any(answer in text and _gives_away(text.rstrip(), answer) for text in texts)
+    return bool(answer) and any(answer in text and _gives_away(text, answer) for text in texts)
 
 
-def ends_with_copy(messages: Sequence[Message]) -> bool:
+def ends_with_copy(messages: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether a conversation's last answer is in the messages before it."""
     for index in reversed(range(len(messages))):
         if messages[index]["role"] == "assistant":
@@ -29,10 +29,15 @@ def ends_with_copy(messages: Sequence[Message]) -> bool:
     return False
 
 
+def is_answered(text: str, answer: str) -> bool:
+    """Return whether a text ends with a colon and the answer, as a formatted example does."""
+    before, found, after = text.rpartition(answer.strip()) if answer.strip() else ("", "", "")
+    return bool(found) and not after.strip() and before.rstrip().endswith(COLONS)
+
+
 def _gives_away(text: str, answer: str) -> bool:
-    follows_heading = text.endswith(answer) and text.removesuffix(answer).rstrip().endswith(COLONS)
     is_long = len(answer.encode()) >= MIN_ANSWER_BYTES and len(answer) >= MIN_PROMPT_FRACTION * len(text)
-    return follows_heading or is_long
+    return is_long or is_answered(text, answer)
 
 
 @dataclass(slots=True)

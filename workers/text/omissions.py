@@ -46,13 +46,14 @@ class OmissionFinder:
         return True
 
     def _shows_tools(self, call: Call, skeleton: str) -> bool:
-        """Return whether a tool's name occurs more often than the messages explain."""
+        """Return whether a tool's name or description occurs more often than the messages explain."""
         if not call["tools"]:
             return True
-        name = call["tools"][0]["function"]["name"]
+        function = call["tools"][0]["function"]
         prompts = (message for message in call["messages"] if message["role"] != "assistant")
-        mentions = sum(value.count(name) for message in prompts for value in message.values() if isinstance(value, str))
-        return skeleton.count(name) > mentions and not self._may_be_boilerplate(name)
+        mentions = "\n".join(str(value) for message in prompts for value in message.values())
+        parts = (function["name"], str(function.get("description", "")))
+        return any(skeleton.count(part) > mentions.count(part) and not self._may_be_boilerplate(part) for part in parts)
 
     def _may_be_boilerplate(self, part: str) -> bool:
         return len(part) < MIN_DISTINCT_CHARACTERS and part in self._boilerplate

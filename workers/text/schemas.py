@@ -10,6 +10,7 @@ from typing import Any
 from workers.common.errors import ProgramError
 from workers.common.jobfolder.python_syntax import parse_literal
 from workers.common.messages.reason import Reason
+from workers.text.copied_answers import is_answered
 from workers.text.loss_flags import read_flags
 from workers.text.readers.record import Record, find_field
 
@@ -199,18 +200,25 @@ def _find_repeats(record: Record, filled: list[str]) -> set[str]:
     Beside Alpaca's `instruction`, it is the whole example, often with the answer. Beside a question, it adds what the
     model needs, such as a passage or choices.
     """
-    has_others = len(filled) > 1 or "instruction" in record
-    if "prompt" not in filled or not has_others:
+    if "prompt" not in filled:
         return set()
-
-    def is_in_prompt(name: str) -> bool:
-        part, whole = (" ".join(record.convert_text(each, record[each]).split()) for each in (name, "prompt"))
-        return part in whole
-
-    request = find_field(record, ("instruction", "input")) if record.get("instruction") is not None else None
-    if request and is_in_prompt(request):
+    if record.get("instruction") is not None and _is_formatted_example(record):
         return {"prompt"}
-    return {name for name in filled if name in ("question", "query") and is_in_prompt(name)}
+    return {name for name in filled if name in ("question", "query") and _is_in_prompt(record, name)}
+
+
+def _is_formatted_example(record: Record) -> bool:
+    """Return whether `prompt` contains the instruction or, since that may have been edited, ends with the answer."""
+    request = find_field(record, ("instruction", "input"))
+    if request and _is_in_prompt(record, request):
+        return True
+    prompt = record.convert_text("prompt", record["prompt"])
+    return any(is_answered(prompt, str(record[name])) for name in _list_filled(record, (*ANSWER_FIELDS, "chosen")))
+
+
+def _is_in_prompt(record: Record, name: str) -> bool:
+    part, whole = (" ".join(record.convert_text(each, record[each]).split()) for each in (name, "prompt"))
+    return part in whole
 
 
 def _read_synonyms(record: Record, names: list[str]) -> list[str]:

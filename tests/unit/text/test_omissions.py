@@ -17,7 +17,7 @@ TURNS = (
 """Like Mistral's, it writes the system message only in a final user message. Like Llama 3.1's, it has no text beside a
 tool call. It also drops reasoning, a second call, and the tools of a conversation with a system message."""
 USER = {"role": "user", "content": "Hello."}
-TOOLS = {"tools": [{"name": "lookup"}]}
+TOOLS = {"tools": [{"name": "lookup", "description": "Find a word."}]}
 
 
 def with_system(system, *texts):
@@ -64,6 +64,10 @@ def test_ordinary_records_need_no_further_rendering(model, monkeypatch):
         with_calls("", "lookup") | TOOLS,
         chat("Why?", "<think>Hmm.</think>So.", "Oh.", "Yes."),
     )
+<<<<<<< Updated upstream
+=======
+    records[1]["messages"].append({"role": "tool", "name": "lookup", "content": "Found."})
+>>>>>>> Stashed changes
     found = preview([write_records(model.parent, *records)], model, TextOptions(256, template=TURNS))
     assert "text_earlier_reasoning_omitted" in list_codes(found.notes)
     assert set(counts) == {2}

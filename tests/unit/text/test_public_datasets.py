@@ -50,6 +50,17 @@ DATASETS = {
         ],
         "<s><user>求和<end>\n<assistant>«sum(x)<end>»\n",
     ),
+    "iamtarun/python_code_instructions_18k_alpaca": (
+        [
+            {
+                "instruction": "Sum.",
+                "input": "",
+                "output": "sum(x)",
+                "prompt": "### Instruction:\nSum.\n\n### Output:\nsum(x)",
+            }
+        ],
+        "<s><user>Sum.<end>\n<assistant>«sum(x)<end>»\n",
+    ),
     "pleisto/wikipedia-cn-20230720-filtered": ([{"completion": "长江很长。"}], "<s>«长江很长。</s>»"),
     "CohereForAI/aya_collection": (
         [{"inputs": "Wie spät?", "targets": "Drei Uhr.", "language": "deu"}],

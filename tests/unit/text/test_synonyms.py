@@ -28,7 +28,9 @@ def list_kinds(notes):
     ("fields", "prompt", "note", "named"),
     [
         (ALPACA, "Add one.\n41", IGNORED, "prompt"),
-        (ALPACA | {"instruction": ""}, "41", IGNORED, "prompt"),
+        (ALPACA | {"instruction": "Increment."}, "Increment.\n41", IGNORED, "prompt"),
+        (ALPACA | {"prompt": f"{WHOLE}</s>"}, "Add one.\n41", IGNORED, "prompt"),
+        (ALPACA | {"prompt": f"{WHOLE}</s>", "instruction": ""}, "41", IGNORED, "prompt"),
         ({"prompt": "It rains. Why?", "question": "Why?"}, "It rains. Why?", IGNORED, "question"),
         ({"prompt": "Why?", "query": "Why?", "instruction": None}, "Why?", None, None),
         ({"instruction": "Solve", "question": "Solve 1+1"}, "Solve\nSolve 1+1", JOINED, "instruction, question"),

@@ -110,8 +110,8 @@ def declare_export(ctx: "Context", params: Params, setup: Setup) -> Any:
         return None
     prompts = params.eval_prompts
     is_asset = prompts and not prompts.startswith("/")
-    # A host of release 0.4.0 or earlier can train the job, but lacks this argument.
-    dropout = {"lora_dropout": params.lora_dropout} if hasattr(ctx.HuggingFace, "lora_dropout") else {}
+    records_dropout = hasattr(ctx.HuggingFace, "lora_dropout")  # a host of 0.4.0 does not, but can train the job
+    dropout: dict[str, Any] = {"lora_dropout": params.lora_dropout} if records_dropout else {}
     return ctx.HuggingFace(
         **setup.export,
         **dropout,
