@@ -64,10 +64,7 @@ def test_ordinary_records_need_no_further_rendering(model, monkeypatch):
         with_calls("", "lookup") | TOOLS,
         chat("Why?", "<think>Hmm.</think>So.", "Oh.", "Yes."),
     )
-<<<<<<< Updated upstream
-=======
     records[1]["messages"].append({"role": "tool", "name": "lookup", "content": "Found."})
->>>>>>> Stashed changes
     found = preview([write_records(model.parent, *records)], model, TextOptions(256, template=TURNS))
     assert "text_earlier_reasoning_omitted" in list_codes(found.notes)
     assert set(counts) == {2}
