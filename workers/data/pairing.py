@@ -98,7 +98,7 @@ def _decide_pairing(group: Sequence[Use], inputs: dict[Columns, list[Any]]) -> s
 def _share_draw(group: Sequence[Use], paired: Operators) -> None:
     draw = SharedDraw()
     for use in group:
-        operators = paired.setdefault(id(use.call), _flatten(use.call.operations))
+        operators = paired.setdefault(id(use.call), flatten_operators(use.call.operations))
         wrap = draw.lead if use is group[0] else draw.follow
         operators[use.place] = wrap(operators[use.place])
 
@@ -113,7 +113,7 @@ def _record_inputs(branch: Any, uses: Sequence[Use], read_row: RowReader) -> dic
 
     recording: Operators = {}
     for use in uses:
-        operators = recording.setdefault(id(use.call), _flatten(use.call.operations))
+        operators = recording.setdefault(id(use.call), flatten_operators(use.call.operations))
         operators[use.place] = partial(record, use.columns, operators[use.place])
     with preserving_generators():
         seed_sample(0)
@@ -150,7 +150,7 @@ def _list_uses(dataset: Any, concats: list[Any]) -> list[Use]:
     if isinstance(dataset, operations.RenameDataset):
         renamed = dict(zip(dataset.input_column_names, dataset.output_column_names, strict=True))
     elif isinstance(dataset, operations.MapDataset):
-        places = [(place, each) for place, each in enumerate(_flatten(dataset.operations)) if _is_random(each)]
+        places = [(place, each) for place, each in enumerate(flatten_operators(dataset.operations)) if _is_random(each)]
         if not places and not uses:
             return []
         columns = tuple(dataset.input_columns or dataset.children[0].get_col_names()[:1])
@@ -166,14 +166,15 @@ def _name_kind(operator: Operator) -> str:
     inner = getattr(operator, "transforms", None)
     if not isinstance(inner, list | tuple):
         return name
-    random_kinds = [_name_kind(each) for each in _flatten(inner) if _is_random(each)]
+    random_kinds = [_name_kind(each) for each in flatten_operators(inner) if _is_random(each)]
     return f"{name}({', '.join(random_kinds)})" if random_kinds else name
 
 
-def _flatten(operators: Iterable[Operator]) -> list[Operator]:
+def flatten_operators(operators: Iterable[Operator]) -> list[Operator]:
+    """Return the operators with each Compose replaced by its members."""
     flat = []
     for operator in operators:
-        flat += _flatten(operator.transforms) if isinstance(operator, transforms.Compose) else [operator]
+        flat += flatten_operators(operator.transforms) if isinstance(operator, transforms.Compose) else [operator]
     return flat
 
 
@@ -185,6 +186,6 @@ def _is_random(operator: Operator) -> bool:
 def _agree_in_mindspore(uses: Sequence[Use]) -> bool:
     """Return whether the calls have the same number of workers, and no PIL images, whose operators share one RNG."""
     workers = {use.call.num_parallel_workers or ds.config.get_num_parallel_workers() for use in uses}
-    operators = (operator for use in uses for operator in _flatten(use.call.operations))
+    operators = (operator for use in uses for operator in flatten_operators(use.call.operations))
     has_pil = any(isinstance(each, vision.ToPIL) or getattr(each, "to_pil", False) for each in operators)
     return len(workers) == 1 and not has_pil

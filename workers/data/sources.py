@@ -71,7 +71,8 @@ class PythonSource:
         """Return one sample by the names of its columns."""
         item = self.source[index]
         values = item if isinstance(item, tuple | list) else (item,)
-        return dict(zip(self.names, map(np.array, values), strict=True))
+        copies = (copy.deepcopy(value) if isinstance(value, dict) else np.array(value) for value in values)
+        return dict(zip(self.names, copies, strict=True))
 
 
 class MindRecordSource:

@@ -17,6 +17,7 @@ from mindspore.dataset.engine import datasets as operations
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.data import samplers
+from workers.data.conversion import list_steps
 from workers.data.draws import derive_seed, digest_sampler, run_sampler, run_shuffle
 from workers.data.nodes import (
     ConcatNode,
@@ -132,10 +133,8 @@ class TreeBuilder:
         """Return the rows of an operation. Raise ProgramError if it is unsupported."""
         match dataset:
             case operations.MapDataset():
-                operators = self._operators.get(id(dataset), dataset.operations)
-                return MapNode(
-                    self._build_input(dataset, need), operators, dataset.input_columns, dataset.output_columns
-                )
+                steps = list_steps(dataset, self._operators.get(id(dataset)))
+                return MapNode(self._build_input(dataset, need), steps, dataset.input_columns, dataset.output_columns)
             case operations.RenameDataset():
                 names = dict(zip(dataset.input_column_names, dataset.output_column_names, strict=True))
                 return RenameNode(self._build_input(dataset, need), names)
