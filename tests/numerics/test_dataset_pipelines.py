@@ -2,6 +2,7 @@
 
 import struct
 from collections import Counter
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -16,8 +17,10 @@ from workers.common.messages.reason import kind_of
 from workers.compute.loading.building import with_samples
 from workers.data import order
 from workers.data.arrangement import arrange_data, list_data_notes, may_differ_from_release
+from workers.data.dataset import as_indexable
 from workers.data.digests import data_digest
 from workers.data.feed import Feed
+from workers.data.seeding import seed_sample
 from workers.data.shuffle_buffer import simulate_shuffle
 from workers.program import Evaluation, Program
 
@@ -364,3 +367,114 @@ def test_pipelines_that_cannot_be_reproduced_are_refused_by_name(ds, images):
             Job(dataset)
     with pytest.raises(ProgramError, match=pattern("refused_order")):
         Job(numbers(ds).batch(2).shuffle(4), shuffle=False)
+
+
+def test_a_pipeline_never_passes_swapped_columns_silently(ds):
+    def create(*names):
+        return ds.NumpySlicesDataset({name: np.arange(8) for name in names})
+
+    def list_notes(dataset, evaluation=None, construct=lambda ids, mask: 0, loss=abs, **parts):
+        given = Program(SimpleNamespace(construct=construct), list, dataset, loss, evaluate=evaluation, **parts)
+        program = arrange_data(with_samples(given), shuffle=True, batch=4)
+        feed = Feed(program.dataset, program, SEED)
+        feed.fetch(np.arange(feed.length), 0)
+        return [*map(kind_of, list_data_notes(program, feed, 4))]
+
+    right = "ids", "mask", "label"
+    swapped = "mask", "ids", "label"
+    assert list_notes(create(*swapped).project([*right]), Evaluation(create(*right))) == []
+    assert list_notes(create(*swapped), transform=lambda row, _: row) == ["note_column_order"]
+    withheld = Evaluation(create("ids", "label"), ("loss",), abs)
+    assert list_notes(create(*right), withheld, lambda ids, mask=None, label=None: 0, None) == []
+    for datasets in ((create(*swapped),), (create(*right), Evaluation(create(*swapped)))):
+        with pytest.raises(ProgramError, match=pattern("refused_column_order", column="mask")):
+            list_notes(*datasets)
+    for datasets in ((create(*right), Evaluation(create(*swapped))), (create(*right) + create(*swapped),)):
+        with pytest.raises(ProgramError, match=pattern("refused_column_orders", one="ids, mask", other="mask, ids")):
+            list_notes(*datasets, construct=lambda a, b: 0)
+
+
+def describe(*values):
+    """Return what a map() function can tell about its arguments."""
+    kinds = [(type(value).__name__, getattr(value, "dtype", None), np.shape(value), repr(value)) for value in values]
+    return np.array(repr(kinds))
+
+
+def list_mapped_pipelines(ds):
+    """Return functions that add map() calls to a column of images."""
+    from mindspore import Tensor
+    from PIL import Image
+
+    compose = ds.transforms.Compose
+    vision = ds.vision
+
+    def clear(one, other):
+        one[...] = 0
+        return other
+
+    results = {
+        "list": lambda x: x[0, 0].tolist(),
+        "int": lambda x: int(x.sum()),
+        "float": lambda x: float(x.mean()),
+        "NumPy scalar": lambda x: x.max(),
+        "string": lambda x: f"no. {x.sum()}",
+        "bytes": lambda x: b"abc",
+        "image": Image.fromarray,
+        "tensor": Tensor,
+        "dict": lambda x: {"ids": [int(x.sum())]},
+    }
+    to_list = results["list"]
+    pipelines = {name: lambda data, each=each: data.map(each).map(describe) for name, each in results.items()}
+    operations = {
+        "fused": [to_list, describe],
+        "fused in Compose": [compose([to_list, describe])],
+        "fused across Compose": [compose([np.flipud, to_list]), compose([describe])],
+        "image to C++": [Image.fromarray, vision.Resize(3), describe],
+        "image to C++ in Compose": [compose([Image.fromarray, vision.Resize(3), vision.RandomVerticalFlip(1.0)])],
+        "Python operators": [vision.ToPIL(), vision.Resize(3), np.array],
+        "function after Python": [vision.ToPIL(), lambda image: image.rotate(90), vision.Resize(3)],
+        "list from RandomApply": [ds.transforms.RandomApply([to_list], 1.0), describe],
+    }
+    return {
+        **pipelines,
+        **{name: lambda data, each=each: data.map(each) for name, each in operations.items()},
+        "image between calls": lambda data: data.map(vision.ToPIL()).map(vision.Resize(3)),
+        "copies": lambda data: data.map(lambda x: (x, x), "x", ["a", "b"]).map(clear, ["a", "b"], "x"),
+        "views": lambda data: data.map(lambda x: (x, x[::-1]), "x", ["a", "b"]).map(clear, ["a", "b"], "x"),
+        "processes": lambda data: data.map([Image.fromarray, vision.Resize(3)], python_multiprocessing=True).map(
+            describe
+        ),
+        "dict from the source": lambda _: ds.GeneratorDataset([{"ids": [1]}], ["x"]).map(describe),
+    }
+
+
+def test_values_between_map_operations_are_those_of_mindspore(ds):
+    pixels = np.random.default_rng(0).integers(0, 256, (1, 7, 7, 3), np.uint8)
+    found = {}
+    plain = {}
+    for name, add_maps in list_mapped_pipelines(ds).items():
+        pipeline = add_maps(ds.NumpySlicesDataset(pixels, ["x"], num_parallel_workers=1))
+        found[name] = as_indexable(pipeline)[0].tolist()
+        [[row]] = pipeline.create_tuple_iterator(num_epochs=1, output_numpy=True)
+        plain[name] = row.tolist()
+    assert found == plain
+
+
+def test_a_compose_with_functions_draws_the_random_numbers_of_a_direct_call(ds):
+    """Releases up to 0.4.0 called it as a whole, and the weights of their jobs depend on these numbers."""
+    vision = ds.vision
+    pixels = np.random.default_rng(0).integers(0, 256, (1, 9, 9, 3), np.uint8)
+    for members in (
+        [np.flipud, vision.CutOut(2), np.fliplr, vision.Resize(8)],
+        [np.flipud, vision.RandomCrop(8)],
+        [vision.ToPIL(), vision.Resize(8), np.array],
+        [vision.ToPIL(), vision.RandomCrop(8), np.array],
+    ):
+        operations = [ds.transforms.Compose(members), vision.RandomCrop(4)]
+        dataset = as_indexable(ds.NumpySlicesDataset(pixels, ["x"]).map(operations))
+        for seed in range(4):
+            seed_sample(seed)
+            found = dataset[0]
+            seed_sample(seed)
+            composed = operations[0](pixels[0])
+            assert np.array_equal(found, operations[1](*composed if isinstance(composed, tuple) else [composed]))

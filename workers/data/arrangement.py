@@ -2,7 +2,8 @@
 
 from collections.abc import Sequence
 from contextlib import nullcontext
-from dataclasses import replace
+from dataclasses import fields, replace
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -10,7 +11,9 @@ import numpy as np
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Work
-from workers.data.dataset import as_indexable, is_pipeline
+from workers.data.collate import KeywordProgram, Keywords, read_signature
+from workers.data.column_order import compare_orders
+from workers.data.dataset import Columns, as_indexable, is_pipeline
 from workers.data.evaluation import InheritedCollate
 from workers.data.feed import Feed
 from workers.data.mixture import LONE_SOURCE, Combined, Mixture, is_token_dataset
@@ -23,6 +26,30 @@ from workers.program import Program
 
 def arrange_data(program: Program, *, shuffle: bool, batch: int, seed: int = 0) -> Program:
     """Return the program as the job reads it. Its datasets must be wrapped by `as_indexable`, and still unread."""
+    program = _arrange_datasets(program, shuffle=shuffle, batch=batch, seed=seed)
+    if not read_signature(program.network, has_label=program.loss is not None).can_skip:
+        return program
+    values = {field.name: getattr(program, field.name) for field in fields(Program)}
+    return KeywordProgram(**values, read_keywords=cache(partial(_read_keywords, program, batch, seed)))
+
+
+def _read_keywords(program: Program, batch: int, seed: int, is_training: bool) -> Keywords:
+    if is_training:
+        feed = Feed(program.dataset, program, seed)
+    elif program.evaluate is not None:
+        feed = Feed(program.evaluate.dataset, program, 0, training=False)
+    else:
+        return ()
+    _read_first_batch(feed, batch)
+    return feed.keywords
+
+
+def _read_first_batch(feed: Feed, batch: int) -> None:
+    with nullcontext() if feed.is_plain else preserving_generators():
+        feed.fetch(np.arange(min(batch, feed.length)), 0)
+
+
+def _arrange_datasets(program: Program, *, shuffle: bool, batch: int, seed: int) -> Program:
     training = _renew_pipelines(program.dataset)
     if is_token_dataset(training):
         training = Mixture({LONE_SOURCE: training}, seed=seed, shuffle=shuffle)
@@ -113,9 +140,13 @@ def list_data_notes(program: Program, feed: Feed, batch: int) -> list[Reason]:
             notes += evaluation.collate.decision[1]
     for each in feeds:
         if each.column_notes is None:
-            with nullcontext() if each.is_plain else preserving_generators():
-                each.fetch(np.arange(min(batch, each.length)), 0)
+            _read_first_batch(each, batch)
         notes += each.column_notes or []
         if is_pipeline(each.dataset):
             notes += each.dataset.list_notes()
+    is_final = all(each.keeps_order for each in feeds)
+    notes += compare_orders((order for each in feeds for order in each.orders), is_final=is_final)
+    tables = [each.dataset.headers for each in feeds if isinstance(each.dataset, Columns)]
+    for headers in zip(*tables, strict=False):
+        notes += compare_orders(headers, is_final=is_final)
     return list(dict.fromkeys(notes))

@@ -23,6 +23,10 @@ class Columns:
     values: tuple[Any, ...]
     names: tuple[str, ...] = ()
     is_alone: bool = False
+    orders: tuple[tuple[str, ...], ...] = ()
+    """The fields of the named tuple that holds the columns, if one does."""
+    headers: tuple[tuple[str, ...], ...] = ()
+    """The header of each table, whose columns are the elements of one array."""
 
     def __post_init__(self) -> None:
         """Raise ProgramError for columns of different lengths."""
@@ -61,11 +65,12 @@ def as_indexable(dataset: Any) -> Any:
     if isinstance(dataset, Mapping):
         if not dataset or not all(isinstance(part, list) or _is_column(part) for part in dataset.values()):
             raise ProgramError(Reason.of("refused_dataset", what=Reason.of("dataset_dict")))
-        return Columns(tuple(map(_column, dataset.values())), tuple(map(str, dataset)))
+        parts = [*dataset.values()]
+        return Columns(tuple(map(_column, parts)), tuple(map(str, dataset)), headers=_list_headers(parts))
     if _is_column(dataset):
-        return Columns((_column(dataset),), is_alone=True)
+        return Columns((_column(dataset),), is_alone=True, headers=_list_headers([dataset]))
     if isinstance(dataset, tuple | list) and _are_columns(dataset):
-        return Columns(tuple(map(_column, dataset)))
+        return Columns(tuple(map(_column, dataset)), orders=list_fields(dataset), headers=_list_headers(dataset))
     if has_splits(dataset):
         raise ProgramError(Reason.of("mixture_not_selected"))
     if not (hasattr(dataset, "__len__") and hasattr(dataset, "__getitem__")):
@@ -84,6 +89,16 @@ def is_pipeline(dataset: Any) -> bool:
     """Return whether `as_indexable` has made this of a mindspore.dataset, without importing MindSpore."""
     module = sys.modules.get(f"{__package__}.pipeline")
     return module is not None and isinstance(dataset, module.Pipeline)
+
+
+def list_fields(value: Any) -> tuple[tuple[str, ...], ...]:
+    """Return the fields of a named tuple as the only element, and nothing for another value."""
+    return (tuple(value._fields),) if isinstance(value, tuple) and hasattr(value, "_fields") else ()
+
+
+def _list_headers(parts: Sequence[Any]) -> tuple[tuple[str, ...], ...]:
+    tables = (part for part in parts if hasattr(part, "to_numpy") and hasattr(part, "columns"))
+    return tuple(tuple(map(str, table.columns)) for table in tables)
 
 
 def _is_column(part: Any) -> bool:

@@ -4,7 +4,7 @@ Each batch carries the ids that were actually read, from which the sample ledger
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
@@ -12,8 +12,16 @@ import numpy as np
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.data.collate import match_columns, read_signature, stack, transpose
-from workers.data.dataset import Columns, as_indexable, is_pipeline
+from workers.data.collate import (
+    KeywordProgram,
+    Keywords,
+    match_columns,
+    read_signature,
+    stack,
+    transpose,
+)
+from workers.data.column_order import Order, check_orders
+from workers.data.dataset import Columns, as_indexable, is_pipeline, list_fields
 from workers.data.mixture import Combined, Mixture, is_token_dataset, naming_source
 from workers.data.seeding import GENERATOR_MONITOR, seed_sample
 from workers.numerics.flat_buffer import aligned_empty
@@ -57,6 +65,16 @@ class Feed:
         own_collate = None if training or program.evaluate is None else program.evaluate.collate
         self._collate = own_collate or program.collate
         self._signature = read_signature(program.network, has_label=program.loss is not None)
+        has_sums = not training and program.evaluate is not None and program.evaluate.sums is not None
+        self._order_signature = replace(self._signature, has_label=True) if has_sums else self._signature
+        self._program = program
+        self._is_training = training
+        sources = self.dataset.sources.values() if isinstance(self.dataset, Combined) else [self.dataset]
+        self._ordered_sources = [each for each in sources if is_pipeline(each) or isinstance(each, Columns)]
+        self.keywords: Keywords = ()
+        """Those of the last batch."""
+        self.orders: tuple[Order, ...] = ()
+        """The names of the last batch's columns, if they have names but are passed by position."""
         self.column_notes: list[Reason] | None = None
         """How named columns were matched to the network's arguments. None until a batch has been read."""
         self._seed = seed
@@ -68,9 +86,12 @@ class Feed:
     @cached_property
     def is_plain(self) -> bool:
         """Whether a batch is a copy of array rows, which runs no user code and seeds no RNG."""
-        if self._transform or self._collate:
-            return False
-        return isinstance(self.dataset, Columns) and self.dataset.is_plain
+        return self.keeps_order and isinstance(self.dataset, Columns) and self.dataset.is_plain
+
+    @property
+    def keeps_order(self) -> bool:
+        """Whether the columns reach the network in the dataset's order, because no user code rearranges them."""
+        return not (self._transform or self._collate)
 
     @cached_property
     def can_prefetch(self) -> bool:
@@ -130,10 +151,11 @@ class Feed:
     def _form_batch(self, items: list[Any], epoch: int, first: int) -> tuple[Array, ...]:
         count = len(items)
         if self._collate is None:
-            batch = stack(self._order_columns(transpose(items)))
+            batch = stack(self._order_columns(transpose(items), items[0]))
         else:
+            sample = items[0]
             seed_sample(self._seed, epoch, first, count)
-            batch = self._order_columns(self._collate(items))
+            batch = self._order_columns(self._collate(items), sample)
         for array in batch:
             if len(array) != count:
                 raise ProgramError(Reason.of("refused_collated", found=len(array), wanted=count))
@@ -182,13 +204,35 @@ class Feed:
         key = np.array([self._seed ^ (epoch << 32), index], dtype=np.uint64)
         return self._transform(item, np.random.Generator(np.random.Philox(key=key)))
 
-    def _order_columns(self, batch: Any) -> tuple[Any, ...]:
-        """Return a batch's columns in the network's argument order."""
+    def _order_columns(self, batch: Any, sample: Any = None) -> tuple[Any, ...]:
+        """Return a batch's columns in the network's argument order. `sample` is one that it was collated from."""
         if isinstance(batch, Mapping):
-            names, self.column_notes = match_columns(batch, self._signature)
-            return tuple(batch[name] for name in names)
-        self.column_notes = []
-        return tuple(batch) if isinstance(batch, tuple | list) else (batch,)
+            match = match_columns(batch, self._signature, is_training=self._is_training)
+            self.column_notes = match.notes
+            self._set_keywords(match.keywords)
+            return tuple(batch[name] for name in match.names)
+        columns = tuple(batch) if isinstance(batch, tuple | list) else (batch,)
+        orders, is_final = self._find_orders(batch, sample)
+        self.orders = tuple(order for order in orders if len(order) == len(columns))
+        self.column_notes = [*check_orders(self.orders, self._order_signature, is_final=is_final)] if orders else []
+        self._set_keywords(())
+        return columns
+
+    def _find_orders(self, batch: Any, sample: Any) -> tuple[Sequence[Order], bool]:
+        """Return the names that a batch's columns last had, and whether no user code has handled them since."""
+        if orders := list_fields(batch):
+            return orders, True
+        if orders := list_fields(sample):
+            return orders, self._collate is None
+        return [order for source in self._ordered_sources for order in source.orders], self.keeps_order
+
+    def _set_keywords(self, keywords: Keywords) -> None:
+        """Raise ProgramError if a batch needs other keywords than the first, with which the network is called."""
+        self.keywords = keywords
+        program = self._program
+        if isinstance(program, KeywordProgram) and keywords != (first := program.read_keywords(self._is_training)):
+            found, wanted = (", ".join(filter(None, each)) or "-" for each in (keywords, first))
+            raise ProgramError(Reason.of("refused_varying_columns", found=found, wanted=wanted))
 
 
 def copy_sample(item: Any) -> Any:

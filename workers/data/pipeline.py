@@ -28,9 +28,13 @@ class Epoch:
 
     rows: Rows
     number: int
+    orders: dict[tuple[str, ...], None]
+    """Collects the column names of the rows that are read."""
 
     def __getitem__(self, index: int) -> Any:
-        row = tuple(np.asarray(value) for value in self.rows.row(index, self.number).values())
+        columns = self.rows.row(index, self.number)
+        self.orders[tuple(columns)] = None
+        row = tuple(np.asarray(value) for value in columns.values())
         return row if len(row) > 1 else row[0]
 
     def read_ahead(self, ids: Ids) -> None:
@@ -52,6 +56,8 @@ class Pipeline:
         self._seed = int(config.get_seed())
         self._shuffle = True
         self._scope = Scope.EPOCH
+        self.orders: dict[tuple[str, ...], None] = {}
+        """The column names of the rows that have been read. They may differ between the inputs of a concat()."""
         self._root, self._batches = _strip_batches(dataset)
         self.drops_remainder = any(getattr(each, "drop_remainder", False) for each in self._batches)
 
@@ -123,7 +129,7 @@ class Pipeline:
 
     def select_epoch(self, epoch: int) -> Epoch:
         """Return the samples of an epoch."""
-        return Epoch(self._rows, epoch)
+        return Epoch(self._rows, epoch, self.orders)
 
     def name_rows(self, ids: Sequence[int], epoch: int) -> list[str]:
         """Name samples by their row in the source, or as `source:row` if there are several. A zip joins these by +."""

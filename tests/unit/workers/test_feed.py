@@ -2,6 +2,7 @@
 
 import os
 import random
+from collections import namedtuple
 from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -14,9 +15,12 @@ import pytest
 from tests.messages import pattern
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import kind_of
+from workers.data.arrangement import arrange_data, list_data_notes
+from workers.data.collate import bind_keywords, find_keywords
+from workers.data.dataset import as_indexable
 from workers.data.feed import Feed
 from workers.data.seeding import GENERATOR_MONITOR
-from workers.program import Context, Program
+from workers.program import Context, Evaluation, Program
 from workers.rank_hooks import RankHooks
 
 X = np.arange(40, dtype=np.float32).reshape(10, 4)
@@ -137,6 +141,93 @@ def test_named_columns_map_to_network_arguments() -> None:
         batch([row | {"weight": 1.0} for row in rows], network=network)
     with pytest.raises(ProgramError, match=r"column 0 .* a sample is text"):
         batch(rows)
+
+
+def test_named_columns_may_skip_optional_parameters() -> None:
+    def call(construct: Any, names: str, **parts: Any) -> tuple[Any, list[int]]:
+        """Return what the network gets, and the values of all columns. Each holds its position in `names`."""
+        columns = {name: np.full(4, place) for place, name in enumerate(names.split())}
+        given = Program(SimpleNamespace(construct=construct), list, as_indexable(columns), **parts)
+        program = arrange_data(given, shuffle=True, batch=2)
+        values = [int(array[0]) for array in Feed(program.dataset, program, 0).fetch(np.array([0]), 0).arrays]
+        network = bind_keywords(construct, find_keywords(program, is_training=True))
+        return network(*values[: -1 if parts else None]), values
+
+    def model(ids: Any, mask: Any = None, kinds: Any = None, labels: Any = None) -> Any:
+        return ids, mask, kinds, labels
+
+    assert call(model, "labels ids") == ((1, None, None, 0), [1, 0])
+    assert call(model, "kinds labels ids") == ((2, None, 0, 1), [2, 0, 1])
+    assert call(model, "kinds labels ids", loss=abs) == ((2, None, 0, None), [2, 0, 1])
+    assert call(model, "label kinds ids", loss=abs) == ((2, None, 1, None), [2, 1, 0])
+    early_label = call(lambda ids, labels=None, mask=None: (ids, labels, mask), "ids labels mask", loss=abs)
+    assert early_label == ((0, None, 2), [0, 2, 1]), "the loss gets the labels, and not the last parameter's column"
+    for construct, names, parts in (
+        (lambda ids, mask, labels=None: 0, "ids labels", {}),
+        (lambda ids, mask=None, labels=None, /: 0, "ids labels", {}),
+        (model, "ids maks labels", {"loss": abs}),
+    ):
+        with pytest.raises(ProgramError, match=pattern("refused_parts")):
+            call(construct, names, **parts)
+    rows = [{"ids": 0, "mask": 1}, {"ids": 0, "labels": 1}]
+    program = arrange_data(Program(SimpleNamespace(construct=model), list, rows), shuffle=True, batch=1)
+    with pytest.raises(ProgramError, match=pattern("refused_varying_columns", found="labels")):
+        Feed(rows, program, 0).fetch(np.array([1]), 0)
+
+
+@pytest.mark.parametrize(
+    ("parameters", "fields", "has_loss", "code"),
+    [
+        ("ids, mask", "ids mask label", True, ""),
+        ("x", "image label", True, ""),
+        ("x, mask=None, gt=None", "x gt", True, ""),
+        ("source, decoded", "source target label", True, ""),
+        ("x, y", "x y weight", True, ""),
+        ("ids, mask", "mask ids label", True, "refused_column_order"),
+        ("ids, mask, extra", "mask ids other answer", True, "refused_column_order"),
+        ("image", "label image", True, "refused_column_order"),
+        ("ids, mask=None, labels=None", "ids labels", False, "refused_column_order"),
+        ("ids, mask=None, labels=None", "ids labels mask", True, "refused_column_order"),
+        ("x", "label image", True, "note_column_order"),
+        ("tokens, mask", "mask ids label", True, "note_column_order"),
+        ("x", "noisy x", True, "note_column_order"),
+        ("x", "y x", True, "note_column_order"),
+    ],
+)
+def test_an_order_that_contradicts_the_names_is_never_silent(parameters, fields, has_loss, code) -> None:
+    def judge(dataset: Any, **parts: Any) -> str:
+        reader = feed(dataset, network=network, loss=abs if has_loss else None, **parts)
+        try:
+            reader.fetch(np.array([0]), 0)
+        except ProgramError as error:
+            return kind_of(error.args[0])
+        return "".join(map(kind_of, reader.column_notes))
+
+    network = SimpleNamespace(construct=eval(f"lambda {parameters}: 0"))
+    named = namedtuple("Named", fields)
+    columns = named(*[X] * len(named._fields))
+    rows = [named(*row) for row in zip(*columns, strict=True)]
+    assert judge(columns) == judge(rows) == judge(X, collate=lambda _: named(*[X[:1]] * len(columns))) == code
+    assert judge(columns, transform=lambda row, _: row) == (code and "note_column_order"), "it may reorder them"
+
+
+def test_an_evaluation_table_has_the_column_order_of_the_training_table() -> None:
+    class Table(Array):
+        def __init__(self, columns: str) -> None:
+            super().__init__(X)
+            self.columns = columns.split()
+
+        def to_numpy(self) -> Any:
+            return X
+
+    def list_notes(columns: str) -> list[Any]:
+        evaluation = Evaluation(as_indexable((Table(columns), Y)))
+        program = Program(None, list, as_indexable((Table("a b c d"), Y)), abs, evaluate=evaluation)
+        return list_data_notes(program, Feed(program.dataset, program, 0), 2)
+
+    assert list_notes("a b c d") == []
+    with pytest.raises(ProgramError, match=pattern("refused_column_orders", one="b, d", other="d, b")):
+        list_notes("a d c b")
 
 
 def test_what_cannot_be_stacked_is_named() -> None:

@@ -74,7 +74,7 @@ def plan_slices(
 
     `layers` maps paths to every nn.Dense and nn.Embedding in the network. `excluded` layers stay unpartitioned.
     """
-    tracer = DependencyTracer(program.network, layers, batch)
+    tracer = DependencyTracer(program, layers, batch)
     plan = SlicePlan()
     dense = [path for path in tracer.usual.inputs if isinstance(layers[path], nn.Dense) and path not in excluded]
     regions: list[set[str]] = []
@@ -120,9 +120,7 @@ def _trace_later_states(program: Program, layers: Layers, batch: Sequence[Array]
             with _perturbed(counters, partial(np.add, np.float32(offset))):
                 for is_training in modes:
                     try:
-                        yield DependencyTracer(
-                            program.network, layers, batch, is_training=is_training, isolating=isolating
-                        )
+                        yield DependencyTracer(program, layers, batch, is_training=is_training, isolating=isolating)
                     except Exception as error:  # user code may raise anything, as when it indexes with the buffer
                         raise_if_fault(error)
                         log.info("the network does not run with its buffers moved by %g", offset, exc_info=True)

@@ -12,7 +12,9 @@ from mindspore import Tensor, nn
 from workers.compute.cells.modes import capture_modes
 from workers.compute.device.arrays import make_tensor
 from workers.compute.device.runtime import is_graph_mode, set_graph_mode
+from workers.data.collate import bind_keywords, find_keywords
 from workers.numerics.state import Array
+from workers.program import Program
 
 Layers = Mapping[str, nn.Cell]
 Change = Callable[[Array], Array]
@@ -31,21 +33,22 @@ class LayerTrace:
 
 
 class DependencyTracer:
-    """Compares perturbed runs of a network with a baseline run on one batch.
+    """Compares perturbed runs of a network with a baseline run on one batch of training samples.
 
     With `is_training`, the user's own cells take their training branches. Each run is enclosed by `isolating`.
     """
 
     def __init__(
         self,
-        network: nn.Cell,
+        program: Program,
         layers: Layers,
         batch: Sequence[Array],
         *,
         is_training: bool = False,
         isolating: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
-        self._network = network
+        self._network = program.network
+        self._forward = bind_keywords(program.network, find_keywords(program, is_training=True))
         self._layers = layers
         self._is_training = is_training
         self._isolating = isolating
@@ -79,7 +82,7 @@ class DependencyTracer:
         hooks = [watch(path, layer) for path, layer in self._layers.items()]
         try:
             with self._isolating(), _eager_mode(self._network, is_training=self._is_training):
-                seen.given.extend(_arrays(self._network(*self._batch)))
+                seen.given.extend(_arrays(self._forward(*self._batch)))
         finally:
             for hook in hooks:
                 hook.remove()

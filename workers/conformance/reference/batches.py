@@ -21,6 +21,7 @@ from workers.numerics.state import Array
 from workers.program import Program
 
 SEEDS = 32
+LABELS = "label", "labels", "target", "targets", "y"
 Collate = Callable[[Sequence[Any]], Any]
 Names = tuple[str, ...]
 """The network's argument for each column, or "" for the label. Empty if the columns are passed by position."""
@@ -72,6 +73,7 @@ class ProgramData:
         evaluation_collate = None if evaluation is None else evaluation.collate
         self._collate: Collate = evaluation_collate or program.collate or _stack
         self._has_label = program.loss is not None
+        self._is_training = is_training
         self._is_inherited = evaluation is not None and evaluation.collate is None and program.collate is not None
         self._unmixes: bool | None = None
 
@@ -141,6 +143,11 @@ class ProgramData:
         others = [name for name, column in batch.items() if name not in names and _is_numeric(column)]
         if self._has_label and others:
             return [batch[name] for name in (*names, others[-1])], (*names, "")
+        optional = [item.name for item in arguments if item.name in names and item.default is not item.empty]
+        labels = [name for name in optional if name in LABELS]
+        may_withhold_label = self._has_label or not self._is_training
+        if may_withhold_label and labels and names[-1] not in LABELS:
+            names.append(names.pop(names.index(labels[-1])))
         if self._has_label:  # the loss gets the last column in any case
             return [batch[name] for name in names], (*names[:-1], "")
         return [batch[name] for name in names], tuple(names)
