@@ -44,7 +44,7 @@ from workers.common.storage.retrying import locate_client
 from workers.common.storage.verifying import find, find_best_step
 from workers.common.wire.frames import read_frame, send_frame, unpack
 from workers.common.wire.protocol import Layout, Member, MemoryBudget, Plan, Restore, encode
-from workers.common.wire.reports import Exit, Failure, RankReport, Record, Result, Verdict
+from workers.common.wire.reports import Exit, Failure, RankReport, Record, Result, Verdict, merge_notes
 from workers.conformance.recordings import read_verdicts
 from workers.data.cache import FOLDER_VARIABLE, find_cache_root
 from workers.host.environment import environment
@@ -232,7 +232,8 @@ class LocalRun:
 
         def all_arrived() -> bool:
             _raise_failures(ranks, self.folder)
-            self.told(ranks[0].report)
+            reports = [rank.report for rank in ranks]
+            self.told(msgspec.structs.replace(reports[0], notes=merge_notes(reports)))
             return all(rank.report.state in states and rank.report.generation >= generation for rank in ranks)
 
         with self.changed:
@@ -324,8 +325,8 @@ def run_local(
 ) -> LocalResult:
     """Train a program to completion on `ranks` processes. Raises LocalFailed.
 
-    `told` is called with rank 0's report whenever any rank reports, and `wrote` with each line of output. Runs can
-    share `servers` to import MindSpore only once.
+    `told` is called with rank 0's report and all ranks' notes whenever any rank reports, and `wrote` with each line of
+    output. Runs can share `servers` to import MindSpore only once.
     """
     run = LocalRun(fields, folder.resolve(), ranks, scratch, servers)
     run.told = told or run.told
@@ -349,18 +350,19 @@ def run_local(
 
 
 class Progress:
-    """Prints progress to stderr about once per second, and notes about the program when they change."""
+    """Prints progress to stderr about once per second, and each note about the program once."""
 
     def __init__(self) -> None:
         self._next = 0.0
         self._line = ""
-        self._notes: tuple[str, ...] = ()
+        self._notes: set[str] = set()
 
     def show(self, report: RankReport) -> None:
         """Print the step and metrics if they changed, at most once per second."""
-        if report.notes != self._notes:
-            self._notes = report.notes
-            print(*(f"note: {note}" for note in report.notes), sep="\n", file=sys.stderr)
+        for note in report.notes:
+            if note not in self._notes:
+                self._notes.add(note)
+                print(f"note: {note}", file=sys.stderr)
         now = time.monotonic()
         if now < self._next:
             return

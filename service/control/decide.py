@@ -55,7 +55,7 @@ from service.control.state.membership import (
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
 from service.control.state.replicas import assign_mesh_positions
 from workers.common.messages.reason import Reason, in_ranks, is_repeat, kind_of
-from workers.common.wire.reports import RankReport, Restored
+from workers.common.wire.reports import RankReport, Restored, merge_notes
 from workers.numerics.grid import needs_grid
 
 
@@ -258,7 +258,7 @@ def _go_live(draft: Draft, reports: list[RankReport]) -> None:
     restored = reports[0].restored
     assert restored is not None, "a rank that trains has reported its restored step"
     if draft.snapshot.before is None:  # report program notes once per job
-        for note in reports[0].notes:
+        for note in merge_notes(reports):
             draft.emit("NOTE", Reason.recognize(note))
     for skipped in restored.skipped:
         draft.emit("CHECKPOINT_SKIPPED", Reason.recognize(skipped))

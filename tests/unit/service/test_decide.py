@@ -267,6 +267,15 @@ def test_what_ranks_note_of_their_program_is_an_event_once_a_job() -> None:
     assert [f"NOTE {note}" in texts(decision) for decision in told] == [True, False]
 
 
+def test_a_note_of_the_last_pipeline_stage_alone_is_an_event() -> None:
+    shared, other = (Reason.of("note_label_column", column=name) for name in "ab")
+    own = Reason.of("note_loss_terms", who="the loss")
+    seen = {1: report(1, step=0, notes=(shared,)), 2: report(2, step=0, notes=(other, own))}
+    snapshot = Snapshot(job(Phase.LAUNCHING, generation=1), generation(seal=1), two_hosts(), last=1)
+    decision = decide(snapshot, ROOM, Seen(seen), SOON, lambda: "ab" * 32)
+    assert [event.text for event in decision.events if event.kind == "NOTE"] == [shared, own]
+
+
 def test_restored_but_from_zero() -> None:
     """Ranks that restored different steps never train together."""
     seen: dict[int, HostSeen] = {1: report(1, restored=Restored(3, 8, ())), 2: report(2, restored=Restored(0, 0, ()))}

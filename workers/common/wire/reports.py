@@ -3,9 +3,11 @@
 Hosts may run an older release than the controller, so field names must not change and new fields need defaults.
 """
 
+from collections.abc import Sequence
+
 import msgspec
 
-from workers.common.messages.reason import Json, Reason
+from workers.common.messages.reason import Json, Reason, kind_of
 from workers.common.wire.costs import Survey
 from workers.common.wire.progress import Progress
 from workers.common.wire.protocol import Layout
@@ -314,3 +316,13 @@ class Refused(msgspec.Struct, frozen=True, tag="refused"):
 
 
 FromRank = RankReport | tuple[Record, ...]
+
+
+def merge_notes(reports: Sequence[RankReport]) -> tuple[str, ...]:
+    """Return the first rank's notes, and one of each other kind. In graph mode, only the last stage tests the loss."""
+    first, *others = reports
+    known = {kind_of(Reason.recognize(note)) for note in first.notes}
+    further: dict[str, str] = {}
+    for note in dict.fromkeys(note for report in others for note in report.notes):
+        further.setdefault(kind_of(Reason.recognize(note)), note)
+    return (*first.notes, *(note for kind, note in further.items() if kind not in known))
