@@ -64,8 +64,9 @@ class Program:
     """The model, optimizer, loss and data of a training job.
 
     - `optimizer(parameters)` receives the trainable parameters. Any that it omits stay frozen.
-    - `loss(outputs, labels)` returns the micro-batch mean or a (sum, weight) pair. Logits or an accuracy after a mean
-      are ignored. A loss cell's parameters are trained too. Without `loss`, the network must return the loss.
+    - `loss(outputs, labels)` returns the micro-batch mean or a (sum, weight) pair. The mean may be the first value of a
+      tuple, or the "loss" of a dict, whose other scalars become metrics. A loss cell's parameters are trained too.
+      Without `loss`, the network must return the loss.
     - `dataset` is a set of columns (arrays, tensors, lists, tables, or a dict of them), a mindspore.dataset, or any
       object with `__len__` and `__getitem__`.
     - `transform(item, rng)` processes one sample, and `collate(items)` one micro-batch.
@@ -532,8 +533,7 @@ class Context:
         """
         if name not in self._hooks.metrics:
             refuse_name(name)
-        total, weights = self._hooks.metrics.get(name, (0.0, 0.0))
-        self._hooks.metrics[name] = (total + float(value) * weight, weights + weight)
+        self._hooks.add_metric(name, float(value), weight)
 
     def log(self, text: str) -> None:
         """Write one line to the rank's log."""

@@ -63,6 +63,11 @@ class RankHooks:
     build_metrics: Metrics = field(default_factory=dict)
     """The metrics recorded during `build`, which count towards the first step."""
 
+    def add_metric(self, name: str, value: float, weight: float) -> None:
+        """Add a value to a metric of the current micro-batch."""
+        total, weights = self.metrics.get(name, (0.0, 0.0))
+        self.metrics[name] = (total + value * weight, weights + weight)
+
     def take_metrics(self, is_first: bool = False) -> Metrics:
         """Return and clear the accumulated metrics. With `is_first`, include those from `build`."""
         taken = self.metrics

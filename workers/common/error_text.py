@@ -29,7 +29,7 @@ def parse_graph_error(text: str) -> Reason:
     if not (match := GRAPH_ERROR.search(text)):
         return NOTHING
     code, subject, name, detail = match.groups()
-    details = {"refused_values": {"count": detail}, "refused_loss_shape": {"shape": detail}}.get(code, {})
+    details = {"refused_loss_key": {"keys": detail}, "refused_loss_shape": {"shape": detail}}.get(code, {})
     return Reason.of(code, who=Reason.of(subject, name=name), **details)
 
 

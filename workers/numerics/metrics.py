@@ -16,8 +16,25 @@ SOURCE_SHARE = "source_share/"
 SOURCE_EPOCHS = "source_epochs/"
 SOURCE_TOKENS = "source_tokens/"
 """The prefixes of the metrics that a mixture reports for each source."""
+OUTPUT_PREFIX = "output_"
+BUILT_IN_METRICS = frozenset(
+    {
+        *("loss", "loss_scale", "learning_rate", "gradient_norm", "best_step"),
+        *("steps_skipped", "steps_overflowed", "steps_rolled_back"),
+        *("tokens", "tokens_trained", "token_budget", "tokens_per_second", "mfu"),
+        *("host_device_bytes", "hccl_bytes"),
+    }
+)
+"""The names that ranks report themselves, apart from those with a prefix."""
 SAMPLING_INTERVAL = 50
 """Steps between readings of a learning rate schedule that is a cell, which is slow to call."""
+
+
+def name_loss_output(key: object) -> str:
+    """Return the metric of a scalar that a loss returns under this key of a dict, or at this position of a tuple."""
+    prefixes = EVALUATION_PREFIX, SOURCE_SHARE, SOURCE_EPOCHS, SOURCE_TOKENS
+    is_usable = isinstance(key, str) and key not in BUILT_IN_METRICS and not key.startswith(prefixes)
+    return str(key) if is_usable else f"{OUTPUT_PREFIX}{key}"
 
 
 def is_sampled_step(index: int) -> bool:

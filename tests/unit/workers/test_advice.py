@@ -87,8 +87,8 @@ def test_path_passed_instead_of_a_string_gets_a_hint() -> None:
 
 
 def test_loss_error_is_extracted_from_the_mindspore_message() -> None:
-    text = "'Muster[refused_dict who_loss f ]'\n\n------\n- C++ Call Stack"
-    assert of_graph(TypeError(text), WHOLE, 8) == Reason.of("refused_dict", who=Reason.of("who_loss", name="f"))
+    text = "'Muster[refused_no_tensor who_loss f ]'\n\n------\n- C++ Call Stack"
+    assert of_graph(TypeError(text), WHOLE, 8) == Reason.of("refused_no_tensor", who=Reason.of("who_loss", name="f"))
 
 
 def test_column_hint_is_given_only_for_type_errors() -> None:

@@ -6,15 +6,15 @@ from typing import Any
 import mindspore as ms
 from mindspore import Parameter, Tensor, nn, ops
 
-from workers.compute.cells.loss_reader import LossReader, weigh_loss
+from workers.compute.cells.loss_reader import LossReader, list_scalars, weigh_loss
 from workers.compute.cells.loss_scale import Scaling
 from workers.compute.cells.precision import outputs_of
 from workers.program import Program
 
 
-def make_loss_call(program: Program) -> Callable[..., Any]:
-    """Return a function of the sample columns that returns whatever the user's loss does."""
-    network = outputs_of(program.network)
+def make_loss_call(program: Program, *, is_training: bool = True) -> Callable[..., Any]:
+    """Return a function of the training or the evaluation columns that returns whatever the user's loss does."""
+    network = outputs_of(program, is_training=is_training)
     loss = program.loss
 
     def call(*batch: Tensor) -> Any:
@@ -27,21 +27,29 @@ def make_loss_call(program: Program) -> Callable[..., Any]:
 
 def make_loss_function(
     program: Program, reader: LossReader, scaling: Scaling | None = None
-) -> Callable[..., tuple[Tensor, Tensor]]:
-    """Return a function that computes a micro-batch's (loss sum, weight). `scaling` applies the loss scales."""
-    call = make_loss_call(program)
+) -> Callable[..., tuple[Tensor, ...]]:
+    """Return a function that computes a micro-batch's loss sum and weight, followed in training by `list_scalars`.
+
+    `scaling` applies the loss scales.
+    """
+    call = make_loss_call(program, is_training=reader.is_training)
     who = reader.who
     is_weight = reader.is_weight
+    select = reader.select
+    is_training = reader.is_training
 
-    def weighed(*batch: Tensor) -> tuple[Tensor, Tensor]:
-        return weigh_loss(call(*batch), batch[0].shape[0], who, is_weight)
+    def weighed(*batch: Tensor) -> tuple[Tensor, ...]:
+        value = call(*batch)
+        scalars = list_scalars(value, select) if is_training else ()
+        further = tuple([ops.Cast()(item, ms.float32) for item in scalars])
+        return weigh_loss(value, batch[0].shape[0], who, is_weight) + further
 
     if scaling is None:
         return weighed
 
-    def scaled(*batch: Tensor) -> tuple[Tensor, Tensor]:
-        total, weight = weighed(*batch)
-        return scaling(total, weight), weight
+    def scaled(*batch: Tensor) -> tuple[Tensor, ...]:
+        values = weighed(*batch)
+        return (scaling(values[0], values[1]),) + values[1:]  # noqa: RUF005 - as it compiles
 
     return scaled
 
@@ -56,7 +64,7 @@ class Gradient(nn.Cell):  # type: ignore[misc]
         self.both = ms.value_and_grad(make_loss_function(program, reader, scaling), None, weights, has_aux=True)
 
     def construct(self, *batch: Tensor) -> Any:
-        """Return ((loss sum, weight), gradients)."""
+        """Return ((loss sum, weight, further scalars...), gradients)."""
         return self.both(*batch)
 
 
@@ -68,6 +76,8 @@ def get_dynamic_inputs(network: nn.Cell, batch: Sequence[Tensor]) -> tuple[Tenso
     given = network.get_inputs()
     if not given:
         return ()
+    if len(given) > len(batch):  # None stands for a parameter that the columns skip
+        given = [item for item in given if item is not None]
     return (*given, *[Tensor(shape=[None] * item.ndim, dtype=item.dtype) for item in batch[len(given) :]])
 
 
@@ -125,7 +135,7 @@ class Evaluate(nn.Cell):  # type: ignore[misc]
 
 
 def _evaluator(program: Program, reader: LossReader) -> Callable[..., Any]:
-    network = outputs_of(program.network)
+    network = outputs_of(program, is_training=False)
     sums = program.evaluate.sums if program.evaluate is not None else None
     if sums is None:
         return make_loss_function(program, reader)

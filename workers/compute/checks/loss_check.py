@@ -12,7 +12,7 @@ from mindspore import Tensor, nn
 
 from workers.common.messages.reason import Reason
 from workers.compute.cells.graphs import make_loss_call
-from workers.compute.cells.loss_form import LossForm, Returned, describe_returned, perturb, settle_form
+from workers.compute.cells.loss_form import SUM, LossForm, Returned, describe_returned, perturb, settle_form
 from workers.compute.device.arrays import Value, make_tensor, to_host
 from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.runtime import set_graph_mode
@@ -27,7 +27,6 @@ from workers.program import Program
 
 log = logging.getLogger(__name__)
 MAX_MICRO_BATCHES_CHECKED = 4
-SUM = Reason.of("heard_note_sum")
 
 
 def settle_loss_forms(engine: Step, state: State) -> list[LossForm]:

@@ -5,7 +5,7 @@ is both the first and the last. The step loop moves the boundary arrays between 
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
 import numpy as np
@@ -55,6 +55,8 @@ class BackwardResult:
     boundary: Boundary | None
     loss: float = 0.0
     weight: float = 1.0
+    metrics: Mapping[str, float] = field(default_factory=dict)
+    """The further scalars that the loss has returned."""
 
 
 def restore_scale(gradient: Value, divisor: float) -> Value:

@@ -22,7 +22,7 @@ class Network:
         self.program = program
         self.roots = get_root_cells(program)
         self._modes = [capture_modes(root) for root in self.roots]
-        self.loss_readers = {is_training: LossReader(program) for is_training in (True, False)}
+        self.loss_readers = {is_training: LossReader(program, is_training) for is_training in (True, False)}
         """How the loss's return value is read in training, and in an evaluation."""
         self.sparse_tables = find_sparse_tables(self.roots)
         self.generators = replace_random_operators(self.roots)
@@ -33,6 +33,17 @@ class Network:
     def ignores_scalars(self) -> bool:
         """Whether the loss returns a further value that has one element in some batches, and is not its weight."""
         return any(reader.has_scalars and not reader.reads_weight for reader in self.loss_readers.values())
+
+    @property
+    def has_misread_weight(self) -> bool:
+        """Whether a pass before the loss's form was settled took such a value for the weight."""
+        return any(reader.has_read_weight and not reader.reads_weight for reader in self.loss_readers.values())
+
+    @property
+    def reports_scalars(self) -> bool:
+        """Whether the loss has returned metrics at startup."""
+        reader = self.loss_readers[True]
+        return bool(reader.scalar_keys) and not reader.reads_weight
 
     def restrict(self, program: Program) -> None:
         """Keep only the cells of `program`, which are some of the present ones."""

@@ -349,6 +349,8 @@ class PassRunner:
         _, step, micro_batch = batch.key
         ids = ids_digest(self.sampling.ids(step, micro_batch))
         tokens = self._count_tokens(batch)
+        for name, value in result.metrics.items():
+            self._hooks.add_metric(name, value, batch.samples)
         metrics = self._hooks.take_metrics(is_first=(step, micro_batch) == (0, 0))
         is_scaled = self.model.scaler is not None
         columns = list_non_finite(batch.arrays, self.model.precision.compute, result.loss) if is_scaled else ()

@@ -16,7 +16,7 @@ from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.messages.reason import Reason
 from workers.common.wire.activity import Activity
 from workers.compute.cells.graphs import get_dynamic_inputs
-from workers.compute.device.arrays import LINK, Value, make_tensor, read_tensor, view_tensor, wait_for
+from workers.compute.device.arrays import LINK, Value, make_tensor, read_tensor, read_tensors, view_tensor, wait_for
 from workers.compute.engine.executor import BackwardResult, MicroBatch, restore_scale
 from workers.compute.engine.model import Model
 from workers.compute.engine.side_effects import SideEffectGuard, refuse_constant_noise
@@ -98,19 +98,21 @@ class GraphExecutor:
             output_gradient = make_dummy_tensor(graphs.stage.gives, batch.samples) if received is None else received
             inputs = (*inputs, output_gradient)
         with model.restoring_buffers() as before:
-            (loss, weight), gradients, *input_gradients = self._run_training(graphs.gradient, inputs, batch)
+            scalars, gradients, *input_gradients = self._run_training(graphs.gradient, inputs, batch)
             batch.on_launched()
             for name, value in model.read_buffer_updates(graphs.parameters, before, batch.samples):
                 batch.accumulate(name, value)
-        divisor = model.find_divisor(float(read_tensor(weight))) if graphs.stage.is_last else batch.divisor
+        values = [float(array.item()) for array in read_tensors(scalars)] if graphs.stage.is_last else []
+        divisor = model.find_divisor(values[1]) if graphs.stage.is_last else batch.divisor
         for parameter, gradient in zip(graphs.weights, gradients, strict=True):
             if parameter.name in model.slots:
                 batch.accumulate(parameter.name, restore_scale(view_tensor(gradient), divisor))
         boundary = None if graphs.stage.is_first else _copy_output(input_gradients[0][0])
         if not graphs.stage.is_last:
             return BackwardResult(boundary)
-        total = float(read_tensor(loss)) * divisor / model.loss_scale
-        return BackwardResult(boundary, total, float(read_tensor(weight)))
+        loss, weight, *further = values
+        metrics = model.network.loss_readers[True].name_scalars(further)
+        return BackwardResult(boundary, loss * divisor / model.loss_scale, weight, metrics)
 
     def evaluate(self, batch: MicroBatch, run: int, received: Boundary | None) -> Boundary:
         """See Executor.evaluate."""

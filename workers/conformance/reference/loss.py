@@ -98,7 +98,9 @@ def bind_network(network: nn.Cell, names: Names, inputs: int, *, is_graph: bool)
 
 def _weigh(value: Any, samples: int, is_weighted: bool) -> tuple[Tensor, Tensor, Tensor]:
     kind = NO_SCALAR
-    if isinstance(value, (tuple, list)):  # noqa: UP038 - MindSpore compiles no union
+    if isinstance(value, dict):
+        value = value["loss"]
+    elif isinstance(value, (tuple, list)):  # noqa: UP038 - MindSpore compiles no union
         kind = _classify(value[1]) if len(value) == 2 else NO_SCALAR
         if is_weighted and kind != NO_SCALAR:
             return value[0], ops.Cast()(value[1], ms.float32), ops.Cast()(kind, ms.float32)

@@ -16,11 +16,11 @@ from workers.common.wire.progress import STARTUP
 from workers.common.wire.protocol import Work
 from workers.compute.blocks.construction import BlockProgram
 from workers.compute.blocks.sharded import ShardedExecutor
-from workers.compute.cells.loss_form import Returned, settle_form
+from workers.compute.cells.loss_form import SUM, Returned, settle_form
 from workers.compute.cells.modes import settle_modes
 from workers.compute.cells.parameters import get_root_cells
 from workers.compute.checks.batch_statistics import check_single_sample
-from workers.compute.checks.loss_check import SUM, is_sum_by_name
+from workers.compute.checks.loss_check import is_sum_by_name
 from workers.compute.checks.probe import mark_corrections
 from workers.compute.engine.evaluation import batches_of_each_size, check_sums
 from workers.compute.engine.notes import describe_fallbacks
@@ -66,7 +66,7 @@ class BlockPartitioner:
             self._trace_evaluation()
             self._settle_loss_forms()
             # Trace again if the first trace mistook a returned scalar for the loss weight.
-            if self.program.blocks.network.ignores_scalars:
+            if self.program.blocks.network.has_misread_weight:
                 self._trace_training()
                 self._trace_evaluation()
             self._check_training()
@@ -118,8 +118,8 @@ class BlockPartitioner:
     def _settle_loss_forms(self) -> None:
         sampling = self.loaded.sampling
         readers = self.program.blocks.network.loss_readers.items()
-        notes = [settle_form(reader, partial(self._measure_loss, mode), sampling).note for mode, reader in readers]
-        self.loaded.notes.extend(filter(None, dict.fromkeys(notes)))
+        forms = [settle_form(reader, partial(self._measure_loss, mode), sampling) for mode, reader in readers]
+        self.loaded.notes.extend(dict.fromkeys(note for form in forms for note in form.notes))
 
     def _measure_loss(self, is_training: bool, ids: Ids, repeats: int, nudge: float) -> Returned:
         return self.program.measure_loss(self._fetch(np.tile(ids, repeats)), nudge, is_training=is_training)
