@@ -60,8 +60,8 @@ def _attend_with_gates(cell: Any, x: Array, mask: Array, shared: Shared) -> Any:
     queries, gates = np.split(cell.q_proj(x, shared).reshape(length, -1, 2 * cell.size), 2, 2)
     queries = cell.rotary(cell.q_norm(queries.reshape(length, -1), shared), length)
     keys = cell.rotary(cell.k_norm(cell.k_proj(x, shared), shared), length)
-    values = cell.swap_axes(cell.v_proj(x, shared).reshape(1, length, cell.groups, cell.size))
-    heads = cell.swap_axes(cell.attend(queries, keys, values, mask))
+    values = cell.swap_values(cell.v_proj(x, shared).reshape(1, length, cell.groups, cell.size))
+    heads = cell.swap_heads(cell.attend(queries, keys, values, mask))
     return cell.o_proj((heads * _sigmoid(gates)).reshape(length, -1), shared)
 
 
@@ -76,7 +76,8 @@ def _compute_features(cell: Any, x: Array, positions: Array, shared: Shared) -> 
 def _compute_gates(cell: Any, x: Array, positions: Array, shared: Shared) -> tuple[Array, ...]:
     log_alpha = -np.exp(cell.a_log) * np.logaddexp(cell.a_proj(x, shared) + cell.dt_bias, 0)
     beta = _sigmoid(cell.b_proj(x, shared))
-    return tuple(cell.swap_axes(each.reshape(*positions.shape, -1, 1)) for each in (log_alpha, beta))
+    shape = (*positions.shape, -1, 1)
+    return cell.swap_alpha(log_alpha.reshape(shape)), cell.swap_beta(beta.reshape(shape))
 
 
 def _gate_output(cell: Any, x: Array, heads: Array, shared: Shared) -> Any:

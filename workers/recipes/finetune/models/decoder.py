@@ -124,8 +124,8 @@ class GatedAttention(Attention):
         queries, gates = ops.split(projected, self.size, 2)
         queries = self.rotary(self.q_norm(queries.reshape(x.shape[0], -1), shared), length)
         keys = self.key_rotary(self.k_norm(self.k_proj(x, shared), shared), length)
-        values = self.swap_axes(self.v_proj(x, shared).reshape(-1, length, self.groups, self.size))
-        heads = self.swap_axes(self.attend(queries, keys, values, mask)).reshape(gates.shape)
+        values = self.swap_values(self.v_proj(x, shared).reshape(-1, length, self.groups, self.size))
+        heads = self.swap_heads(self.attend(queries, keys, values, mask)).reshape(gates.shape)
         return self.o_proj((heads * ops.sigmoid(gates)).reshape(x.shape[0], -1), shared)
 
 
@@ -171,12 +171,12 @@ def create_attention(scope: Scope, rotary_tables: RotaryTables, window: int | No
 
 
 def create_head_operators(scope: Scope, rotary_tables: RotaryTables, window: int | None) -> tuple[Any, Any, Any]:
-    """Return RoPE for the queries and for the keys, the attention, and the exchange of axes that it needs."""
+    """Return RoPE for the queries and for the keys, the attention, and the exchanges of axes before and after it."""
     ctx = scope.ctx
     config = scope.config
     if scope.is_ascend:
         rotary = ascend.FusedRotary(ctx, config.head_dim, rotary_tables)
-        return (rotary, rotary), ascend.DocumentAttention(ctx, config, window), ascend.keep_axes
+        return (rotary, rotary), ascend.DocumentAttention(ctx, config, window), (ascend.keep_axes, ascend.keep_axes)
     create_attend = ctx.BlockwiseAttention if is_long_context(scope.params, rotary_tables) else DotProductAttention
     rotaries = [RotaryHeads(config.head_dim, rotary_tables) for _ in "qk"]
-    return rotaries, create_attend(scale=config.attention_scale), SwapAxes()
+    return rotaries, create_attend(scale=config.attention_scale), (SwapAxes(), SwapAxes())

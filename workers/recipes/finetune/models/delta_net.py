@@ -90,14 +90,15 @@ class Gates(nn.Cell):  # type: ignore[misc]
         self.b_proj = b_proj
         self.a_log = a_log
         self.dt_bias = dt_bias
-        self.swap_axes = SwapAxes()
+        self.swap_alpha = SwapAxes()
+        self.swap_beta = SwapAxes()
 
     def construct(self, x: Tensor, positions: Tensor, shared: Shared) -> tuple[Tensor, Tensor]:
         log_alpha = -ops.exp(self.a_log) * softplus(cast(self.a_proj(x, shared), float32) + self.dt_bias)
         log_alpha = ops.maximum(log_alpha + RESET * cast(positions.reshape(-1, 1) == 0, float32), RESET)
         beta = ops.sigmoid(cast(self.b_proj(x, shared), float32))
         shape = (*positions.shape, -1, 1)
-        return self.swap_axes(log_alpha.reshape(shape)), self.swap_axes(beta.reshape(shape))
+        return self.swap_alpha(log_alpha.reshape(shape)), self.swap_beta(beta.reshape(shape))
 
 
 def softplus(x: Tensor) -> Tensor:

@@ -88,8 +88,8 @@ def get_length(mask: Any) -> int:
 class Attention(nn.Cell):  # type: ignore[misc]
     """Grouped-query attention over some key-value heads. `mask` is the last argument of `attend`.
 
-    The queries and the keys each have their own RoPE cell. If a compiled block calls a cell that defines `bprop` twice
-    with the same shapes, MindSpore 2.10 can give the backward pass the second call's output in place of the first's.
+    Each call of RoPE and of the exchange of axes has its own cell. If a block called a cell that defines `bprop` twice,
+    Muster would compile it twice, and add kernels to keep MindSpore from confusing the calls.
     """
 
     def __init__(
@@ -98,7 +98,7 @@ class Attention(nn.Cell):  # type: ignore[misc]
         norms: Sequence[HeadNorm],
         rotaries: Sequence[nn.Cell],
         attend: nn.Cell,
-        swap_axes: Any,
+        swaps: Sequence[Any],
     ) -> None:
         super().__init__()
         self.q_proj, self.k_proj, self.v_proj, self.o_proj = projections
@@ -106,7 +106,7 @@ class Attention(nn.Cell):  # type: ignore[misc]
         self.k_norm: nn.Cell = norms[1] if norms else None
         self.rotary, self.key_rotary = rotaries
         self.attend = attend
-        self.swap_axes = swap_axes
+        self.swap_values, self.swap_heads = swaps
         self.size = self.rotary.size
         self.groups = self.k_proj.weight.shape[0] // self.size
 
@@ -120,8 +120,8 @@ class Attention(nn.Cell):  # type: ignore[misc]
             keys = self.k_norm(keys, shared)
         queries = self.rotary(queries, length)
         keys = self.key_rotary(keys, length)
-        values = self.swap_axes(self.v_proj(x, shared).reshape(-1, length, self.groups, self.size))
-        heads = self.swap_axes(self.attend(queries, keys, values, mask))
+        values = self.swap_values(self.v_proj(x, shared).reshape(-1, length, self.groups, self.size))
+        heads = self.swap_heads(self.attend(queries, keys, values, mask))
         return self.o_proj(heads.reshape(x.shape[0], -1), shared)
 
 
