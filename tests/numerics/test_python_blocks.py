@@ -36,6 +36,7 @@ PYTHON = {
     "ThroughNumpy": "python_compiler",
     "KeywordPartial": "python_compiler",
     "LazyInline": "python_compiler",
+    "BpropWithSuper": "python_bprop",
 }
 COMPILED = (
     "CachedInNetwork",
@@ -51,6 +52,16 @@ COMPILED = (
     "LateFlag",
     "ObjectArgument",
 )
+REPEATED_BPROP = (
+    pytest.param("blocks:BpropInLoop:all"),
+    pytest.param("blocks:BpropInChild"),
+    pytest.param("blocks:BpropInLateBranch"),
+    *(
+        pytest.param(f"blocks:{name}", marks=pytest.mark.sample(1))
+        for name in ("BpropOfWeights", "BpropInJit", "BpropCreatedInCall", "BpropInLoss")
+    ),
+)
+BASELINES = {"blocks:BpropTwiceInSum": "blocks:BpropOnceInSum"}
 LAYOUTS = (
     "CachedInGlobal:all",
     "SharedObject:all",
@@ -92,6 +103,7 @@ def found(request, tmp_path_factory):
     """The results of the selected cases. One process trains them all."""
     cases = list_selected(request, "found")
     baselines = [get_baseline(case) for case in cases if case.removeprefix("blocks:") in LAYOUTS]
+    baselines += [BASELINES[case] for case in cases if case in BASELINES]
     folder = tmp_path_factory.mktemp("python-blocks")
     run_module("tests.numerics.python_blocks", "found.json", *dict.fromkeys(cases + baselines), folder=folder)
     return json.loads((folder / "found.json").read_text())
@@ -140,6 +152,18 @@ def test_other_blocks_stay_compiled(case, found):
     assert not has_note(result, "heard_note_python"), result
     if case == "blocks:Recomputing":
         assert result["recomputed"] == ["layers.1", "layers.2"]
+
+
+@pytest.mark.parametrize("case", REPEATED_BPROP)
+def test_repeated_calls_of_a_cell_with_bprop_compile_to_the_right_gradients(case, found):
+    result = found[case]
+    assert is_right(result), result
+    assert not has_note(result, "heard_note_python"), result
+
+
+@pytest.mark.parametrize("case", BASELINES)
+def test_separating_the_calls_of_a_cell_with_bprop_changes_no_bit(case, found):
+    assert found[case]["digest"] == found[BASELINES[case]]["digest"]
 
 
 @pytest.mark.sample(3)

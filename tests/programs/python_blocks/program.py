@@ -625,6 +625,147 @@ class LateFlag(Network):
         return self.run(x) / (1 + self.is_large)
 
 
+# Cells with `bprop` that a block calls more than once
+
+
+class Quantize(nn.Cell):
+    def construct(self, x):
+        return ops.round(x * 8) / 8
+
+    def bprop(self, x, out, gradient):
+        return (gradient,)
+
+
+class Tanh(nn.Cell):
+    """Its gradient reads its output."""
+
+    def construct(self, x):
+        return ops.tanh(x)
+
+    def bprop(self, x, out, gradient):
+        return (gradient * (1 - out * out),)
+
+
+class Swish(nn.Cell):
+    """Has several inputs and outputs. Only its gradient reads the second output."""
+
+    def construct(self, x, beta):
+        sigmoid = ops.sigmoid(x * beta)
+        return x * sigmoid, sigmoid, x > 0
+
+    def bprop(self, x, beta, out, gradients):
+        return gradients[0] * (out[1] + out[0] * (1 - out[1]) * beta), None
+
+
+class ClippedQuantize(Quantize):
+    def construct(self, x):
+        return super().construct(x).clip(-1, 1)
+
+
+QUANTIZE = Quantize()
+
+
+class BpropInLoop(Layer):
+    def __init__(self):
+        super().__init__()
+        self.act = Tanh()
+
+    def construct(self, x):
+        for _ in range(3):
+            x = self.act(self.dense(x))
+        return x
+
+
+class Activated(nn.Cell):
+    def __init__(self, act):
+        super().__init__()
+        self.acts = (act,)
+
+    def construct(self, x):
+        return self.acts[0](x, 2.0)[0]
+
+
+class BpropInChild(Layer):
+    def __init__(self):
+        super().__init__()
+        self.act = Swish()
+        self.child = Activated(self.act)
+
+    def construct(self, x):
+        gate, _, is_positive = self.act(x, 2.0)
+        return self.child(self.dense(x)) * gate + x * is_positive
+
+
+class BpropOfWeights(Layer):
+    def __init__(self):
+        super().__init__()
+        self.other = nn.Dense(WIDTH, WIDTH, has_bias=False)
+
+    def construct(self, x):
+        return x @ QUANTIZE(self.dense.weight) @ QUANTIZE(self.other.weight) + self.dense.bias
+
+
+class BpropInLateBranch(BpropInLoop):
+    def construct(self, x):
+        y = self.act(self.dense(x))
+        if x.max() > 5:
+            y = y * self.act(x)
+        return y
+
+
+@ms.jit
+def quantize_compiled(x):
+    return QUANTIZE(x)
+
+
+class BpropInJit(Layer):
+    def construct(self, x):
+        return quantize_compiled(self.dense(x)) * quantize_compiled(x) + x
+
+
+def quantize_anew(x):
+    return Quantize()(x)
+
+
+class BpropCreatedInCall(Layer):
+    def construct(self, x):
+        return quantize_anew(self.dense(x)) * quantize_anew(x) + x
+
+
+class QuantizedLoss(nn.Cell):
+    def construct(self, outputs, labels):
+        return ops.square(QUANTIZE(outputs) * QUANTIZE(outputs + labels) - 1).mean()
+
+
+class BpropInLoss(Network):
+    def __init__(self):
+        super().__init__()
+        self.loss = QuantizedLoss()
+
+
+class BpropTwiceInSum(BpropInLoop):
+    """MindSpore compiles this correctly, because no gradient reads the outputs."""
+
+    def __init__(self):
+        super().__init__()
+        self.act = self.other = Quantize()
+
+    def construct(self, x):
+        return self.act(self.dense(x)) + x * x / 3 + self.other(x)
+
+
+class BpropOnceInSum(BpropTwiceInSum):
+    def __init__(self):
+        super().__init__()
+        self.other = Quantize()
+
+
+class BpropWithSuper(BpropInLoop):
+    def __init__(self):
+        super().__init__()
+        self.act = ClippedQuantize()
+
+
 def make_network(case):
     kind = globals()[case]
     return kind() if issubclass(kind, Network) else Network(kind)

@@ -18,6 +18,7 @@ from mindspore import Parameter, Tensor
 from workers.common.error_text import summarize
 from workers.common.errors import WorkerError
 from workers.common.messages.reason import NOTHING, Reason
+from workers.compute.blocks.custom_gradients import noting_repeats
 from workers.compute.blocks.differentiation import make_input
 from workers.compute.blocks.python_state import Change, join_names
 from workers.compute.blocks.reachable import MAX_COPIED_SIZE, is_user_module
@@ -57,6 +58,8 @@ class PythonRun:
     """The positions of the inputs whose items it assigns."""
     outputs: list[Array] | None = None
     """Samples of its outputs, unless it raised."""
+    repeated: set[type] = field(default_factory=set)
+    """The classes of the cells with `bprop` that it calls more than once."""
 
 
 def try_as_python(
@@ -69,7 +72,7 @@ def try_as_python(
     arguments = unflatten(tree, given)
     args, kwargs = arguments
     copying = autograd.rebinding(written, (make_tensor(view_tensor(item).copy()) for item in written))
-    with copying, _noting_assignments(trial, given), autograd.without_gradients():
+    with copying, _noting_assignments(trial, given), noting_repeats(trial.repeated), autograd.without_gradients():
         try:
             trial.outputs = sample_outputs(flatten(call(*args, **kwargs))[0])
         except Exception as error:  # noqa: BLE001 - some code runs only when compiled; the compiler reports the rest

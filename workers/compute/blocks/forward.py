@@ -20,6 +20,7 @@ from workers.common.wire.activity import Activity
 from workers.common.wire.protocol import Precision
 from workers.compute.blocks.appends import ArgumentWatcher, Extended, apply_additions, take_appends
 from workers.compute.blocks.compiled import CompiledBlock
+from workers.compute.blocks.custom_gradients import separating_calls
 from workers.compute.blocks.differentiation import make_input, running_eagerly
 from workers.compute.blocks.fallback import (
     PythonRun,
@@ -81,6 +82,8 @@ class BlockNetwork:
     """For each kind of call, its graph or the reason why it runs as Python."""
     fallbacks: dict[str, Reason] = field(default_factory=dict)
     """The blocks that have run as Python in blocks mode, each with the first reason."""
+    separated: set[type] = field(default_factory=set)
+    """The classes of the cells with `bprop` that a block may call more than once."""
     upcast_buffers: UpcastBuffers = field(default_factory=UpcastBuffers)
 
 
@@ -310,7 +313,7 @@ class ForwardPass:
             self.batch.report(Activity.COMPILE)
             self._write_keys()  # the trial and the first runs copy them
             trial = self._run_trial(block, inputs, tree)
-            graph = trial.reason or self._compile(block, inputs, tree, records)
+            graph = trial.reason or self._compile_separated(block, inputs, tree, records, trial)
             if isinstance(graph, CompiledBlock):
                 graph.assigned = trial.assigned
                 graph = compare_outputs(trial, graph.first_outputs) or graph
@@ -326,6 +329,28 @@ class ForwardPass:
         with self._interpreting(), autograd.replacing_recompute(lambda _: None):
             trial, draws = find_draws(partial(try_as_python, block, self._get_function(block), inputs, tree, written))
         return PythonRun(trial.reason or Reason.of("python_random")) if draws else trial
+
+    def _compile_separated(
+        self, block: Block, inputs: Sequence[Variable], tree: Tree, records: bool, trial: PythonRun
+    ) -> CompiledBlock | Reason:
+        """Compile a block, and again with separate calls if it may call a cell with `bprop` more than once.
+
+        The first compilation finds the branches, and decides whether the user's own code compiles.
+        """
+        with separating_calls(()) as classes:
+            graph = self._compile(block, inputs, tree, records)
+        if not records or isinstance(graph, Reason):
+            return graph
+        has_seen_all_calls = trial.outputs is not None and not graph.has_branches
+        repeated = classes & trial.repeated if has_seen_all_calls else classes
+        if not repeated:
+            return graph
+        self.blocks.separated.update(repeated)
+        with separating_calls(repeated):
+            graph = self._compile(block, inputs, tree, records)
+        if isinstance(graph, Reason):
+            return Reason.of("python_bprop", names=", ".join(sorted(kind.__name__ for kind in repeated)))
+        return graph
 
     def _compile(self, block: Block, inputs: Sequence[Variable], tree: Tree, records: bool) -> CompiledBlock | Reason:
         seed_sample(self.blocks.seed)

@@ -24,6 +24,7 @@ try:
     from mindspore import _Function
     from mindspore._c_expression import TensorPy, run_backward
     from mindspore._c_expression.amp import get_curr_amp_strategy
+    from mindspore.graph import _parse
     from mindspore.graph._parse import resources
     from mindspore.graph.api import _JitExecutor, _pynative_executor
 except ImportError as error:
@@ -73,6 +74,20 @@ class Graph:
     def serialize(self, kind: str) -> bytes:
         """Return the forward graph as "anf_ir", which omits branches, or as "mind_ir"."""
         return bytes(self.executor.get_func_graph_proto(self._phase, kind, True))
+
+
+@contextmanager
+def noting_parsed_cells(note: Callable[[nn.Cell], None]) -> Iterator[None]:
+    """Pass each cell that the compiler reaches to `note`, before its `construct` and `bprop` are looked up."""
+    find_method = _parse.get_parse_method_of_class
+
+    def note_and_find(owner: Any, *args: Any) -> Any:
+        if isinstance(owner, nn.Cell):
+            note(owner)
+        return find_method(owner, *args)
+
+    with patch.object(_parse, "get_parse_method_of_class", note_and_find):
+        yield
 
 
 @cache
@@ -290,6 +305,19 @@ def probe_graph() -> bool:
         y = graph(x)
     (gradient,) = differentiate((y,), (Tensor([1.0]),), (x,), keeps_tape=False)
     return gradient.asnumpy().tolist() == [6] and b"Mul" in graph.serialize("anf_ir")
+
+
+def probe_parser() -> bool:
+    """Return whether the compiler reports the cells that it reaches."""
+    cell = nn.Identity()
+    parsed: list[nn.Cell] = []
+
+    def call(x: Tensor) -> Tensor:
+        return cell(x)
+
+    with noting_parsed_cells(parsed.append):
+        Graph(call, [Tensor([1.0])])
+    return cell in parsed
 
 
 def check_autograd() -> None:

@@ -103,6 +103,7 @@ FEATURES = (
         {
             "run_backward, _unique_id and _sequence_nr: gradients": "autograd:probe_gradients",
             "_JitExecutor and its _graph_executor: compiled blocks": "autograd:probe_graph",
+            "get_parse_method_of_class: repeated calls of a cell with bprop": "autograd:probe_parser",
         },
     ),
     Feature(
