@@ -42,21 +42,29 @@ class Evaluation:
 
     `collate(items)` forms the evaluation's batches. It defaults to the program's `collate`, which is kept from mixing
     samples at random.
+
+    `metrics` are computed on the host over the whole dataset, in addition. Each is an object with `clear`, `update` and
+    `eval`, as `Model` takes, or a function of all outputs and labels as NumPy arrays. It gives a scalar, an array with
+    one value per class, or a dict of scalars. With `names=()`, the loss is not evaluated.
     """
 
     dataset: Any
     names: tuple[str, ...] = ("loss",)
     sums: Callable[..., Any] | None = None
     collate: Callable[[Sequence[Any]], tuple[Any, ...]] | None = None
+    metrics: Mapping[str, Any] | None = None
 
     def __post_init__(self) -> None:
-        """Validate the names. A missing comma turns a one-element tuple into a string."""
+        """Validate the names and metrics. A missing comma turns a one-element tuple into a string."""
         if isinstance(self.names, str):  # type: ignore[unreachable]
             raise ProgramError(Reason.of("refused_names", names=repr(self.names), wanted=repr((self.names,))))
-        if self.sums is None and tuple(self.names) != ("loss",):
+        has_only_metrics = self.metrics and not self.names
+        if self.sums is None and tuple(self.names) != ("loss",) and not has_only_metrics:
             raise ProgramError(Reason.of("evaluation_no_sums", names=repr(self.names)))
         for name in self.names:
             refuse_name(name)
+        if self.metrics is not None:
+            _check_metrics(self.metrics, () if self.sums is None else self.names)
 
 
 @dataclass(frozen=True, slots=True)
@@ -546,6 +554,27 @@ def refuse_name(name: str) -> None:
         raise ProgramError(
             Reason.of("refused_metric", name=repr(name[:60]), length=len(name), most=METRIC_NAME_CHARACTERS)
         )
+
+
+def evaluates_loss(evaluation: Evaluation) -> bool:
+    """Return whether an evaluation computes the program's loss."""
+    return evaluation.sums is None and bool(evaluation.names)
+
+
+def is_metric_object(metric: Any) -> bool:
+    """Return whether a metric has the methods of `mindspore.train.Metric`."""
+    return all(callable(getattr(metric, name, None)) for name in ("clear", "update", "eval"))
+
+
+def _check_metrics(metrics: object, taken: Sequence[str]) -> None:
+    if not isinstance(metrics, Mapping) or not all(isinstance(name, str) for name in metrics):
+        raise ProgramError(Reason.of("metrics_not_dict", value=repr(metrics)[:200]))
+    for name, metric in metrics.items():
+        refuse_name(name)
+        if name in taken:
+            raise ProgramError(Reason.of("metric_name_taken", name=repr(name)))
+        if isinstance(metric, type) or not (is_metric_object(metric) or callable(metric)):
+            raise ProgramError(Reason.of("metric_kind", name=repr(name), value=repr(metric)[:200]))
 
 
 def _list_names(names: Sequence[str] | None) -> tuple[str, ...]:

@@ -8,7 +8,9 @@ from typing import Any
 
 import numpy as np
 
+from workers.common.wire.protocol import Monitor
 from workers.data.mixture import NamedParts
+from workers.numerics.early_stopping import resolve_metric
 from workers.numerics.metrics import EVALUATION_PREFIX
 from workers.numerics.sampling import Ids
 from workers.program import Evaluation, refuse_name
@@ -68,12 +70,30 @@ class EvaluationBatches:
             yield number
 
 
+def check_metric_names(evaluation: Evaluation | None, monitor: Monitor | None) -> None:
+    """Raise ProgramError if a part makes a name invalid, or if no metric can have the monitored name."""
+    names = [] if evaluation is None else list_metric_names(evaluation)
+    if monitor is not None and (evaluation is None or not list_monitored_metrics(monitor, evaluation)):
+        resolve_metric(monitor, names)
+
+
 def list_metric_names(evaluation: Evaluation) -> list[str]:
-    """Return the metrics that an evaluation reports. Raises ProgramError if a part makes a name invalid."""
-    of_parts = [name_part_metric(name, part) for name in evaluation.names for part in _find_parts(evaluation.dataset)]
-    for name in of_parts:
+    """Return the names that an evaluation declares. Raises ProgramError if a part makes one invalid."""
+    names = add_part_names([*dict.fromkeys((*evaluation.names, *(evaluation.metrics or ())))], evaluation.dataset)
+    for name in names:
         refuse_name(name)
-    return [EVALUATION_PREFIX + name for name in (*evaluation.names, *of_parts)]
+    return [EVALUATION_PREFIX + name for name in names]
+
+
+def list_monitored_metrics(monitor: Monitor, evaluation: Evaluation) -> list[str]:
+    """Return those of the evaluation's `metrics` whose result may include the monitored value."""
+    wanted = f"{monitor.metric}/"
+    return [name for name in evaluation.metrics or () if wanted.startswith((f"{name}/", f"{EVALUATION_PREFIX}{name}/"))]
+
+
+def add_part_names(names: Sequence[str], dataset: Any) -> list[str]:
+    """Return the names of metrics, followed by their names over each named part of a dataset."""
+    return [*names, *(name_part_metric(name, part) for name in names for part in _find_parts(dataset))]
 
 
 def name_part_metric(name: str, part: str) -> str:

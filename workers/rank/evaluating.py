@@ -3,13 +3,17 @@
 import time
 from collections.abc import Callable
 
+from workers.collectives.gather import gather_payloads
 from workers.common.storage.verifying import find_best_step
 from workers.common.wire.activity import Activity
 from workers.common.wire.protocol import Monitor
 from workers.common.wire.reports import Record
 from workers.compute.engine.evaluation import evaluate_share
+from workers.compute.engine.host_metrics import Values, compute_metrics, merge_metrics
+from workers.data.evaluation_outputs import OutputStore, check_output_size, decode_batches, encode_batches
 from workers.numerics.early_stopping import observe
 from workers.numerics.metrics import EVALUATION_PREFIX, aggregate_metrics, collect_records
+from workers.program import Evaluation
 from workers.rank.checkpointer import Checkpointer, Guarantee
 from workers.rank.completions import record_completions
 from workers.rank.generation import Generation
@@ -147,16 +151,37 @@ def report_metrics(generation: Generation) -> None:
     """Evaluate the current weights and report the metrics, if the program has an evaluation."""
     rank_state = generation.rank_state
     groups = generation.groups
-    if not rank_state.has_evaluation:
+    evaluation = rank_state.engine.model.program.evaluate
+    if evaluation is None:
         return
     rank_state.page.enter(Activity.EVALUATE, rank_state.state.step)
     rank_state.channel.update_report(state="evaluating")
     work = rank_state.work
+    store = OutputStore() if evaluation.metrics and groups.reports_loss else None
     with generation.using_averages():
-        records = evaluate_share(rank_state.engine, work.shards, work.shard_batch, groups.micro_batches)
+        records = evaluate_share(rank_state.engine, work.shards, work.shard_batch, groups.micro_batches, store)
         rank_state.engine.end_exchanges()
     rank_state.engine.drop_metrics()
     headers = generation.gather_headers(records=records if groups.reports_loss else ())
-    rank_state.evaluation = aggregate_metrics(collect_records(headers), prefix=EVALUATION_PREFIX)
-    rank_state.record_metrics(generation.plan, rank_state.evaluation)
+    values = aggregate_metrics(collect_records(headers), prefix=EVALUATION_PREFIX)
+    if evaluation.metrics:
+        values = merge_metrics(evaluation, values, _compute_on_rank_0(generation, evaluation, store or OutputStore()))
+    rank_state.evaluation = values
+    rank_state.record_metrics(generation.plan, values)
     generation.report_committed_steps(headers)
+
+
+def _compute_on_rank_0(generation: Generation, evaluation: Evaluation, store: OutputStore) -> list[Values]:
+    """Move the outputs from `store` to rank 0, and return its results of the evaluation's `metrics` to all members."""
+    rank_state = generation.rank_state
+    group = generation.group
+    check_output_size(sum(generation.all_gather(store.nbytes, int)))
+    rank_state.page.enter(Activity.SEND, rank_state.state.step)
+    messages = gather_payloads(group, encode_batches(store.batches))
+    store.batches.clear()
+    results = []
+    if group.rank == 0:
+        rank_state.page.enter(Activity.EVALUATE, rank_state.state.step)  # a slow metric gets an evaluation's timeout
+        batches = [batch for message in messages for batch in decode_batches(message)]
+        results = compute_metrics(evaluation, batches, rank_state.work.seed, group.poll)
+    return generation.all_gather(results, list[Values])[0]

@@ -15,6 +15,7 @@ from workers.rank.trainer import Trainer
 POINTS = {
     "apply": (RankState, "update_weights"),
     "evaluate": (evaluating, "evaluate_share"),
+    "metrics": (evaluating, "compute_metrics"),
     "observe": (evaluating, "observe"),
     "save": (Generation, "begin_save"),
     "write": (checkpoint, "write_piece"),

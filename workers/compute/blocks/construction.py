@@ -1,9 +1,10 @@
 """Construction of a rank's block executor. The program is traced once; another layout needs no recompilation."""
 
 import logging
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
+from typing import Any
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.collectives.tied import TiedWeight
@@ -130,6 +131,11 @@ class BlockProgram:
         if not is_training:
             self.traced = replace(self.traced, evaluation_examples=tuple(tracing.examples))
         return [float(item.array.item()) for item in tracing.results]
+
+    def evaluate(self, arrays: Sequence[Array], number: int, keep_outputs: Callable[[Any], None] | None) -> list[float]:
+        """Evaluate a batch on the trace's weights. See PassRunner.evaluate."""
+        batch = MicroBatch((self.blocks.seed, -1, number), len(arrays[0]), arrays, keep_outputs=keep_outputs)
+        return [float(item.array.item()) for item in run_trace(self.blocks, batch, self.traced.weights).results]
 
     def create_executor(
         self, mesh: Mesh, ranges: StageRanges, tp_group: TensorParallelGroup, previous: Model | None

@@ -123,11 +123,12 @@ def _updater(program: Program, optimizer: nn.Optimizer, scale: float) -> Callabl
 
 
 class Evaluate(nn.Cell):  # type: ignore[misc]
-    """The user's sums over one evaluation batch, or the loss's sum and weight."""
+    """The user's sums over one evaluation batch, or the loss's sum and weight. With `metrics`: (sums, outputs)."""
 
     def __init__(self, program: Program, reader: LossReader) -> None:
         super().__init__()
-        self.both = _evaluator(program, reader)
+        has_metrics = program.evaluate is not None and program.evaluate.metrics
+        self.both = _make_outputs_evaluator(program, reader) if has_metrics else _evaluator(program, reader)
 
     def construct(self, *batch: Tensor) -> Any:
         """Return the sums."""
@@ -142,5 +143,26 @@ def _evaluator(program: Program, reader: LossReader) -> Callable[..., Any]:
 
     def run(*batch: Tensor) -> Any:
         return sums(network(*batch[:-1]), batch[-1])
+
+    return run
+
+
+def _make_outputs_evaluator(program: Program, reader: LossReader) -> Callable[..., Any]:
+    assert program.evaluate is not None
+    network = outputs_of(program, is_training=False)
+    sums = program.evaluate.sums
+    function = program.loss if sums is None else sums
+    has_names = bool(program.evaluate.names)
+    who = reader.who
+    is_weight = reader.is_weight
+
+    def run(*batch: Tensor) -> Any:
+        outputs = network(*batch) if function is None else network(*batch[:-1])
+        if not has_names:
+            return (), outputs
+        value = outputs if function is None else function(outputs, batch[-1])
+        if sums is None:
+            return weigh_loss(value, batch[0].shape[0], who, is_weight), outputs
+        return value, outputs
 
     return run

@@ -1,7 +1,8 @@
 """Distributed evaluation with results that are independent of the number of ranks.
 
 Fixed-size batches are assigned to a fixed number of logical workers, whose float64 sums are combined in tree
-order. A dataset with named parts also gets each metric for each part.
+order. A dataset with named parts also gets each metric for each part. For an evaluation's `metrics`, the ranks also
+keep each batch's outputs (host_metrics.py).
 """
 
 import hashlib
@@ -9,18 +10,22 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
+from typing import Any
 
 import numpy as np
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.headers import MicroBatchRecord
+from workers.common.wire.protocol import Monitor
+from workers.compute.engine.host_metrics import check_metrics, read_outputs
 from workers.compute.engine.step import Step
 from workers.data.evaluation_batches import EvaluationBatches, name_part_metric
+from workers.data.evaluation_outputs import BatchOutputs, OutputStore, check_output_size, remove_filler
 from workers.data.feed import Feed
 from workers.numerics.sampling import Ids, split_evenly
 from workers.numerics.state import Array
-from workers.program import Evaluation, Program
+from workers.program import Evaluation, Program, evaluates_loss
 
 ADDITIVE_TOLERANCE = 1e-2
 """The relative error of a batch's sum that rounding in 16 bits can explain."""
@@ -28,6 +33,8 @@ FILLED_PASSES = 4
 """The passes of `_sum_filled_batch`."""
 BatchSums = tuple[tuple[float, ...], int]
 """A batch's sums and its number of samples."""
+RunBatch = Callable[[Sequence[Array], int, Callable[[Any], None] | None], Sequence[float] | None]
+"""See PassRunner.evaluate."""
 log = logging.getLogger(__name__)
 
 
@@ -37,7 +44,21 @@ def warm_up_evaluation(engine: Step, batch: int) -> None:
     if evaluation is not None:
         feed, batches = open_evaluation(engine.model.program, batch)
         for number in batches.select_each_size():
-            _evaluate_batch(engine, evaluation, feed, batches, number)
+            _evaluate_batch(engine.evaluate, engine.model.program, feed, batches, number)
+
+
+def warm_up_metrics(run: RunBatch, program: Program, batch: int, monitor: Monitor | None) -> list[Reason]:
+    """Try an evaluation's `metrics` on one batch of each size, and return notes. Raises ProgramError for a mistake."""
+    if program.evaluate is None or not program.evaluate.metrics:
+        return []
+    feed, batches = open_evaluation(program, batch)
+    store = OutputStore()
+    for number in batches.select_each_size():
+        _evaluate_batch(run, program, feed, batches, number, store)
+    if not store.batches:  # only the last pipeline stage has outputs
+        return []
+    check_output_size(min(each.nbytes * feed.length // each.samples for each in store.batches))
+    return check_metrics(program.evaluate, store.batches, monitor)
 
 
 def batches_of_each_size(program: Program, batch: int) -> Iterator[Sequence[Array]]:
@@ -59,31 +80,38 @@ def open_evaluation(program: Program, batch: int) -> tuple[Feed, EvaluationBatch
 
 
 def evaluate_share(
-    engine: Step, micro_batch_count: int, batch: int, workers: tuple[int, int]
+    engine: Step, micro_batch_count: int, batch: int, workers: tuple[int, int], store: OutputStore | None = None
 ) -> tuple[MicroBatchRecord, ...]:
     """Evaluate this rank's share of the logical workers [begin, end), which a weight sharding group interleaves."""
     program = engine.model.program
     mesh = engine.model.mesh
     size = mesh.layout.weights
     if program.evaluate is None or size == 1:
-        return evaluate(engine, micro_batch_count, batch, workers)
+        return evaluate(engine, micro_batch_count, batch, workers, store)
     _, batches = open_evaluation(program, batch)
     assigned = split_evenly(batches.count, micro_batch_count)
     counts = [_count_passes(program, batches, range(*numbers)) for numbers in assigned[slice(*workers)]]
     passes = [sum(counts[index::size]) for index in range(size)]
     with engine.serving_weights():
-        records = evaluate(engine, micro_batch_count, batch, (workers[0] + mesh.weight_rank, workers[1], size))
+        mine = workers[0] + mesh.weight_rank, workers[1], size
+        records = evaluate(engine, micro_batch_count, batch, mine, store)
         for _ in range(max(passes) - passes[mesh.weight_rank]):
             engine.serve_evaluation()
     return records
 
 
-def evaluate(engine: Step, micro_batch_count: int, batch: int, mine: tuple[int, ...]) -> tuple[MicroBatchRecord, ...]:
-    """Evaluate the logical workers `range(*mine)`; each record's metrics are (sum, weight) by name."""
-    evaluation = engine.model.program.evaluate
+def evaluate(
+    engine: Step, micro_batch_count: int, batch: int, mine: tuple[int, ...], store: OutputStore | None = None
+) -> tuple[MicroBatchRecord, ...]:
+    """Evaluate the logical workers `range(*mine)`; each record's metrics are (sum, weight) by name.
+
+    `store` takes the outputs of each batch.
+    """
+    program = engine.model.program
+    evaluation = program.evaluate
     if evaluation is None:
         return ()
-    feed, batches = open_evaluation(engine.model.program, batch)
+    feed, batches = open_evaluation(program, batch)
     assigned = split_evenly(batches.count, micro_batch_count)
     numbers_of = {worker: range(*assigned[worker]) for worker in range(*mine)}
     upcoming = batches.prefetch_ahead([number for numbers in numbers_of.values() for number in numbers], feed.announce)
@@ -92,7 +120,7 @@ def evaluate(engine: Step, micro_batch_count: int, batch: int, mine: tuple[int, 
         by_part: dict[str, list[BatchSums]] = defaultdict(list)
         for number in islice(upcoming, len(numbers)):
             part, _ = batches.find_part(number)
-            by_part[part].append(_evaluate_batch(engine, evaluation, feed, batches, number))
+            by_part[part].append(_evaluate_batch(engine.evaluate, program, feed, batches, number, store))
         record = _make_record(evaluation, worker, by_part)
         if record.samples:
             records.append(record)
@@ -119,7 +147,7 @@ def _add_batches(evaluation: Evaluation, results: Sequence[BatchSums]) -> dict[s
     for values, _ in results:
         sums = [total + value for total, value in zip(sums, values, strict=True)]
     samples = sum(count for _, count in results)
-    weight = sums.pop() if evaluation.sums is None else float(samples)
+    weight = sums.pop() if evaluates_loss(evaluation) else float(samples)
     return {name: (value, weight) for name, value in zip(evaluation.names, sums, strict=True)}
 
 
@@ -128,26 +156,48 @@ def _count_passes(program: Program, batches: EvaluationBatches, numbers: range) 
     return sum(FILLED_PASSES if _needs_filling(program, batches, number) else 1 for number in numbers)
 
 
-def _evaluate_batch(
-    engine: Step, evaluation: Evaluation, feed: Feed, batches: EvaluationBatches, number: int
+def _evaluate_batch(  # noqa: PLR0913
+    run: RunBatch,
+    program: Program,
+    feed: Feed,
+    batches: EvaluationBatches,
+    number: int,
+    store: OutputStore | None = None,
 ) -> BatchSums:
-    """Return a batch's sums and its number of samples."""
+    """Return a batch's sums and its number of samples, and give `store` its outputs."""
+    evaluation = program.evaluate
+    assert evaluation is not None
+    passes: list[tuple[Any, Array]] = []
 
     def compute_sums(ids: Ids) -> Array:
-        values = engine.evaluate(feed.fetch(ids, 0).arrays, number)
+        arrays = feed.fetch(ids, 0).arrays
+        outputs: list[Any] = []
+        values = run(arrays, number, None if store is None else lambda each: outputs.append(read_outputs(each)))
         if values is None:
-            values = (0.0,) * _count_sums(evaluation)
+            return np.zeros(_count_sums(evaluation))
         check_sums(evaluation, values)
+        if outputs:  # an interleaved stage may have traced the batch first
+            passes.append((outputs[-1], read_outputs(arrays[-1])))
         return np.array(values, np.float64)
 
     ids = batches.list_ids(number)
-    if not _needs_filling(engine.model.program, batches, number):
-        return tuple(compute_sums(ids).tolist()), len(ids)
-    sums = _sum_filled_batch(compute_sums, ids, batches.size, _find_filler(batches, number))
+    is_filled = _needs_filling(program, batches, number)
+    filler = _find_filler(batches, number)
+    sums = _sum_filled_batch(compute_sums, ids, batches.size, filler) if is_filled else compute_sums(ids)
+    if store is not None and passes:
+        kept = BatchOutputs(number, batches.find_part(number)[0], len(ids), *passes[0], _find_loss(evaluation, sums))
+        store.add(remove_filler(kept, batches.size) if is_filled else kept)
     if sums is None:
         log.warning("the evaluation omits its last %d samples: its sums are not additive over samples", len(ids))
         return (0.0,) * _count_sums(evaluation), 0
     return tuple(sums.tolist()), len(ids)
+
+
+def _find_loss(evaluation: Evaluation, sums: Array | None) -> float | None:
+    """Return a batch's mean loss, if it has one."""
+    if sums is None or not evaluates_loss(evaluation) or sums[-1] == 0:
+        return None
+    return float(sums[0]) / float(sums[-1])
 
 
 def _needs_filling(program: Program, batches: EvaluationBatches, number: int) -> bool:
@@ -168,7 +218,7 @@ def _fill(ids: Ids, batch: int, filler: int) -> Ids:
 def _sum_filled_batch(compute_sums: Callable[[Ids], Array], ids: Ids, batch: int, filler: int) -> Array | None:
     """Return the sums of a short batch from full ones, or None if a sample's share depends on the others.
 
-    All four batches always run, since only the last pipeline stage knows their sums.
+    All four batches always run, since only the last pipeline stage knows their sums. The first has the samples.
     """
     filled = compute_sums(_fill(ids, batch, filler))
     of_filler = compute_sums(np.full(batch, filler, np.int64)) / batch
@@ -187,4 +237,4 @@ def check_sums(evaluation: Evaluation, values: Sequence[float]) -> None:
 
 def _count_sums(evaluation: Evaluation) -> int:
     """Return the number of values per batch. The program's own loss has a sum and a weight."""
-    return 2 if evaluation.sums is None else len(evaluation.names)
+    return 2 if evaluates_loss(evaluation) else len(evaluation.names)

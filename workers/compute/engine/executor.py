@@ -6,7 +6,7 @@ is both the first and the last. The step loop moves the boundary arrays between 
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -46,6 +46,8 @@ class MicroBatch:
     observer: PassObserver | None = None
     divisor: float = 1.0
     """What the last stage has divided the loss scale by. See Model.find_divisor."""
+    keep_outputs: Callable[[Any], None] | None = None
+    """In an evaluation with `metrics`, takes the network's outputs on the last stage. It must copy them."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from numbers import Real
+from typing import Any
 
 import numpy as np
 
@@ -171,9 +172,11 @@ class PassRunner:
         mesh = self.model.mesh
         return range(*micro_batches)[mesh.weight_rank :: mesh.layout.weights]
 
-    def evaluate(self, arrays: Sequence[Array], number: int) -> tuple[float, ...] | None:
+    def evaluate(
+        self, arrays: Sequence[Array], number: int, keep_outputs: Callable[[Any], None] | None = None
+    ) -> tuple[float, ...] | None:
         """Do this rank's part of evaluation batch `number`. Only the last stage returns the user's sums."""
-        batch = MicroBatch((0, -1, number), len(arrays[0]), arrays)
+        batch = MicroBatch((0, -1, number), len(arrays[0]), arrays, keep_outputs=keep_outputs)
         self.last_batch = arrays
         for run, stage in enumerate(self._stages):
             with self._gathering(run):

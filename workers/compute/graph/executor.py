@@ -126,6 +126,10 @@ class GraphExecutor:
             outputs = self._run(graphs.evaluation, inputs)
         if not graphs.stage.is_last:
             return _copy_output(outputs)
+        if self.model.program.evaluate is not None and self.model.program.evaluate.metrics:
+            outputs, network_outputs = outputs
+            if batch.keep_outputs is not None:
+                batch.keep_outputs(network_outputs)
         sums = outputs if isinstance(outputs, tuple) else (outputs,)
         return np.array([float(read_tensor(item)) for item in sums])
 
@@ -192,11 +196,16 @@ class GraphExecutor:
                 graph.set_inputs(*dynamic_inputs)
         with self._guard.watch(graph):
             outputs = self.model.transfer.run(graph, tensors)
-            first = outputs
-            while isinstance(first, tuple):
-                first = first[0]
-            wait_for(first)
+            if (first := _find_first_tensor(outputs)) is not None:
+                wait_for(first)
         return outputs
+
+
+def _find_first_tensor(value: Any) -> Tensor | None:
+    if not isinstance(value, tuple | list | dict):
+        return value if isinstance(value, Tensor) else None
+    found = map(_find_first_tensor, value.values() if isinstance(value, dict) else value)
+    return next((tensor for tensor in found if tensor is not None), None)
 
 
 def _copy_output(tensor: Tensor) -> Value:

@@ -4,7 +4,7 @@ from functools import partial
 
 import numpy as np
 
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Reason, abridge
 from workers.common.wire.protocol import Work
 from workers.conformance.recordings import EvaluationRecord, Unchecked
 from workers.conformance.reference.batches import Names
@@ -35,6 +35,8 @@ class EvaluationComparison:
 
     def compare(self, work: Work, total: int) -> Finding:
         """Compare the metrics. `total` is the size of the evaluation set. Raises Unchecked."""
+        if not self._wanted.names:
+            return Finding(note=self._describe_host_metrics())
         self._runner.network.forget_loss_form()
         plain = self._evaluate()
         if not np.isfinite(plain).all():
@@ -54,7 +56,11 @@ class EvaluationComparison:
             if not abs(own - other) <= limit:
                 values = {"job": f"{own:.7g}", "plain": f"{other:.7g}"}
                 return Finding(Reason.of("conformance_metric", name=name, count=self._samples, **values))
-        return Finding(note=Reason.of("conformance_evaluation_agrees", count=self._samples, total=total))
+        note = Reason.of("conformance_evaluation_agrees", count=self._samples, total=total)
+        return Finding(note=Reason.all([note, self._describe_host_metrics()]) if self._wanted.metrics else note)
+
+    def _describe_host_metrics(self) -> Reason:
+        return Reason.of("conformance_host_metrics", names=abridge(list(self._wanted.metrics or ())))
 
     def _allow_for_counts(self, job: Array, plain: Array) -> Array:
         """Return the extra tolerance of the metrics whose sums are integers. Perturbations do not break ties."""

@@ -22,7 +22,7 @@ from workers.compute.cells.parameters import get_root_cells
 from workers.compute.checks.batch_statistics import check_single_sample
 from workers.compute.checks.loss_check import is_sum_by_name
 from workers.compute.checks.probe import mark_corrections
-from workers.compute.engine.evaluation import batches_of_each_size, check_sums
+from workers.compute.engine.evaluation import batches_of_each_size, check_sums, warm_up_metrics
 from workers.compute.engine.notes import describe_fallbacks
 from workers.compute.loading.building import refuse_free_gradients
 from workers.compute.optimizers.eager.probe import probe_optimizer
@@ -70,6 +70,9 @@ class BlockPartitioner:
                 self._trace_training()
                 self._trace_evaluation()
             self._check_training()
+            if not work.is_newcomer:  # the running ranks have tried the metrics
+                notes = warm_up_metrics(self.program.evaluate, self.loaded.program, work.shard_batch, work.monitor)
+                self.loaded.notes.extend(notes)
             self._numeric_class = self.loaded.read_numeric_class()
         self.loaded.notes.extend(describe_fallbacks(self.program.blocks.fallbacks))
         self.memory = MemoryPlanner(self.program, work)

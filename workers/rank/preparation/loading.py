@@ -48,11 +48,10 @@ from workers.data.arrangement import (
     may_differ_from_release,
 )
 from workers.data.digests import code_digest
-from workers.data.evaluation_batches import list_metric_names
+from workers.data.evaluation_batches import check_metric_names
 from workers.data.feed import Feed
 from workers.data.prefetch.loader import Loader
 from workers.numerics.averaging import describe_average
-from workers.numerics.early_stopping import resolve_metric
 from workers.numerics.numeric_class import REPEATED_CELL
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State
@@ -137,9 +136,7 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     get_device(work.device).require_selected()
     if work.execution == "graph":
         refuse_uncompilable_cells(program)
-    metric_names = [] if program.evaluate is None else list_metric_names(program.evaluate)
-    if work.monitor is not None:
-        resolve_metric(work.monitor, metric_names)
+    check_metric_names(program.evaluate, work.monitor)
     notes = [*describe_mindspore(), *notes_of(work.params, code), *reset_modes(work.execution)]
     if tp_group.ranks == 1:  # otherwise `build` has dropped the partitions of other ranks
         notes += describe_unused_tensors(program)

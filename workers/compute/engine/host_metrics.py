@@ -1,0 +1,224 @@
+"""An evaluation's `metrics`, computed on the host from the outputs of all batches in the dataset's order.
+
+One rank computes them with fixed random numbers, so they do not depend on the layout. A startup check runs them on the
+warm-up batches.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import is_dataclass, replace
+from numbers import Number
+from typing import Any
+
+import numpy as np
+from mindspore import Tensor, train
+
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason, abridge, kind_of
+from workers.common.wire.protocol import Monitor
+from workers.compute.device.arrays import is_floating, to_host, to_numpy_type, view_tensor
+from workers.compute.device.faults import raise_if_fault
+from workers.data.evaluation_batches import add_part_names, list_monitored_metrics, name_part_metric
+from workers.data.evaluation_outputs import BatchOutputs, concatenate_batches, map_leaves
+from workers.data.seeding import preserving_generators, seed_sample
+from workers.numerics.early_stopping import resolve_metric
+from workers.numerics.metrics import EVALUATION_PREFIX
+from workers.numerics.state import Array
+from workers.program import Evaluation, evaluates_loss, is_metric_object, refuse_name
+
+MAX_CLASSES = 100
+"""A longer array is reported only as its mean."""
+MAX_KEYS = 1000
+"""The limit on the size of a dict of results."""
+MISTAKES = AttributeError, ImportError, NameError, TypeError
+"""The errors that more samples or trained weights are not expected to remove."""
+Values = dict[str, float]
+
+
+def read_outputs(outputs: Any) -> Any:
+    """Return a host copy of a network's outputs, with 16-bit floats as float32. Raises ProgramError."""
+    return map_leaves(_read_leaf, outputs)
+
+
+def _read_leaf(value: Any) -> Any:
+    if is_dataclass(value):
+        return read_outputs(vars(value))
+    if isinstance(value, Tensor):
+        is_empty = 0 in value.shape  # it has no device memory to download
+        value = np.empty(value.shape, to_numpy_type(value.dtype)) if is_empty else to_host(view_tensor(value))
+    if not isinstance(value, np.ndarray | np.generic | Number):
+        raise ProgramError(Reason.of("metric_output_type", type=type(value).__name__))
+    array = np.asarray(value)
+    is_half = is_floating(array.dtype) and array.itemsize < 4
+    return array.astype(np.float32 if is_half else array.dtype, order="C")
+
+
+def compute_metrics(
+    evaluation: Evaluation, batches: Sequence[BatchOutputs], seed: int, poll: Callable[[], None]
+) -> list[Values]:
+    """Return the values of each metric, over all batches and over each named part. Raises ProgramError."""
+    by_part = defaultdict(list, {"": sorted(batches, key=lambda batch: batch.number)})
+    for batch in by_part[""]:
+        if batch.part:
+            by_part[batch.part].append(batch)
+    results = []
+    for name, metric in (evaluation.metrics or {}).items():
+        for part, selected in by_part.items():
+            poll()
+            values = _compute_metric(name, part, metric, selected, seed)
+            results.append({name_part_metric(key, part): value for key, value in values.items()} if part else values)
+    return results
+
+
+def merge_metrics(evaluation: Evaluation, from_sums: Values, results: Sequence[Values]) -> Values:
+    """Add `results` to the prefixed metrics `from_sums`. Raises ProgramError for an invalid or repeated name."""
+    merged = dict(from_sums)
+    replaceable = set(from_sums) if evaluation.sums is None else set()  # a metric named "loss" replaces the default
+    for values in results:
+        for name, value in values.items():
+            refuse_name(name)
+            reported = EVALUATION_PREFIX + name
+            if reported in merged and reported not in replaceable:
+                raise ProgramError(Reason.of("metric_name_taken", name=repr(name)))
+            replaceable.discard(reported)
+            merged[reported] = value
+    return merged
+
+
+def _compute_metric(name: str, part: str, metric: Any, batches: Sequence[BatchOutputs], seed: int) -> Values:
+    arguments = () if is_metric_object(metric) else concatenate_batches(name, batches)
+    try:
+        with preserving_generators():
+            seed_sample(seed)
+            result = metric(*arguments) if arguments else _update_metric(metric, batches)
+    except Exception as error:  # user code may raise anything
+        raise_if_fault(error)
+        label = repr(name_part_metric(name, part) if part else name)
+        raise ProgramError(Reason.of("metric_failed", name=label, why=f"{type(error).__name__}: {error}")) from error
+    return _name_values(name, result)
+
+
+def _update_metric(metric: Any, batches: Sequence[BatchOutputs]) -> Any:
+    metric.clear()
+    for batch in batches:
+        if inputs := _select_inputs(metric, batch):
+            metric.update(*map_leaves(lambda array: Tensor.from_numpy(np.array(array)), inputs))
+    return metric.eval()
+
+
+def _select_inputs(metric: Any, batch: BatchOutputs) -> tuple[Any, ...]:
+    """Return the arguments of `update`. `set_indexes` selects among the separate outputs, followed by the labels."""
+    if _reads_loss(metric):
+        return () if batch.loss is None else (np.float32(batch.loss),)
+    outputs = batch.outputs
+    if getattr(metric, "indexes", None) and isinstance(outputs, tuple | list | dict):
+        return *(outputs.values() if isinstance(outputs, dict) else outputs), batch.labels
+    return outputs, batch.labels
+
+
+def _reads_loss(metric: Any) -> bool:
+    return isinstance(metric, train.Loss) and not metric.indexes
+
+
+def _name_values(name: str, result: Any) -> Values:
+    """Return a metric's result as scalars by name. Raises ProgramError if it has no such form."""
+    if isinstance(result, Mapping):
+        if len(result) > MAX_KEYS:
+            raise ProgramError(Reason.of("metric_too_many_values", name=repr(name), count=len(result), most=MAX_KEYS))
+        return {f"{name}/{key}": _read_result(f"{name}/{key}", item, 0).item() for key, item in result.items()}
+    array = _read_result(name, result, 1)
+    if array.ndim == 0:
+        return {name: array.item()}
+    classes = array.tolist() if len(array) <= MAX_CLASSES else []
+    mean = float(array.mean()) if len(array) else np.nan
+    return {name: mean} | {f"{name}/{index}": value for index, value in enumerate(classes)}
+
+
+def _read_result(name: str, result: Any, most_dimensions: int) -> Array:
+    """Return a result in float64. A tuple is refused: its items are different quantities, whose mean says nothing."""
+    value = _read_leaf(result) if isinstance(result, Tensor) else result
+    if isinstance(value, list) and all(isinstance(item, Number | np.generic) for item in value):
+        value = np.array(value)
+    what = type(result).__name__
+    if isinstance(value, np.ndarray | np.generic | Number):
+        array = np.asarray(value)
+        if array.dtype.kind in "biuf" and array.ndim <= most_dimensions:
+            return array.astype(np.float64)
+        what = f"{array.dtype.name}{list(array.shape)}"
+    raise ProgramError(Reason.of("metric_result", name=repr(name), what=what))
+
+
+def check_metrics(evaluation: Evaluation, batches: Sequence[BatchOutputs], monitor: Monitor | None) -> list[Reason]:
+    """Run each metric on the warm-up batches. Raise ProgramError for a mistake, and return notes on what stays open."""
+    notes = []
+    results = {}
+    for name, metric in (evaluation.metrics or {}).items():
+        _refuse_unsupported(evaluation, name, metric)
+        result = _try_repeatedly(name, metric, batches)
+        if isinstance(result, Reason):
+            notes.append(Reason.of("note_metric_unchecked", why=result))
+        else:
+            results[name] = result
+    from_sums = {EVALUATION_PREFIX + name: 0.0 for name in add_part_names(evaluation.names, evaluation.dataset)}
+    names = add_part_names([name for values in results.values() for name in values], evaluation.dataset)
+    reported = merge_metrics(evaluation, from_sums, [{name: 0.0} for name in names])
+    if monitor is not None:
+        notes += _check_monitor(monitor, evaluation, results, reported)
+    return notes
+
+
+def _refuse_unsupported(evaluation: Evaluation, name: str, metric: Any) -> None:
+    if isinstance(metric, train.ROC):  # on few samples, it may fail before it returns its curves
+        raise ProgramError(Reason.of("metric_result", name=repr(name), what="tuple"))
+    if _reads_loss(metric) and not evaluates_loss(evaluation):
+        raise ProgramError(Reason.of("metric_needs_loss", name=repr(name)))
+
+
+def _try_repeatedly(name: str, metric: Any, batches: Sequence[BatchOutputs]) -> Values | Reason:
+    """Return a metric's values, or why it has failed. Raises ProgramError if they depend on earlier calls.
+
+    Two inputs alternate, because a running maximum would not change on one.
+    """
+    mislabelled = [replace(batch, labels=np.roll(batch.labels, 1)) for batch in batches]
+    first = _try_metric(name, metric, batches)
+    if isinstance(first, Reason):
+        return first
+    second, third, fourth = (_try_metric(name, metric, each) for each in (mislabelled, batches, mislabelled))
+    is_repeatable = repr(first) == repr(third) and (isinstance(second, Reason) or repr(second) == repr(fourth))
+    if not is_repeatable:
+        raise ProgramError(Reason.of("metric_not_repeatable", name=repr(name)))
+    return first
+
+
+def _try_metric(name: str, metric: Any, batches: Sequence[BatchOutputs]) -> Values | Reason:
+    """Return a metric's values, or its failure if that may be due to the few samples or the untrained weights."""
+    try:
+        return _compute_metric(name, "", metric, batches, 0)
+    except ProgramError as error:
+        reason = Reason.from_error(error)
+        if kind_of(reason) != "metric_failed" or _is_mistake(metric, error.__cause__):
+            raise
+        return reason
+
+
+def _is_mistake(metric: Any, error: BaseException | None) -> bool:
+    if type(metric).__module__.startswith("mindspore."):  # they validate each batch's shapes, and index its inputs
+        return isinstance(error, (*MISTAKES, ValueError, IndexError))
+    return isinstance(error, MISTAKES) and not isinstance(error, UnboundLocalError)
+
+
+def _check_monitor(
+    monitor: Monitor, evaluation: Evaluation, results: Mapping[str, Values], reported: Values
+) -> list[Reason]:
+    """Raise ProgramError if the monitored name cannot exist. The whole set may have more keys or classes."""
+    candidates = list_monitored_metrics(monitor, evaluation)
+    wanted = {monitor.metric, EVALUATION_PREFIX + monitor.metric}
+    has_failed = not results.keys() >= set(candidates)
+    if has_failed or not wanted.isdisjoint(reported):
+        return []
+    names = [EVALUATION_PREFIX + each for name in candidates for each in results[name]]
+    is_scalar = all([*results[name]] == [name] for name in candidates)
+    lacks_key = any(EVALUATION_PREFIX + name in wanted for name in candidates)
+    if is_scalar or lacks_key:
+        resolve_metric(monitor, reported)
+    return [Reason.of("note_monitor_unseen", name=repr(monitor.metric), names=abridge(names))]
