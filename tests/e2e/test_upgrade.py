@@ -15,7 +15,7 @@ from service.settings import ROOT
 from tests.e2e.jobs import lived
 from tests.e2e.pacing import remove_pacing
 from tests.migrations.kept import RELEASES, bring
-from tests.migrations.releases import LATEST, OWN_SERVICE, extract_release
+from tests.migrations.releases import LATEST, OWN_SERVICE, RELEASE_0_2, RELEASE_0_3, extract_release
 from tests.network import needs_root
 from tests.postgres import Postgres
 from tests.service_fixture import Muster, cli
@@ -72,7 +72,8 @@ def test_job_resumes_from_a_checkpoint_of_an_earlier_release(release: Path, tmp_
     [
         pytest.param("6bc8056", marks=pytest.mark.endurance),
         pytest.param("f36d8d5", marks=pytest.mark.endurance),
-        pytest.param("bac0e278", marks=[pytest.mark.release, OWN_SERVICE]),
+        pytest.param(RELEASE_0_2, marks=[pytest.mark.release, OWN_SERVICE]),
+        pytest.param(RELEASE_0_3, marks=[pytest.mark.release, OWN_SERVICE]),
         pytest.param(LATEST, marks=pytest.mark.release),
     ],
 )

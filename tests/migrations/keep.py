@@ -3,9 +3,10 @@
 A real service runs jobs that succeed, lose a rank, fail and are cancelled. Its databases are stored as a
 `muster backup` archive without machine-specific names, with the checkpoints and program of a running job.
 
-The subfolder `paused` holds a second installation, with a paused job for each way of training and a paused sweep.
-`isolated` holds a third one, which runs with `--isolation teams`. Copy this package and tests/programs/combined into
-that release's tree (`git archive`), and run it there as root.
+The subfolder `paused` holds a second installation, with a paused job for each way of training, a paused branch and a
+paused sweep. `isolated` holds a third one, which runs with `--isolation teams`. Copy this package and
+tests/programs/combined into that release's tree (`git archive`), and run it there as root. Then record
+the results of that release; see recorded.py.
 """
 
 import json
@@ -26,6 +27,7 @@ from tests.isolation.installation import create_environment, public_folder
 from tests.migrations.releases import run_service
 from tests.service_fixture import DIGITS, Muster
 from tests.tiny_chat_model import write_model
+from tests.token_sources import write_source
 from workers.common.local_spec import read_spec
 
 KEPT = Path(__file__).parent
@@ -40,6 +42,7 @@ VARIANTS = {
     "blocks": {"execution": "blocks", "layout": {"stages": 2}, "ranks": TWO_RANKS},
     "eager": {"execution": "eager"},
     "one-bit": {"execution": "blocks", "compress": {"gradients": "1bit"}, "ranks": TWO_RANKS},
+    "zero3": {"execution": "blocks", "layout": {"weights": 2}, "ranks": TWO_RANKS},
 }
 """The spec fields of each paused job that trains `program`."""
 ROLLBACK = {"on_anomaly": "rollback", "anomaly": {"rollback_steps": 8}, "params": {"nan_steps": [19, 47]}}
@@ -48,6 +51,11 @@ ROLLBACK_PAUSE_STEP = 41
 AUDIT = {"audit": 0.2, "ranks": TWO_RANKS, "keep_best": {"metric": "eval_loss"}, "evaluate_every": 4, "steps": 40}
 SWEEP = {"space": {"params.learning_rate": [0.0001, 0.02, 0.001]}, "method": "halving", "rungs": 2, "parallel": 1}
 TEAM = "vision"
+NEW_MODEL = {"model_type": "qwen3", "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "head_dim": 4}
+NEW_MODEL |= {"num_attention_heads": 2, "num_key_value_heads": 1, "tie_word_embeddings": True}
+PRETRAINING = {"steps": 20, "length": 8, "global_batch_size": 4, "micro_batch_size": 2, "validation_samples": 2}
+PRETRAINING |= {"weights": "letters=2,digits=1", "phases": ["12steps:letters=1,digits=2"], "warmup": 2}
+"""After the pause, the weights change, both sources begin a new epoch, and the learning rate cools down."""
 
 
 def kill_one(muster: Muster, job: str) -> None:
@@ -75,7 +83,8 @@ def live(muster: Muster) -> list[str]:
 
 def pause_jobs(muster: Muster) -> list[str]:
     """Pause a job of each kind in the middle of training, and return them."""
-    jobs = [
+    jobs = pause_pretraining(muster)
+    jobs += [
         pause_job(muster, muster.submit(KEPT / "program", name=name, pace_ms=PACE_MS, **fields))
         for name, fields in VARIANTS.items()
     ]
@@ -86,6 +95,29 @@ def pause_jobs(muster: Muster) -> list[str]:
     assert muster.kinds(rollback).count("ANOMALY") == 1, "rollback was paused too late; use an idle machine"
     jobs.append(pause_job(muster, muster.submit(COMBINED, name="audit", pace_ms=PACE_MS, **AUDIT), 13))
     return [*jobs, *pause_sweep(muster)]
+
+
+def write_sources(folder: Path) -> dict[str, str]:
+    """Write two token datasets of about 30 samples each, with their tokenizer, and return their paths by name."""
+    model = write_model(folder / "tokenizer")
+    alphabets = {"letters": "abcdefghijklmnopqrstuvwxyz", "digits": "0123456789"}
+    texts = {name: [(2 * text)[at % 9 :][: 5 + at % 7] for at in range(27)] for name, text in alphabets.items()}
+    return {name: write_source(folder / name, model, documents) for name, documents in texts.items()}
+
+
+def pause_pretraining(muster: Muster) -> list[str]:
+    """Pause a pretraining job, and then a branch of it in its cooldown. The sources are uploaded, and so stored too."""
+    client = muster.client
+    sources = write_sources(muster.home)
+    spec = client.pretrain(NEW_MODEL, sources, dry_run=True, ranks=1, **PRETRAINING)["spec"]
+    del spec["bundle"]
+    spec["params"]["sources"] = {name: name for name in sources}
+    spec |= {"name": "pretrain", "data": sources, "pace_ms": 2 * PACE_MS}
+    parent = pause_job(muster, client.submit(spec, RECIPE)["id"])
+    step = client.job(parent)["step"]
+    assert step < 12, "pretrain was paused too late; use an idle machine"
+    branch = client.branch(parent, name="branch", cooldown=12, weights="letters=1,digits=3")["id"]
+    return [parent, pause_job(muster, branch, step + 2)]
 
 
 def pause_sweep(muster: Muster) -> list[str]:
@@ -141,7 +173,7 @@ def keep(home: Path, folder: Path, jobs: Collection[str], names: dict[str, str])
         with closing(sqlite3.connect(home / name)) as source:
             source.execute("VACUUM INTO ?", (str(folder / name),))
         forget_names(folder / name, names)
-    with tarfile.open(folder / "storage.tar.gz", "w:gz") as archive:
+    with tarfile.open(folder / "storage.tar.xz", "w:xz") as archive:  # unlike gzip, it finds repeated tensors
         archive.add(home / "storage", "storage", filter=lambda item: _nameless(item, jobs))
 
 

@@ -7,8 +7,9 @@ from pathlib import Path
 
 from service.store.archive import SETTINGS, extract_archive
 
-RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/storage.tar.gz"))
-PAUSED = sorted(path.parent for path in Path(__file__).parent.glob("*/*/storage.tar.gz"))
+STORAGE = "storage.tar.[gx]z"
+RELEASES = sorted(path.parent for path in Path(__file__).parent.glob(f"*/{STORAGE}"))
+PAUSED = sorted(path.parent for path in Path(__file__).parent.glob(f"*/*/{STORAGE}"))
 """The installations whose jobs are all paused."""
 
 
@@ -23,7 +24,12 @@ def bring(release: Path, home: Path) -> None:
         (home / SETTINGS).unlink()
         if "isolation" in settings:
             (home / SETTINGS).write_text(json.dumps(settings | {"home": str(home)}))
-    extract_tar(release / "storage.tar.gz", home)
+    extract_storage(release, home)
+
+
+def extract_storage(release: Path, home: Path) -> None:
+    [file] = release.glob(STORAGE)
+    extract_tar(file, home)
 
 
 def extract_tar(file: Path, folder: Path) -> None:

@@ -1,4 +1,4 @@
-"""A process that trains programs on one rank, with the Muster on its PYTHONPATH and one fork server for all of them.
+"""A process that trains programs on one replica, with the Muster on its PYTHONPATH and one fork server for all of them.
 
 Usage: `python -P local_trainer.py FOLDER`. It answers each input line, `[CODE, SPEC CHANGES]`, with a line of JSON.
 Earlier releases run this file too, so it imports nothing from the tests.
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from workers.common.local_spec import LocalFailed, read_spec
+from workers.common.local_spec import LocalFailed, ranks_of, read_spec
 from workers.host.forking import ForkServers
 from workers.local import run_local
 
@@ -24,8 +24,9 @@ def main() -> None:
     for line in sys.stdin:
         code, changes = json.loads(line)
         scratch = Path(tempfile.mkdtemp(dir=folder))
+        spec = read_spec(Path(code)) | changes
         try:
-            result = run_local(read_spec(Path(code)) | changes, Path(code), 1, scratch, servers=servers).result
+            result = run_local(spec, Path(code), ranks_of(spec), scratch, servers=servers).result
         except LocalFailed as error:
             result = {"error": str(error)}
         sys.stdout.write(msgspec.json.encode(result).decode() + "\n")

@@ -13,10 +13,13 @@ from tests.repeats import INSTALLATIONS
 from tests.service_fixture import Json, Muster
 
 PYTHON = Path(sys.executable)
-LATEST = "3af83c1d"
-"""Release 0.3.0, which reports its version as 0.2.0."""
+RELEASE_0_2 = "bac0e278"
+RELEASE_0_3 = "3af83c1d"
+"""It reports its version as 0.2.0."""
+LATEST = "7d753934"
+"""Release 0.4.0."""
 OWN_SERVICE = INSTALLATIONS
-"""Marks a case that needs a further service: that of a release, or one for the data of a release before the latest."""
+"""Marks a case that needs a further service, for the data of an earlier release."""
 PINNED = ("weights_sha256", "evaluation", "steps", "samples", "ledger")
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from service.settings import ROOT
 from tests.messages import pattern
-from tests.migrations.releases import extract_release, run_cli
+from tests.migrations.releases import RELEASE_0_2, extract_release, run_cli
 from tests.numerics.runs import resume_training, train
 from workers.common.local_spec import LocalFailed
 from workers.common.storage.folder import FolderStorage
@@ -28,7 +28,7 @@ def resume(scratch, params):
 def test_only_the_checkpoint_that_lacks_a_layer_is_refused(features, tmp_path):
     params = {"layers": ["Plain", "Plain"], "features": features}
     words = "local", str(CODE), "--ranks", "1", "--scratch", str(tmp_path / "old"), "--set", f"params={params}"
-    run_cli(extract_release("bac0e278", tmp_path), tmp_path / "home", *words)
+    run_cli(extract_release(RELEASE_0_2, tmp_path), tmp_path / "home", *words)
     with pytest.raises(LocalFailed, match=pattern("checkpoint_altered_network", step="2", cell="3")):
         resume(tmp_path / "old", params)
     train(CODE, 1, tmp_path / "new", params=params)

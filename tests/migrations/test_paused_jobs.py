@@ -1,14 +1,15 @@
 """This tree resumes the paused jobs of earlier releases, and ends them as those releases do.
 
-Hashes depend on the CPU, so none is stored: the release's own code resumes the same jobs on this machine.
+The selected tests of one release share a service. The release's own service resumes the same jobs, unless recorded.py
+has their results.
 """
 
 import sqlite3
 import zipfile
-from collections.abc import Sequence
+from collections.abc import Callable, Collection
 from contextlib import closing
 from dataclasses import dataclass
-from functools import partial
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -19,32 +20,45 @@ from tests.e2e.pacing import remove_pacing
 from tests.isolation.installation import create_environment, needs_root, public_folder
 from tests.migrations.keep import KEPT, TEAM
 from tests.migrations.kept import bring
-from tests.migrations.releases import LATEST, OWN_SERVICE, PYTHON, extract_release, run_service, select_pinned
+from tests.migrations.recorded import find_recorded, record
+from tests.migrations.releases import (
+    LATEST,
+    OWN_SERVICE,
+    PYTHON,
+    RELEASE_0_2,
+    RELEASE_0_3,
+    extract_release,
+    run_service,
+    select_pinned,
+)
 from tests.service_fixture import Json, Muster
 from workers.common.wire.protocol import CONFORMANCE_VARIABLE
 from workers.isolation.sandbox import list_sandboxes
 
 pytestmark = [pytest.mark.release, pytest.mark.ray, pytest.mark.mindspore]
 USUAL = ("graph", "blocks", "eager", "one-bit", "lora", "script")
-INSTALLATION = pytest.mark.sample(1, group="stored installations")
+TEAM_JOBS = ("program", "script")
+SWEEP = "sweep"
+"""Stands for the stored sweep among the names of jobs. Its result is that of the winner."""
 CPUS = 4
-Machines = dict[str, tuple[str, str, str]]
-"""What each job has recorded about the machine that it trains on, by job id."""
 UNKNOWN_MACHINE = ("{}", "{}", "")
+Machines = dict[str, list[str]]
+"""What each job has recorded about the machine that it trains on, by job id."""
+Resume = Callable[[Muster, Collection[str]], dict[str, Json]]
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """The resumed jobs by name, and the sweeps."""
+    """The jobs that this tree has resumed, and the summaries of those that the release has resumed, by name."""
 
     jobs: dict[str, Json]
-    sweeps: list[Json]
+    released: dict[str, Json]
 
 
 def read_machines(home: Path) -> Machines:
-    with closing(sqlite3.connect(home / "muster.db")) as database:
+    with closing(sqlite3.connect(home / "muster.db", timeout=60)) as database:
         rows = database.execute("SELECT id, probe, numeric_class, node_class FROM jobs")
-        return {job: tuple(columns) for job, *columns in rows}
+        return {job: columns for job, *columns in rows}
 
 
 def install(stored: Path, home: Path, machines: Machines) -> None:
@@ -56,101 +70,185 @@ def install(stored: Path, home: Path, machines: Machines) -> None:
         database.executemany("UPDATE jobs SET probe = ?, numeric_class = ?, node_class = ? WHERE id = ?", rows)
 
 
-def resume_jobs(muster: Muster, names: Sequence[str], *, with_sweeps: bool = False) -> Outcome:
+def resume_jobs(muster: Muster, names: Collection[str]) -> dict[str, Json]:
     """Resume the named jobs, and wait for their end. `new-NAME` is a clone of NAME that trains from scratch."""
     client = muster.client
     stored = {job["name"]: job["id"] for job in client.jobs()}
     jobs = {}
-    for name in names:
+    for name in sorted(set(names) - {SWEEP}):
         if name in stored:
             jobs[name] = client.wish(stored[name], "resume")["id"]
         else:
             jobs[name] = client.clone(stored[name.removeprefix("new-")], {"name": name})["id"]
-    sweeps = [client.control_sweep(sweep["id"], "resume") for sweep in client.sweeps()] if with_sweeps else []
-    sweeps = [client.wait_sweep(sweep["id"], 900) for sweep in sweeps]
-    for sweep in sweeps:
-        jobs["winner"] = sweep["winner"]
-    return Outcome({name: wait_for_job(muster, job) for name, job in jobs.items()}, sweeps)
+    sweeps = {SWEEP: resume_sweep(muster)} if SWEEP in names else {}
+    return sweeps | {name: wait_for_job(muster, job) for name, job in jobs.items()}
+
+
+def resume_sweep(muster: Muster) -> Json:
+    """Resume the stored sweep, and return its winner, with the trials and the machines of all."""
+    client = muster.client
+    [sweep] = client.sweeps()
+    client.control_sweep(sweep["id"], "resume")
+    ended = client.wait_sweep(sweep["id"], 900)
+    machines = read_machines(muster.home)
+    machines = {job["id"]: machines[job["id"]] for job in client.jobs(label=[f"sweep={sweep['id']}"])}
+    return wait_for_job(muster, ended["winner"]) | {"trials": ended["trials"], "machines": machines}
 
 
 def wait_for_job(muster: Muster, job: str) -> Json:
-    """Return a job once it has succeeded, with its events, its losses and the generations that trained."""
+    """Return a job once it has ended, with its events, its losses, its machine and the generations that trained."""
     ended = muster.client.wait(job, 900)
-    assert ended["phase"] == "SUCCEEDED", f"{ended['name']} in {muster.home}: {ended['reason']}"
-    losses = [(point["step"], point["value"]) for point in muster.client.rows(job, "metrics", name="loss")]
-    return {**ended, "generations": lived(muster, job), "kinds": muster.kinds(job), "losses": losses}
+    losses = [[point["step"], point["value"]] for point in muster.client.rows(job, "metrics", name="loss")]
+    history = {"generations": lived(muster, job), "kinds": muster.kinds(job), "losses": losses}
+    return {**ended, **history, "machines": {job: read_machines(muster.home)[job]}}
 
 
-def resume_in_both(stored: Path, folder: Path, released, current, tree: Path = ROOT, python: Path = PYTHON) -> tuple:
-    """Return what `released` returns for the release's service, and what `current` then returns for this tree's.
+def summarize(job: Json) -> Json:
+    """Return what later releases must reproduce of a job, and what they must accept about its machine."""
+    check_succeeded(job)
+    result = select_pinned(job["result"]) | {"best": job["result"].get("best")}
+    return {"result": result} | {name: job[name] for name in ("losses", "trials", "machines") if name in job}
 
-    This tree's ranks must match the probes that the release has just recorded. If `released` is None, the release
-    does not run.
-    """
-    options = ("--local", str(folder)) if stored.name == "isolated" else ()  # the teams' folders outlive the service
 
-    def serve(name: str, code: Path, resume, machines: Machines) -> Outcome:
-        install(stored, folder / name, machines)
-        with run_service(code, folder / name, CPUS, *options, python=python) as muster:
-            return resume(muster)
+@dataclass(frozen=True)
+class StoredInstallation:
+    """The paused jobs in `stored`, which services in `folder` resume."""
 
-    if released is None:
-        return None, serve("current", tree, current, {})
-    expected = serve("released", extract_release(stored.parent.name, folder), released, {})
-    return expected, serve("current", tree, current, read_machines(folder / "released"))
+    stored: Path
+    folder: Path
+    resume: Resume = resume_jobs
+    tree: Path = ROOT
+    python: Path = PYTHON
+
+    def resume_in_both(self, names: Collection[str], compared: Collection[str]) -> Outcome:
+        """Resume jobs in this tree. The ranks of the `compared` ones must match the release's numeric probes."""
+        released = self._resume_in_release(compared)
+        machines = {job: columns for each in released.values() for job, columns in each["machines"].items()}
+        return Outcome(self._serve(self.tree, "current", {*names, *compared}, machines), released)
+
+    def _resume_in_release(self, names: Collection[str]) -> dict[str, Json]:
+        release = self.stored.parent.name
+        summaries = {name: find_recorded(release, f"{self.stored.name}/{name}") for name in names}
+        if missing := [name for name, summary in summaries.items() if summary is None]:
+            for name, job in self._serve(extract_release(release, self.folder), "released", missing, {}).items():
+                summaries[name] = summarize(job)
+                record(release, f"{self.stored.name}/{name}", summaries[name])
+        return summaries
+
+    def _serve(self, tree: Path, home: str, names: Collection[str], machines: Machines) -> dict[str, Json]:
+        install(self.stored, self.folder / home, machines)
+        is_isolated = self.stored.name == "isolated"
+        options = ("--local", str(self.folder)) if is_isolated else ()  # the teams' folders outlive the service
+        with run_service(tree, self.folder / home, CPUS, *options, python=self.python) as muster:
+            return self.resume(muster, names)
+
+
+def list_selected(request: pytest.FixtureRequest, fixture: str, release: str, parameter: str) -> set[str]:
+    """Return the job names in one parameter of the session's tests that use a fixture for a release."""
+    items = (item for item in request.session.items if item.path == request.path and fixture in item.fixturenames)
+    cases = (item.callspec.params for item in items if item.callspec.params["release"] == release)
+    return {name for case in cases for name in case.get(parameter, ())}
+
+
+@pytest.fixture(scope="module")
+def paused(request, tmp_path_factory) -> Callable[[str], Outcome]:
+    """A function that returns the outcome of a release's paused jobs. Only those of the selected tests are resumed."""
+
+    @cache
+    def resume(release: str) -> Outcome:
+        names, compared = (list_selected(request, "paused", release, each) for each in ("resumed", "compared"))
+        installation = StoredInstallation(KEPT / release / "paused", tmp_path_factory.mktemp("paused"))
+        return installation.resume_in_both(names, compared)
+
+    return resume
+
+
+def resume_team_jobs(muster: Muster, names: Collection[str]) -> dict[str, Json]:
+    """Resume the jobs of the isolated installation, and check that they have their team's sandbox and files."""
+    jobs = resume_jobs(muster, names)
+    check_succeeded(jobs["script"])
+    assert [box.team for box in list_sandboxes(load_settings(muster.home).node_isolation)] == [TEAM]
+    export = muster.home / "script.zip"
+    muster.client.export(jobs["script"]["id"], export)
+    assert zipfile.Path(export, "files/starts.txt").read_text() == 2 * "started\n"
+    return jobs
+
+
+@pytest.fixture(scope="module")
+def isolated(request) -> Callable[[str], Outcome]:
+    """A function that returns the outcome of a release's isolated installation."""
+
+    @cache
+    def resume(release: str) -> Outcome:
+        with pytest.MonkeyPatch.context() as patch, public_folder() as folder:
+            patch.delenv(CONFORMANCE_VARIABLE)
+            python, tree = create_environment(folder)
+            installation = StoredInstallation(KEPT / release / "isolated", folder, resume_team_jobs, tree, python)
+            return installation.resume_in_both(TEAM_JOBS, list_selected(request, "isolated", release, "compared"))
+
+    return resume
+
+
+def check_succeeded(job: Json) -> None:
+    assert job["phase"] == "SUCCEEDED", f"{job['name']}: {job['reason']}"
 
 
 def check_resumed(job: Json) -> None:
+    check_succeeded(job)
     paused, resumed, *_ = job["generations"]
     assert 0 < paused["ended_step"] == resumed["from_step"] < job["step"] == job["steps_total"]
     assert not {"RERUN", "DIVERGENCE"} & set(job["kinds"])
 
 
-def check_same_end(job: Json, released: Json) -> None:
-    check_resumed(job)
-    assert select_pinned(job["result"]) == select_pinned(released["result"])
-    assert job["losses"] == released["losses"]
+def check_same_end(outcome: Outcome, name: str) -> None:
+    check_resumed(outcome.jobs[name])
+    current = summarize(outcome.jobs[name])
+    assert current["result"] == outcome.released[name]["result"]
+    assert current["losses"] == outcome.released[name]["losses"]
 
 
-def list_compared(request: pytest.FixtureRequest) -> set[str]:
-    """Return the names that the selected tests compare with the release, which resumes nothing else."""
-    cases = [item.callspec for item in request.session.items if item.path == request.path and hasattr(item, "callspec")]
-    return {case.params["compared"] for case in cases if "compared" in case.params}
+def list_cases(release: str, names: Collection[str], *marks) -> list:
+    """Return a case for each job of a release."""
+    return [pytest.param(release, [name], id=f"{release}-{name}", marks=marks) for name in names]
 
 
-@pytest.fixture(scope="module")
-def latest(request, tmp_path_factory) -> tuple[Outcome | None, Outcome]:
-    """The outcomes in the release and in this tree, which always resumes the rollback, the audit and the sweep."""
-    compared = list_compared(request) - {"isolated"}
-    names = sorted(compared - {"sweep"})
-    released = partial(resume_jobs, names=names, with_sweeps="sweep" in compared) if compared else None
-    current = partial(resume_jobs, names=sorted({*names, "rollback", "audit"}), with_sweeps=True)
-    return resume_in_both(KEPT / LATEST / "paused", tmp_path_factory.mktemp("paused"), released, current)
+def list_installations(names: Collection[str]) -> list:
+    """Return a case with all named jobs for each release that has them. CI resumes one such set of the latest."""
+    marks = {LATEST: pytest.mark.sample(1, group="stored installations"), RELEASE_0_3: OWN_SERVICE}
+    return [pytest.param(release, names, id=release, marks=mark) for release, mark in marks.items()]
 
 
-@OWN_SERVICE
-@pytest.mark.parametrize("compared", [*USUAL, "rollback"])
-def test_paused_job_ends_as_in_the_release(compared, latest):
-    released, current = latest
-    check_same_end(current.jobs[compared], released.jobs[compared])
+def list_recent_cases(name: str) -> list:
+    return [*list_cases(LATEST, [name], OWN_SERVICE), *list_cases(RELEASE_0_3, [name], OWN_SERVICE)]
 
 
-@OWN_SERVICE
-@pytest.mark.parametrize("compared", ["new-script"])
-def test_new_job_ends_as_in_the_release(compared, latest):
+@pytest.mark.parametrize(
+    ("release", "compared"),
+    [
+        *list_cases(LATEST, ["zero3", "pretrain"]),
+        *list_cases(LATEST, [*USUAL, "branch", "rollback", "audit"], pytest.mark.sample(1)),
+        *list_cases(RELEASE_0_3, [*USUAL, "rollback", "audit"], OWN_SERVICE),
+        *list_cases(RELEASE_0_2, USUAL, OWN_SERVICE),
+    ],
+)
+def test_paused_job_ends_as_in_the_release(release, compared, paused):
+    check_same_end(paused(release), *compared)
+
+
+@pytest.mark.parametrize(("release", "compared"), list_recent_cases("new-script"))
+def test_new_job_ends_as_in_the_release(release, compared, paused):
     """Scripts need a service, so test_pinned_results.py cannot train them."""
-    released, current = (select_pinned(outcome.jobs[compared]["result"]) for outcome in latest)
-    assert current == released
+    outcome = paused(release)
+    assert summarize(outcome.jobs["new-script"])["result"] == outcome.released["new-script"]["result"]
 
 
-@INSTALLATION
-def test_a_rollback_an_audit_and_a_sweep_resume(latest):
-    _, current = latest
-    check_rollback(current.jobs["rollback"])
-    check_audit(current.jobs["audit"])
-    check_resumed(current.jobs["winner"])
-    [sweep] = current.sweeps
-    assert [trial["state"] for trial in sweep["trials"]] == ["finished", "stopped", "stopped"]
+@pytest.mark.parametrize(("release", "resumed"), list_installations(["rollback", "audit", SWEEP]))
+def test_a_rollback_an_audit_and_a_sweep_resume(release, resumed, paused):
+    jobs = paused(release).jobs
+    check_rollback(jobs["rollback"])
+    check_audit(jobs["audit"])
+    check_resumed(jobs[SWEEP])
+    assert [trial["state"] for trial in jobs[SWEEP]["trials"]] == ["finished", "stopped", "stopped"]
 
 
 def check_rollback(job: Json) -> None:
@@ -167,65 +265,29 @@ def check_audit(job: Json) -> None:
     assert job["faults"] == 0
 
 
-@OWN_SERVICE
-@pytest.mark.parametrize("compared", ["audit"])
-def test_audited_job_keeps_its_best_evaluation(compared, latest):
-    released, current = (outcome.jobs[compared] for outcome in latest)
-    check_same_end(current, released)
-    assert current["result"]["best"] == released["result"]["best"]
-
-
-@OWN_SERVICE
-@pytest.mark.parametrize("compared", ["sweep"])
-def test_paused_sweep_ranks_its_trials_as_in_the_release(compared, latest):
-    check_same_end(latest[1].jobs["winner"], latest[0].jobs["winner"])
-    [released], [current] = (outcome.sweeps for outcome in latest)
-    released_fields = released["trials"][0].keys()
-    assert [{name: trial[name] for name in released_fields} for trial in current["trials"]] == released["trials"]
-
-
-def resume_team_jobs(muster: Muster) -> Outcome:
-    """Resume the jobs of the isolated installation, and check that they have their team's sandbox and files."""
-    outcome = resume_jobs(muster, ("program", "script"))
-    assert [box.team for box in list_sandboxes(load_settings(muster.home).node_isolation)] == [TEAM]
-    export = muster.home / "script.zip"
-    muster.client.export(outcome.jobs["script"]["id"], export)
-    assert zipfile.Path(export, "files/starts.txt").read_text() == 2 * "started\n"
-    return outcome
-
-
-@pytest.fixture(scope="module")
-def isolated(request) -> tuple[Outcome | None, Outcome]:
-    """The outcomes of the isolated installation in the release and in this tree."""
-    released = resume_team_jobs if "isolated" in list_compared(request) else None
-    with pytest.MonkeyPatch.context() as patch, public_folder() as folder:
-        patch.delenv(CONFORMANCE_VARIABLE)
-        python, tree = create_environment(folder)
-        return resume_in_both(KEPT / LATEST / "isolated", folder, released, resume_team_jobs, tree, python)
+@pytest.mark.parametrize(("release", "compared"), list_recent_cases(SWEEP))
+def test_paused_sweep_ranks_its_trials_as_in_the_release(release, compared, paused):
+    outcome = paused(release)
+    check_same_end(outcome, SWEEP)
+    released = outcome.released[SWEEP]["trials"]
+    assert [{name: trial[name] for name in released[0]} for trial in outcome.jobs[SWEEP]["trials"]] == released
 
 
 @needs_root
-@INSTALLATION
-def test_isolated_installation_stays_isolated(isolated):
+@pytest.mark.parametrize(("release", "resumed"), list_installations(TEAM_JOBS))
+def test_isolated_installation_stays_isolated(release, resumed, isolated):
     """The program was paused before its conformance verdict, so the stored evidence is checked now."""
-    jobs = isolated[1].jobs
-    for job in jobs.values():
-        check_resumed(job)
+    jobs = isolated(release).jobs
+    for name in resumed:
+        check_resumed(jobs[name])
     assert [verdict["outcome"] for verdict in jobs["program"]["result"]["conformance"]] == ["passed"]
 
 
 @needs_root
 @OWN_SERVICE
-@pytest.mark.parametrize("compared", ["isolated"])
-def test_isolated_jobs_end_as_in_the_release(compared, isolated):
-    released, current = isolated
-    for name, job in current.jobs.items():
-        check_same_end(job, released.jobs[name])
-
-
-@OWN_SERVICE
-@pytest.mark.parametrize("name", USUAL)
-def test_paused_job_of_0_2_0_ends_as_in_that_release(name, tmp_path):
-    resume = partial(resume_jobs, names=[name])
-    released, current = resume_in_both(KEPT / "bac0e278" / "paused", tmp_path, resume, resume)
-    check_same_end(current.jobs[name], released.jobs[name])
+@pytest.mark.parametrize(
+    ("release", "compared"), [pytest.param(release, TEAM_JOBS, id=release) for release in (LATEST, RELEASE_0_3)]
+)
+def test_isolated_jobs_end_as_in_the_release(release, compared, isolated):
+    for name in compared:
+        check_same_end(isolated(release), name)

@@ -1,7 +1,7 @@
 """Programs train to the same weights in this tree as in the latest release.
 
-Hashes depend on the CPU, so none is stored: the release's own code computes the expected results on this machine.
-That release passed the same test against its predecessor.
+The release's own code computes the expected results, unless recorded.py has them. That release passed the same test
+against its predecessor.
 """
 
 import json
@@ -11,12 +11,12 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from safetensors.numpy import save_file
 
 from service.settings import ROOT
-from tests.migrations.keep import COMBINED, KEPT, RECIPE, ROLLBACK
+from tests.migrations.keep import COMBINED, KEPT, NEW_MODEL, RECIPE, ROLLBACK, write_sources
+from tests.migrations.recorded import find_recorded, record
 from tests.migrations.releases import LATEST, build_environment, extract_release, select_pinned
-from tests.tiny_chat_model import WIDTH, create_weights, write_model
+from tests.tiny_chat_model import write_model
 
 pytestmark = [pytest.mark.release, pytest.mark.mindspore]
 PROGRAM = KEPT / "program"
@@ -30,6 +30,7 @@ PAUSED_PROGRAMS = {
     "blocks": (PROGRAM, {"execution": "blocks"}),
     "eager": (PROGRAM, {"execution": "eager"}),
     "one-bit": (PROGRAM, {"execution": "blocks", "compress": {"gradients": "1bit"}}),
+    "zero3": (PROGRAM, {"execution": "blocks", "layout": {"weights": 2}}),
     "rollback": (COMBINED, ROLLBACK),
 }
 PROGRAMS = {
@@ -38,6 +39,7 @@ PROGRAMS = {
     "concat": (PATTERNS, {"params": {"data": "concat"}}),
     "weighted": (PATTERNS, WEIGHTED),
     "fp16": (PATTERNS, FP16),
+    "unshuffled": (PATTERNS, {"shuffle": False}),
     "plain-eager": (PATTERNS, {"execution": "eager"}),
 }
 OTHER_MODES = {
@@ -80,6 +82,21 @@ def train_current(tmp_path_factory):
         yield train
 
 
+@pytest.fixture
+def check_same_end(request, train_current):
+    """A function that trains a program in this tree, and compares its result with the release's."""
+
+    def check(code: Path, changes: dict) -> None:
+        name = request.node.name
+        current = train_current(code, changes)
+        if current != find_recorded(LATEST, name):  # also after an edit of the program or its data
+            released = request.getfixturevalue("train_released")(code, changes)
+            record(LATEST, name, released)
+            assert current == released
+
+    return check
+
+
 def list_cases(programs: dict, *marks) -> list:
     return [pytest.param(*case, id=name, marks=marks) for name, case in programs.items()]
 
@@ -92,34 +109,30 @@ def list_cases(programs: dict, *marks) -> list:
         *list_cases(PAUSED_PROGRAMS, ALSO_PAUSED),
     ],
 )
-def test_program_ends_as_in_the_release(code, changes, train_released, train_current):
-    assert train_current(code, changes) == train_released(code, changes)
-
-
-def write_grouped_model(folder: Path) -> Path:
-    """Write a model with grouped queries. Without them, the recipe of 0.3.0 computes wrong gradients of the keys."""
-    write_model(folder, num_key_value_heads=1)
-    weights = create_weights()
-    halved = {name: each[: WIDTH // 2] for name, each in weights.items() if "k_proj" in name or "v_proj" in name}
-    save_file(weights | halved, folder / "model.safetensors")
-    return folder
+def test_program_ends_as_in_the_release(code, changes, check_same_end):
+    check_same_end(code, changes)
 
 
 def configure_recipe(folder: Path, **params) -> dict:
-    files = {"model": str(write_grouped_model(folder / "base")), "data": str(RECIPE / "chats.jsonl")}
+    files = {"model": str(write_model(folder / "base")), "data": str(RECIPE / "chats.jsonl")}
     return {"params": files | params, "epochs": None, "steps": 4}
 
 
 @ALSO_PAUSED
-def test_released_recipe_ends_as_in_the_release(release, train_released, train_current, tmp_path):
+def test_released_recipe_ends_as_in_the_release(release, check_same_end, tmp_path):
     """A clone of an old job runs the old recipe on new ranks."""
-    code = release / RECIPE.relative_to(ROOT)
-    changes = configure_recipe(tmp_path, lora=2)
-    assert train_current(code, changes) == train_released(code, changes)
+    check_same_end(release / RECIPE.relative_to(ROOT), configure_recipe(tmp_path, lora=2))
 
 
-def test_current_recipe_ends_as_the_released_one(train_released, train_current, tmp_path):
+def test_current_recipe_ends_as_the_released_one(check_same_end, tmp_path):
     """Options whose defaults may change are set explicitly."""
-    code = RECIPE.relative_to(ROOT)
-    changes = configure_recipe(tmp_path, pack=True, validation=0, length=256)
-    assert train_current(code, changes) == train_released(code, changes)
+    check_same_end(RECIPE.relative_to(ROOT), configure_recipe(tmp_path, pack=True, validation=0, length=256))
+
+
+def test_current_recipe_pretrains_as_the_released_one(check_same_end, tmp_path):
+    """The run has random initial weights, a change of the mixture, a second epoch of a source and a cooldown."""
+    params = {"objective": "pretrain", "config": NEW_MODEL, "length": 8, "validation_samples": 2}
+    params |= {"sources": write_sources(tmp_path), "weights": {"letters": 3, "digits": 1}}
+    params |= {"phases": {"4": {"letters": 1}}, "schedule": "wsd", "warmup": 2, "cooldown": 3}
+    changes = {"params": params, "epochs": None, "steps": 10, "shards": 2, "shard_batch": 2}
+    check_same_end(RECIPE.relative_to(ROOT), changes)

@@ -29,7 +29,7 @@ from service.store.references import ReferenceStore
 from service.store.requests import RequestStore
 from tests.builders import NOW, spec
 from tests.databases import Databases
-from tests.migrations.kept import RELEASES
+from tests.migrations.kept import RELEASES, extract_storage
 
 slow = pytest.mark.slow
 postgres_only = pytest.mark.postgres
@@ -195,9 +195,9 @@ def test_backups_of_earlier_releases_restore_into_an_empty_home(release, tmp_pat
     assert (load_settings(home).home, (home / "operator.token").exists()) == (home, True)
     with closing(sqlite3.connect(home / "muster.db")) as database:
         [(schema,)] = database.execute("SELECT * FROM alembic_version")
-    assert schema == {"3af83c1d": "0033"}.get(release.name, "0028"), "its release, or 0.2.0, can open it"
-    with tarfile.open(release / "storage.tar.gz") as archive:
-        archive.extractall(home)
+    schemas = {"3af83c1d": "0033", "7d753934": "0034"}
+    assert schema == schemas.get(release.name, "0028"), "its release, or 0.2.0, can open it"
+    extract_storage(release, home)
     ended = CliRunner().invoke(app, ["storage", "reconcile"])
     assert (ended.exit_code, "goes-on" in ended.output) == (0, False), ended.output
     engines = open_databases(load_settings(home).database_url, load_settings(home).metrics_url)
