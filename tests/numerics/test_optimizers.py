@@ -246,7 +246,9 @@ def test_eager_layout_change_shares_the_state_that_stays(check, optimizer):
     check("change_layout", optimizer)
 
 
-@pytest.mark.parametrize(("optimizer", "decay", "tensors"), [("AdamW", 0.9, 3), ("SGD", None, 2), ("Anchored", None, 3)])
+@pytest.mark.parametrize(
+    ("optimizer", "decay", "tensors"), [("AdamW", 0.9, 3), ("SGD", None, 2), ("Anchored", None, 3)]
+)
 @pytest.mark.sample(1)
 def test_eager_optimizer_allocates_no_remote_state(check, optimizer, decay, tensors):
     megabytes, state_per_byte = check("measure_memory", optimizer, decay)

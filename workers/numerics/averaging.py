@@ -42,7 +42,7 @@ def compute_decay(decay: Decay, updates: int) -> float:
 
 
 def _is_decay(value: object) -> bool:
-    return isinstance(value, Real) and not isinstance(value, bool) and 0 <= float(value) < 1
+    return not isinstance(value, bool) and isinstance(value, Real) and 0 <= float(value) < 1
 
 
 def find_averages(head: Mapping[str, Any], keys: Collection[str]) -> dict[str, str]:

@@ -136,14 +136,13 @@ class Generation:
 
     def hash_weights(self) -> str:
         """Return the SHA-256 of the whole model's weights and their moving averages."""
-        rank_state = self.rank_state
+        state = self.rank_state.state
+        model = self.rank_state.engine.model
         header = self.make_header()
-        layout = self.plan.layout
-        is_legacy = rank_state.work.legacy_numerics
-        shards = 1 if rank_state.engine.model.program.ema_decay is None else layout.optimizer
-        return weights_sha256(
-            rank_state.state, self.group, self.reduce, header, layout.network, is_legacy=is_legacy, shards=shards
-        )
+        ranks = self.plan.layout.network
+        is_legacy = self.rank_state.work.legacy_numerics
+        degree = 1 if model.program.ema_decay is None else self.plan.layout.optimizer
+        return weights_sha256(state, self.group, self.reduce, header, ranks, is_legacy=is_legacy, zero_degree=degree)
 
     def begin_save(self, copy: LocalCopy | None = None) -> None:
         """Begin a checkpoint of the current step, from live memory or from a copy."""

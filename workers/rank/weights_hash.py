@@ -29,18 +29,18 @@ Holders = Mapping[str, tuple[int, Named]]
 
 
 def weights_sha256(  # noqa: PLR0913
-    state: State, group: Group, reduce: Reduce, header: Header, ranks: int, *, is_legacy: bool, shards: int = 1
+    state: State, group: Group, reduce: Reduce, header: Header, ranks: int, *, is_legacy: bool, zero_degree: int = 1
 ) -> str:
     """Return to every member of the group the hash of the weights, which the first `ranks` members hold together.
 
-    `is_legacy`: some members may run an earlier release, which expects one message per tensor. With several optimizer
-    `shards`, the averages are on that many times more members.
+    `is_legacy`: some members may run an earlier release, which expects one message per tensor. The moving
+    averages are on the first `ranks` × `zero_degree` members.
     """
-    if ranks * shards == 1:
+    if ranks * zero_degree == 1:
         return state.weights_sha256()
     total = hashlib.sha256()
     limit = sys.maxsize if is_legacy else CHUNK_BYTES
-    sources = _list_sources(group.rank, ranks, shards)
+    sources = _list_sources(group.rank, ranks, zero_degree)
     if group.rank == 0:
         holders = _find_holders(state, group, sources)
         _request_weights(group, sources, holders, sorted(holders))
@@ -48,17 +48,17 @@ def weights_sha256(  # noqa: PLR0913
             total.update(encode_hash_prefix(*holders[name][1]))
             for chunk in _stream_weight(state, group, *holders[name], limit):
                 total.update(chunk)
-    elif group.rank < ranks * shards:
+    elif group.rank < ranks * zero_degree:
         _serve_weights(state, group, sources, 0 if group.rank < ranks else group.rank % ranks, limit)
     headers = reduce.gather_headers(msgspec.structs.replace(header, state=total.hexdigest().encode()))
     return headers[0].state.decode()
 
 
-def _list_sources(rank: int, ranks: int, shards: int) -> list[int]:
+def _list_sources(rank: int, ranks: int, zero_degree: int) -> list[int]:
     """Return the members that send weights to a rank."""
     partitions = range(1, ranks) if rank == 0 else ()
-    other_shards = range(rank + ranks, ranks * shards, ranks) if rank < ranks else ()
-    return [*partitions, *other_shards]
+    zero_peers = range(rank + ranks, ranks * zero_degree, ranks) if rank < ranks else ()
+    return [*partitions, *zero_peers]
 
 
 def _serve_weights(state: State, group: Group, sources: Sequence[int], receiver: int, limit: int) -> None:

@@ -100,7 +100,7 @@ def test_the_hash_covers_the_averages_of_all_optimizer_shards_over_the_links_of_
         ranges = tuple((member.begin, member.end) for member in rank.plan.members)
         tree = TreeReduce(group, LAYOUT, ranges, aligned_zeros(LAYOUT.size))
         linked = Mock(rank=group.rank, exchange=Mock(wraps=group.exchange))
-        found = weights_sha256(state, linked, tree, Header(0, 0, 1, False, b"", ()), 2, is_legacy=False, shards=2)
+        found = weights_sha256(state, linked, tree, Header(0, 0, 1, False, b"", ()), 2, is_legacy=False, zero_degree=2)
         return found, {peer for call in linked.exchange.call_args_list for peers in call.args for peer in peers}
 
     with members(4, layout=Layout(stages=2, optimizer=2)) as ranks:
