@@ -19,6 +19,7 @@ from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.trees import Tree, flatten
 from workers.compute.blocks.upcasting import UpcastBuffers
+from workers.compute.cells.loss_reader import detach_further
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import (
     DeviceArray,
@@ -46,14 +47,17 @@ Builder = Callable[[Any], Any]
 class CompiledBlock:
     """One kind of block, compiled for the arguments `tree` and `inputs`. `known` has all parameters by name."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         template: Block,
         tree: Tree,
         inputs: Sequence[Variable],
         known: Mapping[str, Parameter],
         buffers: UpcastBuffers | None = None,
+        *,
+        is_loss: bool = False,
     ) -> None:
+        self._is_loss = is_loss
         # With a Parameter among its arguments, the runtime looks up the addresses of all weights in every run.
         self._marker = Parameter(Tensor([0.0]), "muster_marker", requires_grad=False)
         self._compile(template, tree, inputs, known)
@@ -140,7 +144,8 @@ class CompiledBlock:
 
     def _compile(self, template: Block, tree: Tree, inputs: Sequence[Variable], known: Mapping[str, Parameter]) -> None:
         described: list[Any] = [("tensor",)]
-        function = _make_function(template.function, tree, [item.requires_grad for item in inputs], described)
+        gradients = [item.requires_grad for item in inputs]
+        function = _make_function(template.function, tree, gradients, described, self._is_loss)
         with _tracking_trained(known.values()):
             self._graph = autograd.Graph(function, [*(item.make_leaf() for item in inputs), self._marker])
         self._output_tree = flatten(_make_example(described[-1]))[1]
@@ -194,7 +199,9 @@ def _tracking_trained(parameters: Iterable[Parameter]) -> Iterator[None]:
             autograd.track(item)
 
 
-def _make_function(call: Any, tree: Tree, gradients: Sequence[bool], described: list[Any]) -> Callable[..., Any]:
+def _make_function(
+    call: Any, tree: Tree, gradients: Sequence[bool], described: list[Any], is_loss: bool
+) -> Callable[..., Any]:
     """Return `call` as a function from tensors to tensors.
 
     The tape fails on a None among a graph's outputs, and gives zero gradients for a dict. Unless the result is a single
@@ -215,6 +222,8 @@ def _make_function(call: Any, tree: Tree, gradients: Sequence[bool], described: 
         result = call(*args, **build_kwargs(batch)) if has_kwargs else call(*args)
         if _is_tensor(result):  # spares the compiler the general case
             return (result,)
+        if is_loss:
+            result = detach_further(result)
         return _list_tensors(result)[note(_describe(result)) :]
 
     return run_block

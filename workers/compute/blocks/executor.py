@@ -5,7 +5,7 @@ Activations stay on the autograd tape between the passes. Each gradient is freed
 
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
 
@@ -200,11 +200,11 @@ class StagePass(FollowedPass):
 
     def run_backward(self, received: Boundary | None, divisor: float) -> BackwardResult:
         """Differentiate the stage's blocks, beginning with the loss or with the next stage's gradients."""
-        loss_and_weight = []
+        result = BackwardResult(None)
         if received is None:
-            loss_and_weight = read_scalars([item.array for item in self.results])
+            result = self._read_results()
             loss = self.results[0]
-            divisor = self._model.find_divisor(loss_and_weight[1])
+            divisor = self._model.find_divisor(result.weight)
             loss.add_gradient(make_full(loss.array.shape, self._model.loss_scale / divisor, loss.array.dtype))
         else:
             for origin, gradient in unpack(received).items():
@@ -216,7 +216,14 @@ class StagePass(FollowedPass):
         gradients = {origin: item.gradient for origin, item in inputs.items() if item.gradient is not None}
         is_first = self._stage.calls is None or self._stage.calls.start == 0
         boundary = None if is_first else pack({origin: inputs[origin] for origin in gradients}, gradients)
-        return BackwardResult(boundary, *loss_and_weight)
+        return replace(result, boundary=boundary)
+
+    def _read_results(self) -> BackwardResult:
+        """Return the loss, its weight and its further scalars, with one wait for the device."""
+        arrays = {name: value for name, value in self.scalars.items() if not isinstance(value, float)}
+        loss, weight, *further = read_scalars([*(item.array for item in self.results), *arrays.values()])
+        numbers = {name: value for name, value in self.scalars.items() if isinstance(value, float)}
+        return BackwardResult(None, loss, weight, numbers | dict(zip(arrays, further, strict=True)))
 
     def call_block(self, index: int, block: Block, tensors: Sequence[Tensor], tree: Tree) -> Outputs:
         """See ForwardPass.call_block."""

@@ -40,10 +40,10 @@ from workers.compute.blocks.trees import Tree, flatten, unflatten
 from workers.compute.blocks.upcasting import UpcastBuffers, call_upcast
 from workers.compute.cells.chain import is_chain
 from workers.compute.cells.half_storage import has_half_storage, needs_upcast
-from workers.compute.cells.loss_reader import weigh_loss
+from workers.compute.cells.loss_reader import list_scalars, weigh_loss
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.cells.precision import COMPUTE_DTYPES
-from workers.compute.device.arrays import fill, make_full, make_tensor, view_tensor
+from workers.compute.device.arrays import Value, fill, make_full, make_tensor, view_tensor
 from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.runtime import is_cpu_target
 from workers.compute.engine.executor import MicroBatch
@@ -55,6 +55,7 @@ from workers.compute.rng.dropout import Hashing
 from workers.compute.rng.eager_checks import find_draws, read_generators, refusing_random_operators
 from workers.compute.tensor_parallel.sums import Sum
 from workers.compute.tensor_parallel.vocabulary import TablePartition
+from workers.data.collate import Keywords, bind_keywords, find_keywords
 from workers.data.seeding import seed_sample
 
 Outputs = tuple[list[Variable], Tree]
@@ -101,6 +102,9 @@ class ForwardPass:
         """The function that replaces the loss in this pass."""
         self.results: list[Variable] = []
         """The loss sum and weight, or the evaluation's sums."""
+        self.scalars: dict[str, Value | float] = {}
+        """The further scalars of the loss in training, by metric. They are no results, so they get no gradient."""
+        self._keywords = find_keywords(blocks.network.program, is_training=self.is_training)
         self._position = [0]
         """The index of the present call at each level of nesting. It keys the random numbers."""
         self._watched = Watchlist()
@@ -126,7 +130,7 @@ class ForwardPass:
         with structure.state.isolating(), self.intercepting(), restoring_modes(structure.cells):
             try:
                 self._reseed()
-                outputs = self.autocast(partial(_run_network, program.network, inputs))
+                outputs = self.autocast(partial(_run_network, program.network, inputs, self._keywords))
                 self._call(Block(LOSS, self._compute_results, {}), (outputs, *labels), {})
             finally:
                 self._write_keys()  # a `bprop` must not find the keys of an earlier micro-batch
@@ -308,7 +312,7 @@ class ForwardPass:
         changes = block.initial_state.find_changes()
         if varying := [change for change in changes if not change.is_discrete]:  # a graph would freeze them
             return Reason.of("python_state", name=join_names(varying[:1]))
-        key = (*self.describe_call(block, inputs, tree, changes), records)
+        key = (*self.describe_call(block, inputs, tree, changes), records, self._is_loss(block))
         if key not in self.blocks.graphs:
             self.batch.report(Activity.COMPILE)
             self._write_keys()  # the trial and the first runs copy them
@@ -320,6 +324,10 @@ class ForwardPass:
             self.blocks.graphs[key] = graph
             self.batch.report(Activity.COMPUTE)
         return self.blocks.graphs[key]
+
+    def _is_loss(self, block: Block) -> bool:
+        """Return whether this call of a block gives the value that is read as the loss."""
+        return block.function is self.blocks.network.program.loss and self.tape.records[-1].block == LOSS
 
     def _run_trial(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> PythonRun:
         if isinstance(block.function, TablePartition):  # Muster's own code, and the most expensive block of an LLM
@@ -355,6 +363,7 @@ class ForwardPass:
     def _compile(self, block: Block, inputs: Sequence[Variable], tree: Tree, records: bool) -> CompiledBlock | Reason:
         seed_sample(self.blocks.seed)
         create = partial(CompiledBlock, block, tree, inputs, self.blocks.store.parameters, self.blocks.upcast_buffers)
+        create = partial(create, is_loss=self._is_loss(block))
         before = read_generators()
         try:
             with autograd.recording(records):
@@ -393,6 +402,9 @@ class ForwardPass:
 
     def _weigh_loss(self, value: Any) -> tuple[Tensor, ...]:
         reader = self.blocks.network.loss_readers[self.is_training]
+        if self.is_training:
+            named = reader.name_scalars(list_scalars(value, reader.select))
+            self.scalars = {name: _copy_scalar(item) for name, item in named.items()}
         count = self.batch.samples
         samples = count if is_cpu_target() else make_tensor(make_full((), count, np.float32))  # an upload would wait
         return weigh_loss(value, samples, reader.who, reader.is_weight)
@@ -436,10 +448,15 @@ def _write_key(cell: Hashing, key: int) -> None:
     fill(view_tensor(cell.key), int(np.uint32(key).view(np.int32)))
 
 
-def _run_network(network: nn.Cell, columns: Sequence[Tensor]) -> Any:
+def _copy_scalar(value: Tensor | float) -> Value | float:
+    """Keep a scalar without waiting for the device. It may be a gathered weight, whose memory is reused."""
+    return view_tensor(value).copy() if isinstance(value, Tensor) else float(value)
+
+
+def _run_network(network: nn.Cell, columns: Sequence[Tensor], keywords: Keywords) -> Any:
     """Call the network. In an nn.SequentialCell, a cell with more required arguments also gets the next columns."""
     if len(columns) == 1 or not is_chain(network):
-        return network(*columns)
+        return bind_keywords(network, keywords)(*columns)
     x = columns[0]
     counts = [_count_arguments(type(cell).construct) for cell in network]
     if max(counts) < len(columns):

@@ -59,6 +59,7 @@ from workers.compute.internals import autograd
 from workers.compute.internals.memory_pool import USED, read_pool
 from workers.compute.operators.tiles import TILE_SAMPLER
 from workers.compute.tensor_parallel.sums import Sum
+from workers.data.collate import find_keywords
 from workers.numerics.placement import BlockCall, CallCost, ParameterInfo, Partition, Trace
 from workers.numerics.state import Array
 
@@ -272,6 +273,7 @@ class LossPass(ForwardPass):
     def __init__(self, blocks: BlockNetwork, batch: MicroBatch) -> None:
         super().__init__(replace(blocks, compiles=False), batch, TensorParallelGroup(), Tape(blocks.store.parameters))
         self._sums = None
+        self._keywords = find_keywords(blocks.network.program, is_training=True)  # it gets training samples
         self._outputs: dict[Hashable, Outputs] = {}
 
     def call_block(self, index: int, block: Block, tensors: Sequence[Tensor], tree: Tree) -> Outputs:

@@ -142,3 +142,19 @@ def list_scalars(value: Any, select: Callable[..., tuple[int, ...]]) -> tuple[An
     if len(selected) == 0:
         return ()
     return (selected[0],) + tuple([items[place] for place in selected[1:]])  # noqa: RUF005 - as it compiles
+
+
+def detach_further(value: Any) -> Any:
+    """Return a loss's return value with its further scalars as constants.
+
+    A compiled block gives unused outputs a gradient of zero, which an infinite derivative would turn into NaN.
+    """
+    if isinstance(value, dict):
+        return {key: item if key == LOSS_KEY else _detach_scalar(item) for key, item in value.items()}
+    if isinstance(value, (tuple, list)) and len(value) > 1:  # noqa: UP038 - MindSpore compiles no union
+        return (value[0],) + tuple([_detach_scalar(item) for item in value[1:]])  # noqa: RUF005 - as it compiles
+    return value
+
+
+def _detach_scalar(value: Any) -> Any:
+    return ops.stop_gradient(value) if isinstance(value, Tensor) and value.size == 1 else value
