@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import signal
 
@@ -27,11 +28,13 @@ NOISY, TWO_FACED, FAULTS = (ROOT / "tests" / "programs" / name for name in ("noi
 
 
 ORDINARY = NOISY.with_name("ordinary")
+SEMANTICS = NOISY.with_name("python_semantics")
 DATA_AND_UPDATES = {"all", "conformance_data_agrees", "conformance_training_set", "conformance_updates_agree"}
 EVALUATION = {"conformance_evaluation_agrees", "conformance_evaluation_set"}
 PACE_MS = 200
 """Keeps an endless job from taking the CPU from its reference process, which has a lower priority."""
 ENDLESS = pytest.mark.sample(1, group="a mismatch ends an endless job")
+DEFAULT_MODE = pytest.mark.sample(1, group="the default mode differs from PyNative mode")
 
 
 def list_codes(result):
@@ -81,8 +84,32 @@ def test_mixed_precision_and_compression_raise_no_alarm(tmp_path):
 
 def test_graph_mode_decides_for_a_graph_job_and_warns_about_pynative_mode(tmp_path):
     fields = {"execution": "graph", "conformance": "on", "steps": 1, "params": {"case": "in_place_alias"}}
-    [codes] = list_codes(train(FAULTS, 1, tmp_path, **fields).result)
-    assert {"conformance_passed_graph", "conformance_modes_differ"} <= set(codes)
+    [verdict] = train(FAULTS, 1, tmp_path, **fields).result.conformance
+    assert {"conformance_passed_graph", "conformance_modes_differ"} <= kinds_in(verdict.reason)
+    assert verdict.outcome == "skipped"
+
+
+def test_a_counter_whose_effect_begins_after_the_checked_steps_does_not_pass(tmp_path):
+    fields = {"execution": "graph", "conformance": "on", "params": {"case": "BufferCounter"}}
+    [verdict] = train(SEMANTICS, 1, tmp_path, **fields).result.conformance
+    assert {"conformance_passed_pynative", "graph_carried_state"} <= kinds_in(verdict.reason)
+    assert verdict.outcome == "skipped"
+
+
+@DEFAULT_MODE
+def test_a_wrong_gradient_of_pynative_mode_does_not_fail_a_job_in_the_default_mode(tmp_path):
+    [verdict] = train(SEMANTICS, 1, tmp_path, conformance="on", params={"case": "WideAndDeep"}).result.conformance
+    assert (verdict.outcome, "conformance_job_right" in kinds_in(verdict.reason)) == ("passed", True), verdict.text
+
+
+@DEFAULT_MODE
+@pytest.mark.parametrize(
+    ("case", "code"), [("AliasedGradient", "conformance_gradient"), ("ShiftedStep", "conformance_update")]
+)
+def test_a_difference_from_pynative_mode_alone_fails_a_job_that_did_not_choose_graph_mode(case, code, tmp_path):
+    with pytest.raises(LocalFailed, match=pattern("conformance_default_graph")) as raised:
+        train(SEMANTICS, 1, tmp_path, conformance="on", params={"case": case})
+    assert re.search(pattern(code), str(raised.value))
 
 
 @ENDLESS

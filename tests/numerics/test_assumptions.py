@@ -18,7 +18,7 @@ REPORTED = {
     "RandomInBranch": ("[refused_random", "StandardLaplace"),
     "RandomForOneShape": ("[refused_random", "StandardLaplace"),
     "Curriculum": ("[heard_samples_changed]",),
-    "CallCounter": ("[heard_python_state]", " calls"),
+    "CallCounter": ("[heard_python_state]", " calls", "[note_explicit_graph]"),
 }
 REPRODUCIBLE = ["Clean", "NoiseForEachShape"]
 

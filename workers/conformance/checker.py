@@ -7,7 +7,7 @@ Recordings and verdicts are in the job's storage, so a later leader continues. T
 import logging
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from functools import partial
@@ -16,14 +16,14 @@ from pathlib import Path
 import msgspec
 
 from workers.common.errors import ProgramError
-from workers.common.messages.reason import Reason, kinds_in
+from workers.common.messages.reason import Reason, kind_of, kinds_in, parts_of
 from workers.common.storage.interface import Storage
 from workers.common.storage.retrying import wait_for_disk
 from workers.common.wire.protocol import CONFORMANCE_VARIABLE, Layout, Work
 from workers.common.wire.reports import Verdict
 from workers.compute.engine.step import Step
 from workers.conformance import recordings
-from workers.conformance.process import DATA_DIFFERENCES, check_recording, measure_spare_memory
+from workers.conformance.process import DATA_DIFFERENCES, check_recording, measure_spare_memory, withhold_pass
 from workers.conformance.recorder import ProgramInventory, Recorder
 from workers.conformance.recordings import name_layout, skip
 from workers.data.digests import code_digest
@@ -38,11 +38,21 @@ POLL_SECONDS = 0.1
 
 
 class Checker:
-    """The conformance check of one rank, over all its generations. `announce` adds an event to the job."""
+    """The conformance check of one rank, over all its generations. `announce` adds an event to the job.
+
+    `notes` are the rank's warnings from its startup.
+    """
 
     def __init__(
-        self, work: Work, inventory: ProgramInventory, storage: Storage, announce: Callable[[Reason], None]
+        self,
+        work: Work,
+        inventory: ProgramInventory,
+        storage: Storage,
+        announce: Callable[[Reason], None],
+        notes: Iterable[str] = (),
     ) -> None:
+        warnings = (note for note in notes if kind_of(note) == "note_explicit_graph")
+        self._warning = next((Reason(note, parts_of(note)) for note in warnings), None)
         self._work = work
         self._inventory = inventory
         self._storage = storage
@@ -98,7 +108,8 @@ class Checker:
         self._recorder = None
         if recorder is None:
             return
-        recorded = recorder.finish()
+        warning = None if self._warning is None else (str(self._warning), self._warning.parts)
+        recorded = msgspec.structs.replace(recorder.finish(), python_difference=warning)
         if recorded.steps or recorded.skip_reason:
             weights = recorder.file.chunks
             put = partial(recordings.put_rank_recording, self._storage, self._recording, self._part, recorded, weights)
@@ -127,7 +138,8 @@ class Checker:
         self._load_verdicts()
         self._raise_mismatch()
         unchecked = {self._layout: skip(self._layout, Reason.of("conformance_no_evidence"))}
-        return tuple((unchecked | self._verdicts).values())
+        # An earlier release may have stored the verdict.
+        return tuple(withhold_pass(verdict, self._warning) for verdict in (unchecked | self._verdicts).values())
 
     def _raise_mismatch(self) -> None:
         for verdict in self._verdicts.values():
@@ -199,6 +211,8 @@ def find_exemption(work: Work) -> Verdict | None:
 
 def explain_mismatch(verdict: Verdict, execution: str) -> Verdict:
     """Add the consequence and a remedy to a difference."""
+    if kind_of(verdict.reason) == "conformance_default_graph":  # it has both
+        return verdict
     if kinds_in(verdict.reason) & DATA_DIFFERENCES:
         remedy = Reason.of("conformance_remedy_data")
     elif "conformance_update" in kinds_in(verdict.reason):

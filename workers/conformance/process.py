@@ -73,6 +73,19 @@ def yield_to_ranks() -> None:
 
 
 def check_recording(work: Work, recording: str, parts: list[RankRecording]) -> Verdict:
+    """Return the verdict on a recording. It is not `passed` if a rank knows that graph mode changes the program."""
+    known = next((Reason(*part.python_difference) for part in parts if part.python_difference), None)
+    return withhold_pass(_compare(work, recording, parts), known)
+
+
+def withhold_pass(verdict: Verdict, warning: Reason | None) -> Verdict:
+    """Replace the outcome `passed` if there is a warning that the job does not train as its Python code does."""
+    if warning is None or verdict.outcome != "passed":
+        return verdict
+    return make_verdict(verdict.layout, "skipped", Reason.all([warning, verdict.reason]))
+
+
+def _compare(work: Work, recording: str, parts: list[RankRecording]) -> Verdict:
     """Compare a recording with plain MindSpore, by the most thorough method that fits in memory."""
     layout = get_layout(recording)
     if skip_reason := next((part.skip_reason for part in parts if part.skip_reason), None):
@@ -87,17 +100,23 @@ def check_recording(work: Work, recording: str, parts: list[RankRecording]) -> V
         if lacks_memory:
             return _run_reference(ReferenceRequest(work, recording, "streamed"))
         return verdict
+    if "conformance_update_modes_differ" in kinds_in(verdict.reason):
+        return msgspec.structs.replace(verdict, outcome="skipped")
     if verdict.outcome == "passed" or kinds_in(verdict.reason) & SAME_IN_GRAPH_MODE:
         return verdict
-    return _combine(verdict, _run_reference(ReferenceRequest(work, recording, "graph")))
+    graph = _run_reference(ReferenceRequest(work, recording, "graph"))
+    return _combine(verdict, graph, is_default=work.is_execution_default)
 
 
-def _combine(pynative: Verdict, graph: Verdict) -> Verdict:
-    """Graph mode decides for a graph-mode job. A difference from PyNative mode is then only a warning."""
+def _combine(pynative: Verdict, graph: Verdict, *, is_default: bool) -> Verdict:
+    """A difference from PyNative mode alone is only a warning if the user has chosen graph mode."""
     if pynative.outcome != "failed" or graph.outcome == "failed":
         return graph
+    if is_default:
+        text = Reason.of("conformance_default_graph", layout=graph.layout, difference=pynative.reason)
+        return make_verdict(graph.layout, "failed", text)
     text = Reason.of("conformance_modes_differ", result=graph.reason, difference=pynative.reason)
-    return make_verdict(graph.layout, graph.outcome, text)
+    return make_verdict(graph.layout, "skipped", text)
 
 
 def _count_bytes(shapes: list[tuple[int, ...]]) -> int:

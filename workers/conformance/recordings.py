@@ -145,6 +145,8 @@ class RankRecording(msgspec.Struct, frozen=True):
     update_skip_reason: tuple[str, Json | None] | None = msgspec.field(default=None, name="update_obstacle")
     """The message that says why there are no updates."""
     evaluation: EvaluationRecord | None = None
+    python_difference: tuple[str, Json | None] | None = None
+    """The rank's warning that its graphs differ from the program's Python code, perhaps only in later steps."""
 
 
 class ReferenceRequest(msgspec.Struct, frozen=True):

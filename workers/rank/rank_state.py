@@ -86,7 +86,7 @@ class RankState:
         self.progress = ProgressMetrics(prepared.step.feed.dataset, sampling, peak / flops if peak and flops else None)
         self.reporting = Reporting(channel, self.saving, sampling, self.progress.source_metric_names)
         self.profiling = Profiling(work, channel, storage, page)
-        self.conformance = Checker(work, prepared.inventory, storage, self._announce_conformance)
+        self.conformance = Checker(work, prepared.inventory, storage, self._announce_conformance, prepared.notes)
         self.step_commit = StepCommit()
         self.monitor = MonitorState()
         self.evaluation: dict[str, float] = {}

@@ -59,7 +59,8 @@ def probe(engine: Step, state: State, page: ActivityPage) -> tuple[dict[str, str
     if model.scaler is not None:  # an overflow would skip the update and its compilation
         np.nan_to_num(model.reduced, copy=False, posinf=0.0, neginf=0.0)
     reduced = model.reduced.copy()
-    engine.apply()  # warmup run (see GraphExecutor)
+    with executor.watch_compilation():
+        engine.apply()  # warmup run (see GraphExecutor)
     model.transfer.bind()
     state.write(before)
     model.reduced[:] = reduced  # on_gradients may have overwritten it

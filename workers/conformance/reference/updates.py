@@ -21,7 +21,15 @@ from mindspore.nn.learning_rate_schedule import LearningRateSchedule
 
 from workers.common.messages.reason import Reason
 from workers.compute.device.runtime import is_graph_mode, set_graph_mode
-from workers.conformance.recordings import OptimizerUpdate, Piece, RankRecording, ReferenceRequest, Unchecked, sketch
+from workers.conformance.recordings import (
+    OptimizerUpdate,
+    Piece,
+    RankRecording,
+    ReferenceRequest,
+    Unchecked,
+    get_layout,
+    sketch,
+)
 from workers.conformance.reference.findings import (
     FP32,
     PERTURBATIONS,
@@ -91,12 +99,20 @@ class UpdateComparison:
             if not is_graph:
                 raise
             return Finding(self._find_difference("graph"), agreement)
-        if difference is None:
+        if difference is None or self._find_difference("in_place") is None:
             return Finding(note=agreement)
         if not is_graph:
-            return Finding(self._find_difference("in_place") and difference, agreement)
-        warning = Reason.of("conformance_update_modes_differ", difference=difference)
-        return Finding(self._find_difference("graph"), warning)
+            return Finding(difference)
+        return self._compare_compiled(difference)
+
+    def _compare_compiled(self, from_python: Reason) -> Finding:
+        """Compare updates that differ from PyNative mode with graph mode, which decides only if the user chose it."""
+        if difference := self._find_difference("graph"):
+            return Finding(difference)
+        if self._request.work.is_execution_default:
+            layout = get_layout(self._request.recording)
+            return Finding(Reason.of("conformance_default_graph", layout=layout, difference=from_python))
+        return Finding(note=Reason.of("conformance_update_modes_differ", difference=from_python))
 
     def _compare_clipping(self, updates: Sequence[OptimizerUpdate]) -> Reason | None:
         """Compare the optimizer's inputs. Both sides scale the same float32 gradients, whatever the job's precision."""

@@ -1,9 +1,10 @@
 """Rank startup for `execution: graph`: builds the whole model, and keeps this rank's stages and partitions."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from types import CodeType
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.errors import ProgramError
@@ -15,6 +16,7 @@ from workers.compute.cells.precision import add_boundary_casts
 from workers.compute.checks.batch_statistics import check_single_sample
 from workers.compute.checks.loss_check import check_loss, find_non_finite_buffers, settle_loss_forms
 from workers.compute.checks.probe import mark_corrections, probe
+from workers.compute.checks.python_semantics import PythonCheck, list_functions
 from workers.compute.engine.side_effects import describe_python_state, read_numeric_attributes
 from workers.compute.graph.construction import create_graph_executor, plan_stages
 from workers.compute.graph.executor import GraphExecutor
@@ -54,8 +56,10 @@ def prepare_graph(work: Work, zeros: Callable[[int], Floats], *, for_planning: b
     recompute(program.network, work.recompute)
     program = add_boundary_casts(program, work.precision)
     stages = plan_stages(work, program, feed, sampling)
+    functions = list_functions(program) if work.layout.stages > 1 else []
     executor = create_graph_executor(program, unsharded, mesh, stages, work.precision, tp_group)
-    prepared = assemble(loaded, executor, tp_group, loaded.read_numeric_class(), partial(_probe_and_check, work))
+    run_probe = partial(_probe_and_check, work, functions)
+    prepared = assemble(loaded, executor, tp_group, loaded.read_numeric_class(), run_probe)
     _check_memory(prepared, work)
     obstacle = OptimizerSearch(program, unsharded).find_obstacle() if for_planning else ""
     return replace(prepared, sharding_obstacle=obstacle)
@@ -77,10 +81,16 @@ def _check_memory(prepared: Prepared, work: Work) -> None:
             prepared.notes.append(warning)
 
 
-def _probe_and_check(work: Work, prepared: Prepared, page: ActivityPage) -> dict[str, str]:
+def _probe_and_check(
+    work: Work, functions: Sequence[CodeType], prepared: Prepared, page: ActivityPage
+) -> dict[str, str]:
     # A joining rank skips the checks: the running ranks have done them and are waiting.
     checks_loss = not work.is_newcomer and work.layout.stages == 1
-    digests = probe_graphs(prepared, page, Path(work.code), checks_loss=checks_loss)
+    # It does compare with Python, because it may record for the conformance check, or compile a later draw.
+    python = PythonCheck(prepared.step, prepared.state, Path(work.code), functions)
+    with python.watching():
+        digests = probe_graphs(prepared, page, Path(work.code), checks_loss=checks_loss)
+    prepared.notes.extend(python.conclude(prepared.notes, is_default=work.is_execution_default))
     if not work.is_newcomer:
         sampling = prepared.step.sampling
         find = partial(find_non_finite_buffers, prepared.step)

@@ -1,0 +1,61 @@
+"""Starts a rank of each case in one process, and prints its refusal, or its notes and its weights after training.
+
+A case is the name of a program, followed by options: explicit, unchecked, pipelined.
+"""
+
+import gc
+import json
+import sys
+from contextlib import nullcontext
+from pathlib import Path
+from unittest.mock import patch
+
+from tests.numerics.one_process import step
+from workers.common.errors import ProgramError
+from workers.common.local_spec import read_spec, validate, work_of
+from workers.common.messages.reason import Reason, kinds_in
+from workers.common.wire.activity import ActivityPage
+from workers.compute.checks.python_semantics import PythonCheck
+from workers.rank.preparation import prepare
+
+FIELDS = {
+    "explicit": {"execution": "graph"},
+    "pipelined": {"layout": {"stages": 2}},
+}
+
+
+def train(folder, name, options):
+    spec = read_spec(folder) | {"params": {"case": name, "is_chain": "pipelined" in options}}
+    for option in options:
+        spec |= FIELDS.get(option, {})
+    work = work_of(validate(spec), folder, 0, str(Path(f"storage of {name}").absolute()))
+    page = ActivityPage(Path("phase"))
+    prepared = prepare(work)
+    with patch.object(PythonCheck, "conclude", return_value=[]) if "unchecked" in options else nullcontext():
+        prepared.probe(page)
+    if "pipelined" not in options:
+        for index in range(work.steps):
+            step(prepared, index, 1, page)
+    if name == "DrawForLaterShape":
+        prepared.step.compute_loss(prepared.step.feed.fetch(prepared.step.sampling.ids(0, 0)[:1], 0).arrays)
+    return describe(Reason.all(prepared.notes)) | {"weights": prepared.state.weights_sha256()}
+
+
+def describe(reason):
+    return {"codes": sorted(kinds_in(reason)), "text": reason}
+
+
+def main():
+    found = {}
+    for case in sys.argv[2:]:
+        gc.freeze()
+        name, *options = case.split()
+        try:
+            found[case] = train(Path(sys.argv[1]), name, options)
+        except ProgramError as error:
+            found[case] = describe(Reason.from_error(error))
+    Path("found.json").write_text(json.dumps(found))
+
+
+if __name__ == "__main__":
+    main()
