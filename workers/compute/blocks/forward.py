@@ -100,6 +100,8 @@ class ForwardPass:
         evaluation = blocks.network.program.evaluate
         self._sums = None if self.is_training or evaluation is None else evaluation.sums
         """The function that replaces the loss in this pass."""
+        self._has_results = self.is_training or evaluation is None or bool(evaluation.names)
+        """False in an evaluation that has only `metrics`."""
         self.results: list[Variable] = []
         """The loss sum and weight, or the evaluation's sums."""
         self.scalars: dict[str, Value | float] = {}
@@ -393,6 +395,10 @@ class ForwardPass:
         if self.blocks.precision.compute != "fp32":
             tensors, tree = flatten(outputs)
             outputs = unflatten(tree, (item.float() if item.dtype in HALF_DTYPES else item for item in tensors))
+        if self.batch.keep_outputs is not None:
+            self.batch.keep_outputs(outputs)
+        if not self._has_results:
+            return ()
         function = program.loss if self._sums is None else self._sums
         if function is not None:
             block = self.blocks.structure.blocks[id(function)]

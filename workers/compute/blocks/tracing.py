@@ -273,6 +273,7 @@ class LossPass(ForwardPass):
     def __init__(self, blocks: BlockNetwork, batch: MicroBatch) -> None:
         super().__init__(replace(blocks, compiles=False), batch, TensorParallelGroup(), Tape(blocks.store.parameters))
         self._sums = None
+        self._has_results = True
         self._keywords = find_keywords(blocks.network.program, is_training=True)  # it gets training samples
         self._outputs: dict[Hashable, Outputs] = {}
 

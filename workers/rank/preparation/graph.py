@@ -17,6 +17,7 @@ from workers.compute.checks.batch_statistics import check_single_sample
 from workers.compute.checks.loss_check import check_loss, find_non_finite_buffers, settle_loss_forms
 from workers.compute.checks.probe import mark_corrections, probe
 from workers.compute.checks.python_semantics import PythonCheck, list_functions
+from workers.compute.engine.evaluation import warm_up_metrics
 from workers.compute.engine.side_effects import describe_python_state, read_numeric_attributes
 from workers.compute.graph.construction import create_graph_executor, plan_stages
 from workers.compute.graph.executor import GraphExecutor
@@ -98,6 +99,9 @@ def _probe_and_check(
         prepared.notes.extend(
             check_single_sample(sampling, sampling.steps_total(*work.duration), find, is_fatal=is_fatal)
         )
+        engine = prepared.step
+        prepared.notes.extend(warm_up_metrics(engine.evaluate, engine.model.program, work.shard_batch, work.monitor))
+        engine.drop_metrics()
     return digests
 
 
