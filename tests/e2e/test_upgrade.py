@@ -12,13 +12,14 @@ import pytest
 
 from api.client import Client
 from service.settings import ROOT
-from tests.e2e.jobs import lived
+from tests.e2e.jobs import lived, undisturbed
 from tests.e2e.pacing import remove_pacing
 from tests.migrations.kept import RELEASES, bring
+from tests.migrations.live_upgrade import LENGTH
 from tests.migrations.releases import LATEST, OWN_SERVICE, RELEASE_0_2, RELEASE_0_3, extract_release
 from tests.network import needs_root
 from tests.postgres import Postgres
-from tests.service_fixture import Muster, cli
+from tests.service_fixture import TINY, Muster, cli
 from workers.numerics.ledger import expected_ledger
 from workers.numerics.sampling import Sampling
 
@@ -33,6 +34,12 @@ def forget_machine(database: Path) -> None:
             opened.execute("UPDATE jobs SET node_class = ''")
 
 
+def cancel_endless_job(database: Path) -> None:
+    """Request the cancellation before the service starts, which would otherwise launch that job's ranks."""
+    with closing(sqlite3.connect(database)) as opened, opened:
+        opened.execute("UPDATE jobs SET desired_run = 'cancel' WHERE name = 'running'")
+
+
 @pytest.mark.release
 @OWN_SERVICE
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
@@ -40,19 +47,20 @@ def test_job_resumes_from_a_checkpoint_of_an_earlier_release(release: Path, tmp_
     home = tmp_path / "m"
     bring(release, home)
     forget_machine(home / "muster.db")
+    cancel_endless_job(home / "muster.db")
     remove_pacing(home)
     cores = os.sched_getaffinity(0)
     os.sched_setaffinity(0, sorted(cores)[:2])  # stored jobs with unpinned thread pools began on two cores
     try:
-        up = cli(home, "up", "--cpus", "4")
+        up = cli(home, "up", "--cpus", "1")  # each further rank would compile the program again
     finally:
         os.sched_setaffinity(0, cores)
     assert up.returncode == 0, up.stderr
     try:
         with Client.of_home(home) as client:
             jobs = {row["name"]: row["id"] for row in client.jobs()}
-            client.cancel(jobs["running"])
             ended = client.wait(jobs["goes-on"], 300)
+            assert client.wait(jobs["running"], 60)["phase"] == "CANCELLED"
             released = client.job(jobs["trained"])["result"]  # the release's own run of the same program
             last = lived(Muster(home, client), jobs["goes-on"])[-1]
     finally:
@@ -91,5 +99,5 @@ def test_training_continues_through_a_controller_upgrade(release: str, tmp_path:
     found = json.loads(done.stdout)
     assert found["phase"] == "SUCCEEDED", found["reason"]
     assert found["trained_on"]
-    assert found["same_weights"]
+    assert found["result"]["weights_sha256"] == undisturbed(TINY, **LENGTH)["weights_sha256"]
     assert found["steps_redone"] == 0

@@ -15,11 +15,14 @@ from pathlib import Path
 
 from api.client import Client
 from service.settings import ROOT
-from tests.e2e.jobs import AT_MOST_TWO, held, undisturbed, wait_ranks, wait_step
+from tests.e2e.jobs import AT_MOST_TWO, held, wait_ranks, wait_step
 from tests.eventually import eventually
 from tests.migrations.releases import build_environment, run_cli
 from tests.service_fixture import TINY, Muster
 
+LENGTH = {"epochs": None, "steps": 250}
+CHECKPOINT_STEPS = 4
+"""The job saves a checkpoint under each controller."""
 SERVE = """
 import os, sys
 from pathlib import Path
@@ -72,7 +75,7 @@ def main() -> None:
     folder = Path(sys.argv[2])
     database = sys.argv[3]
     home = folder / "home"
-    program = {"epochs": None, "steps": 250, "params": held(folder)}
+    program = LENGTH | {"params": held(folder), "checkpoint": {"every_steps": CHECKPOINT_STEPS}}
     words = ["configure", "--ray", "127.0.0.1:6379", "--database", database, "--port", "8080", "--local", str(folder)]
     run_cli(old, home, *words)
     with running(old, home, "-m", "api.cli", "serve", "--cpus=4", "ray"), Client.of_home(home) as client:
@@ -82,23 +85,22 @@ def main() -> None:
             job = muster.submit(TINY, ranks=AT_MOST_TWO, **program)
             wait_ranks(muster, job, 2)
             before = [row["pid"] for row in client.rows(job, "ranks")]
-            step = wait_step(muster, job, 12)["step"]
+            step = wait_step(muster, job, CHECKPOINT_STEPS + 1)["step"]
         with served(ROOT, home):
             eventually(client.is_ready, 60)
-            wait_step(muster, job, step + 12)
+            wait_step(muster, job, step + CHECKPOINT_STEPS + 1)
             after = [row["pid"] for row in client.rows(job, "ranks")]
             os.kill(after[-1], signal.SIGKILL)
             eventually(lambda: len(client.rows(job, "ranks")) == 1, 30)
             wait_ranks(muster, job, 2)
             (folder / "held").unlink()
             ended = client.wait(job, 400)
-    alone = undisturbed(TINY, **program)["weights_sha256"]
     found = {
         "phase": ended["phase"],
         "reason": ended["reason"],
         "steps_redone": ended["steps_redone"],
         "trained_on": before == after,
-        "same_weights": ended["result"]["weights_sha256"] == alone,
+        "result": ended["result"],
     }
     sys.stdout.write(json.dumps(found))
 
