@@ -9,6 +9,7 @@ from mindspore import Parameter, Tensor, nn, ops
 from workers.compute.cells.loss_reader import LossReader, list_scalars, weigh_loss
 from workers.compute.cells.loss_scale import Scaling
 from workers.compute.cells.precision import outputs_of
+from workers.data.collate import find_keywords, read_signature
 from workers.program import Program
 
 
@@ -68,17 +69,23 @@ class Gradient(nn.Cell):  # type: ignore[misc]
         return self.both(*batch)
 
 
-def get_dynamic_inputs(network: nn.Cell, batch: Sequence[Tensor]) -> tuple[Tensor, ...]:
+def get_dynamic_inputs(program: Program, batch: Sequence[Tensor], *, is_training: bool) -> tuple[Tensor, ...]:
     """Return the dynamic-shape inputs declared by `network.set_inputs`, or () if there are none.
 
     One graph then serves all sequence lengths. The label is not a network input and is made fully dynamic.
     """
-    given = network.get_inputs()
+    given = program.network.get_inputs()
     if not given:
         return ()
-    if len(given) > len(batch):  # None stands for a parameter that the columns skip
-        given = [item for item in given if item is not None]
-    return (*given, *[Tensor(shape=[None] * item.ndim, dtype=item.dtype) for item in batch[len(given) :]])
+    places = [*range(len(batch))]
+    if keywords := find_keywords(program, is_training=is_training):  # `given` also has the skipped parameters
+        takes = read_signature(program.network, has_label=False).positional
+        places = [takes.index(name) if name else place for place, name in enumerate(keywords)]
+    declared = {column: given[place] for column, place in enumerate(places) if place < len(given)}
+    return tuple(
+        declared[column] if column in declared else Tensor(shape=[None] * item.ndim, dtype=item.dtype)
+        for column, item in enumerate(batch)
+    )
 
 
 class Apply(nn.Cell):  # type: ignore[misc]

@@ -1,4 +1,4 @@
-"""The startup decision whether a scalar that follows the loss is its weight, by a test of additivity.
+"""The startup decision whether a scalar that follows the loss is its weight or a metric, by a test of additivity.
 
 A sum and its weight double when the samples are repeated. A mean and an accuracy do not, and logits get more elements.
 """
@@ -75,11 +75,6 @@ class LossForm:
 
     is_weighted: bool
     notes: tuple[Reason, ...] = ()
-
-    @property
-    def note(self) -> Reason:
-        """All notes as one."""
-        return Reason.all(self.notes)
 
 
 Measure = Callable[[Ids, int, float], Returned]

@@ -191,7 +191,7 @@ class GraphExecutor:
     def _run(self, graph: nn.Cell, arrays: Sequence[Value]) -> Any:
         tensors = [make_tensor(array) for array in arrays]
         if graph.get_inputs() is None:
-            dynamic_inputs = get_dynamic_inputs(self.model.program.network, tensors)
+            dynamic_inputs = get_dynamic_inputs(self.model.program, tensors, is_training=graph.training)
             if dynamic_inputs:
                 graph.set_inputs(*dynamic_inputs)
         with self._guard.watch(graph):

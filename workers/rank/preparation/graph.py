@@ -116,8 +116,8 @@ def probe_graphs(
         attributes = read_numeric_attributes(model.program.network)
         digests, notes = probe(engine, prepared.state, page)
         notes += describe_python_state(attributes, read_numeric_attributes(model.program.network))
-        notes += [form.note for form in settle_loss_forms(engine, prepared.state)]
-        if model.network.ignores_scalars:  # the first graphs took a returned scalar for the loss weight
+        notes += [note for form in settle_loss_forms(engine, prepared.state) for note in form.notes]
+        if model.network.has_misread_weight:  # the first graphs took a returned scalar for the loss weight
             engine.executor.reset_graphs()
             model.reduced.fill(0)  # a weight of 0 leaves NaN in the padding
             digests, _ = probe(engine, prepared.state, page)
