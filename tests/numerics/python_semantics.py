@@ -6,9 +6,10 @@ A case is the name of a program, followed by options: explicit, unchecked, pipel
 import gc
 import json
 import sys
-from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import patch
+
+import numpy as np
 
 from tests.numerics.one_process import step
 from workers.common.errors import ProgramError
@@ -31,7 +32,17 @@ def train(folder, name, options):
     work = work_of(validate(spec), folder, 0, str(Path(f"storage of {name}").absolute()))
     page = ActivityPage(Path("phase"))
     prepared = prepare(work)
-    with patch.object(PythonCheck, "conclude", return_value=[]) if "unchecked" in options else nullcontext():
+    conclude = PythonCheck.conclude
+
+    def conclude_in_place(*arguments, **keywords):
+        """The graphs of some MindSpore versions do not follow a parameter to other memory."""
+        keys = [cell.key for cell in prepared.step.model.network.generators]
+        views = [key.asnumpy() for key in keys]
+        notes = [] if "unchecked" in options else conclude(*arguments, **keywords)
+        assert all(np.shares_memory(key.asnumpy(), view) for key, view in zip(keys, views, strict=True))
+        return notes
+
+    with patch.object(PythonCheck, "conclude", conclude_in_place):
         prepared.probe(page)
     if "pipelined" not in options:
         for index in range(work.steps):

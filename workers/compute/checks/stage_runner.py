@@ -6,7 +6,6 @@ from typing import Any
 from unittest.mock import patch
 
 import numpy as np
-from mindspore import Tensor
 
 from workers.common.messages.reason import Reason
 from workers.compute.cells.graphs import make_loss_function
@@ -16,7 +15,7 @@ from workers.compute.device.runtime import set_graph_mode
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.engine.step import Step
 from workers.compute.graph.executor import GraphExecutor, select_inputs
-from workers.compute.optimizers.eager.update import METHODS, without_jit, write_back
+from workers.compute.optimizers.eager.update import without_jit, writing_in_place
 from workers.compute.rng.eager_checks import refusing_random_operators
 from workers.compute.rng.replacements import make_replacements
 from workers.compute.rng.substitution import replace_eager_operators
@@ -55,13 +54,13 @@ class StageRunner:
         """Select PyNative mode, with the graphs' random operators. Methods such as `add_` write on CPUs too."""
         model = self._model
         shared: Sequence[Any] = model.network.shared_generators
-        methods: Any = {name: write_back(getattr(Tensor, name), ()) for name in METHODS if hasattr(Tensor, name)}
         with ExitStack() as stack:
             for kind in make_replacements(*shared):
                 if isinstance(kind, type):
                     stack.enter_context(patch.object(kind, "__call__", kind.__call__))
             replace_eager_operators(shared)
-            stack.enter_context(patch.multiple(Tensor, **methods))
+            # A graph may not follow a parameter to other memory, as in MindSpore 2.7.
+            stack.enter_context(writing_in_place((), operators=()))
             stack.enter_context(refusing_random_operators(Reason.of("who_both")))
             stack.enter_context(without_jit())
             stack.callback(set_graph_mode, True)
@@ -86,7 +85,7 @@ class StageRunner:
                     output = graphs.program.network(*map(make_tensor, arrays))
                 outputs.append(read_tensor(output).astype(np.float64).ravel())
             finally:
-                model.transfer.bind()  # an assignment in Python moves a parameter
+                model.transfer.bind()  # an operator may have moved a parameter
         return outputs
 
     def run_graphs(self, nudge: float) -> list[Array]:

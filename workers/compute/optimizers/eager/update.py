@@ -43,7 +43,7 @@ class EagerUpdate(nn.Cell):  # type: ignore[misc]
     def construct(self, *gradients: Tensor) -> Any:
         """Apply the gradients. Raise ProgramError if that changes anything that checkpoints would miss."""
         # Stock optimizers also assign to parameters, as nn.Adam does with its beta powers.
-        with without_jit(), _writing_in_place(self._constants), self._checking() if self._user_code else nullcontext():
+        with without_jit(), writing_in_place(self._constants), self._checking() if self._user_code else nullcontext():
             return self._update(gradients)
 
     def hash_variables(self) -> ValueHasher:
@@ -104,25 +104,23 @@ def without_jit() -> Iterator[None]:
 
 
 @contextmanager
-def _writing_in_place(constants: Collection[int]) -> Iterator[None]:
+def writing_in_place(constants: Collection[int], operators: Collection[str] = OPERATORS) -> Iterator[None]:
     """Make in-place methods and `set_data` write to the tensor's memory.
 
     On CPUs, MindSpore's `x.mul_(y)` and `x -= y` leave `x` unchanged, although compiled code modifies it. `set_data`
     replaces a parameter's memory, which would detach it from the training state.
 
-    On `constants`, operators only rebind the name, as they do in PyNative mode.
+    On `constants`, `operators` only rebind the name, as they do in PyNative mode.
     """
-    spared: dict[str, Collection[int]] = dict.fromkeys(METHODS, ()) | dict.fromkeys(OPERATORS, constants)
+    spared: dict[str, Collection[int]] = dict.fromkeys(METHODS, ()) | dict.fromkeys(operators, constants)
     methods: Any = {
-        name: write_back(getattr(Tensor, name), ids) for name, ids in spared.items() if hasattr(Tensor, name)
+        name: _write_back(getattr(Tensor, name), ids) for name, ids in spared.items() if hasattr(Tensor, name)
     }
     with patch.multiple(Tensor, **methods), patch.object(Parameter, "assign_value", _assign, create=True):
         yield
 
 
-def write_back(method: Callable[..., Tensor], spared: Collection[int]) -> Callable[..., Tensor]:
-    """Return an in-place method that writes its result to the tensor, unless that tensor's id is in `spared`."""
-
+def _write_back(method: Callable[..., Tensor], spared: Collection[int]) -> Callable[..., Tensor]:
     def run(tensor: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         if id(tensor) in spared:  # on accelerators, the method itself would write
             return method(tensor.copy(), *args, **kwargs)
