@@ -232,6 +232,13 @@ def test_job_is_resubmitted_with_a_changed_value(page: Page, site: tuple[Bench, 
     press(page, "Submit")
     before = bench.user.get(f"/v1/jobs/{first}").json()["spec"]
     assert stored(page, bench) == before | {"params": {"rate": 0.1, "depth": 3}}
+    for choice, is_default in (("", True), ("graph", False), ("", False)):  # the last inherits the choice
+        page.goto(f"{url}/submit?from={page.url.rpartition('/')[2]}")
+        expect(page.locator("#origin")).to_be_visible()
+        page.get_by_label("execution", exact=True).select_option(choice)
+        press(page, "Submit")
+        assert stored(page, bench)["execution"] == "graph"
+        assert jobs.load(page.url.rpartition("/")[2]).snapshot.job.spec.is_execution_default == is_default
     page.goto(f"{url}/submit?from=nothere")
     expect(page.locator("#answer")).to_contain_text("no job 'nothere'")
 
