@@ -766,6 +766,37 @@ class BpropWithSuper(BpropInLoop):
         self.act = ClippedQuantize()
 
 
+# Containers that the forward pass creates. MindSpore renames the parameters of their cells.
+
+
+class SlicedLayer(Layer):
+    def __init__(self):
+        super().__init__()
+        self.steps = nn.SequentialCell(Layer(), Layer(), nn.ReLU())
+
+    def construct(self, x):
+        return self.dense(self.steps[:-1](x))
+
+
+class Residual(nn.Cell):
+    def __init__(self, inner):
+        super().__init__()
+        self.inner = inner
+
+    def construct(self, x):
+        return x + self.inner(x)
+
+
+class Sliced(Network):
+    layer = SlicedLayer
+
+    def construct(self, x):
+        for layer in self.layers[1:]:
+            x = layer(x)
+        x = Residual(self.layers[0])(x)
+        return nn.SequentialCell([self.layers[0]])(x)
+
+
 def make_network(case):
     kind = globals()[case]
     return kind() if issubclass(kind, Network) else Network(kind)

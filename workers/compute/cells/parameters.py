@@ -10,6 +10,7 @@ from mindspore import Parameter, Tensor, nn
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.compute.cells.names import allowing_renames
 from workers.numerics.flat_buffer import Kind
 from workers.program import Program
 
@@ -35,7 +36,8 @@ def get_root_cells(program: Program) -> tuple[nn.Cell, ...]:
         return (network,)
     names = {item.name: item for item in network.get_parameters()}
     if any(names.get(item.name, item) is not item for item in loss.get_parameters()):
-        loss.update_parameters_name("loss.")
+        with allowing_renames():
+            loss.update_parameters_name("loss.")
     return network, loss
 
 

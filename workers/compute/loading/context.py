@@ -5,20 +5,24 @@ import os
 import random
 import sys
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from mindspore import nn
 
 from workers.common.errors import ProgramError, StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.protocol import Work
 from workers.compute.cells.half_storage import request_half_storage
+from workers.compute.cells.names import allow_renames, fix_names
 from workers.compute.device.faults import raise_if_fault
 from workers.compute.device.transfer import configure_transfer
 from workers.compute.internals.transforms import seed_transforms
+from workers.compute.loading.pretrained import list_parameters
 from workers.compute.loading.user_modules import apply_python_path, prioritize_user_modules
 from workers.compute.operators import ascend, fused_attention
 from workers.compute.operators.fused import OperatorSelector
@@ -116,4 +120,13 @@ def call_build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Pr
     if not isinstance(program, Program):
         raise ProgramError(Reason.of("refused_returned", entry=entry, type=type(program).__name__))
     hooks.build_metrics = hooks.take_metrics()
-    return program, hooks
+    return _protect_names(program, work.execution), hooks
+
+
+def _protect_names(program: Program, execution: str) -> Program:
+    """Fix the parameters' names. Graph mode's checkpoints and hashes have those that the optimizer factory leaves."""
+    fix_names(list_parameters(program))
+    is_factory = not isinstance(program.optimizer, nn.Cell)  # an optimizer is refused later
+    if execution == "graph" and is_factory:
+        return replace(program, optimizer=allow_renames(program.optimizer))
+    return program

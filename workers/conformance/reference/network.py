@@ -12,6 +12,7 @@ import numpy as np
 from mindspore import Parameter, Tensor, nn, ops
 
 from workers.common.messages.reason import Reason
+from workers.compute.cells.names import allowing_renames
 from workers.compute.device.arrays import to_numpy_type
 from workers.compute.internals.cells import has_custom_gradient
 from workers.compute.loading.initialization import InitialWeights, defer_initialization
@@ -225,7 +226,8 @@ def _list_trainable(program: Program) -> list[Parameter]:
         return found
     names = {item.name: item for item in program.network.get_parameters()}
     if any(names.get(item.name, item) is not item for item in loss.get_parameters()):
-        loss.update_parameters_name("loss.")
+        with allowing_renames():
+            loss.update_parameters_name("loss.")
     known = {id(item) for item in (*found, *program.extra_state)}
     return found + [item for item in loss.trainable_params() if id(item) not in known]
 
