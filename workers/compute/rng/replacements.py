@@ -36,7 +36,8 @@ def _make_dropout_replacements(dropout: HashDropoutOf) -> dict[Any, Maker]:
 
     def by_channel(keep_prob: float = 0.5) -> Callable[..., Any]:
         def call(x: Any) -> Any:
-            return dropout(x, 1.0 - keep_prob, 2)
+            output, mask = dropout(x, 1.0 - keep_prob, 2)
+            return output, ops.broadcast_to(mask.to(ms.bool_), x.shape)
 
         return call
 
@@ -60,13 +61,15 @@ def _make_sampling_replacements(uniform: HashUniform, normal: HashNormal) -> dic
 
     def integers(seed: int = 0, seed2: int = 0) -> Callable[..., Any]:
         def call(shape: Any, low: Any, high: Any) -> Any:
-            return low + ops.floor(uniform(shape) * (high - low)).to(ms.int32)
+            first = ops.cast(low, ms.int64)  # the width of the range may not fit 32 bits
+            width = (ops.cast(high, ms.int64) - first).to(ms.float32)
+            return (first + ops.floor(uniform(shape) * width).to(ms.int64)).to(ms.int32)
 
         return call
 
     def coins(seed: int = 0, offset: int = 0) -> Callable[..., Any]:
         def call(x: Any, p: Any) -> Any:
-            return (uniform(x.shape) < p).to(x.dtype)
+            return (uniform(x.shape) < p).to(x.dtype).reshape(x.shape)
 
         return call
 
@@ -77,35 +80,56 @@ def _lookup() -> Callable[..., Any]:
     """Return an embedding lookup with a dense gradient, since sparse gradients cannot be accumulated."""
 
     def call(table: Any, ids: Any, offset: Any) -> Any:
-        return ops.gather(table, ids - offset, 0)
+        return _gather_in_range(table, ids - offset, 0)
 
     return call
 
 
 def _gather() -> Callable[..., Any]:
     def call(table: Any, ids: Any, axis: Any) -> Any:
-        return ops.gather(table, ids, axis)
+        return _gather_in_range(table, ids, int(axis) % table.ndim)
 
     return call
 
 
-PADS = {mode: PadV3(mode, True) for mode in ("constant", "reflect", "edge", "circular")}
+def _gather_in_range(table: Any, ids: Any, axis: int) -> Any:
+    """Return zeros for the ids that are out of range, which add nothing to the gradient."""
+    is_valid = ops.logical_and(ids >= 0, ids < table.shape[axis])
+    rows = ops.gather(table, ops.select(is_valid, ids, ops.zeros_like(ids)), axis)
+    is_kept = is_valid.reshape((1,) * axis + ids.shape + (1,) * (table.ndim - axis - 1))
+    return ops.select(ops.broadcast_to(is_kept, rows.shape), rows, ops.zeros_like(rows))
+
+
+PADS = {mode: (PadV3(mode, False), PadV3(mode, True)) for mode in ("constant", "reflect", "edge", "circular")}
 
 
 def _pad(mode: str = "constant", paddings_contiguous: bool = True) -> Callable[..., Any]:
     """Return a padding by concatenation: the gradient of MindSpore's own is wrong from its second use on."""
-    given = PADS[mode]
+    given = PADS[mode][int(paddings_contiguous)]
 
     def join(x: Any, paddings: Any, value: Any = None) -> Any:
         if value is None:
             value = 0
-        for number in range(len(paddings) // 2):
+        axes = len(paddings) // 2
+        for number in range(axes):
+            before = paddings[2 * number if paddings_contiguous else number]
+            after = paddings[2 * number + 1 if paddings_contiguous else axes + number]
             axis = x.ndim - 1 - number
-            x = _longer(x, axis, paddings[2 * number], value, True)
-            x = _longer(x, axis, paddings[2 * number + 1], value, False)
+            if before == -x.shape[axis]:  # an empty tensor cannot be sliced out
+                x = _longer(_longer(x, axis, after, value, False), axis, before, value, True)
+            else:
+                x = _longer(_longer(x, axis, before, value, True), axis, after, value, False)
         return x
 
     return join if mode == "constant" else given
+
+
+def pad_uncompiled(primitive: PadV3, x: Any, paddings: Any, *value: Any) -> Any:
+    """Call PadV3 in PyNative mode, where its output is wrong only if it crops, and a backward pass has run."""
+    crops = primitive.mode == "constant" and isinstance(paddings, tuple | list) and any(size < 0 for size in paddings)
+    if crops:
+        return _pad("constant", primitive.paddings_contiguous)(x, paddings, *value)
+    return ops.Primitive.__call__(primitive, x, paddings, *value)
 
 
 def _longer(x: Any, axis: int, count: int, value: Any, is_before: bool) -> Any:

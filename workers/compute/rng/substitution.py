@@ -12,10 +12,11 @@ from mindspore import nn
 from mindspore.ops.operations.nn_ops import PadV3
 
 from workers.compute.cells.chain import note_repeats
+from workers.compute.cells.names import allowing_renames, fix_names
 from workers.compute.internals.cells import get_children, get_primitives
 from workers.compute.internals.compiler import substitute_in_graphs
 from workers.compute.rng.dropout import HashDropout, HashDropoutOf, Hashing, HashNormal, HashUniform
-from workers.compute.rng.replacements import Maker, make_replacements
+from workers.compute.rng.replacements import Maker, make_replacements, pad_uncompiled
 from workers.compute.tensor_parallel.sums import Sum
 
 FUNCTIONS = 3
@@ -53,9 +54,11 @@ def replace_random_operators(parts: Sequence[nn.Cell]) -> tuple[Hashing, ...]:
     for part in parts:
         _swap_primitives(part, makers)
     substitute_in_graphs(makers)
-    for cell in (*generators, dropout, uniform, normal):
-        cell.key.name = f"dropout_key_{cell.layer}"
-    return (*generators, dropout, uniform, normal)
+    generators += [dropout, uniform, normal]
+    with allowing_renames():
+        for cell in generators:
+            cell.key.name = f"dropout_key_{cell.layer}"
+    return tuple(generators)
 
 
 def _locate_in_sums(cells: Sequence[nn.Cell]) -> dict[int, str]:
@@ -101,7 +104,7 @@ def _get_drop_rate(cell: nn.Dropout) -> float:
 
 def replace_cell(owner: nn.Cell, name: str, cell: nn.Cell) -> None:
     """Replace a cell in its owner. Parameters keep their names."""
-    names = [(item, item.name) for item in cell.get_parameters()]
+    fix_names(cell.get_parameters())
     if isinstance(owner, nn.SequentialCell):
         note_repeats(owner, name)
         owner[list(get_children(owner)).index(name)] = cell
@@ -109,8 +112,6 @@ def replace_cell(owner: nn.Cell, name: str, cell: nn.Cell) -> None:
         owner[int(name)] = cell
     else:
         setattr(owner, name, cell)
-    for item, known in names:
-        item.name = known
 
 
 def _swap_primitives(network: nn.Cell, makers: dict[Any, Maker]) -> None:
@@ -127,7 +128,8 @@ def _replace_primitive(maker: Maker, primitive: Any) -> Callable[..., Any]:
 
 
 def replace_eager_operators(shared_generators: Sequence[Any]) -> None:
-    """Replace the same primitives in uncompiled code, for the rest of the process. Padding is correct there."""
+    """Replace the same primitives in uncompiled code, for the rest of the process."""
+    PadV3.__call__ = pad_uncompiled
     for kind, maker in make_replacements(*shared_generators).items():
         if kind is not PadV3:
             kind.__call__ = lambda primitive, *args, maker=maker: _replace_primitive(maker, primitive)(*args)

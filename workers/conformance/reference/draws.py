@@ -14,6 +14,7 @@ import numpy as np
 from mindspore import Tensor, nn, ops
 from mindspore.ops.operations.math_ops import Bernoulli
 
+from workers.compute.cells.names import fix_names
 from workers.compute.rng.dropout import GOLDEN, MIX_1, MIX_2, HashDropout
 from workers.conformance.generators import MASK, advance_key, digest_global_generators, seed_global_generators
 from workers.conformance.recordings import DROPOUT, NORMAL, SHARED_GENERATORS, UNIFORM, Draws, GeneratorSegment
@@ -45,20 +46,21 @@ class RecordedDraws:
 
         nn.Dropout.construct = drop_in_cell
         ops.Dropout.__call__ = lambda op, x: self._drop(DROPOUT, x, 1.0 - op.keep_prob, 0)
-        ops.Dropout2D.__call__ = lambda op, x: self._drop(DROPOUT, x, 1.0 - op.keep_prob, 2)
+        ops.Dropout2D.__call__ = lambda op, x: self._drop_channels(x, 1.0 - op.keep_prob)
         ops.Dropout3D.__call__ = ops.Dropout2D.__call__
         ops.UniformReal.__call__ = lambda op, shape: Tensor(self._draw_uniform(UNIFORM, shape))
         ops.StandardNormal.__call__ = lambda op, shape: Tensor(self._draw_normal(shape))
-        ops.UniformInt.__call__ = lambda op, shape, low, high: (
-            low + ops.floor(Tensor(self._draw_uniform(UNIFORM, shape)) * (high - low)).to(ms.int32)
+        ops.UniformInt.__call__ = lambda op, shape, low, high: Tensor(self._draw_integers(shape, int(low), int(high)))
+        Bernoulli.__call__ = lambda op, x, p: (
+            (Tensor(self._draw_uniform(UNIFORM, x.shape)) < p).to(x.dtype).reshape(x.shape)
         )
-        Bernoulli.__call__ = lambda op, x, p: (Tensor(self._draw_uniform(UNIFORM, x.shape)) < p).to(x.dtype)
 
     def install_in_graph_mode(self) -> None:
         """Give each dropout layer a compilable generator. Functions such as `ops.dropout` are not reproduced."""
         for cell, index in self._dropouts.items():
-            cell.recorded_dropout = HashDropout(_get_rate(cell), index).set_train(cell.training)
-            cell.recorded_dropout.key.name = f"dropout_key_{index}"
+            generator = HashDropout(_get_rate(cell), index).set_train(cell.training)
+            fix_names([generator.key])
+            cell.recorded_dropout = generator
         nn.Dropout.construct = _drop_in_graph
 
     def begin(self, draws: Iterable[Draws], segments: Iterable[GeneratorSegment]) -> None:
@@ -119,6 +121,14 @@ class RecordedDraws:
     def _draw_normal(self, shape: Any) -> Array:
         length = np.sqrt(-2 * np.log(1 - self._draw_uniform(NORMAL, shape)))
         return np.asarray(length * np.cos(2 * math.pi * self._draw_uniform(NORMAL, shape)), np.float32)
+
+    def _draw_integers(self, shape: Any, low: int, high: int) -> Array:
+        offsets = np.floor(self._draw_uniform(UNIFORM, shape) * np.float32(high - low))
+        return np.asarray(low + offsets.astype(np.int64), np.int32)
+
+    def _drop_channels(self, x: Tensor, p: float) -> tuple[Tensor, Tensor]:
+        output, mask = self._drop(DROPOUT, x, p, 2)
+        return output, mask.to(ms.bool_).broadcast_to(x.shape)
 
     def _drop(self, generator: int, x: Tensor, p: float, axes: int) -> tuple[Tensor, Tensor]:
         if not 0 < p < 1:
