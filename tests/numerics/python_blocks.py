@@ -63,13 +63,14 @@ def compute_reference(case, weights):
     loss, trained = getattr(network, "loss", program.loss), network.trainable_params()
     for item in trained:
         item.set_data(Tensor(weights[item.name].copy()))
+    names = [item.name for item in trained]  # a slice of a container renames them
     step = ms.value_and_grad(lambda x, labels: loss(network(x), labels) * len(x), None, trained)
     buffers = [item for item in network.get_parameters() if item.name.endswith("total")]
     for arrays in BATCHES:
         totals = [item.set_data(Tensor(weights[item.name].copy())) for item in buffers]
         value, gradients = step(*(Tensor(array.copy()) for array in arrays))
         found = {"loss": value.asnumpy()} | {item.name: item.asnumpy().copy() for item in totals}
-        yield found | {a.name: b.asnumpy() for a, b in zip(trained, gradients, strict=True)}
+        yield found | {name: item.asnumpy() for name, item in zip(names, gradients, strict=True)}
 
 
 def measure_error(ours, theirs):
@@ -97,6 +98,7 @@ def run_case(execution, case, recompute="none", stages="1"):
         "digest": digest_arrays([value for each in found for value in each.values()]).hex(),
         "evaluation": evaluation,
         "notes": ranks[0].notes,
+        "corrections": ranks[0].probe(None)["gradient"].split(", ")[1:] if "InSum" in case else None,
         "recomputed": [call.block for call in executors[0].traced.trace.calls if call.cost.is_recomputed],
         "distinct_biases": len({bias.round(4).tobytes() for bias in biases}),
     }

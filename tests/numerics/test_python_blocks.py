@@ -161,9 +161,18 @@ def test_repeated_calls_of_a_cell_with_bprop_compile_to_the_right_gradients(case
     assert not has_note(result, "heard_note_python"), result
 
 
+@pytest.mark.parametrize("case", ["blocks:Sliced:all", "eager:Sliced"])
+def test_containers_that_the_forward_pass_creates_train_as_in_plain_mindspore(case, found):
+    assert is_right(found[case]), found[case]
+
+
 @pytest.mark.parametrize("case", BASELINES)
 def test_separating_the_calls_of_a_cell_with_bprop_changes_no_bit(case, found):
-    assert found[case]["digest"] == found[BASELINES[case]]["digest"]
+    twice = found[case]
+    once = found[BASELINES[case]]
+    assert twice["digest"] == once["digest"]
+    # Other shapes might have given wrong gradients, so ranks of earlier releases must not join.
+    assert (twice["corrections"], once["corrections"]) == (["repeated bprop"], [])
 
 
 @pytest.mark.sample(3)

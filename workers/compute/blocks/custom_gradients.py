@@ -18,6 +18,8 @@ from workers.compute.internals import autograd
 MAX_VALUES = 8
 """The number of inputs and outputs that GradientCarrier takes."""
 DISCRETE_TYPES = ms.bool_, ms.uint8, ms.int8, ms.int16, ms.int32, ms.int64
+RECIPE_CELLS = frozenset({"Rotary", "SwapAxes"})
+"""The recipes of earlier releases repeat these. Their gradients were right, or already wrong in the trace."""
 add = ops.Add()
 cast = ops.Cast()
 less = ops.Less()
@@ -90,6 +92,11 @@ def separating_calls(classes: Collection[type]) -> Iterator[set[type]]:
 
         with autograd.noting_parsed_cells(rewrite):
             yield found
+
+
+def may_correct_later_steps(classes: Collection[type]) -> bool:
+    """Return whether separating the calls of these classes may change results, although the trace stays the same."""
+    return any(kind.__name__ not in RECIPE_CELLS for kind in classes)
 
 
 def _make_subclass(cell: nn.Cell) -> type:

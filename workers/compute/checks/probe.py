@@ -91,7 +91,9 @@ def _describe_changed_rates(model: Model, before: dict[str, Array]) -> list[str]
     return [Reason.of("note_rate_in_place", name=changed[0])] if changed else []
 
 
-def mark_corrections(digests: dict[str, str], model: Model, *, has_lazy_rows: bool) -> dict[str, str]:
+def mark_corrections(
+    digests: dict[str, str], model: Model, *, has_lazy_rows: bool, repeats_bprop: bool = False
+) -> dict[str, str]:
     """Make the digests differ from those of releases that computed this program differently.
 
     The probe itself does not show these corrections, and ranks with and without them must not train together.
@@ -100,6 +102,8 @@ def mark_corrections(digests: dict[str, str], model: Model, *, has_lazy_rows: bo
         "scale of the mean": model.scales_mean,
         "ignored scalar": model.network.ignores_scalars,
         "lazy rows": has_lazy_rows,
+        "ids out of range": bool(model.network.sparse_tables),
+        "repeated bprop": repeats_bprop,
         "statistics on the device": model.device_gradients is not None,
     }
     marks = "".join(f", {name}" for name, is_applied in applies.items() if is_applied)

@@ -15,6 +15,7 @@ from workers.common.wire.activity import ActivityPage
 from workers.common.wire.progress import STARTUP
 from workers.common.wire.protocol import Work
 from workers.compute.blocks.construction import BlockProgram
+from workers.compute.blocks.custom_gradients import may_correct_later_steps
 from workers.compute.blocks.sharded import ShardedExecutor
 from workers.compute.cells.loss_form import SUM, Returned, settle_form
 from workers.compute.cells.modes import settle_modes
@@ -75,6 +76,7 @@ class BlockPartitioner:
                 self.loaded.notes.extend(notes)
             self._numeric_class = self.loaded.read_numeric_class()
         self.loaded.notes.extend(describe_fallbacks(self.program.blocks.fallbacks))
+        self._repeats_bprop = may_correct_later_steps(self.program.blocks.separated)  # later steps may add classes
         self.memory = MemoryPlanner(self.program, work)
 
     def admit(self, mesh: Mesh, active: Prepared | None = None) -> StageRanges:
@@ -152,4 +154,4 @@ class BlockPartitioner:
         update = probe_optimizer(self.program.optimizers, lambda: prepared.step.model.reseed(self._work.seed, 0, -1))
         is_lazy = has_lazy_rows(self.program.optimizers.search.whole, self.program.blocks.network.sparse_tables)
         digests = {"gradient": self.program.traced.digest, "result": update}
-        return mark_corrections(digests, prepared.step.model, has_lazy_rows=is_lazy)
+        return mark_corrections(digests, prepared.step.model, has_lazy_rows=is_lazy, repeats_bprop=self._repeats_bprop)
