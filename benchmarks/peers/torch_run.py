@@ -8,6 +8,7 @@ therefore runs with MKL's vendor check overridden. See docs/performance.md for t
 """
 
 import atexit
+import fcntl
 import json
 import os
 import shutil
@@ -26,7 +27,7 @@ from workers.host.packages.pip_config import option_lines, read_settings, uv_env
 
 VENV = ROOT / ".venv-torch"
 FOR_EXPORTS = ("torch==2.13.0", "transformers==5.27.1", "peft==0.22.0", "numpy<2")
-"""Enough to load an export, as `make test-mechanisms` does."""
+"""Enough to load an export and to compute gradients, as `make test-mechanisms` does."""
 WANTED = (*FOR_EXPORTS, "trl==1.20.0", "datasets==5.2.0", "pyarrow==24.0.0", "optuna==5.1.0")
 WITHOUT_DEPENDENCIES = ("timm==1.0.32", "pillow==13.0.0")
 """timm would install torchvision, which does not import beside a CPU build of PyTorch."""
@@ -46,8 +47,15 @@ def python() -> Path:
 
 def install_packages(requirements: Sequence[str], *options: str) -> Path:
     """Return the interpreter of the PyTorch environment, after installing the requirements if any is missing."""
-    if MARKER.exists() and set(requirements) <= set(MARKER.read_text().split()):
-        return INTERPRETER
+    with Path(__file__).open("rb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # several pytest workers may need the environment at once
+        is_installed = MARKER.exists() and set(requirements) <= set(MARKER.read_text().split())
+        if not is_installed:
+            _install_missing(requirements, *options)
+    return INTERPRETER
+
+
+def _install_missing(requirements: Sequence[str], *options: str) -> None:
     sys.stdout.write(
         f"making {VENV.name} with {', '.join(requirements)}; a CPU build is 200 MB, PyPI's own is several GB\n"
     )
@@ -56,7 +64,6 @@ def install_packages(requirements: Sequence[str], *options: str) -> Path:
         subprocess.run([sys.executable, "-m", "venv", "--clear", "--without-pip", str(VENV)], check=True)
     run_uv(requirements, *options)
     MARKER.write_text(" ".join(requirements))
-    return INTERPRETER
 
 
 def run_uv(requirements: Sequence[str], *options: str) -> None:

@@ -5,6 +5,7 @@ import math
 
 import numpy as np
 import pytest
+from safetensors import safe_open
 from safetensors.numpy import load_file
 
 from tests.numerics.finetune.preferences import CASES, FOLDER, PARAMS, STEPS, list_pairs, write_model
@@ -54,8 +55,8 @@ def test_lora_matches_trl_without_a_second_copy_in_any_layout(tmp_path, layout):
 def test_full_training_matches_trl_and_exports_only_the_policy(tmp_path):
     assert_matches_trl(train_pairs(tmp_path, "llama", params={"parts": 1}), "llama")
     write_files(tmp_path / "hf", encode_folder(*open_checkpoint(tmp_path), {}, "hf"))
-    with np.load(FOLDER / "llama-0.npz") as names:
-        assert sorted(load_file(tmp_path / "hf" / "model.safetensors")) == sorted(names)
+    with safe_open(FOLDER / "llama" / "model.safetensors", "numpy") as base:
+        assert sorted(load_file(tmp_path / "hf" / "model.safetensors")) == sorted(base.keys())
 
 
 @pytest.mark.endurance

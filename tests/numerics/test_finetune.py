@@ -1,21 +1,19 @@
-"""Fine-tuning from weight files to exports, compared with transformers and peft (finetune/generate.py)."""
+"""Options of the fine-tuning recipe. test_families.py compares its training with transformers."""
 
 import json
 from pathlib import Path
 
 import numpy as np
 import pytest
-from safetensors.numpy import load_file, save_file
+from safetensors.numpy import save_file
 
 from service.settings import ROOT
 from tests.messages import has_code, pattern
 from tests.numerics.runs import train
-from tests.numerics.test_export import export, open_checkpoint, slow
+from tests.numerics.test_export import export
 from workers.common.local_spec import LocalFailed
 from workers.recipes.finetune.objectives.sft import list_padded_lengths, trim_padding
 from workers.text.dataset import TextOptions, load_dataset
-from workers.weights.huggingface.folder import encode_folder
-from workers.weights.reading import write_files
 
 pytestmark = pytest.mark.mindspore
 PROGRAM = ROOT / "workers" / "recipes" / "finetune"
@@ -53,30 +51,6 @@ def fine_tune(scratch, model, params, ranks=1, **spec):
     return train(PROGRAM, ranks, scratch, **describe_job(model, params, **spec))
 
 
-@pytest.mark.parametrize(
-    ("model", "params", "ranks", "spec"),
-    [
-        ("llama", LORA | {"parts": 2}, 2, {"layout": {"tensor": 2}}),
-        ("llama", LORA | {"lora_head": True}, 1, {"execution": "eager"}),
-        # Both are long enough for blockwise attention and chunked logits.
-        pytest.param("qwen2", {"pack": False, "length": 1024}, 1, {"execution": "eager"}, marks=pytest.mark.sample(1)),
-        pytest.param("qwen3", {"length": 1024}, 1, {}, marks=pytest.mark.sample(1)),
-        slow("llama", {"parts": 3}, 3, {"layout": {"tensor": 3}}),
-        slow("llama", {}, 2, {"layout": {"stages": 2}}),
-        slow("qwen3", {"parts": 2}, 2, {"layout": {"tensor": 2}}),
-        slow("qwen3", LORA | {"length": 1024}, 2, {"layout": {"optimizer": 2}, "execution": "eager"}),
-    ],
-)
-def test_export_matches_transformers(tmp_path, model, params, ranks, spec):
-    fine_tune(tmp_path, model, params, ranks, **spec)
-    write_files(tmp_path / "hf", encode_folder(*open_checkpoint(tmp_path), {}, "hf"))
-    exported = load_file(tmp_path / "hf" / "model.safetensors")
-    with np.load(FIXTURES / f"{model}-{params.get('lora', 0)}{'-head' * ('lora_head' in params)}.npz") as expected:
-        assert sorted(exported) == sorted(expected)
-        for name, values in exported.items():
-            np.testing.assert_allclose(values, expected[name], atol=1e-4, err_msg=name)
-
-
 def test_lora_dropout_changes_the_training_but_not_the_evaluation(tmp_path):
     params = LORA | {"lora_dropout": 0.5, "validation_data": str(FIXTURES / "tokens.jsonl"), "learning_rate": 0.03}
     run = fine_tune(tmp_path, "qwen3", params, evaluate_every=3, execution="eager")
@@ -112,23 +86,6 @@ def test_shared_weights_are_bitwise_identical_across_layouts(tmp_path, method):
     ).result
     assert parallel.weights_sha256 == single.weights_sha256
     assert parallel.evaluation["eval_loss"] == single.evaluation["eval_loss"] > 0
-
-
-@pytest.mark.endurance
-@pytest.mark.parametrize("length", [141, 1024])
-def test_mixed_precision_follows_transformers(tmp_path, length):
-    fine_tune(tmp_path, "llama", {"length": length}, precision={"compute": "fp16", "loss_scale": 8})
-    with np.load(FIXTURES / "llama-0.npz") as expected:
-        for name, values in export(tmp_path).items():
-            assert np.median(np.abs(values - expected[name])) < 1e-3, name
-
-
-@pytest.mark.endurance
-def test_frozen_layers_keep_their_weights(tmp_path):
-    fine_tune(tmp_path, "llama", {"frozen_layers": 1})
-    for name, values in export(tmp_path).items():
-        is_still_bfloat16 = not (values.view(np.uint32) & 0xFFFF).any()
-        assert is_still_bfloat16 == name.startswith(("model.embed_tokens.", "model.layers.0.")), name
 
 
 @pytest.mark.endurance

@@ -1,6 +1,6 @@
-"""Saves a model's initial logits for the start of the first document. A job never gathers them.
+"""Saves each model's initial logits for a JSON list of token ids. A job never gathers them.
 
-Usage: logits FOLDER MODEL...
+Usage: logits FOLDER IDS MODEL...
 """
 
 import json
@@ -17,16 +17,15 @@ from workers.rank.preparation.loading import load_program
 from workers.recipes.finetune import FOLDER
 
 FIXTURES = Path(__file__).parent
-LENGTH = 24
 
 output = Path(sys.argv[1])
 data = FIXTURES / "tokens.jsonl"
-ids = json.loads(data.read_text().splitlines()[0])["input_ids"][:LENGTH]
-for model in sys.argv[2:]:
-    params = {"model": str(FIXTURES / model), "data": str(data), "length": LENGTH, "pack": True}
+ids = json.loads(sys.argv[2])
+for model in sys.argv[3:]:
+    params = {"model": str(FIXTURES / model), "data": str(data), "length": len(ids), "pack": True}
     work = work_of(validate(read_spec(FOLDER) | {"params": params}), FOLDER, 0, str(output / model))
     program = load_program(work, TensorParallelGroup()).program
     load_parameters(program, find_file_sources(program))
-    hidden = program.network.set_train(False)(*(Tensor(np.array([each], np.int32)) for each in (ids, range(LENGTH))))
+    hidden = program.network.set_train(False)(*(Tensor(np.array([each], np.int32)) for each in (ids, range(len(ids)))))
     [head] = program.loss.get_parameters()
     np.save(output / f"{model}.npy", hidden.asnumpy() @ head.asnumpy().T)
