@@ -30,14 +30,18 @@ THIRD = 50
 ROLLBACK_STEPS = 10
 OUTAGE_STEPS = 22
 """The steps that a job must train during an outage. They include two restore points."""
-FEATURES = ("rollback", "audit", "conformance", "keep_best", "keep_every", "sweep")
-NAN_STEPS = ((41, 95), (51, 99))
+FEATURES = {"audit": 0.55, "conformance": 0.55, "keep_best": 0.55, "keep_every": 0.55, "sweep": 0.3}
+FEATURES |= {"fp16": 0.35, "mixture": 0.4}
+"""The probability of each independent feature."""
+ANOMALY_ACTIONS = ((), ("rollback",), ("rollback",), ("skip",), ("skip",))
+BAD_STEPS = ((41, 95), (51, 99))
 """Among them are the steps after a restore point and after the rung. Few choices let draws share baselines."""
 LEARNING_RATES = (0.02, 0.0001)
 """Those of a sweep's winner and loser."""
 EXECUTIONS = ("graph", "graph", "graph", "graph", "blocks", "eager")
 """Graph mode has the cheapest steps."""
-CANDIDATES = 4
+LAYOUTS = ("tensor", "stages", "optimizer", "weights")
+CANDIDATES = 8
 """CI runs the cheapest of this many sets of draws. More would leave little variety."""
 
 
@@ -59,21 +63,32 @@ class Draw:
     seed: int
     features: tuple[str, ...]
     execution: str
-    nan_steps: tuple[int, ...]
+    bad_steps: tuple[int, ...]
     faults: tuple[Fault, ...]
-    weights: int
-    """The weight sharding degree. With 2, a job of two ranks has one replica, so a kill needs a checkpoint."""
+    layout: str | None
+    """The field of the layout that is 2. A job of two ranks then has one replica, so a kill needs a checkpoint."""
+
+    @property
+    def replica_ranks(self) -> int:
+        return 2 if self.layout else 1
 
     @property
     def rank_counts(self) -> tuple[int, ...]:
-        return (2, 4) if self.weights > 1 else (1, 2, 3)
+        return (2, 4) if self.layout else (1, 2, 3)
 
     def build_plain_spec(self, learning_rate: float) -> Json:
         """Return the fields that determine the result."""
-        params = {"nan_steps": self.nan_steps, "learning_rate": learning_rate}
+        params = {"nan_steps": self.bad_steps, "learning_rate": learning_rate, "mixture": "mixture" in self.features}
+        params["parts"] = 2 if self.layout == "tensor" else 1
         spec = read_spec(PROGRAM) | {"steps": STEPS, "evaluate_every": THIRD, "execution": self.execution}
         if "rollback" in self.features:
             spec |= {"on_anomaly": "rollback", "anomaly": {"rollback_steps": ROLLBACK_STEPS, "loss_factor": 0}}
+        if "skip" in self.features:
+            spec |= {"on_anomaly": "skip", "anomaly": {"loss_factor": 10}}
+        if "fp16" in self.features:
+            spec["precision"] = {"compute": "fp16"}
+        elif "skip" in self.features:  # in fp16, a spike would count as an overflow
+            params |= {"nan_steps": self.bad_steps[:1], "spike_steps": self.bad_steps[1:]}
         return spec | {"params": params}
 
     def build_spec(self, gate: Path) -> Json:
@@ -85,7 +100,7 @@ class Draw:
             "labels": {"draw": str(self.seed)},
             "params": spec["params"] | {"gate": str(gate)},
             "ranks": {"initial": 2, "min": 1, "max": max(self.rank_counts)},
-            "layout": {"weights": self.weights},
+            "layout": {self.layout: 2} if self.layout else {},
             "resources": {"cpu": 0.25},
             "limits": {"step": 600},  # the gate must not look like a hang
             "scaling": {"patience": 3600},
@@ -97,27 +112,29 @@ class Draw:
     def list_storage_steps(self) -> list[int]:
         """Return the steps at which the job may wait for the store, as the storage guide lists them."""
         rung = [THIRD] if "sweep" in self.features else []
-        return [*self.nan_steps, *rung, STEPS]
+        rollbacks = self.bad_steps if "rollback" in self.features else ()
+        return [*rollbacks, *rung, STEPS]
 
 
 def make_draw(seed: int) -> Draw:
     rng = random.Random(seed)
-    features = tuple(name for name in FEATURES if rng.random() < (0.3 if name == "sweep" else 0.55))
-    nan_steps = rng.choice(NAN_STEPS) if "rollback" in features else ()
+    action = rng.choice(ANOMALY_ACTIONS)
+    features = (*action, *(name for name, probability in FEATURES.items() if rng.random() < probability))
+    bad_steps = rng.choice(BAD_STEPS) if action else ()
     starts = sorted(rng.sample(range(0, STEPS, THIRD), rng.choice((2, 2, 2, 3))))
-    faults = tuple(draw_fault(rng, start, nan_steps) for start in starts)
-    execution = rng.choice(EXECUTIONS)
-    weights = 2 if execution != "graph" and rng.random() < 0.7 else 1
-    return Draw(seed, features, execution, nan_steps, faults, weights)
+    faults = tuple(draw_fault(rng, start, bad_steps, rolls_back="rollback" in features) for start in starts)
+    layout = rng.choice(LAYOUTS) if rng.random() < 0.5 else None
+    execution = rng.choice([each for each in EXECUTIONS if each != "graph" or layout != "weights"])
+    return Draw(seed, features, execution, bad_steps, faults, layout)
 
 
-def draw_fault(rng: random.Random, start: int, nan_steps: tuple[int, ...]) -> Fault:
-    """Draw the fault of the third that begins at `start`. Most changes race with a rollback or an evaluation."""
+def draw_fault(rng: random.Random, start: int, bad_steps: tuple[int, ...], *, rolls_back: bool) -> Fault:
+    """Draw the fault of the third that begins at `start`. Most changes race with a bad step or an evaluation."""
     if rng.random() < 0.4:
         change = rng.choice((None, "kill", "rescale"))
-        meets_evaluation = not nan_steps and start + THIRD < STEPS and rng.random() < 0.5
+        meets_evaluation = not rolls_back and start + THIRD < STEPS and rng.random() < 0.5
         return Fault(start + rng.randint(4, 12) + 28 * meets_evaluation, change, rng.choice(("down", "503", "stalled")))
-    events = [step for step in (*nan_steps, THIRD, 2 * THIRD) if start + 1 < step <= start + THIRD + 1]
+    events = [step for step in (*bad_steps, THIRD, 2 * THIRD) if start + 1 < step <= start + THIRD + 1]
     step = rng.choice([start + rng.randint(4, 20), *(event - rng.randint(2, 6) for event in events)])
     return Fault(step, rng.choice(("kill", "rescale")), None)
 
@@ -125,15 +142,18 @@ def draw_fault(rng: random.Random, start: int, nan_steps: tuple[int, ...]) -> Fa
 def list_mechanisms(draw: Draw) -> set[str]:
     """Return the features and faults of a draw, and the features that meet an outage."""
     found = {*draw.features, *(fault.change for fault in draw.faults if fault.change)}
+    if draw.layout:
+        found.add("model parallelism")
     if any(fault.outage for fault in draw.faults):
         found |= {f"{name} in an outage" for name in draw.features if name in ("rollback", "keep_every")}
     return found
 
 
 def count_extra_processes(draw: Draw) -> int:
-    """Estimate the ranks and reference processes that a draw's features and faults start."""
+    """Estimate the ranks and reference processes that a draw's features and faults start. Slower steps count as two."""
     changes = sum(fault.change is not None for fault in draw.faults)
-    return changes * draw.weights + 5 * ("sweep" in draw.features) + 2 * ("conformance" in draw.features)
+    features = 5 * ("sweep" in draw.features) + 2 * ("conformance" in draw.features)
+    return changes * draw.replica_ranks + features + 2 * (draw.execution != "graph")
 
 
 def select_covering_seeds(seed: int, count: int) -> list[int]:
@@ -143,7 +163,8 @@ def select_covering_seeds(seed: int, count: int) -> list[int]:
 
 
 def generate_covering_seeds(seed: int, count: int) -> Iterator[list[int]]:
-    wanted = {*FEATURES, "kill", "rescale", "rollback in an outage", "keep_every in an outage"}
+    wanted = {*FEATURES, "rollback", "skip", "model parallelism", "kill", "rescale"}
+    wanted |= {"rollback in an outage", "keep_every in an outage"}
     rng = random.Random(seed)
     while True:
         seeds = rng.sample(range(1_000_000), count)
@@ -248,7 +269,9 @@ class Driver:
             storage_step = min(step for step in self._draw.list_storage_steps() if step >= first)
             last = min(first + OUTAGE_STEPS, storage_step - 2)
             self._move_gate(last)
-            if len(ranks) > self._draw.weights or fault.change != "kill":  # losing the only replica needs the store
+            if (
+                len(ranks) > self._draw.replica_ranks or fault.change != "kill"
+            ):  # losing the only replica needs the store
                 self._change_ranks(fault.change, ranks)
             while (step := self._read_step()) < last:
                 assert self._passes(step), f"the job stopped at step {step}, in an outage that began at step {first}"

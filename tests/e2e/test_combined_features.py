@@ -2,7 +2,7 @@
 
 A test's id is the seed of its draw. To replay draw 123, whose faults then have the same steps but other timing:
 
-    TEST_SEED=123 make one T="tests/e2e/test_combined_features.py::test_hundred_draws[123]"
+    TEST_SEED=123 make one T="tests/e2e/test_combined_features.py::test_hundred_draws[seed=123]"
 """
 
 import json
@@ -32,7 +32,7 @@ from tests.e2e.jobs import Json
 from tests.fork_servers import SERVERS
 from tests.migrations.releases import run_service
 from tests.s3_server import run_moto
-from tests.sampling import session_seed
+from tests.sampling import draw_seeds, session_seed
 from tests.service_fixture import Muster
 from workers.local import run_local
 
@@ -100,8 +100,9 @@ def check_job(muster: Muster, job: str, draw: Draw) -> None:
     result = ended["result"]
     expected, metrics = run_baseline(draw, LEARNING_RATES[0])
     assert {name: result[name] for name in COMPARED} == {name: expected[name] for name in COMPARED}
-    assert result["step_counts"]["skipped"] == len(draw.nan_steps)
-    assert len(metrics["loss"]) >= STEPS - len(draw.nan_steps)
+    assert result["step_counts"]["skipped"] == len(draw.bad_steps)
+    assert bool(result["step_counts"]["overflowed"]) == ("fp16" in draw.features)
+    assert len(metrics["loss"]) >= STEPS - len(draw.bad_steps)
     for name, values in metrics.items():
         finite = {step: value if math.isfinite(value) else None for step, value in values.items()}
         assert read_metric(muster, job, name) == finite, name
@@ -143,12 +144,12 @@ def describe_draw(muster: Muster, draw: Draw) -> str:
 
 @pytest.mark.cluster
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("seed", select_covering_seeds(session_seed(), 2))
+@draw_seeds(select_covering_seeds(session_seed(), 3))
 def test_sampled_draws(seed, service, runs):
     check_draw(service, runs[seed], seed)
 
 
 @pytest.mark.endurance
-@pytest.mark.parametrize("seed", range(session_seed(), session_seed() + 100))
+@draw_seeds(range(session_seed(), session_seed() + 100))
 def test_hundred_draws(seed, service, runs):
     check_draw(service, runs[seed], seed)
