@@ -9,11 +9,13 @@ import hashlib
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import islice
 from typing import Any
 
 import numpy as np
 
+from workers.common.error_text import parse_graph_error
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.headers import MicroBatchRecord
@@ -44,7 +46,22 @@ def warm_up_evaluation(engine: Step, batch: int) -> None:
     if evaluation is not None:
         feed, batches = open_evaluation(engine.model.program, batch)
         for number in batches.select_each_size():
-            _evaluate_batch(engine.evaluate, engine.model.program, feed, batches, number)
+            with explaining_missing_loss(engine.model.program):
+                _evaluate_batch(engine.evaluate, engine.model.program, feed, batches, number)
+
+
+@contextmanager
+def explaining_missing_loss(program: Program) -> Iterator[None]:
+    """Say how to evaluate only `metrics`, if a network returns predictions where its loss is expected."""
+    try:
+        yield
+    except Exception as error:
+        has_metrics = program.evaluate is not None and program.evaluate.metrics
+        refusal = parse_graph_error(str(error))
+        if has_metrics and program.loss is None and refusal:
+            # A report would reduce the message to its cause.
+            raise ProgramError(Reason.all([refusal, Reason.of("advice_no_loss")])) from None
+        raise
 
 
 def warm_up_metrics(run: RunBatch, program: Program, batch: int, monitor: Monitor | None) -> list[Reason]:

@@ -23,7 +23,7 @@ from workers.compute.cells.parameters import get_root_cells
 from workers.compute.checks.batch_statistics import check_single_sample
 from workers.compute.checks.loss_check import is_sum_by_name
 from workers.compute.checks.probe import mark_corrections
-from workers.compute.engine.evaluation import batches_of_each_size, check_sums, warm_up_metrics
+from workers.compute.engine.evaluation import batches_of_each_size, check_sums, explaining_missing_loss, warm_up_metrics
 from workers.compute.engine.notes import describe_fallbacks
 from workers.compute.loading.building import refuse_free_gradients
 from workers.compute.optimizers.eager.probe import probe_optimizer
@@ -117,7 +117,7 @@ class BlockPartitioner:
     def _trace_evaluation(self) -> None:
         if (evaluation := self.loaded.program.evaluate) is not None:
             for arrays in batches_of_each_size(self.loaded.program, self._work.shard_batch):
-                with self._explaining(arrays):
+                with self._explaining(arrays), explaining_missing_loss(self.loaded.program):
                     check_sums(evaluation, self.program.warm_up(arrays, is_training=False))
 
     def _settle_loss_forms(self) -> None:
