@@ -150,6 +150,30 @@ def test_random_words_are_those_of_murmur_hash(rank):
     assert rank.call(draw_words, -77).tobytes() == murmur(-77, 5000).tobytes()
 
 
+def score_device_outputs(logits):
+    import mindspore as ms
+
+    from workers.compute.device.arrays import select_transfer_mode, upload
+    from workers.compute.engine.host_metrics import compute_metrics, read_outputs
+    from workers.data.evaluation_outputs import BatchOutputs
+    from workers.program import Evaluation
+
+    select_transfer_mode()
+    upload(np.zeros(1))  # pins the staging buffer
+    transposed = (ms.Tensor(logits.T.copy()) + 0).to(ms.bfloat16).T
+    outputs = read_outputs([transposed, transposed[:0]])
+    evaluation = Evaluation(None, metrics={"accuracy": ms.train.Accuracy().set_indexes([0, 2])})
+    batch = BatchOutputs(0, "", 3, outputs, np.int32([1, 0, 1]), None)
+    return outputs, compute_metrics(evaluation, [batch], 0, lambda: None)
+
+
+def test_metrics_receive_strided_bfloat16_outputs_from_the_device(rank):
+    logits = np.float32([[0.5, 1], [2, -3], [1.5, 0]])
+    (received, empty), results = rank.call(score_device_outputs, logits)
+    assert (received.dtype, received.tolist(), empty.shape) == (np.float32, logits.tolist(), (0, 2))
+    assert results == [{"accuracy": 2 / 3}]
+
+
 def measure_memory(**options):
     from tests.numerics.one_process import step
     from workers.rank.preparation.block_costs import profile_blocks

@@ -58,6 +58,16 @@ def test_every_part_of_a_correct_program_agrees(data, optimizer, ranks, fields, 
     assert kinds_in(verdict.reason) == {"conformance_passed_pynative", *DATA_AND_UPDATES, *EVALUATION}, verdict.text
 
 
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(("form", "compares_sums"), [("dict", True), ("detector", False)])
+def test_the_verdict_names_the_metrics_that_it_has_not_compared(tmp_path, form, compares_sums):
+    spec = {"program": "scored:build", "steps": 2, "conformance": "on", "params": {"form": form}}
+    [verdict] = train(NOISY.with_name("monitored"), 1, tmp_path, **spec).result.conformance
+    assert verdict.outcome == "passed"
+    assert re.search(pattern("conformance_host_metrics", names="f1, precision, accuracy, auc, seen"), verdict.reason)
+    assert ("conformance_evaluation_agrees" in kinds_in(verdict.reason)) == compares_sums
+
+
 def test_a_wrong_evaluation_fails_the_job(tmp_path):
     with pytest.raises(LocalFailed, match=pattern("conformance_metric")):
         train(TWO_FACED, 1, tmp_path, steps=1, params={"job": "evaluation", "evaluates": True})

@@ -5,10 +5,10 @@ import zipfile
 
 import pytest
 
-from tests.e2e.draws import PROGRAM
 from tests.e2e.jobs import undisturbed
 from tests.messages import has_code
 from tests.numerics.test_diagnosis import FAULTY, sample_of
+from tests.numerics.test_training_metrics import MONITORED
 from tests.service_fixture import invoke
 from workers.common.local_spec import read_spec
 
@@ -38,24 +38,26 @@ def test_the_winner_has_the_weights_of_its_spec_run_alone(muster, tmp_path):
 
 
 def test_each_score_belongs_to_the_checkpoint_that_its_trial_exports(muster, tmp_path):
-    """`keep_best` selects the highest loss, so the best checkpoint precedes both the rung and the end."""
+    """`keep_best` selects the lowest AUC, so the best checkpoint precedes both the rung and the end."""
     keeps_worst = {
-        "keep_best": {"metric": "loss", "mode": "max"},
+        "program": "scored:build",
+        "keep_best": {"metric": "auc", "mode": "min"},
         "evaluate_every": 2,
         "steps": 27,
         "ranks": {"max": 1},
     }
-    search = {"space": {"params.learning_rate": [0.02, 0.005]}, "method": "halving", "rungs": 2}
+    search = {"space": {"params.learning_rate": [0.1, 0.05]}, "method": "halving", "rungs": 2}
+    search |= {"metric": "eval_auc", "mode": "max"}
     client = muster.client
     sweep = client.wait_sweep(
-        client.submit_sweep(search | {"job": read_spec(PROGRAM) | keeps_worst}, PROGRAM)["id"], 240
+        client.submit_sweep(search | {"job": read_spec(MONITORED) | keeps_worst}, MONITORED)["id"], 240
     )
     assert [trial["steps"] for trial in sweep["trials"]] == [[9, 27], [9]]
     for trial in sweep["trials"]:
         [job] = trial["jobs"]
         step = trial["checkpoint_step"]
-        losses = {point["step"]: point["value"] for point in client.rows(job, "metrics", name="eval_loss")}
-        assert trial["scores"][-1] == losses[step] != losses[trial["steps"][-1]]
+        areas = {point["step"]: point["value"] for point in client.rows(job, "metrics", name="eval_auc")}
+        assert trial["scores"][-1] == areas[step] != areas[trial["steps"][-1]]
         client.weights(job, exported := tmp_path / f"{job}.safetensors")
         client.weights(job, scored := tmp_path / f"{job}-{step}.safetensors", checkpoint=step)
         assert exported.read_bytes() == scored.read_bytes()
