@@ -44,7 +44,8 @@ class Evaluator(Hook):
         if rank_state.prompts is not None and step not in rank_state.pending_completions:
             rank_state.pending_completions += (step,)
         report_metrics(self._generation)
-        has_trained_metrics = rank_state.has_evaluation and step > 0  # the initial weights cannot be the best
+        # The initial weights cannot be the best.
+        has_trained_metrics = rank_state.program_evaluation is not None and step > 0
         if has_trained_metrics and rank_state.work.monitor is not None:
             self._track_best(rank_state.work.monitor)
         if rank_state.prompts is not None and self._publish_for_completions():
@@ -151,7 +152,7 @@ def report_metrics(generation: Generation) -> None:
     """Evaluate the current weights and report the metrics, if the program has an evaluation."""
     rank_state = generation.rank_state
     groups = generation.groups
-    evaluation = rank_state.engine.model.program.evaluate
+    evaluation = rank_state.program_evaluation
     if evaluation is None:
         return
     rank_state.page.enter(Activity.EVALUATE, rank_state.state.step)

@@ -45,6 +45,7 @@ from workers.numerics.early_stopping import MonitorState, should_stop
 from workers.numerics.metrics import aggregate_metrics, is_sampled_step
 from workers.numerics.sampling import MAX_STEPS
 from workers.numerics.state import LazyArrays
+from workers.program import Evaluation
 from workers.rank.host_channel import HostChannel
 from workers.rank.preparation import Prepared
 from workers.rank.progress_metrics import ProgressMetrics, find_rank_peak, is_source_step
@@ -191,9 +192,9 @@ class RankState:
         return str(export.eval_prompts) if export is not None and export.eval_prompts else None
 
     @property
-    def has_evaluation(self) -> bool:
-        """Whether the program defines an evaluation."""
-        return self.engine.model.program.evaluate is not None
+    def program_evaluation(self) -> Evaluation | None:
+        """The evaluation that the program defines."""
+        return self.engine.model.program.evaluate
 
     @property
     def has_storage_error(self) -> bool:
