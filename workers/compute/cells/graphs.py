@@ -8,14 +8,25 @@ from mindspore import Parameter, Tensor, nn, ops
 
 from workers.compute.cells.loss_reader import LossReader, list_scalars, weigh_loss
 from workers.compute.cells.loss_scale import Scaling
-from workers.compute.cells.precision import outputs_of
-from workers.data.collate import find_keywords, read_signature
+from workers.data.collate import bind_keywords, find_keywords, read_signature
 from workers.program import Program
+
+
+def _bind_network(program: Program, *, is_training: bool) -> Callable[..., Any]:
+    """Return a function that runs the network on its columns, and casts mixed precision outputs to float32."""
+    network = bind_keywords(program.network, find_keywords(program, is_training=is_training))
+    if not hasattr(program.network, "amp_strategy"):
+        return network
+
+    def run(*batch: Tensor) -> Any:
+        return ops.mixed_precision_cast(ms.float32, network(*batch))
+
+    return run
 
 
 def make_loss_call(program: Program, *, is_training: bool = True) -> Callable[..., Any]:
     """Return a function of the training or the evaluation columns that returns whatever the user's loss does."""
-    network = outputs_of(program, is_training=is_training)
+    network = _bind_network(program, is_training=is_training)
     loss = program.loss
 
     def call(*batch: Tensor) -> Any:
@@ -143,7 +154,7 @@ class Evaluate(nn.Cell):  # type: ignore[misc]
 
 
 def _evaluator(program: Program, reader: LossReader) -> Callable[..., Any]:
-    network = outputs_of(program, is_training=False)
+    network = _bind_network(program, is_training=False)
     sums = program.evaluate.sums if program.evaluate is not None else None
     if sums is None:
         return make_loss_function(program, reader)
@@ -156,7 +167,7 @@ def _evaluator(program: Program, reader: LossReader) -> Callable[..., Any]:
 
 def _make_outputs_evaluator(program: Program, reader: LossReader) -> Callable[..., Any]:
     assert program.evaluate is not None
-    network = outputs_of(program, is_training=False)
+    network = _bind_network(program, is_training=False)
     sums = program.evaluate.sums
     function = program.loss if sums is None else sums
     has_names = bool(program.evaluate.names)

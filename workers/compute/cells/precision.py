@@ -4,7 +4,6 @@ MindSpore runs matmuls in float16 or bfloat16, and normalization, softmax and ot
 scaling is in loss_scale.py.
 """
 
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -13,7 +12,6 @@ from mindspore import Tensor, amp, nn, ops
 
 from workers.common.wire.protocol import Precision
 from workers.compute.cells.chain import CellSequence, chain_of, is_chain
-from workers.data.collate import bind_keywords, find_keywords
 from workers.program import Program
 
 COMPUTE_DTYPES = {"fp32": ms.float32, "fp16": ms.float16, "bf16": ms.bfloat16}
@@ -59,15 +57,3 @@ def enable_mixed_precision(network: nn.Cell, precision: Precision) -> None:
     """Enable automatic mixed precision if it is configured."""
     if precision.compute != "fp32":
         amp.auto_mixed_precision(network, "auto", COMPUTE_DTYPES[precision.compute])
-
-
-def outputs_of(program: Program, *, is_training: bool) -> Callable[..., Any]:
-    """Return a function that runs the network on its columns, and casts mixed precision outputs to float32."""
-    network = bind_keywords(program.network, find_keywords(program, is_training=is_training))
-    if not hasattr(program.network, "amp_strategy"):
-        return network
-
-    def run(*batch: Tensor) -> Any:
-        return ops.mixed_precision_cast(ms.float32, network(*batch))
-
-    return run
