@@ -14,6 +14,7 @@ FOLDER = ROOT / "tests" / "programs" / "python_semantics"
 REFUSED = {
     "RareBranch": "graph_constant_draw",
     "PrivateGenerator": "graph_constant_draw",
+    "NoiseBesideLayerDrop": "graph_constant_draw",
     "NewGenerator": "graph_constant_draw",
     "DrawInTensorBranch": "graph_constant_draw",
     "DrawForLaterShape": "graph_constant_draw",
@@ -30,7 +31,7 @@ REFUSED = {
     "HalvedRate": "graph_rate_in_place",
 }
 WARNED = {"RunningMean explicit": "graph_carried_state", "PrivateGenerator explicit": "graph_constant_draw"}
-RIGHT = ["UnusedCounters", "ConstantCache", "OrdinaryEffects"]
+RIGHT = ["UnusedCounters", "ConstantCache", "OrdinaryEffects", "DisabledLayerDrop"]
 
 
 @pytest.fixture(scope="module")

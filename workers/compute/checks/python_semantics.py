@@ -9,7 +9,7 @@ import math
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from types import CodeType
 from typing import Any
@@ -43,6 +43,7 @@ from workers.compute.engine.step import Step
 from workers.compute.graph.executor import GraphExecutor
 from workers.compute.internals.cells import get_buffers, get_own_parameters, get_primitives
 from workers.compute.rng.eager_checks import read_generators
+from workers.compute.rng.idle_draws import replacing_unit_draws
 from workers.data.seeding import preserving_generators
 from workers.numerics.state import Array, State
 from workers.program import Program
@@ -84,6 +85,8 @@ class Trial:
     """What has other values after a pass on other weights and samples."""
     is_repeatable: bool = True
     """Whether the output is the same after all earlier passes that were tried."""
+    has_idle_draws: bool = False
+    """Whether the passes draw numbers, but no result can depend on them."""
 
 
 class PythonCheck:
@@ -180,8 +183,10 @@ class PythonCheck:
         if trial is not None and trial.draws:
             return self._describe_draw(trial.draws)
         allowed = 0 if trial is None else trial.allowed_draws
-        self._ignores_draws = allowed == math.inf
-        if len(self._compiled_draws) > allowed:  # in a branch on a tensor, the evaluation or the update
+        self._ignores_draws = allowed == math.inf or (trial is not None and trial.has_idle_draws)
+        if (
+            len(self._compiled_draws) > allowed and not self._ignores_draws
+        ):  # in a branch on a tensor, the evaluation or the update
             return self._describe_draw(self._compiled_draws[-1])
         return NOTHING
 
@@ -247,13 +252,26 @@ class PythonCheck:
             with preserving_generators(), self._runner.restoring(), self._runner.uncompiled():
                 compiled = capture_state(self._roots, MAX_COPIED_SIZE)
                 try:
-                    return self._run_passes(self._initial)
+                    trial = self._run_passes(self._initial)
+                    return (self._run_without_draws(self._initial) if trial.draws else None) or trial
                 finally:
                     _restore(compiled)
         except Exception as error:  # noqa: BLE001 - some code runs only when it is compiled
             raise_if_fault(error)
             log.info("the network does not run in PyNative mode, so graph mode is not compared with it: %r", error)
             return None
+
+    def _run_without_draws(self, initial: PythonState) -> Trial | None:
+        """Return the trial of a program whose draws have no effect, or None if they may have one."""
+        try:
+            with replacing_unit_draws() as drawn:
+                trial = self._run_passes(initial)
+        except Exception as error:  # noqa: BLE001 - the code uses a drawn number, in any way
+            raise_if_fault(error)
+            log.debug("a random draw may have an effect: %r", error)
+            return None
+        has_other_draws = bool(trial.draws or trial.allowed_draws)
+        return replace(trial, has_idle_draws=True) if drawn and not has_other_draws else None
 
     def _run_passes(self, initial: PythonState) -> Trial:
         run = self._runner.run_python
