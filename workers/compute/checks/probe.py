@@ -101,6 +101,7 @@ def mark_corrections(
     applies = {
         "scale of the mean": model.scales_mean,
         "ignored scalar": model.network.ignores_scalars,
+        "metrics of the loss": model.network.reports_scalars,
         "lazy rows": has_lazy_rows,
         "ids out of range": bool(model.network.sparse_tables),
         "repeated bprop": repeats_bprop,
