@@ -21,11 +21,18 @@ from workers.rank.preparation import prepare
 CODE = Path(__file__).parents[1] / "programs" / "generated"
 
 
+def measure_first_step(prepared, options, page):
+    computed = prepared.step.compute(0, (0, options["shards"]), page, lambda: None)
+    prepared.step.release(list(computed.sums.values()))
+    return {name: value for name, value in aggregate_metrics(computed.records).items() if name != "loss"}
+
+
 def train(options, page):
     fields = {name: options[name] for name in ("execution", "precision", "steps", "shards")}
     spec = read_spec(CODE) | fields | {"shard_batch": options["micro_batch"], "params": options}
     prepared = prepare(work_of(checked(spec, 1), CODE, 0, ""))
     digests = prepared.probe(page)
+    metrics = measure_first_step(prepared, options, page) if "reports" in options else {}
     overflowed = []
     for index in range(options["steps"]):
         step(prepared, index, min(2, options["shards"]), page)
@@ -36,6 +43,7 @@ def train(options, page):
     return {
         "weights": [model.views[item.name].copy() for item in model.network.list_parameters()],
         "evaluation": aggregate_metrics(records, "eval_") if records else {},
+        "metrics": metrics,
         "overflowed": overflowed if model.scaler is not None else [],
         "corrections": digests["gradient"].split(", ")[1:],
         "notes": [*map(str, prepared.notes)],

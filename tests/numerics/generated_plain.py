@@ -32,6 +32,8 @@ def list_steps(options):
 
 def compute_loss(parts, options, x, labels):
     value = parts.loss(parts.network(x), labels)
+    if isinstance(value, dict):
+        value = value["loss"]
     if options["form"] in WEIGHTED:
         return value[0], Tensor(float(value[1]))
     return (value[0] if isinstance(value, tuple) else value) * len(x), Tensor(float(len(x)))
@@ -60,6 +62,16 @@ def run_step(parts, options, optimizer, batches):
     optimizer(tuple(Tensor(np.asarray(gradient * factor, np.float32)) for gradient in gradients))
 
 
+def measure_scalars(parts, options):
+    """Return the first step's means of the values in `reports`, which maps metrics to keys or positions."""
+    reports = options.get("reports", {})
+    batches = next(list_steps(options)) if reports else []
+    columns = [[Tensor(column[ids]) for column in parts.data] for ids in batches]
+    values = [parts.loss(parts.network(x), labels) for x, labels in columns]
+    sizes = [len(ids) for ids in batches]
+    return {name: np.average([float(each[key]) for each in values], weights=sizes) for name, key in reports.items()}
+
+
 def evaluate(parts, options):
     parts.network.set_train(False)
     x, labels = map(Tensor, parts.held_out)
@@ -79,6 +91,7 @@ def train(options, overflowed):
     if options["modes"] in TRAINING_MODES:
         parts.network.set_train()
     initial = [item.asnumpy().copy() for item in parts.network.get_parameters()]
+    metrics = measure_scalars(parts, options)
     optimizer = parts.optimizer(parts.network.trainable_params())
     sparse = nn.TrainOneStepCell(program.WithLoss(parts.network, parts.loss), optimizer) if options["sparse"] else None
     for step, batches in enumerate(list_steps(options)):
@@ -87,7 +100,7 @@ def train(options, overflowed):
         elif step not in overflowed:
             run_step(parts, options, optimizer, batches)
     weights = [item.asnumpy().copy() for item in parts.network.get_parameters()]
-    return {"initial": initial, "weights": weights, "evaluation": evaluate(parts, options)}
+    return {"initial": initial, "weights": weights, "metrics": metrics, "evaluation": evaluate(parts, options)}
 
 
 if __name__ == "__main__":

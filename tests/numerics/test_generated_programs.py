@@ -68,26 +68,45 @@ TRAINED = {
     "schedule in place": {"optimizer": "scheduled", "execution": "eager"},
     "unreached single sample": {"modes": "untouched", "samples": 17, "steps": 2, "execution": "eager"},
 }
+NAMED_METRICS = {"size": "size", "output_tokens": "tokens", "excess": "excess"}
+UNEVEN = {"samples": 9, "shards": 3, "steps": 3, "evaluation": "loss"}
+"""Each step has micro-batches of 4, 4 and 1 samples. The logits of the last have one element."""
+SKIPS = {"enclosed": True, "skips": True}
+REPORTING = {
+    "dict in a graph": UNEVEN | SKIPS | {"form": "named", "reports": NAMED_METRICS},
+    "dict in blocks": UNEVEN | {"form": "named", "reports": NAMED_METRICS, "execution": "blocks"},
+    "terms": UNEVEN | SKIPS | {"form": "with_terms", "reports": {"output_1": 1, "output_3": 3}, "execution": "eager"},
+    "second loss": UNEVEN | {"form": "with_second_loss", "reports": {"output_1": 1}, "execution": "eager"},
+    "logit": UNEVEN | SKIPS | {"form": "with_logits", "reports": {}, "execution": "eager", "evaluation": "sums"},
+    "weight": UNEVEN | {"form": "counted", "reports": {}, "execution": "eager"},
+    "hits": TRAINED["hits"] | {"reports": {"output_1": 1}},
+}
 REFUSED = {
     "last sample": ({"modes": "untouched", "samples": 17}, "refused_norm_remainder"),
     "single sample": ({"modes": "untouched", "micro_batch": 1, "execution": "eager"}, "refused_norm_single"),
     "sum and accuracy": ({"form": "summed_with_accuracy", "execution": "eager"}, "refused_loss_pair"),
-    "second loss": ({"form": "with_second_loss", "execution": "eager"}, "refused_two_losses"),
+    "two sums": ({"form": "summed_with_second_loss", "execution": "eager"}, "refused_two_losses"),
+    "sum, count and accuracy": ({"form": "counted_with_accuracy", "execution": "eager"}, "refused_values"),
 }
 NOTED = {
     "accuracy": "note_loss_metric",
     "hits": "note_loss_metric",
+    "terms": "note_loss_terms",
+    "second loss": "note_loss_terms",
+    "sum in a dict": "heard_note_sum",
     "adapter": "heard_note_modes",
     "left over": "note_training_mode",
     "compiled rate": "note_rate_in_place",
 }
 CORRECTED = {
     "fixed scale of tokens": ["scale of the mean"],
-    "hits": ["ignored scalar"],
+    "hits": ["ignored scalar", "metrics of the loss"],
     "lazy in blocks": ["lazy rows"],
     "left over": [],
 }
 NAMED = TRAINED | {name: case for name, (case, _) in REFUSED.items()} | {"compiled rate": {"optimizer": "halved"}}
+NAMED |= {"mean in blocks": UNEVEN | {"execution": "blocks"}}
+NAMED |= REPORTING | {"sum in a dict": {"form": "named_sum", "execution": "eager", "steps": 1}}
 
 
 def draw_program(number):
@@ -179,6 +198,18 @@ def test_generated_programs_train_as_in_plain_mindspore(case, results):
         assert re.search(pattern("refused_norm_remainder"), ours["refused"]), options
 
 
+@pytest.mark.parametrize("case", REPORTING)
+def test_further_scalars_are_reported_as_means_over_the_global_batch(case, results):
+    options, ours, plain = results[case]
+    assert_equal_to_plain(options, ours, plain)
+    assert ours["metrics"] == pytest.approx(plain["metrics"], rel=1e-5)
+
+
+@pytest.mark.parametrize(("case", "bare"), [("dict in blocks", "mean in blocks")])
+def test_further_scalars_change_no_bit_of_the_weights(case, bare, results):
+    assert flatten(results[case][1]["weights"]).tobytes() == flatten(results[bare][1]["weights"]).tobytes()
+
+
 @pytest.mark.parametrize("case", REFUSED)
 def test_programs_without_a_meaning_are_refused_at_startup(case, results):
     assert re.search(pattern(REFUSED[case][1]), results[case][1]["refused"])
@@ -202,3 +233,25 @@ def test_pipeline_stages_agree_on_a_fixed_scale_of_the_mean(execution, tmp_path)
     losses = [record.value for record in two.records if record.name == "loss"]
     assert losses[-2] < losses[0]
     assert two.result.weights_sha256 == one.result.weights_sha256
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(
+    ("execution", "layout", "options"),
+    [
+        ("graph", {"stages": 2}, {"is_chain": True}),
+        ("graph", {"tensor": 2}, SKIPS | {"slices": 2}),
+        ("blocks", {"stages": 2}, SKIPS),
+        ("blocks", {"weights": 2}, SKIPS),
+    ],
+)
+def test_further_scalars_are_equal_in_every_layout(execution, layout, options, tmp_path):
+    def run(ranks, **fields):
+        params = DEFAULTS | options | {"form": "named", "held_out": 4, "evaluation": "loss"}
+        found = train(CODE, ranks, tmp_path / str(ranks), execution=execution, params=params, **fields)
+        points = {(each.name, each.step, each.value) for each in found.records if each.name in NAMED_METRICS}
+        return points, found.result.weights_sha256, found.result.evaluation
+
+    one = run(1)
+    assert len(one[0]) == 6 * len(NAMED_METRICS)
+    assert run(2, layout=layout) == one

@@ -180,7 +180,7 @@ def confident(logits, labels):
 
 
 def named(logits, labels):
-    return {"loss": ce(logits, labels)}
+    return {"total": ce(logits, labels)}
 
 
 def frozen():
@@ -365,7 +365,7 @@ CASES = {
     "open lengths": lengths(True),
     "hidden": moving(False),
     "laplace": lambda ctx: ctx.Program(dense(Laplace()), adam, (X, Y), ce),
-    "two losses": lambda ctx: ctx.Program(dense(), adam, (X, Y), two_losses),
+    "two losses": lambda ctx: ctx.Program(dense(), momentum(1.0), (X, Y), two_losses),
     "three losses": lambda ctx: ctx.Program(WithLoss(three_losses), adam, (X, Y)),
     "named": lambda ctx: ctx.Program(dense(), adam, (X, Y), named),
     "each": lambda ctx: ctx.Program(dense(), adam, (X, Y), nn.SoftmaxCrossEntropyWithLogits(sparse=True)),

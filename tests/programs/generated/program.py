@@ -68,6 +68,29 @@ def with_second_loss(logits, labels):
     return mean(logits, labels), (logits**2).mean()
 
 
+def summed_with_second_loss(logits, labels):
+    return each_loss(logits, labels).sum(), (logits**2).sum()
+
+
+def counted_with_accuracy(logits, labels):
+    return each_loss(logits, labels).sum(), labels.shape[0], hits(logits, labels).mean()
+
+
+def with_terms(logits, labels):
+    return mean(logits, labels), (logits**2).mean(), logits, hits(logits, labels).sum()
+
+
+def named(logits, labels):
+    """The derivative of `excess` is infinite, and `tokens` is a metric of Muster's."""
+    excess = ops.relu(logits - 100).mean().sqrt() * (logits - logits).sum().sqrt()
+    size = (logits**2).mean()
+    return {"logits": logits, "size": size, "loss": mean(logits, labels), "tokens": 3, "excess": excess, "past": None}
+
+
+def named_sum(logits, labels):
+    return {"loss": each_loss(logits, labels).sum(), "count": labels.shape[0]}
+
+
 def sums(logits, labels):
     return each_loss(logits, labels).sum(), logits.abs().sum()
 
@@ -90,6 +113,12 @@ class WithLoss(nn.Cell):
 
     def construct(self, x, labels):
         return self.loss(self.network(x), labels)
+
+
+class WithOptionalLoss(WithLoss):
+    def construct(self, x, mask=None, labels=None):
+        logits = self.network(x if mask is None else x * mask)
+        return logits if labels is None else self.loss(logits, labels)
 
 
 class Decay(nn.learning_rate_schedule.LearningRateSchedule):
@@ -184,10 +213,15 @@ def make_parts(options):
 def build(ctx):
     options = ctx.params
     parts = make_parts(options)
+    skips = options.get("skips")
+    if skips:
+        parts.data, parts.held_out = ({"labels": labels, "x": x} for x, labels in (parts.data, parts.held_out))
+    if options.get("slices"):
+        ctx.slice(parts.network, options["slices"])
     evaluations = {"none": None, "loss": ctx.Evaluation(parts.held_out), "sums": ctx.Evaluation(parts.held_out, ("loss", "size"), sums)}
     network = parts.network.backbone if options.get("is_chain") else parts.network
     return ctx.Program(
-        network=WithLoss(network, parts.loss) if options["enclosed"] else network,
+        network=(WithOptionalLoss if skips else WithLoss)(network, parts.loss) if options["enclosed"] else network,
         loss=None if options["enclosed"] else parts.loss,
         optimizer=parts.optimizer,
         dataset=parts.data,
