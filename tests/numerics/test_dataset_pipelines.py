@@ -460,6 +460,13 @@ def test_values_between_map_operations_are_those_of_mindspore(ds):
     assert found == plain
 
 
+def test_a_pipeline_that_needs_unconverted_values_runs_as_in_0_4_0(ds):
+    rows = ds.NumpySlicesDataset(np.arange(3), ["x"], shuffle=False).map(lambda x: f"a b{x}")
+    pipeline = as_indexable(rows.map(lambda text: len(text.split())))
+    assert (pipeline[1], [*map(kind_of, pipeline.list_notes())]) == (2, ["note_unconverted_values"])
+    assert as_indexable(rows.map(np.char.upper)).list_notes() == []
+
+
 def test_a_compose_with_functions_draws_the_random_numbers_of_a_direct_call(ds):
     """Releases up to 0.4.0 called it as a whole, and the weights of their jobs depend on these numbers."""
     vision = ds.vision

@@ -31,6 +31,11 @@ def list_steps(call: Any, replaced: Sequence[Operator] | None) -> list[Operator]
     return [*_insert_conversions(steps)]
 
 
+def converts_values(call: Any) -> bool:
+    """Return whether a map() call may convert what one of its operations returns."""
+    return any(_is_function(each) or _is_python(each) for each in flatten_operators(call.operations))
+
+
 def _insert_conversions(steps: Sequence[Step]) -> Iterator[Operator]:
     has_objects = False
     is_python = False

@@ -17,7 +17,7 @@ from mindspore.dataset.engine import datasets as operations
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.data import samplers
-from workers.data.conversion import list_steps
+from workers.data.conversion import converts_values, list_steps
 from workers.data.draws import derive_seed, digest_sampler, run_sampler, run_shuffle
 from workers.data.nodes import (
     ConcatNode,
@@ -33,6 +33,7 @@ from workers.data.nodes import (
 from workers.data.order import map_permutation
 from workers.data.pairing import Operators, pair_operators
 from workers.data.samplers import Draw, SamplerChain
+from workers.data.seeding import preserving_generators, seed_sample
 from workers.data.sources import Source, open_source
 from workers.numerics.sampling import Ids
 
@@ -114,8 +115,30 @@ class TreeBuilder:
         """The ids of the take() and skip() operations that act as a split."""
         self.is_drawn_per_epoch = False
         self._chains: dict[Hashable, SamplerChain] = {}
+        self._converts = True
+        self._choose_conversion(root)
         self._operators, notes = pair_operators(root, self._read_first_row)
         self.notes += notes
+
+    def _choose_conversion(self, root: Any) -> None:
+        """Pass objects between map() calls unconverted, as releases up to 0.4.0 did, if only that can read a row."""
+        calls = [each for each in _walk(root) if isinstance(each, operations.MapDataset)]
+        if not any(converts_values(call) for call in calls[:-1]) or self._can_read(root):
+            return
+        self._converts = False
+        if self._can_read(root):
+            self.notes.append(Reason.of("note_unconverted_values"))
+        else:
+            self._converts = True
+
+    def _can_read(self, dataset: Any) -> bool:
+        try:
+            with preserving_generators():
+                seed_sample(0)
+                self._read_first_row(dataset, {})
+        except Exception:  # noqa: BLE001 - the job reports the error when it reads the row
+            return False
+        return True
 
     def _read_first_row(self, dataset: Any, operators: Operators) -> None:
         self._operators = operators
@@ -133,7 +156,8 @@ class TreeBuilder:
         """Return the rows of an operation. Raise ProgramError if it is unsupported."""
         match dataset:
             case operations.MapDataset():
-                steps = list_steps(dataset, self._operators.get(id(dataset)))
+                replaced = self._operators.get(id(dataset))
+                steps = list_steps(dataset, replaced) if self._converts else replaced or dataset.operations
                 return MapNode(self._build_input(dataset, need), steps, dataset.input_columns, dataset.output_columns)
             case operations.RenameDataset():
                 names = dict(zip(dataset.input_column_names, dataset.output_column_names, strict=True))
