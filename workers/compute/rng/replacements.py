@@ -14,6 +14,7 @@ from mindspore.ops.operations.nn_ops import PadV3
 from workers.compute.rng.dropout import HashDropoutOf, HashNormal, HashUniform
 
 Maker = Callable[..., Callable[..., Any]]
+cast = ops.Cast()
 
 
 def make_replacements(dropout: HashDropoutOf, uniform: HashUniform, normal: HashNormal) -> dict[Any, Maker]:
@@ -61,8 +62,8 @@ def _make_sampling_replacements(uniform: HashUniform, normal: HashNormal) -> dic
 
     def integers(seed: int = 0, seed2: int = 0) -> Callable[..., Any]:
         def call(shape: Any, low: Any, high: Any) -> Any:
-            first = ops.cast(low, ms.int64)  # the width of the range may not fit 32 bits
-            width = (ops.cast(high, ms.int64) - first).to(ms.float32)
+            first = cast(low, ms.int64)  # the width of the range may not fit 32 bits
+            width = (cast(high, ms.int64) - first).to(ms.float32)
             return (first + ops.floor(uniform(shape) * width).to(ms.int64)).to(ms.int32)
 
         return call
