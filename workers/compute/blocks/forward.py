@@ -50,7 +50,7 @@ from workers.compute.engine.executor import MicroBatch
 from workers.compute.engine.network import Network
 from workers.compute.engine.side_effects import Watchlist, refuse_undeclared
 from workers.compute.internals import autograd
-from workers.compute.internals.cells import has_backward_hook
+from workers.compute.internals.cells import has_backward_hook, is_lazily_inlined
 from workers.compute.rng.dropout import Hashing
 from workers.compute.rng.eager_checks import find_draws, read_generators, refusing_random_operators
 from workers.compute.tensor_parallel.sums import Sum
@@ -363,6 +363,9 @@ class ForwardPass:
         return graph
 
     def _compile(self, block: Block, inputs: Sequence[Variable], tree: Tree, records: bool) -> CompiledBlock | Reason:
+        lacks_backward_graph = records and is_cpu_target() and any(map(is_lazily_inlined, block.cells))
+        if lacks_backward_graph:  # MindSpore may not raise this error until the backward pass
+            return Reason.of("python_compiler", error="lazy_inline")
         seed_sample(self.blocks.seed)
         create = partial(CompiledBlock, block, tree, inputs, self.blocks.store.parameters, self.blocks.upcast_buffers)
         create = partial(create, is_loss=self._is_loss(block))

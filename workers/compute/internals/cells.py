@@ -57,6 +57,11 @@ def has_backward_hook(cell: nn.Cell) -> bool:
     return bool(vars(cell).get("_lazy_backward_hook"))
 
 
+def is_lazily_inlined(cell: nn.Cell) -> bool:
+    """Return whether the cell's constructor is decorated with `lazy_inline`."""
+    return str(getattr(cell, "cell_init_args", "")).startswith("lazy_inline_")
+
+
 def clear_wrappers(cell: Any) -> bool:
     """Turn off PyNative mode's own differentiation and recomputation of a cell. Return whether the latter was on.
 
