@@ -13,7 +13,6 @@ from pathlib import Path
 import numpy as np
 from mindspore import nn
 
-from workers.data.mixture import create_mixture
 from workers.numerics.sampling import Sampling
 
 MICRO_BATCHES, FEATURES, HELD_OUT = 4, 6, 16
@@ -49,11 +48,14 @@ def list_rows(ctx, inputs, labels):
     """Return the rows that the job reads, by step index and micro-batch."""
     length = ctx.steps * ctx.batch
     if ctx.params.get("mixture"):
+        from workers.data.mixture import create_mixture  # release 0.3.0 lacks it, and runs this program too
+
         sources = split_sources(inputs, labels)
         stream = create_mixture(sources, WEIGHTS, PHASES, batch=ctx.batch, seed=ctx.seed, shuffle=True).train
         rows = [each.row + length * (each.source == "second") for each in map(stream.locate, range(length))]
     else:
-        rows = Sampling(length, MICRO_BATCHES, ctx.batch // MICRO_BATCHES, ctx.seed).get_order(0)
+        sampling = Sampling(length, MICRO_BATCHES, ctx.batch // MICRO_BATCHES, ctx.seed)
+        rows = [sampling.ids(index, micro_batch) for index in range(ctx.steps) for micro_batch in range(MICRO_BATCHES)]
     return np.reshape(rows, (ctx.steps, MICRO_BATCHES, -1))
 
 
