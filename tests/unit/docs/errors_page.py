@@ -173,7 +173,7 @@ NESTED = {
     ),
     "conformance_mismatch.remedy": "conformance_remedy_.*",
     "conformance_difference.what": "conformance_(loss|tensor)",
-    "conformance_tensor.what": "conformance_(output|gradient|buffer|update)",
+    "conformance_tensor.what": "conformance_(output|gradient|buffer|update|clipped)",
     "advice_takes.what": "advice_meant",
     "all_refused.why": "class_differs probe_differs",
     "closed.nodes": "closed_node",
@@ -190,7 +190,7 @@ NESTED = {
     "handover_failed.why": "handover_timeout",
     "hangs.how": "hangs_stopped hangs_silent",
     "hangs_in.how": "hangs_idle hangs_busy",
-    "heard_note_python.reason": "python_(state|statistics|differs|argument|random|alias|call|hooks|compiler)",
+    "heard_note_python.reason": "python_(state|statistics|differs|argument|random|alias|call|hooks|compiler|bprop)",
     "heard_optimizer_layout.why": (
         "heard_optimizer_(coupled|whole_tensor|positional|untraceable) optimizer_reads_values"
     ),
