@@ -40,6 +40,8 @@ USUAL = ("graph", "blocks", "eager", "one-bit", "lora", "script")
 TEAM_JOBS = ("program", "script")
 SWEEP = "sweep"
 """Stands for the stored sweep among the names of jobs. Its result is that of the winner."""
+UPGRADED = {(RELEASE_0_3, "rollback")}
+"""The jobs that take no ranks of this tree beside those of their release. All others keep their numeric probes."""
 CPUS = 4
 UNKNOWN_MACHINE = ("{}", "{}", "")
 Machines = dict[str, list[str]]
@@ -51,6 +53,7 @@ Resume = Callable[[Muster, Collection[str]], dict[str, Json]]
 class Outcome:
     """The jobs that this tree has resumed, and the summaries of those that the release has resumed, by name."""
 
+    release: str
     jobs: dict[str, Json]
     released: dict[str, Json]
 
@@ -120,14 +123,18 @@ class StoredInstallation:
     tree: Path = ROOT
     python: Path = PYTHON
 
+    @property
+    def release(self) -> str:
+        return self.stored.parent.name
+
     def resume_in_both(self, names: Collection[str], compared: Collection[str]) -> Outcome:
         """Resume jobs in this tree. The ranks of the `compared` ones must match the release's numeric probes."""
         released = self._resume_in_release(compared)
         machines = {job: columns for each in released.values() for job, columns in each["machines"].items()}
-        return Outcome(self._serve(self.tree, "current", {*names, *compared}, machines), released)
+        return Outcome(self.release, self._serve(self.tree, "current", {*names, *compared}, machines), released)
 
     def _resume_in_release(self, names: Collection[str]) -> dict[str, Json]:
-        release = self.stored.parent.name
+        release = self.release
         summaries = {name: find_recorded(release, f"{self.stored.name}/{name}") for name in names}
         if missing := [name for name, summary in summaries.items() if summary is None]:
             for name, job in self._serve(extract_release(release, self.folder), "released", missing, {}).items():
@@ -205,6 +212,7 @@ def check_same_end(outcome: Outcome, name: str) -> None:
     current = summarize(outcome.jobs[name])
     assert current["result"] == outcome.released[name]["result"]
     assert current["losses"] == outcome.released[name]["losses"]
+    assert ("UPGRADED" in outcome.jobs[name]["kinds"]) == ((outcome.release, name) in UPGRADED)
 
 
 def list_cases(release: str, names: Collection[str], *marks) -> list:

@@ -48,6 +48,12 @@ def start_ranks(spec, code, scratch, trees, below=0):
         run.end()
 
 
+def list_differences(first, second):
+    """Return the entries of the numeric class and the probe that both ranks report, with different values."""
+    entries, others = (report.numeric_class | report.probe for report in (first, second))
+    return {name for name in entries.keys() & others.keys() if entries[name] != others[name]}
+
+
 def summarize(result):
     return result.weights_sha256, result.ledger, result.evaluation, result.best, result.step_counts
 
@@ -64,6 +70,7 @@ def test_a_new_rank_joins_a_job_of_the_latest_release(execution, latest_tree, tm
     gate.write_text("2")
     with start_ranks(spec, COMBINED, tmp_path / "run", [latest_tree, ROOT]) as run:
         old, new = run.ranks
+        assert list_differences(old.report, new.report) <= {"rules"}, "the controller would reject the new rank"
         run.send_plan(1, [0])
         eventually(lambda: old.report.step >= 2, 60)
         run.send_plan(2)
