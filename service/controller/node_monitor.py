@@ -17,6 +17,7 @@ from service.control.health.nodes import (
     find_failing_nodes,
     find_faulty_devices,
     find_miscomputing_nodes,
+    find_refused_device,
     find_suspects,
     find_unhealthy_nodes,
 )
@@ -42,6 +43,8 @@ class NodeMonitor:
         self._last: dict[str, Health] = {}
         self._healths: dict[str, Health] = {}
         self._recorded: dict[str, set[int]] = {}
+        self._refused_devices: dict[str, Reason] = {}
+        """By node. A job would use up its retries before the next poll of the devices."""
         self._is_convicted: dict[tuple[str, str], bool | None] = {}
         """By job and suspected node: whether the job's next passed audit ran without the node. None until it passes."""
 
@@ -83,9 +86,15 @@ class NodeMonitor:
         """Record, once per host, the node health check that it ran before starting its rank."""
         known = self._recorded.setdefault(job, set())
         for number, observed in seen.hosts.items():
-            if isinstance(observed, Reporting) and observed.report.health is not None and number not in known:
+            if not isinstance(observed, Reporting) or number in known:
+                continue
+            if observed.report.health is not None:
                 known.add(number)
                 self._record_health(observed.report.node, observed.report.health)
+            elif fault := find_refused_device(observed.report):
+                known.add(number)
+                self._refused_devices[observed.report.node] = fault
+                self.invalidate()
 
     def _record_health(self, node: str, health: Health) -> None:
         """Keep the better of a node's last two measurements: other work may have slowed one of them down."""
@@ -115,7 +124,9 @@ class NodeMonitor:
         new = [alive[node] for node in unhealthy if node in alive and not alive[node].closed]
         if len(new) >= sum(node.is_schedulable for node in alive.values()):
             new = []
-        faulty = find_faulty_devices(node for node in alive.values() if not node.closed)
+        usable = {node.id: node for node in alive.values() if not node.closed}
+        faulty = {node: fault for node, fault in self._refused_devices.items() if node in usable}
+        faulty |= find_faulty_devices(usable.values())
         new = [node for node in new if node.id not in faulty] + [alive[node] for node in faulty]
         unhealthy |= faulty
         if new:
@@ -125,3 +136,4 @@ class NodeMonitor:
             log.warning("nodes quarantined", nodes={cordon.name: cordon.why for cordon in cordons})
             # Discard the measurements behind the quarantine, so that only new ones count afterwards.
             self._healths = {node: health for node, health in self._healths.items() if node not in unhealthy}
+        self._refused_devices = {}

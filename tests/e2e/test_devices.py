@@ -74,6 +74,11 @@ def reopen_node(muster):
     muster.client.wish_node(node["id"], "uncordon")
 
 
+def wait_quarantine(muster):
+    """Return the node once it is closed and its telemetry shows the fault, which a starting host may notice first."""
+    return muster.wait_node(lambda node: node["closed"] and any(each["health"] == "failed" for each in node["devices"]))
+
+
 def assert_conforms(result):
     [verdict] = result["conformance"]
     assert verdict["outcome"] == "passed", verdict["text"]
@@ -128,7 +133,7 @@ def test_device_faults_are_named_and_keep_the_hash(muster, tmp_path, digits):
 
     device = job.inject("lost")
     assert has_code(job.wait_failure("RANK_CRASH"), "device_error", kind="NPU")
-    assert has_code(muster.wait_node(lambda node: node["closed"])["closed"], "device_failed", device=f"NPU {device}")
+    assert has_code(wait_quarantine(muster)["closed"], "device_failed", device=f"NPU {device}")
     assert_reports_failed_device(muster, device)
     job.wait_recovery(1)
     muster.node.repair()
@@ -180,7 +185,7 @@ def test_the_only_rank_of_a_job_loses_its_device_and_resumes_after_the_repair(mu
     job.scale(1)
     job.inject("lost")
     job.wait_failure("RANK_CRASH")
-    muster.wait_node(lambda node: node["closed"])
+    wait_quarantine(muster)
     eventually(lambda: muster.client.job(job.id)["phase"] == "WAITING", 60)
     muster.node.repair()
     reopen_node(muster)

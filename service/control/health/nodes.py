@@ -15,9 +15,9 @@ from service.control.state.job import GenerationState, Snapshot
 from service.control.state.observation import Node, Notice
 from service.control.state.workers import Provider
 from service.labels import ISOLATION_KEY
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Reason, parts_of, walk
 from workers.common.wire.devices import describe_faults
-from workers.common.wire.reports import Health
+from workers.common.wire.reports import Health, HostReport
 
 CORDON: Final = "cordon"
 DRAIN: Final = "drain"
@@ -148,6 +148,16 @@ def find_unhealthy_nodes(healths: Mapping[str, Health]) -> dict[str, Reason]:
 def find_faulty_devices(nodes: Iterable[Node]) -> dict[str, Reason]:
     """Return the nodes with an accelerator that reports a fault. Ray cannot exclude a single device."""
     return {node.id: fault for node in nodes if (fault := describe_faults(node.devices))}
+
+
+def find_refused_device(report: HostReport) -> Reason | None:
+    """Return the fault of a device on which a host has refused to start its rank."""
+    failure = report.rank.failure
+    is_before_rank = report.health is None  # afterwards, a job's own code could report any failure
+    if failure is None or not is_before_rank:
+        return None
+    faults = (part for part in walk(parts_of(failure.summary)) if part["kind"] == "device_failed")
+    return next((Reason.of("device_failed", **fault["values"]) for fault in faults), None)
 
 
 def find_miscomputing_nodes(outcomes: Iterable[HostOutcome]) -> dict[str, Reason]:

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import msgspec
 import pytest
 
 from service.control.health.nodes import (
@@ -26,7 +27,7 @@ from tests.builders import NOW, at, capacity, report
 from tests.databases import Databases
 from tests.unit.service.scheduling.builders import claim, offers_for
 from workers.common.messages.reason import Reason
-from workers.common.wire.reports import Health
+from workers.common.wire.reports import Failure, Health, RankReport
 
 WELL = Health(0.001, 0.004, 0.01, 0.001)
 TWO = capacity(a=4, b=4).nodes
@@ -138,6 +139,26 @@ def test_last_node_is_never_quarantined(database: str | None, tmp_path: object) 
     )
     store.open("node-b", at(34))
     assert not any(node.closed for node in warden.refresh_cordons(nodes, at(35)).nodes)
+    databases.close()
+
+
+def test_a_device_that_a_host_refuses_quarantines_its_node_before_the_next_poll(tmp_path):
+    databases = Databases(tmp_path, None)
+    term = new_term(databases.engine, "test", NOW)
+    store = CordonStore(databases.engine)
+    JobStore(databases.engine, term).show_nodes(TWO, NOW)
+    monitor = NodeMonitor(store, term)
+    monitor.refresh_cordons(Capacity(TWO), NOW)
+    fault = Reason.of("device_failed", device="NPU 3", why="Critical")
+    failure = Failure("storage", Reason.of("heard_start_failed", why=Reason.of("refused_node", why=fault)), "", 0)
+    refused = msgspec.structs.replace(report(1).report, node="a", rank=RankReport(failure=failure), health=None)
+    from_a_rank = msgspec.structs.replace(refused, node="b", health=WELL)
+    seen = Seen({1: Reporting(refused), 2: Reporting(from_a_rank)})
+    monitor.record_health_checks("job", seen)
+    assert [fault in node.closed for node in monitor.refresh_cordons(Capacity(TWO), at(1)).nodes] == [True, False]
+    store.open("node-a", at(2))
+    monitor.record_health_checks("job", seen)
+    assert not any(node.closed for node in monitor.refresh_cordons(Capacity(TWO), at(20)).nodes)
     databases.close()
 
 
