@@ -197,7 +197,10 @@ PROGRAMS: dict[str, Pattern] = {
         lambda: program(Losing("loss and logits"), loss=None),
         lambda: program(Losing("loss"), loss=None),
     ),
-    "returns two losses": Pattern(lambda: program(Losing("two losses"), loss=None)),
+    "returns two losses": Pattern(
+        lambda: program(Losing("two losses"), loss=None),
+        lambda: program(Losing("loss"), loss=None),
+    ),
     "returns a loss for each sample": Pattern(lambda: program(Losing("one a sample"), loss=None)),
     "a loss with weights": Pattern(lambda: program(loss=Centres())),
     "one weight at two places": Pattern(lambda: program(Tied())),
