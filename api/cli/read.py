@@ -256,15 +256,16 @@ def metrics(
 
 
 def _print_csv(client: Client, job: str, wanted: dict[str, str]) -> None:
+    # Nothing is printed before the first request: for a job's name, it fails, and the command is repeated with the id.
+    rows = client.rows(job, "metrics", after=-1, limit=CSV_PAGE_POINTS, **wanted)
     sys.stdout.write(format_csv([CSV_COLUMNS], "\n"))
-    after = -1
-    while rows := client.rows(job, "metrics", after=after, limit=CSV_PAGE_POINTS, **wanted):
+    while rows:
         # A full page may end in the middle of a step. That step is read again with the next page.
         last = rows[-1]["step"]
         complete = [row for row in rows if row["step"] < last] if len(rows) == CSV_PAGE_POINTS else rows
         cells = ([row.get(column) for column in CSV_COLUMNS] for row in map(decode_floats, complete))
         sys.stdout.write(format_csv(cells, "\n"))
-        after = complete[-1]["step"]
+        rows = client.rows(job, "metrics", after=complete[-1]["step"], limit=CSV_PAGE_POINTS, **wanted)
 
 
 @command

@@ -112,6 +112,7 @@ def test_jobs_are_found_by_unique_name_or_id_prefix(bench, muster):
     for command in ("status", "events", "logs", "metrics", "generations", "checkpoints"):
         assert muster(command, "模型 a") == muster(command, "j1")
         assert "404" in muster(command, "模型", code=3)
+    assert muster("metrics", "模型 a", "--csv") == muster("metrics", "j1", "--csv")
     for option in ("--resume", "--go-on"):
         output = muster("clone", "模型 a", option, "--json", "--set=name=copy")
         assert json.loads(output)["spec"]["start_from"]["job"] == "j1"
