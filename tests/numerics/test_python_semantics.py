@@ -31,13 +31,14 @@ REFUSED = {
     "HalvedRate": "graph_rate_in_place",
 }
 WARNED = {"RunningMean explicit": "graph_carried_state", "PrivateGenerator explicit": "graph_constant_draw"}
+INTERPRETED = ["LazyTable", "LazyTableInDict"]
 RIGHT = ["UnusedCounters", "ConstantCache", "OrdinaryEffects", "DisabledLayerDrop"]
 
 
 @pytest.fixture(scope="module")
 def outcomes(request, tmp_path_factory):
     cases = list_selected(request, "outcomes")
-    unchecked = [f"{case} unchecked" for case in cases if case not in REFUSED]
+    unchecked = [f"{case} unchecked" for case in cases if case not in (*REFUSED, *INTERPRETED)]
     folder = tmp_path_factory.mktemp("semantics")
     run_module("tests.numerics.python_semantics", FOLDER, *cases, *unchecked, folder=folder)
     return json.loads((folder / "found.json").read_text())
@@ -57,6 +58,11 @@ def test_the_refusal_names_the_line(case, outcomes):
     assert "weights" not in outcomes[case]
     assert_named(case, REFUSED[case], outcomes[case])
     assert ("refused_default_graph" in outcomes[case]["codes"]) == ("explicit" not in case)
+
+
+@pytest.mark.parametrize("case", INTERPRETED)
+def test_a_loss_that_the_compiler_only_interprets_is_refused_with_a_remedy(case, outcomes):
+    assert "refused_interpreted" in outcomes[case]["codes"], outcomes[case]
 
 
 @pytest.mark.parametrize("case", WARNED)

@@ -219,6 +219,7 @@ NESTED = {
     "ranks_not_multiple.near": "either_count",
     "refused_dataset.what": "dataset_(dict|loader|type)",
     "refused_hidden.what": "who_both who_update who_evaluation",
+    "refused_interpreted.who": "who_network who_loss",
     "refused_no_tensor.who": "who_network who_loss",
     "refused_node.why": "computes_wrong storage_mismatch peer_unreachable",
     "refused_pipeline.why": "refused_(has|filter|buckets|padded|sync|after_batch|repeat)",

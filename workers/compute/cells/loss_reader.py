@@ -56,8 +56,9 @@ class LossReader:
         pairs = zip(keys, values[1:], strict=True)
         return {name_loss_output(key): value for key, value in pairs if key not in self.outputs}
 
-    def _select_scalars(self, keys: Sequence[Key], shapes: Sequence[Shape]) -> tuple[int, ...]:
+    def _select_scalars(self, keys: Sequence[Key], shapes: Sequence[Shape] | None) -> tuple[int, ...]:
         """Return a number for the keys of the further scalars, followed by their positions. A tuple has no `keys`."""
+        shapes = self._require_inferred(shapes)
         is_weighted_pair = self.reads_weight and not keys and len(shapes) == 2
         loss_key = LOSS_KEY if keys else 0
         keys = keys or range(len(shapes))
@@ -74,13 +75,20 @@ class LossReader:
             self._selections.append(selection)
         return self._selections.index(selection), *places
 
-    def _is_weight(self, shapes: Sequence[Shape]) -> bool:
+    def _is_weight(self, shapes: Sequence[Shape] | None) -> bool:
+        shapes = self._require_inferred(shapes)
         has_scalars = any(map(_is_scalar, shapes))
         self.has_scalars |= has_scalars
         self.has_outputs |= not has_scalars
         is_weight = self.reads_weight and has_scalars and len(shapes) == 1
         self.has_read_weight |= is_weight
         return is_weight
+
+    def _require_inferred(self, shapes: Sequence[Shape] | None) -> Sequence[Shape]:
+        """The compiler passes None for the shapes of a value that it leaves to the interpreter."""
+        if shapes is None:
+            raise TypeError(f"Muster[refused_interpreted {self.who} ]")
+        return shapes
 
 
 def _is_scalar(shape: Shape) -> bool:
