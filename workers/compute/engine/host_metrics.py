@@ -16,7 +16,7 @@ from mindspore import Tensor, train
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason, abridge, kind_of
 from workers.common.wire.protocol import Monitor
-from workers.compute.device.arrays import is_floating, to_host, to_numpy_type, view_tensor
+from workers.compute.device.arrays import is_floating, to_host, to_numpy_type, view_tensor, wrap_array
 from workers.compute.device.faults import raise_if_fault
 from workers.data.evaluation_batches import add_part_names, list_monitored_metrics, name_part_metric
 from workers.data.evaluation_outputs import BatchOutputs, concatenate_batches, map_leaves
@@ -102,7 +102,7 @@ def _update_metric(metric: Any, batches: Sequence[BatchOutputs]) -> Any:
     metric.clear()
     for batch in batches:
         if inputs := _select_inputs(metric, batch):
-            metric.update(*map_leaves(lambda array: Tensor.from_numpy(np.array(array)), inputs))
+            metric.update(*map_leaves(lambda array: wrap_array(np.array(array)), inputs))
     return metric.eval()
 
 
