@@ -101,7 +101,7 @@ NOTED = {
 CORRECTED = {
     "fixed scale of tokens": ["scale of the mean"],
     "hits": ["ignored scalar", "metrics of the loss"],
-    "lazy in blocks": ["lazy rows"],
+    "lazy in blocks": ["lazy rows", "ids out of range"],
     "left over": [],
 }
 NAMED = TRAINED | {name: case for name, (case, _) in REFUSED.items()} | {"compiled rate": {"optimizer": "halved"}}
