@@ -136,7 +136,7 @@ endef
 test: system check lint-js ## run the checks, the fast tests, and a real run for each claim of the README (limit: 15 minutes)
 	$(SUITE) -n $(TEST_WORKERS) $(BY_FILE) -m "(claim or ($(SLOW)) and not ($(RANKS))) and not ($(NOT_CI))"
 
-test-mechanisms: system setup cann ## run the other tests with real ranks; needs root and the Git history, and installs PyTorch (limit, with make test: 35 minutes)
+test-mechanisms: system setup cann ## run the other tests with real ranks; needs root and the Git history, and installs PyTorch (limit, with make test: 45 minutes)
 	@test $$(id -u) = 0 || { echo "the node and isolation tests need root; run make test-mechanisms as root"; exit 2; }
 	$(SUITE) -n $(TEST_WORKERS) $(BY_FILE) -m "($(RANKS)) and not (claim or $(NOT_CI))"
 
