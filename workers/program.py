@@ -259,7 +259,13 @@ class Context:
         return self._hooks.vocabulary.VocabEmbedding(self.Sum, table, padding_idx)
 
     def VocabCrossEntropy(  # noqa: N802
-        self, table: Sequence[Any], ignore_index: int = -100, *, reduction: str = "sum", chunk_size: int | None = None
+        self,
+        table: Sequence[Any],
+        ignore_index: int = -100,
+        *,
+        reduction: str = "sum",
+        chunk_size: int | None = None,
+        z_loss: float = 0.0,
     ) -> Any:
         """Return a vocabulary-parallel loss cell that takes hidden states and labels, with `table` as output head.
 
@@ -270,9 +276,13 @@ class Context:
 
         With `chunk_size`, it holds only `chunk_size` × `chunk_size` logits at a time, and on CPUs skips ignored labels.
         An accelerator always uses chunks, of its own size, and computes the logits in `precision.compute`.
+
+        With `z_loss`, the gradient includes that of `z_loss` × the squared logsumexp of each counted token's logits.
+        The returned loss stays the cross-entropy.
         """
         hooks = self._hooks
-        return hooks.vocabulary.VocabCrossEntropy(self.Sum, table, ignore_index, reduction, chunk_size, hooks.operators)
+        arguments = self.Sum, table, ignore_index, reduction, chunk_size, hooks.operators
+        return hooks.vocabulary.VocabCrossEntropy(*arguments, z_loss=z_loss)
 
     def BlockwiseAttention(self, block_size: int = 256, scale: float | None = None) -> Any:  # noqa: N802
         """Return a causal attention cell whose memory is linear in the sequence length.

@@ -154,6 +154,8 @@ class VocabCrossEntropy(nn.Cell):  # type: ignore[misc]
         reduction: str = "sum",
         chunk_size: int | None = None,
         operators: OperatorSelector | None = None,
+        *,
+        z_loss: float = 0.0,
     ) -> None:
         super().__init__()
         if reduction not in ("sum", "none"):
@@ -162,6 +164,7 @@ class VocabCrossEntropy(nn.Cell):  # type: ignore[misc]
         self.chunked = _create_chunked(DEFAULT_CHUNK_SIZE if chunk_size is None else chunk_size, operators)
         self.ignore_index = ignore_index
         self.reduction = reduction
+        self.z_loss = float(z_loss)
         self.is_chunked = chunk_size is not None or not is_cpu_target()
         self.max_rows = max(table.shape[0] for table in tables)
 
@@ -174,7 +177,12 @@ class VocabCrossEntropy(nn.Cell):  # type: ignore[misc]
         is_chunked = self.is_chunked or hidden.shape[0] * self.max_rows >= MAX_CPU_LOGITS
         columns = self.partitions(hidden, labels * counted, *((counted, self.chunked) if is_chunked else ()))
         weights = _cast(counted, ms.float32)
-        losses = (ops.logsumexp(columns[:, :-1], 1, True) - columns[:, -1:]) * weights
+        logsumexps = ops.logsumexp(columns[:, :-1], 1, True)
+        losses = logsumexps - columns[:, -1:]
+        if self.z_loss:  # adds exactly zero, with the gradient of z_loss × logsumexp²
+            fixed = ops.stop_gradient(logsumexps)
+            losses = losses + (logsumexps - fixed) * (fixed * (2 * self.z_loss))
+        losses = losses * weights
         return losses.reshape(shape) if self.reduction == "none" else (losses.sum(), weights.sum())
 
 

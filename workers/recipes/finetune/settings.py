@@ -93,6 +93,19 @@ class Params:
             commands=[PRETRAIN],
         ),
     ] = False
+    depth_scaled_init: Annotated[
+        bool,
+        Option(
+            "Model",
+            ("Depth-scaled initialization", "按深度缩放初始化"),
+            (
+                "from scratch, scale the initial output weights of attention and MLP by 1/sqrt(2 x layers)",
+                "从零训练时，将注意力和 MLP 的初始输出权重乘以 1/sqrt(2 x 层数)",
+            ),
+            is_fixed=True,
+            commands=[PRETRAIN],
+        ),
+    ] = False
     tokenizer: Annotated[
         str | None,
         Option(
@@ -517,6 +530,18 @@ class Params:
             ("maximum gradient norm; 0 disables", "梯度范数上限，0 表示不裁剪"),
         ),
     ] = 1.0
+    z_loss: Annotated[
+        float,
+        Option(
+            "Training",
+            ("Z-loss", "Z-loss 系数"),
+            (
+                "coefficient of the squared logsumexp of the logits, commonly 1e-4; reported losses exclude it",
+                "logits 的 logsumexp 平方项的系数，常用值为 1e-4；报告的损失不含此项",
+            ),
+            commands=[PRETRAIN],
+        ),
+    ] = 0.0
     blockwise_above: Annotated[
         int,
         Option(
@@ -597,7 +622,8 @@ def create_loss(
     is_frozen = params.uses_lora and not params.lora_head and not params.add_tokens
     is_large |= is_frozen and sum(part.size for part in head) > MAX_UPCAST_HEAD
     chunk_size = LOSS_CHUNK_SIZE if is_large or is_long_context(params, lengths) else None
-    return ctx.VocabCrossEntropy(head, reduction=reduction, chunk_size=chunk_size)
+    z_loss = {"z_loss": params.z_loss} if params.z_loss else {}  # nodes of 0.4.0 refuse it
+    return ctx.VocabCrossEntropy(head, reduction=reduction, chunk_size=chunk_size, **z_loss)
 
 
 def select_data_options(params: Params, vocab_size: int) -> dict[str, Any]:
@@ -649,6 +675,8 @@ def _apply_pretraining(values: dict[str, Any]) -> dict[str, Any]:
     if values.get("model") and not values.get("from_scratch"):
         tokenizer = values.get("tokenizer")
         require(not tokenizer, "params.tokenizer", tokenizer, "no value, because a pretrained model has its own")
+        is_scaled = values.get("depth_scaled_init")
+        require(not is_scaled, "params.depth_scaled_init", is_scaled, "no value, because the weights are pretrained")
         return values
     for name in ("lora", "adapter", "frozen_layers"):
         value = values.get(name)

@@ -83,9 +83,11 @@ class DecoderLayer(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, scope: Scope, attention: nn.Cell, mlp: nn.Cell) -> None:
         super().__init__()
+        is_last = scope.config.post_norms
+        gain = scope.residual_scale if is_last else 1.0
         self.input_layernorm = scope.create_norm("input_layernorm", feeds_matmuls=True)
         self.self_attn = attention
-        self.post_attention_layernorm = scope.create_norm("post_attention_layernorm", not scope.config.post_norms)
+        self.post_attention_layernorm = scope.create_norm("post_attention_layernorm", not is_last, gain)
         self.mlp = mlp
 
     def construct(self, x: Tensor, mask: Tensor) -> Tensor:
@@ -99,7 +101,7 @@ class PostNormLayer(DecoderLayer):
     def __init__(self, scope: Scope, attention: nn.Cell, mlp: nn.Cell) -> None:
         super().__init__(scope, attention, mlp)
         self.pre_feedforward_layernorm = scope.create_norm("pre_feedforward_layernorm", feeds_matmuls=True)
-        self.post_feedforward_layernorm = scope.create_norm("post_feedforward_layernorm")
+        self.post_feedforward_layernorm = scope.create_norm("post_feedforward_layernorm", gain=scope.residual_scale)
 
     def construct(self, x: Tensor, mask: Tensor) -> Tensor:
         x = x + self.post_attention_layernorm(self.self_attn(self.input_layernorm(x), mask))

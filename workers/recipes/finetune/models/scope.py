@@ -26,9 +26,11 @@ ROW_PARALLEL = 1
 MULTIMODAL_TRUNK = "model.language_model"
 
 
-def initialize_norm(config: Config, width: int) -> Any:
-    """Return the weight with which a norm multiplies by 1."""
-    return initializer("zeros" if config.zero_centered_norms else "ones", width)
+def initialize_norm(config: Config, width: int, gain: float = 1.0) -> Any:
+    """Return the weight with which a norm multiplies by `gain`."""
+    if gain == 1:
+        return initializer("zeros" if config.zero_centered_norms else "ones", width)
+    return initializer(gain - 1 if config.zero_centered_norms else gain, width)
 
 
 class PaddedNormal(Initializer):  # type: ignore[misc]
@@ -147,9 +149,14 @@ class Scope:
         self.ctx.keep_stored_dtype(table)
         return self.bind(f"{name}.weight", table)
 
-    def create_norm(self, name: str, feeds_matmuls: bool = False) -> RMSNorm:
-        """Return a norm of the hidden states."""
-        [weight] = self.create_weight(f"{name}.weight", [initialize_norm(self.config, self.config.hidden_size)])
+    @property
+    def residual_scale(self) -> float:
+        """The factor of the initial weights that come last before a residual connection. Each layer has two."""
+        return float((2 * self.config.num_hidden_layers) ** -0.5) if self.params.depth_scaled_init else 1.0
+
+    def create_norm(self, name: str, feeds_matmuls: bool = False, gain: float = 1.0) -> RMSNorm:
+        """Return a norm of the hidden states, which initially multiplies them by `gain`."""
+        [weight] = self.create_weight(f"{name}.weight", [initialize_norm(self.config, self.config.hidden_size, gain)])
         return RMSNorm(weight, self.config, self.select_norm(feeds_matmuls))
 
     def select_norm(self, feeds_matmuls: bool = False) -> Normalize:
@@ -166,7 +173,8 @@ class Scope:
         They are the slices of the tensor `name` or, if it has the shape `stacked`, its consecutive matrices.
         """
         hidden = self.config.hidden_size
-        init = partial(Normal, self.config.initializer_range)
+        is_last = axis == ROW_PARALLEL and not self.config.post_norms  # a norm after it would undo the scale
+        init = partial(Normal, self.config.initializer_range * (self.residual_scale if is_last else 1))
         shapes = [(width, hidden) if axis == COLUMN_PARALLEL else (hidden, width) for width in map(int, widths)]
         slices = [initializer(init(), shape) for shape in shapes]
         weights = self.create_weight(name, slices, 0 if stacked else axis, stacked)
