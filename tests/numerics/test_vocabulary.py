@@ -51,3 +51,9 @@ def test_ids_outside_the_vocabulary_make_the_loss_nan(ids, labels):
 def test_more_partitions_than_rows_are_refused():
     with pytest.raises(ProgramError, match=pattern("vocabulary_parts")):
         build_model(12)
+
+
+@pytest.mark.parametrize("z_loss", [-1e-4, float("nan"), "1e-4"])
+def test_an_invalid_z_loss_is_refused(z_loss):
+    with pytest.raises(ProgramError, match=pattern("vocabulary_z_loss")):
+        VocabCrossEntropy(PlainSum, create_tables(11, 5, 1, "zeros"), -100, z_loss=z_loss)

@@ -5,8 +5,10 @@ logits. Operands are tiled explicitly, because MindSpore's CPU kernels do not ve
 accelerator, the partitions run as Python, and the loss is chunked and follows `precision.compute`.
 """
 
+import math
 from collections.abc import Callable, Sequence
 from itertools import pairwise
+from numbers import Real
 from typing import Any
 
 import mindspore as ms
@@ -146,7 +148,7 @@ class VocabEmbedding(nn.Cell):  # type: ignore[misc]
 class VocabCrossEntropy(nn.Cell):  # type: ignore[misc]
     """See Context.VocabCrossEntropy."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         make_sum: SumFactory,
         tables: Sequence[Parameter],
@@ -160,6 +162,8 @@ class VocabCrossEntropy(nn.Cell):  # type: ignore[misc]
         super().__init__()
         if reduction not in ("sum", "none"):
             raise ProgramError(Reason.of("vocabulary_reduction", reduction=repr(reduction)))
+        if not (isinstance(z_loss, Real) and 0 <= z_loss < math.inf):
+            raise ProgramError(Reason.of("vocabulary_z_loss", value=repr(z_loss)))
         self.partitions = make_sum([LogitsPartition(tables, index) for index in range(len(tables))])
         self.chunked = _create_chunked(DEFAULT_CHUNK_SIZE if chunk_size is None else chunk_size, operators)
         self.ignore_index = ignore_index
