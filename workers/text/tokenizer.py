@@ -98,6 +98,11 @@ class Tokenizer:
         found: int | None = self._backend.token_to_id(token)
         return found
 
+    def list_special_ids(self) -> set[int]:
+        """Return the ids of the special tokens. Other added tokens are text, such as GPT-NeoX's runs of spaces."""
+        marked = {index for index, token in self._backend.get_added_tokens_decoder().items() if token.special}
+        return marked | {index for index in map(self.find_id, self.special_tokens.values()) if index is not None}
+
     def count_ids(self) -> int:
         """Return the highest token id plus one. Some vocabularies have gaps."""
         return int(max(self.get_vocabulary().values())) + 1

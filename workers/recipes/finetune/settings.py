@@ -310,6 +310,18 @@ class Params:
             commands=[PRETRAIN],
         ),
     ] = None
+    check_tokens: Annotated[
+        bool,
+        Option(
+            "Data",
+            ("Check the end token", "检查结束 token"),
+            (
+                "refuse a source whose end token is absent or does not fit the tokenizer, instead of a warning",
+                "数据源的结束 token 缺失或与分词器不符时拒绝该数据源，而不只是警告",
+            ),
+            commands=[PRETRAIN],
+        ),
+    ] = True
     validation_samples: Annotated[
         int,
         Option(
