@@ -135,9 +135,9 @@ class JobOptions:
             "Training",
             ("Kept checkpoint interval", "检查点保留间隔"),
             (
-                "interval of the checkpoints that are kept for branches, in steps; by default up to five are kept, "
-                "the last at the start of the cooldown",
-                "为分支保留的检查点的间隔步数；默认最多保留五个，最后一个位于冷却开始处",
+                "interval of the checkpoints that are kept for branches, in steps; by default up to five are kept. "
+                "The one at the start of the cooldown is always kept, unless this is 0",
+                "为分支保留的检查点的间隔步数；默认最多保留五个。除非设为 0，否则总会保留冷却开始处的检查点",
             ),
             commands=[PRETRAIN],
         ),

@@ -14,6 +14,7 @@ from typing import Self
 import numpy as np
 from pydantic import Field
 
+from api.finetune.kept_checkpoints import update_kept_steps
 from api.finetune.pretrain_request import add_s3_secrets, count_step_tokens
 from api.finetune.report import Refusal, refusing
 from api.finetune.request import Json, Overrides
@@ -153,7 +154,9 @@ def plan_branch(parent: Parent, request: BranchRequest, step: int | None) -> Bra
         spec = derive_spec(parent, changes, point)
         if not isinstance(spec, Reason):
             notes = _explain_branch(parent, changes, point, spec, is_chosen=step is None)
-            return Branch({"name": _derive_name(parent, changes, point)} | spec, [*notes])
+            return Branch(
+                {"name": _derive_name(parent, changes, point)} | update_kept_steps(parent.spec, spec), [*notes]
+            )
         refusals[point.step] = spec
     why = refusals[min(refusals)] if refusals else Reason.of("branch_step_not_kept", job=parent.id, step=step)
     raise Refusal(_add_remedy(parent, changes, why, has_others=step is not None), "step")
@@ -406,22 +409,12 @@ def _explain_branch(
     yield Reason.of("branch_not_latest", start=start) if is_chosen and not is_latest else start
     if schedule.cooldown_steps:
         yield Reason.of("branch_cooldown", count=schedule.cooldown_steps, value=f"{schedule.floor:g}")
-    yield from _warn_of_unkept_cooldown(point, schedule, spec)
     if schedule.decay_steps and schedule.decay_steps < schedule.steps - schedule.cooldown_steps:
         yield Reason.of("branch_at_minimum", name=schedule.decay, step=schedule.decay_steps)
     yield from _explain_phases(parent, changes, point, params)
     yield from _explain_history(parent, point, params)
     if names := [*_list_numeric_changes(parent, spec, params)]:
         yield Reason.of("branch_other_settings", names=", ".join(names), step=point.step)
-
-
-def _warn_of_unkept_cooldown(point: BranchPoint, schedule: Schedule, spec: Json) -> Iterator[Reason]:
-    """Say if the inherited `keep_every` misses the step from which this branch could itself be extended."""
-    start = spec["steps"] - schedule.cooldown_steps
-    interval = SpecDraft.of({"name": "branch"} | spec).fields.checkpoint.keep_every
-    is_kept = interval > 0 and start % interval == 0
-    if point.step < start < spec["steps"] and not is_kept:
-        yield Reason.of("pretrain_cooldown_not_kept", step=start, value=interval)
 
 
 def _explain_phases(parent: Parent, changes: Changes, point: BranchPoint, params: Params) -> Iterator[Reason]:

@@ -11,6 +11,7 @@ from service.planning.configs import parse_config
 from workers.common.messages.reason import Reason
 from workers.common.wire.hub_access import HubAccess
 from workers.recipes.finetune.models import read_config
+from workers.recipes.finetune.models.config import Config
 from workers.recipes.finetune.settings import Params
 from workers.weights.huggingface.extension import compare_base, fetch_parts, read_trainable_adapter
 from workers.weights.huggingface.token_rows import describe_own_rows, find_own_rows
@@ -40,6 +41,7 @@ class CheckedModel:
     vocab_size: int
     parameters: int | None
     """The parameter count of the published model, or None if the planner cannot count it."""
+    config: Config
     notes: tuple[Reason, ...] = ()
 
 
@@ -58,7 +60,7 @@ def check_model(params: Params, hub: HubAccess, scratch: Path) -> CheckedModel:
     parameters = count_parameters(given, params.config)
     notes = _check_context(config.values, params)
     if not is_extended:
-        return CheckedModel(model.revision, model.folder, config.vocab_size, parameters, notes)
+        return CheckedModel(model.revision, model.folder, config.vocab_size, parameters, config, notes)
     vocab_size, own_rows = _read_vocabulary(model, adapter) if adapter else (config.vocab_size, [])
     new_ids = write_tokenizer(scratch, model.folder, adapter.folder if adapter else None, params.add_tokens)
     shutil.copyfile(model.folder / "config.json", scratch / "config.json")  # it may name stop tokens
@@ -67,7 +69,7 @@ def check_model(params: Params, hub: HubAccess, scratch: Path) -> CheckedModel:
         *describe_own_rows(own_rows, new_ids, params.add_tokens),
         *describe_changed_text(scratch, params.add_tokens),
     )
-    return CheckedModel(model.revision, scratch, max(vocab_size, new_ids.stop), parameters, notes)
+    return CheckedModel(model.revision, scratch, max(vocab_size, new_ids.stop), parameters, config, notes)
 
 
 def read_config_file(model: PretrainedModel) -> dict[str, Any]:

@@ -4,6 +4,7 @@ from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
+from api.finetune.checkpoint_size import estimate_checkpoint
 from api.finetune.model_checks import UNKNOWN_VOCAB_SIZE, check_model, count_parameters, read_config_file
 from api.finetune.report import Message, Report, refusing
 from api.finetune.source_checks import SourceAccess, Survey, plan_mixture, read_sources, review_plan
@@ -11,6 +12,7 @@ from workers.common.messages.reason import Reason, kinds_in
 from workers.common.spec.model import JobFields
 from workers.common.wire.hub_access import HubAccess
 from workers.numerics.lr_schedule import check_warmup
+from workers.recipes.finetune.models.config import Config
 from workers.recipes.finetune.pretraining import describe_new_model, read_vocab_size, require_tokenizer
 from workers.recipes.finetune.settings import Params
 from workers.tokens.vocabulary import Vocabulary, match_tokenizer
@@ -24,12 +26,14 @@ def check_pretraining(spec: JobFields, params: Params, hub: HubAccess, access: S
     check = _check_pretrained if params.is_pretrained else _check_from_scratch
     with refusing("sources"):
         survey = read_sources(spec, params, access)
-    revision, parameters, notes = check(params, survey, hub, scratch)
+    revision, config, parameters, notes = check(params, survey, hub, scratch)
     if spec.steps is None:  # an edited spec may count epochs
         return Report(revision=revision, notes=_abridge_notes([*notes, *survey.notes]))
     with refusing("weights"):
         plan = plan_mixture(spec, params, survey.catalogs)
     plan.parameters = parameters
+    if parameters and (sizes := estimate_checkpoint(config, params, parameters, spec.execution)):
+        plan.checkpoint_bytes, plan.frozen_bytes = sizes
     schedule_notes = check_warmup(params.schedule_steps or spec.steps, params.warmup, params.cooldown)
     notes = [*notes, *survey.notes, *review_plan(plan, params), *schedule_notes]
     trained = None if params.uses_lora or params.frozen_layers else parameters
@@ -51,20 +55,20 @@ def _abridge_notes(notes: list[Reason]) -> list[Message]:
 
 def _check_pretrained(
     params: Params, survey: Survey, hub: HubAccess, scratch: Path
-) -> tuple[str | None, int | None, list[Reason]]:
-    """Return the model's revision, its parameter count and notes."""
+) -> tuple[str | None, Config, int | None, list[Reason]]:
+    """Return the model's revision, its configuration, its parameter count and notes."""
     with refusing("model"):
         model = check_model(params, hub, scratch)
     tokenizer = PretrainedModel(model.tokenizer, str(params.model), model.revision)
     _match_vocabulary(params, survey, tokenizer, model.vocab_size, scratch)
     with refusing("sources"):
         survey.check_tokens(model.vocab_size)
-    return model.revision, model.parameters, [*model.notes]
+    return model.revision, model.config, model.parameters, [*model.notes]
 
 
 def _check_from_scratch(
     params: Params, survey: Survey, hub: HubAccess, scratch: Path
-) -> tuple[str | None, int | None, list[Reason]]:
+) -> tuple[str | None, Config, int | None, list[Reason]]:
     """Like `_check_pretrained`. The count is None if the vocabulary depends on a source that was not read."""
     field = "model" if params.model else "config"
     with refusing(field):
@@ -81,7 +85,7 @@ def _check_from_scratch(
     with refusing("sources"):
         survey.check_tokens(config.vocab_size)
     parameters = None if is_open else count_parameters(values, {})
-    return base.revision if base else None, parameters, []
+    return base.revision if base else None, config, parameters, []
 
 
 def _match_vocabulary(

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from pydantic import Field
 
+from api.finetune.kept_checkpoints import explain_count, select_kept_steps
 from api.finetune.report import Refusal, refusing
 from api.finetune.request import (
     Json,
@@ -41,7 +42,6 @@ from workers.common.spec.model import JobFields
 from workers.common.spec.secret_names import parse_names
 from workers.common.storage.config import is_s3
 from workers.numerics.blending import check_weighted_names
-from workers.numerics.lr_schedule import count_cooldown_steps, count_warmup_steps
 from workers.recipes.finetune.options import PRETRAIN
 from workers.recipes.finetune.settings import Params, read_params
 from workers.tokens.locations import PUBLIC_VARIABLE
@@ -55,9 +55,6 @@ MAX_BATCH_SEQUENCES = 1 << 16
 S3_SECRETS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 EVALUATIONS = 100
 MIN_EVALUATION_STEPS = 100
-KEPT_CHECKPOINTS = 5
-MIN_KEPT_STEPS = 100
-"""The default interval of kept checkpoints is longer, so aligning the cooldown with it moves that by under 1 %."""
 CHECKPOINT_SECONDS = 600
 RETRY_BUDGETS = {"NODE_LOST": None, "RANK_CRASH": 50, "HANG": 50, "STARTUP": 20}
 """Retry budgets count over a job's whole life, so the usual ones would end a long run on many nodes."""
@@ -115,7 +112,7 @@ def build_pretraining_spec(request: PretrainRequest) -> Json:
 
 
 def explain_pretraining(request: PretrainRequest, spec: Json) -> list[Reason]:
-    """Return notes on the job's length and default batch size, and on a cooldown that has no kept checkpoint."""
+    """Return notes on the job's length, its default batch size and the number of its checkpoints."""
     fields = read_fields(spec)
     if fields is None or fields.steps is None:
         return []
@@ -126,11 +123,8 @@ def explain_pretraining(request: PretrainRequest, spec: Json) -> list[Reason]:
     if not request.has_batch_size:
         default = _choose_batch_size(_read_budget(request, spec), fields.steps, params.length)
         notes += explain_batch_size(request, spec, default) or [Reason.of("pretrain_batch_chosen", batch=default)]
-    start = _find_cooldown_start(params.schedule_steps or fields.steps, params)
-    interval = fields.checkpoint.keep_every
-    is_kept = interval and start % interval == 0
-    if 0 < start < fields.steps and not is_kept:
-        notes.append(Reason.of("pretrain_cooldown_not_kept", step=start, value=interval))
+    if fields.start_from is None:  # otherwise submission does, since it knows the first step
+        notes += explain_count(fields.model_copy(update={"params": spec["params"]}))
     return notes
 
 
@@ -241,7 +235,7 @@ def _convert_tokens(request: PretrainRequest, spec: Json, step_tokens: int) -> J
 
 
 def _add_intervals(spec: Json) -> Json:
-    """Add the default intervals of evaluations and of kept checkpoints."""
+    """Add the default interval of evaluations, and the steps of the kept checkpoints."""
     params = _read_params(spec)
     fields = read_fields(spec)
     if fields is None or fields.steps is None or not isinstance(spec.get("checkpoint"), dict):
@@ -252,31 +246,7 @@ def _add_intervals(spec: Json) -> Json:
         spec = spec | {"evaluate_every": spec.get("evaluate_every", max(rounded, MIN_EVALUATION_STEPS))}
     else:
         spec = spec | {"eval_on_start": False}
-    start = _find_cooldown_start(steps, params)
-    given = fields.checkpoint.keep_every if "keep_every" in spec["checkpoint"] else None
-    interval, aligned = _align_cooldown(steps, params, given, "cooldown" not in spec["params"])
-    cooldown = {} if aligned == start else {"cooldown": steps - aligned}
-    return spec | {"params": spec["params"] | cooldown, "checkpoint": spec["checkpoint"] | {"keep_every": interval}}
-
-
-def _align_cooldown(steps: int, params: Params, interval: int | None, is_default: bool) -> tuple[int, int]:
-    """Return the interval of kept checkpoints and the start of the cooldown, if possible at a multiple of it.
-
-    A cooldown in steps stays. A fraction starts a few steps earlier, and the default may double in length.
-    """
-    start = _find_cooldown_start(steps, params)
-    warmup = count_warmup_steps(steps, params.warmup)
-    if interval is not None:
-        earlier = start - start % (interval or 1)
-        can_move = is_default and earlier > warmup and start - earlier <= steps - start
-        return interval, earlier if can_move else start
-    most = max(1, min(KEPT_CHECKPOINTS, start // MIN_KEPT_STEPS))
-    if start == steps:  # the final checkpoint is kept anyway
-        return steps // most, start
-    if params.cooldown < 1 and start - most >= warmup:
-        start -= start % most
-    return start // max(count for count in range(1, most + 1) if start % count == 0), start
-
-
-def _find_cooldown_start(steps: int, params: Params) -> int:
-    return steps - count_cooldown_steps(steps, params.warmup, params.cooldown)
+    is_turned_off = "keep_every" in spec["checkpoint"] and not fields.checkpoint.keep_every
+    is_given = is_turned_off or "keep_at" in spec["checkpoint"]
+    kept = [] if is_given else select_kept_steps(fields.model_copy(update={"params": spec["params"]}))
+    return spec | {"checkpoint": spec["checkpoint"] | {"keep_at": kept}} if kept else spec

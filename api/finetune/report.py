@@ -59,6 +59,10 @@ class Plan(BaseModel):
     tokens: int
     sources: list[SourcePlan]
     phases: list[PhasePlan]
+    checkpoint_bytes: int | None = None
+    """The estimated size of one checkpoint, without the frozen weights."""
+    frozen_bytes: int | None = None
+    """The estimated size of the frozen weights, which the job stores once."""
 
 
 class Report(BaseModel):

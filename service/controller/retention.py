@@ -93,7 +93,8 @@ class Retention:
         entries = {item.number: item for item in stored}
         started_from = snapshot.generation.from_step if snapshot.generation is not None else None
         surplus = {number for number, _ in old if number < verified}
-        surplus -= select_kept(stored, entries.keys() - surplus, job.spec.checkpoint.keep_every)
+        policy = job.spec.checkpoint
+        surplus -= select_kept(stored, entries.keys() - surplus, policy.keep_every, policy.keep_at)
         for number, step in old:
             # A rank may still read the checkpoint from which the generation started.
             if number in surplus and step != started_from:

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 
 from workers.common.messages.reason import Reason
+from workers.common.storage.lineage import is_kept_step
 from workers.common.wire.headers import PendingSave
 from workers.rank.generation import Generation
 from workers.rank.hooks import Hook, ReducedStep
@@ -151,8 +152,8 @@ class Checkpointer(Hook):
         step = rank_state.state.step
         if rank_state.is_done:
             return
-        keep_every = rank_state.work.checkpoint.keep_every
-        is_kept = keep_every > 0 and step > 0 and step % keep_every == 0
+        cadence = rank_state.work.checkpoint
+        is_kept = step > 0 and is_kept_step(step, cadence.keep_every, cadence.keep_at)
         if is_kept or rank_state.step_monitor.is_restore_point(step):
             self.save(Guarantee.PINNED)
         elif self._is_requested or self._saving.is_due_after(step):

@@ -11,6 +11,7 @@ from pydantic import ValidationError
 from api.cli.shell import connect, read_hub_variables
 from api.client import Client, MusterError, NotReachable, locate_pretraining
 from api.finetune.devices import CHOSEN_FIELDS, check_precision, choose_device
+from api.finetune.kept_checkpoints import explain_planned_size
 from api.finetune.memory import check_npu_memory
 from api.finetune.preflight import run_preflight
 from api.finetune.pretrain_request import PretrainRequest, build_pretraining_spec, explain_pretraining
@@ -98,7 +99,7 @@ def _check_spec(resolved: ResolvedSpec, files: dict[str, Path], max_records: int
     return {
         "spec": resolved.spec,
         "preview": report.model_dump(),
-        "warnings": [*resolved.warnings, *filter(None, [why])],
+        "warnings": [*resolved.warnings, *explain_planned_size(draft.fields, report.plan), *filter(None, [why])],
     }
 
 

@@ -10,6 +10,7 @@ from fastapi import APIRouter
 
 from api.finetune.devices import Choice, check_precision, choose_device, explain_rank_count, keep_device
 from api.finetune.isolation import report_skipped, run_isolated
+from api.finetune.kept_checkpoints import explain_planned_size
 from api.finetune.memory import check_npu_memory, find_npu_memory
 from api.finetune.pretrain_request import PretrainRequest, build_pretraining_spec, explain_pretraining
 from api.finetune.report import Refusal, Report
@@ -145,7 +146,11 @@ def _submit_request(
         report = check_job(submit_draft(draft, back, by, dry_run=True).spec, back, by.caller)
     memory_notes = _check_memory(draft.fields, report, back)
     submitted = submit_draft(draft, back, by, attempt.is_dry_run, attempt.key)
-    sizes = [*notes, *explain_rank_count(choice.spec, Supply.load(back))]
+    sizes = [
+        *notes,
+        *explain_planned_size(draft.fields, report.plan),
+        *explain_rank_count(choice.spec, Supply.load(back)),
+    ]
     chosen = format_warnings([*choice.notes, *sizes, *memory_notes])
     unchecked = [] if report.sample else report.notes
     return FinetuneSubmitted(

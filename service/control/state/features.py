@@ -59,6 +59,8 @@ def _list_required(job: Job, seen: Seen) -> Iterator[tuple[Feature, Reason]]:
         yield Feature.FRACTIONAL_EPOCHS, Reason.of("epochs_node_too_old")
     if spec.on_anomaly != "fail" or spec.audit or spec.checkpoint.keep_every or spec.replay_of:
         yield Feature.DIAGNOSIS, Reason.of("diagnosis_node_too_old")
+    if spec.checkpoint.keep_at:
+        yield Feature.KEPT_STEPS, Reason.of("argument_node_too_old", name="checkpoint.keep_at")
     if not spec.shuffle:
         yield Feature.DATASET_ORDER, Reason.of("shuffle_node_too_old")
     if job.desired_divisor > 1:

@@ -195,7 +195,7 @@ def test_the_service_submits_what_the_dry_run_shows_once(sdk, bench):
     )
     spec = sdk.job(done["id"])["spec"]
     assert (spec["params"], done["preview"], again["id"]) == (shown["spec"]["params"], shown["preview"], done["id"])
-    assert (spec["steps"], spec["checkpoint"]["keep_every"], spec["budgets"]["NODE_LOST"]) == (80, 64, None)
+    assert (spec["steps"], spec["checkpoint"]["keep_at"], spec["budgets"]["NODE_LOST"]) == (80, [64], None)
     assert any(has_code(text, "pretrain_heavy_repetition") for text in done["warnings"])
 
 

@@ -4,25 +4,22 @@ import json
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from api.client import locate_pretraining
 from api.finetune.pretrain_request import PretrainRequest, build_pretraining_spec, explain_pretraining
 from api.pretrain_options import format_count, parse_phases, parse_schedule_length, parse_sources, parse_tokens
 from tests.messages import pattern
 from workers.common.messages.reason import kind_of
-from workers.numerics.lr_schedule import Schedule
-from workers.recipes.finetune.settings import read_params, select_schedule_options
 
 BASE = {"model": "a/b", "sources": {"web": "/web", "code": "/code"}}
 
 
 def build(**options):
-    """Return the spec, and the codes of its notes."""
+    """Return the spec, and the codes of its notes, except the one on checkpoints that every job has."""
     request = PretrainRequest(**BASE | options)
     spec = build_pretraining_spec(request)
-    return spec, [*map(kind_of, explain_pretraining(request, spec))]
+    codes = map(kind_of, explain_pretraining(request, spec))
+    return spec, [code for code in codes if code != "pretrain_checkpoint_count"]
 
 
 @pytest.mark.parametrize(
@@ -155,25 +152,10 @@ def test_the_default_batch_depends_on_the_budget_and_never_silently_on_the_ranks
     assert wide["steps"] == -(-spec["steps"] // 2)
 
 
-@settings(max_examples=60, deadline=None)
-@given(st.integers(3, 2000) | st.integers(3, 10**7), st.sampled_from([None, 0.05, 0.5, 1, 37]))
-def test_the_step_before_the_cooldown_is_kept(steps, cooldown):
-    spec, notes = build(steps=steps, cooldown=cooldown)
-    schedule = Schedule(steps, **select_schedule_options(read_params(spec["params"])))
-    start = steps - schedule.cooldown_steps
-    kept, rest = divmod(start, spec["checkpoint"]["keep_every"])
-    assert (1 <= kept <= 5, rest, "pretrain_cooldown_not_kept" in notes) == (True, 0, False)
-    wanted = Schedule(steps, 1, 0.01, "wsd", cooldown=cooldown or 0.2).cooldown_steps
-    assert 0 <= schedule.cooldown_steps - wanted <= (0 if cooldown in (1, 37) else steps / 100)
-
-
-def test_a_given_interval_moves_only_the_default_cooldown():
-    spec, notes = build(steps=9999, keep_every=1000)
-    assert (spec["params"]["cooldown"], spec["evaluate_every"], notes[2:]) == (2999, 100, [])
-    spec, notes = build(steps=9999, keep_every=1000, cooldown=0.2)
-    assert (spec["params"]["cooldown"], notes[2:]) == (0.2, ["pretrain_cooldown_not_kept"])
-    spec, _ = build(steps=238_419, validation_samples=0, schedule="cosine")
-    assert (spec["checkpoint"]["keep_every"], spec.get("evaluate_every"), spec["eval_on_start"]) == (47683, None, False)
+def test_evaluations_have_an_interval_only_with_validation_samples():
+    assert build(steps=9999)[0]["evaluate_every"] == 100
+    spec, _ = build(steps=238_419, validation_samples=0)
+    assert (spec.get("evaluate_every"), spec["eval_on_start"]) == (None, False)
 
 
 def test_a_source_in_s3_gets_the_secrets_unless_it_is_public():

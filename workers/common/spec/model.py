@@ -299,6 +299,8 @@ class CheckpointPolicy(Section):
     """Number of most recent checkpoints to keep."""
     keep_every: Count = 0
     """Also save and keep a checkpoint at every multiple of this step count, for `muster replay` and `muster verify`."""
+    keep_at: Annotated[list[PositiveInt], Field(max_length=1000)] = []
+    """Also save and keep the checkpoints of these steps. `muster pretrain` lists up to five, for branches."""
 
 
 class AnomalyLimits(Section):
@@ -795,8 +797,9 @@ def find_sharding_conflicts(spec: JobFields, layout: Layout) -> Iterator[tuple[t
 
 def _diagnosis_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reason]]:
     if spec.script:
-        if spec.checkpoint.keep_every:
-            yield ("script", "checkpoint"), Reason.of("script_program_field", field="checkpoint.keep_every")
+        for name in ("keep_every", "keep_at"):
+            if getattr(spec.checkpoint, name):
+                yield ("script", "checkpoint"), Reason.of("script_program_field", field=f"checkpoint.{name}")
         return
     for name, is_used in (("on_anomaly", spec.on_anomaly != "fail"), ("audit", spec.audit > 0)):
         if is_used and spec.determinism == "relaxed":

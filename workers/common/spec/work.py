@@ -34,7 +34,12 @@ def build_work(spec: JobFields, job: str, host: int, storage: str, **overrides: 
         epochs=math.ceil(spec.epochs) if spec.epochs else None,
         exact_epochs=spec.epochs,
         shuffle=spec.shuffle,
-        checkpoint=Cadence(spec.checkpoint.every_steps, spec.checkpoint.every_seconds, spec.checkpoint.keep_every),
+        checkpoint=Cadence(
+            spec.checkpoint.every_steps,
+            spec.checkpoint.every_seconds,
+            spec.checkpoint.keep_every,
+            tuple(spec.checkpoint.keep_at),
+        ),
         anomaly=AnomalyPolicy(spec.on_anomaly, **spec.anomaly.model_dump()),
         audit=spec.audit,
         replay="check" if spec.replay_of else "",

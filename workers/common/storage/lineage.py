@@ -292,8 +292,15 @@ def find_rewound_step(storage: Storage, job: str) -> int:
     return max((entry.ended for entry in seals if entry.is_rewind), default=0)
 
 
-def select_kept(checkpoints: Sequence[Checkpoint], recent: Container[int], keep_every: int) -> set[int]:
-    """Return the numbers of the checkpoints to keep: the `recent` ones, those that they pin, and periodic ones."""
+def is_kept_step(step: int, keep_every: int, keep_at: Container[int]) -> bool:
+    """Return whether the spec's `checkpoint` section keeps the checkpoint of a step."""
+    return step in keep_at or (keep_every > 0 and step % keep_every == 0)
+
+
+def select_kept(
+    checkpoints: Sequence[Checkpoint], recent: Container[int], keep_every: int, keep_at: Sequence[int] = ()
+) -> set[int]:
+    """Return the numbers of the checkpoints to keep: the `recent` ones, those that they pin, and requested ones."""
     kept = {entry.number: entry for entry in checkpoints if entry.number in recent}
     for step in {pin.step for entry in kept.values() for pin in entry.pins if pin.reason != BEST}:
         if before := [entry for entry in checkpoints if entry.step <= step]:
@@ -301,13 +308,11 @@ def select_kept(checkpoints: Sequence[Checkpoint], recent: Container[int], keep_
             kept[latest.number] = latest
     steps = {pin.step for entry in kept.values() for pin in entry.pins if pin.reason in RESTART_PINS}
 
-    def is_periodic(entry: Checkpoint) -> bool:
-        if keep_every <= 0:
-            return False
-        is_branch = entry.generation == 0
-        return is_branch or entry.step % keep_every == 0
+    def is_requested(entry: Checkpoint) -> bool:
+        is_branch = entry.generation == 0 and bool(keep_every or keep_at)
+        return is_branch or is_kept_step(entry.step, keep_every, keep_at)
 
-    return {*kept, *(entry.number for entry in checkpoints if entry.step in steps or is_periodic(entry))}
+    return {*kept, *(entry.number for entry in checkpoints if entry.step in steps or is_requested(entry))}
 
 
 def branch(storage: Storage, start: Checkpoint, job: str) -> None:

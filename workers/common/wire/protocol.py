@@ -177,6 +177,7 @@ class Cadence(msgspec.Struct, frozen=True):
     every_steps: int
     every_seconds: float
     keep_every: int = 0
+    keep_at: tuple[int, ...] = ()
 
 
 class Monitor(msgspec.Struct, frozen=True):
