@@ -1,4 +1,4 @@
-"""Builds the recipe for each spec in a JSON list, and prints a summary of each model's initial weights."""
+"""Builds the recipe for each spec in a JSON list, and prints its initial weights' summary and their depth scaling."""
 
 import json
 import sys
@@ -34,6 +34,18 @@ def draw_weights(spec):
     return {name: np.concatenate(parts, axis) for (name, axis), parts in slices.items()}
 
 
+def describe_weights(spec):
+    """Return the summary without depth scaling, and the least and greatest factor of each tensor that it changes."""
+    plain, scaled = (draw_weights(spec | {"params": spec["params"] | {"depth_scaled_init": x}}) for x in (False, True))
+    factors = {}
+    for name, values in plain.items():
+        if not np.array_equal(values, scaled[name]):
+            offset = not values.any()  # a zero-centered norm
+            ratios = (scaled[name] + offset) / (values + offset)
+            factors[name] = [float(ratios.min()), float(ratios.max())]
+    return {"summary": summarize_weights(plain), "names": list(plain), "factors": factors}
+
+
 if __name__ == "__main__":
     set_mode("eager")
-    sys.stdout.write(json.dumps([summarize_weights(draw_weights(spec)) for spec in json.loads(sys.argv[1])]))
+    sys.stdout.write(json.dumps([describe_weights(spec) for spec in json.loads(sys.argv[1])]))

@@ -1,6 +1,7 @@
 """Pretraining from token files to exports, compared with transformers (finetune/generate_pretraining.py)."""
 
 import json
+import re
 
 import numpy as np
 import pytest
@@ -47,17 +48,33 @@ def test_losses_match_transformers(tmp_path, case):
     np.testing.assert_allclose(losses, EXPECTED[f"losses/{case}"], rtol=0, atol=2e-5)
 
 
-def test_initial_weights_are_distributed_as_in_transformers(tmp_path):
+@pytest.fixture(scope="module")
+def initial_weights(tmp_path_factory):
+    root = tmp_path_factory.mktemp("initial")
     configs = map(pretraining.read_enlarged_config, FAMILIES)
-    specs = [describe_job(tmp_path / "tokens.npy", {"config": config, "parts": 2}) for config in configs]
-    summaries = json.loads(run_module("tests.numerics.initial_weights", json.dumps(specs), folder=tmp_path))
-    for family, found in zip(FAMILIES, summaries, strict=True):
+    specs = [describe_job(root / "tokens.npy", {"config": config, "parts": 2}) for config in configs]
+    found = json.loads(run_module("tests.numerics.initial_weights", json.dumps(specs), folder=root))
+    return dict(zip(FAMILIES, found, strict=True))
+
+
+def test_initial_weights_are_distributed_as_in_transformers(initial_weights):
+    for family in FAMILIES:
+        found = initial_weights[family]["summary"]
         expected = EXPECTED[f"weights/{family}"]
         assert found.keys() == expected.keys()
         for name, (size, mean, deviation, zero_rows) in expected.items():
             tolerance = 5 * deviation * (2 / size) ** 0.5
             assert (found[name][0], found[name][3]) == (size, zero_rows), (family, name)
             assert found[name][1:3] == pytest.approx([mean, deviation], abs=tolerance), (family, name)
+
+
+def test_depth_scaling_applies_to_the_last_weights_before_each_residual_connection(initial_weights):
+    for family, found in initial_weights.items():
+        has_post_norms = family == "gemma3_text"
+        last = r"post_(attention|feedforward)_layernorm" if has_post_norms else r"(o|out|down)_proj"
+        assert [*found["factors"]] == [name for name in found["names"] if re.search(rf"\.{last}\.weight", name)]
+        layers = sum("input_layernorm" in name for name in found["names"])
+        np.testing.assert_allclose([*found["factors"].values()], (2 * layers) ** -0.5, rtol=1e-5, err_msg=family)
 
 
 @pytest.fixture(scope="module")
@@ -76,7 +93,7 @@ def describe_scratch_job(tmp_path_factory):
     "layout", [pytest.param(each, marks=pytest.mark.sample(1)) for each in ("tensor", "stages", "weights")]
 )
 def test_a_model_from_scratch_has_one_hash_in_every_layout(describe_scratch_job, tmp_path, layout):
-    spec = describe_scratch_job(3, parts=2)
+    spec = describe_scratch_job(3, parts=2, z_loss=0.01, depth_scaled_init=True)
     alone = train(PROGRAM, 1, tmp_path / "alone", **spec).result
     parallel = train(PROGRAM, 2, tmp_path / "parallel", **spec, layout={layout: 2}).result
     assert parallel.weights_sha256 == alone.weights_sha256

@@ -111,6 +111,8 @@ def test_a_mixture_is_read_from_json():
         {"phases": {5: [1]}},
         {"lora": 8},
         {"frozen_layers": 1, "model": "a/b", "from_scratch": True},
+        {"depth_scaled_init": True, "model": "a/b"},
+        {"z_loss": -1},
         {"min_learning_rate": 1},
         {"decay_steps": 5},
         {"cooldown": 2.5},
