@@ -23,6 +23,7 @@ UNKNOWN_METRICS_OR_EMA = re.compile(
     r"\b(?:Evaluation\.__init__\(\) got an unexpected keyword argument '(metrics)'"
     r"|Program\.__init__\(\) got an unexpected keyword argument '(ema_decay)')"
 )
+UNKNOWN_Z_LOSS = "Context.VocabCrossEntropy() got an unexpected keyword argument 'z_loss'"
 
 
 def find_missing_support(job: Job, seen: Seen, number: int) -> Reason | None:
@@ -42,6 +43,8 @@ def _list_required_by_program(report: HostReport) -> Iterator[tuple[Feature, Rea
         yield Feature.PRETRAINING, Reason.of("argument_node_too_old", name=match[1] or match[2])
     if failure and (match := UNKNOWN_METRICS_OR_EMA.search(failure.summary)):
         yield Feature.METRICS_AND_EMA, Reason.of("argument_node_too_old", name=match[1] or match[2])
+    if failure and UNKNOWN_Z_LOSS in failure.summary:
+        yield Feature.Z_LOSS, Reason.of("argument_node_too_old", name="z_loss")
 
 
 def _list_required(job: Job, seen: Seen) -> Iterator[tuple[Feature, Reason]]:

@@ -99,6 +99,16 @@ def test_a_host_of_release_0_4_0_is_named_if_it_lacks_metrics_or_the_moving_aver
     assert explain("Program", "metrics", old) is None, "no release has this argument"
 
 
+def test_a_host_of_release_0_4_0_is_named_if_it_lacks_the_z_loss():
+    def explain(features):
+        error = "Context.VocabCrossEntropy() got an unexpected keyword argument 'z_loss'"
+        failure = Failure("user", Reason.of("refused_raised", entry="a:b", type="TypeError", why=error), "", 0)
+        return find_missing_support(job(), Seen({1: report(1, features=features, failure=failure)}), 1)
+
+    assert explain(set(Feature) - {Feature.Z_LOSS}) == Reason.of("argument_node_too_old", name="z_loss")
+    assert explain(set(Feature)) is None
+
+
 def test_a_host_of_release_0_3_0_gets_no_pretraining_job():
     old = set(Feature) - {Feature.PRETRAINING}
 

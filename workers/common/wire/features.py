@@ -48,6 +48,8 @@ class Feature(StrEnum):
     """Token datasets, mixtures and the cooldown of `ctx.lr_schedule`."""
     METRICS_AND_EMA = "metrics_and_ema"
     """An evaluation's `metrics`, and a program's `ema_decay`."""
+    Z_LOSS = "z_loss"
+    """The argument of `ctx.VocabCrossEntropy`."""
     KEPT_STEPS = "kept_steps"
     """`checkpoint.keep_at`. The other ranks would wait for the shard of a rank that ignores it."""
 
