@@ -1,13 +1,17 @@
 """The options that a resumed job of the recipe must keep, because the checkpoint's weights or data position fix them.
 
 A pretraining job may change its schedule and its mixture. Its ranks refuse a change of the samples that were trained.
+They also refuse an exhausted schedule, which submission predicts here, before the job waits in the queue.
 """
 
 from api.finetune.request import Json
 from api.finetune_options import FILE_OPTIONS
 from workers.common.jobfolder import bundle
+from workers.common.messages.reason import Reason
+from workers.common.storage.lineage import Checkpoint
+from workers.numerics.lr_schedule import RemainingSchedule, Schedule
 from workers.recipes.finetune.options import FINETUNE, PRETRAIN, list_options
-from workers.recipes.finetune.settings import Params, read_params
+from workers.recipes.finetune.settings import Params, read_params, select_schedule_options
 
 FIXED = {
     command: ("model", "data", *(option.name for option in list_options(Params, command) if option.is_fixed))
@@ -15,11 +19,13 @@ FIXED = {
 }
 PROGRAM_FILES = (("program.py",), ("settings.py",), ("models/decoder.py", "decoder.py"))
 """Identifies the recipe by one file of each group. Bundles of release 0.2.0 have no `models` folder."""
+SCHEDULE_LENGTHS = ("decay_steps", "schedule_steps")
+"""The params that keep the schedule from growing with the job."""
 
 
 def list_changed_options(source: Json, resumed: Json, code: bytes) -> list[str]:
     """Return the fixed options in which two specs differ, if the new job's bundle is the fine-tuning program."""
-    if not all(any(bundle.has_file(code, name) for name in names) for names in PROGRAM_FILES):
+    if not _is_recipe(code):
         return []
     try:
         source_options = _read_options(source)
@@ -35,6 +41,35 @@ def list_changed_options(source: Json, resumed: Json, code: bytes) -> list[str]:
     if "lora" in changed:  # `lora: 0` has no targets, so they would differ too
         return [name for name in changed if name != "lora_targets"]
     return changed
+
+
+def create_schedule(steps: int, params: Params) -> Schedule:
+    """Return the learning rates of a job of the recipe. Raises ProgramError."""
+    return Schedule(**{"steps": steps} | select_schedule_options(params))
+
+
+def find_exhausted_schedule(source: Json, resumed: Json, start: Checkpoint, code: bytes) -> Reason | None:
+    """Return why a resumed pretraining job has no learning rate left, unless it only completes its source's plan."""
+    steps = resumed["steps"]
+    try:
+        params = read_params(resumed["params"])
+        source_options = select_schedule_options(read_params(source.get("params") or {}))
+    except ValueError:  # as above
+        return None
+    pinned = [name for name in SCHEDULE_LENGTHS if getattr(params, name)]
+    is_same_plan = (source.get("steps"), source_options) == (steps, select_schedule_options(params))
+    if not (pinned and steps) or is_same_plan or not _is_recipe(code):
+        return None
+    updates = start.manifest["head"].get("step_counts", {}).get("applied", start.step)
+    remaining = RemainingSchedule(create_schedule(steps, params).zero_from, steps, start.step, updates)
+    if not remaining.is_exhausted:
+        return None
+    overrides = " ".join(f"--set params.{name}=null" for name in pinned)
+    return Reason.of("resume_schedule_exhausted", why=remaining.describe(), overrides=overrides)
+
+
+def _is_recipe(code: bytes) -> bool:
+    return all(any(bundle.has_file(code, name) for name in names) for names in PROGRAM_FILES)
 
 
 def _read_options(spec: Json) -> Json:

@@ -66,6 +66,9 @@ def test_a_longer_or_shorter_list_of_rates_replaces_the_stored_one(tmp_path):
         assert resumed.result.weights_sha256 == expected.weights_sha256
         applied = [record.value for record in resumed.records if record.name == "learning_rate"]
         assert applied == pytest.approx(rates[2:])
+        assert not has_code("\n".join(resumed.reports[0].notes), "schedule_ends_early")
+    with pytest.raises(LocalFailed, match=pattern("schedule_exhausted")):
+        resume(tmp_path / "source", tmp_path / "exhausted", **select([0.2, 0.2, 0.0, 0.0]))
 
 
 @pytest.mark.endurance

@@ -42,6 +42,7 @@ from workers.numerics.averaging import DECAY_KEY, compute_decay, describe_decay_
 from workers.numerics.clipping import overflows
 from workers.numerics.digests import add_digests
 from workers.numerics.early_stopping import MonitorState, should_stop
+from workers.numerics.lr_schedule import RemainingSchedule
 from workers.numerics.metrics import aggregate_metrics, is_sampled_step
 from workers.numerics.sampling import MAX_STEPS
 from workers.numerics.state import LazyArrays
@@ -51,7 +52,7 @@ from workers.rank.preparation import Prepared
 from workers.rank.progress_metrics import ProgressMetrics, find_rank_peak, is_source_step
 from workers.rank.reporting import Reporting
 from workers.rank.restoring import describe_numeric_changes, restore
-from workers.rank.resuming import apply_settings, digest_tensors
+from workers.rank.resuming import apply_settings, check_remaining_schedule, digest_tensors
 from workers.rank.saving import Checkpointing
 from workers.rank.state_sync import StateExtras, undoing
 from workers.rank.step_commit import StepCommit
@@ -122,6 +123,7 @@ class RankState:
         notes += tuple(describe_decay_change(loaded.head, self._find_latest_decay()))
         if self.replay is None:
             notes += warn_of_long_rollbacks(self.step_monitor.history, self.work.anomaly, self.steps_total)
+            notes += tuple(check_remaining_schedule(self._describe_schedule(), self.state, loaded.head))
         if not loaded.step:
             self.step_monitor.note_initial_weights(self.state, self.engine.model)
         self.holds_state = True
@@ -133,6 +135,11 @@ class RankState:
             seconds=report.seconds | {"load": time.monotonic() - began},
             notes=report.notes + tuple(note for note in notes if note not in report.notes),
         )
+
+    def _describe_schedule(self) -> RemainingSchedule:
+        """Return the schedule from the job's first step on, so that each restart gives the same note."""
+        start = self.step_monitor.history.start
+        return RemainingSchedule(self.engine.model.update.zero_from, self.steps_total, start.total, start.applied)
 
     def _read_history(self, head: Json) -> History:
         history = msgspec.convert(head.get("history", {}), History)

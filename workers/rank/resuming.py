@@ -15,7 +15,8 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.storage.lineage import Json
 from workers.data.stream import StreamSampling
-from workers.numerics.optimizer_state import HYPERPARAMETER
+from workers.numerics.lr_schedule import RemainingSchedule
+from workers.numerics.optimizer_state import HYPERPARAMETER, RATE
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State
 
@@ -53,6 +54,21 @@ def apply_settings(state: State, head: Json, frozen: Mapping[str, str]) -> list[
     kept += [name for name, digest in digest_tensors(state, frozen).items() if digest != frozen[name]]
     notes = {"resume_settings_applied": applied, "resume_values_kept": kept}
     return [Reason.of(code, names=_join(names), job=head["source"]) for code, names in notes.items() if names]
+
+
+def check_remaining_schedule(remaining: RemainingSchedule, state: State, head: Json) -> list[Reason]:
+    """Refuse a new job whose schedule is exhausted, and warn if it ends early. Raises ProgramError.
+
+    A job that restarts is never refused, nor is one that completes the list of rates of its source.
+    """
+    if remaining.is_exhausted and "source" in head and not _has_same_rates(state, head.get("settings", {})):
+        raise ProgramError(Reason.of("schedule_exhausted", why=remaining.describe()))
+    return remaining.list_notes()
+
+
+def _has_same_rates(state: State, recorded: Mapping[str, str]) -> bool:
+    lists = {name: item.value for name, item in state.settings.items() if name.startswith(RATE) and item.value.ndim}
+    return bool(lists) and all(recorded.get(name) == _digest(rates) for name, rates in lists.items())
 
 
 def find_data_change(head: Json, step: int, mine: Sampling) -> Reason | None:

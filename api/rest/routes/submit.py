@@ -14,7 +14,7 @@ import yaml
 from fastapi import APIRouter, Body, Depends, Header, Request, Response
 from fastapi.concurrency import run_in_threadpool
 
-from api.finetune.resuming import list_changed_options
+from api.finetune.resuming import find_exhausted_schedule, list_changed_options
 from api.rest.access import Caller, Principal, resolve_team
 from api.rest.audit_log import annotate_audit_log, skip_audit_log
 from api.rest.backend import Back
@@ -238,10 +238,13 @@ def _check_finetune_options(draft: SpecDraft, start: Checkpoint, back: Backend) 
     if not code:
         return
     job = start.manifest["job"]
-    spec = draft.fields.model_dump(include={"params", "data"})
+    spec = draft.fields.model_dump(include={"params", "data", "steps"})
+    source = back.queries.job(job)["spec"]
     text = Reason.of("resume_option_changed", job=job)
-    for name in list_changed_options(back.queries.job(job)["spec"], spec, code):
+    for name in list_changed_options(source, spec, code):
         yield field_error(f"params.{name}", None, text)
+    if why := find_exhausted_schedule(source, spec, start, code):
+        yield field_error("steps", spec["steps"], why)
 
 
 def _create_job(

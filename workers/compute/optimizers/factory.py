@@ -1,5 +1,6 @@
 """Construction and validation of a program's optimizer: its parameters, loss scale and other hyperparameters."""
 
+import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
@@ -8,7 +9,7 @@ from mindspore import Parameter, nn
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.compute.internals.optimizers import is_rate_list
+from workers.compute.internals.optimizers import is_constant_rate, is_rate_list
 from workers.compute.optimizers.adamw import AdamW
 from workers.numerics.optimizer_state import HYPERPARAMETER
 from workers.numerics.state import Setting
@@ -119,6 +120,39 @@ def _read_initial_value(parameter: Parameter) -> object:
     return parameter.asnumpy() if parameter.init is None else None
 
 
+def find_zero_from(optimizer: nn.Optimizer) -> int | None:
+    """Return the number of updates after which all rates of an unsharded optimizer have fallen to 0 for good.
+
+    None if one stays positive or is unknown, or if none is ever positive, which the program must intend.
+    """
+    is_nested = any(each is not optimizer for each in _list_inner_optimizers(optimizer))  # it may skip inner updates
+    ignores_rate = isinstance(optimizer, nn.Rprop) or (isinstance(optimizer, nn.AdaFactor) and optimizer.relative_step)
+    if is_nested or ignores_rate:
+        return None
+    end = max(map(_find_rate_end, _list_group_rates(optimizer)), default=0)
+    return int(end) if 0 < end < math.inf else None
+
+
+def _find_rate_end(rate: Any) -> float:
+    """Return the number of updates up to the last positive rate. No cell is called, since it may have side effects."""
+    if type(rate) is nn.CosineDecayLR:
+        return math.inf if rate.min_lr else float(rate.decay_steps)
+    if type(rate) is nn.PolynomialDecayLR:
+        return math.inf if rate.end_learning_rate or rate.update_decay_steps else float(rate.decay_steps)
+    parameter = rate.learning_rate if is_rate_list(rate) or is_constant_rate(rate) else rate
+    values = _read_initial_value(parameter) if isinstance(parameter, Parameter) else None
+    if not isinstance(values, np.ndarray) or values.reshape(-1)[-1]:
+        return math.inf
+    return int(np.flatnonzero(values).max(initial=-1)) + 1
+
+
+def _list_group_rates(optimizer: nn.Optimizer) -> list[Any]:
+    """Return each distinct rate: a parameter or a cell."""
+    given = getattr(optimizer, "learning_rate", ())
+    rates = given if isinstance(given, tuple | list | nn.CellList) else [given]
+    return list({id(rate): rate for rate in rates}.values())
+
+
 def count_listed_rates(optimizer: nn.Optimizer) -> list[int]:
     """Return the length of each list of learning rates."""
     return [len(cell.learning_rate) for _, cell in optimizer.cells_and_names() if is_rate_list(cell)]
@@ -151,9 +185,7 @@ def compare_rate(optimizer: nn.Optimizer, batch: int) -> tuple[str, ...]:
 
 def _list_rates(optimizer: nn.Optimizer) -> Iterator[float]:
     """Yield the learning rates that are plain numbers."""
-    given = optimizer.learning_rate
-    groups = given if isinstance(given, tuple | list | nn.CellList) else [given]
-    for each in groups:
+    for each in _list_group_rates(optimizer):
         value = each.learning_rate if is_rate_list(each) else each
         if hasattr(value, "asnumpy"):
             yield float(value.asnumpy().max())

@@ -9,7 +9,7 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.storage.checkpoint import assign
 from workers.common.wire.protocol import Layout
-from workers.compute.optimizers.factory import read_settings
+from workers.compute.optimizers.factory import find_zero_from, read_settings
 from workers.compute.optimizers.gradient_hook import make_hooked_update
 from workers.compute.optimizers.joined import JoinedApply
 from workers.compute.optimizers.restriction import Restriction, get_user_name
@@ -53,6 +53,8 @@ class RankOptimizer:
     """The user's name of the unsharded optimizer's first parameter."""
     settings: Mapping[str, Setting]
     """The unsharded optimizer's hyperparameters in tensors."""
+    zero_from: int | None
+    """The number of updates after which all its learning rates stay at 0, if that is known."""
     scratch: Sequence[Parameter] = ()
     """Parameters of the graph that are not state: see JoinedApply."""
 
@@ -95,8 +97,9 @@ def shard_optimizer(
     state = {item.name for item in search.whole.get_parameters()} - trained
     first = search.trained[0].name
     settings = read_settings(search.whole, network.parameters)
+    zero_from = find_zero_from(search.whole)
     return RankOptimizer(
-        optimizer, graph, search.scale, weights, updated, shares, trained, state, first, settings, scratch
+        optimizer, graph, search.scale, weights, updated, shares, trained, state, first, settings, zero_from, scratch
     )
 
 

@@ -13,7 +13,7 @@ from workers.compute.optimizers.deferred import initialize
 from workers.compute.optimizers.eager.search import DeferredSearch
 from workers.compute.optimizers.eager.stock import find_user_code
 from workers.compute.optimizers.eager.update import EagerUpdate, list_constants
-from workers.compute.optimizers.factory import read_settings
+from workers.compute.optimizers.factory import find_zero_from, read_settings
 from workers.compute.optimizers.memory import allocate_like, bind, unbind
 from workers.compute.optimizers.search import Candidate
 from workers.compute.optimizers.sharding import RankOptimizer, UnshardableOptimizer
@@ -32,6 +32,7 @@ class OptimizerSharder:
         self.scale = self.search.scale
         self._state_names = {item.name for item in self.search.list_state(self.search.whole)}
         self._settings = read_settings(self.search.whole, network.parameters)
+        self._zero_from = find_zero_from(self.search.whole)
         self._verified: dict[tuple[frozenset[str], frozenset[str]], Candidate | str] = {}
         self._allocated: dict[int, tuple[Parameter, Value]] = {}
 
@@ -78,8 +79,19 @@ class OptimizerSharder:
         update = self.make_update(optimizer) if updated else None
         state = self._state_names
         first = self.search.trained[0].name
+        settings = self._settings
         return RankOptimizer(
-            optimizer, update, self.scale, weights, updated, shares, self.trained, state, first, self._settings
+            optimizer,
+            update,
+            self.scale,
+            weights,
+            updated,
+            shares,
+            self.trained,
+            state,
+            first,
+            settings,
+            self._zero_from,
         )
 
     def release_except(self, current: RankOptimizer) -> None:
