@@ -30,9 +30,17 @@ SLOTS = BoundedSemaphore(4)
 
 
 def run_isolated(
-    spec: JobFields, files: Mapping[str, Path], hub: HubAccess, box: Sandbox | None = None, is_one_machine: bool = True
+    spec: JobFields,
+    files: Mapping[str, Path],
+    hub: HubAccess,
+    box: Sandbox | None = None,
+    is_one_machine: bool = True,
+    inherited: Mapping[str, str] | None = None,
 ) -> Report:
-    """Check a job. Raises Refusal. A check that cannot finish is skipped with a note, since the job repeats it."""
+    """Check a job. Raises Refusal. A check that cannot finish is skipped with a note, since the job repeats it.
+
+    `inherited` is as for `SourceAccess`.
+    """
     if not SLOTS.acquire(blocking=False):
         return report_skipped(Reason.of("finetune_busy"))
     try:
@@ -42,8 +50,9 @@ def run_isolated(
                 if name := _hand_over(Path(folder), files):
                     return report_skipped(Reason.of("isolation_not_copied", name=name, limit=MAX_COPY_BYTES >> 20))
                 hub = HubAccess(box.build_environment(hub.variables))
-            body = {"spec": spec.model_dump(mode="json"), "files": list(files), "hub": hub.variables}
-            return _run_process(folder, json.dumps(body | {"is_one_machine": is_one_machine}), box)
+            body: dict[str, Any] = {"spec": spec.model_dump(mode="json"), "files": list(files), "hub": hub.variables}
+            body |= {"is_one_machine": is_one_machine, "inherited": inherited or {}}
+            return _run_process(folder, json.dumps(body), box)
     finally:
         SLOTS.release()
 
@@ -114,7 +123,7 @@ def main() -> None:
     body = json.load(sys.stdin)
     spec = JobFields.model_validate(body["spec"])
     files = {name: Path(name) for name in body["files"]}
-    access = SourceAccess(sees_all_paths=body["is_one_machine"])
+    access = SourceAccess(sees_all_paths=body["is_one_machine"], inherited=body.get("inherited", {}))
     try:
         result = run_preflight(spec, files, HubAccess(body["hub"]), MAX_RECORDS, access).model_dump()
     except Refusal as error:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
@@ -17,8 +18,9 @@ from workers.common.spec.model import JobFields
 from workers.common.storage.config import is_s3
 from workers.numerics.blending import Blend, create_blend, plan_sources
 from workers.recipes.finetune.settings import Params
-from workers.tokens.catalog import Catalog, TokenFile, count_samples, read_catalog, resolve_end_token
+from workers.tokens.catalog import Catalog, TokenFile, count_samples, resolve_end_token
 from workers.tokens.locations import PUBLIC_VARIABLE, File, Location, open_location
+from workers.tokens.pinning import JobFiles, explain_added, take_inventory
 
 PATH_DEPENDENT = frozenset({"tokens_not_found", "tokens_path_denied", "tokens_path_failed", "tokens_file_missing"})
 """Errors that one machine can have although the training nodes do not."""
@@ -41,6 +43,8 @@ class SourceAccess:
     """Whether a path that it cannot read is an error, because the nodes cannot either."""
     variables: Mapping[str, str] | None = None
     """The user's own variables, which stand for the team's secrets. The service has none, and contacts no S3 store."""
+    inherited: Mapping[str, str] = field(default_factory=dict)
+    """The catalogs of the job in `start_from` as JSON, by the names of their corpora."""
 
 
 @dataclass(slots=True)
@@ -48,6 +52,7 @@ class Survey:
     """The catalogs and end tokens of the sources that could be read, and notes on all."""
 
     environment: Mapping[str, str]
+    inherited: Mapping[str, str] = field(default_factory=dict)
     catalogs: dict[str, Catalog] = field(default_factory=dict)
     end_tokens: list[int | None] = field(default_factory=list)
     notes: list[Reason] = field(default_factory=list)
@@ -59,12 +64,22 @@ class Survey:
 
     def add_source(self, name: str, params: Params) -> None:
         """Read a source, with the checks of `ctx.token_dataset`. Raises WorkerError."""
-        catalog = read_catalog(params.sources[name], self.environment, OUTAGE_SECONDS)
+        catalog, remarks = self._read_catalog(params.sources[name])
         count_samples(catalog.tokens, params.length, params.validation_samples)
         end_token, notes = resolve_end_token(catalog, params.end_token) if params.mask_documents else (None, [])
         self.catalogs[name] = catalog
         self.end_tokens.append(end_token)
-        self.notes += [Reason.of("pretrain_in_source", name=name, why=note) for note in (*catalog.notes, *notes)]
+        self.notes += [Reason.of("pretrain_in_source", name=name, why=note) for note in (*remarks, *notes)]
+
+    def _read_catalog(self, names: Sequence[str]) -> tuple[Catalog, list[Reason]]:
+        """Return the files that the job would pin, and notes."""
+        access = JobFiles(self.environment, timeout=OUTAGE_SECONDS)
+        locations = [*map(self.locate, names)]
+        record = self.inherited.get(access.name_corpus(locations))
+        inventory = take_inventory(locations, access, msgspec.json.decode(record, type=Catalog) if record else None)
+        catalog = inventory.describe()
+        changes = [Reason.of("tokens_parent_differs", why=inventory.change)] if inventory.change else []
+        return catalog, [*catalog.notes, *changes, *explain_added(inventory.list_added(catalog))]
 
     def check_tokens(self, vocab_size: int) -> None:
         """Raise ProgramError if the first tokens of a few files that no manifest lists exceed the vocabulary."""
@@ -85,7 +100,7 @@ class Survey:
 def read_sources(spec: JobFields, params: Params, access: SourceAccess) -> Survey:
     """Read the sources that this process can. Raises ProgramError for one that the job would refuse."""
     environment = _select_environment(spec, access)
-    survey = Survey(environment or {})
+    survey = Survey(environment or {}, access.inherited)
     unread: dict[str, list[str]] = {}
     deadline = time.monotonic() + READ_SECONDS
     for name, locations in params.sources.items():

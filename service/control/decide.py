@@ -249,6 +249,17 @@ def _explain_mismatch(job: Job, reports: list[RankReport]) -> Reason | None:
     return Reason.of("all_refused", job=job.id, why=text)
 
 
+def _select_notes(reports: list[RankReport], *, is_first: bool) -> list[Reason]:
+    """Return a program's notes once per job. Only a rank that starts later notices added files.
+
+    The store drops a note that the job already has.
+    """
+    if is_first:
+        return [*map(Reason.recognize, merge_notes(reports))]
+    notes = dict.fromkeys(note for report in reports for note in report.notes)
+    return [note for note in map(Reason.recognize, notes) if kind_of(note) == "tokens_added_ignored"]
+
+
 def _go_live(draft: Draft, reports: list[RankReport]) -> None:
     starts = {report.restored.step if report.restored else -1 for report in reports}
     if len(starts) != 1:
@@ -257,9 +268,8 @@ def _go_live(draft: Draft, reports: list[RankReport]) -> None:
         return
     restored = reports[0].restored
     assert restored is not None, "a rank that trains has reported its restored step"
-    if draft.snapshot.before is None:  # report program notes once per job
-        for note in merge_notes(reports):
-            draft.emit("NOTE", Reason.recognize(note))
+    for note in _select_notes(reports, is_first=draft.snapshot.before is None):
+        draft.emit("NOTE", note)
     for skipped in restored.skipped:
         draft.emit("CHECKPOINT_SKIPPED", Reason.recognize(skipped))
     from_step = restored.step

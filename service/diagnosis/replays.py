@@ -23,7 +23,7 @@ from workers.common.storage.lineage import (
     key,
     read_lineage,
     relocate,
-    relocate_revisions,
+    relocate_inputs,
     select_valid_checkpoints,
 )
 from workers.common.storage.replays import ReplayRequest, describe, report_key, request_key
@@ -186,7 +186,7 @@ def choose_nodes(source: ReplaySource, segment: Segment, spec: JobSpec, capacity
 
 def list_files(back: Backend, source: ReplaySource, segment: Segment, job: str) -> Files:
     """Return the files of the replay job `job`: its checkpoints, its request, and its pending report."""
-    files: Files = {**relocate_revisions(back.storage, source.job.id, job)}
+    files: Files = {**relocate_inputs(back.storage, source.job.id, job)}
     if (start := source.checkpoints.get(segment.start)) is not None:
         points = start.manifest["head"].get("history", {}).get("restore_points", ())
         for number, step in enumerate(sorted({*points, start.step} & source.checkpoints.keys()), 1):

@@ -301,7 +301,14 @@ def _load(connection: Connection, job: str, known: Sequence[Generation] = ()) ->
     return Versioned(snapshot, row["version"], row["desired_version"], loaded)
 
 
+def _has_event(connection: Connection, job: str, event: Event) -> bool:
+    same = sa.select(t.events.c.id).filter_by(job=job, kind=event.kind, text=str(event.text))
+    return connection.scalar(same) is not None
+
+
 def _add_events(connection: Connection, job: str, generation: int, events: Iterable[Event], now: datetime) -> None:
     for item in events:
+        if item.kind == "NOTE" and _has_event(connection, job, item):
+            continue
         values = {"job": job, "generation": generation, "at": now, "kind": item.kind}
         connection.execute(sa.insert(t.events).values(**values, **columns_of("text", item.text)))

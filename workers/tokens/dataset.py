@@ -201,7 +201,7 @@ def load_dataset(  # noqa: PLR0913 - keyword-only options
     if validation_files:
         corpora.append(Corpus(_list_names("validation_files", validation_files), access))
         _check_separate(corpora[0].catalog, corpora[1].catalog)
-    notes = [note for corpus in corpora for note in corpus.catalog.notes]
+    notes = [note for corpus in corpora for note in corpus.notes]
     for corpus in corpora if mask_documents else ():
         end_token, remarks = resolve_end_token(corpus.catalog, end_token)
         notes += remarks

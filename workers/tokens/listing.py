@@ -72,6 +72,23 @@ def list_token_files(locations: Sequence[Location]) -> Listing:
     return listing
 
 
+def list_unchecked(locations: Sequence[Location]) -> tuple[list[File], list[File]]:
+    """Return the token files that the locations select, even incomplete ones, and all files that were seen.
+
+    Raise ProgramError if a location selects nothing at all.
+    """
+    parents: dict[Location, Nearby] | None = {} if len(locations) > MAX_PROBED else None
+    found: list[File] = []
+    folders: dict[int, Nearby] = {}  # thousands of prefixes share the listing of their folder
+    for location in locations:
+        selected, nearby = _expand(location, parents, Listing())
+        if not selected:
+            raise ProgramError(_explain_empty(location, selected))
+        found += filter(_is_token_file, selected)
+        folders[id(nearby)] = nearby
+    return found, [file for nearby in folders.values() for file in nearby.values()]
+
+
 def _is_half_of_pair(location: Location, given: Counter[Location]) -> bool:
     """Return whether this is one of the two names of a pair, both of which are given, as by a shell's glob."""
     stem, suffix = posixpath.splitext(location.name)

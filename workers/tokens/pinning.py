@@ -1,15 +1,19 @@
 """The record of a corpus that a job pins at its first start, and reads that return only the pinned content.
 
 A file counts as unchanged while it has its pinned size and version. One with another version is accepted only if its
-SHA-256 is known and matches. Ranks record each such verification, so a job hashes a copy about once.
+SHA-256 is known and matches. Ranks record each such verification, so a job hashes a copy about once. Files that
+the record lacks are ignored. A job that continues or replays another inherits its records.
 """
 
+import dataclasses
 import hashlib
+import math
 import random
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import PurePosixPath
 from typing import TypeVar
 
@@ -17,16 +21,16 @@ import msgspec
 from msgspec.structs import replace
 
 from workers.common.errors import ProgramError, StorageError
-from workers.common.messages.reason import Reason, kind_of
+from workers.common.messages.reason import Reason, abridge, kind_of
+from workers.common.storage.corpora import CATALOG_FILE, INHERITED_FILE, corpora_folder
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import folder
 from workers.common.storage.retrying import DELAYS, poll_intervals
 from workers.common.wire.progress import STARTUP
 from workers.tokens.catalog import Catalog, Stamp, TokenFile, describe_listing
-from workers.tokens.listing import Listing, list_token_files
+from workers.tokens.listing import Listing, list_token_files, list_unchecked
 from workers.tokens.locations import File, Location, escape_name, open_location
 from workers.tokens.prefetch import map_concurrently
-from workers.tokens.stores import FileChanged
+from workers.tokens.stores import BROKEN_LINK, FileChanged
 
 Result = TypeVar("Result")
 MAX_HASHED_BYTES = 64 << 20
@@ -50,12 +54,14 @@ class JobFiles:
     storage: Storage | None = None
     """Where corpora are pinned. None outside a job."""
     job: str = ""
+    timeout: float = math.inf
+    """How long a call waits out an outage, in seconds."""
 
     def locate(self, name: str) -> Location:
         """Return the location of a URL, an absolute path, or a path in the job's code or `data`."""
         path = PurePosixPath(name)
         if "://" in name or path.is_absolute() or not self.code:
-            return open_location(name, self.environment)
+            return open_location(name, self.environment, self.timeout)
         if not name or ".." in path.parts:
             raise ProgramError(Reason.of("tokens_location", location=repr(name)))
         for prefix in (path, *path.parents):
@@ -71,10 +77,68 @@ class JobFiles:
                 return str(PurePosixPath(name, text[len(root) + 1 :]))
         return text
 
+    def name_corpus(self, locations: Iterable[Location]) -> str:
+        """Return the name of the folder with a corpus's records."""
+        return _digest(sorted(self.shorten(str(each)) for each in locations))
+
+    def name_files(self, files: Iterable[File]) -> dict[str, File]:
+        """Return files by the names that `shorten` gives them."""
+        return {self.shorten(str(file)): file for file in files}
+
+    def pin(self, name: str, compute: Callable[[], Result], kind: type[Result], file_count: int = 0) -> Result:
+        """Return one of the job's records, and compute it if there is none. The first rank to write it wins."""
+        if self.storage is None:
+            return compute()
+        if (pinned := self.read_record(name, kind)) is not None:
+            return pinned
+        key = f"{corpora_folder(self.job)}/{name}"
+        is_claimed = file_count > FILES_PER_SECOND and not self.storage.put(f"{key}.claim", b"")
+        deadline = time.monotonic() + (file_count / FILES_PER_SECOND if is_claimed else 0)
+        intervals = poll_intervals(self.storage, POLL_SECONDS)
+        while pinned is None:
+            if time.monotonic() < deadline:
+                STARTUP.advance("building")
+                time.sleep(next(intervals))
+            else:
+                self.storage.put(key, msgspec.json.encode(compute()))
+            pinned = self.read_record(name, kind)
+        return pinned
+
+    def read_record(self, name: str, kind: type[Result]) -> Result | None:
+        """Return one of the job's records, or None."""
+        content = self.storage and self.storage.read(f"{corpora_folder(self.job)}/{name}")
+        return msgspec.json.decode(content, type=kind) if content else None
+
     def is_upload(self, file: File) -> bool:
         """Return whether a file came with the job. The host has verified its checksum, and has set its version."""
         is_original = any(f"{file}/".startswith(f"{root}/") for root in self.data_paths.values())
         return bool(self.code) and str(file).startswith(f"{self.code}/") and not is_original
+
+
+@dataclass(frozen=True, slots=True)
+class Inventory:
+    """The files of a corpus as they are now."""
+
+    files: dict[str, File]
+    """The files to read, by name."""
+    selected: Sequence[str]
+    """The names of all token files that the locations select."""
+    unchanged: Catalog | None = None
+    """A record that describes the corpus."""
+    listing: Listing | None = None
+    """What to describe if there is no such record."""
+    change: Reason | None = None
+    """Why an inherited record does not apply."""
+
+    def describe(self) -> Catalog:
+        """Return the catalog of the files to read."""
+        catalog = describe_listing(self.listing) if self.listing else self.unchanged
+        assert catalog is not None, "an inventory has a listing or a record"
+        return catalog
+
+    def list_added(self, catalog: Catalog) -> list[str]:
+        """Return the names of the selected token files that a catalog lacks."""
+        return sorted({*self.selected} - {stamp.name for stamp in _list_stamps(catalog)})
 
 
 class Corpus:
@@ -85,43 +149,27 @@ class Corpus:
         self._access = access
         self._lock = threading.Lock()
         locations = [access.locate(name) for name in names]
-        self._prefix = (
-            f"{folder(access.job)}/corpora/{_digest(sorted(access.shorten(str(each)) for each in locations))}"
-        )
-        pinned = self._read_record()
-        listing = _list_files(locations, is_pinned=pinned is not None)
-        listing.candidates.sort(key=lambda candidate: access.shorten(str(candidate.data)))
-        files = (file for each in listing.candidates for file in (each.data, each.index) if file is not None)
-        self._files = {access.shorten(str(file)): file for file in files}
+        self.name = access.name_corpus(locations)
+        self._prefix = f"{corpora_folder(access.job)}/{self.name}"
+        record = f"{self.name}/{CATALOG_FILE}"
+        if pinned := access.read_record(record, Catalog):
+            inventory = _find_pinned_on_node(locations, access, pinned)
+        else:
+            inventory = take_inventory(locations, access, access.read_record(f"{self.name}/{INHERITED_FILE}", Catalog))
+        self._files = inventory.files
         """The version of each file that is known to have the pinned content."""
-        self.catalog = pinned or self._pin(listing)
+        count = len(inventory.listing.candidates) if inventory.listing else 0
+        self.catalog = pinned or access.pin(record, partial(self._describe, inventory), Catalog, count)
+        if not pinned:  # the rank whose record counts may have seen further files
+            self._files |= _stat_missing(self.catalog, self._files, access)
         self._compare_files()
+        self.notes = [*self.catalog.notes, *self._explain_added(inventory.list_added(self.catalog))]
 
-    def _read_record(self) -> Catalog | None:
-        storage = self._access.storage
-        content = storage and storage.read(f"{self._prefix}/catalog.json")
-        return msgspec.json.decode(content, type=Catalog) if content else None
-
-    def _pin(self, listing: Listing) -> Catalog:
-        """Return the job's record. If several ranks write one, the first write wins."""
-        storage = self._access.storage
-        if storage is None:
-            return self._describe(listing)
-        count = len(listing.candidates)
-        is_claimed = count > FILES_PER_SECOND and not storage.put(f"{self._prefix}/claim", b"")
-        deadline = time.monotonic() + (count / FILES_PER_SECOND if is_claimed else 0)
-        intervals = poll_intervals(storage, POLL_SECONDS)
-        while (pinned := self._read_record()) is None:
-            if time.monotonic() < deadline:
-                STARTUP.advance("building")
-                time.sleep(next(intervals))
-            else:
-                storage.put(f"{self._prefix}/catalog.json", msgspec.json.encode(self._describe(listing)))
-        return pinned
-
-    def _describe(self, listing: Listing) -> Catalog:
-        catalog = describe_listing(listing)
-        is_small = sum(file.size for file in self._files.values()) <= MAX_HASHED_BYTES
+    def _describe(self, inventory: Inventory) -> Catalog:
+        catalog = inventory.describe()
+        if inventory.listing is None:
+            return catalog
+        is_small = sum(stamp.size for stamp in _list_stamps(catalog)) <= MAX_HASHED_BYTES
 
         def restamp(stamp: Stamp) -> Stamp:
             name = self._access.shorten(stamp.name)
@@ -136,13 +184,14 @@ class Corpus:
         files = map_concurrently(describe, catalog.files) if is_small else map(describe, catalog.files)
         return replace(catalog, files=tuple(files), ignored=tuple(map(self._access.shorten, catalog.ignored)))
 
+    def _explain_added(self, added: list[str]) -> list[Reason]:
+        """Name the files that a rank has noticed first, so that the job has one note however the folder grows."""
+        return explain_added(added and self._access.pin(f"{self.name}/added.json", lambda: added, list[str]))
+
     def _compare_files(self) -> None:
-        stamps = {stamp.name: stamp for file in self.catalog.files for stamp in file.stamps}
-        if added := self._files.keys() - stamps.keys():
-            raise _refuse_change(Reason.of("tokens_file_added", file=min(added)))
         copies = []
-        for name, stamp in stamps.items():
-            file = self._files.get(name)
+        for stamp in _list_stamps(self.catalog):
+            file = self._files.get(stamp.name)
             if file is None or not self._is_trusted(stamp, file):
                 copies.append((stamp, _check_comparable(stamp, file)))
         if copies:
@@ -199,16 +248,70 @@ class Corpus:
             self._files[stamp.name] = copy
 
 
-def _list_files(locations: Sequence[Location], *, is_pinned: bool) -> Listing:
+def take_inventory(locations: Sequence[Location], access: JobFiles, inherited: Catalog | None) -> Inventory:
+    """Return the files that a new job reads: those that its parent has pinned, or else all.
+
+    A corpus that has lost or resized a file is new data, which a checkpoint refuses if it has read the old.
+    """
+    if inherited is None:
+        return _list_anew(locations, access)
+    found = _find_pinned(locations, access, inherited)
+    changes = (_find_change(stamp, found.files.get(stamp.name)) for stamp in _list_stamps(inherited))
+    if change := next(filter(None, changes), None):
+        return dataclasses.replace(_list_anew(locations, access), change=change)
+    pairs = ((stamp, found.files[stamp.name]) for stamp in _list_stamps(inherited))
+    if all(file.version == stamp.version and not access.is_upload(file) for stamp, file in pairs):
+        return found
+    copies = _list_anew([found.files[file.data.name].location for file in inherited.files], access)
+    return dataclasses.replace(copies, selected=found.selected)
+
+
+def explain_added(names: Sequence[str]) -> list[Reason]:
+    """Return the note on ignored files, if there are any."""
+    return [Reason.of("tokens_added_ignored", files=abridge(names, 3))] if names else []
+
+
+def _list_anew(locations: Sequence[Location], access: JobFiles) -> Inventory:
+    listing = list_token_files(locations)
+    listing.candidates.sort(key=lambda candidate: access.shorten(str(candidate.data)))
+    files = access.name_files(file for each in listing.candidates for file in (each.data, each.index) if file)
+    return Inventory(files, [*files], listing=listing)
+
+
+def _find_pinned(locations: Sequence[Location], access: JobFiles, catalog: Catalog) -> Inventory:
+    """Find a record's files, whatever has appeared beside them. Only their listing is read, and no manifest."""
     try:
-        return list_token_files(locations)
-    except ProgramError as error:
-        if not is_pinned:
+        selected, seen = list_unchecked(locations)
+    except ProgramError:  # as for a new subfolder that only its writer may list
+        files = _stat_missing(catalog, {}, access)
+        if len(files) < len(_list_stamps(catalog)):
             raise
+        return Inventory(files, [], catalog)
+    files = access.name_files(file for file in (*seen, *selected) if file.version != BROKEN_LINK)
+    files |= _stat_missing(catalog, files, access)
+    pinned = {stamp.name: files[stamp.name] for stamp in _list_stamps(catalog) if stamp.name in files}
+    return Inventory(pinned, [*access.name_files(selected)], catalog)
+
+
+def _find_pinned_on_node(locations: Sequence[Location], access: JobFiles, catalog: Catalog) -> Inventory:
+    try:
+        return _find_pinned(locations, access, catalog)
+    except ProgramError as error:
         why = Reason.from_error(error)
         if kind_of(why) == "tokens_not_found" and not any(each.store.is_remote for each in locations):
             raise _blame_node(why) from None
         raise
+
+
+def _stat_missing(catalog: Catalog, known: Mapping[str, File], access: JobFiles) -> dict[str, File]:
+    """Look for the pinned files that a listing lacks. A new folder hides the pair whose prefix is its name."""
+    names = [stamp.name for stamp in _list_stamps(catalog) if stamp.name not in known]
+    found = map_concurrently(lambda name: access.locate(name).stat(), names)
+    return {name: file for name, file in zip(names, found, strict=True) if file}
+
+
+def _list_stamps(catalog: Catalog) -> list[Stamp]:
+    return [stamp for file in catalog.files for stamp in file.stamps]
 
 
 def _is_unmounted(location: Location) -> bool:
@@ -220,12 +323,20 @@ def _blame_node(why: Reason) -> StorageError:
     return StorageError(Reason.of("tokens_node_lacks", why=why))
 
 
+def _find_change(stamp: Stamp, file: File | None) -> Reason | None:
+    """Return why a file cannot have the pinned content, as far as its listing tells."""
+    if file is None:
+        return Reason.of("tokens_file_missing", file=stamp.name)
+    if file.size != stamp.size:
+        return Reason.of("tokens_file_resized", file=stamp.name, size=file.size, pinned=stamp.size)
+    return None
+
+
 def _check_comparable(stamp: Stamp, file: File | None) -> File:
     """Return a file of another version if its checksum can tell whether it is a copy. Otherwise raise ProgramError."""
-    if file is None:
-        raise _refuse_change(Reason.of("tokens_file_missing", file=stamp.name))
-    if file.size != stamp.size:
-        raise _refuse_change(Reason.of("tokens_file_resized", file=stamp.name, size=file.size, pinned=stamp.size))
+    if change := _find_change(stamp, file):
+        raise _refuse_change(change)
+    assert file is not None, "a missing file is a change"
     if not stamp.sha256:
         raise ProgramError(Reason.of("tokens_unverifiable", file=stamp.name))
     return file

@@ -39,6 +39,7 @@ from workers.common.messages.reason import Reason, kinds_in
 from workers.common.spec.errors import CROSS_FIELD, field_error
 from workers.common.spec.model import JobFields, JobSpec
 from workers.common.spec.validation import SpecDraft
+from workers.common.storage.corpora import read_catalogs
 from workers.isolation.sandbox import open_sandbox
 from workers.recipes.finetune import FOLDER
 
@@ -208,7 +209,8 @@ def check_job(spec: JobSpec, back: Backend, caller: Principal) -> Report:
 def _check_files(spec: JobSpec, files: dict[str, Path], back: Backend, team: str) -> Report:
     try:
         box = open_sandbox(back.isolation, team) if back.isolation else None
-        return run_isolated(spec, files, back.hub, box, back.is_one_machine)
+        inherited = read_catalogs(back.storage, spec.start_from.job) if spec.start_from else {}
+        return run_isolated(spec, files, back.hub, box, back.is_one_machine, inherited)
     except CannotIsolate as error:
         return report_skipped(Reason.from_error(error))
     except Refusal as error:

@@ -56,8 +56,8 @@ def workspace(files, tmp_path, monkeypatch):
 def in_process(monkeypatch):
     """Run the service's check without a subprocess, which takes a second to start."""
 
-    def check(spec, _files, hub, _box, is_one_machine):
-        return run_preflight(spec, {}, hub, None, SourceAccess(is_one_machine))
+    def check(spec, _files, hub, _box, is_one_machine, inherited):
+        return run_preflight(spec, {}, hub, None, SourceAccess(is_one_machine, inherited=inherited))
 
     monkeypatch.setattr(route, "run_isolated", check)
 

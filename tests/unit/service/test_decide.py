@@ -267,6 +267,15 @@ def test_what_ranks_note_of_their_program_is_an_event_once_a_job() -> None:
     assert [f"NOTE {note}" in texts(decision) for decision in told] == [True, False]
 
 
+def test_a_rank_that_starts_later_reports_added_files() -> None:
+    old = Reason.of("note_label_column", column="a")
+    added = Reason.of("tokens_added_ignored", files="b.bin")
+    seen = {1: report(1, step=0, notes=(old,)), 2: report(2, step=0, notes=(old, added))}
+    snapshot = Snapshot(job(Phase.LAUNCHING, generation=1), generation(seal=1), two_hosts(), last=1)
+    decision = decide(replace(snapshot, before=live()), ROOM, Seen(seen), SOON, lambda: "ab" * 32)
+    assert [event.text for event in decision.events if event.kind == "NOTE"] == [added]
+
+
 def test_a_note_of_the_last_pipeline_stage_alone_is_an_event() -> None:
     shared, other = (Reason.of("note_label_column", column=name) for name in "ab")
     own = Reason.of("note_loss_terms", who="the loss")

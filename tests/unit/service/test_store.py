@@ -113,6 +113,14 @@ def test_committed_rows_round_trip(bench: Bench) -> None:
     assert again.snapshot.job.spec == spec()
 
 
+def test_a_job_has_each_note_once(bench: Bench) -> None:
+    row = bench.submit()
+    for step, text in enumerate("aba", 1):
+        row = bench.commit(row, replace(row.snapshot.job, step=step), None, (), Event("NOTE", text))
+    with reading(bench.engine) as connection:
+        assert sorted(connection.scalars(sa.select(t.events.c.text).filter_by(kind="NOTE"))) == ["a", "b"]
+
+
 def test_an_unchanged_decision_writes_nothing(bench: Bench) -> None:
     before = launched(bench)
     snapshot = before.snapshot

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count
 
 import msgspec
@@ -31,9 +31,10 @@ from tests.unit.tokens.corpora import (
     write_pair,
 )
 from workers.common.errors import StepAborted, StorageError, StorageUnavailable
-from workers.common.messages.reason import Reason, kinds_in
+from workers.common.messages.reason import Reason, kind_of, kinds_in
 from workers.common.storage.config import CONFIG_VARIABLE, NODE_PROXIES_VARIABLE, Timeouts, save_config
 from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import relocate_inputs
 from workers.common.storage.retrying import DELAYS
 from workers.host.hang_rules import StartupClock
 from workers.host.storage_access import export_access
@@ -183,13 +184,97 @@ def test_a_changed_file_is_named_at_the_next_read_and_the_next_start(site, large
         site.load()
 
 
-def test_added_and_removed_files_are_named(site):
+def add_pair(site, name="added", dtype="uint16"):
+    write_pair(site / name, make_documents(9, 9), dtype, site.access.environment)
+
+
+def mark_unfinished(site):
+    (site / "manifest.json").delete()
+    (site / "unfinished.json").write(b"{}")
+    add_pair(site, "part-00002")
+
+
+def rewrite_manifest(site):
+    manifest = msgspec.json.decode((site / "manifest.json").read())
+    part = write_pair(site / "part-00002", make_documents(9, 9), environment=site.access.environment)
+    (site / "manifest.json").write(msgspec.json.encode(manifest | {"parts": [*manifest["parts"], part]}))
+
+
+ADDITIONS = {
+    "0-first.bin": lambda site: add_pair(site, "0-first"),
+    "wide.bin": lambda site: add_pair(site, "wide", "int32"),
+    "lone.bin": lambda site: (site / "lone.bin").write(b"\0\0"),
+    "half.idx": lambda site: add_pair(site, "half") or (site / "half.idx").write(b"MMID"),
+    "empty.npy": lambda site: (site / "empty.npy").write(b""),
+    "sub/part-00000.bin": lambda site: write_output(site / "sub", PARTS[:1], site.access.environment, end_token=1),
+    "part-00002.bin": rewrite_manifest,
+    "part-00002.idx": mark_unfinished,
+}
+
+
+def continue_job(site, job):
+    """Return the site as a branch, a resumed clone or a replay of its job sees it."""
+    storage = site.access.storage
+    for target, source in relocate_inputs(storage, site.access.job, job).items():
+        storage.copy(source, target)
+    return Site(site.root, replace(site.access, job=job))
+
+
+@pytest.mark.parametrize(("name", "add"), ADDITIONS.items())
+def test_an_added_file_is_ignored_by_the_job_and_by_those_that_continue_it(site, large, name, add):
+    site.write(has_manifest=True)
+    fingerprint = site.load().fingerprint()
+    add(site)
+    for each in (site, continue_job(continue_job(site, "unstarted"), "branch")):
+        data = load(site.root, each.access, length=50)
+        assert (data.train.fingerprint(), data.train[0][0].tolist()) == (fingerprint, TOKENS[:50])
+        assert [(kind_of(note), name in note) for note in data.notes] == [("tokens_added_ignored", True)]
+
+
+def test_all_ranks_give_one_note_however_the_folder_grows(site):
+    site.write()
+    assert load(site.root, site.access).notes == ()
+    add_pair(site)
+    notes = load(site.root, site.access).notes
+    add_pair(site, "0-later")
+    assert load(site.root, site.access).notes == notes
+
+
+def test_a_new_folder_does_not_hide_the_pair_of_its_name(site):
+    write_pair(site / "web", join(PARTS), environment=site.access.environment)
+    load(str(site / "web"), site.access)
+    add_pair(site, "web/added")
+    assert_reads_tokens(load(str(site / "web"), site.access, length=50).train)
+
+
+def test_a_new_folder_that_cannot_be_listed_is_ignored(tmp_path, monkeypatch):
+    def listdir(path):
+        raise PermissionError(errno.EACCES, "Permission denied")
+
+    site = make_site(tmp_path)
+    site.write()
+    site.load()
+    monkeypatch.setattr(os, "listdir", listdir)
+    assert_reads_tokens(site.load())
+
+
+def test_a_branch_accepts_copies_and_gives_changed_files_another_fingerprint(site, large):
+    site.write()
+    fingerprint = site.load().fingerprint()
+    add_pair(site)
+    (site / "part-00000.bin").write((site / "part-00000.bin").read())  # on a path, with another time
+    assert continue_job(site, "copied").load().fingerprint() == fingerprint
+    site.edit("part-00000.bin", lambda data: data[::-1])
+    assert continue_job(site, "edited").load().fingerprint() != fingerprint
+    for name in ("part-00001.bin", "part-00001.idx"):
+        (site / name).delete()
+    assert continue_job(site, "removed").load().fingerprint() != fingerprint
+
+
+def test_removed_files_are_named(site):
     site.write()
     train = site.load()
-    write_pair(site / "extra", PARTS[0], environment=site.access.environment)
-    with refused("tokens_file_added", "extra.bin"):
-        site.load()
-    for name in ("extra.bin", "extra.idx", "part-00001.bin", "part-00001.idx"):
+    for name in ("part-00001.bin", "part-00001.idx"):
         (site / name).delete()
     for use in (site.load, lambda: train[-1]):
         with refused("tokens_file_missing", "part-00001.bin"):

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from workers.common.errors import StorageError
 from workers.common.messages.reason import Reason
+from workers.common.storage.corpora import relocate_catalogs
 from workers.common.storage.interface import Storage
 from workers.common.storage.threads import map_ahead
 
@@ -317,10 +318,10 @@ def select_kept(
 
 def branch(storage: Storage, start: Checkpoint, job: str) -> None:
     """Begin a new job's lineage with a copy of another job's checkpoint, which may be deleted later."""
-    # The source job may be deleted meanwhile. Its hub revisions are listed before its shards are copied, and `abandon`
-    # removes them after the shards. So if all shards can be copied, no revision is missing.
+    # The source job may be deleted meanwhile. Its inputs are listed before its shards are copied, and `abandon`
+    # removes them after the shards. So if all shards can be copied, no input is missing.
     manifest, files = relocate(start, job)
-    for sources in (relocate_revisions(storage, start.manifest["job"], job), files):
+    for sources in (relocate_inputs(storage, start.manifest["job"], job), files):
         for _ in map_ahead(lambda item: storage.copy(item[1], item[0]), sources.items(), CONCURRENT_COPIES):
             pass
     # The early stopping state and the evaluations belong to the other job.
@@ -329,10 +330,11 @@ def branch(storage: Storage, start: Checkpoint, job: str) -> None:
     publish(storage, job, manifest | {"head": head})
 
 
-def relocate_revisions(storage: Storage, source: str, job: str) -> dict[str, str]:
-    """Map the key that each hub revision of `source` gets in `job` to its current key."""
+def relocate_inputs(storage: Storage, source: str, job: str) -> dict[str, str]:
+    """Map the key that each pinned hub revision and corpus of `source` gets in `job` to its current key."""
     revisions = storage.list(revisions_folder(source))
-    return {f"{revisions_folder(job)}/{revision.rpartition('/')[2]}": revision for revision in revisions}
+    keys = {f"{revisions_folder(job)}/{revision.rpartition('/')[2]}": revision for revision in revisions}
+    return keys | relocate_catalogs(storage, source, job)
 
 
 def relocate(start: Checkpoint, job: str) -> tuple[Json, dict[str, str]]:
