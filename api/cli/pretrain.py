@@ -15,12 +15,14 @@ from api.pretrain_options import format_count
 
 Json = dict[str, Any]
 SOURCES_HELP = (
-    "[NAME=]LOCATION of each token dataset, as the nodes see it: a folder, a prefix of .bin and .idx files, a .npy "
+    "[NAME=]LOCATION of each token dataset, as the nodes see it: a folder, a prefix of .bin and .idx files, a token "
     "file, a glob or an s3:// URL; or Megatron's list of weights and prefixes"
 )
 PHASE_HELP = "other weights from a token count or a step on, as in 8B:web=0.4,code=0.6 or 5000steps:code=1; repeatable"
 MIXTURE_HELP = "YAML or JSON file with sources, weights and phases; those on the command line replace them"
-DRY_RUN_HELP = "show each source's size, share and repetitions; the full installation needs no service for this"
+DRY_RUN_HELP = (
+    "show each source's size, share, repetitions and first text; the full installation needs no service for this"
+)
 
 
 @command
@@ -76,7 +78,7 @@ def _create_preview(model: str, sources: list[str] | None, options: Json) -> Jso
 
 
 def show_plan(preview: Json) -> None:
-    """Print the model's size, and tables of the sources and the phases."""
+    """Print the model's size, tables of the sources and the phases, and the beginning of each source."""
     plan = preview.get("plan")
     if plan is None:
         return
@@ -89,6 +91,10 @@ def show_plan(preview: Json) -> None:
         for phase in plan["phases"]:
             shares = ", ".join(f"{name} {_format_share(share)}" for name, share in phase["shares"].items())
             print(sanitize(f"From step {phase['step']:,} ({format_count(phase['tokens'])} tokens): {shares}"))
+    if sampled := [source for source in plan["sources"] if source.get("sample") is not None]:
+        print("\nEach source begins as follows. Unreadable text means that another tokenizer has made it.")
+        for source in sampled:
+            print(f"{sanitize(source['name'])}: {source['sample']!r}")  # `repr` escapes all control characters
 
 
 def _format_source(source: Json) -> Json:

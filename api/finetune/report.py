@@ -41,6 +41,8 @@ class SourcePlan(BaseModel):
     tokens_used: int | None = None
     repetitions: float | None = None
     """The number of passes over the source's training samples."""
+    sample: str | None = None
+    """The text of the source's first tokens. Also null if the job has no tokenizer."""
 
 
 class PhasePlan(BaseModel):

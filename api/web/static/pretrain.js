@@ -1,4 +1,4 @@
-// Pretraining form: sends config.json inline, and previews each source's size, share and repetitions.
+// Pretraining form: sends config.json inline, and previews each source's size, share, repetitions and text.
 
 import { fill, words } from "./i18n.js";
 import { el, ExpectedError } from "./muster.js";
@@ -37,12 +37,19 @@ function renderPhase({ step, tokens, shares }) {
   return el("li", {}, fill(words.pretrain_phase, { step: formatInteger(step), tokens: formatCount(tokens), shares: listed }));
 }
 
+function renderSample({ name, sample }) {
+  return [el("dt", {}, name), el("dd", {}, el("pre", {}, sample))];
+}
+
 function showPlan({ plan }) {
   if (!plan) return false;
   const sizes = { parameters: formatCount(plan.parameters), steps: formatInteger(plan.steps), tokens: formatCount(plan.tokens) };
   document.getElementById("plan-summary").textContent = fill(words.pretrain_summary, sizes);
   document.querySelector("#plan tbody").replaceChildren(...plan.sources.map(renderSource));
   document.getElementById("plan-phases").replaceChildren(...(plan.phases.length > 1 ? plan.phases.map(renderPhase) : []));
+  const sampled = plan.sources.filter(({ sample }) => sample !== null);
+  document.getElementById("plan-samples").hidden = sampled.length === 0;
+  document.querySelector("#plan-samples dl").replaceChildren(...sampled.flatMap(renderSample));
   return true;
 }
 
