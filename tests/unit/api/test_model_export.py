@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import httpx
 import numpy as np
 import pytest
+import tokenizers
 from safetensors import deserialize
 from safetensors.numpy import load_file, save_file
 from typer.testing import CliRunner
@@ -16,10 +17,14 @@ import api.cli.__main__  # noqa: F401 - registers the commands
 from api.cli.shell import app
 from api.client import Client, MusterError
 from tests.messages import has_code, pattern
+from tests.tiny_chat_model import write_chats, write_model
 from workers.common.errors import ExportError, ProgramError
+from workers.common.messages.reason import kind_of
 from workers.common.storage.checkpoint import Save, Saver
 from workers.common.storage.index import TensorSpec
+from workers.inference.chat_tokenizer import ChatTokenizer
 from workers.numerics.state import sha256_of
+from workers.text.dataset import TextOptions, preview
 from workers.weights.dtypes import cast_tensor, read_array
 from workers.weights.formats import LazyTensor
 from workers.weights.huggingface.declaration import HuggingFace
@@ -34,6 +39,7 @@ ORIGINS = {"w": {"name": "0.q.weight"}, "b": {"name": "0.q.lora_B.weight"}} | {
     key: {"name": "0.q.lora_A.weight", "slice": {"name": "", "shape": [2, 5], "axis": 1, "offset": offset}}
     for key, offset in (("a0", 0), ("a1", 2))
 }
+END_OF_TEXT = "<|endoftext|>"
 CONFIG = {"architectures": ["LlamaForCausalLM"], "torch_dtype": "bfloat16", "eos_token_id": 2}
 
 
@@ -197,17 +203,53 @@ def test_the_exported_tokenizer_follows_tokenizer_json(base):
         ({"bos_token_id": 1, "eos_token_id": 0}, {}, {"bos_token": "<s>", "eos_token": "</s>"}),
         ({"bos_token_id": None, "eos_token_id": [0, 1]}, {}, {"eos_token": "</s>"}),
         ({"eos_token_id": 7}, {}, {}),
-        ({"eos_token_id": 0}, {"eos_token": "<s>"}, {"eos_token": "<s>"}),
+        ({"eos_token_id": 0}, {"eos_token": {"content": "<s>"}}, {"eos_token": "</s>"}),
+        ({"eos_token_id": [0, 1]}, {"eos_token": "<s>"}, {"eos_token": "<s>"}),
+        ({"bos_token_id": 0}, {"bos_token": "<s>"}, {"bos_token": "<s>"}),
+        ({"eos_token_id": 2}, {"added_tokens_decoder": {"2": {"content": "<e>"}}}, {"eos_token": "<e>"}),
     ],
-    ids=["lone tokenizer.json", "two ends", "ordinary token", "already named"],
+    ids=["lone tokenizer.json", "two ends", "ordinary token", "another EOS", "one of two", "BOS", "only in the config"],
 )
-def test_a_model_from_scratch_names_its_special_tokens(tmp_path, ids, named, expected):
+def test_a_model_from_scratch_names_its_special_tokens(bench, client, tmp_path, ids, named, expected):
     added = [{"id": 0, "content": "</s>"}, {"id": 1, "content": "<s>"}]
     (tmp_path / "tokenizer.json").write_text(json.dumps({"added_tokens": added}))
     (tmp_path / "tokenizer_config.json").write_text(json.dumps(named))
     declared = HuggingFace(None, {"model_type": "llama", **ids}, tokenizer=tmp_path)
-    config = json.loads(resolve_metadata(declared, (), ()).metadata.files["tokenizer_config.json"])
+    client.export_model(create_job(bench, declared, names=()), tmp_path / "export")
+    config = read_json(tmp_path / "export", "tokenizer_config")
     assert {name: value for name, value in config.items() if name.endswith("_token")} == expected
+
+
+@pytest.fixture
+def chat_model(tmp_path):
+    """A model whose tokenizer's EOS, `</s>`, ends a turn. Token 257 ends documents."""
+    folder = write_model(tmp_path / "chat", eos_token_id=256, architectures=["LlamaForCausalLM"])
+    tokenizer = tokenizers.Tokenizer.from_file(str(folder / "tokenizer.json"))
+    tokenizer.add_special_tokens([END_OF_TEXT])
+    tokenizer.save(str(folder / "tokenizer.json"))
+    (folder / "special_tokens_map.json").write_text(json.dumps({"eos_token": {"content": "</s>"}}))
+    return folder
+
+
+def list_end_tokens(folder):
+    ids = [read_json(folder, name)["eos_token_id"] for name in ("config", "generation_config")]
+    return [*ids, *(read_json(folder, name)["eos_token"] for name in ("tokenizer_config", "special_tokens_map"))]
+
+
+def test_a_model_from_scratch_has_one_end_token_which_a_fine_tune_keeps(bench, client, chat_model, tmp_path):
+    declared = HuggingFace(None, read_json(chat_model, "config") | {"eos_token_id": 257}, tokenizer=chat_model)
+    client.export_model(create_job(bench, declared, names=()), export := tmp_path / "export")
+    assert list_end_tokens(export) == [257, 257, END_OF_TEXT, END_OF_TEXT]
+    assert ChatTokenizer(export).stop_tokens == {257}
+    found = preview([write_chats(tmp_path / "chats.jsonl")], export, TextOptions(length=64, template="plain"), None, [])
+    assert next(text for text, is_trained in found.spans if is_trained).endswith(END_OF_TEXT)
+    assert "text_new_stop_token" not in map(kind_of, found.notes)
+
+
+def test_continued_pretraining_keeps_the_end_of_a_turn_and_also_stops_after_a_document(bench, client, chat_model):
+    job = create_job(bench, HuggingFace(chat_model, stop_tokens=[257]), names=())
+    client.export_model(job, export := chat_model.parent / "export")
+    assert list_end_tokens(export) == [256, [256, 257], "</s>", {"content": "</s>"}]
 
 
 def test_an_invalid_declaration_is_refused(base, tmp_path):

@@ -13,7 +13,8 @@ class HuggingFace:
 
     - `base` is the result of `ctx.pretrained`, or a folder. Its configuration and tokenizer files are exported.
       It is None for a model that is trained from scratch. `config` is then all of config.json, and `tokenizer` is a
-      folder or a result of `ctx.pretrained`, whose tokenizer is exported without its chat template.
+      folder or a result of `ctx.pretrained`, whose tokenizer is exported without its chat template, and with the
+      `eos_token` that `config` gives as `eos_token_id`.
     - `config` overrides top-level fields of config.json.
     - `lora_alpha` is required with LoRA: `M.weight` + lora_alpha / rank × `M.lora_B.weight` @ `M.lora_A.weight`.
       A mapping gives the value of each module M.

@@ -16,6 +16,7 @@ from workers.weights.huggingface.lora import Tensors, extract_adapter, merge_ada
 from workers.weights.huggingface.metadata import ModelFormat, ModelMetadata, encode_json, is_causal_lm, load_metadata
 from workers.weights.huggingface.multimodal import is_multimodal, open_copies
 from workers.weights.huggingface.rounding import estimate_kept_fraction
+from workers.weights.huggingface.special_tokens import align_special_tokens
 from workers.weights.reading import explain_errors, hash_weights, measure_weights, read_weights
 
 FILE_NAMES = {"hf": ("config.json", "model.safetensors"), "peft": ("adapter_config.json", "adapter_model.safetensors")}
@@ -47,6 +48,8 @@ def encode_folder(
         tensors = {**open_copies(storage, job, metadata.copied), **tensors}
     config_name, weights_name = FILE_NAMES[format]
     small = metadata.files | {config_name: encode_json(config)}
+    if not metadata.base:  # not when the files are stored, so that it also applies to jobs of earlier releases
+        small |= align_special_tokens(metadata.files, config)
     files: dict[str, Iterable[Chunk]] = {name: [data] for name, data in small.items()}
     kept = {name: tensor for name, tensor in tensors.items() if name.endswith(UNROUNDED)}
     files[weights_name] = explain_errors(encode_safetensors({**cast_weights(tensors, dtype), **kept}, {"format": "pt"}))

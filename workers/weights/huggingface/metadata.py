@@ -138,7 +138,7 @@ def resolve_metadata(declared: HuggingFace, names: Collection[str], changed: Col
     saved = _check_saved_modules(names, saved_modules)
     changes += sorted(name for name in changed if not find_modules([name]) and name not in saved)
     files = _build_generation_config(folder, config, declared.stop_tokens)
-    files |= _build_tokenizer_files(folder, declared.chat_template, {}, has_base=True)
+    files |= _build_tokenizer_files(folder, declared.chat_template, has_base=True)
     copied = find_copied_tensors(folder, names)
     metadata = ModelMetadata(str(base), revision, config, digest, alpha, tuple(changes), files, saved_modules, copied)
     metadata = replace(metadata, lora_dropout=_check_dropout(declared.lora_dropout))
@@ -156,8 +156,7 @@ def _resolve_without_base(
     if folder is not None:
         if not any((folder / name).is_file() for name in TOKENIZER_FILES):
             raise ProgramError(Reason.of("text_no_tokenizer", folder=str(folder)))
-        special = _name_special_tokens(folder, config)
-        files |= _build_tokenizer_files(folder, declared.chat_template, special, has_base=False)
+        files |= _build_tokenizer_files(folder, declared.chat_template, has_base=False)
     return PendingMetadata(ModelMetadata("", None, config, digest, alpha, ("config",), files), folder)
 
 
@@ -265,21 +264,8 @@ def _override_config(original: Json, overrides: Json) -> Json:
     return config
 
 
-def _name_special_tokens(folder: Path, config: Json) -> Json:
-    """Return the model's BOS and EOS if its tokenizer names none, as a lone tokenizer.json. Chat templates use them."""
-    named = [_read_json(folder / name, {}) for name in ("tokenizer_config.json", "special_tokens_map.json")]
-    missing = [name for name in ("bos_token", "eos_token") if not any(each.get(name) for each in named)]
-    ids = {name: found for name in missing if (found := config.get(f"{name}_id")) not in (None, [])}
-    if not ids:
-        return {}
-    # Naming an ordinary token would make it special, and change the tokens of texts.
-    added = {each["id"]: each["content"] for each in _read_json(folder / "tokenizer.json", {}).get("added_tokens", ())}
-    first = {name: found[0] if isinstance(found, list) else found for name, found in ids.items()}
-    return {name: added[token] for name, token in first.items() if token in added}
-
-
-def _build_tokenizer_files(folder: Path, chat_template: str | None, special: Json, has_base: bool) -> dict[str, bytes]:
-    config = _read_json(folder / "tokenizer_config.json", {}) | special
+def _build_tokenizer_files(folder: Path, chat_template: str | None, has_base: bool) -> dict[str, bytes]:
+    config = _read_json(folder / "tokenizer_config.json", {})
     files = {}
     padding_side = REBUILT_TOKENIZERS.get(str(config.get("tokenizer_class")).removesuffix("Fast"))
     if not has_base:  # the model has not learned the template, and its type must not select the tokenizer's class
