@@ -201,6 +201,8 @@ def test_a_verified_example_is_exempt_until_its_code_changes(folder, tmp_path, m
     (code / "my-data.csv").write_text("text,label")
     work = work_of(validate(read_spec(code)), code, 0, "")
     assert "conformance_verified" in kinds_in(find_exemption(work).reason)
+    pretraining = find_exemption(msgspec.structs.replace(work, params={"objective": "pretrain"}))
+    assert ("conformance_verified_pretraining" in kinds_in(pretraining.reason)) == (folder.name == "finetune")
     assert find_exemption(msgspec.structs.replace(work, conformance="on")) is None
     with monkeypatch.context() as on_accelerator:
         on_accelerator.setattr(type(work), "device", "npu")

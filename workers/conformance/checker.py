@@ -205,8 +205,14 @@ def find_exemption(work: Work) -> Verdict | None:
         own = code_digest(Path(work.code), "*.py")
         for folder in VERIFIED:
             if own == code_digest(folder, "*.py"):
-                return skip("", Reason.of("conformance_verified", example=folder.name))
+                return skip("", _explain_verified(folder, work))
     return None
+
+
+def _explain_verified(folder: Path, work: Work) -> Reason:
+    if folder == finetune.FOLDER and work.params.get("objective") == "pretrain":
+        return Reason.of("conformance_verified_pretraining")
+    return Reason.of("conformance_verified", example=folder.name)
 
 
 def explain_mismatch(verdict: Verdict, execution: str) -> Verdict:
