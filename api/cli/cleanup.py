@@ -15,12 +15,14 @@ from api.cli.shell import (
     apply_to_jobs,
     command,
     connect,
+    err,
     find_jobs,
     out,
     print_json,
     show,
     subcommand,
 )
+from api.client import Client
 from api.sdk.cleanup import Retention, RetentionRule
 
 retention_app = add_group("retention", "Delete old jobs and checkpoints automatically.")
@@ -53,8 +55,18 @@ def delete(jobs: Jobs, yes: Yes = False) -> None:
     found = find_jobs(client, jobs)
     if _should_confirm(yes):
         show(found, "id name team owner phase")
+        _warn_of_branches(client, [job["id"] for job in found])
         typer.confirm(f"Permanently delete {len(found)} job(s) and their checkpoints?", abort=True)
     apply_to_jobs(found, lambda job: f"deleted {sanitize(client.delete(job)['name'])} ({job})")
+
+
+def _warn_of_branches(client: Client, jobs: list[str]) -> None:
+    """Name the remaining jobs whose pages show the curves of these jobs."""
+    for job in jobs:
+        branches = [each["id"] for each in client.rows(job, "relatives") if each["relation"] == "branch"]
+        if remaining := [each for each in branches if each not in jobs]:
+            names = ", ".join(remaining)
+            err.print(f"note: the branches of {job} keep their weights, but their pages lose its curves: {names}")
 
 
 def _should_confirm(yes: bool) -> bool:

@@ -12,6 +12,7 @@ from tests.e2e.populated import BRANCH_STEP, ODD_SOURCE, ROLLBACKS, SKIPPED_STEP
 from tests.e2e.served import enter
 from tests.e2e.test_team_pages import check_page, open_site
 from tests.eventually import eventually
+from tests.unit.api.ended_jobs import end, submit
 
 pytestmark = [pytest.mark.browser]
 tabs = test_team_pages.tabs
@@ -283,6 +284,25 @@ def test_a_branch_shows_its_tokens_its_sources_and_its_parents_curve(site, visit
     expect(page.locator("#relatives a")).to_have_attribute("href", f"/jobs/{site.content.jobs['branch']}")
     expect(page.locator("#markers span")).to_have_count(1)
     visitor.check()
+
+
+def test_the_deletion_of_a_parent_is_announced_and_its_branch_says_that_curves_are_missing(site, visitor):
+    parent = submit(site.bench, name="deleted-trunk")
+    site.bench.save(parent)
+    branch = end(site.bench, submit(site.bench, name="orphan", start_from={"job": parent}))
+    page = visitor.open(f"/jobs/{branch}")
+    expect(page.locator("#relatives a")).to_have_text("deleted-trunk")
+    expect(page.locator("#missing-ancestor")).to_be_hidden()
+    visitor.open(f"/jobs/{end(site.bench, parent)}")
+    page.locator(".menu summary").click()
+    page.locator(".menu .danger").click()
+    expect(page.locator("#ask-text")).to_contain_text("orphan")
+    page.locator("#ask [value=yes]").click()
+    page.wait_for_url(f"{site.url}/")
+    visitor.open(f"/jobs/{branch}")
+    expect(page.locator("#missing-ancestor")).to_contain_text(parent)
+    check_page(page, "job-deleted-parent")
+    site.bench.operator.delete(f"/v1/jobs/{branch}").raise_for_status()
 
 
 def test_the_comparison_leads_with_results_and_keeps_anomalies(site, visitor):

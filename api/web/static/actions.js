@@ -46,7 +46,9 @@ async function changePriority(job, path) {
 }
 
 async function deleteJob(job, path) {
-  if (!(await confirm(fill(words.confirm_delete, job)))) return;
+  const branches = (await request(`${path}/relatives`)).items.filter((each) => each.relation === "branch");
+  const warning = branches.length ? `\n\n${fill(words.delete_parent, { names: branches.map((each) => each.name).join(", ") })}` : "";
+  if (!(await confirm(fill(words.confirm_delete, job) + warning))) return;
   await request(path, { method: "DELETE" });
   openPage("/");
 }

@@ -4,13 +4,17 @@ import { fill, words } from "./i18n.js";
 import { cell, el, number, request, rows, statusBadge, TERMINAL } from "./muster.js";
 import { byName } from "./charts.js";
 import { markAnomalies } from "./history.js";
+import { ignoreDeleted } from "./sweep_text.js";
 import { siteUrl } from "./urls.js";
 
 const REFRESH_MILLISECONDS = 15_000;
+const MAX_ANCESTORS = 8;  // the API lists no more
 const ANCESTOR_TONES = ["idle", "plum", "warn", "busy"];
 let relatives = [], refreshedAt = -Infinity, sourceQuery = null;
 /** The points of each ancestor by metric, the query that selected them, and whether they are final. */
 const curves = new Map();
+/** The oldest listed job of the lineage, and the id of its parent if that is `missing`. */
+let origin = { id: null, name: "", missing: null };
 
 const select = (relation) => relatives.filter((each) => each.relation === relation);
 
@@ -29,6 +33,14 @@ async function loadCurves({ id, phase }) {
   }
 }
 
+/** Find out whether the oldest listed job started from one that is deleted or hidden, whose curves are then missing. */
+async function checkOrigin(job) {
+  const ancestors = select("ancestor"), { id, name } = ancestors.at(-1) ?? job;
+  if (origin.id === id) return;
+  const oldest = id === job.id ? job : await request(`/v1/jobs/${encodeURIComponent(id)}`).catch(ignoreDeleted);
+  origin = { id, name, missing: ancestors.length < MAX_ANCESTORS ? oldest?.spec.start_from?.job : null };
+}
+
 function showTable(job) {
   const relationOf = ({ id, relation }) => words[id === job.spec.start_from?.job ? "relation_parent" : `relation_${relation}`];
   const ordered = [...select("ancestor").reverse(), ...select("branch")];
@@ -36,7 +48,9 @@ function showTable(job) {
     cell(el("a", { href: siteUrl(`/jobs/${encodeURIComponent(each.id)}`) }, each.name)), cell(relationOf(each)),
     number(each.branch_step ?? "–"), number(each.step), cell(statusBadge(each)),
   ]));
-  document.getElementById("related").hidden = !ordered.length;
+  Object.assign(document.getElementById("missing-ancestor"), { hidden: !origin.missing, textContent: origin.missing ? fill(words.ancestor_missing, origin) : "" });
+  document.getElementById("relatives").hidden = !ordered.length;
+  document.getElementById("related").hidden = !ordered.length && !origin.missing;
 }
 
 /** Refresh the relatives and the ancestors' curves, if that is due. `query` selects the sources. */
@@ -46,7 +60,7 @@ export async function refreshRelatives(job, query) {
   if (!isSelectionNew && !awaitsStep && performance.now() - refreshedAt < REFRESH_MILLISECONDS) return;
   sourceQuery = query;
   relatives = (await request(`/v1/jobs/${encodeURIComponent(job.id)}/relatives`)).items;
-  await Promise.all(select("ancestor").map(loadCurves));
+  await Promise.all([...select("ancestor").map(loadCurves), checkOrigin(job)]);
   refreshedAt = performance.now();
   showTable(job);
 }

@@ -201,6 +201,15 @@ def test_delete_command(bench, muster):
 
 
 @slow
+def test_delete_names_the_branches_that_lose_their_earlier_curves(bench, muster):
+    parent = submit(bench)
+    bench.save(parent)
+    child = submit(bench, start_from={"job": parent})
+    assert child in muster("delete", end(bench, parent), answer="n\n").stderr
+    assert "note" not in muster("delete", parent, end(bench, child), answer="n\n").stderr
+
+
+@slow
 def test_storage_usage_counts_shared_files_once_and_caches_ended_jobs(both, monkeypatch):
     def measure(client=both.user):
         usage = client.get("/v1/storage").json()
