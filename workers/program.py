@@ -18,7 +18,7 @@ from .asset import Asset
 from .common.errors import ProgramError
 from .common.messages.reason import Reason
 from .numerics.averaging import check_decay
-from .numerics.lr_schedule import Schedule, check_warmup
+from .numerics.lr_schedule import Schedule
 from .rank_hooks import RankHooks
 from .weights.huggingface.declaration import HuggingFace
 
@@ -181,6 +181,7 @@ class Context:
         cooldown: float = 0,
         decay_steps: int | None = None,
         steps: int | None = None,
+        cooldown_floor: float | None = None,
     ) -> list[float]:
         """Return per-step learning rates that rise linearly from 0 to `peak` and then decay towards `floor`.
 
@@ -188,11 +189,12 @@ class Context:
         wsd (warmup-stable-decay), which rises from `floor` and stays at `peak` until the cooldown.
 
         `cooldown` is a number or fraction of last steps, in which the rate falls along a half cosine from its current
-        value to `floor`. `decay_steps` is the step at which a cosine or linear decay ends, if that is not the last.
-        `steps` is the length of the schedule, if that is not the job's.
+        value to `floor`, or to `cooldown_floor` if that is given. `decay_steps` is the step at which a cosine or linear
+        decay ends, if that is not the last. `steps` is the length of the schedule, if that is not the job's.
         """
-        schedule = Schedule(self.steps if steps is None else steps, peak, warmup, decay, floor, cooldown, decay_steps)
-        notes = check_warmup(schedule.steps, warmup, cooldown)
+        length = self.steps if steps is None else steps
+        schedule = Schedule(length, peak, warmup, decay, floor, cooldown, decay_steps, cooldown_floor)
+        notes = schedule.list_notes(self.steps)
         self._hooks.notes += [note for note in notes if note not in self._hooks.notes]
         return [schedule.compute_rate(step) for step in range(self.steps)]
 

@@ -18,6 +18,7 @@ from api.finetune.kept_checkpoints import update_kept_steps
 from api.finetune.pretrain_request import add_s3_secrets, count_step_tokens
 from api.finetune.report import Refusal, refusing
 from api.finetune.request import Json, Overrides
+from api.finetune.resuming import create_schedule
 from api.pretrain_options import (
     Sources,
     Weights,
@@ -27,6 +28,7 @@ from api.pretrain_options import (
     parse_tokens,
     parse_weights,
 )
+from workers.common.jobfolder import bundle
 from workers.common.jobfolder.jobfile import changed
 from workers.common.messages.reason import Reason, abridge
 from workers.common.spec.coercion import MAX_NUMBER, CheckpointStep, Name, Timeout, derive_job_name
@@ -35,15 +37,15 @@ from workers.common.spec.model import JobSpec, Priority, Section
 from workers.common.spec.validation import SpecDraft
 from workers.common.storage.lineage import Checkpoint
 from workers.numerics.blending import Quotas, create_blend, find_change
-from workers.numerics.lr_schedule import Schedule, count_cooldown_steps, count_warmup_steps
-from workers.recipes.finetune.settings import Params, read_params, select_schedule_options
+from workers.numerics.lr_schedule import DECAYING, RemainingSchedule, Schedule, count_cooldown_steps, count_warmup_steps
+from workers.recipes.finetune.settings import Params, read_params
 
 MAX_LISTED_STEPS = 5
 MAX_PLAIN_COOLDOWN = 100_000
-DECAYING = ("cosine", "linear")
 CHECKED_PARAMS = frozenset(
     {"sources", "weights", "phases", "end_token", "eval_prompts"}
-    | {"learning_rate", "min_learning_rate", "warmup", "schedule", "cooldown", "decay_steps", "schedule_steps"}
+    | {"learning_rate", "min_learning_rate", "cooldown_floor"}
+    | {"warmup", "schedule", "cooldown", "decay_steps", "schedule_steps"}
 )
 """The params whose effect on the steps before the checkpoint is checked, or that have none."""
 NUMERIC_FIELDS = ("precision", "compress", "execution", "threads", "on_anomaly", "anomaly", "bundle", "python")
@@ -124,7 +126,7 @@ class Parent:
     @property
     def schedule(self) -> Schedule:
         """The learning rates."""
-        return _create_schedule(self.steps, self.params)
+        return create_schedule(self.steps, self.params)
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +137,13 @@ class Changes:
     steps: int | None
     cooldown: float | None
     weights: Weights | None
+    floor: float | None
+    """The minimum learning rate, if an override sets it."""
+
+    @property
+    def has_new_length(self) -> bool:
+        """Whether the request gives a budget or a cooldown."""
+        return self.steps is not None or self.cooldown is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,11 +179,27 @@ def derive_spec(parent: Parent, changes: Changes, point: BranchPoint) -> Json | 
     given = _derive_schedule(parent, changes, point, steps) | _derive_mixture(parent, changes, point, steps)
     given = {name: value for name, value in (changes.spec["params"] | given).items() if value is not None}
     with refusing("params"):
-        params = read_params(given)
-        schedule = _create_schedule(steps, params)
-        why = _find_sample_change(parent, params, point)
-    why = why or _find_rate_change(parent.schedule, schedule, point) or _check_decay(changes, schedule, point)
-    return why or changes.spec | {"steps": steps, "params": given, "start_from": {"job": parent.id, "step": point.step}}
+        if why := _find_sample_change(parent, read_params(given), point):
+            return why
+        for params in _list_floor_forms(parent, changes, given):
+            schedule = create_schedule(steps, read_params(params))
+            why = _find_rate_change(parent.schedule, schedule, point)
+            if why is None:
+                break
+    why = why or _check_later_rates(changes, schedule, point, steps)
+    start = {"job": parent.id, "step": point.step}
+    return why or changes.spec | {"steps": steps, "params": params, "start_from": start}
+
+
+def check_stored_recipe(parent: str, spec: Json, code: bytes) -> None:
+    """Refuse a cooldown that the recipe in the branch's bundle cannot express. Raises Refusal."""
+    floor = spec["params"].get("cooldown_floor")
+    if floor is None:
+        return
+    with refusing("bundle"):
+        settings = bundle.read_file(code, "settings.py")
+    if b"cooldown_floor" not in settings:
+        raise Refusal(Reason.of("branch_floor_unsupported", job=parent, value=floor), "params")
 
 
 def _read_point(checkpoint: Checkpoint, dropped: Sequence[Sequence[int]]) -> BranchPoint:
@@ -182,10 +207,6 @@ def _read_point(checkpoint: Checkpoint, dropped: Sequence[Sequence[int]]) -> Bra
     step = checkpoint.step
     is_discarded = any(kept < step < bad for bad, kept in dropped)
     return BranchPoint(step, head["step_counts"]["applied"], head["mixture"]["phases"], is_discarded)
-
-
-def _create_schedule(steps: int, params: Params) -> Schedule:
-    return Schedule(**{"steps": steps} | select_schedule_options(params))
 
 
 def _read_changes(parent: Parent, request: BranchRequest) -> Changes:
@@ -206,7 +227,12 @@ def _read_changes(parent: Parent, request: BranchRequest) -> Changes:
     known = [*spec["params"]["sources"], *sources]
     if unknown := [name for name in weights or () if name not in known]:
         raise Refusal(Reason.of("branch_source_unknown", name=unknown[0], names=abridge(known)), "weights")
-    return Changes(_add_sources(spec, sources), steps, cooldown, weights)
+    floor = read_params(spec["params"]).min_learning_rate if _overrides_floor(request) else None
+    return Changes(_add_sources(spec, sources), steps, cooldown, weights, floor)
+
+
+def _overrides_floor(request: BranchRequest) -> bool:
+    return any(override.partition("=")[0].strip() == "params.min_learning_rate" for override in request.overrides)
 
 
 def _read_cooldown(parent: Parent, value: float | str) -> float:
@@ -225,6 +251,8 @@ def _apply_overrides(parent: Parent, request: BranchRequest) -> Json:
     params = parent.spec.params | {"warmup": schedule.warmup_steps}
     if parent.params.schedule in DECAYING:
         params["decay_steps"] = schedule.decay_steps or schedule.steps
+    if _overrides_floor(request):
+        params.pop("cooldown_floor", None)
     spec = parent.spec.model_dump(mode="json", exclude={"name", "start_from", "replay_of", "epochs"})
     spec |= {"params": params, "steps": parent.steps, "shards": parent.spec.micro_batch_count}
     with refusing("overrides"):
@@ -292,8 +320,7 @@ def _order_candidates(parent: Parent) -> list[BranchPoint]:
     would then apply only to the last steps.
     """
     is_finished = parent.points[-1].step >= parent.steps
-    schedule = parent.schedule
-    start = schedule.steps - schedule.cooldown_steps if is_finished else MAX_NUMBER
+    start = parent.schedule.cooldown_start if is_finished else MAX_NUMBER
     return sorted(parent.points, key=lambda point: (point.is_discarded, point.updates > start, -point.step))
 
 
@@ -316,7 +343,7 @@ def _derive_schedule(parent: Parent, changes: Changes, point: BranchPoint, steps
     params = read_params(changes.spec["params"])
     length = params.schedule_steps or steps
     cooldown = params.cooldown if changes.cooldown is None else changes.cooldown
-    if changes.steps is not None or changes.cooldown is not None:
+    if changes.has_new_length:
         length = steps - (point.step - point.updates)
     if changes.steps is None and changes.cooldown is not None:
         cooldown = steps - point.step
@@ -328,6 +355,19 @@ def _derive_schedule(parent: Parent, changes: Changes, point: BranchPoint, steps
         "cooldown": count_cooldown_steps(length, warmup, cooldown) if cooldown < 1 else int(cooldown),
         "schedule_steps": None if length == steps else length,
     }
+
+
+def _list_floor_forms(parent: Parent, changes: Changes, params: Json) -> Iterator[Json]:
+    """Yield the params as they are, and then forms in which a new minimum rate changes only the cooldown.
+
+    The minimum is also where wsd's warmup starts, and where a decay ends. Recipes of 0.4.0 lack the last form.
+    """
+    yield params
+    if changes.floor is None or not params["cooldown"]:
+        return
+    if read_params(params).schedule == "wsd":
+        yield params | {"schedule": "constant"}  # the same schedule, but with a warmup from 0
+    yield params | {"min_learning_rate": parent.params.min_learning_rate, "cooldown_floor": changes.floor}
 
 
 def _derive_mixture(parent: Parent, changes: Changes, point: BranchPoint, steps: int) -> Json:
@@ -369,18 +409,27 @@ def _find_rate_change(theirs: Schedule, mine: Schedule, point: BranchPoint) -> R
     return None
 
 
-def _check_decay(changes: Changes, schedule: Schedule, point: BranchPoint) -> Reason | None:
-    """Return why a new cooldown or budget would not have the effect that its name promises."""
-    if changes.steps is None and changes.cooldown is None:
-        return None
-    if schedule.cooldown_steps < schedule.cooldown:
+def _check_later_rates(changes: Changes, schedule: Schedule, point: BranchPoint, steps: int) -> Reason | None:
+    """Return why the rates after the checkpoint do not suit the request. A new length must add no step at rate 0."""
+    if changes.has_new_length and schedule.cooldown_steps < schedule.cooldown:
         return Reason.of("branch_in_warmup", warmup=schedule.warmup_steps)
-    end = schedule.decay_steps
-    start = schedule.steps - schedule.cooldown_steps
-    has_decayed = end is not None and end <= min(start, schedule.steps - 1)
-    if has_decayed and (changes.cooldown or not schedule.floor):
-        return Reason.of("branch_decay_ended", name=schedule.decay, step=end)
+    remaining = RemainingSchedule(schedule.zero_from, steps, point.step, point.updates)
+    adds_zero_rates = changes.has_new_length and remaining.zero_count
+    has_futile_cooldown = changes.cooldown and _has_decayed(schedule, point)
+    if remaining.is_exhausted or adds_zero_rates or has_futile_cooldown:
+        return Reason.of("branch_decay_ended", name=schedule.decay, step=schedule.decay_steps or schedule.end)
+    rate = schedule.compute_rate(schedule.cooldown_start)
+    if schedule.cooldown_steps and np.float32(rate) < np.float32(schedule.final_rate):
+        return Reason.of("branch_floor_too_high", rate=f"{rate:.7g}", value=f"{schedule.final_rate:g}")
     return None
+
+
+def _has_decayed(schedule: Schedule, point: BranchPoint) -> bool:
+    """Return whether the decay leaves the cooldown nothing to lower, except for rates that skipped steps left over."""
+    if schedule.decay_steps is None or schedule.final_rate < schedule.floor:
+        return False
+    unused = schedule.decay_steps - schedule.cooldown_start
+    return unused <= point.step - point.updates and unused < schedule.cooldown_steps
 
 
 def _add_remedy(parent: Parent, changes: Changes, why: Reason, *, has_others: bool) -> Reason:
@@ -402,19 +451,31 @@ def _explain_branch(
 ) -> Iterator[Reason]:
     steps = spec["steps"]
     params = read_params(spec["params"])
-    schedule = _create_schedule(steps, params)
     tokens, total = (format_count(count * parent.step_tokens) for count in (point.step, steps))
     start = Reason.of("branch_start", job=parent.id, step=point.step, tokens=tokens, steps=steps, total=total)
     is_latest = point is parent.points[-1]
     yield Reason.of("branch_not_latest", start=start) if is_chosen and not is_latest else start
-    if schedule.cooldown_steps:
-        yield Reason.of("branch_cooldown", count=schedule.cooldown_steps, value=f"{schedule.floor:g}")
-    if schedule.decay_steps and schedule.decay_steps < schedule.steps - schedule.cooldown_steps:
-        yield Reason.of("branch_at_minimum", name=schedule.decay, step=schedule.decay_steps)
+    if steps < (trained := parent.points[-1].step):
+        yield Reason.of("branch_shorter", total=total, tokens=format_count(trained * parent.step_tokens))
+    yield from _explain_rates(changes, point, steps, params)
     yield from _explain_phases(parent, changes, point, params)
     yield from _explain_history(parent, point, params)
     if names := [*_list_numeric_changes(parent, spec, params)]:
         yield Reason.of("branch_other_settings", names=", ".join(names), step=point.step)
+
+
+def _explain_rates(changes: Changes, point: BranchPoint, steps: int, params: Params) -> Iterator[Reason]:
+    """Say where the learning rate ends, and which params a new minimum has changed."""
+    schedule = create_schedule(steps, params)
+    if schedule.cooldown_steps:
+        yield Reason.of("branch_cooldown", count=schedule.cooldown_steps, value=f"{schedule.final_rate:g}")
+    requested = read_params(changes.spec["params"])
+    for name in ("schedule", "cooldown_floor"):
+        if (value := getattr(params, name)) != getattr(requested, name):
+            yield Reason.of("branch_floor_derived", name=name, value=value)
+    remaining = RemainingSchedule(schedule.zero_from, steps, point.step, point.updates)
+    yield from schedule.list_notes(point.updates + remaining.count)
+    yield from remaining.list_notes()
 
 
 def _explain_phases(parent: Parent, changes: Changes, point: BranchPoint, params: Params) -> Iterator[Reason]:

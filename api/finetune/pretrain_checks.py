@@ -7,11 +7,12 @@ from pathlib import Path
 from api.finetune.checkpoint_size import estimate_checkpoint
 from api.finetune.model_checks import UNKNOWN_VOCAB_SIZE, check_model, count_parameters, read_config_file
 from api.finetune.report import Message, Report, refusing
+from api.finetune.resuming import create_schedule
 from api.finetune.source_checks import SourceAccess, Survey, plan_mixture, read_sources, review_plan
 from workers.common.messages.reason import Reason, kinds_in
 from workers.common.spec.model import JobFields
 from workers.common.wire.hub_access import HubAccess
-from workers.numerics.lr_schedule import check_warmup
+from workers.numerics.lr_schedule import RemainingSchedule
 from workers.recipes.finetune.models.config import Config
 from workers.recipes.finetune.pretraining import describe_new_model, read_vocab_size, require_tokenizer
 from workers.recipes.finetune.settings import Params
@@ -34,7 +35,10 @@ def check_pretraining(spec: JobFields, params: Params, hub: HubAccess, access: S
     plan.parameters = parameters
     if parameters and (sizes := estimate_checkpoint(config, params, parameters, spec.execution)):
         plan.checkpoint_bytes, plan.frozen_bytes = sizes
-    schedule_notes = check_warmup(params.schedule_steps or spec.steps, params.warmup, params.cooldown)
+    schedule = create_schedule(spec.steps, params)
+    schedule_notes = schedule.list_notes(spec.steps)
+    if spec.start_from is None:  # otherwise the remaining rates depend on the checkpoint
+        schedule_notes += RemainingSchedule(schedule.zero_from, spec.steps).list_notes()
     notes = [*notes, *survey.notes, *review_plan(plan, params), *schedule_notes]
     trained = None if params.uses_lora or params.frozen_layers else parameters
     return Report(revision=revision, notes=_abridge_notes(notes), trained_parameters=trained, plan=plan)

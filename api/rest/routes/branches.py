@@ -2,7 +2,7 @@
 
 from fastapi import APIRouter
 
-from api.finetune.branching import Branch, BranchRequest, Parent, plan_branch
+from api.finetune.branching import Branch, BranchRequest, Parent, check_stored_recipe, plan_branch
 from api.finetune.report import Report
 from api.rest.audit_log import skip_audit_log
 from api.rest.backend import Back
@@ -17,6 +17,7 @@ from api.rest.routes.submit import (
     submit_draft,
 )
 from service.admission.checkpoints import list_checkpoints
+from service.admission.submission import read_bundle
 from service.backend import Backend
 from service.errors import Conflict, InvalidFields
 from workers.common.messages.reason import Reason
@@ -56,6 +57,9 @@ def _submit_branch(
     first_attempt = find_first_attempt(back, by, key, dry_run)
     planned = _repeat_plan(job, request, back, first_attempt) if first_attempt else _plan(job, request, back)
     draft = SpecDraft.of({name: value for name, value in planned.spec.items() if value is not None})
+    if draft.knows("bundle") and (code := read_bundle(draft.fields.bundle, back)):
+        with refusing_options():
+            check_stored_recipe(job, planned.spec, code)
     team = row["team"]
     report = Report()
     has_new_sources = planned.spec["params"].get("sources") != row["spec"]["params"].get("sources")
@@ -63,7 +67,9 @@ def _submit_branch(
         spec = submit_draft(draft, back, by, dry_run=True, default_team=team).spec
         report = check_job(spec.model_copy(update={"team": spec.team or team}), back, by.caller)
     submitted = submit_draft(draft, back, by, dry_run, key, team)
-    notes = format_warnings([*planned.notes, *(Reason(note.text, note.parts) for note in report.notes)])
+    notes = format_warnings(
+        [*dict.fromkeys([*planned.notes, *(Reason(note.text, note.parts) for note in report.notes)])]
+    )
     warnings = {name: [*items, *getattr(submitted, name)] for name, items in notes.items()}
     return FinetuneSubmitted(id=submitted.id, spec=submitted.spec, preview=report, **warnings)
 

@@ -19,6 +19,7 @@ UNKNOWN_PRETRAINING_API = re.compile(
     r"|\b(?:Context\.(?:lr_schedule|pretrained)|Program\.__init__)\(\) got an unexpected keyword argument "
     r"'(cooldown|decay_steps|steps|weights|flops_per_token)'"
 )
+UNKNOWN_COOLDOWN_FLOOR = "lr_schedule() got an unexpected keyword argument 'cooldown_floor'"
 UNKNOWN_METRICS_OR_EMA = re.compile(
     r"\b(?:Evaluation\.__init__\(\) got an unexpected keyword argument '(metrics)'"
     r"|Program\.__init__\(\) got an unexpected keyword argument '(ema_decay)')"
@@ -41,6 +42,8 @@ def _list_required_by_program(report: HostReport) -> Iterator[tuple[Feature, Rea
         yield Feature.CONTEXT_ARGUMENTS, Reason.of("argument_node_too_old", name=match[1])
     if failure and (match := UNKNOWN_PRETRAINING_API.search(failure.summary)):
         yield Feature.PRETRAINING, Reason.of("argument_node_too_old", name=match[1] or match[2])
+    if failure and UNKNOWN_COOLDOWN_FLOOR in failure.summary:
+        yield Feature.COOLDOWN_FLOOR, Reason.of("argument_node_too_old", name="cooldown_floor")
     if failure and (match := UNKNOWN_METRICS_OR_EMA.search(failure.summary)):
         yield Feature.METRICS_AND_EMA, Reason.of("argument_node_too_old", name=match[1] or match[2])
     if failure and UNKNOWN_Z_LOSS in failure.summary:

@@ -57,11 +57,28 @@ def test_a_cooldown_does_not_start_during_the_warmup(cooldown):
         ({"cooldown": 2.5}, "schedule_cooldown"),
         ({"decay_steps": 0}, "schedule_steps"),
         ({"steps": 2.5}, "schedule_steps"),
+        ({"cooldown_floor": 0.2}, "schedule_cooldown_floor"),
     ],
 )
 def test_invalid_arguments_are_refused(arguments, code):
     with pytest.raises(ProgramError, match=pattern(code)):
         Context(0, {}, Path(), RankHooks(10)).lr_schedule(**{"peak": 0.1} | arguments)
+
+
+@pytest.mark.parametrize(
+    ("options", "code"),
+    [
+        ({"warmup": 100, "decay_steps": 10}, "schedule_decay_in_warmup"),
+        ({"warmup": 100, "decay_steps": 100, "floor": 0.1}, "schedule_decay_in_warmup"),
+        ({"decay_steps": 500, "floor": 0.1}, "branch_at_minimum"),
+        ({"decay": "wsd", "cooldown": 100, "steps": 500, "floor": 0.1}, "branch_at_minimum"),
+        ({"decay": "wsd", "cooldown": 100, "steps": 997, "floor": 0.1}, None),
+        ({"decay": "constant", "steps": 500, "floor": 0.1}, None),
+    ],
+)
+def test_a_decay_that_ends_early_gives_a_note(options, code):
+    Context(0, {}, Path(), hooks := RankHooks(1000)).lr_schedule(1, **options)
+    assert [note.parts["kind"] for note in hooks.notes] == ([code] if code else [])
 
 
 def test_a_one_step_job_has_a_nonzero_rate():

@@ -156,6 +156,11 @@ def has_file(data: bytes, name: str) -> bool:
         return False
 
 
+def read_file(data: bytes, name: str) -> bytes:
+    """Return the content of a file in the bundle, or b"" if there is none. Raises BundleError."""
+    return _read_first(data, name)[1]
+
+
 def _read_first(data: bytes, *wanted: str) -> tuple[str | None, bytes, list[str]]:
     """Return the name and content of the first wanted file that exists, or None and b"", and all file names."""
     with _open_archive(data, MAX_CHECK_SECONDS) as readers:

@@ -52,6 +52,8 @@ class Feature(StrEnum):
     """The argument of `ctx.VocabCrossEntropy`."""
     KEPT_STEPS = "kept_steps"
     """`checkpoint.keep_at`. The other ranks would wait for the shard of a rank that ignores it."""
+    COOLDOWN_FLOOR = "cooldown_floor"
+    """That argument of `ctx.lr_schedule`."""
 
 
 LEGACY_FLAGS = {

@@ -49,7 +49,7 @@ FRACTION = (lambda value: value < 1, "a fraction below 1")
 STEPS_OR_FRACTION = (lambda value: value < 1 or value % 1 == 0, "a fraction below 1, or a number of steps")
 PLAIN_FIELDS = {
     FINETUNE: ("model", "data", "config"),
-    PRETRAIN: ("model", "sources", "weights", "phases", "config", "objective", "schedule_steps"),
+    PRETRAIN: ("model", "sources", "weights", "phases", "config", "objective", "schedule_steps", "cooldown_floor"),
 }
 """The fields of `Params` that each command's jobs may have besides its options."""
 
@@ -70,6 +70,8 @@ class Params:
     """The weights that apply once a number of steps is complete."""
     schedule_steps: int | None = None
     """The length of the learning rate schedule, if not the job's. Skipped steps do not advance the schedule."""
+    cooldown_floor: float | None = None
+    """The rate at the end of the cooldown, if not `min_learning_rate`, which also determines earlier rates."""
     revision: Annotated[
         str | None,
         Option(
@@ -617,6 +619,8 @@ def select_schedule_options(params: Params) -> dict[str, Any]:
     options["floor"] = params.min_learning_rate
     if params.cooldown or params.decay_steps:  # nodes of 0.3.0 refuse these
         options |= {"cooldown": params.cooldown, "decay_steps": params.decay_steps}
+    if params.cooldown_floor is not None:  # nodes of 0.4.0 refuse it
+        options["cooldown_floor"] = params.cooldown_floor
     return options | ({"steps": params.schedule_steps} if params.schedule_steps else {})
 
 
@@ -725,8 +729,10 @@ def _apply_schedule(given: dict[str, Any], defaults: dict[str, Any]) -> dict[str
     """Add the command's defaults, and the cooldown of wsd."""
     values = defaults | given
     peak = values["learning_rate"]
-    floor = values.get("min_learning_rate", 0)
-    require(floor <= peak, "params.min_learning_rate", floor, f"at most the learning rate, {peak}")
+    for name in ("min_learning_rate", "cooldown_floor"):
+        if name in values:
+            values[name] = read_number(f"params.{name}", values[name])
+            require(values[name] <= peak, f"params.{name}", values[name], f"at most the learning rate, {peak}")
     schedule = values["schedule"]
     decays = schedule in ("cosine", "linear")
     require(
