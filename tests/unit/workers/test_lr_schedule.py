@@ -1,4 +1,4 @@
-"""`ctx.lr_schedule` equals the schedules of transformers, which lr_schedules.py recorded."""
+"""`ctx.lr_schedule` equals the schedules of transformers and Megatron, whose rates are recorded in JSON files."""
 
 import json
 from pathlib import Path
@@ -19,6 +19,11 @@ def test_rates_equal_those_of_transformers():
     for arguments, rates in json.loads(Path(__file__).with_name("lr_schedules.json").read_text()):
         options = dict(zip(("peak", "warmup", "decay", "floor", "cooldown"), arguments, strict=False))
         assert list_rates(len(rates), **options) == pytest.approx(rates, rel=1e-14, abs=0)
+
+
+def test_rates_equal_those_of_megatron():
+    for options, rates in json.loads(Path(__file__).with_name("megatron_schedules.json").read_text()):
+        assert list_rates(len(rates), **options) == pytest.approx(rates, rel=1e-14, abs=0), options
 
 
 @pytest.mark.parametrize(("decay", "cooldown"), [("wsd", 20), ("cosine", 0), ("linear", 0)])
