@@ -443,6 +443,8 @@ class Context:
         sources: Mapping[str, Any],
         weights: Mapping[str, float] | None = None,
         phases: Mapping[int, Mapping[str, float]] | None = None,
+        *,
+        validation: Mapping[str, Any] | None = None,
     ) -> Any:
         """Interleave datasets by weight, and return an object with `train` and `validation` datasets.
 
@@ -451,9 +453,11 @@ class Context:
         are complete. A source that is omitted from weights has the weight 0.
 
         `train` has no end: each source is shuffled, and starts another epoch when it has used all its samples.
-        `validation` joins the sources' validation sets, and is None if there are none.
+        `validation` joins the sources' validation sets, and is None if there are none. The argument `validation` adds
+        datasets to them by name. No token dataset trains on another's validation samples.
         """
-        data = self._hooks.make_mixture(sources, weights, phases, batch=self.batch)
+        data = self._hooks.make_mixture(sources, weights, phases, batch=self.batch, validation_sets=validation)
+        self._hooks.notes += [note for note in data.notes if note not in self._hooks.notes]
         self._hooks.mixtures.append(data.train)
         return data
 

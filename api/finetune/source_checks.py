@@ -4,6 +4,7 @@ import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any
 
 import msgspec
@@ -18,8 +19,10 @@ from workers.common.spec.model import JobFields
 from workers.common.storage.config import is_s3
 from workers.numerics.blending import Blend, create_blend, plan_sources
 from workers.recipes.finetune.settings import Params
-from workers.tokens.catalog import Catalog, TokenFile, count_samples, resolve_end_token
+from workers.tokens.catalog import Catalog, Stamp, TokenFile, count_samples, resolve_end_token
 from workers.tokens.locations import PUBLIC_VARIABLE, File, Location, open_location
+from workers.tokens.matching import find_places, open_probes
+from workers.tokens.overlaps import Axis, explain_repeats, explain_shared, order_sources
 from workers.tokens.pinning import JobFiles, explain_added, take_inventory
 
 PATH_DEPENDENT = frozenset({"tokens_not_found", "tokens_path_denied", "tokens_path_failed", "tokens_file_missing"})
@@ -57,6 +60,8 @@ class Survey:
     end_tokens: list[int | None] = field(default_factory=list)
     notes: list[Reason] = field(default_factory=list)
     is_complete: bool = False
+    _files: dict[str, File] = field(default_factory=dict)
+    """The files of the catalogs, by name."""
 
     def locate(self, name: str) -> Location:
         """Return the location of a path or URL."""
@@ -78,8 +83,23 @@ class Survey:
         record = self.inherited.get(access.name_corpus(locations))
         inventory = take_inventory(locations, access, msgspec.json.decode(record, type=Catalog) if record else None)
         catalog = inventory.describe()
+        self._files |= inventory.files
         changes = [Reason.of("tokens_parent_differs", why=inventory.change)] if inventory.change else []
         return catalog, [*catalog.notes, *changes, *explain_added(inventory.list_added(catalog))]
+
+    def compare_sources(self, params: Params) -> None:
+        """Add notes on tokens that are listed twice."""
+        catalogs = self.catalogs.values()
+        axis = Axis(catalogs, find_places(file for each in catalogs for file in open_probes(each, self._read_range)))
+        mixtures = [params.weights or dict.fromkeys(params.sources, 1), *params.phases.values()]
+        order = order_sources(self.catalogs, ([name for name in each if each[name]] for each in mixtures))
+        pieces = {name: axis.locate(self.catalogs[name], name) for name in order}
+        for name, each in pieces.items():
+            self.notes += [Reason.of("pretrain_in_source", name=name, why=note) for note in explain_repeats(each)]
+        self.notes += dict.fromkeys(chain(*explain_shared(pieces.values()).values()))
+
+    def _read_range(self, stamp: Stamp, offset: int, size: int) -> bytes:
+        return self._files[stamp.name].read_range(offset, size)
 
     def check_tokens(self, vocab_size: int) -> None:
         """Raise ProgramError if the first tokens of a few files that no manifest lists exceed the vocabulary."""
@@ -121,6 +141,10 @@ def read_sources(spec: JobFields, params: Params, access: SourceAccess) -> Surve
             else:
                 raise ProgramError(Reason.of("pretrain_in_source", name=name, why=error)) from error
     survey.notes += [Reason.of(code, names=abridge(names)) for code, names in unread.items()]
+    try:
+        survey.compare_sources(params)
+    except StorageUnavailable as error:
+        survey.notes.append(Reason.of("pretrain_source_unchecked", name=abridge([*survey.catalogs]), why=error))
     survey.is_complete = len(survey.catalogs) == len(params.sources)
     return survey
 

@@ -18,6 +18,7 @@ from workers.data.mixture import create_mixture
 from workers.memory.system import read_counters
 from workers.tokens.dataset import load_dataset
 from workers.tokens.pinning import JobFiles
+from workers.tokens.separation import separate_sources
 
 LENGTH = 4096
 BATCH = 1024
@@ -31,7 +32,8 @@ def main(step: int) -> None:
     with tempfile.TemporaryDirectory() as folder:
         access = JobFiles(os.environ, storage=FolderStorage(Path(folder)), job="job")
         sources = {name: load_dataset(access, url, length=LENGTH, end_token=END_TOKEN) for name, url in URLS.items()}
-        stream = create_mixture(sources, WEIGHTS, None, batch=BATCH, seed=SEED, shuffle=True).train
+        data = create_mixture(sources, WEIGHTS, None, batch=BATCH, seed=SEED, shuffle=True, separate=separate_sources)
+        stream = data.train
         positions = range(step * BATCH, (step + 1) * BATCH)
         stream.prefetch(positions)
         samples = [stream[position] for position in positions]

@@ -7,7 +7,7 @@ A source is any dataset. It may also implement `prefetch(indices)`, which starts
 import os
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -19,7 +19,7 @@ import numpy as np
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.data.dataset import as_indexable, has_splits, is_pipeline
-from workers.numerics.blending import Blend, Weights, create_blend
+from workers.numerics.blending import Blend, Weights, check_source_name, create_blend
 from workers.numerics.permutation import Permutation
 
 LONE_SOURCE = "default"
@@ -187,15 +187,27 @@ class MixtureData:
 
     train: Mixture
     validation: NamedParts | None
+    notes: Sequence[Reason] = ()
 
 
-def create_mixture(
-    sources: object, weights: Weights | None, phases: Any, *, batch: int, seed: int, shuffle: bool
+def create_mixture(  # noqa: PLR0913 - keyword-only options
+    sources: object,
+    weights: Weights | None,
+    phases: Any,
+    *,
+    batch: int,
+    seed: int,
+    shuffle: bool,
+    validation_sets: object = None,
+    separate: Callable[..., list[Reason]] | None = None,
 ) -> MixtureData:
-    """Implement `ctx.mixture`. Raise ProgramError for invalid arguments."""
+    """Implement `ctx.mixture`. Raise ProgramError for invalid arguments.
+
+    `separate` is `separate_sources` of the token datasets, which are a layer above this one.
+    """
     if not isinstance(sources, Mapping) or not sources:
         raise ProgramError(Reason.of("mixture_no_sources", type=type(sources).__name__))
-    create_blend(dict.fromkeys(sources, 1), weights, phases, batch)  # so that the traceback shows the user's call
+    blend = create_blend(dict.fromkeys(sources, 1), weights, phases, batch)  # so that the traceback shows the call
     training = {}
     validation = {}
     for name, source in sorted(sources.items()):
@@ -203,11 +215,23 @@ def create_mixture(
         training[name] = source.train if is_split else source
         if is_split and source.validation is not None:
             validation[name] = source.validation
+    validation = dict(sorted((validation | _read_validation_sets(validation_sets)).items()))
+    notes = separate(training, validation, blend.phases.values()) if separate else []
     # The program may change its dicts later, for example to build a second mixture.
     weights = None if weights is None else dict(weights)
     phases = {int(step): dict(each) for step, each in (phases or {}).items()}
     stream = Mixture(_adapt_sources(training), weights, phases, batch, seed, shuffle, given=training)
-    return MixtureData(stream, NamedParts(_adapt_sources(validation), given=validation) if validation else None)
+    return MixtureData(stream, NamedParts(_adapt_sources(validation), given=validation) if validation else None, notes)
+
+
+def _read_validation_sets(given: object) -> dict[str, Any]:
+    if given is None:
+        return {}
+    if not isinstance(given, Mapping) or any(map(has_splits, given.values())):
+        raise ProgramError(Reason.of("mixture_validation_sets"))
+    for name in given:
+        check_source_name(name)
+    return dict(given)
 
 
 def _adapt_sources(given: Mapping[str, Any]) -> dict[str, Any]:

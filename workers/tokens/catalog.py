@@ -85,6 +85,8 @@ class Catalog(msgspec.Struct, frozen=True):
     """A sample of the documents in indexed files that no manifest lists."""
     ignored: tuple[str, ...] = ()
     """Files that look like data, but are in no supported format."""
+    keeps_overlaps: bool = True
+    """Whether its samples stay as in release 0.4.0, which trained on validation tokens that were listed twice."""
 
     @property
     def tokens(self) -> int:

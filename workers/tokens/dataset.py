@@ -2,8 +2,9 @@
 
 import hashlib
 import os
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
@@ -18,6 +19,7 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.tokens.catalog import Catalog, TokenFile, count_samples, resolve_end_token
 from workers.tokens.megatron import Index
+from workers.tokens.overlaps import Coverage, check_separate, explain_repeats, select_pieces
 from workers.tokens.pinning import Corpus, JobFiles
 from workers.tokens.prefetch import PREFETCHER
 
@@ -29,7 +31,7 @@ class TokenSequence:
     """The concatenated tokens of a corpus."""
 
     def __init__(self, corpus: Corpus, vocab_size: int) -> None:
-        self._corpus = corpus
+        self.corpus = corpus
         self._vocab_size = vocab_size
         self.catalog = corpus.catalog
         self._starts = list(accumulate((file.tokens for file in self.catalog.files), initial=0))
@@ -56,7 +58,7 @@ class TokenSequence:
     def _read_piece(self, file: TokenFile, piece: range) -> Tokens:
         width = np.dtype(file.dtype).itemsize
         offset = file.offset + piece.start * width
-        data = self._corpus.read(file.data, lambda found: found.read_range(offset, len(piece) * width))
+        data = self.corpus.read(file.data, lambda found: found.read_range(offset, len(piece) * width))
         values = np.frombuffer(data, file.dtype)
         is_valid = (values >= 0) & (values < np.int64(self._vocab_size))
         if values.dtype.kind == "f":
@@ -71,7 +73,7 @@ class TokenSequence:
         ends = piece[0], piece[-1]
         header = file.header
         if file.index is not None and header is not None:
-            first, last = self._corpus.read(file.index, lambda found: [*map(Index(found, header).find_document, ends)])
+            first, last = self.corpus.read(file.index, lambda found: [*map(Index(found, header).find_document, ends)])
             code = "tokens_in_document" if first == last else "tokens_in_documents"
         elif file.row_length:
             first, last = (token // file.row_length for token in ends)
@@ -94,7 +96,7 @@ class TokenDataset:
     """A map-style dataset of (ids, positions, labels), each an int32 vector of `length`.
 
     Window k of the corpus covers the tokens from k × length to (k + 1) × length, inclusive. `selected` evenly spaced
-    windows are the validation samples, and the others are the training samples.
+    windows are the validation samples, and the others are the training samples. Either may skip some of its windows.
     """
 
     is_token_dataset = True
@@ -103,6 +105,7 @@ class TokenDataset:
         self, tokens: TokenSequence, length: int, end_token: int | None, selected: int, *, is_validation: bool
     ) -> None:
         self._tokens = tokens
+        self.corpus = tokens.corpus
         self.length = length
         self.tokens_per_sample = length
         self.tokenizer_digest = tokens.catalog.tokenizer_digest
@@ -110,10 +113,29 @@ class TokenDataset:
         """None if documents are not masked."""
         self._windows = count_samples(len(tokens), length)
         self._count = selected if is_validation else self._windows - selected
+        self._selected = selected
         self._is_validation = is_validation
+        self._skipped: Sequence[int] = ()
+        """The numbers among the `_count` samples that are left out, in order."""
 
     def __len__(self) -> int:
-        return self._count
+        return self._count - len(self._skipped)
+
+    def skip(self, spans: Iterable[range]) -> "TokenDataset":
+        """Return the dataset without the samples that have a label in these ranges of the corpus."""
+        skipped = {*self._skipped}
+        for span in spans:
+            windows = (span.start - 1) // self.length, (span.stop - 2) // self.length + 1
+            first, end = (bisect_left(range(self._count), window, key=self._find_window) for window in windows)
+            skipped.update(range(first, end))
+        rest = copy(self)
+        rest._skipped = sorted(skipped)
+        return rest
+
+    def list_held_out(self) -> Iterator[range]:
+        """Yield the labels of each validation window, as a range of the corpus."""
+        for window in map(self._find_validation_window, range(self._selected)):
+            yield range(window * self.length + 1, (window + 1) * self.length + 1)
 
     def __getitem__(self, index: int) -> tuple[Tokens, Tokens, Tokens]:
         tokens = PREFETCHER.fetch(*self._describe_read(index))
@@ -130,7 +152,7 @@ class TokenDataset:
 
     def fingerprint(self) -> str:
         """Return a digest of the samples that does not depend on the files' names, location or versions."""
-        settings = [self.length, self._end_token, self._count, self._is_validation]
+        settings = [self.length, self._end_token, self._count, self._is_validation, *self._skipped]
         return hashlib.sha256(msgspec.json.encode([settings, _identify_content(self._tokens.catalog)])).hexdigest()
 
     def _describe_read(self, index: int) -> tuple[tuple[TokenSequence, range], int, "partial[Tokens]"]:
@@ -138,13 +160,18 @@ class TokenDataset:
         return (self._tokens, span), 4 * len(span), partial(self._tokens.read, span)
 
     def _locate(self, index: int) -> range:
-        """Return a sample's tokens. The two formulas give complementary windows, as in Bresenham's algorithm."""
-        number = range(self._count)[index]
-        if self._is_validation:
-            window = ((number + 1) * self._windows - 1) // self._count
-        else:
-            window = number * self._windows // self._count
+        """Return a sample's tokens."""
+        number = range(len(self))[index]
+        number += bisect_right(range(len(self._skipped)), number, key=lambda place: self._skipped[place] - place)
+        window = self._find_window(number)
         return range(window * self.length, (window + 1) * self.length + 1)
+
+    def _find_window(self, number: int) -> int:
+        """The two formulas give complementary windows, as in Bresenham's algorithm."""
+        return self._find_validation_window(number) if self._is_validation else number * self._windows // self._count
+
+    def _find_validation_window(self, number: int) -> int:
+        return ((number + 1) * self._windows - 1) // self._selected
 
 
 def compute_positions(ids: Tokens, end_token: int | None) -> Tokens:
@@ -200,7 +227,7 @@ def load_dataset(  # noqa: PLR0913 - keyword-only options
     corpora = [Corpus(_list_names("files", files), access)]
     if validation_files:
         corpora.append(Corpus(_list_names("validation_files", validation_files), access))
-        _check_separate(corpora[0].catalog, corpora[1].catalog)
+        _check_same_tokenizer(corpora[0].catalog, corpora[1].catalog)
     notes = [note for corpus in corpora for note in corpus.notes]
     for corpus in corpora if mask_documents else ():
         end_token, remarks = resolve_end_token(corpus.catalog, end_token)
@@ -208,7 +235,20 @@ def load_dataset(  # noqa: PLR0913 - keyword-only options
     end_token = end_token if mask_documents else None
     sequences = [TokenSequence(corpus, vocab_size or _read_vocab_size(corpus.catalog)) for corpus in corpora]
     train, held_out = _split_samples(sequences, length, end_token, validation)
-    return TokenData(train, held_out, end_token, corpora[0].catalog, tuple(notes))
+    train, remarks = _skip_repeats(train, corpora[1:])
+    return TokenData(train, held_out, end_token, corpora[0].catalog, (*notes, *remarks))
+
+
+def _skip_repeats(train: TokenDataset, validation: Sequence[Corpus]) -> tuple[TokenDataset, list[Reason]]:
+    """Return the training samples without the copies of validation samples, and notes on tokens listed twice."""
+    catalog = train.corpus.catalog
+    axis = train.corpus.compare(validation)
+    pieces = axis.locate(catalog)
+    notes = check_separate((piece for each in validation for piece in axis.locate(each.catalog)), pieces)
+    repeats = explain_repeats(pieces)
+    if repeats and not catalog.keeps_overlaps:
+        train = train.skip(Coverage(select_pieces(pieces, train.list_held_out())).find_in(pieces))
+    return train, [*notes, *repeats]
 
 
 def _split_samples(
@@ -238,9 +278,7 @@ def _list_names(field: str, files: Any) -> list[str]:
     return [str(name) for name in names]
 
 
-def _check_separate(training: Catalog, validation: Catalog) -> None:
-    if shared := {file.data.name for file in training.files} & {file.data.name for file in validation.files}:
-        raise ProgramError(Reason.of("tokens_validation_overlap", file=min(shared)))
+def _check_same_tokenizer(training: Catalog, validation: Catalog) -> None:
     if len({training.tokenizer_digest, validation.tokenizer_digest} - {""}) > 1:
         first, second = (each.files[0].data.name for each in (training, validation))
         raise ProgramError(Reason.of("tokens_two_tokenizers", first=first, second=second))

@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from pathlib import PurePosixPath
 from typing import TypeVar
 
@@ -29,6 +29,8 @@ from workers.common.wire.progress import STARTUP
 from workers.tokens.catalog import Catalog, Stamp, TokenFile, describe_listing
 from workers.tokens.listing import Listing, list_token_files, list_unchecked
 from workers.tokens.locations import File, Location, escape_name, open_location
+from workers.tokens.matching import Place, ProbedFile, find_places, open_probes
+from workers.tokens.overlaps import Axis
 from workers.tokens.prefetch import map_concurrently
 from workers.tokens.stores import BROKEN_LINK, FileChanged
 
@@ -129,12 +131,14 @@ class Inventory:
     """What to describe if there is no such record."""
     change: Reason | None = None
     """Why an inherited record does not apply."""
+    keeps_overlaps: bool = False
 
     def describe(self) -> Catalog:
         """Return the catalog of the files to read."""
-        catalog = describe_listing(self.listing) if self.listing else self.unchanged
-        assert catalog is not None, "an inventory has a listing or a record"
-        return catalog
+        if self.listing is not None:
+            return replace(describe_listing(self.listing), keeps_overlaps=self.keeps_overlaps)
+        assert self.unchanged is not None, "an inventory has a listing or a record"
+        return self.unchanged
 
     def list_added(self, catalog: Catalog) -> list[str]:
         """Return the names of the selected token files that a catalog lacks."""
@@ -234,6 +238,28 @@ class Corpus:
             except FileChanged:
                 self._replace_file(stamp, file)
 
+    @cached_property
+    def _probes(self) -> list[ProbedFile]:
+        def read_range(stamp: Stamp, offset: int, size: int) -> bytes:
+            return self.read(stamp, lambda file: file.read_range(offset, size))
+
+        return open_probes(self.catalog, read_range)
+
+    def compare(self, others: Iterable["Corpus"]) -> Axis:
+        """Return the axis of this corpus and others. One rank reads the files for it, once per job."""
+        corpora = {corpus.name: corpus for corpus in (self, *others)}
+        catalogs = [corpus.catalog for corpus in corpora.values()]
+        count = sum(len(catalog.files) for catalog in catalogs)
+        if count == 1:
+            return Axis(catalogs, {})
+
+        def find() -> dict[str, Place]:
+            return find_places(file for corpus in corpora.values() for file in corpus._probes)
+
+        return Axis(
+            catalogs, self._access.pin(f"{_digest(sorted(corpora))}/places.json", find, dict[str, Place], count)
+        )
+
     def _replace_file(self, stamp: Stamp, stale: File) -> None:
         with DELAYS.watch(stale.location.origin), self._lock:  # hashing a large file is no hang
             if self._files[stamp.name] is not stale:
@@ -258,12 +284,14 @@ def take_inventory(locations: Sequence[Location], access: JobFiles, inherited: C
     found = _find_pinned(locations, access, inherited)
     changes = (_find_change(stamp, found.files.get(stamp.name)) for stamp in _list_stamps(inherited))
     if change := next(filter(None, changes), None):
-        return dataclasses.replace(_list_anew(locations, access), change=change)
+        return dataclasses.replace(
+            _list_anew(locations, access), change=change, keeps_overlaps=inherited.keeps_overlaps
+        )
     pairs = ((stamp, found.files[stamp.name]) for stamp in _list_stamps(inherited))
     if all(file.version == stamp.version and not access.is_upload(file) for stamp, file in pairs):
         return found
     copies = _list_anew([found.files[file.data.name].location for file in inherited.files], access)
-    return dataclasses.replace(copies, selected=found.selected)
+    return dataclasses.replace(copies, selected=found.selected, keeps_overlaps=inherited.keeps_overlaps)
 
 
 def explain_added(names: Sequence[str]) -> list[Reason]:

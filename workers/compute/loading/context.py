@@ -38,6 +38,7 @@ from workers.rank_hooks import RankHooks
 from workers.text import loader
 from workers.tokens.dataset import load_dataset
 from workers.tokens.pinning import JobFiles
+from workers.tokens.separation import separate_sources
 from workers.tokens.vocabulary import match_tokenizer
 from workers.weights.huggingface.extension import extend_model
 from workers.weights.pretrained.binding import bind_weight
@@ -86,7 +87,7 @@ def call_build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Pr
         bind_weight=bind_weight,
         digest_files=digest_files,
         open_cache=partial(open_user_cache, code),
-        make_mixture=partial(create_mixture, seed=work.seed, shuffle=work.shuffle),
+        make_mixture=partial(create_mixture, seed=work.seed, shuffle=work.shuffle, separate=separate_sources),
         fetch_model=models.fetch,
         fetch_metadata=models.fetch_metadata,
         make_attention=partial(fused_attention.create_attention, operators),
