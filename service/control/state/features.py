@@ -24,6 +24,10 @@ UNKNOWN_METRICS_OR_EMA = re.compile(
     r"\b(?:Evaluation\.__init__\(\) got an unexpected keyword argument '(metrics)'"
     r"|Program\.__init__\(\) got an unexpected keyword argument '(ema_decay)')"
 )
+UNKNOWN_TOKEN_FORMAT = re.compile(
+    r"\.bin has no [^/]*\.idx beside it|has no \.bin, \.idx or \.npy files, only [^;]*\.ds\b"
+)
+"""How release 0.4.0 refuses these files. Its remedy, to rename them, would make llm.c's header count as tokens."""
 UNKNOWN_Z_LOSS = "Context.VocabCrossEntropy() got an unexpected keyword argument 'z_loss'"
 
 
@@ -46,6 +50,8 @@ def _list_required_by_program(report: HostReport) -> Iterator[tuple[Feature, Rea
         yield Feature.COOLDOWN_FLOOR, Reason.of("argument_node_too_old", name="cooldown_floor")
     if failure and (match := UNKNOWN_METRICS_OR_EMA.search(failure.summary)):
         yield Feature.METRICS_AND_EMA, Reason.of("argument_node_too_old", name=match[1] or match[2])
+    if failure and UNKNOWN_TOKEN_FORMAT.search(failure.summary):
+        yield Feature.TOKEN_FORMATS, Reason.of("token_format_node_too_old")
     if failure and UNKNOWN_Z_LOSS in failure.summary:
         yield Feature.Z_LOSS, Reason.of("argument_node_too_old", name="z_loss")
 

@@ -109,6 +109,22 @@ def test_a_host_of_release_0_4_0_is_named_if_it_lacks_the_z_loss():
     assert explain(set(Feature)) is None
 
 
+@pytest.mark.parametrize(
+    ("summary", "code"),
+    [
+        ("/data/train.bin has no train.idx beside it; copy that file too", "token_format_node_too_old"),
+        ("/data has no .bin, .idx or .npy files, only a.ds, a.ds.index; convert text", "token_format_node_too_old"),
+        ("/data has no .bin, .idx or .npy files, only a.jsonl; rename raw ones, such as datatrove's .ds", ""),
+    ],
+)
+def test_a_host_of_release_0_4_0_is_named_if_it_cannot_read_the_token_files(summary, code):
+    def explain(features):
+        seen = Seen({1: report(1, features=features, failure=Failure("user", summary, "", 0))})
+        return kind_of(find_missing_support(job(), seen, 1) or "")
+
+    assert (explain(set(Feature) - {Feature.TOKEN_FORMATS}), explain(set(Feature))) == (code, "")
+
+
 def test_a_host_of_release_0_3_0_gets_no_pretraining_job():
     old = set(Feature) - {Feature.PRETRAINING}
 

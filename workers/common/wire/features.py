@@ -54,6 +54,8 @@ class Feature(StrEnum):
     """`checkpoint.keep_at`. The other ranks would wait for the shard of a rank that ignores it."""
     COOLDOWN_FLOOR = "cooldown_floor"
     """That argument of `ctx.lr_schedule`."""
+    TOKEN_FORMATS = "token_formats"
+    """The token files of nanoGPT, llm.c and datatrove."""
 
 
 LEGACY_FLAGS = {
