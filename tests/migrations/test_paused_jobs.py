@@ -40,7 +40,7 @@ USUAL = ("graph", "blocks", "eager", "one-bit", "lora", "script")
 TEAM_JOBS = ("program", "script")
 SWEEP = "sweep"
 """Stands for the stored sweep among the names of jobs. Its result is that of the winner."""
-UPGRADED = {(RELEASE_0_3, "rollback")}
+UPGRADED = {(RELEASE_0_3, "rollback"), (LATEST, "rollback")}
 """The jobs that take no ranks of this tree beside those of their release. All others keep their numeric probes."""
 CPUS = 4
 UNKNOWN_MACHINE = ("{}", "{}", "")

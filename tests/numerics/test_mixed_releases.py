@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.mindspore, pytest.mark.cluster]
 PROGRAM = ROOT / "tests" / "programs" / "exported"
 COMBINED = ROOT / "tests" / "programs" / "combined"
 FEATURES = {"steps": 24, "evaluate_every": 8, "keep_best": {"metric": "eval_loss"}, "checkpoint": {"every_steps": 8}}
-FEATURES |= {"on_anomaly": "skip", "audit": 0.2, "params": {"nan_steps": [19]}}
+FEATURES["audit"] = 0.2
 RESTORED_STEP = 16
 
 
@@ -63,7 +63,7 @@ def summarize(result):
 def test_a_new_rank_joins_a_job_of_the_latest_release(execution, latest_tree, tmp_path):
     """The old rank leads and sends its state. Then the new one leads, and both restore their common checkpoint."""
     (gate := tmp_path / "gate").write_text("99")
-    changes = FEATURES | {"execution": execution, "params": FEATURES["params"] | {"gate": str(gate)}}
+    changes = FEATURES | {"execution": execution, "params": {"gate": str(gate)}}
     expected = summarize(train(COMBINED, 1, tmp_path / "alone", **changes).result)
     spec = read_spec(COMBINED) | changes
 

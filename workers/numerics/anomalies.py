@@ -1,6 +1,7 @@
-"""Detection of non-finite steps, overflows and spikes, and the decisions of `on_anomaly`.
+"""Detection of non-finite steps, overflows, spikes and divergence, and the decisions of `on_anomaly`.
 
-All are pure functions of reduced values, so every rank decides alike.
+All are pure functions of reduced values, so every rank decides alike. Harder data and damaged weights both raise the
+loss for good. A control batch tells them apart: it is an earlier step's batch, recomputed with the current weights.
 """
 
 import math
@@ -19,10 +20,21 @@ from workers.common.wire.reports import StepCounts
 from workers.numerics.state import Array
 
 MIN_HISTORY = 10
-"""Spikes are detected once this many steps, or a whole window, have been applied."""
+"""Spikes are detected once this many steps, or a whole window, have been applied. A phase restarts this count."""
+LASTING_STEPS = 10
+"""This many spikes in twice as many steps are a lasting change, and so are this many dropped steps in a row."""
+MAX_LOST_PROGRESS = 1 / 3
+"""Weights that have lost no more than this fraction of the loss's decrease count as able to recover."""
 MAX_EXCESS_OVERFLOWS = 20
 """A job fails once overflows outnumber applied steps by this many, at a loss scale that cannot fall."""
-Subject = Literal["loss", "gradient", "input"]
+Subject = Literal["loss", "gradient", "input", "weights"]
+
+
+class Level(msgspec.Struct, frozen=True):
+    """An applied step, and the highest loss in the window that ended with it."""
+
+    step: int
+    loss: float
 
 
 class History(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -48,6 +60,14 @@ class History(msgspec.Struct, frozen=True, omit_defaults=True):
     """Rises with each overflow at a loss scale that cannot fall, and falls with each applied step."""
     masked_columns: tuple[int, ...] = ()
     """The sample columns that were non-finite in an applied step, such as attention masks and missing values."""
+    spikes: tuple[int, ...] = ()
+    """The recent steps that were skipped as spikes."""
+    excused: int = 0
+    """The number of this job's entries in `dropped` that do not count toward the budget."""
+    first_loss: float | None = None
+    """None if release 0.4.0 or earlier began the window."""
+    lowest: Level | None = None
+    """The lowest level since the data last changed, or since a rollback."""
 
     def start_job(self, step: int) -> "History":
         """Return the history of a new job that starts from this one's checkpoint."""
@@ -59,6 +79,7 @@ class History(msgspec.Struct, frozen=True, omit_defaults=True):
             start=self.count_steps(step),
             overflowed_at=(),
             excess_overflows=0,
+            excused=0,
         )
 
     def list_pinned(self, policy: AnomalyPolicy, *, is_audited: bool) -> list[int]:
@@ -118,6 +139,10 @@ class StepReading:
     fill: float = 1.0
     """The step's samples as a fraction of a full step's. It is less at the end of an epoch."""
     scale: LossScaleReading | None = None
+    phase_start: int = 0
+    """The number of steps before the mixture's current phase."""
+    control_loss: float | None = None
+    """The loss of the batch that `plan_control` has chosen. NaN also if its gradient is not finite."""
 
     @property
     def is_finite(self) -> bool:
@@ -141,6 +166,8 @@ class Anomaly:
     def describe(self, samples: str, policy: AnomalyPolicy) -> Reason:
         """Return the event or the failure."""
         facts = {"step": self.step, "why": self.why, "samples": samples}
+        if self.subject == "weights":
+            return Reason.of("anomaly_diverged", step=self.step, why=self.why, kept=self.restore_step)
         if self.action == "skip":
             return Reason.of("anomaly_skipped", **facts)
         if self.action == "rollback":
@@ -157,9 +184,13 @@ def find_anomaly(history: History, policy: AnomalyPolicy, reading: StepReading, 
     if is_overflow(history, reading):
         return _limit_overflows(history, reading)
     found = _find_non_finite(history, reading) or _find_spike(history, policy, reading)
-    if found is None:
+    if (why := _find_divergence(history, policy, reading, is_bad=found is not None)) is not None:
+        return Anomaly(reading.step, "weights", why, "fail", reading.step - 1)
+    is_new_level = reading.is_finite and (_is_new_phase(reading.step, reading.phase_start) or _has_lasted(history))
+    if found is None or is_new_level:
         return None
-    has_budget = len(history.dropped) - history.inherited < policy.budget
+    spent = len(history.dropped) - history.inherited - history.excused
+    has_budget = spent < policy.budget or _continues_spikes(history, reading)
     action = policy.action if has_budget else "fail"
     anomaly = Anomaly(reading.step, *found, action, reading.step - 1)
     return _plan_rollback(history, anomaly, steps_total) if anomaly.action == "rollback" else anomaly
@@ -255,30 +286,143 @@ def _compute_limit(values: Sequence[float], factor: float, fill: float) -> float
     return typical + (limit - typical) / fill
 
 
+def _is_new_phase(step: int, phase_start: int) -> bool:
+    """Return whether the window still has too few steps of the mixture's phase to judge this one."""
+    return phase_start > 0 and step - phase_start <= MIN_HISTORY
+
+
+def _has_lasted(history: History) -> bool:
+    return len(history.spikes) >= LASTING_STEPS
+
+
+def _continues_spikes(history: History, reading: StepReading) -> bool:
+    """Return whether a bad step is a spike that follows another, with which it shares one unit of the budget."""
+    return reading.is_finite and reading.step - 1 in history.spikes
+
+
+def plan_control(history: History, policy: AnomalyPolicy, step: int, phase_start: int, steps_total: int) -> int | None:
+    """Return the earlier step whose batch must be recomputed before `step` is checked, or None."""
+    if (level := _find_level_before_skips(history, policy, step)) is not None:
+        is_last_chance = step == steps_total or _is_new_phase(step, phase_start)
+        has_lasted = _has_lasted(history) or step - level.step > LASTING_STEPS
+        # A job that is bad from its first step on has applied no update, but it may have another loss function.
+        is_inherited = level.step == history.start.total
+        return level.step if (has_lasted or is_last_chance) and not is_inherited else None
+    level = _find_level_before_rise(history, policy, LASTING_STEPS if step == steps_total else policy.window)
+    return None if level is None else level.step
+
+
+def _find_level_before_skips(history: History, policy: AnomalyPolicy, step: int) -> Level | None:
+    """Return the latest level if the steps before `step` were skipped, or if many recent ones were spikes."""
+    if policy.action == "fail" or not history.losses:  # a rollback empties the window
+        return None
+    latest = step - 1
+    for bad, restore_step in reversed(history.dropped):
+        if bad < latest:
+            break
+        latest = min(latest, restore_step)
+    is_suspect = latest < step - 1 or _has_lasted(history)
+    return Level(latest, max(history.losses)) if is_suspect and latest > 0 else None
+
+
+def _find_level_before_rise(history: History, policy: AnomalyPolicy, count: int) -> Level | None:
+    """Return the lowest level if most of the last `count` losses are far above it, which takes no spike."""
+    if policy.action == "fail" or history.lowest is None or history.first_loss is None:
+        return None
+    limit = _compute_divergence_limit(history, policy, history.lowest)
+    has_risen = history.losses[-1] > limit and median(history.losses[-count:]) > limit
+    return history.lowest if has_risen else None
+
+
+def _compute_divergence_limit(history: History, policy: AnomalyPolicy, level: Level) -> float:
+    """Return the loss above which training has lost a level. A loss near 0 may multiply without any harm."""
+    progress = 0.0 if history.first_loss is None else history.first_loss - level.loss
+    return max(_compute_limit([level.loss], policy.loss_factor, 1), level.loss + MAX_LOST_PROGRESS * progress)
+
+
+def _find_divergence(history: History, policy: AnomalyPolicy, reading: StepReading, *, is_bad: bool) -> Reason | None:
+    """Return how the control batch shows that the weights, and not the data, have raised the loss."""
+    loss = reading.control_loss
+    if loss is None:
+        return None
+    if (level := _find_level_before_skips(history, policy, reading.step)) is not None:
+        limit = _compute_divergence_limit(history, policy, level) if is_bad else math.inf
+    else:
+        level = history.lowest
+        assert level is not None, "a control batch was planned"
+        limit = (level.loss + _compute_divergence_limit(history, policy, level)) / 2  # half of the rise
+    if not math.isfinite(loss):
+        return Reason.of("control_non_finite", step=level.step)
+    if loss > limit:
+        return Reason.of("control_loss_rose", step=level.step, value=f"{loss:.4g}", level=f"{level.loss:.4g}")
+    return None
+
+
+def describe_new_level(history: History, policy: AnomalyPolicy, reading: StepReading) -> Reason | None:
+    """Return the event of a step without an anomaly, if it is a spike that is applied because spikes have lasted."""
+    if not _has_lasted(history) or not reading.is_finite:
+        return None
+    spike = _find_spike(history, policy, reading)
+    return spike and Reason.of("anomaly_new_level", step=reading.step, why=spike[1], count=len(history.spikes))
+
+
 def add_step(history: History, policy: AnomalyPolicy, reading: StepReading, anomaly: Anomaly | None) -> History:
     """Return the history after a step."""
     if anomaly is not None:
-        return _add_anomaly(history, anomaly)
-    if reading.scale is not None and is_overflow(history, reading):
+        history = _add_anomaly(history, reading, anomaly)
+    elif reading.scale is not None and is_overflow(history, reading):
         excess = history.excess_overflows if reading.scale.can_fall else history.excess_overflows + 1
-        return replace(history, overflowed=history.overflowed + 1, excess_overflows=excess)
+        history = replace(history, overflowed=history.overflowed + 1, excess_overflows=excess)
+    else:
+        history = _add_applied(history, policy, reading)
+    return replace(history, spikes=tuple(step for step in history.spikes if reading.step - step < 2 * LASTING_STEPS))
+
+
+def _add_applied(history: History, policy: AnomalyPolicy, reading: StepReading) -> History:
     masked = tuple(sorted(reading.non_finite_columns.union(history.masked_columns)))
     history = replace(history, excess_overflows=max(0, history.excess_overflows - 1), masked_columns=masked)
     if policy.action == "fail" or reading.norm is None:
         return history
     recent = slice(-policy.window, None)
-    return replace(
-        history, losses=(*history.losses, reading.loss)[recent], norms=(*history.norms, reading.norm)[recent]
-    )
+    losses = (*history.losses, reading.loss)[recent]
+    lowest = _select_lowest(history, policy, reading, Level(reading.step, max(losses)))
+    if history.spikes and _find_spike(history, policy, reading):  # it is applied, so they began a new level
+        charged = [step for step in history.spikes if step > history.start.total and step - 1 not in history.spikes]
+        history = replace(history, spikes=(), excused=history.excused + len(charged))
+    if not history.losses and history.first_loss is None:
+        history = replace(history, first_loss=reading.loss)
+    return replace(history, losses=losses, norms=(*history.norms, reading.norm)[recent], lowest=lowest)
 
 
-def _add_anomaly(history: History, anomaly: Anomaly) -> History:
+def _select_lowest(history: History, policy: AnomalyPolicy, reading: StepReading, latest: Level) -> Level | None:
+    """Return the level that a gradual rise is measured from, after an applied step."""
+    lowest = history.lowest
+    if lowest is None:
+        return latest if len(history.losses) + 1 >= min(MIN_HISTORY, policy.window) else None
+    is_outdated = lowest.step <= reading.phase_start or _has_harder_data(history, policy, reading)
+    return latest if is_outdated or latest.loss < lowest.loss else lowest
+
+
+def _has_harder_data(history: History, policy: AnomalyPolicy, reading: StepReading) -> bool:
+    """Return whether an applied step ends a rise of the loss that the weights do not explain."""
+    level = _find_level_before_skips(history, policy, reading.step)
+    if level is None:
+        return reading.control_loss is not None
+    if _find_spike(history, policy, reading) is None:
+        return False
+    limit = (level.loss + _compute_limit([level.loss], policy.loss_factor, 1)) / 2  # half of the rise
+    return reading.control_loss is None or reading.control_loss <= limit
+
+
+def _add_anomaly(history: History, reading: StepReading, anomaly: Anomaly) -> History:
     history = replace(history, dropped=(*history.dropped, (anomaly.step, anomaly.restore_step)))
     if anomaly.action != "rollback":
-        return history
+        spikes = (*history.spikes, anomaly.step) if reading.is_finite else history.spikes
+        return replace(history, spikes=spikes, excused=history.excused + _continues_spikes(history, reading))
     overflowed = dict(history.overflowed_at).get(anomaly.restore_step, 0)
     # The restored weights may have a higher loss than the recent steps.
-    return replace(history, losses=(), norms=(), restore_points=(anomaly.restore_step,), overflowed=overflowed)
+    history = replace(history, losses=(), norms=(), spikes=(), lowest=None)
+    return replace(history, restore_points=(anomaly.restore_step,), overflowed=overflowed)
 
 
 def add_restore_point(history: History, policy: AnomalyPolicy, step: int) -> History:

@@ -6,7 +6,7 @@ from workers.rank.auditing import Auditor
 from workers.rank.checkpointer import Checkpointer, Guarantee
 from workers.rank.generation import Generation
 from workers.rank.hooks import Hook, ReducedStep
-from workers.rank.inspecting import find_samples
+from workers.rank.inspecting import find_samples, measure_control
 
 
 class AnomalyGuard(Hook):
@@ -16,6 +16,12 @@ class AnomalyGuard(Hook):
         super().__init__(generation)
         self._auditor = auditor
         self._checkpointer = checkpointer
+
+    def before_step(self) -> None:
+        """Recompute a control batch if one is due. All members then have its loss before any can apply the step."""
+        step_monitor = self._rank_state.step_monitor
+        step = step_monitor.plan_control(self._rank_state.state.step + 1)
+        step_monitor.control_loss = None if step is None else measure_control(self._generation, step - 1)
 
     def after_reduce(self, step: ReducedStep) -> None:
         """For a bad step, rule out the hardware and find the samples. Raise BadStep if the job must fail."""
@@ -32,7 +38,8 @@ class AnomalyGuard(Hook):
         has_other_replica = len(plan.members) > plan.layout.network
         if has_other_replica and not rank_state.work.is_relaxed:
             self._auditor.confirm(step.computed)
-        rank_state.step_monitor.samples = find_samples(self._generation, anomaly, step.records)
+        if anomaly.subject != "weights":
+            rank_state.step_monitor.samples = find_samples(self._generation, anomaly, step.records)
         if anomaly.action == "fail":
             rank_state.step_commit.end()
             rank_state.channel.record(*rank_state.list_step_records(plan))

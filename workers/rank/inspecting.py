@@ -15,6 +15,7 @@ from workers.compute.engine.observers import MeasuringExecutor
 from workers.data.feed import Feed
 from workers.data.naming import name_samples, unpack_sample
 from workers.numerics.anomalies import Anomaly, list_non_finite
+from workers.numerics.metrics import aggregate_metrics, collect_records
 from workers.numerics.state import Array
 from workers.rank.generation import Generation
 
@@ -47,6 +48,22 @@ def measure_step(generation: Generation) -> list[Measurement]:
     own = [_measure_locally(generation, micro_batch) for micro_batch in range(begin, min(end, count))]
     parts = [part for each in generation.all_gather(own, list[Measurement]) for part in each]
     return [_merge([part for part in parts if part.micro_batch == micro_batch]) for micro_batch in range(count)]
+
+
+def measure_control(generation: Generation, index: int) -> float:
+    """Return the loss of an earlier step's batch with the current weights, or NaN if its gradient is not finite.
+
+    The first micro-batch stands for the gradient, because measuring one copies it to the host.
+    """
+    engine = generation.rank_state.engine
+    page = generation.rank_state.page
+    records = engine.recompute(index, generation.groups.micro_batches, page, generation.group.poll).records
+    with (observer := MeasuringExecutor(engine)).attached():
+        engine.recompute(index, (0, 1), page, generation.group.poll)
+    allows_non_finite = engine.model.scaler is not None or engine.model.has_custom_update
+    is_bad = not allows_non_finite and not all(map(math.isfinite, observer.squares.values()))
+    headers = generation.gather_headers(records=records if generation.groups.reports_loss else (), flag=is_bad)
+    return math.nan if any(header.flag for header in headers) else aggregate_metrics(collect_records(headers))["loss"]
 
 
 def _measure_locally(generation: Generation, micro_batch: int, arrays: Sequence[Array] | None = None) -> Measurement:

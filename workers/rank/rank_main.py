@@ -142,14 +142,15 @@ def run(channel: HostChannel, work: Work) -> None:
 
 
 def mark_step_rules(digests: dict[str, str], work: Work, *, has_scaler: bool) -> dict[str, str]:
-    """Keep ranks of 0.3.0 out of a job in which they would treat overflows, spikes or rollbacks differently.
+    """Keep earlier ranks out of a job in which they would treat overflows (0.3.0) or spikes (0.4.0) differently.
 
     A job with `determinism: relaxed` compares only the sample ids.
     """
     if work.anomaly.action == "fail" and not has_scaler:
         return digests
     marked = digests.keys() & {"gradient", "sample_ids"}
-    return digests | {name: f"{digests[name]}, step rules 2" for name in marked}
+    version = 2 if work.anomaly.action == "fail" else 3
+    return digests | {name: f"{digests[name]}, step rules {version}" for name in marked}
 
 
 def _run_generation(session: "Session", plan: Plan, listener: "Listener", channel: HostChannel) -> bool:

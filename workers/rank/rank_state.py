@@ -37,6 +37,7 @@ from workers.compute.engine.step import UpdateStats
 from workers.compute.optimizers.averaging import update_averages
 from workers.compute.optimizers.factory import has_user_code
 from workers.conformance.checker import Checker
+from workers.data.mixture import Mixture
 from workers.numerics.anomalies import Anomaly, History, warn_of_long_rollbacks
 from workers.numerics.averaging import DECAY_KEY, compute_decay, describe_decay_change
 from workers.numerics.clipping import overflows
@@ -78,14 +79,18 @@ class RankState:
         self.steps_total = sampling.steps_total(*work.duration) if self.replay is None else self.replay.step
         # A replay repeats the job's rollbacks, however many of its own steps they discard.
         job_steps = self.steps_total if self.replay is None else MAX_STEPS
-        self.step_monitor = StepMonitor(work.anomaly, job_steps, sampling.samples_before(1))
+        dataset = prepared.step.feed.dataset
+        phase_starts = (
+            [begin // dataset.batch for begin in dataset.blend.phases] if isinstance(dataset, Mixture) else [0]
+        )
+        self.step_monitor = StepMonitor(work.anomaly, job_steps, sampling.samples_before(1), phase_starts)
         self.checkpointing = Checkpointing(work, sampling, channel, storage, page)
         self.checkpointing.numeric_class = prepared.numeric_class
         self.checkpointing.origins = prepared.origins
         self.saving = self.checkpointing.saving
         flops = prepared.step.model.program.flops_per_token
         peak = find_rank_peak(work, prepared.numeric_class.get("device", ""))
-        self.progress = ProgressMetrics(prepared.step.feed.dataset, sampling, peak / flops if peak and flops else None)
+        self.progress = ProgressMetrics(dataset, sampling, peak / flops if peak and flops else None)
         self.reporting = Reporting(channel, self.saving, sampling, self.progress.source_metric_names)
         self.profiling = Profiling(work, channel, storage, page)
         self.conformance = Checker(work, prepared.inventory, storage, self._announce_conformance, prepared.notes)
@@ -381,15 +386,15 @@ class RankState:
         return self.progress.measure_tokens(step) | (self.progress.measure_sources(step) if has_sources else {})
 
     def list_step_records(self, plan: Plan) -> list[Record]:
-        """Return the fingerprint of the checked step, and its event if it is not applied."""
+        """Return the fingerprint of the checked step, and its event if it is not applied or begins a new level."""
         step_monitor = self.step_monitor
         generation_and_step = (plan.generation, self.state.step + 1)
         records = []
         if step_monitor.is_shared and not self.work.is_relaxed:
             fingerprint = step_monitor.take_fingerprint(self.step_commit.stats, self.engine.model)
             records.append(Record("fingerprint", *generation_and_step, fingerprint.to_text(), 0.0))
-        if step_monitor.anomaly is not None:
-            text = step_monitor.describe_anomaly()
+        text = step_monitor.new_level if step_monitor.anomaly is None else step_monitor.describe_anomaly()
+        if text is not None:
             records.append(Record("anomaly", *generation_and_step, str(text), 0.0, text.parts))
         return records
 

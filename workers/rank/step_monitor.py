@@ -2,8 +2,9 @@
 
 import math
 from array import array
+from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import cast
 
@@ -25,7 +26,9 @@ from workers.numerics.anomalies import (
     StepReading,
     add_restore_point,
     add_step,
+    describe_new_level,
     find_anomaly,
+    plan_control,
 )
 from workers.numerics.clipping import compute_norm, overflows
 from workers.numerics.digests import NON_FINITE, add_digests, digest_array, find_block
@@ -36,13 +39,18 @@ from workers.numerics.state import State
 class StepMonitor:
     """Checks each step for anomalies. It outlives generations, because the next one may have to complete the step."""
 
-    def __init__(self, policy: AnomalyPolicy, steps_total: int, full_step: int) -> None:
-        """`full_step` is the number of samples in each step but the last of an epoch."""
+    def __init__(self, policy: AnomalyPolicy, steps_total: int, full_step: int, phase_starts: Sequence[int]) -> None:
+        """`full_step` is the samples of each step but an epoch's last. `phase_starts` is sorted, and begins with 0."""
         self.policy = policy
         self.history = History()
         self._steps_total = steps_total
         self._full_step = full_step
+        self._phase_starts = phase_starts
+        self.control_loss: float | None = None
+        """The loss of the control batch of the step in progress, if it has one."""
         self.anomaly: Anomaly | None = None
+        self.new_level: Reason | None = None
+        """The event of a checked step that is applied after lasting spikes."""
         self.samples = ""
         """The samples that caused the anomaly, once they are known."""
         self.is_shared = False
@@ -76,6 +84,13 @@ class StepMonitor:
         self.samples = ""
         self.is_shared = all(header.contribution is not None for header in headers)
 
+    def plan_control(self, step: int) -> int | None:
+        """Return the earlier step whose batch must be recomputed before `step` is checked, or None."""
+        return plan_control(self.history, self.policy, step, self._find_phase_start(step), self._steps_total)
+
+    def _find_phase_start(self, step: int) -> int:
+        return self._phase_starts[bisect_left(self._phase_starts, step) - 1]
+
     def check(self, step: int, stats: UpdateStats, model: Model) -> Anomaly | None:
         """Return the step's anomaly, if any. An overflow that the loss scale handles does not count as one."""
         model.set_min_scale(self._records)
@@ -90,8 +105,11 @@ class StepMonitor:
             non_finite_columns=frozenset(column for record in self._records for column in record.non_finite_columns),
             fill=sum(record.samples for record in self._records) / self._full_step,
             scale=_read_scale(model),
+            phase_start=self._find_phase_start(step),
+            control_loss=self.control_loss,
         )
         self.anomaly = find_anomaly(self.history, self.policy, self._reading, self._steps_total)
+        self.new_level = None if self.anomaly else describe_new_level(self.history, self.policy, self._reading)
         return self.anomaly
 
     def describe_anomaly(self) -> Reason:

@@ -154,6 +154,7 @@ NESTED = {
     "transport_hccl.why": "transport_(set|checked)",
     "transport_host.why": "transport_(simulated|needs_whole_npus|mixed|other_sums|no_addresses) hccl_failed_before",
     "anomaly_skipped.why": "anomaly_(loss|gradient|buffer|input)(_spike)?",
+    "anomaly_diverged.why": "control_(loss_rose|non_finite)",
     "anomaly_ends_job.remedy": "overflow_(static|minimum) rollback_too_long",
     "anomaly_skipped.samples": "anomaly_(samples|everywhere|samples_unknown)",
     "anomaly_samples.samples": "sample_indices mixture_sample",

@@ -127,3 +127,9 @@ def test_the_probe_refuses_ranks_that_judge_steps_differently(action, has_scaler
     released = {"gradient": "a", "sample_ids": "b", "initial_weights": "c"}
     marked = mark_step_rules(released, SimpleNamespace(anomaly=AnomalyPolicy(action)), has_scaler=has_scaler)
     assert {name for name in released if marked[name] != released[name]} == differing
+
+
+@pytest.mark.parametrize(("action", "is_refused"), [("fail", False), ("skip", True), ("rollback", True)])
+def test_the_probe_refuses_ranks_of_0_4_that_judge_spikes_differently(action, is_refused):
+    marked = mark_step_rules({"gradient": "a"}, SimpleNamespace(anomaly=AnomalyPolicy(action)), has_scaler=True)
+    assert (marked != {"gradient": "a, step rules 2"}) == is_refused
