@@ -101,8 +101,11 @@ def _follow_capacity(draft: Draft, offer: Offer) -> Iterator[Reason]:
     if offer.released:
         yield offer.why or Reason.of("less", ranks=in_ranks(len(offer.released)))
         return
-    parts_left = draft.job.steps_total - draft.job.step
+    added = min(len(offer.nodes), draft.job.launch_limit - have)
+    if added <= 0 or added < have * draft.job.spec.scaling.least_gain:
+        return
+    has_just_counted_parts = draft.snapshot.before is None and have <= draft.job.target
     has_progressed = draft.generation_steps >= have  # otherwise, nodes that arrive one by one could prevent progress
-    is_worthwhile = parts_left > 2 * have and len(offer.nodes) >= have * draft.job.spec.scaling.least_gain
-    if offer.nodes and has_progressed and is_worthwhile and has_stabilized(draft, draft.live.live_at):
-        yield Reason.of("more", ranks=in_ranks(len(offer.nodes)))
+    is_worthwhile = draft.job.steps_total - draft.job.step > 2 * have
+    if has_just_counted_parts or (has_progressed and is_worthwhile and has_stabilized(draft, draft.live.live_at)):
+        yield Reason.of("more", ranks=in_ranks(added))

@@ -69,7 +69,7 @@ def test_output_survives_a_kill_and_a_rescale(muster, store, tmp_path, monkeypat
     eventually(lambda: len(list(tmp_path.glob("out/part-*.json"))) == parts - 1, 60)
     finished = {path: path.stat().st_ino for path in tmp_path.glob("out/*.bin")}
     os.kill(muster.client.rows(job, "ranks")[-1]["pid"], signal.SIGKILL)
-    eventually(lambda: len(lived(muster, job)) == 2, 120)
+    eventually(lambda: len(lived(muster, job)) == 3, 120)
     assert wait_step(muster, job, parts - 1)["metrics"]["documents"] == len(TEXTS)
     muster.client.scale(job, 1)
     wait_ranks(muster, job, 1)
@@ -77,7 +77,7 @@ def test_output_survives_a_kill_and_a_rescale(muster, store, tmp_path, monkeypat
     ended = muster.client.wait(job, 120)
     assert (ended["phase"], ended["step"]) == ("SUCCEEDED", parts), ended["reason"]
     generations = [(len(row["hosts"]), row["outcome"]) for row in lived(muster, job)]
-    assert generations[:2] == [(2, "RANK_CRASH"), (2, "RESCALE")]
+    assert generations[:3] == [(1, "RESCALE"), (2, "RANK_CRASH"), (2, "RESCALE")]
     assert {path: path.stat().st_ino for path in finished} == finished
 
     expected = [[*library.encode(text).ids, 0] for text in [*TEXTS, "held " * 1000]]
@@ -121,8 +121,8 @@ def test_the_scheduler_shrinks_and_grows_it_without_changing_the_output(muster, 
     assert (ended["phase"], ended["step"]) == ("SUCCEEDED", parts), ended["reason"]
     generations = [row for row in lived(muster, job) if not row["is_closing"]]
     outcomes = [(len(row["hosts"]), row["outcome"]) for row in generations]
-    assert outcomes == [(2, "RESCALE"), (1, "RESCALE"), (2, "FINISHED")]
-    assert has_code(generations[0]["cause"], "asked_back")
-    assert has_code(generations[1]["cause"], "more")
+    assert outcomes == [(1, "RESCALE"), (2, "RESCALE"), (1, "RESCALE"), (2, "FINISHED")]
+    assert has_code(generations[1]["cause"], "asked_back")
+    assert has_code(generations[2]["cause"], "more")
 
     assert read_tree(tmp_path / "out") == tokenize_undisturbed(ended, store, tmp_path)

@@ -256,6 +256,8 @@ def _count_demand(snapshot: Snapshot, have: int, now: datetime) -> tuple[int, in
         with_standby = min(have - have % replica, replica * (1 + job.spec.redundancy))
         min_ranks = max(in_full_replicas, with_standby)
     max_ranks = max(requested_ranks, job.spec.max_ranks) if job.is_autoscaled else requested_ranks
+    if job.spec.is_tokenizing:  # it keeps the ranks that have no part left, because releasing them costs a restart
+        max_ranks = min(max_ranks, max(have, job.launch_limit))
     # With an automatic layout, ranks beyond the last full replica are useful only after a layout change.
     if job.may_choose_layout:
         requested_ranks -= requested_ranks % full.spec.layout.ranks

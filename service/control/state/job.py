@@ -377,8 +377,14 @@ class Job:
 
     @property
     def launch_limit(self) -> int:
-        """The most ranks with which a generation starts. Tokenization restarts to grow, so it takes all at once."""
-        return self.spec.max_ranks if self.spec.is_tokenizing and self.is_autoscaled else self.target
+        """The most ranks with which a generation starts.
+
+        Tokenization restarts to grow, so it takes a rank for each remaining part at once. Its first generation
+        counts the parts.
+        """
+        if not (self.spec.is_tokenizing and self.is_autoscaled):
+            return self.target
+        return max(self.target, min(self.spec.max_ranks, self.steps_total - self.step))
 
 
 @dataclass(frozen=True, slots=True)

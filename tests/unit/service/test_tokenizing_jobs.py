@@ -1,5 +1,7 @@
 """Scheduling of tokenization jobs: scripts that follow the cluster's capacity, unlike training scripts."""
 
+from dataclasses import replace
+
 import pytest
 
 from service.control.decide import decide
@@ -10,7 +12,7 @@ from service.control.state.observation import Seen
 from tests.builders import at, capacity, generation, job, live, report
 from tests.unit.service.scheduling.builders import ELASTIC, FIFO, claim, offers_for
 from tests.unit.service.test_scripts import HOSTS, closing, running, script, turn
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Reason, in_ranks
 
 RANKS = {"initial": 1, "min": 1, "max": 4}
 TOKENIZE = {"script": "-m muster.tokenize --tokenizer=/t --output=/o /i", "resume": "script", "ranks": RANKS}
@@ -18,9 +20,13 @@ FREE = Offer(("a", "a"), "")
 
 
 @pytest.mark.parametrize("config", [FIFO, ELASTIC])
-@pytest.mark.parametrize(("changes", "ranks"), [(TOKENIZE, 3), ({"ranks": RANKS}, 1)])
-def test_only_tokenization_starts_on_all_free_capacity(config, changes, ranks):
-    snapshot = Snapshot(job(Phase.WAITING, spec=script(**changes)), None, ())
+@pytest.mark.parametrize(
+    ("changes", "parts_left", "ranks"),
+    [(TOKENIZE, 90, 3), (TOKENIZE, 2, 2), (TOKENIZE, None, 1), ({"ranks": RANKS}, 90, 1)],
+)
+def test_only_tokenization_starts_on_free_capacity_for_its_parts(config, changes, parts_left, ranks):
+    progress = {"step": 5, "steps_total": 5 + parts_left} if parts_left else {}
+    snapshot = Snapshot(job(Phase.WAITING, spec=script(**changes), **progress), None, ())
     offer = offers_for([claim_of(snapshot, config, at(1))], capacity(a=3), config)[snapshot.job.id]
     assert len(decide(snapshot, offer, Seen({}), at(1), lambda: "ab" * 32).hosts) == ranks
 
@@ -34,6 +40,16 @@ def test_it_gives_ranks_back_to_a_waiting_job(config):
     offer = offers_for(claims, capacity(a=2), config)[state.id]
     assert (len(offer.released), offer.suspends) == (1, False)
     assert turn(state, seen, offer=offer).next.is_closing
+
+
+@pytest.mark.parametrize(("parts", "added"), [(0, 0), (1, 0), (2, 1), (90, 3)])
+def test_the_first_generation_grows_as_soon_as_it_has_counted_the_parts(parts, added):
+    state = replace(running(spec=TOKENIZE), step=0, steps_total=parts)
+    snapshot = Snapshot(state, replace(live(live_at=at(0)), hosts=(1,)), HOSTS[:1], last=1)
+    offer = offers_for([claim_of(snapshot, FIFO, at(1))], capacity(a=8), FIFO)[state.id]
+    assert len(offer.nodes) == added
+    closing = decide(snapshot, offer, Seen({1: report(1, step=0, steps_total=parts)}), at(1), lambda: "ab" * 32).next
+    assert (closing and closing.why) == (Reason.of("more", ranks=in_ranks(added)) if added else None)
 
 
 def test_it_restarts_to_grow_only_if_that_pays():
