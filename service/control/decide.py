@@ -289,7 +289,7 @@ def _go_live(draft: Draft, reports: list[RankReport]) -> None:
         Phase.RUNNING,
         _describe_start(job, restored, len(reports)),
         replaying_from=from_step if from_step < job.step else None,
-        steps_total=reports[0].steps_total,
+        steps_total=reports[0].steps_total or job.steps_total,  # a script reports it later
     )
     _update_progress(draft, reports)
 
