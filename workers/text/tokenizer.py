@@ -72,6 +72,12 @@ class Tokenizer:
         self._backend.no_padding()
         self._backend.no_truncation()
         self._backend.encode_special_tokens = not parses_special_tokens
+        self.hides_special_pieces = not parses_special_tokens and isinstance(
+            self._backend.model, library.models.Unigram
+        )
+        """Whether special tokens are removed from the model, which would otherwise find them in any text."""
+        if self.hides_special_pieces:
+            self._hide_special_pieces(library, json.loads(source)["model"])
         if getattr(self._backend.model, "dropout", None):
             self._backend.model.dropout = None
         probe = self._backend.encode("a")
@@ -80,6 +86,18 @@ class Tokenizer:
         self._backend.post_processor = None  # it would add a second BOS, and trim whitespace from the offsets
         # Computing offsets takes up to two thirds of the time. Releases before 0.20 cannot skip it.
         self._encode_batch = getattr(self._backend, "encode_batch_fast", self._backend.encode_batch)
+
+    def _hide_special_pieces(self, library: Any, model: dict[str, Any]) -> None:
+        """Make a Unigram model's special tokens unmatchable, as SentencePiece's control symbols are.
+
+        They get an empty piece, which keeps all ids and scores, and thus the tokens of all other text.
+        """
+        named = [token for token in self.special_tokens.values() if self.find_id(token) is not None]
+        self._backend.add_special_tokens([token for token in named if token not in self.added_tokens])
+        added = self._backend.get_added_tokens_decoder().values()
+        hidden = {token.content for token in added if token.special and len(token.content) > 1}
+        pieces = [("" if piece in hidden else piece, score) for piece, score in model["vocab"]]
+        self._backend.model = library.models.Unigram(pieces, model.get("unk_id"), model.get("byte_fallback", False))
 
     def encode_chat(self, text: str, spans: Sequence[tuple[int, int]]) -> Tokens:
         """Tokenize a rendered conversation. A token is trained on if it overlaps one of the character spans."""
