@@ -28,7 +28,7 @@ def tokenize(
         typer.Argument(
             metavar="INPUT...",
             help="JSON Lines, Parquet, CSV or text files, folders or quoted globs, on every node or in S3; "
-            "gzip and Zstandard are decompressed",
+            "gzip, Zstandard, xz and bzip2 are decompressed",
         ),
     ],
     *,
@@ -37,7 +37,10 @@ def tokenize(
         str, typer.Option("--output", "-o", help="new or empty folder that all nodes share, or an s3:// URL")
     ],
     revision: Annotated[str | None, typer.Option(help="branch, tag or commit of the tokenizer (default: main)")] = None,
-    column: Annotated[str | None, _declare("field that holds a record's text (default: text)", DOCUMENTS)] = None,
+    column: Annotated[
+        str | None,
+        _declare("field that holds a record's text; it may be nested, as in meta.text (default: text)", DOCUMENTS),
+    ] = None,
     split_text: Annotated[
         Literal["file", "paragraph", "line"] | None,
         _declare("what a document is in a plain text file; blank lines separate paragraphs (default: file)", DOCUMENTS),
@@ -51,11 +54,16 @@ def tokenize(
         _declare("turn a special token's string within a text into that token", DOCUMENTS, "--parse-special-tokens"),
     ] = False,
     skip_bad_records: Annotated[
-        bool, _declare("skip invalid records, and list them in skipped.jsonl", DOCUMENTS, "--skip-bad-records")
+        bool,
+        _declare("skip invalid or oversized records, and list them in skipped.jsonl", DOCUMENTS, "--skip-bad-records"),
     ] = False,
     ranks: Annotated[int | None, _declare("number of ranks, with one core each (default: 1)", RESOURCES)] = None,
     max_ranks: Annotated[
-        int | None, _declare("number of ranks up to which the job uses free capacity (default: --ranks)", RESOURCES)
+        int | None,
+        _declare(
+            "number of ranks up to which the job uses free capacity, with at most one per part (default: --ranks)",
+            RESOURCES,
+        ),
     ] = None,
     part_size: Annotated[
         str | None,

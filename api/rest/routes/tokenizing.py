@@ -74,7 +74,7 @@ class TokenizeRequest(Section):
     revision: Text | None = None
     """The branch, tag or commit of the tokenizer. Default: main."""
     column: Annotated[str, Field(min_length=1)] | None = None
-    """The field that holds a record's text. Default: `text`."""
+    """The field that holds a record's text. It may be nested, as in `meta.text`. Default: `text`."""
     split_text: TextSplit | None = None
     """What a document is in a plain text file. Blank lines separate paragraphs. Default: `file`."""
     end_token: Text | None = None
@@ -82,13 +82,13 @@ class TokenizeRequest(Section):
     parse_special_tokens: bool = False
     """Turn a special token's string within a text into that token."""
     skip_bad_records: bool = False
-    """Skip invalid records, and list them in the output's skipped.jsonl."""
+    """Skip invalid or oversized records, and list them in the output's skipped.jsonl."""
     part_size: Annotated[Bytes, AfterValidator(_check_part_size)] | None = None
     """The input per part, in bytes or as `64MiB`. Default: 1 MiB to 512 MiB, by the total."""
     ranks: BoundedCount = 1
     """The requested number of ranks, with one core each."""
     max_ranks: BoundedCount | None = None
-    """The number of ranks up to which the job uses free capacity. Default: `ranks`."""
+    """The number of ranks up to which the job uses free capacity, with at most one per part. Default: `ranks`."""
     s3_endpoint: str | None = None
     """The URL of an S3-compatible store. Default: AWS."""
     s3_region: str | None = None

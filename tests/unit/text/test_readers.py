@@ -5,6 +5,7 @@ import csv
 import gzip
 import io
 import json
+import lzma
 import struct
 import tracemalloc
 
@@ -81,6 +82,18 @@ def test_zstd_frames_are_concatenated_and_damage_is_reported(tmp_path, monkeypat
             read(tmp_path, "a.jsonl.zst", damaged)
 
 
+@pytest.mark.parametrize(("name", "compress"), [("a.jsonl.xz", lzma.compress), ("a.jsonl.bz2", bz2.compress)])
+def test_xz_and_bzip2_streams_are_concatenated_and_damage_is_reported(tmp_path, monkeypatch, name, compress):
+    first = compress(LINES.encode() * 1000)
+    last = compress(LINES.encode())
+    for size in (7, len(first), 1 << 17):
+        monkeypatch.setattr(compression, "INPUT_BYTES", size)
+        assert read(tmp_path, name, first + bytes(16) + compress(b"") + last + bytes(4)) == ROWS * 1001
+    for damaged in (last[:-1], b"?" + last[1:], last[:30] + b"?" + last[31:]):
+        with pytest.raises(ProgramError, match=pattern("text_unreadable", file=name)):
+            read(tmp_path, name, first + damaged)
+
+
 def test_a_zstd_window_of_2_gib_is_accepted(tmp_path):
     header = b"\x28\xb5\x2f\xfd\x00" + bytes([(31 - 10) << 3])  # as `zstd --long=31` writes to a pipe
     raw_block = (len(LINES.encode()) << 3 | 1).to_bytes(3, "little") + LINES.encode()
@@ -135,7 +148,7 @@ def test_parquet_structs_keep_only_their_own_fields(tmp_path):
         ("a.csv", "text,label\n", "text_empty", None),
         ("a.txt", repr(ROWS[0]), "text_json", 1),
         ("a.json", '{"text": {"0": "a"}, "label": {"0": 1}}', "text_json_columns", 1),
-        ("a.jsonl.bz2", bz2.compress(LINES.encode()), "text_format", None),
+        ("a.jsonl.bz2", bz2.compress(LINES.encode())[:-1], "text_unreadable", None),
         ("a.csv", b"PK\x03\x04", "text_format", None),
         ("a.parquet", b"PAR1 truncated", "text_unreadable", None),
         ("a.jsonl.gz", gzip.compress(LINES.encode(), mtime=0)[:-12], "text_unreadable", None),

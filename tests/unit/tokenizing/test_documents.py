@@ -1,8 +1,10 @@
 """Which documents and tokens `muster tokenize` makes of each kind of input."""
 
+import bz2
 import gzip
 import io
 import json
+import lzma
 import os
 import tracemalloc
 
@@ -36,6 +38,8 @@ SPLIT = {
 WHOLE = {
     "a.jsonl.gz": gzip.compress(LINES.encode(), mtime=0),
     "a.jsonl.zst": pyarrow.compress(LINES.encode(), "zstd", asbytes=True),
+    "a.jsonl.xz": lzma.compress(LINES.encode(), preset=0),
+    "a.jsonl.bz2": bz2.compress(LINES.encode()),
     "utf16.jsonl": LINES.encode("utf-16"),
     "array.json": json.dumps([{"text": text} for text in TEXTS], indent=1),
     "indented.json": "\n".join(json.dumps({"text": text}, indent=1) for text in TEXTS),
@@ -182,7 +186,10 @@ def test_a_json_record_with_undecodable_bytes_can_be_skipped(tmp_path, create_jo
 def test_skipped_records_are_listed_with_their_lines(tmp_path, create_job, encode, monkeypatch):
     monkeypatch.setattr(inputs, "HEAD_BYTES", 1000)
     monkeypatch.setattr(inputs, "BUFFER_BYTES", 700)
-    files = {"a.jsonl": "".join(LINES + line for line in BAD_LINES), "b.parquet": format_parquet([None] * 900 + [b"a"])}
+    files = {
+        "a.jsonl": "".join(LINES + line for line in BAD_LINES),
+        "b.parquet": format_parquet([None] * 900 + [["a"]]),
+    }
     assert create_job(files, part_size=4096, skip_bad_records=True).run(2)["skipped_records"] == 4
     assert read_documents(tmp_path / "out") == encode(TEXTS) * 3
     lines, table = (str(tmp_path / "in" / name) for name in files)

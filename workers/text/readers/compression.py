@@ -1,19 +1,23 @@
-"""Streaming decompression of gzip and Zstandard, which are recognized by their first bytes."""
+"""Streaming decompression of gzip, Zstandard, xz and bzip2, which are recognized by their first bytes."""
 
 import ctypes
 import gzip
 import io
 import re
+from collections.abc import Callable
 from functools import cache
 from typing import Any, BinaryIO
 
 from workers.text.libraries import import_library
 
-COMPRESSED_SUFFIX = re.compile(r"\.(gz|zst|zstd)$")
+COMPRESSED_SUFFIX = re.compile(r"\.(gz|zst|zstd|xz|bz2)$")
 GZIP_START = b"\x1f\x8b"
 ZSTD_START = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
 """A frame, or a skippable frame, with which pzstd begins a file."""
-SIGNATURE_BYTES = 4
+XZ_START = b"\xfd7zXZ\0"
+BZIP2_START = re.compile(rb"BZh[1-9](1AY&SY|\x17rE8P\x90)")
+"""The header, and the signature of a block or of an empty stream's end."""
+SIGNATURE_BYTES = 10
 INPUT_BYTES = 1 << 17
 WINDOW_LOG_MAX = 100
 """libzstd's number for the parameter ZSTD_d_windowLogMax."""
@@ -23,7 +27,7 @@ MAX_WINDOW_LOG = 31
 
 def is_compressed(head: bytes) -> bool:
     """Return whether a file that starts with these bytes is compressed."""
-    return head.startswith(GZIP_START) or bool(ZSTD_START.match(head))
+    return head.startswith((GZIP_START, XZ_START)) or bool(ZSTD_START.match(head) or BZIP2_START.match(head))
 
 
 def decompress(file: BinaryIO) -> Any:
@@ -32,11 +36,58 @@ def decompress(file: BinaryIO) -> Any:
     file.seek(0)
     if head.startswith(GZIP_START):
         return gzip.GzipFile(fileobj=file)
+    if head.startswith(XZ_START):
+        lzma = import_library("lzma")  # an interpreter that was built from source may lack these two modules
+        return io.BufferedReader(ConcatenatedStreams(file, lzma.LZMADecompressor, lzma.LZMAError))
+    if BZIP2_START.match(head):
+        return io.BufferedReader(ConcatenatedStreams(file, import_library("bz2").BZ2Decompressor, OSError))
     if not ZSTD_START.match(head):
         return file
     if library := load_libzstd():
         return io.BufferedReader(ZstdStream(library, file))
     return import_library("pyarrow").CompressedInputStream(file, "zstd")
+
+
+class ConcatenatedStreams(io.RawIOBase):
+    """The content of all streams of an xz or bzip2 file. LZMAFile and BZ2File end silently at a damaged stream."""
+
+    def __init__(self, file: BinaryIO, create_decompressor: Callable[[], Any], error: type[Exception]) -> None:
+        self._file = file
+        self._create_decompressor = create_decompressor
+        self._error = error
+        self._decompressor = create_decompressor()
+
+    def readable(self) -> bool:
+        """See IOBase.readable."""
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        """See RawIOBase.readinto."""
+        output = b""
+        while not output and (data := self._read_input()) is not None:
+            try:
+                output = self._decompressor.decompress(data, len(buffer))
+            except self._error as error:
+                raise OSError(str(error)) from error
+        buffer[: len(output)] = output
+        return len(output)
+
+    def _read_input(self) -> bytes | None:
+        """Return the bytes that the decompressor needs next, or None after the last stream."""
+        if self._decompressor.eof:
+            return self._start_stream(self._decompressor.unused_data)
+        if not self._decompressor.needs_input:
+            return b""
+        if data := self._file.read(INPUT_BYTES):
+            return data
+        raise EOFError("the file ends within a compressed stream")
+
+    def _start_stream(self, data: bytes) -> bytes | None:
+        while not (data := data.lstrip(b"\0")):  # xz allows padding between streams
+            if not (data := self._file.read(INPUT_BYTES)):
+                return None
+        self._decompressor = self._create_decompressor()
+        return data
 
 
 @cache

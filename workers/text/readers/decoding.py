@@ -2,6 +2,7 @@
 
 import codecs
 import io
+import unicodedata
 from collections.abc import Iterator
 from itertools import chain
 
@@ -20,6 +21,13 @@ BYTE_ORDER_MARKS = {
     codecs.BOM_UTF16_BE: "utf-16",
     "\ufeff".encode("gb18030"): "gb18030",
 }
+CONTROL_BYTES = bytes([*range(7), *range(14, 27), *range(28, 32)])
+"""The control characters other than whitespace, and the bell, backspace and escape of terminal logs."""
+MAX_CONTROL_SHARE = 1 / 16
+"""Compressed or random data has 24 in 256."""
+MAX_UNASSIGNED_SHARE = 1 / 100
+MAX_STRAY_CONTROLS = 3
+UNICODE_PROBE_BYTES = 1 << 12
 INVALID = "\udcff"
 """Replaces undecodable bytes. No valid input decodes to a lone surrogate."""
 MARK_INVALID = "muster-mark-invalid"
@@ -50,25 +58,62 @@ def read_chunks(
 
 
 def read_lines(path: Source, *, is_probe: bool = False, first_line: int = 1) -> Iterator[str]:
-    """Yield lines with their line ending. Unicode line separators such as U+2028 are ordinary characters."""
+    """Yield lines with their line ending. Raise ProgramError before an oversized one fills the memory."""
+    for number, line in enumerate(read_fragments(path, is_probe=is_probe, first_line=first_line), first_line):
+        if is_cut(line):
+            raise reject_size(path.name, number)
+        yield line
+
+
+def read_fragments(path: Source, *, is_probe: bool = False, first_line: int = 1) -> Iterator[str]:
+    """Yield lines with their line ending, and an oversized line in several fragments.
+
+    Unicode line separators such as U+2028 are ordinary characters.
+    """
     pending = ""
-    number = first_line
     for chunk in read_chunks(path, is_probe=is_probe, first_line=first_line):
         *lines, rest = chunk.split("\n")
         for line in lines:
             yield f"{pending}{line}\n"
             pending = ""
-            number += 1
         pending += rest
-        check_record_size(len(pending), path.name, number)
+        if is_oversized(len(pending)):
+            yield pending
+            pending = ""
     if pending:
         yield pending
 
 
-def check_record_size(characters: int, file: str, line: int) -> None:
-    """Raise ProgramError before an unterminated record fills the memory."""
-    if characters > MAX_RECORD_CHARACTERS:
-        raise ProgramError(Reason.of("text_record_size", where=locate(file, line), limit=MAX_RECORD_CHARACTERS))
+def is_oversized(characters: int) -> bool:
+    """Return whether a record of this size exceeds the limit."""
+    return characters > MAX_RECORD_CHARACTERS
+
+
+def is_cut(fragment: str) -> bool:
+    """Return whether a fragment's line is oversized, and continues in the next fragment."""
+    return len(fragment) > MAX_RECORD_CHARACTERS and not fragment.endswith("\n")
+
+
+def reject_size(file: str, line: int) -> ProgramError:
+    """Return the error for an oversized record."""
+    return ProgramError(Reason.of("text_record_size", where=locate(file, line), limit=f"{MAX_RECORD_CHARACTERS:,}"))
+
+
+def is_binary(sample: bytes) -> bool:
+    """Return whether the start of a file has more control characters than text in any encoding."""
+    encoding = detect_unicode_form(sample)
+    if not encoding.startswith(("utf-16", "utf-32")):
+        return has_control_bytes(sample)
+    # Most arrays of 16-bit integers are valid UTF-16, but their characters are spread over unassigned codes too.
+    text = sample[:UNICODE_PROBE_BYTES].decode(encoding, "ignore")
+    count = sum(unicodedata.category(character) in ("Cc", "Cn") for character in text if not character.isspace())
+    return count > max(MAX_STRAY_CONTROLS, len(text) * MAX_UNASSIGNED_SHARE)
+
+
+def has_control_bytes(data: bytes) -> bool:
+    """Return whether bytes have too many control characters for text in UTF-8 or another superset of ASCII."""
+    count = len(data) - len(data.translate(None, CONTROL_BYTES))
+    return count > max(MAX_STRAY_CONTROLS, len(data) * MAX_CONTROL_SHARE)
 
 
 def _decode(chunks: Iterator[bytes]) -> Iterator[tuple[str, str]]:

@@ -3,11 +3,11 @@
 import csv
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.text.readers.decoding import read_lines
+from workers.text.readers.decoding import is_oversized, read_fragments, reject_size
 from workers.text.readers.record import MAX_RECORD_CHARACTERS, Record, Source, locate
 
 DELIMITERS = ",\t;|，"
@@ -35,6 +35,9 @@ def read_table(path: Source, known: Collection[str]) -> Iterator[Record]:
         raise ProgramError(Reason.of("text_duplicate_column", where=locate(path.name, header.line), field=repeated[0]))
     width = max(index for index, name in enumerate(names, 1) if name)
     for line, cells in _read_rows(path, header):
+        if cells is None:
+            yield Record.of_error(reject_size(path.name, line), path.name, line)
+            continue
         stripped = _strip_cells(cells)
         if not any(stripped) or stripped == names:  # concatenated files repeat the header
             continue
@@ -55,7 +58,11 @@ def _find_header(path: Source, known: Collection[str]) -> HeaderRow | None:
 
     delimiters = "\t" + DELIMITERS if ".tsv" in path.name.lower() else DELIMITERS
     rows = []
-    for number, line in enumerate(islice(read_lines(path, is_probe=True), HEADER_SEARCH_LINES), 1):
+    for number, line in enumerate(islice(read_fragments(path, is_probe=True), HEADER_SEARCH_LINES), 1):
+        if is_oversized(len(line)):
+            if not rows:
+                raise reject_size(path.name, number)
+            break
         if line.lower().startswith("sep=") and len(line) == len("sep=;\n"):  # Excel's declaration
             delimiters = line[4]
             continue
@@ -85,22 +92,79 @@ def _strip_cells(cells: list[str]) -> list[str]:
     return [cell.strip().strip("\ufeff\u200b\x1a") for cell in cells]
 
 
-def _read_rows(path: Source, header: HeaderRow) -> Iterator[tuple[int, list[str]]]:
-    """Yield each row with its first line."""
+def _read_rows(path: Source, header: HeaderRow) -> Iterator[tuple[int, list[str] | None]]:
+    """Yield each row with its first line. An oversized row has no cells."""
+    is_quoted = not _has_literal_quotes(path, header)
+    lines = RowLines(path, header, is_quoted)
+    quoting = csv.QUOTE_MINIMAL if is_quoted else csv.QUOTE_NONE
     reader = csv.reader(
-        islice(read_lines(path), header.line, None),
-        delimiter=header.delimiter,
-        skipinitialspace=header.is_padded,
-        quoting=csv.QUOTE_NONE if _has_literal_quotes(path, header) else csv.QUOTE_MINIMAL,
-        strict=True,
+        lines, delimiter=header.delimiter, skipinitialspace=header.is_padded, quoting=quoting, strict=True
     )
-    line = header.line + 1
-    try:
-        for cells in reader:
-            yield line, cells
-            line = header.line + reader.line_num + 1
-    except csv.Error as error:
-        raise ProgramError(Reason.of("text_csv", where=locate(path.name, line), why=error)) from None
+    while True:
+        line = lines.start_row()
+        try:
+            cells = next(reader)
+        except StopIteration:
+            return
+        except csv.Error as error:
+            raise ProgramError(Reason.of("text_csv", where=locate(path.name, line), why=error)) from None
+        except OversizedRow:
+            cells = None
+        yield line, cells
+        if cells is None and not lines.skip_row():
+            raise ProgramError(Reason.of("text_csv_unclosed", where=locate(path.name, line)))
+
+
+class OversizedRow(Exception):
+    """Interrupts the csv module's reader, which then starts a new row."""
+
+
+class RowLines:
+    """The lines below a table's header, with a limit on the size of each row."""
+
+    def __init__(self, path: Source, header: HeaderRow, is_quoted: bool) -> None:
+        self._fragments = islice(read_fragments(path), header.line, None)
+        self._delimiter = header.delimiter
+        self._is_quoted = is_quoted
+        self._line = header.line + 1
+        self._row: list[str] = []
+        self._size = 0
+
+    def __iter__(self) -> "RowLines":
+        return self
+
+    def __next__(self) -> str:
+        fragment = next(self._fragments)
+        self._row.append(fragment)
+        self._size += len(fragment)
+        if is_oversized(self._size):
+            raise OversizedRow
+        return fragment
+
+    def start_row(self) -> int:
+        """Return the line on which the next row starts."""
+        self._line += len(self._row)
+        self._row = []
+        self._size = 0
+        return self._line
+
+    def skip_row(self) -> bool:
+        """Move past an oversized row without keeping it. Return whether its quotes show where it ends."""
+        *earlier, last = self._row
+        self._row = []
+        self._line += len(earlier)
+        quotes = int(bool(earlier))  # a row continues on another line only within quotes
+        after_quote = ""
+        for fragment in chain([last], self._fragments):
+            if self._is_quoted and '"' in fragment:
+                quotes += fragment.count('"')
+                index = fragment.rindex('"') + 1
+                after_quote = fragment[index : index + 1]
+            self._line += fragment.endswith("\n")
+            if quotes % 2 == 0 and fragment.endswith("\n"):
+                break
+        # After an unclosed quote, the count becomes even at a quote that opens a cell of a later row.
+        return quotes % 2 == 0 and after_quote in ("", "\n", self._delimiter)
 
 
 def _has_literal_quotes(path: Source, header: HeaderRow) -> bool:
@@ -110,7 +174,7 @@ def _has_literal_quotes(path: Source, header: HeaderRow) -> bool:
     """
     if header.delimiter != "\t":
         return False
-    for line in islice(read_lines(path, is_probe=True), header.line, None):
+    for line in islice(read_fragments(path, is_probe=True), header.line, None):
         if '"' not in line:
             continue
         for cell in _strip_cells(line.split("\t")):

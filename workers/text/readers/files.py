@@ -1,6 +1,7 @@
 """File format detection, and one record iterator for all formats."""
 
 import re
+import tarfile
 import zlib
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
@@ -11,8 +12,8 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.progress import STARTUP
 from workers.text.libraries import import_library
-from workers.text.readers.compression import COMPRESSED_SUFFIX
-from workers.text.readers.decoding import read_chunks, read_lines
+from workers.text.readers.compression import COMPRESSED_SUFFIX, decompress, is_compressed
+from workers.text.readers.decoding import CHUNK_BYTES, is_binary, read_chunks, read_lines
 from workers.text.readers.delimited import DELIMITERS, read_table
 from workers.text.readers.json_stream import read_json
 from workers.text.readers.record import Record, Source
@@ -22,12 +23,19 @@ UNSUPPORTED_SIGNATURES = {
     b"PK\x03\x04": "ZIP/XLSX",
     b"\xd0\xcf\x11\xe0": "XLS",
     b"%PDF-": "PDF",
-    b"\xfd7zXZ": "XZ",
-    b"BZh91AY": "bzip2",
-    b"7z\xbc\xaf": "7z",
-    b"Rar!\x1a": "RAR",
+    b"\x04\x22\x4d\x18": "LZ4",
+    b"SQLite format 3\0": "SQLite",
+    b"Obj\x01": "Avro",
     b"\xff\xff\xff\xff": "Arrow",
     b"version https://git-lfs": "Git LFS pointer",
+}
+ARCHIVE_STARTS = {
+    "WARC/WET": re.compile(rb"(\xef\xbb\xbf)?\s*WARC/\d+\.\d+\r?\n[\w-]+:"),
+    "ARC": re.compile(rb"filedesc://\S+ [\d.]+ \d{14} "),
+    "cpio": re.compile(rb"07070[127][0-9A-Fa-f]{70}"),
+    "ar": re.compile(rb"!<arch>\n"),
+    "7z": re.compile(rb"7z\xbc\xaf"),
+    "RAR": re.compile(rb"Rar!\x1a"),
 }
 SUFFIXES = {
     **dict.fromkeys((".json", ".jsonl", ".ndjson"), "json"),
@@ -61,14 +69,16 @@ def detect_format(path: Source, known: Collection[str] = (), *, accepts_any_suff
     """Return "json", "table", "parquet", "npy" or "text", from the content and the file extension."""
     with reading(path), path.open("rb") as file:
         head = file.read(32)
-    for signature, name in (SIGNATURES | UNSUPPORTED_SIGNATURES).items():
+    for signature, name in SIGNATURES.items():
         if head.startswith(signature):
-            if signature in SIGNATURES:
-                return name
-            raise ProgramError(Reason.of("text_format", file=path.name, format=name))
+            return name
+    head = read_head(path)
+    _refuse_container(path.name, head)
     suffix = get_suffix(path.name)
     if SUFFIXES.get(suffix) in ("json", "parquet"):
         return SUFFIXES[suffix]
+    if is_binary(head):
+        raise ProgramError(Reason.of("text_binary", file=path.name))
     # Notepad appends .txt to any name, and Excel saves tab-separated tables as .txt.
     with reading(path):
         start = next(read_chunks(path, is_probe=True), "")
@@ -82,6 +92,36 @@ def detect_format(path: Source, known: Collection[str] = (), *, accepts_any_suff
     if suffix not in SUFFIXES and not accepts_any_suffix:
         raise ProgramError(Reason.of("text_format", file=path.name, format=repr(suffix)))
     return "text"
+
+
+def read_head(path: Source) -> bytes:
+    """Return the first chunk of a file's decompressed content."""
+    with reading(path), path.open("rb") as file, decompress(file) as content:
+        return bytes(content.read(CHUNK_BYTES))
+
+
+def _refuse_container(file: str, head: bytes) -> None:
+    """Raise ProgramError if the content is an archive, or has another format that no reader supports."""
+    archive = next((name for name, start in ARCHIVE_STARTS.items() if start.match(head)), None)
+    if archive or _is_tar(head):
+        raise ProgramError(Reason.of("text_archive", file=file, format=archive or "tar"))
+    for signature, name in UNSUPPORTED_SIGNATURES.items():
+        if head.startswith(signature):
+            raise ProgramError(Reason.of("text_format", file=file, format=name))
+    if is_compressed(head) or head.startswith(tuple(SIGNATURES)):
+        raise ProgramError(Reason.of("text_compressed_again", file=file))
+
+
+def _is_tar(head: bytes) -> bool:
+    """Return whether the first block has a tar header's checksum. The oldest tar format has no signature."""
+    block = head[: tarfile.BLOCKSIZE]
+    if b"\0" not in block:
+        return False
+    try:
+        tarfile.TarInfo.frombuf(block, "utf-8", "replace")
+    except tarfile.HeaderError:
+        return False
+    return True
 
 
 def has_tabbed_rows(path: Path) -> bool:

@@ -65,6 +65,8 @@ class Record(dict[str, Any]):
         """The column from which each renamed field came."""
         self.error: ProgramError | None = None
         """Why the record is bad. The records after it can still be read."""
+        self.is_prose = False
+        """Whether the bad record of a JSON file does not even start as an object."""
         self.is_formatted = False
         """Whether the record is a whole text, to which no chat template adds anything."""
         self.is_corrected = False

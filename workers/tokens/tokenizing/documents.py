@@ -1,7 +1,8 @@
 """The documents in a unit of work, with an account of the records that are left out."""
 
+import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from itertools import chain, groupby
 
 import msgspec
@@ -9,12 +10,14 @@ import msgspec
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason, error_code
 from workers.common.storage.threads import map_ahead
-from workers.text.readers.decoding import INVALID, check_record_size, read_chunks, read_lines
+from workers.text.readers.decoding import is_cut, is_oversized, read_chunks, read_fragments, reject_size
 from workers.text.readers.delimited import read_table
-from workers.text.readers.files import PARQUET_BATCH_ROWS, detect_format, open_parquet, reading
+from workers.text.readers.files import PARQUET_BATCH_ROWS, open_parquet, reading
 from workers.text.readers.json_stream import read_json
-from workers.text.readers.record import Record, is_missing
+from workers.text.readers.record import Record
 from workers.tokens.stores import FileChanged
+from workers.tokens.tokenizing.columns import find_parquet_path, get_text
+from workers.tokens.tokenizing.formats import detect_input_format, is_text_name
 from workers.tokens.tokenizing.inputs import CONCURRENT_READS, InputSource, Piece, Unit
 from workers.tokens.tokenizing.settings import Settings
 
@@ -49,6 +52,7 @@ class DocumentReader:
         self._settings = settings
         self._environment = environment
         self._on_progress = on_progress
+        self._thread = threading.get_ident()
         self.tallies: list[PieceTally] = []
 
     def read_unit(self, unit: Unit) -> Iterator[str | LongDocument]:
@@ -67,7 +71,13 @@ class DocumentReader:
 
     def _open(self, piece: Piece) -> InputSource:
         file = piece.input.open(self._environment)
-        return InputSource(file, piece.start, piece.stop) if piece.kind in ("json", "text") else InputSource(file)
+        start, stop = (piece.start, piece.stop) if piece.kind in ("json", "text") else (0, None)
+        return InputSource(file, start, stop, self._note_read)
+
+    def _note_read(self) -> None:
+        """Report progress while an oversized record is skipped. Arrow may read in other threads, which must not."""
+        if threading.get_ident() == self._thread:
+            self._on_progress()
 
     def _raise_with_file_line(self, piece: Piece) -> None:
         """Read a byte range again, after counting the lines before it, which only an error is worth."""
@@ -92,7 +102,7 @@ class DocumentReader:
 
     def _read_texts(self, piece: Piece, source: InputSource, first_line: int) -> Iterator[str | LongDocument]:
         column = self._settings.column
-        match detect_format(source, accepts_any_suffix=True) if piece.kind == "file" else piece.kind:
+        match detect_input_format(source) if piece.kind == "file" else piece.kind:
             case "json":
                 return self._read_column(read_json(source, first_line, keeps_invalid=self._settings.skip_bad_records))
             case "table":
@@ -100,75 +110,80 @@ class DocumentReader:
             case "parquet":
                 return self._read_column(_read_rows(source, piece, column))
             case "text" if self._settings.split_text == "line":
-                return (line.rstrip("\n") for line in read_lines(source, first_line=first_line) if not line.isspace())
+                return self._read_lines(source, first_line)
+            case "text" if self._settings.split_text == "paragraph":
+                return self._read_paragraphs(source)
             case "text":
-                return _read_paragraphs(source) if self._settings.split_text == "paragraph" else _read_whole(source)
+                return _read_whole(source)
             case other:
                 raise ProgramError(Reason.of("text_format", file=source.name, format=other))
 
     def _read_column(self, records: Iterator[Record]) -> Iterator[str]:
-        tally = self.tallies[-1]
         for count, record in enumerate(records, 1):
             try:
-                text = _get_text(record, self._settings.column)
+                text = get_text(record, self._settings.column)
             except ProgramError as error:
-                if not self._settings.skip_bad_records:
-                    raise ProgramError(Reason.of("text_bad_record", why=error)) from None
-                tally.skipped.append((record.number, error_code(Reason.from_error(error).parts)))
-                tally.has_rows = record.is_row
-                if len(tally.skipped) == count == MAX_LEADING_SKIPS:
+                if record.is_prose and is_text_name(record.file):
+                    raise ProgramError(Reason.of("tokenize_mixed_text", where=record.location)) from None
+                self._skip_record(error, record.number, is_row=record.is_row)
+                if len(self.tallies[-1].skipped) == count == MAX_LEADING_SKIPS:
                     raise ProgramError(Reason.of("tokenize_only_bad_records", count=count, why=error)) from None
             else:
                 yield text
 
+    def _read_lines(self, source: InputSource, first_line: int) -> Iterator[str]:
+        for number, line in enumerate(_read_line_starts(source, first_line), first_line):
+            if is_cut(line):
+                self._skip_record(reject_size(source.name, number), number)
+            elif not line.isspace():
+                yield line.rstrip("\n")
 
-def _find_column(names: Iterable[str], column: str) -> str | None:
-    """Return the name that differs from `column` only in case or padding."""
-    return next((name for name in names if name.strip().lower() == column.lower()), None)
+    def _read_paragraphs(self, source: InputSource) -> Iterator[str]:
+        numbered = enumerate(_read_line_starts(source, 1), 1)
+        for is_blank, group in groupby(numbered, lambda item: item[1].isspace() and not is_cut(item[1])):
+            lines: list[str] = []
+            size = 0
+            for number, line in () if is_blank else group:
+                size += len(line)
+                if is_oversized(size):
+                    first = number - len(lines)
+                    self._skip_record(reject_size(source.name, first), first)
+                    lines.clear()
+                    break
+                lines.append(line)
+            if lines:
+                yield "".join(lines).rstrip("\n")
+
+    def _skip_record(self, error: ProgramError, number: int, *, is_row: bool = False) -> None:
+        """Count a bad record. Raise ProgramError unless such records are to be skipped."""
+        if not self._settings.skip_bad_records:
+            raise ProgramError(Reason.of("text_bad_record", why=error)) from None
+        self.tallies[-1].skipped.append((number, error_code(Reason.from_error(error).parts)))
+        self.tallies[-1].has_rows = is_row
 
 
-def _get_text(record: Record, column: str) -> str:
-    """Return a record's text, which is empty if it is null."""
-    if record.error:
-        raise record.error
-    name = column if column in record else _find_column(record, column)
-    if name is None:
-        raise ProgramError(
-            Reason.of("tokenize_no_field", where=record.location, field=column, found=record.list_fields())
-        )
-    value = record[name]
-    if isinstance(value, str) and INVALID in value:
-        raise ProgramError(Reason.of("text_encoding", where=record.location, encoding="UTF-8"))
-    return "" if is_missing(value) else record.convert_text(name, value)
+def _read_line_starts(source: InputSource, first_line: int) -> Iterator[str]:
+    """Yield the lines, but of an oversized one only the first fragment."""
+    is_continued = False
+    for fragment in read_fragments(source, first_line=first_line):
+        if not is_continued:
+            yield fragment
+        is_continued = not fragment.endswith("\n")
 
 
 def _read_rows(source: InputSource, piece: Piece, column: str) -> Iterator[Record]:
     """Yield the rows of a Parquet file's piece, without reading the other columns."""
     with open_parquet(source) as file:
-        names = file.schema_arrow.names
-        name = column if column in names else _find_column(names, column)
-        if name is None:
-            found = Record(dict.fromkeys(names), source.name, 0).list_fields()
-            raise ProgramError(Reason.of("tokenize_no_field", where=source.name, field=column, found=found))
+        path = find_parquet_path(file.schema_arrow, column, source.name)
         number = sum(file.metadata.row_group(index).num_rows for index in range(piece.start))
         groups = list(range(piece.start, piece.stop or file.num_row_groups))
-        for batch in file.iter_batches(PARQUET_BATCH_ROWS, groups, [name], use_threads=False):
-            for value in batch.column(0).to_pylist():
+        for batch in file.iter_batches(PARQUET_BATCH_ROWS, groups, [".".join(path)], use_threads=False):
+            values = batch.column(batch.schema.names.index(path[0]))
+            for name in path[1:]:
+                values = values.flatten()[values.type.get_field_index(name)]  # unlike `field`, it keeps outer nulls
+            for value in values.to_pylist():
                 number += 1
                 yield Record({column: value}, source.name, number, is_row=True)
-
-
-def _read_paragraphs(source: InputSource) -> Iterator[str]:
-    numbered = enumerate(read_lines(source), 1)
-    for is_blank, group in groupby(numbered, lambda item: item[1].isspace()):
-        lines = []
-        size = 0
-        for number, line in () if is_blank else group:
-            lines.append(line)
-            size += len(line)
-            check_record_size(size, source.name, number)
-        if lines:
-            yield "".join(lines).rstrip("\n")
 
 
 def _read_whole(source: InputSource) -> Iterator[str | LongDocument]:

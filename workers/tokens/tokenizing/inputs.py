@@ -7,8 +7,7 @@ import io
 import json
 import math
 import os
-import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import partial
 from itertools import pairwise
@@ -19,15 +18,14 @@ import msgspec
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason, abridge
 from workers.common.storage.threads import map_ahead
-from workers.text.readers.compression import COMPRESSED_SUFFIX, is_compressed
+from workers.text.readers.compression import is_compressed
 from workers.text.readers.decoding import detect_unicode_form
-from workers.text.readers.files import SUFFIXES, detect_format, get_suffix, open_parquet
+from workers.text.readers.files import open_parquet
 from workers.text.readers.record import SURROGATE
 from workers.tokens.locations import WILDCARD, File, Location, open_location
 from workers.tokens.stores import BROKEN_LINK
+from workers.tokens.tokenizing.formats import detect_input_format, is_archive_name, is_data_name
 
-METADATA_FILE = re.compile(r"_.*|(readme|license|notice)\.(md|txt)|dataset_(infos?|dict)\.json")
-"""Files that describe a downloaded dataset. Spark and Arrow begin the names of such files with an underscore."""
 MIN_UNIT_LOG = 20
 MAX_UNIT_LOG = 29
 """512 MiB take a few minutes. A restart repeats the units that were being tokenized or uploaded."""
@@ -65,7 +63,9 @@ Unit = tuple[Piece, ...]
 class InputSource:
     """A byte range of a file, for the readers. Its head is fetched only once, although several probes open it."""
 
-    def __init__(self, file: File, start: int = 0, stop: int | None = None) -> None:
+    def __init__(
+        self, file: File, start: int = 0, stop: int | None = None, on_read: Callable[[], None] = lambda: None
+    ) -> None:
         self.file = file
         self.name = str(file)
         self.size = (file.size if stop is None else stop) - start
@@ -74,6 +74,7 @@ class InputSource:
         """The line feeds in the bytes that have been read in sequence."""
         self._start = start
         self._counted = 0
+        self._on_read = on_read
 
     def open(self, mode: Literal["rb"], /) -> BinaryIO:
         """Return a new, seekable stream."""
@@ -82,7 +83,9 @@ class InputSource:
     def read(self, offset: int, size: int) -> bytes:
         """Return up to `size` bytes, and none only at the end."""
         data = self.head[offset : offset + size]
-        data = data or self.file.read_range(self._start + offset, min(size, self.size - offset))
+        if not data and offset < self.size:
+            self._on_read()
+            data = self.file.read_range(self._start + offset, min(size, self.size - offset))
         if offset <= self._counted < offset + len(data):
             self.lines += data.count(b"\n", self._counted - offset)
             self._counted = offset + len(data)
@@ -120,6 +123,8 @@ def list_inputs(locations: Iterable[Location], output: Location) -> tuple[list[I
         found = [file for file in location.find_files() if not str(file).startswith(inside_output)]
         selected = {str(file): file for file in found if _is_selected(file, location)}
         others = [str(file) for file in found if str(file) not in selected]
+        if not selected and (archives := list(filter(is_archive_name, others))):
+            raise ProgramError(Reason.of("tokenize_only_archives", location=str(location), files=abridge(archives, 3)))
         if not selected:
             code = "tokenize_no_text_files" if others else "tokenize_input_missing"
             raise ProgramError(Reason.of(code, location=str(location), files=abridge(others, 3)))
@@ -135,10 +140,8 @@ def list_inputs(locations: Iterable[Location], output: Location) -> tuple[list[I
 
 def _is_selected(file: File, location: Location) -> bool:
     """Return whether a location names a file, itself or by a pattern, or else whether the file looks like data."""
-    name = file.location.name.lower()
     is_matched = bool(WILDCARD.search(location.name)) and fnmatchcase(file.location.name, location.name)
-    is_data = get_suffix(name) in SUFFIXES or bool(COMPRESSED_SUFFIX.search(name))
-    return file.location == location or is_matched or (is_data and not METADATA_FILE.fullmatch(name))
+    return file.location == location or is_matched or is_data_name(file.location.name)
 
 
 def find_change(before: Sequence[Input], after: Sequence[Input]) -> Reason | None:
@@ -174,9 +177,10 @@ def plan_units(inputs: Sequence[Input], environment: Mapping[str, str], size: in
 def _split_file(item: Input, environment: Mapping[str, str], size: int, splits_text: bool) -> list[Piece]:
     """Return the pieces of a file, or none if it can only be read from its start."""
     source = InputSource(item.open(environment))
+    found = detect_input_format(source)  # also of a compressed file, so that an archive fails the job at its start
     if is_compressed(source.head):
         return []
-    match detect_format(source, accepts_any_suffix=True):
+    match found:
         case "parquet":
             return list(_split_row_groups(item, source, size))
         case "json" if _has_byte_lines(source) and _starts_with_record_line(source):

@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
+from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -22,16 +24,19 @@ from workers.common.messages.reason import Reason, abridge
 from workers.common.storage.interface import Storage
 from workers.common.storage.retrying import poll_intervals
 from workers.common.wire.activity import Activity
+from workers.text.readers.files import SUFFIXES, get_suffix
 from workers.text.threads import open_pool
 from workers.text.tokenizer import Tokenizer, list_tokenizer_files
-from workers.tokens.locations import open_location
+from workers.tokens.locations import escape_name, open_location
 from workers.tokens.manifest import SKIPPED_FILE, Manifest
 from workers.tokens.megatron import MegatronWriter
 from workers.tokens.tokenizing.documents import DocumentReader, PieceTally
+from workers.tokens.tokenizing.duplicates import Duplicate, find_duplicates
 from workers.tokens.tokenizing.encoding import DocumentEncoder, choose_end_token
-from workers.tokens.tokenizing.inputs import Input, choose_unit_size, find_change, list_inputs, plan_units
+from workers.tokens.tokenizing.formats import is_archive_name
+from workers.tokens.tokenizing.inputs import Input, Unit, choose_unit_size, find_change, list_inputs, plan_units
 from workers.tokens.tokenizing.output import Output, Receipt, add_counts
-from workers.tokens.tokenizing.plan import Plan, TokenizerInfo, digest_files
+from workers.tokens.tokenizing.plan import RULES_VERSION, Plan, TokenizerInfo, digest_files
 from workers.tokens.tokenizing.settings import Settings
 from workers.weights.pretrained.hub import ModelSource
 
@@ -39,6 +44,8 @@ POLL_SECONDS = 0.05
 MIN_REPORT_SECONDS = 1.0
 MAX_REPORT_SHARE = 0.02
 """The share of rank 0's time that listing the finished units may take."""
+NAMES_PER_LINE = 10
+MAX_LOGGED_NAMES = 10_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +102,8 @@ class Tokenization:
             self._announce([])
         else:
             request = plan.digest(sorted(set(self._settings.inputs)))
-            receipts = self._output.take_over(plan, request, files, self._settings.skip_bad_records)
+            is_reusable = partial(_is_reusable, tokenizer=tokenizer, skips=self._settings.skip_bad_records)
+            receipts = self._output.take_over(plan, request, files, is_reusable)
             self._work(plan, tokenizer, self._share_remaining(plan, receipts))
             self._await_others()
             _refuse_change(plan, self._list_inputs()[0], info)
@@ -133,22 +141,37 @@ class Tokenization:
 
     def _make_plan(self, tokenizer: TokenizerInfo) -> Plan:
         """Return the job's plan, which the first generation stores."""
-        settings = self._settings
         inputs, ignored = self._list_inputs()
         key = f"{self._rank.prefix}/plan"
         if (stored := self._storage.read(key)) is not None:
-            plan = msgspec.json.decode(stored, type=Plan)
-            _refuse_change(plan, inputs, tokenizer)
-            return plan
-        total = sum(each.size for each in inputs)
-        size = settings.part_size or choose_unit_size(total)
-        units = plan_units(inputs, self._rank.environment, size, settings.split_text == "line")
+            return self._check_plan(msgspec.json.decode(stored, type=Plan), inputs, tokenizer)
+        plan, duplicates = self._divide_inputs(inputs, tokenizer)
+        megabytes = f"{sum(each.size for each in plan.inputs) / 1e6:,.1f}"
+        _log(Reason.of("tokenize_planned", files=len(plan.inputs), megabytes=megabytes, parts=len(plan.units)))
+        _log_omissions(ignored, duplicates)
+        self._storage.put(key, msgspec.json.encode(plan))  # last, because no later generation logs these
+        return plan
+
+    def _divide_inputs(self, inputs: Sequence[Input], tokenizer: TokenizerInfo) -> tuple[Plan, list[Duplicate]]:
+        settings = self._settings
+        duplicates = find_duplicates(inputs, self._rank.environment)
+        redundant = dict.fromkeys(each.copy for each in duplicates if each.is_redundant)
+        kept = [each for each in inputs if each not in redundant]
+        size = settings.part_size or choose_unit_size(sum(each.size for each in kept))
+        units = plan_units(kept, self._rank.environment, size, settings.split_text == "line")
         names = ("column", "split_text", "parse_special_tokens", "part_size")
-        plan = Plan(tokenizer, {name: getattr(settings, name) for name in names}, units)
-        self._storage.put(key, msgspec.json.encode(plan))
-        _log(Reason.of("tokenize_planned", files=len(inputs), megabytes=f"{total / 1e6:,.1f}", parts=len(units)))
-        if ignored:
-            _log(Reason.of("tokenize_ignored", count=len(ignored), files=abridge(ignored)))
+        options = {name: getattr(settings, name) for name in names}
+        return Plan(tokenizer, options, units, list(redundant), RULES_VERSION), duplicates
+
+    def _check_plan(self, plan: Plan, inputs: Sequence[Input], tokenizer: TokenizerInfo) -> Plan:
+        """Return the plan of an earlier generation. Raise ProgramError unless it is still the one to follow."""
+        if plan.rules_version != RULES_VERSION:
+            current = self._divide_inputs(inputs, plan.tokenizer)[0]
+            if current.units != plan.units:
+                changed = {piece.input.location for piece in set(chain(*plan.units)) ^ set(chain(*current.units))}
+                raise ProgramError(Reason.of("tokenize_rules_changed", files=abridge(sorted(changed), 3)))
+            plan = current
+        _refuse_change(plan, inputs, tokenizer)
         return plan
 
     def _share_remaining(self, plan: Plan, receipts: Mapping[int, Receipt]) -> list[int]:
@@ -186,7 +209,7 @@ class Tokenization:
         with writer:
             self._output.check_writer()
             part = writer.publish(self._output.location / name) if writer.documents else None
-        receipt = Receipt(plan.digest(plan.units[index]), part, tallies)
+        receipt = Receipt(plan.digest(plan.units[index]), part, tallies, RULES_VERSION)
         self._output.write_receipt(name, receipt)
         self._storage.put(f"{self._keys}/finished/{index}", msgspec.json.encode(receipt.count()))
 
@@ -257,8 +280,35 @@ class Tokenization:
 def _refuse_change(plan: Plan, inputs: Sequence[Input], tokenizer: TokenizerInfo) -> None:
     if tokenizer != plan.tokenizer:
         raise ProgramError(Reason.of("tokenize_input_changed", files=tokenizer.name))
-    if why := find_change(plan.inputs, inputs):
+    if why := find_change([*plan.inputs, *plan.redundant], inputs):
         raise ProgramError(why)
+
+
+def _is_reusable(receipt: Receipt, unit: Unit, tokenizer: Tokenizer, skips: bool) -> bool:
+    """Return whether this job would write a finished unit's part again as it is."""
+    has_skipped = bool(receipt.count()["skipped_records"])
+    if receipt.rules_version == RULES_VERSION:
+        return skips or not has_skipped
+    # Release 0.4.0 skipped records that are now read, took archives for text, and parsed Unigram's special tokens.
+    has_known_formats = all(get_suffix(piece.input.location) in SUFFIXES for piece in unit)
+    return has_known_formats and not has_skipped and not tokenizer.hides_special_pieces
+
+
+def _log_omissions(ignored: Sequence[str], duplicates: Sequence[Duplicate]) -> None:
+    """Name the files that are left out, and those that are read twice."""
+    _log_names("tokenize_ignored", [name for name in ignored if not is_archive_name(name)])
+    _log_names("tokenize_archives", [name for name in ignored if is_archive_name(name)])
+    _log_names("tokenize_redundant", [str(each) for each in duplicates if each.is_redundant])
+    _log_names("tokenize_duplicates", [str(each) for each in duplicates if not each.is_redundant])
+
+
+def _log_names(code: str, names: Sequence[str]) -> None:
+    """Log the number of files and their names, which continue on indented lines."""
+    listed = [escape_name(name) for name in names[:MAX_LOGGED_NAMES]]
+    if listed:
+        _log(Reason.of(code, count=len(names), files=abridge([*listed, *names[len(listed) :]], NAMES_PER_LINE)))
+    for start in range(NAMES_PER_LINE, len(listed), NAMES_PER_LINE):
+        _log(f"  {', '.join(listed[start : start + NAMES_PER_LINE])}")
 
 
 def _log(text: str) -> None:

@@ -6,7 +6,7 @@ later job with the same request takes the folder over, and keeps the parts whose
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from tempfile import TemporaryFile
 
@@ -27,7 +27,7 @@ from workers.tokens.manifest import (
     decode_manifest,
 )
 from workers.tokens.tokenizing.documents import PieceTally
-from workers.tokens.tokenizing.inputs import CONCURRENT_READS
+from workers.tokens.tokenizing.inputs import CONCURRENT_READS, Unit
 from workers.tokens.tokenizing.plan import Plan, digest_files
 
 PART_FILE = re.compile(r"part-[0-9]{5,}\.(bin|idx|json)")
@@ -50,6 +50,7 @@ class Receipt(msgspec.Struct, frozen=True):
     """The digest of the unit and the settings."""
     part: Part | None
     tallies: list[PieceTally]
+    rules_version: int = 0
 
     def count(self) -> Counter[str]:
         """Return the unit's contribution to the job's metrics."""
@@ -97,7 +98,9 @@ class Output:
         if damaged := [part.name for part in manifest.parts if not _is_present(part, manifest.dtype, files)]:
             raise ProgramError(Reason.of("tokenize_output_damaged", output=str(self.location), part=damaged[0]))
 
-    def take_over(self, plan: Plan, request: str, tokenizer: Mapping[str, bytes], skips: bool) -> dict[int, Receipt]:
+    def take_over(
+        self, plan: Plan, request: str, tokenizer: Mapping[str, bytes], is_reusable: Callable[[Receipt, Unit], bool]
+    ) -> dict[int, Receipt]:
         """Make this job the folder's writer, and return the receipts that remain valid, by unit."""
         files = self._list_files()
         marker = self._read_marker()
@@ -106,7 +109,7 @@ class Output:
         receipts = {
             index: receipt
             for index, receipt in self.read_receipts(plan, files).items()
-            if skips or not receipt.count()["skipped_records"]
+            if is_reusable(receipt, plan.units[index])
         }
         kept = {f"{plan.name_part(index)}.{suffix}" for index in receipts for suffix in ("bin", "idx", "json")}
         kept |= {UNFINISHED_FILE, *(f"{TOKENIZER_FOLDER}/{name}" for name in tokenizer)}

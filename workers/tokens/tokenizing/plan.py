@@ -10,6 +10,8 @@ from workers.tokens.megatron import choose_dtype
 from workers.tokens.tokenizing.inputs import Input, Unit
 
 MIN_NAME_DIGITS = 5
+RULES_VERSION = 1
+"""Increment when the same files would give other units or tokens. Plans and receipts of release 0.4.0 have 0."""
 
 
 class TokenizerInfo(msgspec.Struct, frozen=True):
@@ -35,6 +37,9 @@ class Plan(msgspec.Struct, frozen=True):
     options: dict[str, Any]
     """The settings that affect the parts' content. Skipping does not change a part that has no bad records."""
     units: list[Unit]
+    redundant: list[Input] = []
+    """The compressed files that are left out, because their content is another input."""
+    rules_version: int = 0
 
     @property
     def inputs(self) -> list[Input]:
