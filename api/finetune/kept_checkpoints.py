@@ -38,6 +38,8 @@ def select_kept_steps(spec: JobFields) -> list[int]:
 
 def update_kept_steps(source: JobFields, spec: Json) -> Json:
     """Return the spec of a branch or a clone, with an inherited default of `keep_at` moved to its own schedule."""
+    if _find_cooldown_start(source) is None:
+        return spec
     draft = SpecDraft.of({"name": source.name} | spec)
     if not draft.knows("checkpoint", "steps", "params") or _find_cooldown_start(draft.fields) is None:
         return spec

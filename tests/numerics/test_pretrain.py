@@ -6,6 +6,7 @@ import re
 import numpy as np
 import pytest
 
+from api.finetune.preflight import run_preflight
 from tests.numerics.finetune import pretraining
 from tests.numerics.finetune.pretraining import BATCH, CASES, END_TOKEN, FAMILIES, FOLDER, LENGTH, SCHEDULE
 from tests.numerics.forked import run_module
@@ -14,7 +15,9 @@ from tests.numerics.test_export import open_checkpoint
 from tests.numerics.test_finetune import PROGRAM
 from tests.tiny_chat_model import write_chats, write_model
 from tests.token_sources import write_source
+from workers.common.local_spec import read_spec, validate
 from workers.common.storage.lineage import folder
+from workers.common.wire.hub_access import HubAccess
 from workers.weights.huggingface.folder import encode_folder
 from workers.weights.reading import write_files
 
@@ -34,6 +37,13 @@ def describe_job(tokens, params, **spec):
     return {"params": common | params, "epochs": None, "steps": SCHEDULE["steps"], **batches} | spec
 
 
+def measure_tensors(scratch):
+    """Return the bytes of the last checkpoint without the files' headers, which are large beside a tiny model."""
+    storage, checkpoint = open_checkpoint(scratch)
+    files = [storage.read(piece["key"]) for piece in checkpoint.manifest["pieces"]]
+    return sum(len(data) - int.from_bytes(data[:8], "little") for data in files)
+
+
 def read_metric(run, name):
     return [record.value for record in run.records if record.name == name]
 
@@ -46,6 +56,8 @@ def test_losses_match_transformers(tmp_path, case):
     spec = describe_job(tmp_path / "tokens.npy", params | {"model": str(FOLDER / model)}, execution="eager")
     losses = read_metric(train(PROGRAM, 1, tmp_path / "run", **spec), "loss")
     np.testing.assert_allclose(losses, EXPECTED[f"losses/{case}"], rtol=0, atol=2e-5)
+    plan = run_preflight(validate(read_spec(PROGRAM) | spec), {}, HubAccess(), None).plan
+    assert plan.checkpoint_bytes + plan.frozen_bytes == pytest.approx(measure_tensors(tmp_path / "run"), rel=0.01)
 
 
 @pytest.fixture(scope="module")
@@ -102,7 +114,9 @@ def test_a_model_from_scratch_has_one_hash_in_every_layout(describe_scratch_job,
 
 def test_a_model_from_scratch_completes_text_and_can_be_fine_tuned(describe_scratch_job, tmp_path):
     (prompts := tmp_path / "prompts.txt").write_text("bc\n")
-    run = train(PROGRAM, 1, tmp_path / "run", **describe_scratch_job(20, eval_prompts=str(prompts)))
+    spec = describe_scratch_job(20, eval_prompts=str(prompts)) | {"checkpoint": {"keep_at": [7, 16]}}
+    run = train(PROGRAM, 1, tmp_path / "run", **spec)
+    assert [record.step for record in run.records if record.kind == "checkpoint"] == [7, 16, 20]
     assert read_metric(run, "loss")[0] == pytest.approx(np.log(384), abs=0.1), "257 tokens, padded to 384"
     assert 0 < run.result.evaluation["eval_loss/letters"] < run.result.evaluation["eval_loss/digits"] < 1.5
     storage, checkpoint = open_checkpoint(tmp_path / "run")

@@ -14,6 +14,7 @@ import yaml
 from fastapi import APIRouter, Body, Depends, Header, Request, Response
 from fastapi.concurrency import run_in_threadpool
 
+from api.finetune.kept_checkpoints import explain_resumed_storage, update_kept_steps
 from api.finetune.resuming import find_exhausted_schedule, list_changed_options
 from api.rest.access import Caller, Principal, resolve_team
 from api.rest.audit_log import annotate_audit_log, skip_audit_log
@@ -154,7 +155,8 @@ def clone(
     merged = drop_derived_batch_field(override_fields(stored, changes), changes)
     wanted = {name: value for name, value in merged.items() if value is not None}
     team = None if "team" in changes else source["team"]
-    return submit_draft(SpecDraft.of(wanted), back, by, dry_run, idempotency_key, team)
+    draft = SpecDraft.of(update_kept_steps(SpecDraft.of(stored).fields, wanted))
+    return submit_draft(draft, back, by, dry_run, idempotency_key, team)
 
 
 def submit_draft(
@@ -203,7 +205,7 @@ def _admit_draft(
         raise InvalidFields(*errors)
     if dry_run:
         by.response.status_code = 200
-        return _report_submission(None, spec, back)
+        return _report_submission(None, spec, back, start)
     for digest in set(spec.data.values()):
         back.uploads.retain(digest)
     return _create_job(spec, back, by, key, start, team)
@@ -264,18 +266,21 @@ def _create_job(
     finally:
         if start is not None and stored_job != job:
             abandon(back.storage, job)
-    return _describe_job(stored_job, spec, back, by, 201 if stored_job == job else 200)
+    return _describe_job(stored_job, spec, back, by, 201 if stored_job == job else 200, start)
 
 
-def _describe_job(job: str, spec: JobSpec, back: Backend, by: Submitter, status: int) -> Submitted:
+def _describe_job(
+    job: str, spec: JobSpec, back: Backend, by: Submitter, status: int, start: Checkpoint | None = None
+) -> Submitted:
     annotate_audit_log(by.request, target="/".join([*by.request.path_params.values(), job]))
     by.response.headers["Location"] = f"/v1/jobs/{job}"
     by.response.status_code = status
-    return _report_submission(job, spec, back)
+    return _report_submission(job, spec, back, start)
 
 
-def _report_submission(job: str | None, spec: JobSpec, back: Backend) -> Submitted:
-    return Submitted(id=job, spec=spec, **format_warnings(_collect_warnings(spec, back)))
+def _report_submission(job: str | None, spec: JobSpec, back: Backend, start: Checkpoint | None) -> Submitted:
+    warnings = [*explain_resumed_storage(spec, start), *_collect_warnings(spec, back)]
+    return Submitted(id=job, spec=spec, **format_warnings(warnings))
 
 
 def format_warnings(warnings: list[Reason]) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from api.finetune.kept_checkpoints import count_kept, explain_count, format_size
 from service.control.state.features import find_missing_support
 from service.control.state.observation import Seen
 from tests import builders
+from tests.unit.api.test_branches import create_parent, list_messages
 from tests.unit.api.test_pretrain_request import build
 from workers.common.jobfolder.jobfile import changed
 from workers.common.messages.reason import Reason, kind_of
@@ -85,6 +86,18 @@ def test_an_extension_replaces_only_the_default(parent, changes, expected):
 def test_the_stated_count_is_what_retention_keeps(interval, steps, first):
     spec = {"steps": 100, "checkpoint": {"keep_every": interval, "keep_at": steps}}
     assert count_kept(read(spec), first) == len(list_retained(spec, range(first or 1, 100), first))
+
+
+@pytest.mark.slow
+def test_a_branch_and_a_clone_move_the_kept_steps_and_state_their_storage(bench):
+    job = create_parent(bench, spec={"checkpoint": {"keep_at": [160, 320, 480, 640, 800]}})
+    resumed = {"steps": 500_000, "start_from": {"job": job, "step": 800}}
+    for path, body in (("branch", {"tokens": "2B"}), ("clone", resumed), ("clone?dry_run=true", resumed)):
+        done = bench.user.post(f"/v1/jobs/{job}/{path}", json=body).json()
+        assert done["spec"]["checkpoint"]["keep_at"] == [80_000, 160_000, 240_000, 320_000, 400_000]
+        notes = list_messages(done["warnings_parts"])
+        assert notes["pretrain_checkpoint_count"] == {"count": 9, "kept": 6}, "with the copy, and three recent ones"
+        assert notes["pretrain_checkpoint_size"] == {"total": "45 B", "count": 9, "size": "5 B"}
 
 
 @pytest.mark.parametrize(
