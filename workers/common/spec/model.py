@@ -307,11 +307,15 @@ class AnomalyLimits(Section):
     """Spike detection and the limits of `on_anomaly: skip` and `rollback`."""
 
     budget: Annotated[int, Field(gt=0, le=10_000), BeforeValidator(to_int)] = 10
-    """Number of skips or rollbacks that the job tolerates. At the next bad step, it saves its state and fails."""
+    """Number of skips or rollbacks that the job tolerates. At the next bad step, it saves its state and fails.
+    Consecutive spikes count once.
+    """
     window: Annotated[int, Field(gt=0, le=10_000), BeforeValidator(to_int)] = 100
     """Number of recent steps with which a step is compared."""
     loss_factor: NonNegative = 2
-    """A loss above this multiple of the window's highest loss is a spike. 0 disables the test."""
+    """A loss above this multiple of the window's highest loss is a spike. It also sets the limit for divergence.
+    0 disables both tests.
+    """
     gradient_factor: NonNegative = 5
     """A gradient norm above this multiple of the window's highest norm is a spike. 0 disables the test."""
     rollback_steps: PositiveInt = 100
