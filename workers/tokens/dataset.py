@@ -18,7 +18,6 @@ from numpy.typing import NDArray
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.tokens.catalog import Catalog, TokenFile, count_samples, resolve_end_token
-from workers.tokens.megatron import Index
 from workers.tokens.overlaps import Coverage, check_separate, explain_repeats, select_pieces
 from workers.tokens.pinning import Corpus, JobFiles
 from workers.tokens.prefetch import PREFETCHER
@@ -56,10 +55,7 @@ class TokenSequence:
             start = stop
 
     def _read_piece(self, file: TokenFile, piece: range) -> Tokens:
-        width = np.dtype(file.dtype).itemsize
-        offset = file.offset + piece.start * width
-        data = self.corpus.read(file.data, lambda found: found.read_range(offset, len(piece) * width))
-        values = np.frombuffer(data, file.dtype)
+        values = self.corpus.read(file.data, partial(file.read_tokens, span=piece))
         is_valid = (values >= 0) & (values < np.int64(self._vocab_size))
         if values.dtype.kind == "f":
             is_valid &= values == np.floor(values)
@@ -71,9 +67,8 @@ class TokenSequence:
 
     def _name_piece(self, file: TokenFile, piece: range) -> Reason:
         ends = piece[0], piece[-1]
-        header = file.header
-        if file.index is not None and header is not None:
-            first, last = self.corpus.read(file.index, lambda found: [*map(Index(found, header).find_document, ends)])
+        if file.index is not None:
+            first, last = self.corpus.read(file.index, lambda found: [*map(file.open_index(found).find_document, ends)])
             code = "tokens_in_document" if first == last else "tokens_in_documents"
         elif file.row_length:
             first, last = (token // file.row_length for token in ends)
@@ -111,6 +106,7 @@ class TokenDataset:
         self.tokenizer_digest = tokens.catalog.tokenizer_digest
         self._end_token = end_token
         """None if documents are not masked."""
+        self._has_leading_delimiters = tokens.catalog.has_leading_delimiters
         self._windows = count_samples(len(tokens), length)
         self._count = selected if is_validation else self._windows - selected
         self._selected = selected
@@ -139,7 +135,8 @@ class TokenDataset:
 
     def __getitem__(self, index: int) -> tuple[Tokens, Tokens, Tokens]:
         tokens = PREFETCHER.fetch(*self._describe_read(index))
-        return tokens[:-1].copy(), compute_positions(tokens[:-1], self._end_token), tokens[1:].copy()
+        positions = compute_positions(tokens[:-1], self._end_token, self._has_leading_delimiters)
+        return tokens[:-1].copy(), positions, tokens[1:].copy()
 
     def prefetch(self, indices: Iterable[int]) -> None:
         """Start reading samples in the background, in this order."""
@@ -174,13 +171,16 @@ class TokenDataset:
         return ((number + 1) * self._windows - 1) // self._selected
 
 
-def compute_positions(ids: Tokens, end_token: int | None) -> Tokens:
-    """Return each token's position in its document. A document that a sample cuts begins at 0 too."""
+def compute_positions(ids: Tokens, end_token: int | None, is_leading: bool = False) -> Tokens:
+    """Return each token's position in its document. A document that a sample cuts begins at 0 too.
+
+    A leading delimiter is the first token of its document, as in modded-nanogpt's attention mask.
+    """
     places = np.arange(len(ids), dtype=np.int32)
     if end_token is None:
         return places
     starts = np.zeros_like(places)
-    starts[1:] = np.where(ids[:-1] == end_token, places[1:], 0)
+    starts[1:] = np.where((ids[1:] if is_leading else ids[:-1]) == end_token, places[1:], 0)
     places -= np.maximum.accumulate(starts)
     return places
 
@@ -230,7 +230,7 @@ def load_dataset(  # noqa: PLR0913 - keyword-only options
         _check_same_tokenizer(corpora[0].catalog, corpora[1].catalog)
     notes = [note for corpus in corpora for note in corpus.notes]
     for corpus in corpora if mask_documents else ():
-        end_token, remarks = resolve_end_token(corpus.catalog, end_token)
+        end_token, remarks = resolve_end_token(corpus.catalog, end_token, corpus.read)
         notes += remarks
     end_token = end_token if mask_documents else None
     sequences = [TokenSequence(corpus, vocab_size or _read_vocab_size(corpus.catalog)) for corpus in corpora]

@@ -17,6 +17,10 @@ from workers.tokens.stores import BROKEN_LINK, AccessDenied
 Nearby = dict[Location, File]
 PAIR_SUFFIXES = (".bin", ".idx")
 SUFFIXES = (*PAIR_SUFFIXES, ".npy")
+DATATROVE_SUFFIXES = (".ds", ".ds.index")
+NANOGPT_STEMS = ("train", "val")
+VALIDATION_NAME = re.compile(r"(\A|_)(val|valid|validation|test)(_[0-9]+)?\.bin\Z")
+"""nanoGPT and llm.c write such files into the folder of their training files."""
 MARKERS = (MANIFEST_FILE, UNFINISHED_FILE)
 MAX_PROBED = 8
 """For more prefixes and files than this, their folders are listed."""
@@ -25,7 +29,7 @@ MEGATRON_CACHE = re.compile(
 )
 """The arrays of sample indices that Megatron caches beside the data. They would pass for tokens."""
 OTHER_DATA = re.compile(
-    r"\.((bin|idx|npy)(\.[^./]+)?|npz|jsonl|parquet|arrow|mindrecord|mds|ds|tar|zip|gz|zst|zstd|xz|bz2)\Z",
+    r"\.((bin|idx|npy)(\.[^./]+)?|npz|jsonl|parquet|arrow|mindrecord|mds|ds|ds\.loss|tar|zip|gz|zst|zstd|xz|bz2)\Z",
     re.IGNORECASE,
 )
 """Names of files that look like data, such as compressed or partly downloaded token files."""
@@ -33,10 +37,13 @@ OTHER_DATA = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """A .npy file, or a .bin file and its index."""
+    """A file of tokens, and the files that describe it."""
 
     data: File
     index: File | None
+    metadata: File | None = None
+    has_nanogpt_name: bool = False
+    """Whether it is one of train.bin and val.bin, which both exist and have no index."""
 
 
 @dataclass(slots=True)
@@ -51,6 +58,8 @@ class Listing:
     """The folders of which all files are selected."""
     ignored: list[str] = field(default_factory=list)
     """The selected files that look like data, but are in no supported format."""
+    validation_names: list[str] = field(default_factory=list)
+    """The selected files that are left out because of VALIDATION_NAME."""
 
 
 def list_token_files(locations: Sequence[Location]) -> Listing:
@@ -62,13 +71,17 @@ def list_token_files(locations: Sequence[Location]) -> Listing:
     for location in locations:
         selected, nearby = _expand(location, parents, listing)
         _note_surroundings(listing, selected, nearby)
-        found = _pair_files(selected, nearby)
+        files, validation = _select_token_files(selected, nearby)
+        listing.validation_names += [file.location.name for file in validation]
+        found = _pair_files(files, nearby)
         if not found:
             raise ProgramError(_explain_empty(location, selected))
         if (repeated := found.keys() & candidates.keys()) and not _is_half_of_pair(location, given):
             raise ProgramError(Reason.of("tokens_repeated", file=min(map(str, repeated))))
         candidates |= found
     listing.candidates = [candidates[location] for location in sorted(candidates, key=str)]
+    read = set(map(str, candidates))
+    listing.ignored = [name for name in listing.ignored if name not in read]
     return listing
 
 
@@ -84,7 +97,7 @@ def list_unchecked(locations: Sequence[Location]) -> tuple[list[File], list[File
         selected, nearby = _expand(location, parents, Listing())
         if not selected:
             raise ProgramError(_explain_empty(location, selected))
-        found += filter(_is_token_file, selected)
+        found += _select_token_files(selected, nearby)[0]
         folders[id(nearby)] = nearby
     return found, [file for nearby in folders.values() for file in nearby.values()]
 
@@ -116,7 +129,7 @@ def _expand(location: Location, parents: dict[Location, Nearby] | None, listing:
     matched, listed = location.expand_glob()
     if denials and not matched and not below:
         raise denials[0]
-    return matched or below, _map_files(listed)
+    return matched or below, _map_files([*listed, *below])
 
 
 @contextmanager
@@ -143,7 +156,11 @@ def _list_siblings(location: Location, parents: dict[Location, Nearby] | None, d
         return None  # type: ignore[unreachable]
 
     stem = location.name.removesuffix(".bin").removesuffix(".idx")
-    return _map_files(filter(None, map_concurrently(probe, {location.name, f"{stem}.bin", f"{stem}.idx", *MARKERS})))
+    stems = NANOGPT_STEMS if stem in NANOGPT_STEMS else [stem]
+    names = {location.name, *(each + suffix for each in stems for suffix in PAIR_SUFFIXES), *MARKERS}
+    if stem.endswith(".ds"):
+        names |= {f"{stem}.index", f"{stem}.metadata"}
+    return _map_files(filter(None, map_concurrently(probe, names)))
 
 
 def _map_files(files: Iterable[File]) -> Nearby:
@@ -154,20 +171,52 @@ def _is_token_file(file: File) -> bool:
     return file.location.key.endswith(SUFFIXES) and not MEGATRON_CACHE.search(file.location.name)
 
 
-def _pair_files(selected: list[File], nearby: Nearby) -> dict[Location, Candidate]:
+def _select_token_files(selected: list[File], nearby: Nearby) -> tuple[list[File], list[File]]:
+    """Return the token files of one location, and the validation files that are left out of them.
+
+    Release 0.4.0 ignored .ds files beside other token files, so they count only where there are no others.
+    """
+    files = [*filter(_is_token_file, selected)]
+    if not files:
+        return [file for file in selected if file.location.key.endswith(DATATROVE_SUFFIXES)], []
+    unindexed = [file for file in files if _is_unindexed(file.location, nearby)]
+    validation = {file for file in unindexed if VALIDATION_NAME.search(file.location.name)}
+    if len(validation) == len(unindexed):
+        return files, []
+    return [file for file in files if file not in validation], sorted(validation, key=str)
+
+
+def _is_unindexed(location: Location, nearby: Nearby) -> bool:
+    """Return whether this is an existing .bin file without an .idx file."""
+    stem, suffix = posixpath.splitext(location.name)
+    return suffix == ".bin" and location in nearby and location.parent / f"{stem}.idx" not in nearby
+
+
+def _pair_files(files: list[File], nearby: Nearby) -> dict[Location, Candidate]:
     found = {}
-    for file in filter(_is_token_file, selected):
-        stem, suffix = posixpath.splitext(file.location.name)
-        if suffix == ".npy":
-            candidate = Candidate(file, None)
-        else:
-            data, index = (_find_partner(file, stem + each, nearby) for each in PAIR_SUFFIXES)
-            candidate = Candidate(data, index)
-        for each in filter(None, (candidate.data, candidate.index)):
+    for file in files:
+        candidate = _find_companions(file, nearby)
+        for each in filter(None, (candidate.data, candidate.index, candidate.metadata)):
             if each.version == BROKEN_LINK:
                 raise ProgramError(Reason.of("tokens_file_missing", file=str(each)))
         found[candidate.data.location] = candidate
     return found
+
+
+def _find_companions(file: File, nearby: Nearby) -> Candidate:
+    location = file.location
+    stem, suffix = posixpath.splitext(location.name)
+    if suffix == ".npy":
+        return Candidate(file, None)
+    if location.key.endswith(DATATROVE_SUFFIXES):
+        data = _find_partner(file, location.name.removesuffix(".index"), nearby)
+        index, metadata = (nearby.get(data.location.append_suffix(each)) for each in (".index", ".metadata"))
+        return Candidate(data, index, metadata)
+    if _is_unindexed(location, nearby):
+        has_both = all(_is_unindexed(location.parent / f"{each}.bin", nearby) for each in NANOGPT_STEMS)
+        return Candidate(file, None, has_nanogpt_name=has_both and stem in NANOGPT_STEMS)
+    data, index = (_find_partner(file, stem + each, nearby) for each in PAIR_SUFFIXES)
+    return Candidate(data, index)
 
 
 def _find_partner(file: File, name: str, nearby: Nearby) -> File:

@@ -74,7 +74,7 @@ def parse_header(head: bytes, index: File) -> Header:
     raise ProgramError(Reason.of("tokens_size", file=str(index), size=index.size, expected=header.index_bytes))
 
 
-class _StoredArray:
+class StoredArray:
     """An array of integers in a file, of which only the blocks that are used are read."""
 
     def __init__(self, file: File, offset: int, dtype: str, count: int) -> None:
@@ -104,9 +104,9 @@ class Index:
     def __init__(self, file: File, header: Header) -> None:
         count = header.sequences
         self._width = np.dtype(header.dtype).itemsize
-        self._lengths = _StoredArray(file, HEADER.size, "<i4", count)
-        self._offsets = _StoredArray(file, HEADER.size + 4 * count, "<i8", count)
-        boundaries = _StoredArray(file, HEADER.size + 12 * count, "<i8", header.boundaries)
+        self._lengths = StoredArray(file, HEADER.size, "<i4", count)
+        self._offsets = StoredArray(file, HEADER.size + 4 * count, "<i8", count)
+        boundaries = StoredArray(file, HEADER.size + 12 * count, "<i8", header.boundaries)
         self._boundaries = boundaries if header.boundaries > 1 else range(count + 1)
 
     def measure_data(self) -> int:
@@ -125,6 +125,18 @@ class Index:
 
     def _find_start(self, sequence: int) -> int:
         return (self.measure_data() if sequence == len(self._offsets) else self._offsets[sequence]) // self._width
+
+
+def check_data_size(data: File, index: File, header: Header) -> None:
+    """Raise ProgramError unless a .bin file has the size that its index describes."""
+    expected = Index(index, header).measure_data()
+    if data.size == expected:
+        return
+    # Megatron-LM's issue 431: the lengths omit the end token of each document that is not empty.
+    excess, rest = divmod(data.size - expected, np.dtype(header.dtype).itemsize)
+    if not rest and header.documents / 2 < excess <= header.documents:
+        raise ProgramError(Reason.of("tokens_index_omits_end", file=str(data), count=excess))
+    raise ProgramError(Reason.of("tokens_size", file=str(data), size=data.size, expected=expected))
 
 
 def choose_dtype(vocab_size: int) -> Literal["uint16", "int32"]:

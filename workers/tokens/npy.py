@@ -8,6 +8,7 @@ import numpy as np
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.tokens import bin_headers
 from workers.tokens.locations import File
 
 MAGIC = b"\x93NUMPY"
@@ -62,21 +63,23 @@ def parse_header(head: bytes, file: File) -> Header:
 def _describe_raw(file: File) -> Header:
     """Describe a file without a header, as OLMo and Dolma write them."""
     sample = file.read_range(0, min(file.size, RAW_SAMPLE_BYTES))
-    dtype = _infer_raw_type(sample)
-    if dtype is None or file.size % np.dtype(dtype).itemsize:
+    if bin_headers.parse_header(sample, file):
+        raise ProgramError(Reason.of("tokens_llmc_renamed", file=str(file)))
+    dtype = infer_raw_type(sample, file.size)
+    if dtype is None:
         raise ProgramError(Reason.of("tokens_npy_raw", file=str(file), head=repr(sample[:24])))
     return Header(dtype, 0, file.size // np.dtype(dtype).itemsize, 0)
 
 
-def _infer_raw_type(sample: bytes) -> str | None:
-    """Return little-endian uint16 or uint32 if the bytes clearly are such tokens. A wrong type would go unnoticed."""
-    if len(sample) < MIN_RAW_BYTES or sample.startswith(CONTAINERS):
+def infer_raw_type(sample: bytes, size: int) -> str | None:
+    """Return little-endian uint16 or uint32 if a file clearly has such tokens. A wrong type would go unnoticed."""
+    if len(sample) < MIN_RAW_BYTES or sample.startswith(CONTAINERS) or size % 2:
         return None
     halves = np.frombuffer(sample, "<u2", len(sample) // 8 * 4).reshape(-1, 4)
     is_large = halves >= UPPER_HALF_LIMIT
     is_mostly_large = is_large.mean(axis=0) > 0.5
     if is_mostly_large[::2].all() and not is_large[:, 1::2].any():
-        return "<u4"
+        return None if size % 4 else "<u4"
     has_frequent_ids = (halves < FREQUENT_ID_LIMIT).mean() >= MIN_FREQUENT_SHARE
     return "<u2" if is_mostly_large.all() and has_frequent_ids else None
 

@@ -129,7 +129,7 @@ INVALID = {
     "LFS pointer": ("a.idx", b"version https://git-lfs.github.com/spec/v1\n", "tokens_index_unknown"),
     "unknown type": ("a.idx", INDEX[:17] + b"\x09" + INDEX[18:], "tokens_index_version"),
     "wrong boundary": ("a.idx", INDEX[:-16] + struct.pack("<qq", 99, 7), "tokens_index_damaged"),
-    "lone data": ("b.bin", DATA, "tokens_unpaired"),
+    "lone data": ("b.bin", DATA, "tokens_bin_alone"),
     "lone index": ("b.idx", INDEX, "tokens_unpaired"),
     "empty array file": ("b.npy", b"", "tokens_npy_empty"),
     "few raw tokens": ("b.npy", DATA, "tokens_npy_raw"),

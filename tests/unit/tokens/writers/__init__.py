@@ -1,0 +1,1 @@
+"""Token files that datatrove, llm.c and litdata have written."""
