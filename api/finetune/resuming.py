@@ -5,12 +5,12 @@ They also refuse an exhausted schedule, which submission predicts here, before t
 """
 
 from api.finetune.request import Json
-from api.finetune_options import FILE_OPTIONS
+from api.finetune_options import FILE_OPTIONS, PARAM_NAMES
 from workers.common.jobfolder import bundle
 from workers.common.messages.reason import Reason
 from workers.common.storage.lineage import Checkpoint
 from workers.numerics.lr_schedule import RemainingSchedule, Schedule
-from workers.recipes.finetune.options import FINETUNE, PRETRAIN, list_options
+from workers.recipes.finetune.options import FINETUNE, PRETRAIN, drop_nulls, list_options
 from workers.recipes.finetune.settings import Params, read_params, select_schedule_options
 
 FIXED = {
@@ -41,6 +41,19 @@ def list_changed_options(source: Json, resumed: Json, code: bytes) -> list[str]:
     if "lora" in changed:  # `lora: 0` has no targets, so they would differ too
         return [name for name in changed if name != "lora_targets"]
     return changed
+
+
+def list_unsupported_options(source: Json, resumed: Json, code: bytes) -> list[str]:
+    """Return the added options that the bundle's recipe lacks, because an earlier release stored it."""
+    given = drop_nulls(resumed.get("params") or {})
+    added = [name for name in PARAM_NAMES if name in given and name not in (source.get("params") or {})]
+    if not added or not _is_recipe(code):
+        return []
+    try:
+        settings = bundle.read_file(code, "settings.py")
+    except bundle.BundleError:  # admission reports it
+        return []
+    return [name for name in added if name.encode() not in settings]
 
 
 def create_schedule(steps: int, params: Params) -> Schedule:

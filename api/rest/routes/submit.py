@@ -15,7 +15,7 @@ from fastapi import APIRouter, Body, Depends, Header, Request, Response
 from fastapi.concurrency import run_in_threadpool
 
 from api.finetune.kept_checkpoints import explain_resumed_storage, update_kept_steps
-from api.finetune.resuming import find_exhausted_schedule, list_changed_options
+from api.finetune.resuming import find_exhausted_schedule, list_changed_options, list_unsupported_options
 from api.rest.access import Caller, Principal, resolve_team
 from api.rest.audit_log import annotate_audit_log, skip_audit_log
 from api.rest.backend import Back
@@ -245,6 +245,8 @@ def _check_finetune_options(draft: SpecDraft, start: Checkpoint, back: Backend) 
     text = Reason.of("resume_option_changed", job=job)
     for name in list_changed_options(source, spec, code):
         yield field_error(f"params.{name}", None, text)
+    for name in list_unsupported_options(source, spec, code):
+        yield field_error(f"params.{name}", spec["params"][name], Reason.of("resume_option_unsupported", job=job))
     if why := find_exhausted_schedule(source, spec, start, code):
         yield field_error("steps", spec["steps"], why)
 

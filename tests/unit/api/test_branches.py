@@ -1,6 +1,7 @@
 """Branches through the API: the derived spec, the choice of the checkpoint, refusals, retries and the command."""
 
 import json
+import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -229,6 +230,18 @@ def test_overrides_keep_the_batch_size_and_are_named_if_they_change_the_weights(
     notes = list_messages(done["warnings_parts"])
     assert (done["spec"]["shards"], notes["branch_start"]["step"], "branch_keep_best" in notes) == (4, 400, True)
     assert notes["branch_other_settings"]["names"] == "params.weight_decay, threads"
+
+
+def test_a_branch_keeps_the_stored_recipe_and_is_refused_an_option_that_it_lacks(bench, tmp_path):
+    settings = shutil.copytree(FOLDER, tmp_path / "recipe") / "settings.py"
+    settings.write_text(settings.read_text("utf-8").replace("z_loss", "unknown"), "utf-8")
+    digest, code = packing.pack(settings.parent)
+    bench.user.put(f"/v1/bundles/{digest}", content=code, headers={"content-type": "application/zip"})
+    save(bench, job := bench.submit(bundle=digest, params=PARAMS, steps=1000).json()["id"], 400)
+    assert branch(bench, job, overrides=["params.weight_decay=0"])["spec"]["bundle"] == digest
+    assert "resume_option_unsupported" in refuse(bench, job, overrides=["params.z_loss=1e-4"])
+    notes = list_messages(branch(bench, create_parent(bench), overrides=["params.z_loss=1e-4"])["warnings_parts"])
+    assert notes["branch_other_settings"]["names"] == "params.z_loss"
 
 
 def test_a_branch_outlives_its_parent_and_has_branches(bench):
