@@ -2,21 +2,26 @@
 
 Files are compared by probes, which are short runs of tokens. A file's anchors are its probes at a fixed distance from
 each end, deep enough to lie beyond a first document that many files share. A merge is searched for other files' anchors
-from both of its ends, and again after each part that is found.
+from both of its ends, and again after each part that is found. A part of Megatron's `--partitions` is also looked for
+at the documents that its number suggests.
 """
 
+import posixpath
+import re
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from itertools import chain
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from workers.common.wire.progress import STARTUP
 from workers.tokens.catalog import Catalog, Stamp, TokenFile
+from workers.tokens.locations import File
+from workers.tokens.megatron import Index
 from workers.tokens.prefetch import map_concurrently
 
 # The samples of datasets that overlap depend on these four.
@@ -26,6 +31,10 @@ DEPTHS = (0, 256, 4096, 65536)
 COMPARED_PROBES = 5
 MAX_CANDIDATES = 8
 """Of the files with the same anchor, only the largest are compared with a place in a merge."""
+PARTITION_NUMBER = re.compile(r"_([0-9]{1,3})(?=_)")
+"""Megatron merges PREFIX_0_text_document, PREFIX_1_text_document and so on into PREFIX_text_document."""
+Use = Callable[[Stamp, Callable[[File], Any]], Any]
+"""Calls a function with the file that has a stamp's content, and returns its result."""
 
 
 class Place(NamedTuple):
@@ -45,6 +54,10 @@ class ProbedFile:
     checksum: str
     """The SHA-256 in a manifest, or "" if none lists the file."""
     read: Callable[[int], bytes]
+    documents: int = 0
+    """The number of documents in its Megatron index, or 0 without one."""
+    find_starts: Callable[[range], list[int]] | None = None
+    """Returns the first token of each of these documents."""
 
     @property
     def depth(self) -> int:
@@ -75,17 +88,25 @@ Anchors = dict[tuple[bool, int, bytes], list[ProbedFile]]
 """Files in the order of their sizes, by the direction, the depth and the probe of an anchor."""
 
 
-def open_probes(catalog: Catalog, read_range: Callable[[Stamp, int, int], bytes]) -> list[ProbedFile]:
-    """Return the files that are long enough to compare. `read_range` takes a byte offset and a size."""
+def open_probes(catalog: Catalog, use: Use) -> list[ProbedFile]:
+    """Return the files that are long enough to compare."""
 
     def open_file(file: TokenFile) -> ProbedFile:
         def read(offset: int) -> bytes:
             STARTUP.advance("building")
             width = np.dtype(file.dtype).itemsize
-            data = read_range(file.data, file.offset + offset * width, PROBE_TOKENS * width)
+            data = use(file.data, lambda found: found.read_range(file.offset + offset * width, PROBE_TOKENS * width))
             return np.frombuffer(data, file.dtype).astype(np.float64).tobytes()  # a copy may have another type
 
-        return ProbedFile(file.data.name, file.tokens, "" if file.head_digest else file.data.sha256, cache(read))
+        def find_starts(documents: range) -> list[int]:
+            assert file.index is not None, "only indexed files have documents"
+            assert file.header is not None, "an index has a header"
+            index = use(file.index, partial(Index, header=file.header))
+            return [index.locate_document(document).start for document in documents]
+
+        checksum = "" if file.head_digest else file.data.sha256
+        documents = file.header.documents if file.header else 0
+        return ProbedFile(file.data.name, file.tokens, checksum, cache(read), documents, find_starts)
 
     return [open_file(file) for file in catalog.files if file.tokens >= PROBE_TOKENS]
 
@@ -124,21 +145,47 @@ def _read_signature(file: ProbedFile) -> Hashable:
 
 def _place_parts(files: Sequence[ProbedFile]) -> dict[str, Place]:
     """Return the place of each part in the largest file that has it. `files` are in the order of their sizes."""
-    anchors = _index_anchors(files)
-    depths = sorted({file.depth for file in files})
+    match = partial(_match_parts, anchors=_index_anchors(files), depths=sorted({file.depth for file in files}))
     found: dict[tuple[ProbedFile, ProbedFile], int] = {}
+
+    def search(cursors: list[Cursor]) -> None:
+        while cursors:
+            following = []
+            for cursor, parts in zip(cursors, map_concurrently(match, cursors), strict=True):
+                for part in (part for part in parts if (part, cursor.file) not in found):
+                    found[part, cursor.file] = _find_offset(cursor, part)
+                    following.append(cursor._replace(distance=cursor.distance + part.tokens))
+            cursors = [*dict.fromkeys(following)]
+
     merges = [file for file in files if file.tokens > files[0].tokens]
-    cursors = [Cursor(file, 0, is_backward) for file in merges for is_backward in (False, True)]
-    while cursors:
-        matches = map_concurrently(lambda cursor: _match_parts(cursor, anchors, depths), cursors)
-        following = []
-        for cursor, parts in zip(cursors, matches, strict=True):
-            for part in (part for part in parts if (part, cursor.file) not in found):
-                found[part, cursor.file] = _find_offset(cursor, part)
-                following.append(cursor._replace(distance=cursor.distance + part.tokens))
-        cursors = [*dict.fromkeys(following)]
+    search([Cursor(file, 0, is_backward) for file in merges for is_backward in (False, True)])
+    partitions = [
+        (part, number, merge) for part, number, merge in _list_partitions(files) if (part, merge) not in found
+    ]
+    search([*chain(*map_concurrently(lambda each: _guess_starts(*each), partitions))])
     ordered = sorted(found, key=lambda pair: (pair[1].tokens, pair[1].name))
     return {part.name: Place(merge.name, found[part, merge]) for part, merge in ordered}
+
+
+def _list_partitions(files: Sequence[ProbedFile]) -> Iterator[tuple[ProbedFile, int, ProbedFile]]:
+    """Yield each file that is named like a partition of another, its number, and that other file."""
+    indexed = [file for file in files if file.documents]
+    by_name = defaultdict(list)
+    for file in indexed:
+        by_name[posixpath.basename(file.name)].append(file)
+    for part in indexed:
+        name = posixpath.basename(part.name)
+        for number in PARTITION_NUMBER.finditer(name):
+            merges = by_name.get(name[: number.start()] + name[number.end() :], [])
+            yield from ((part, int(number[1]), merge) for merge in merges[-MAX_CANDIDATES:])
+
+
+def _guess_starts(part: ProbedFile, number: int, merge: ProbedFile) -> list[Cursor]:
+    """Return where a partition may begin. Each earlier one has as many documents, or one more."""
+    assert merge.find_starts is not None, "a file with documents has an index"
+    first = number * part.documents
+    documents = range(first, min(first + number, merge.documents - part.documents) + 1)
+    return [Cursor(merge, start, False) for start in merge.find_starts(documents) if start >= 0]
 
 
 def _index_anchors(files: Sequence[ProbedFile]) -> Anchors:

@@ -240,10 +240,7 @@ class Corpus:
 
     @cached_property
     def _probes(self) -> list[ProbedFile]:
-        def read_range(stamp: Stamp, offset: int, size: int) -> bytes:
-            return self.read(stamp, lambda file: file.read_range(offset, size))
-
-        return open_probes(self.catalog, read_range)
+        return open_probes(self.catalog, self.read)
 
     def compare(self, others: Iterable["Corpus"]) -> Axis:
         """Return the axis of this corpus and others. One rank reads the files for it, once per job."""

@@ -105,7 +105,8 @@ def test_the_dry_run_shows_each_sources_tokens_and_repetitions():
 
 def test_many_sources_get_a_short_and_timely_answer(monkeypatch):
     line = f"small.json {' '.join(f's{number}=code' for number in range(7))} --steps 700"
-    assert list_codes(read_preview(line)) == [*["pretrain_heavy_repetition"] * 5, "pretrain_more_notes"]
+    overlaps = ["tokens_sources_overlap", "tokens_overlap_skipped"] * 5
+    assert list_codes(read_preview(line)) == [*overlaps, *["pretrain_heavy_repetition"] * 5, "pretrain_more_notes"]
     monkeypatch.setattr(source_checks, "READ_SECONDS", -1)
     assert list_codes(read_preview(line)) == ["pretrain_sources_late"]
 

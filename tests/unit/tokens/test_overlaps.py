@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from tests.unit.tokens.corpora import join, load, refused, write_output, write_pair
+from tests.unit.tokens.corpora import join, load, make_documents, refused, write_output, write_pair
 from workers.common.messages.reason import kind_of, parts_of
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import relocate_inputs
@@ -102,6 +102,16 @@ def test_a_later_source_yields_to_the_validation_samples_of_an_earlier_one(root,
     assert list_samples(data.train.sources["good"]) == [x for x in list_samples(alone) if held_out.isdisjoint(x)]
     assert data.train.sources["good"].fingerprint() != alone.fingerprint()
     assert ("good" in data.validation.sources) == (good == "merge")
+
+
+@pytest.mark.parametrize("is_sequential", [False, True])
+def test_one_middle_partition_of_megatron_is_found_in_its_merge(tmp_path, is_sequential):
+    documents = make_documents(103)
+    parts = [documents[21 * number :][:21] if is_sequential else documents[number::5] for number in range(5)]
+    write_pair(tmp_path / "c_2024_text_document", join(parts))
+    write_pair(tmp_path / "c_2024_3_text_document", parts[3])
+    data = mix({"web": tmp_path / "c_2024_text_document", "good": tmp_path / "c_2024_3_text_document"})
+    assert parts_of(data.notes[0])["values"]["tokens"] == f"{len(join(parts[3])):,}"
 
 
 def test_of_sources_that_start_together_the_larger_keeps_its_samples(root):
