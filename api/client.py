@@ -23,7 +23,7 @@ from workers.common.messages.reason import Reason
 from .connection import LONG_POLL_SECONDS, MusterError, NotReachable, drop_none, is_transient, quote_segment
 from .finetune_options import name_inputs
 from .model_folder import fill_folder, locate_model
-from .pretrain_options import locate_sources, read_config_file, read_mixture
+from .pretrain_options import locate_sources, locate_validation_files, read_config_file, read_mixture
 
 # Editors can resolve relative imports both in a checkout and in the installed package.
 from .responses import (
@@ -605,7 +605,7 @@ class Client(
 
 def locate_pretraining(model: str | Path | Json, sources: Any, options: Json, folder: Path = Path()) -> Json:
     """Return a pretraining request with absolute paths, and with the contents of its config.json and mixture file."""
-    options = drop_none(**options, sources=sources or None)
+    options = locate_validation_files(drop_none(**options, sources=sources or None), folder)
     if "sources" in options:
         options = locate_sources(options, folder)
     if "mixture" in options:

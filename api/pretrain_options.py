@@ -33,7 +33,7 @@ FILE_SUFFIX = re.compile(r"(_text_document)?(\.bin|\.idx|\.npy)?$")
 MAX_NAME_COMPONENTS = 8
 MAX_NAME_CHARACTERS = 64
 """The limit of `ctx.mixture`."""
-MIXTURE_FIELDS = ("sources", "weights", "phases")
+MIXTURE_FIELDS = ("sources", "weights", "phases", "validation_files")
 
 
 @dataclass(frozen=True)
@@ -238,14 +238,28 @@ def read_config_file(path: Path) -> Json:
 
 
 def read_mixture(path: Path) -> Json:
-    """Return the `sources`, `weights` and `phases` of a YAML or JSON file. Relative paths start from its folder."""
+    """Return the MIXTURE_FIELDS of a YAML or JSON file. Relative paths start from its folder."""
     fields, folder = read_spec(path)
     fields = json.loads(json.dumps(fields))  # YAML reads a name such as 2024 as a number
     for name in fields:
         if name not in MIXTURE_FIELDS:
             hint = did_you_mean(name, MIXTURE_FIELDS)
             raise ValueError(Reason.of("pretrain_mixture_field", path=path, name=repr(name), hint=hint))
+    fields = locate_validation_files(fields, folder)
     return locate_sources(fields, folder) if "sources" in fields else fields
+
+
+def locate_validation_files(options: Json, folder: Path) -> Json:
+    """Return the options with `validation_files`, which may be a mapping, as `[NAME=]LOCATION` with absolute paths."""
+    value = options.get("validation_files")
+    if not value:
+        return {name: each for name, each in options.items() if name != "validation_files"}
+    if isinstance(value, Mapping):
+        items = _list_sources(value)[0]
+    else:
+        items = [_split_name(word.strip()) for item in _list_texts(value) for word in item.split(",")]
+    located = [(name, location and _locate(location, folder)) for name, location in items]
+    return options | {"validation_files": [f"{name}={location}" if name else location for name, location in located]}
 
 
 def locate_sources(options: Json, folder: Path | None) -> Json:

@@ -15,6 +15,7 @@ COOLDOWN_HELP = "tokens such as 1B, steps or a fraction; it starts at the checkp
 TOKENS_HELP = "new token budget, counted from step 0, such as 20B; the cooldown keeps its share of the run"
 WEIGHTS_HELP = "mixture from the checkpoint on, as in web=0.3,code=0.7; it replaces the job's later phases"
 SOURCE_HELP = "new token dataset, which --weights must name; repeatable"
+VALIDATION_HELP = "further token files to evaluate on, or others for a name that the job has; repeatable"
 
 
 @command
@@ -26,6 +27,7 @@ def branch(
     tokens: Annotated[str | None, typer.Option(help=TOKENS_HELP)] = None,
     weights: Annotated[list[str] | None, typer.Option(help=WEIGHTS_HELP)] = None,
     sources: Annotated[list[str] | None, typer.Option("--source", metavar="NAME=LOCATION", help=SOURCE_HELP)] = None,
+    validation_files: Annotated[list[str] | None, typer.Option(metavar="NAME=LOCATION", help=VALIDATION_HELP)] = None,
     name: Annotated[str | None, typer.Option(help="name of the new job")] = None,
     team: Team = None,
     priority: Priority = None,
@@ -42,6 +44,7 @@ def branch(
     """
     options: dict[str, Any] = {"step": step, "cooldown": cooldown, "tokens": tokens, "name": name}
     options |= {"weights": ",".join(weights) if weights else None, "sources": sources or None}
+    options["validation_files"] = validation_files
     options |= {"team": team, "priority": priority, "max_runtime": max_runtime, "overrides": overrides}
     client = connect()
     submission = client.branch(job, dry_run=dry_run, **options)

@@ -19,7 +19,7 @@ SOURCES_HELP = (
     "file, a glob or an s3:// URL; or Megatron's list of weights and prefixes"
 )
 PHASE_HELP = "other weights from a token count or a step on, as in 8B:web=0.4,code=0.6 or 5000steps:code=1; repeatable"
-MIXTURE_HELP = "YAML or JSON file with sources, weights and phases; those on the command line replace them"
+MIXTURE_HELP = "YAML or JSON file with sources, weights, phases and validation_files; the command line replaces them"
 DRY_RUN_HELP = (
     "show each source's size, share, repetitions and first text; the full installation needs no service for this"
 )

@@ -43,7 +43,7 @@ from workers.recipes.finetune.settings import Params, read_params
 MAX_LISTED_STEPS = 5
 MAX_PLAIN_COOLDOWN = 100_000
 CHECKED_PARAMS = frozenset(
-    {"sources", "weights", "phases", "end_token", "eval_prompts"}
+    {"sources", "weights", "phases", "end_token", "eval_prompts", "validation_files", "keeps_held_out"}
     | {"learning_rate", "min_learning_rate", "cooldown_floor"}
     | {"warmup", "schedule", "cooldown", "decay_steps", "schedule_steps"}
 )
@@ -66,6 +66,8 @@ class BranchRequest(Section):
     """The mixture from the checkpoint on, also as `web=0.3,code=0.7`. It replaces the job's later phases."""
     sources: dict[str, str | list[str]] | list[str] | None = None
     """New token datasets, as for `POST /v1/pretrain`. `weights` must name them."""
+    validation_files: str | list[str] | None = None
+    """Further token files to evaluate on, as for `POST /v1/pretrain`. A name that the job has gets these instead."""
     name: Name | None = None
     team: Name | None = None
     priority: Priority | None = None
@@ -192,14 +194,17 @@ def derive_spec(parent: Parent, changes: Changes, point: BranchPoint) -> Json | 
 
 
 def check_stored_recipe(parent: str, spec: Json, code: bytes) -> None:
-    """Refuse a cooldown that the recipe in the branch's bundle cannot express. Raises Refusal."""
-    floor = spec["params"].get("cooldown_floor")
-    if floor is None:
-        return
-    with refusing("bundle"):
-        settings = bundle.read_file(code, "settings.py")
-    if b"cooldown_floor" not in settings:
-        raise Refusal(Reason.of("branch_floor_unsupported", job=parent, value=floor), "params")
+    """Refuse a cooldown or validation files that the recipe in the branch's bundle lacks. Raises Refusal."""
+    for name, refusal in (
+        ("cooldown_floor", "branch_floor_unsupported"),
+        ("validation_files", "branch_validation_old"),
+    ):
+        if (value := spec["params"].get(name)) is None:
+            continue
+        with refusing("bundle"):
+            settings = bundle.read_file(code, "settings.py")
+        if name.encode() not in settings:
+            raise Refusal(Reason.of(refusal, job=parent, value=value), "params")
 
 
 def _read_point(checkpoint: Checkpoint, dropped: Sequence[Sequence[int]]) -> BranchPoint:
@@ -210,7 +215,7 @@ def _read_point(checkpoint: Checkpoint, dropped: Sequence[Sequence[int]]) -> Bra
 
 
 def _read_changes(parent: Parent, request: BranchRequest) -> Changes:
-    options = request.cooldown, request.tokens, request.weights, request.sources
+    options = request.cooldown, request.tokens, request.weights, request.sources, request.validation_files
     if not request.overrides and all(option is None for option in options):
         raise Refusal(Reason.of("branch_no_change", job=parent.id), CROSS_FIELD)
     spec = _apply_overrides(parent, request)
@@ -228,7 +233,8 @@ def _read_changes(parent: Parent, request: BranchRequest) -> Changes:
     if unknown := [name for name in weights or () if name not in known]:
         raise Refusal(Reason.of("branch_source_unknown", name=unknown[0], names=abridge(known)), "weights")
     floor = read_params(spec["params"]).min_learning_rate if _overrides_floor(request) else None
-    return Changes(_add_sources(spec, sources), steps, cooldown, weights, floor)
+    spec = _add_validation_files(parent, _add_sources(spec, sources), request.validation_files)
+    return Changes(spec, steps, cooldown, weights, floor)
 
 
 def _overrides_floor(request: BranchRequest) -> bool:
@@ -311,6 +317,18 @@ def _read_mixture(request: BranchRequest) -> tuple[Sources, Weights | None]:
 def _add_sources(spec: Json, sources: Sources) -> Json:
     spec = spec | {"params": spec["params"] | {"sources": spec["params"]["sources"] | sources}}
     return add_s3_secrets(spec, chain.from_iterable(sources.values()))
+
+
+def _add_validation_files(parent: Parent, spec: Json, given: str | list[str] | None) -> Json:
+    """Return the spec with further validation sets. The sources keep holding out what they have, and their samples."""
+    with refusing("validation_files"):
+        sets = read_params(spec["params"]).validation_sets
+        sets |= read_params(spec["params"] | {"validation_files": given or None}).validation_sets
+    if sets == parent.params.validation_sets:
+        return spec
+    files = [f"{name}={location}" for name, locations in sets.items() for location in locations]
+    params = {"validation_files": files or None, "keeps_held_out": bool(parent.params.held_out_samples) or None}
+    return add_s3_secrets(spec | {"params": spec["params"] | params}, chain(*sets.values()))
 
 
 def _order_candidates(parent: Parent) -> list[BranchPoint]:

@@ -96,8 +96,8 @@ def _read_params(spec: JobFields) -> Params:
     params = read_params(spec.params)
     if params.parts < spec.layout.tensor:
         raise ValueError(Reason.of("finetune_parts", parts=params.parts, tensor=spec.layout.tensor))
-    held_out = params.validation_samples if params.is_pretraining else params.validation or bool(params.validation_data)
-    _require_validation(spec, held_out)
+    held_out = params.validation_samples if params.is_pretraining else params.validation
+    _require_validation(spec, held_out or bool(params.validation_data or params.validation_files))
     return params
 
 

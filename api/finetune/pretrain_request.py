@@ -100,7 +100,7 @@ def build_pretraining_spec(request: PretrainRequest) -> Json:
     spec = apply_options(request, _create_base(request), CONVERTED_OPTIONS)
     params = _read_params(spec)
     length = params.length
-    spec = add_s3_secrets(spec, chain(*params.sources.values()))
+    spec = add_s3_secrets(spec, chain(*params.token_files.values()))
     if not request.has_batch_size:
         spec |= {GLOBAL_BATCH: _choose_batch_size(_read_budget(request, spec), spec.get("steps"), length)}
     spec = fit_to_ranks(request, spec)
@@ -241,7 +241,7 @@ def _add_intervals(spec: Json) -> Json:
     if fields is None or fields.steps is None or not isinstance(spec.get("checkpoint"), dict):
         return spec
     steps = params.schedule_steps or fields.steps
-    if params.validation_samples:
+    if params.validation_samples or params.validation_files:
         rounded = int(float(f"{steps / EVALUATIONS:.1g}"))
         spec = spec | {"evaluate_every": spec.get("evaluate_every", max(rounded, MIN_EVALUATION_STEPS))}
     else:

@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
@@ -17,12 +17,12 @@ from workers.common.errors import ProgramError, StorageUnavailable, WorkerError
 from workers.common.messages.reason import Reason, abridge, kinds_in
 from workers.common.spec.model import JobFields
 from workers.common.storage.config import is_s3
-from workers.numerics.blending import Blend, create_blend, plan_sources
+from workers.numerics.blending import Blend, check_source_name, create_blend, plan_sources
 from workers.recipes.finetune.settings import Params
 from workers.tokens.catalog import Catalog, Stamp, TokenFile, count_samples, resolve_end_token
 from workers.tokens.locations import PUBLIC_VARIABLE, File, Location, open_location
 from workers.tokens.matching import find_places, open_probes
-from workers.tokens.overlaps import Axis, explain_repeats, explain_shared, order_sources
+from workers.tokens.overlaps import Axis, check_separate, explain_repeats, explain_shared, order_sources
 from workers.tokens.pinning import JobFiles, explain_added, take_inventory
 
 PATH_DEPENDENT = frozenset({"tokens_not_found", "tokens_path_denied", "tokens_path_failed", "tokens_file_missing"})
@@ -52,7 +52,7 @@ class SourceAccess:
 
 @dataclass(slots=True)
 class Survey:
-    """The catalogs and end tokens of the sources that could be read, and notes on all."""
+    """The catalogs and end tokens of the sources and validation sets that could be read, and notes on all."""
 
     environment: Mapping[str, str]
     inherited: Mapping[str, str] = field(default_factory=dict)
@@ -68,9 +68,9 @@ class Survey:
         return open_location(name, self.environment, OUTAGE_SECONDS)
 
     def add_source(self, name: str, params: Params) -> None:
-        """Read a source, with the checks of `ctx.token_dataset`. Raises WorkerError."""
-        catalog, remarks = self._read_catalog(params.sources[name])
-        count_samples(catalog.tokens, params.length, params.validation_samples)
+        """Read a source or a validation set, with the checks of `ctx.token_dataset`. Raises WorkerError."""
+        catalog, remarks = self._read_catalog(params.token_files[name])
+        count_samples(catalog.tokens, params.length, params.held_out_samples if name in params.sources else 0)
         end_token, notes = resolve_end_token(catalog, params.end_token) if params.mask_documents else (None, [])
         self.catalogs[name] = catalog
         self.end_tokens.append(end_token)
@@ -88,18 +88,22 @@ class Survey:
         return catalog, [*catalog.notes, *changes, *explain_added(inventory.list_added(catalog))]
 
     def compare_sources(self, params: Params) -> None:
-        """Add notes on tokens that are listed twice."""
+        """Add notes on tokens that are listed twice. Raises ProgramError if validation files have training tokens."""
         catalogs = self.catalogs.values()
-        axis = Axis(catalogs, find_places(file for each in catalogs for file in open_probes(each, self._read_range)))
+        axis = Axis(catalogs, find_places(file for each in catalogs for file in open_probes(each, self.read)))
         mixtures = [params.weights or dict.fromkeys(params.sources, 1), *params.phases.values()]
         order = order_sources(self.catalogs, ([name for name in each if each[name]] for each in mixtures))
         pieces = {name: axis.locate(self.catalogs[name], name) for name in order}
+        trained = [each for name, each in pieces.items() if name in params.sources]
+        evaluated = [each for name, each in pieces.items() if name not in params.sources]
+        self.notes += check_separate(chain(*evaluated), chain(*trained))
         for name, each in pieces.items():
             self.notes += [Reason.of("pretrain_in_source", name=name, why=note) for note in explain_repeats(each)]
-        self.notes += dict.fromkeys(chain(*explain_shared(pieces.values()).values()))
+        self.notes += dict.fromkeys(chain(*explain_shared(trained).values()))
 
-    def _read_range(self, stamp: Stamp, offset: int, size: int) -> bytes:
-        return self._files[stamp.name].read_range(offset, size)
+    def read(self, stamp: Stamp, use: Callable[[File], Any]) -> Any:
+        """Return `use(file)` for a file of a catalog."""
+        return use(self._files[stamp.name])
 
     def check_tokens(self, vocab_size: int) -> None:
         """Raise ProgramError if the first tokens of a few files that no manifest lists exceed the vocabulary."""
@@ -120,10 +124,12 @@ class Survey:
 def read_sources(spec: JobFields, params: Params, access: SourceAccess) -> Survey:
     """Read the sources that this process can. Raises ProgramError for one that the job would refuse."""
     environment = _select_environment(spec, access)
+    for name in params.validation_sets:
+        check_source_name(name)
     survey = Survey(environment or {}, access.inherited)
     unread: dict[str, list[str]] = {}
     deadline = time.monotonic() + READ_SECONDS
-    for name, locations in params.sources.items():
+    for name, locations in params.token_files.items():
         try:
             if time.monotonic() > deadline:
                 unread.setdefault("pretrain_sources_late", []).append(name)
@@ -145,7 +151,7 @@ def read_sources(spec: JobFields, params: Params, access: SourceAccess) -> Surve
         survey.compare_sources(params)
     except StorageUnavailable as error:
         survey.notes.append(Reason.of("pretrain_source_unchecked", name=abridge([*survey.catalogs]), why=error))
-    survey.is_complete = len(survey.catalogs) == len(params.sources)
+    survey.is_complete = len(survey.catalogs) == len(params.token_files)
     return survey
 
 
@@ -169,9 +175,8 @@ def plan_mixture(spec: JobFields, params: Params, catalogs: Mapping[str, Catalog
     """Return what the job reads of each source. Raises ProgramError for invalid weights or phases."""
     assert spec.steps is not None
     batch = spec.micro_batch_count * spec.shard_batch
-    known = {
-        name: count_samples(each.tokens, params.length, params.validation_samples) for name, each in catalogs.items()
-    }
+    read = [name for name in catalogs if name in params.sources]
+    known = {name: count_samples(catalogs[name].tokens, params.length, params.held_out_samples) for name in read}
     has_weights = params.weights is not None or known.keys() == params.sources.keys() or len(params.sources) == 1
     sizes = dict.fromkeys(params.sources, 1) | (known if has_weights else {})
     blend = create_blend(sizes, params.weights, params.phases, batch)

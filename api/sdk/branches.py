@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from ..connection import COPY_TIMEOUT, Connection, drop_none, quote_segment
-from ..pretrain_options import locate_sources
+from ..pretrain_options import locate_sources, locate_validation_files
 
 
 class BranchMethods(Connection):
@@ -25,10 +25,12 @@ class BranchMethods(Connection):
         """Continue a pretraining job from a kept checkpoint. Returns the `id`, `spec`, `warnings` and a `preview`.
 
         `cooldown` is tokens such as "1B", steps or a fraction, and starts at the checkpoint unless `tokens` sets a new
-        budget. `weights` apply from the checkpoint on. `options` are `sources` (new ones), `name`, `team`, `priority`,
-        `max_runtime` and `overrides`. The first warning names the checkpoint, by default the latest one that suits.
+        budget. `weights` apply from the checkpoint on. `options` are `sources` and `validation_files` (new ones),
+        `name`, `team`, `priority`, `max_runtime` and `overrides`. The first warning names the checkpoint, by default
+        the latest one that suits.
         """
         body = drop_none(step=step, cooldown=cooldown, tokens=tokens, weights=weights, **options)
+        body = locate_validation_files(body, Path())
         if "sources" in body:
             body = locate_sources(body, Path())
         route = f"/v1/jobs/{quote_segment(job)}/branch"

@@ -62,7 +62,8 @@ def _submit_branch(
             check_stored_recipe(job, planned.spec, code)
     team = row["team"]
     report = Report()
-    has_new_sources = planned.spec["params"].get("sources") != row["spec"]["params"].get("sources")
+    mine, theirs = (each["params"] for each in (planned.spec, row["spec"]))
+    has_new_sources = any(mine.get(name) != theirs.get(name) for name in ("sources", "validation_files"))
     if not first_attempt and (dry_run or has_new_sources):
         spec = submit_draft(draft, back, by, dry_run=True, default_team=team).spec
         report = check_job(spec.model_copy(update={"team": spec.team or team}), back, by.caller)

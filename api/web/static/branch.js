@@ -17,6 +17,7 @@ function buildForm(job, steps) {
     el("h2", { id: "branch-title" }, words.branch_title), el("p", { className: "hint" }, words.branch_how),
     field("step", el("select", { name: "step" }, options)),
     textField("cooldown", "1B"), textField("tokens", "20B"), textField("weights", weights), textField("sources", "math=/data/math"),
+    textField("validation_files", "math=/data/math-validation"),
     el("div", { className: "outcome", role: "status" }),
     el("p", { className: "row end" }, el("button", { type: "button", name: "close" }, words.no), el("button", { name: "send", className: "strong" }, words.branch_check)));
 }

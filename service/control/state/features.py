@@ -29,6 +29,7 @@ UNKNOWN_TOKEN_FORMAT = re.compile(
 )
 """How release 0.4.0 refuses these files. Its remedy, to rename them, would make llm.c's header count as tokens."""
 UNKNOWN_Z_LOSS = "Context.VocabCrossEntropy() got an unexpected keyword argument 'z_loss'"
+UNKNOWN_VALIDATION_SETS = "Context.mixture() got an unexpected keyword argument 'validation'"
 
 
 def find_missing_support(job: Job, seen: Seen, number: int) -> Reason | None:
@@ -52,6 +53,8 @@ def _list_required_by_program(report: HostReport) -> Iterator[tuple[Feature, Rea
         yield Feature.METRICS_AND_EMA, Reason.of("argument_node_too_old", name=match[1] or match[2])
     if failure and UNKNOWN_TOKEN_FORMAT.search(failure.summary):
         yield Feature.TOKEN_FORMATS, Reason.of("token_format_node_too_old")
+    if failure and UNKNOWN_VALIDATION_SETS in failure.summary:
+        yield Feature.VALIDATION_SETS, Reason.of("argument_node_too_old", name="validation_files")
     if failure and UNKNOWN_Z_LOSS in failure.summary:
         yield Feature.Z_LOSS, Reason.of("argument_node_too_old", name="z_loss")
 

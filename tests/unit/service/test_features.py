@@ -99,6 +99,13 @@ def test_a_host_of_release_0_4_0_is_named_if_it_lacks_metrics_or_the_moving_aver
     assert explain("Program", "metrics", old) is None, "no release has this argument"
 
 
+def test_a_host_of_release_0_4_0_is_named_if_it_lacks_validation_files():
+    error = "Context.mixture() got an unexpected keyword argument 'validation'"
+    failure = Failure("user", Reason.of("refused_raised", entry="a:b", type="TypeError", why=error), "", 0)
+    seen = Seen({1: report(1, features=set(Feature) - {Feature.VALIDATION_SETS}, failure=failure)})
+    assert find_missing_support(job(), seen, 1) == Reason.of("argument_node_too_old", name="validation_files")
+
+
 def test_a_host_of_release_0_4_0_is_named_if_it_lacks_the_z_loss():
     def explain(features):
         error = "Context.VocabCrossEntropy() got an unexpected keyword argument 'z_loss'"

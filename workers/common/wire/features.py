@@ -56,6 +56,8 @@ class Feature(StrEnum):
     """That argument of `ctx.lr_schedule`."""
     TOKEN_FORMATS = "token_formats"
     """The token files of nanoGPT, llm.c and datatrove."""
+    VALIDATION_SETS = "validation_sets"
+    """The argument `validation` of `ctx.mixture`."""
 
 
 LEGACY_FLAGS = {

@@ -47,9 +47,11 @@ RENAMES = (
 )
 FRACTION = (lambda value: value < 1, "a fraction below 1")
 STEPS_OR_FRACTION = (lambda value: value < 1 or value % 1 == 0, "a fraction below 1, or a number of steps")
+BRANCH_FIELDS = ("schedule_steps", "cooldown_floor", "keeps_held_out")
+UNNAMED_VALIDATION = "validation"
 PLAIN_FIELDS = {
     FINETUNE: ("model", "data", "config"),
-    PRETRAIN: ("model", "sources", "weights", "phases", "config", "objective", "schedule_steps", "cooldown_floor"),
+    PRETRAIN: ("model", "sources", "weights", "phases", "config", "objective", *BRANCH_FIELDS),
 }
 """The fields of `Params` that each command's jobs may have besides its options."""
 
@@ -72,6 +74,8 @@ class Params:
     """The length of the learning rate schedule, if not the job's. Skipped steps do not advance the schedule."""
     cooldown_floor: float | None = None
     """The rate at the end of the cooldown, if not `min_learning_rate`, which also determines earlier rates."""
+    keeps_held_out: bool = False
+    """Whether the sources hold samples out although there are validation files, as after a branch has added some."""
     revision: Annotated[
         str | None,
         Option(
@@ -329,11 +333,28 @@ class Params:
         Option(
             "Data",
             ("Validation sequences", "验证序列数"),
-            ("sequences held out from each source", "每个数据源留作验证的序列数"),
+            (
+                "sequences held out from each source, or taken from each set of validation files, where 0 takes all",
+                "每个数据源留作验证的序列数；有验证文件时为从每组文件中选取的序列数，0 表示全部",
+            ),
             is_fixed=True,
             commands=[PRETRAIN],
         ),
     ] = 32
+    validation_files: Annotated[
+        Sequence[str],
+        Option(
+            "Data",
+            ("Validation files", "验证文件"),
+            (
+                "comma-separated [NAME=]LOCATION of token files to evaluate on, instead of samples of the sources",
+                "用于评估的 token 文件，写作 [名称=]位置，以英文逗号分隔；此时不再从数据源中留出样本",
+            ),
+            check=(lambda value: all(map(all, map(split_validation_name, value))), "locations, separated by commas"),
+            shows_default=False,
+            commands=[PRETRAIN],
+        ),
+    ] = ()
     pack: Annotated[
         bool | None,
         Option(
@@ -598,9 +619,39 @@ class Params:
         return self.objective == PRETRAIN
 
     @property
+    def held_out_samples(self) -> int:
+        """The number of validation samples that each source holds out."""
+        return self.validation_samples if self.keeps_held_out or not self.validation_files else 0
+
+    @property
+    def validation_sets(self) -> dict[str, list[str]]:
+        """The locations of each set of validation files, by its name."""
+        sets: dict[str, list[str]] = {}
+        for name, location in map(split_validation_name, self.validation_files):
+            sets.setdefault(name, []).append(location)
+        return sets
+
+    @property
+    def token_files(self) -> dict[str, Sequence[str]]:
+        """The locations of the sources and of the validation sets, by the names that messages give them."""
+        return {**self.sources, **{label_validation(name): files for name, files in self.validation_sets.items()}}
+
+    @property
     def is_pretrained(self) -> bool:
         """Whether the job starts from the weights of `model`."""
         return bool(self.model) and not self.from_scratch
+
+
+def split_validation_name(item: str) -> tuple[str, str]:
+    """Return the name and the location of an item of `validation_files`. In /data/lang=en, nothing is a name."""
+    name, separator, location = item.partition("=")
+    is_named = separator and not {*name} & {*"/\\:"}
+    return (name.strip(), location.strip()) if is_named else (UNNAMED_VALIDATION, item)
+
+
+def label_validation(name: str) -> str:
+    """Return the name of a validation set among the sources, one of which may have its plain name."""
+    return f"validation_files.{name}"
 
 
 def create_optimizer(ctx: "Context", params: Params, parameters: Sequence[Any]) -> Any:
@@ -688,6 +739,7 @@ def _apply_pretraining(values: dict[str, Any]) -> dict[str, Any]:
     """Read the mixture, and add the learning rate of a model that starts from random weights."""
     values = values | _read_mixture(values)
     require_integer("params.schedule_steps", values.get("schedule_steps", 1))
+    require_choice("params.keeps_held_out", values.get("keeps_held_out", False), (True, False))
     if values.get("model") and not values.get("from_scratch"):
         tokenizer = values.get("tokenizer")
         require(not tokenizer, "params.tokenizer", tokenizer, "no value, because a pretrained model has its own")
