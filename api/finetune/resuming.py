@@ -38,6 +38,8 @@ def list_changed_options(source: Json, resumed: Json, code: bytes) -> list[str]:
     changed = [name for name in FIXED[commands.pop()] if source_options[name] != resumed_options[name]]
     if "end_token" in changed and source_options["end_token"] is None:
         changed.remove("end_token")  # a new source may need it, and the ranks compare it with the earlier sources'
+    if source_options["held_out_samples"] != resumed_options["held_out_samples"] and not changed:
+        changed.append("validation_files")  # the sources would have other training samples
     if "lora" in changed:  # `lora: 0` has no targets, so they would differ too
         return [name for name in changed if name != "lora_targets"]
     return changed
@@ -90,4 +92,5 @@ def _read_options(spec: Json) -> Json:
     uploads = spec.get("data") or {}
     contents = {name: uploads.get(getattr(params, name), getattr(params, name)) for name in FILE_OPTIONS}
     contents["data"] = [uploads.get(name, name) for name in params.data]
+    contents["held_out_samples"] = params.held_out_samples
     return {**vars(params), **contents, "lora_targets": set(params.lora_targets)}
