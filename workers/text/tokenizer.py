@@ -77,7 +77,7 @@ class Tokenizer:
         )
         """Whether special tokens are removed from the model, which would otherwise find them in any text."""
         if self.hides_special_pieces:
-            self._hide_special_pieces(library, json.loads(source)["model"])
+            self._hide_special_pieces(library)
         if getattr(self._backend.model, "dropout", None):
             self._backend.model.dropout = None
         probe = self._backend.encode("a")
@@ -87,7 +87,7 @@ class Tokenizer:
         # Computing offsets takes up to two thirds of the time. Releases before 0.20 cannot skip it.
         self._encode_batch = getattr(self._backend, "encode_batch_fast", self._backend.encode_batch)
 
-    def _hide_special_pieces(self, library: Any, model: dict[str, Any]) -> None:
+    def _hide_special_pieces(self, library: Any) -> None:
         """Make a Unigram model's special tokens unmatchable, as SentencePiece's control symbols are.
 
         They get an empty piece, which keeps all ids and scores, and thus the tokens of all other text.
@@ -96,6 +96,8 @@ class Tokenizer:
         self._backend.add_special_tokens([token for token in named if token not in self.added_tokens])
         added = self._backend.get_added_tokens_decoder().values()
         hidden = {token.content for token in added if token.special and len(token.content) > 1}
+        # The library parses some scores of tokenizer.json to other floats than Python does, and that decides ties.
+        model = json.loads(self._backend.to_str())["model"]
         pieces = [("" if piece in hidden else piece, score) for piece, score in model["vocab"]]
         self._backend.model = library.models.Unigram(pieces, model.get("unk_id"), model.get("byte_fallback", False))
 

@@ -313,6 +313,21 @@ def test_a_unigram_models_special_tokens_are_text_unless_parsed(tmp_path, create
     assert read_documents(tmp_path / "parsed")[0] == [library.token_to_id("▁a"), 1]
 
 
+def test_hiding_special_pieces_keeps_the_librarys_choice_between_equally_likely_tokens(tmp_path, create_job):
+    """The library and Python parse some scores to adjacent floats, whose sums then round differently."""
+    letters = "abcdefghijklmnopqrstuvwxyz"
+    scores = np.random.default_rng(0).uniform(-14, -7, 2 * len(letters)).tolist()
+    pieces = [("</s>", 0.0), *zip([*letters, *(letter * 3 for letter in letters)], scores, strict=True)]
+    (tmp_path / "t5").mkdir()
+    Tokenizer(models.Unigram(pieces)).save(path := str(tmp_path / "t5/tokenizer.json"))
+    (tmp_path / "t5/tokenizer_config.json").write_text('{"eos_token": "</s>"}')
+    texts = [letter * count for letter in letters for count in (13, 16, 40)]
+    create_job({"a.jsonl": format_lines(texts)}, tokenizer=str(tmp_path / "t5")).run()
+    assert read_documents(tmp_path / "out") == [
+        [*each.ids, 0] for each in Tokenizer.from_file(path).encode_batch(texts)
+    ]
+
+
 def remove_versions(paths):
     """Give plans and receipts the form of release 0.4.0."""
     for path in paths:
