@@ -246,7 +246,9 @@ CONTEXTS = {
     "*An error that concerns a part of a mixture:* {}": "mixture_in_(phase|source)",
     "*A note at the start of a job with a mixture:* {}": "mixture_plan",
     "*A damaged checkpoint is skipped in favor of an earlier one:* {}": "heard_skipped",
-    "*A line in the log of `muster tokenize`:* {}": "tokenize_(planned|ignored|resumed|empty|skipped|done)",
+    "*A line in the log of `muster tokenize`:* {}": (
+        "tokenize_(planned|ignored|archives|redundant|duplicates|resumed|empty|skipped|done)"
+    ),
     "*A drill skips a fault:* {}": "only_rank last_holder one_node drill_no_witness",
     "*A hang is detected:* {}": "hangs",
     "*A node is quarantined:* {}": "slow_node unreachable_node deadly_node",
