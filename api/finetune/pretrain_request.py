@@ -38,7 +38,7 @@ from workers.common.jobfolder.aliases import GLOBAL_BATCH
 from workers.common.jobfolder.jobfile import changed
 from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import MAX_NUMBER
-from workers.common.spec.model import JobFields
+from workers.common.spec.model import AnomalyLimits, JobFields
 from workers.common.spec.secret_names import parse_names
 from workers.common.storage.config import is_s3
 from workers.numerics.blending import check_weighted_names
@@ -58,6 +58,10 @@ MIN_EVALUATION_STEPS = 100
 CHECKPOINT_SECONDS = 600
 RETRY_BUDGETS = {"NODE_LOST": None, "RANK_CRASH": 50, "HANG": 50, "STARTUP": 20}
 """Retry budgets count over a job's whole life, so the usual ones would end a long run on many nodes."""
+STEPS_PER_BAD_STEP = 100
+"""The default `anomaly.budget` is 1 % of the steps. Skipping as many leaves out only the very end of the cooldown."""
+MAX_BAD_STEPS = 1000
+"""Each bad step stays in the history that ranks scan in every step, and that checkpoints store."""
 CONVERTED_OPTIONS = ("tokens", "keep_every", "s3_endpoint", "s3_region", "secrets")
 
 if TYPE_CHECKING:
@@ -108,7 +112,7 @@ def build_pretraining_spec(request: PretrainRequest) -> Json:
     if fields is None:  # submission reports the invalid field
         return spec | {"steps": spec.get("steps", 1)}
     spec = _convert_tokens(request, spec, count_step_tokens(fields, length))
-    return _add_intervals(spec)
+    return _add_anomaly_policy(_add_intervals(spec))
 
 
 def explain_pretraining(request: PretrainRequest, spec: Json) -> list[Reason]:
@@ -250,3 +254,18 @@ def _add_intervals(spec: Json) -> Json:
     is_given = is_turned_off or "keep_at" in spec["checkpoint"]
     kept = [] if is_given else select_kept_steps(fields.model_copy(update={"params": spec["params"]}))
     return spec | {"checkpoint": spec["checkpoint"] | {"keep_at": kept}} if kept else spec
+
+
+def _add_anomaly_policy(spec: Json) -> Json:
+    """Skip bad steps by default, with a budget that grows with the run. Relaxed determinism allows only `fail`."""
+    fields = read_fields(spec)
+    if fields is None or fields.steps is None or fields.determinism == "relaxed":
+        return spec
+    action = spec.get("on_anomaly", "skip")
+    limits = spec.get("anomaly", {})
+    if action not in ("skip", "rollback"):
+        return spec
+    budget = min(fields.steps // STEPS_PER_BAD_STEP, MAX_BAD_STEPS)
+    if budget > AnomalyLimits().budget and isinstance(limits, dict):
+        spec = spec | {"anomaly": {"budget": budget} | limits}
+    return spec | {"on_anomaly": action}

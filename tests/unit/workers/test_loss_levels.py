@@ -174,7 +174,8 @@ def test_weights_that_keep_most_of_their_progress_may_recover():
 
 
 def test_repeated_damage_adds_up():
-    run = Run(harm=during(range(500, 2000, 150), 3), curve=lambda updates: 0.01 + 0.9**updates)
+    """Each update alone loses less than a third of the progress."""
+    run = Run(harm=lambda step: {500: 4, 650: 4, 800: 2.6}.get(step, 1), curve=lambda updates: 0.01 + 0.9**updates)
     assert has_code(run.train(2000), "anomaly_diverged")
 
 
