@@ -159,7 +159,7 @@ NESTED = {
     "anomaly_skipped.samples": "anomaly_(samples|everywhere|samples_unknown)",
     "anomaly_samples.samples": "sample_indices mixture_sample",
     "corruption_permanent.what": "audit_(gradients|state)",
-    "conformance_skipped.why": "conformance_(off|node_off|verified)",
+    "conformance_skipped.why": "conformance_(off|node_off|verified|verified_pretraining)",
     "conformance_mismatch.difference": (
         "conformance_(difference|missing_parameter|data|columns|batch|omitted|leak|metric)"
     ),
