@@ -1,7 +1,7 @@
 """The tokens that datasets list twice, as intervals on one axis on which equal tokens have the same position."""
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -90,12 +90,14 @@ def _list_starts(pieces: Sequence[Piece]) -> list[int]:
     return [*accumulate((len(piece.span) for piece in pieces), initial=0)]
 
 
-def order_sources(catalogs: Mapping[str, Catalog], phases: Iterable[Iterable[str]]) -> list[str]:
-    """Return sources by their first phase, and then the larger first. Shared tokens belong to the earlier source.
+def order_sources(
+    catalogs: Mapping[str, Catalog], phases: Iterable[Iterable[str]], validated: Container[str] = ()
+) -> list[str]:
+    """Return sources by their first phase, then those with validation samples first, and then the larger ones.
 
-    A source that a branch adds therefore changes no sample of the sources that its checkpoint has read.
+    Shared tokens belong to the earlier source, so one that a branch adds changes no sample that has been trained on.
     """
-    by_size = sorted(catalogs, key=lambda name: (-catalogs[name].tokens, name))
+    by_size = sorted(catalogs, key=lambda name: (name not in validated, -catalogs[name].tokens, name))
     weighted = [name for names in map(frozenset, phases) for name in by_size if name in names]
     return [*dict.fromkeys([*weighted, *by_size])]
 

@@ -281,13 +281,15 @@ def take_inventory(locations: Sequence[Location], access: JobFiles, inherited: C
     found = _find_pinned(locations, access, inherited)
     changes = (_find_change(stamp, found.files.get(stamp.name)) for stamp in _list_stamps(inherited))
     if change := next(filter(None, changes), None):
-        return dataclasses.replace(
-            _list_anew(locations, access), change=change, keeps_overlaps=inherited.keeps_overlaps
-        )
+        others = _list_anew(locations, access)
+        return dataclasses.replace(others, change=change, keeps_overlaps=inherited.keeps_overlaps)
     pairs = ((stamp, found.files[stamp.name]) for stamp in _list_stamps(inherited))
     if all(file.version == stamp.version and not access.is_upload(file) for stamp, file in pairs):
         return found
-    copies = _list_anew([found.files[file.data.name].location for file in inherited.files], access)
+    try:
+        copies = _list_anew([found.files[file.data.name].location for file in inherited.files], access)
+    except ProgramError:  # the folder is being extended, so only the record's checksums can vouch for them
+        return found
     return dataclasses.replace(copies, selected=found.selected, keeps_overlaps=inherited.keeps_overlaps)
 
 

@@ -24,7 +24,8 @@ def separate_sources(
         return []
     axis = trained[0].compare([*trained, *separate])
     catalogs = {name: each.corpus.catalog for name, each in sources.items()}
-    pieces = {name: axis.locate(catalogs[name], name) for name in order_sources(catalogs, phases)}
+    validated = {name for name, each in sources.items() if any(each.list_held_out())}
+    pieces = {name: axis.locate(catalogs[name], name) for name in order_sources(catalogs, phases, validated)}
     notes = check_separate(chain(*(axis.locate(corpus.catalog) for corpus in separate)), chain(*pieces.values()))
     overlaps = explain_shared(pieces.values())
     if changed := {name for name in overlaps if not catalogs[name].keeps_overlaps}:

@@ -271,6 +271,18 @@ def test_a_branch_accepts_copies_and_gives_changed_files_another_fingerprint(sit
     assert continue_job(site, "removed").load().fingerprint() != fingerprint
 
 
+def test_a_branch_verifies_copies_in_a_folder_that_is_being_extended(tmp_path, large):
+    site = make_site(tmp_path)
+    site.write(has_manifest=True)
+    fingerprint = site.load().fingerprint()
+    mark_unfinished(site)
+    touch(tmp_path / "corpus/part-00000.bin")
+    assert continue_job(site, "copied").load().fingerprint() == fingerprint
+    edit_middle(tmp_path / "corpus/part-00000.bin")
+    with refused("tokens_file_differs"):
+        continue_job(site, "edited").load()
+
+
 def test_removed_files_are_named(site):
     site.write()
     train = site.load()

@@ -120,6 +120,13 @@ def test_of_sources_that_start_together_the_larger_keeps_its_samples(root):
     assert read_labels(data.validation).isdisjoint(read_labels(*data.train.sources.values()))
 
 
+def test_a_subset_keeps_the_only_validation_samples(root):
+    sources = {"web": load(root / "parts", length=8), "good": load(root / "parts/c_1", **OPTIONS)}
+    data = create_mixture(sources, None, None, batch=1, seed=0, shuffle=True, separate=separate_sources)
+    assert len(data.validation) == 7
+    assert read_labels(data.validation).isdisjoint(read_labels(*data.train.sources.values()))
+
+
 def test_sources_without_shared_tokens_keep_their_samples(root):
     data = mix({"a": root / "parts/c_[01]*", "b": root / "parts/c_2"})
     assert data.notes == []
