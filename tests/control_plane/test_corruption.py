@@ -117,9 +117,8 @@ def test_a_failed_audit_discards_the_conformance_recordings_and_verdicts():
 def test_each_bad_step_has_one_event_despite_lost_hosts_and_crashes(seed, action):
     def schedule(run):
         run.jobs.append("j0")
-        fields = spec(
-            on_anomaly=action, steps=16, checkpoint={"every_steps": 2, "keep": 1}, budgets={"RANK_CRASH": None}
-        )
+        saves = {"every_steps": 2, "keep": 1, "keep_at": [8]}
+        fields = spec(on_anomaly=action, steps=16, checkpoint=saves, budgets={"RANK_CRASH": None})
         RequestStore(run.engine).submit("j0", fields, run.now)
         for _ in range(12):
             run.burn()
@@ -131,6 +130,7 @@ def test_each_bad_step_has_one_event_despite_lost_hosts_and_crashes(seed, action
         steps = sorted(each["text_parts"]["values"]["step"] for each in events if each["kind"] == "ANOMALY")
         assert steps == [5, 10, 15]
         assert (find(run.world.storage, "j0", 2) is not None) == (action == "rollback")
+        assert find(run.world.storage, "j0", 8) is not None
 
     with databases() as folder:
         run_schedule(folder, seed, schedule)

@@ -198,6 +198,9 @@ def test_the_service_submits_what_the_dry_run_shows_once(sdk, bench):
     assert (spec["params"], done["preview"], again["id"]) == (shown["spec"]["params"], shown["preview"], done["id"])
     assert (spec["steps"], spec["checkpoint"]["keep_at"], spec["budgets"]["NODE_LOST"]) == (80, [64], None)
     assert any(has_code(text, "pretrain_heavy_repetition") for text in done["warnings"])
+    for notes in ("\n".join(each["warnings"]) for each in (shown, done)):
+        assert has_code(notes, "pretrain_checkpoint_count", count=4, kept=1)
+        assert has_code(notes, "pretrain_checkpoint_size", total="121 kB", size="30.3 kB"), "2,528 parameters"
 
 
 def test_a_cluster_leaves_a_path_that_only_its_nodes_have_to_the_job(bench, connected):
