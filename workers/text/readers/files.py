@@ -68,11 +68,12 @@ def get_suffix(name: str) -> str:
 def detect_format(path: Source, known: Collection[str] = (), *, accepts_any_suffix: bool = False) -> str:
     """Return "json", "table", "parquet", "npy" or "text", from the content and the file extension."""
     with reading(path), path.open("rb") as file:
-        head = file.read(32)
+        head = file.read(CHUNK_BYTES)
     for signature, name in SIGNATURES.items():
         if head.startswith(signature):
             return name
-    head = read_head(path)
+    if is_compressed(head):
+        head = read_head(path)
     _refuse_container(path.name, head)
     suffix = get_suffix(path.name)
     if SUFFIXES.get(suffix) in ("json", "parquet"):

@@ -132,14 +132,16 @@ class DocumentReader:
                 yield text
 
     def _read_lines(self, source: InputSource, first_line: int) -> Iterator[str]:
-        for number, line in enumerate(_read_line_starts(source, first_line), first_line):
-            if is_cut(line):
+        fragments = read_fragments(source, first_line=first_line)
+        for number, line in enumerate(fragments, first_line):
+            if line[-1] != "\n" and is_cut(line):
                 self._skip_record(reject_size(source.name, number), number)
+                next((rest for rest in fragments if rest.endswith("\n")), None)  # discards the rest of the line
             elif not line.isspace():
                 yield line.rstrip("\n")
 
     def _read_paragraphs(self, source: InputSource) -> Iterator[str]:
-        numbered = enumerate(_read_line_starts(source, 1), 1)
+        numbered = enumerate(_read_line_starts(source), 1)
         for is_blank, group in groupby(numbered, lambda item: item[1].isspace() and not is_cut(item[1])):
             lines: list[str] = []
             size = 0
@@ -162,10 +164,10 @@ class DocumentReader:
         self.tallies[-1].has_rows = is_row
 
 
-def _read_line_starts(source: InputSource, first_line: int) -> Iterator[str]:
+def _read_line_starts(source: InputSource) -> Iterator[str]:
     """Yield the lines, but of an oversized one only the first fragment."""
     is_continued = False
-    for fragment in read_fragments(source, first_line=first_line):
+    for fragment in read_fragments(source):
         if not is_continued:
             yield fragment
         is_continued = not fragment.endswith("\n")
