@@ -48,6 +48,10 @@ def store(muster):
         muster.client.delete_secret(name)
 
 
+def list_working_generations(muster, job):
+    return [row for row in lived(muster, job) if not row["is_closing"]]
+
+
 def tokenize_undisturbed(job, store, folder):
     """Repeat a job on one rank in this process, and return the files of its output."""
     settings = replace(parse_arguments(job["spec"]["script"][2:]), output=str(folder / "plain"))
@@ -69,14 +73,14 @@ def test_output_survives_a_kill_and_a_rescale(muster, store, tmp_path, monkeypat
     eventually(lambda: len(list(tmp_path.glob("out/part-*.json"))) == parts - 1, 60)
     finished = {path: path.stat().st_ino for path in tmp_path.glob("out/*.bin")}
     os.kill(muster.client.rows(job, "ranks")[-1]["pid"], signal.SIGKILL)
-    eventually(lambda: len(lived(muster, job)) == 3, 120)
+    eventually(lambda: len(list_working_generations(muster, job)) == 3, 120)
     assert wait_step(muster, job, parts - 1)["metrics"]["documents"] == len(TEXTS)
     muster.client.scale(job, 1)
     wait_ranks(muster, job, 1)
     store.gate.set()
     ended = muster.client.wait(job, 120)
     assert (ended["phase"], ended["step"]) == ("SUCCEEDED", parts), ended["reason"]
-    generations = [(len(row["hosts"]), row["outcome"]) for row in lived(muster, job)]
+    generations = [(len(row["hosts"]), row["outcome"]) for row in list_working_generations(muster, job)]
     assert generations[:3] == [(1, "RESCALE"), (2, "RANK_CRASH"), (2, "RESCALE")]
     assert {path: path.stat().st_ino for path in finished} == finished
 
@@ -119,7 +123,7 @@ def test_the_scheduler_shrinks_and_grows_it_without_changing_the_output(muster, 
     store.fault = None
     ended = client.wait(job, 300)
     assert (ended["phase"], ended["step"]) == ("SUCCEEDED", parts), ended["reason"]
-    generations = [row for row in lived(muster, job) if not row["is_closing"]]
+    generations = list_working_generations(muster, job)
     outcomes = [(len(row["hosts"]), row["outcome"]) for row in generations]
     assert outcomes == [(1, "RESCALE"), (2, "RESCALE"), (1, "RESCALE"), (2, "FINISHED")]
     assert has_code(generations[1]["cause"], "asked_back")
