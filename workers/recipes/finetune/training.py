@@ -42,7 +42,7 @@ def build(ctx: "Context") -> Any:
     config = setup.root.config
     reduce_activations(ctx, setup.training["network"])
     return ctx.Program(
-        **add_load_balancing(ctx, config.experts, setup.training),
+        **add_load_balancing(ctx, config.experts, params, setup.training),
         optimizer=partial(create_optimizer, ctx, params),
         clip_norm=params.clip_norm or None,
         weights=base.folder if params.is_pretrained else None,

@@ -1,12 +1,14 @@
 """The load-balancing loss of Switch Transformers (arXiv:2101.03961), which is added to any objective, and load metrics.
 
-As in transformers, it pools the layers of one micro-batch, and equals the top-k if the load is even.
+It is computed for each micro-batch. Fine-tuning pools the layers, as transformers does. Pretraining balances each layer,
+as Megatron-LM does, because layers that collapse onto different experts are balanced as a pool.
 """
 
 from typing import TYPE_CHECKING, Any
 
 from mindspore import Tensor, mint, nn, ops
 
+from ..settings import Params
 from .ascend import has_ascend_operators
 from .config import ExpertsConfig
 
@@ -14,13 +16,19 @@ if TYPE_CHECKING:
     from muster import Context
 
 
-def add_load_balancing(ctx: "Context", config: ExpertsConfig | None, training: dict[str, Any]) -> dict[str, Any]:
+def add_load_balancing(
+    ctx: "Context", config: ExpertsConfig | None, params: Params, training: dict[str, Any]
+) -> dict[str, Any]:
     """Return an objective's arguments of `ctx.Program`, extended if the model has experts. Evaluation is unchanged."""
     if not (config and config.layers):
         return training
     # On Ascend, CANN would compile the kernels of `ops` for their shapes.
     stack, unbind = (mint.stack, mint.unbind) if has_ascend_operators(ctx) else (ops.stack, ops.unbind)
-    loss = BalancedLoss(training["loss"], ctx.eager(LoadPenalty(ctx, config.loss_weight, unbind)))
+    if params.is_pretraining:
+        penalty = LayerPenalty(ctx, config, params.length, unbind)
+    else:
+        penalty = PooledPenalty(ctx, config.loss_weight, unbind)
+    loss = BalancedLoss(training["loss"], ctx.eager(penalty))
     return training | {"network": LoadCollector(training["network"], stack), "loss": loss}
 
 
@@ -54,8 +62,8 @@ class BalancedLoss(nn.Cell):  # type: ignore[misc]
         return loss + penalty if isinstance(loss, Tensor) else (loss[0] + penalty * loss[1], loss[1])
 
 
-class LoadPenalty(nn.Cell):  # type: ignore[misc]
-    """Returns the weighted loss of loads of shape (layers, 2, experts), and reports the metrics."""
+class PooledPenalty(nn.Cell):  # type: ignore[misc]
+    """Returns transformers' weighted loss of loads of shape (layers, 2, experts), and reports the metrics."""
 
     def __init__(self, ctx: "Context", weight: float, unbind: Any) -> None:
         super().__init__()
@@ -67,8 +75,37 @@ class LoadPenalty(nn.Cell):  # type: ignore[misc]
         fractions, probabilities = self.unbind(loads.mean(0))
         loss = (fractions * probabilities).sum() * loads.shape[2]
         values = ops.concat((loss.reshape(1), loads.reshape(-1))).asnumpy()  # each download waits for the device
-        if (by_layer := values[1:].reshape(loads.shape)[:, 0]).any():
-            self.ctx.metric("aux_loss", float(values[0]))
-            self.ctx.metric("expert_imbalance", by_layer.max(1).mean() / by_layer.mean())
-            self.ctx.metric("idle_experts", (by_layer == 0).mean())
+        report_load(self.ctx, values[0], values[1:].reshape(loads.shape)[:, 0])
         return loss * self.weight
+
+
+class LayerPenalty(nn.Cell):  # type: ignore[misc]
+    """Returns zero, with the gradient of the sum of Megatron-LM's losses of the layers, and reports the metrics.
+
+    That sum grows with the depth, so it would set the reported loss apart from the validation loss.
+    """
+
+    def __init__(self, ctx: "Context", config: ExpertsConfig, length: int, unbind: Any) -> None:
+        super().__init__()
+        self.ctx = ctx
+        self.config = config
+        self.length = length
+        self.unbind = unbind
+
+    def construct(self, loads: Tensor) -> Tensor:
+        config = self.config
+        fractions, probabilities = self.unbind(loads, 1)
+        total = (fractions * probabilities).sum()
+        values = loads.asnumpy()
+        report_load(self.ctx, values.prod(1).sum(1).mean() * config.count, values[:, 0])
+        if count_tokens := getattr(self.ctx, "_count_expert_tokens", None):  # a host of 0.4.0 does not warn
+            count_tokens(config.layers, values[:, 0] * self.length)  # a micro-batch has at least one sequence
+        return (total - ops.stop_gradient(total)) * (config.loss_weight * config.count / config.top_k)
+
+
+def report_load(ctx: "Context", loss: float, fractions: Any) -> None:
+    """Report a micro-batch's metrics, unless it is all padding. `fractions` has a row for each layer."""
+    if fractions.any():
+        ctx.metric("aux_loss", loss)
+        ctx.metric("expert_imbalance", fractions.max(1).mean() / fractions.mean())
+        ctx.metric("idle_experts", (fractions == 0).mean())
