@@ -13,7 +13,6 @@ import numpy as np
 import torch
 from torch import nn
 from transformers import AutoModelForCausalLM, AutoTokenizer, get_wsd_schedule
-from transformers.models.qwen3_moe.modeling_qwen3_moe import load_balancing_loss_func
 
 Json = dict[str, Any]
 BETAS = 0.9, 0.95
@@ -30,7 +29,10 @@ def load_model(folder: str | Path) -> nn.Module:
 
 
 def compute_loss(model: nn.Module, tokens: torch.Tensor, end_token: int | None) -> torch.Tensor:
-    """Return the mean loss of a sequence, which has one more token than the model sees, and is one micro-batch."""
+    """Return the mean loss of a sequence, which has one more token than the model sees, and is one micro-batch.
+
+    As in Megatron-LM, the load-balancing loss adds only to its gradient.
+    """
     ids = tokens[:-1]
     starts = [index + 1 for index, token in enumerate(ids[:-1].tolist()) if token == end_token]
     config = model.config.get_text_config()
@@ -39,9 +41,11 @@ def compute_loss(model: nn.Module, tokens: torch.Tensor, end_token: int | None) 
     loss = nn.functional.cross_entropy(torch.cat([each.logits[0] for each in outputs]), tokens[1:])
     if not routing:
         return loss
-    layers = tuple(map(torch.cat, zip(*(each.router_logits for each in outputs), strict=True)))
-    penalty = load_balancing_loss_func(layers, layers[0].shape[1], config.num_experts_per_tok)
-    return loss + config.router_aux_loss_coef * penalty
+    from benchmarks.peers.megatron_experts import sum_balancing_losses  # not on the path when this is a script
+
+    layers = map(torch.cat, zip(*(each.router_logits for each in outputs), strict=True))
+    penalty = sum_balancing_losses(layers, config.num_experts_per_tok, config.router_aux_loss_coef)
+    return loss + (penalty - penalty.detach())
 
 
 def train_model(model: nn.Module, batches: Any, end_token: int | None, schedule: Json) -> list[float]:

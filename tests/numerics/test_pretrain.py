@@ -105,7 +105,9 @@ def describe_scratch_job(tmp_path_factory):
     "layout", [pytest.param(each, marks=pytest.mark.sample(1)) for each in ("tensor", "stages", "weights")]
 )
 def test_a_model_from_scratch_has_one_hash_in_every_layout(describe_scratch_job, tmp_path, layout):
-    spec = describe_scratch_job(3, parts=2, z_loss=0.01, depth_scaled_init=True)
+    experts = {"model_type": "qwen3_moe", "num_experts": 5, "num_experts_per_tok": 2, "moe_intermediate_size": 7}
+    config = CONFIG | experts | {"num_hidden_layers": 3, "mlp_only_layers": [1], "num_key_value_heads": 2}
+    spec = describe_scratch_job(3, config=config, parts=2, z_loss=0.01, depth_scaled_init=True)
     alone = train(PROGRAM, 1, tmp_path / "alone", **spec).result
     parallel = train(PROGRAM, 2, tmp_path / "parallel", **spec, layout={layout: 2}).result
     assert parallel.weights_sha256 == alone.weights_sha256

@@ -1,6 +1,7 @@
 """Generates pretraining.json: run `.venv-torch/bin/python -m tests.numerics.finetune.generate_pretraining`.
 
-It holds transformers' losses on consecutive sequences of the tokens, and a summary of its initial weights.
+It holds transformers' losses on consecutive sequences of the tokens, and a summary of its initial weights. The
+load-balancing loss is megatron-core's, which `python -m benchmarks.pretrain --only formats` installs.
 """
 
 import json
@@ -10,6 +11,7 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from benchmarks.peers.finetune_reference import load_model
+from benchmarks.peers.megatron_experts import sum_balancing_losses
 from benchmarks.peers.pretrain_reference import train_model
 from tests.numerics.finetune import pretraining
 from tests.numerics.finetune.pretraining import BATCH, END_TOKEN, FOLDER, LENGTH, SCHEDULE
@@ -31,9 +33,17 @@ def record_initial_weights(name):
     return pretraining.summarize_weights({key: value.detach().numpy() for key, value in model.named_parameters()})
 
 
+def record_balancing(case):
+    logits = torch.tensor(pretraining.draw_router_logits(case), requires_grad=True)
+    loss = sum_balancing_losses(logits, pretraining.ROUTINGS[case][3], pretraining.COEFFICIENT)
+    loss.backward()
+    return loss.item(), [float(f"{each:.6g}") for each in logits.grad.ravel().tolist()]
+
+
 torch.set_num_threads(1)
 torch.manual_seed(0)
 rows = {f"losses/{case}": record_losses(*each) for case, each in pretraining.CASES.items()}
 rows |= {f"weights/{name}": record_initial_weights(name) for name in pretraining.FAMILIES}
+rows |= {f"balancing/{case}": record_balancing(case) for case in pretraining.ROUTINGS}
 lines = ",\n".join(f"{json.dumps(key)}: {json.dumps(value)}" for key, value in rows.items())
 (FOLDER / "pretraining.json").write_text(f"{{\n{lines}\n}}\n")

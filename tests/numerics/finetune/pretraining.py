@@ -23,6 +23,19 @@ CASES = {
 FAMILIES = ("llama", "qwen2", "qwen3", "qwen3_moe", "qwen3_5_text", "qwen3_5_moe", "mistral", "gemma3_text")
 SIZES = {"vocab_size": 64, "hidden_size": 48, "initializer_range": 0.05, "pad_token_id": 40}
 SIZES |= {"linear_num_value_heads": 128, "linear_key_head_dim": 4, "linear_value_head_dim": 2}
+COEFFICIENT = 0.3
+ROUTINGS = {
+    "top-1": (3, 7, 5, 1),
+    "top-3": (2, 11, 7, 3),
+    "one token": (1, 1, 3, 2),
+    "more experts than choices": (2, 2, 13, 2),
+    "all experts": (2, 3, 3, 3),
+}
+"""The layers, tokens, experts and experts per token of each case of the load-balancing loss."""
+
+
+def draw_router_logits(case):
+    return np.random.default_rng(0).normal(0, 2, ROUTINGS[case][:3]).astype(np.float32)
 
 
 def draw_tokens():

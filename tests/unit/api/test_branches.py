@@ -93,6 +93,18 @@ def list_rates(spec):
     return [schedule.compute_rate(step) for step in range(spec["steps"])]
 
 
+def test_a_branch_and_a_clone_run_the_recipe_that_their_parent_stored(bench, tmp_path):
+    """A later release's recipe may train differently, for example with another load-balancing loss."""
+    earlier = shutil.copytree(FOLDER, tmp_path / "earlier")
+    (earlier / "models" / "load_balancing.py").write_text("# another loss")
+    digest, code = packing.pack(earlier)
+    bench.user.put(f"/v1/bundles/{digest}", content=code, headers={"content-type": "application/zip"})
+    job = bench.submit(bundle=digest, params=PARAMS, steps=1000).json()["id"]
+    save(bench, job, 400)
+    clone = bench.user.post(f"/v1/jobs/{job}/clone", json={"start_from": {"job": job, "step": 400}}).json()
+    assert clone["spec"]["bundle"] == branch(bench, job, cooldown=100)["spec"]["bundle"] == digest != DIGEST
+
+
 SCHEDULES = [
     ({"cooldown": "400K"}, (800, 900, 50, 100)),
     ({"cooldown": 100, "step": 400}, (400, 500, 50, 100)),
