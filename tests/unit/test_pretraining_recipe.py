@@ -100,6 +100,16 @@ def test_a_new_model_exports_the_sizes_that_transformers_would_derive_differentl
     assert values == CONFIG | sizes | tokens | {"architectures": ["Qwen3ForCausalLM"], "tie_word_embeddings": False}
 
 
+@pytest.mark.parametrize(
+    ("given", "expected"), [({}, 0.01), *(({"router_aux_loss_coef": each}, each) for each in (0, 0.001))]
+)
+def test_a_new_mixture_of_experts_trains_with_the_coefficient_that_it_exports(given, expected):
+    given = CONFIG | {"model_type": "qwen3_moe"} | given
+    for base, params in (({}, {"config": given}), (given, {"model": "a/b", "from_scratch": True})):
+        _, config, values = describe_new_model(base, read_pretraining(**params), VOCABULARY)
+        assert config.experts.loss_weight == values["router_aux_loss_coef"] == expected
+
+
 @pytest.mark.parametrize(("tokenizer", "padding"), [(None, 3), ("c/d", None)])
 def test_a_hub_model_from_scratch_is_its_language_model_with_the_overrides(tokenizer, padding):
     given = json.loads((FOLDER / "qwen3_5_moe" / "config.json").read_bytes())

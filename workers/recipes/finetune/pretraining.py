@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from .models import merge_config, read_config
+from .models import FAMILIES, merge_config, read_config
 from .models.config import Config
 from .models.family import Family
 from .objectives.objective import Model
@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 VOCABULARY_MULTIPLE = 128
 """A default `vocab_size` is rounded up to this, as in Megatron-LM, which suits an accelerator's matrix units."""
+ROUTER_LOSS_WEIGHT = 0.01
+"""The default `router_aux_loss_coef` of a model from scratch: the initial value that Megatron-LM recommends."""
 
 
 def read_vocab_size(given: Mapping[str, Any], params: Params) -> int | None:
@@ -53,6 +55,9 @@ def describe_new_model(
     values = merge_config(given, params)
     values["vocab_size"] = values.get("vocab_size") or pad_vocab_size(vocabulary)
     values |= _select_special_tokens(values, params, vocabulary)
+    has_experts = "num_experts" in FAMILIES[values["model_type"]].defaults
+    if has_experts and values.get("router_aux_loss_coef") is None:
+        values["router_aux_loss_coef"] = ROUTER_LOSS_WEIGHT
     context = values.get("max_position_embeddings") or params.length
     require_integer("config.json: max_position_embeddings", context)
     values["max_position_embeddings"] = max(context, params.length)
