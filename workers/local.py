@@ -141,6 +141,8 @@ class LocalRun:
         self.mark = f"local-{os.getpid()}-{secrets.token_hex(4)}"
         self.ranks: list[LocalRank] = []
         self._readers: list[threading.Thread] = []
+        self._notes: dict[str, Record] = {}
+        """The first warning of each code that any rank has reported during training."""
         try:
             for _ in range(ranks if started is None else started):
                 self.add()
@@ -199,7 +201,10 @@ class LocalRun:
             self.changed.notify_all()
 
     def _handle_records(self, rank: LocalRank, records: Sequence[Record]) -> None:
-        """Show the steps that training continues without, and delete the checkpoints that a new one replaces."""
+        """Show warnings and dropped steps, and delete the checkpoints that a new one replaces."""
+        for note in (record for record in records if record.kind == "note"):
+            if self._notes.setdefault(kind_of(Reason(note.name, note.name_parts)), note) is note:
+                self.wrote(0, f"Muster: {note.name}")
         if rank is self.ranks[0]:
             for record in records:
                 if record.name_parts and kind_of(Reason(record.name, record.name_parts)) in DROPPED_STEP_CODES:

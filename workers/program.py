@@ -559,6 +559,10 @@ class Context:
             refuse_name(name)
         self._hooks.add_metric(name, float(value), weight)
 
+    def _count_expert_tokens(self, layers: Sequence[int], tokens: Any) -> None:
+        """Count a micro-batch towards the warning about idle experts. The recipe calls this only if it exists."""
+        self._hooks.expert_load.add(layers, tokens)
+
     def log(self, text: str) -> None:
         """Write one line to the rank's log."""
         logging.getLogger("program").info(text)

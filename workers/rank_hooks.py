@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from .numerics.expert_load import ExpertLoad
+
 if TYPE_CHECKING:
     from .weights.huggingface.extension import ExtendedModel
     from .weights.pretrained.hub import PretrainedModel
@@ -62,6 +64,7 @@ class RankHooks:
     metrics: Metrics = field(default_factory=dict)
     build_metrics: Metrics = field(default_factory=dict)
     """The metrics recorded during `build`, which count towards the first step."""
+    expert_load: ExpertLoad = field(default_factory=ExpertLoad)
 
     def add_metric(self, name: str, value: float, weight: float) -> None:
         """Add a value to a metric of the current micro-batch."""

@@ -73,6 +73,8 @@ class BulkStore:
                     _put_checkpoint(connection, job, record, now)
                 case "anomaly":
                     _put_anomaly(connection, job, record, now)
+                case "note":
+                    _put_note(connection, job, record, now)
                 case "rung":
                     held = {"held_divisor": int(record.value), "held_step": record.step}
                     connection.execute(sa.update(t.sweeps.trials).filter_by(job=job).values(held))
@@ -172,9 +174,19 @@ def _put_anomaly(connection: Connection, job: str, record: Record, now: datetime
     cause = (record.name_parts or {}).get("values", {}).get("why")
     known_causes = [parts["values"].get("why") for parts in known]
     if cause not in known_causes:
-        text = columns_of("text", Reason(record.name, record.name_parts))
-        values = {"job": job, "generation": record.generation, "at": now, "kind": "ANOMALY"}
-        connection.execute(sa.insert(t.events).values(**values, **text))
+        _insert_event(connection, job, "ANOMALY", record, now)
+
+
+def _put_note(connection: Connection, job: str, record: Record, now: datetime) -> None:
+    """Add a warning once per job and code. Several ranks report it, each with its own figures, and so do restarts."""
+    known = connection.scalars(sa.select(t.events.c.text_parts).filter_by(job=job, kind="NOTE"))
+    if (record.name_parts or {}).get("kind") not in [(parts or {}).get("kind") for parts in known]:
+        _insert_event(connection, job, "NOTE", record, now)
+
+
+def _insert_event(connection: Connection, job: str, kind: str, record: Record, now: datetime) -> None:
+    text = columns_of("text", Reason(record.name, record.name_parts))
+    connection.execute(sa.insert(t.events).values(job=job, generation=record.generation, at=now, kind=kind, **text))
 
 
 def _put_checkpoint(connection: Connection, job: str, record: Record, now: datetime) -> None:

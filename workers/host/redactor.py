@@ -17,7 +17,7 @@ MIN_MASKED_BYTES = 4
 """Masking shorter strings would garble the logs."""
 MIN_TRUNCATED_BYTES = 500
 """A text of this size may have been truncated in the middle of a value."""
-TEXT_RECORDS = ("line", "resume", "rerun", "conformance", "transport")
+TEXT_RECORDS = ("line", "resume", "rerun", "conformance", "transport", "note")
 Span = tuple[int, int]
 
 

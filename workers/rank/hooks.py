@@ -5,6 +5,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 
 from workers.common.wire.headers import Header, MicroBatchRecord
+from workers.common.wire.reports import Record
 from workers.compute.engine.step import Computed
 from workers.rank.generation import Generation
 
@@ -65,3 +66,16 @@ class ConformanceRecorder(Hook):
     def observe_passes(self) -> AbstractContextManager[object]:
         """See Hook.observe_passes."""
         return self._rank_state.conformance.recording(self._rank_state.state.step)
+
+
+class IdleExpertWarner(Hook):
+    """Warns of experts that stay idle. Each rank that computes the loss judges its own micro-batches."""
+
+    def after_update(self) -> None:
+        """See Hook.after_update."""
+        rank_state = self._rank_state
+        step = rank_state.state.step
+        if text := rank_state.engine.expert_load.end_step(step, rank_state.steps_total):
+            rank_state.channel.record(
+                Record("note", self._generation.plan.generation, step, str(text), 0.0, text.parts)
+            )

@@ -100,3 +100,13 @@ def test_records_are_stored_once_and_a_rewind_discards_later_steps(tmp_path, dat
         assert bench.backend.fingerprints.compare(job, other) == (5, 3)
         assert bench.user.get(f"/v1/jobs/{job}/metrics").json()["items"][-1]["step"] == 5
         assert [item["kind"] for item in bench.backend.queries.events(job, 0, 99)].count("ANOMALY") == 1
+
+
+def test_a_warning_during_training_is_one_event_whichever_ranks_report_it(tmp_path, database):
+    figures = {"layer": 1, "total": 8, "first": 1, "last": 200, "affected": 1, "layers": 2}
+    notes = [Reason.of("note_pynative"), *(Reason.of("note_idle_experts", count=n, **figures) for n in (3, 4))]
+    with closing(Bench(tmp_path, database)) as bench:
+        job = train(bench)
+        for _ in range(2):
+            bench.lead().bulk.keep(job, [Record("note", 1, 200, str(each), 0.0, each.parts) for each in notes], NOW)
+        assert [item["text"] for item in bench.backend.queries.events(job, 0, 99, "NOTE")] == notes[:2]

@@ -194,6 +194,7 @@ class Record(msgspec.Struct, frozen=True, tag="record", omit_defaults=True):
     - 'conformance': the text of an event about the conformance check.
     - 'transport': the text of an event about the choice between the host and HCCL.
     - 'anomaly': the text of an event about a step that was not applied.
+    - 'note': the text of a warning during training. A job keeps the first of each code.
     - 'fingerprint': the step's fingerprint as text (fingerprints.py).
     - 'rung': no name, and the divisor of the rung at which the ranks wait. It follows that step's metrics.
     - 'line': a log line and its Unix time.

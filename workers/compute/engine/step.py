@@ -77,6 +77,7 @@ class Step(PassRunner):
     ) -> None:
         super().__init__(executor, feed, sampling, hooks, pace, tp_group)
         model = self.model
+        self.expert_load = hooks.expert_load
         self.update_metrics: dict[str, float] = {}
         """The learning rate and gradient norm of the latest update, where known."""
         self.digests_sums = False
