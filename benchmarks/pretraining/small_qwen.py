@@ -7,6 +7,7 @@ from pathlib import Path
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
 from benchmarks.pretraining.texts import write_sources
+from benchmarks.report import Json
 from benchmarks.service import Service, run_cli
 
 END_TOKEN = "<|endoftext|>"
@@ -41,26 +42,26 @@ def run_job(service: Service, *words: str) -> str:
     return json.loads(run_cli(service.home, *words, "--json").splitlines()[0])["id"]
 
 
-def prepare_workload(service: Service, folder: Path) -> Workload:
+def prepare_workload(service: Service, folder: Path, model: Json = CONFIG, vocab_size: int = VOCAB_SIZE) -> Workload:
     """Collect the texts, train a tokenizer on them, and run `muster tokenize` on each source."""
     texts = write_sources(folder / "text", SOURCE_BYTES)
-    tokenizer = train_tokenizer(folder / "tokenizer", [path for paths in texts.values() for path in paths])
+    tokenizer = train_tokenizer(folder / "tokenizer", [path for paths in texts.values() for path in paths], vocab_size)
     sources = {name: folder / "tokens" / name for name in texts}
     for name, paths in texts.items():
         run_job(service, "tokenize", *map(str, paths), "--tokenizer", str(tokenizer), "--output", str(sources[name]))
     config = folder / "config.json"
-    config.write_text(json.dumps(CONFIG), encoding="utf-8")
+    config.write_text(json.dumps(model), encoding="utf-8")
     return Workload(service, config, sources)
 
 
-def train_tokenizer(folder: Path, files: list[Path]) -> Path:
+def train_tokenizer(folder: Path, files: list[Path], vocab_size: int = VOCAB_SIZE) -> Path:
     """Write a byte-level BPE tokenizer for JSON Lines files."""
     tokenizer = Tokenizer(models.BPE())
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = decoders.ByteLevel()
     alphabet = pre_tokenizers.ByteLevel.alphabet()
     trainer = trainers.BpeTrainer(
-        vocab_size=VOCAB_SIZE, special_tokens=[END_TOKEN], initial_alphabet=alphabet, show_progress=False
+        vocab_size=vocab_size, special_tokens=[END_TOKEN], initial_alphabet=alphabet, show_progress=False
     )
     texts = (json.loads(line)["text"] for path in files for line in path.read_bytes().splitlines())
     tokenizer.train_from_iterator(texts, trainer)
