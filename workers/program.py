@@ -472,7 +472,7 @@ class Context:
         validation_files: Files = (),
         vocab_size: int | None = None,
     ) -> Any:
-        """Open Megatron's .bin and .idx files or .npy files, and return an object with `train` and `validation`.
+        """Open token files (.bin, .npy or .ds), and return an object with `train` and `validation`.
 
         `files` are folders, prefixes, files or globs: asset names, absolute paths or s3:// URLs. They are concatenated
         in sorted order. A sample is (ids, positions, labels) of `length` tokens, with shifted labels. With
@@ -493,16 +493,19 @@ class Context:
         self._hooks.notes += [note for note in data.notes if note not in self._hooks.notes]
         return data
 
-    def match_tokenizer(self, sources: Mapping[str, Any], tokenizer: Any = None, vocab_size: int | None = None) -> Any:
+    def match_tokenizer(
+        self, sources: Mapping[str, Any], tokenizer: Any = None, vocab_size: int | None = None, *, strict: bool = False
+    ) -> Any:
         """Return the `folder`, `size`, `bos_token` and `end_tokens` of the tokenizer that token datasets share.
 
         `sources` maps names to results of `token_dataset`. `tokenizer` is a result of `pretrained`, and defaults to the
         one that `muster tokenize` stored with them. Raises ProgramError if their token ids differ, or need a larger
-        `vocab_size`. A source without a manifest is not compared, and what nothing determines is None.
+        `vocab_size`. What nothing determines is None. Of a source without a manifest, only the end token is checked:
+        one that is absent or does not fit gets a note, or with `strict` raises ProgramError.
         """
-        catalogs = {name: source.catalog for name, source in sources.items()}
-        end_tokens = [source.end_token for source in sources.values()]
-        return self._hooks.match_tokenizer(catalogs, end_tokens, tokenizer, vocab_size)
+        vocabulary = self._hooks.match_tokenizer(sources, tokenizer, vocab_size, strict=strict)
+        self._hooks.notes += [note for note in vocabulary.notes if note not in self._hooks.notes]
+        return vocabulary
 
     def records(
         self,

@@ -43,7 +43,7 @@ from workers.recipes.finetune.settings import Params, read_params
 MAX_LISTED_STEPS = 5
 MAX_PLAIN_COOLDOWN = 100_000
 CHECKED_PARAMS = frozenset(
-    {"sources", "weights", "phases", "end_token", "eval_prompts", "validation_files", "keeps_held_out"}
+    {"sources", "weights", "phases", "end_token", "check_tokens", "eval_prompts", "validation_files", "keeps_held_out"}
     | {"learning_rate", "min_learning_rate", "cooldown_floor"}
     | {"warmup", "schedule", "cooldown", "decay_steps", "schedule_steps"}
 )
@@ -205,6 +205,16 @@ def check_stored_recipe(parent: str, spec: Json, code: bytes) -> None:
             settings = bundle.read_file(code, "settings.py")
         if name.encode() not in settings:
             raise Refusal(Reason.of(refusal, job=parent, value=value), "params")
+
+
+def omit_token_check(spec: Json, code: bytes) -> Json:
+    """Remove `check_tokens` if the bundle's recipe lacks it. Only the submission refuses such a branch's sources."""
+    if "check_tokens" not in spec["params"]:
+        return spec
+    with refusing("bundle"):
+        is_known = b"check_tokens" in bundle.read_file(code, "settings.py")
+    params = {name: value for name, value in spec["params"].items() if is_known or name != "check_tokens"}
+    return spec | {"params": params}
 
 
 def _read_point(checkpoint: Checkpoint, dropped: Sequence[Sequence[int]]) -> BranchPoint:

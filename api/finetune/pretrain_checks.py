@@ -33,6 +33,8 @@ def check_pretraining(spec: JobFields, params: Params, hub: HubAccess, access: S
     with refusing("weights"):
         plan = plan_mixture(spec, params, survey.catalogs)
     plan.parameters = parameters
+    for source in plan.sources:
+        source.sample = survey.samples.get(source.name)
     if parameters and (sizes := estimate_checkpoint(config, params, parameters, spec.execution)):
         plan.checkpoint_bytes, plan.frozen_bytes = sizes
     schedule = create_schedule(spec.steps, params)
@@ -95,8 +97,20 @@ def _check_from_scratch(
 def _match_vocabulary(
     params: Params, survey: Survey, tokenizer: PretrainedModel | None, vocab_size: int | None, scratch: Path
 ) -> Vocabulary:
+    is_decided = survey.is_complete or tokenizer is not None  # an unread source may have the tokenizer
     with refusing("tokenizer"):
-        vocabulary = match_tokenizer(survey.catalogs, survey.end_tokens, tokenizer, vocab_size, survey.locate, scratch)
+        vocabulary = match_tokenizer(
+            survey.sources,
+            tokenizer,
+            vocab_size,
+            survey.locate,
+            scratch=scratch,
+            strict=params.check_tokens and is_decided,
+            accepted=survey.list_inherited(params),
+        )
+        survey.notes += vocabulary.notes
+        if vocabulary.folder:
+            survey.decode_samples(vocabulary.folder)
         if survey.is_complete or params.tokenizer:  # another source may have the tokenizer
             require_tokenizer(params, tokenizer, vocabulary)
     return vocabulary

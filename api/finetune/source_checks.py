@@ -4,7 +4,9 @@ import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -19,11 +21,14 @@ from workers.common.spec.model import JobFields
 from workers.common.storage.config import is_s3
 from workers.numerics.blending import Blend, check_source_name, create_blend, plan_sources
 from workers.recipes.finetune.settings import Params
+from workers.text.tokenizer import Tokenizer
 from workers.tokens.catalog import Catalog, Stamp, TokenFile, count_samples, resolve_end_token
 from workers.tokens.locations import PUBLIC_VARIABLE, File, Location, open_location
 from workers.tokens.matching import find_places, open_probes
 from workers.tokens.overlaps import Axis, check_separate, explain_repeats, explain_shared, order_sources
 from workers.tokens.pinning import JobFiles, explain_added, take_inventory
+from workers.tokens.prefetch import map_concurrently
+from workers.tokens.vocabulary import Source
 
 PATH_DEPENDENT = frozenset({"tokens_not_found", "tokens_path_denied", "tokens_path_failed", "tokens_file_missing"})
 """Errors that one machine can have although the training nodes do not."""
@@ -34,6 +39,8 @@ READ_SECONDS = 10
 """After this time, the remaining sources are left to the job."""
 SAMPLED_FILES = 8
 SAMPLED_TOKENS = 1 << 16
+DECODED_TOKENS = 64
+DECODED_CHARACTERS = 200
 MAX_REPETITIONS = 4
 """Up to four epochs are almost as good as new data (arXiv:2305.16264)."""
 
@@ -57,8 +64,13 @@ class Survey:
     environment: Mapping[str, str]
     inherited: Mapping[str, str] = field(default_factory=dict)
     catalogs: dict[str, Catalog] = field(default_factory=dict)
-    end_tokens: list[int | None] = field(default_factory=list)
+    sources: dict[str, Source] = field(default_factory=dict)
+    first_tokens: dict[str, list[int]] = field(default_factory=dict)
+    highest_tokens: dict[str, list[tuple[TokenFile, Any]]] = field(default_factory=dict)
+    """The highest of the first tokens in a few files that no manifest lists."""
     notes: list[Reason] = field(default_factory=list)
+    samples: dict[str, str] = field(default_factory=dict)
+    """The text of `first_tokens`, once the tokenizer is known."""
     is_complete: bool = False
     _files: dict[str, File] = field(default_factory=dict)
     """The files of the catalogs, by name."""
@@ -71,9 +83,11 @@ class Survey:
         """Read a source or a validation set, with the checks of `ctx.token_dataset`. Raises WorkerError."""
         catalog, remarks = self._read_catalog(params.token_files[name])
         count_samples(catalog.tokens, params.length, params.held_out_samples if name in params.sources else 0)
-        end_token, notes = resolve_end_token(catalog, params.end_token) if params.mask_documents else (None, [])
+        is_masked = params.mask_documents
+        end_token, notes = resolve_end_token(catalog, params.end_token, self.read) if is_masked else (None, [])
+        self._sample_tokens(name, catalog)
         self.catalogs[name] = catalog
-        self.end_tokens.append(end_token)
+        self.sources[name] = Source(catalog, end_token, notes)
         self.notes += [Reason.of("pretrain_in_source", name=name, why=note) for note in (*remarks, *notes)]
 
     def _read_catalog(self, names: Sequence[str]) -> tuple[Catalog, list[Reason]]:
@@ -105,20 +119,37 @@ class Survey:
         """Return `use(file)` for a file of a catalog."""
         return use(self._files[stamp.name])
 
+    def _sample_tokens(self, name: str, catalog: Catalog) -> None:
+        files = [file for file in catalog.files if file.tokens]
+        unlisted = [file for file in files if not file.data.sha256]
+        chosen = unlisted[:: max(1, math.ceil(len(unlisted) / SAMPLED_FILES))]
+        heads = map_concurrently(partial(self._read_head, count=SAMPLED_TOKENS), chosen)
+        self.highest_tokens[name] = [(file, head.max()) for file, head in zip(chosen, heads, strict=True)]
+        first = self._read_head(files[0], DECODED_TOKENS).tolist()
+        self.first_tokens[name] = [int(token) for token in first if 0 <= token < 2**31]
+
+    def _read_head(self, file: TokenFile, count: int) -> NDArray[Any]:
+        head: NDArray[Any] = self.read(file.data, partial(file.read_tokens, span=range(min(file.tokens, count))))
+        return head
+
     def check_tokens(self, vocab_size: int) -> None:
-        """Raise ProgramError if the first tokens of a few files that no manifest lists exceed the vocabulary."""
-        for name, catalog in self.catalogs.items():
-            files = [file for file in catalog.files if file.tokens and not file.data.sha256]
-            for file in files[:: max(1, math.ceil(len(files) / SAMPLED_FILES))]:
-                highest = self._read_head(file).max()
+        """Raise ProgramError if a sampled token exceeds the vocabulary."""
+        for name, sampled in self.highest_tokens.items():
+            for file, highest in sampled:
                 if highest >= np.int64(vocab_size):
                     why = Reason.of("pretrain_token_too_high", file=file.data.name, token=highest, size=vocab_size)
                     raise ProgramError(Reason.of("pretrain_in_source", name=name, why=why))
 
-    def _read_head(self, file: TokenFile) -> NDArray[Any]:
-        size = min(file.tokens, SAMPLED_TOKENS) * np.dtype(file.dtype).itemsize
-        data = File(self.locate(file.data.name), file.data.size, file.data.version)
-        return np.frombuffer(data.read_range(file.offset, size), file.dtype)
+    def list_inherited(self, params: Params) -> list[str]:
+        """Return the sources that the job in `start_from` has too."""
+        name_corpus = JobFiles(self.environment).name_corpus
+        corpora = {name: name_corpus(map(self.locate, params.token_files[name])) for name in self.sources}
+        return [name for name, corpus in corpora.items() if corpus in self.inherited]
+
+    def decode_samples(self, folder: Path) -> None:
+        """Decode each source's first tokens with the tokenizer in a folder."""
+        tokenizer = Tokenizer(folder)
+        self.samples = {name: tokenizer.decode(ids)[:DECODED_CHARACTERS] for name, ids in self.first_tokens.items()}
 
 
 def read_sources(spec: JobFields, params: Params, access: SourceAccess) -> Survey:

@@ -49,6 +49,8 @@ def test_the_form_previews_and_submits_a_mixture(site, tmp_path, locale, invalid
     row = page.locator("#plan tbody tr").first.locator("td")
     expect(row).to_contain_text([NAME, "4", "4", "37.5%", "3", "0.82"], timeout=TIMEOUT_MS)
     expect(page.locator("#plan-phases li").last).to_have_text(phase)
+    expect(page.locator("#plan-samples dt")).to_have_text([*sources])
+    expect(page.locator("#plan-samples pre").first).to_contain_text("&'()*+,-./0123456789:;<=>?@ABC")
     assert_accessible(page, f"pretrain-{locale}")
 
     page.locator("button.strong").click()

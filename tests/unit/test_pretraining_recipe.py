@@ -20,7 +20,7 @@ from workers.recipes.finetune.pretraining import describe_new_model
 from workers.recipes.finetune.settings import read_params
 from workers.tokens.catalog import read_catalog
 from workers.tokens.locations import open_location
-from workers.tokens.vocabulary import Vocabulary, match_tokenizer
+from workers.tokens.vocabulary import Source, Vocabulary, match_tokenizer
 from workers.weights.pretrained.files import index_weights
 
 CONFIG = {"model_type": "qwen3", "hidden_size": 8, "intermediate_size": 5, "num_hidden_layers": 2}
@@ -44,9 +44,9 @@ def match(tmp_path_factory):
         shutil.copytree(source, root / f"bare-{name}", ignore=shutil.ignore_patterns("tokenizer"))
 
     def match_named(*sources, model=None, vocab_size=None):
-        catalogs = {name: read_catalog(root / name, {}) for name in sources}
+        opened = {name: Source(read_catalog(root / name, {})) for name in sources}
         tokenizer = model and SimpleNamespace(folder=root / model, name=model)
-        return match_tokenizer(catalogs, (), tokenizer, vocab_size, partial(open_location, environment={}))
+        return match_tokenizer(opened, tokenizer, vocab_size, partial(open_location, environment={}))
 
     return match_named
 
@@ -81,9 +81,9 @@ def test_a_tokenizer_in_s3_is_copied_to_the_cache_or_a_scratch_folder(tmp_path):
         locate = partial(open_location, environment=server.job_variables())
         for path in source.rglob("*.*"):
             locate(f"s3://{BUCKET}/{path.relative_to(tmp_path)}").write(path.read_bytes())
-        catalogs = {"web": read_catalog(f"s3://{BUCKET}/source", server.job_variables())}
+        sources = {"web": Source(read_catalog(f"s3://{BUCKET}/source", server.job_variables()))}
         for scratch in (None, tmp_path):
-            folder = match_tokenizer(catalogs, (), None, 257, locate, scratch).folder
+            folder = match_tokenizer(sources, None, 257, locate, scratch=scratch).folder
             assert (folder.parent == tmp_path) == bool(scratch)
             for path in (source / "tokenizer").iterdir():
                 assert (folder / path.name).read_bytes() == path.read_bytes()

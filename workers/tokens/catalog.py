@@ -343,7 +343,7 @@ def _read_ending(candidate: Candidate, file: TokenFile, document: int) -> tuple[
     return tuple(int(value) if abs(value) < 2**63 else -1 for value in values.tolist())  # also -1 for NaN
 
 
-def resolve_end_token(catalog: Catalog, given: int | None, read: Reader | None = None) -> tuple[int, list[Reason]]:
+def resolve_end_token(catalog: Catalog, given: int | None, read: Reader) -> tuple[int, list[Reason]]:
     """Return the token at which documents are masked, and notes. Raise ProgramError if the files contradict it."""
     manifest = catalog.manifest
     recorded = None if manifest is None else manifest.end_token
@@ -375,10 +375,10 @@ def _compare_endings(catalog: Catalog, token: int) -> list[Reason]:
     return [Reason.of("tokens_end_irregular", count=len(others), documents=len(endings), **found)]
 
 
-def _search_end_token(catalog: Catalog, token: int, read: Reader | None) -> list[Reason]:
+def _search_end_token(catalog: Catalog, token: int, read: Reader) -> list[Reason]:
     """Return a note if a sample of the files without an index lacks a token. For most data, one read finds it."""
     windows = [*_list_windows([file for file in catalog.files if file.index is None and file.tokens])]
-    if not windows or read is None:
+    if not windows:
         return []
 
     def has_token(window: tuple[TokenFile, range]) -> bool:

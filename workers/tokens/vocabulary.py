@@ -1,20 +1,21 @@
 """The check that several token datasets and a model share one vocabulary. The dry run and the job both run it.
 
-Tokenizers are compared by their tokens' ids, because the files of a base model and of its chat model differ.
+Tokenizers are compared by their tokens' ids, because the files of a base model and of its chat model differ. Files
+without a manifest name no tokenizer, so their end token stands for it.
 """
 
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
 from tempfile import mkdtemp
-from typing import Any
+from typing import Any, NamedTuple
 
 from workers.common.errors import ProgramError
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Reason, kind_of
 from workers.data.cache import cached_folder
 from workers.text.tokenizer import Tokenizer
-from workers.tokens.catalog import Catalog
+from workers.tokens.catalog import Catalog, infer_end_token
 from workers.tokens.locations import File, Location
 from workers.tokens.manifest import TOKENIZER_FOLDER, Manifest
 
@@ -33,6 +34,16 @@ class Vocabulary:
     """The token that the tokenizer puts before a text."""
     end_tokens: tuple[int, ...]
     """The tokens that end the datasets' documents, or else the tokenizer's EOS."""
+    notes: tuple[Reason, ...] = ()
+    """Warnings of end tokens that may not fit."""
+
+
+class Source(NamedTuple):
+    """What the check needs of the result of `ctx.token_dataset`."""
+
+    catalog: Catalog
+    end_token: int | None = None
+    notes: Sequence[Reason] = ()
 
 
 @dataclass(frozen=True)
@@ -61,15 +72,21 @@ class Candidate:
         return {token: number for token, number in self.ids.items() if token not in added or number == end_token}
 
 
-def match_tokenizer(
-    catalogs: Mapping[str, Catalog],
-    end_tokens: Iterable[int | None],
+def match_tokenizer(  # noqa: PLR0913 - keyword-only options
+    sources: Mapping[str, Source],
     model: Any,
     vocab_size: int | None,
     locate: Callable[[str], Location],
+    *,
     scratch: Path | None = None,
+    strict: bool = False,
+    accepted: Collection[str] = (),
 ) -> Vocabulary:
-    """See Context.match_tokenizer. A tokenizer in S3 is copied to `scratch`, or else to the node's cache."""
+    """See Context.match_tokenizer. A tokenizer in S3 is copied to `scratch`, or else to the node's cache.
+
+    The end tokens of the `accepted` sources count as right, because the job has already trained on them.
+    """
+    catalogs = {name: source.catalog for name, source in sources.items()}
     candidates = _list_candidates(catalogs, locate, scratch)
     if model is not None and (model.folder / TOKENIZER_FILE).is_file():
         candidates.insert(0, Candidate(model.name, model.folder))
@@ -78,13 +95,65 @@ def match_tokenizer(
         if not other.folder:  # it has only a digest, which a model lacks
             _compare_tokenizers(next(each for each in candidates if each.manifest), other)
     recorded = (each.manifest.end_token for each in catalogs.values() if each.manifest)
-    ends = tuple(sorted({token for token in (*end_tokens, *recorded) if token is not None}))
+    masked = (source.end_token for source in sources.values())
+    ends = tuple(sorted({token for token in (*masked, *recorded) if token is not None}))
     chosen = candidates[0] if candidates else None
-    vocabulary = _describe_vocabulary(chosen, ends)
+    if strict:
+        _require_occurrence({name: source for name, source in sources.items() if name not in accepted})
+    mismatches, doubts = _review_end_tokens(sources, chosen, accepted)
+    if strict and mismatches:
+        raise ProgramError(Reason.of("tokens_check_failed", why=mismatches[0]))
+    vocabulary = replace(_describe_vocabulary(chosen, ends), notes=(*mismatches, *doubts))
     least = max(_count_used(chosen), *(token + 1 for token in ends), 0)
     if vocab_size is not None and vocab_size < least:
         raise ProgramError(_explain_size(chosen, vocab_size, least, vocabulary.size))
     return vocabulary
+
+
+def _require_occurrence(sources: Mapping[str, Source]) -> None:
+    """Raise ProgramError for a source in whose tokens `ctx.token_dataset` has not found the end token."""
+    for source in sources.values():
+        for note in source.notes:
+            if kind_of(note) == "tokens_end_missing":
+                raise ProgramError(Reason.of("tokens_check_failed", why=note))
+
+
+def _review_end_tokens(
+    sources: Mapping[str, Source], chosen: Candidate | None, accepted: Collection[str]
+) -> tuple[list[Reason], list[Reason]]:
+    """Return the end tokens that indicate another tokenizer, and those that differ although all are special tokens."""
+    ends = {name: token for name, source in sources.items() if (token := _find_end_token(source)) is not None}
+    fitting = {token: name for name, token in ends.items() if sources[name].catalog.manifest or name in accepted}
+    mismatches = []
+    doubts = []
+    for name, token in ends.items():
+        if token in fitting:
+            continue
+        has_tokenizer = chosen is not None and chosen.folder is not None
+        if chosen is not None and has_tokenizer and token not in chosen.tokenizer.list_special_ids():
+            mismatches.append(_explain_end_token(name, token, chosen))
+        elif fitting:
+            theirs, other = next(iter(fitting.items()))
+            why = Reason.of("sources_two_end_tokens", source=name, token=token, other=other, theirs=theirs)
+            (doubts if has_tokenizer else mismatches).append(why)
+        else:
+            fitting[token] = name
+    return mismatches, doubts
+
+
+def _find_end_token(source: Source) -> int | None:
+    """Return the token that ends a source's documents, also if they are not masked."""
+    if source.end_token is not None:
+        return source.end_token
+    manifest = source.catalog.manifest
+    return infer_end_token(source.catalog) if manifest is None else manifest.end_token
+
+
+def _explain_end_token(source: str, token: int, chosen: Candidate) -> Reason:
+    names = {"source": source, "token": token, "tokenizer": chosen.name}
+    if token not in chosen.ids.values():
+        return Reason.of("source_end_undefined", **names)
+    return Reason.of("source_end_ordinary", text=repr(chosen.tokenizer.decode([token])), **names)
 
 
 def _list_candidates(

@@ -2,7 +2,7 @@
 
 from fastapi import APIRouter
 
-from api.finetune.branching import Branch, BranchRequest, Parent, check_stored_recipe, plan_branch
+from api.finetune.branching import Branch, BranchRequest, Parent, check_stored_recipe, omit_token_check, plan_branch
 from api.finetune.report import Report
 from api.rest.audit_log import skip_audit_log
 from api.rest.backend import Back
@@ -25,6 +25,7 @@ from workers.common.spec.errors import field_error
 from workers.common.spec.model import JobSpec
 from workers.common.spec.validation import SpecDraft
 from workers.common.storage.verifying import find_best_step
+from workers.recipes.finetune.options import drop_nulls
 
 router = APIRouter()
 
@@ -56,17 +57,18 @@ def _submit_branch(
     row = back.queries.job(job)
     first_attempt = find_first_attempt(back, by, key, dry_run)
     planned = _repeat_plan(job, request, back, first_attempt) if first_attempt else _plan(job, request, back)
-    draft = SpecDraft.of({name: value for name, value in planned.spec.items() if value is not None})
+    draft = SpecDraft.of(drop_nulls(planned.spec))
     if draft.knows("bundle") and (code := read_bundle(draft.fields.bundle, back)):
         with refusing_options():
             check_stored_recipe(job, planned.spec, code)
+            draft = SpecDraft.of(drop_nulls(omit_token_check(planned.spec, code)))
     team = row["team"]
     report = Report()
     mine, theirs = (each["params"] for each in (planned.spec, row["spec"]))
     has_new_sources = any(mine.get(name) != theirs.get(name) for name in ("sources", "validation_files"))
     if not first_attempt and (dry_run or has_new_sources):
         spec = submit_draft(draft, back, by, dry_run=True, default_team=team).spec
-        report = check_job(spec.model_copy(update={"team": spec.team or team}), back, by.caller)
+        report = check_job(spec.model_copy(update={"team": spec.team or team, "params": mine}), back, by.caller)
     submitted = submit_draft(draft, back, by, dry_run, key, team)
     notes = format_warnings(
         [*dict.fromkeys([*planned.notes, *(Reason(note.text, note.parts) for note in report.notes)])]

@@ -256,6 +256,18 @@ def test_a_branch_keeps_the_stored_recipe_and_is_refused_an_option_that_it_lacks
     assert notes["branch_other_settings"]["names"] == "params.z_loss"
 
 
+def test_a_branch_of_an_earlier_recipe_can_turn_off_the_check_of_its_sources(bench, tmp_path, checked):
+    settings = shutil.copytree(FOLDER, tmp_path / "recipe") / "settings.py"
+    settings.write_text(settings.read_text("utf-8").replace("check_tokens", "unknown"), "utf-8")
+    digest, code = packing.pack(settings.parent)
+    bench.user.put(f"/v1/bundles/{digest}", content=code, headers={"content-type": "application/zip"})
+    save(bench, old := bench.submit(bundle=digest, params=PARAMS, steps=1000).json()["id"], 400)
+    body = {"sources": ["math=/data/math"], "weights": "math=1", "overrides": ["params.check_tokens=false"]}
+    for job, stored in {old: None, create_parent(bench): False}.items():
+        assert branch(bench, job, **body)["spec"]["params"].get("check_tokens") is stored
+        assert checked[-1].params["check_tokens"] is False
+
+
 def test_a_branch_outlives_its_parent_and_has_branches(bench):
     job = end(bench, create_parent(bench))
     child = branch(bench, job, tokens="8M", weights="code=1")["id"]

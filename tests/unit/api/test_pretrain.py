@@ -209,7 +209,7 @@ def test_a_cluster_leaves_a_path_that_only_its_nodes_have_to_the_job(bench, conn
     bench.app.state.backend = replace(bench.app.state.backend, is_one_machine=False)
     preview = read_preview(f"{line} --weights web=1,far=3")
     far = {"name": "far", "files": None, "tokens": None, "share": 0.75, "tokens_used": 750, "repetitions": None}
-    assert (preview["plan"]["sources"][1], list_codes(preview)) == (far, ["pretrain_sources_unseen"])
+    assert (preview["plan"]["sources"][1], list_codes(preview)) == (far | {"sample": None}, ["pretrain_sources_unseen"])
     assert re.search(r"\nweb +4 +4K +\? +\? +\?", run_dry(line).output), "the shares depend on both sizes"
 
 

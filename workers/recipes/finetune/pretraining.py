@@ -1,5 +1,6 @@
 """The objective `pretrain`: next-token prediction on a mixture of token datasets, from random or pretrained weights."""
 
+import inspect
 import math
 from collections.abc import Mapping
 from dataclasses import replace
@@ -107,6 +108,12 @@ def open_sources(ctx: "Context", params: Params, vocab_size: int | None) -> dict
     }
     options |= {"end_token": params.end_token, "validation": params.validation_samples}
     return {name: ctx.token_dataset(files, **options) for name, files in params.sources.items()}
+
+
+def select_strictness(ctx: "Context", params: Params) -> dict[str, bool]:
+    """Return the argument of `ctx.match_tokenizer` that refuses a wrong end token. A host of 0.4.0 lacks it."""
+    is_known = "strict" in inspect.signature(ctx.match_tokenizer).parameters
+    return {"strict": params.check_tokens} if is_known else {}
 
 
 def create_training(ctx: "Context", params: Params, sources: Mapping[str, Any], model: Model) -> dict[str, Any]:

@@ -88,7 +88,7 @@ def prepare_pretraining(ctx: "Context", params: Params, base: Any) -> Setup:
     vocab_size = pretraining.read_vocab_size(given, params)
     tokenizer = ctx.pretrained(params.tokenizer, weights=False) if params.tokenizer else base
     sources = pretraining.open_sources(ctx, params, vocab_size)
-    vocabulary = ctx.match_tokenizer(sources, tokenizer, vocab_size)
+    vocabulary = ctx.match_tokenizer(sources, tokenizer, vocab_size, **pretraining.select_strictness(ctx, params))
     pretraining.require_tokenizer(params, tokenizer, vocabulary)
     if params.is_pretrained:
         family, config = read_config(given, params)
