@@ -180,7 +180,10 @@ def read_sources(spec: JobFields, params: Params, access: SourceAccess) -> Surve
     survey.notes += [Reason.of(code, names=abridge(names)) for code, names in unread.items()]
     try:
         survey.compare_sources(params)
-    except StorageUnavailable as error:
+    except WorkerError as error:  # the job may have access that this process lacks
+        is_unreadable = kinds_in(Reason.from_error(error)) & (PATH_DEPENDENT | KEY_DEPENDENT)
+        if not is_unreadable and not isinstance(error, StorageUnavailable):
+            raise
         survey.notes.append(Reason.of("pretrain_source_unchecked", name=abridge([*survey.catalogs]), why=error))
     survey.is_complete = len(survey.catalogs) == len(params.token_files)
     return survey

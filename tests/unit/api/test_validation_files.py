@@ -1,6 +1,7 @@
 """Separate validation files, tokens that are listed twice and added files, in requests and their checks."""
 
 import json
+from functools import partial
 
 import pytest
 
@@ -16,8 +17,14 @@ from workers.common.messages.reason import kinds_in
 from workers.common.spec.validation import SpecDraft
 from workers.common.storage.corpora import read_catalogs
 from workers.common.storage.folder import FolderStorage
+from workers.data.mixture import create_mixture
+from workers.program import Context
+from workers.rank_hooks import RankHooks
+from workers.recipes.finetune.pretraining import mix_sources, open_sources
 from workers.recipes.finetune.settings import read_params
+from workers.tokens.dataset import load_dataset
 from workers.tokens.pinning import JobFiles
+from workers.tokens.separation import separate_sources
 
 checked = test_branches.checked
 CONFIG = {"model_type": "qwen3"}
@@ -111,3 +118,14 @@ def test_a_recipe_without_the_option_is_refused(bench, tmp_path):
     bench.user.put(f"/v1/bundles/{digest}", content=code, headers={"content-type": "application/zip"})
     overrides = [f"bundle='{digest}'"]
     assert "branch_validation_old" in refuse(bench, create_parent(bench), validation_files="/a", overrides=overrides)
+
+
+@pytest.mark.parametrize("count", [4, 0, 1000])
+def test_the_recipe_trains_on_all_samples_and_evaluates_on_the_validation_files(root, count):
+    params = read_params(build(root, validation_files="web=held", validation_samples=count)["params"])
+    make_mixture = partial(create_mixture, seed=0, shuffle=True, separate=separate_sources)
+    ctx = Context(0, {}, root, RankHooks(load_tokens=partial(load_dataset, JobFiles({})), make_mixture=make_mixture), 1)
+    data = mix_sources(ctx, params, open_sources(ctx, params, None))
+    web, held = (load(root / name, length=8).train for name in ("web", "held"))
+    assert (data.train.sizes, data.validation.sizes) == ({"web": len(web)}, {"web": 4 if count == 4 else len(held)})
+    assert data.validation[len(data.validation) - 1][0].tolist() == held[-1][0].tolist()

@@ -4,6 +4,7 @@ import inspect
 import math
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from .models import FAMILIES, merge_config, read_config
@@ -11,7 +12,7 @@ from .models.config import Config
 from .models.family import Family
 from .objectives.objective import Model
 from .options import require, require_integer
-from .settings import Params, create_loss
+from .settings import Params, create_loss, label_validation
 
 if TYPE_CHECKING:
     from muster import Context
@@ -100,14 +101,19 @@ def _list_derived_fields(values: Mapping[str, Any], config: Config) -> dict[str,
 
 
 def open_sources(ctx: "Context", params: Params, vocab_size: int | None) -> dict[str, Any]:
-    """Return the result of `ctx.token_dataset` for each source."""
+    """Return the result of `ctx.token_dataset` for each source and each validation set."""
     options: dict[str, Any] = {
         "length": params.length,
         "mask_documents": params.mask_documents,
         "vocab_size": vocab_size,
     }
-    options |= {"end_token": params.end_token, "validation": params.validation_samples}
-    return {name: ctx.token_dataset(files, **options) for name, files in params.sources.items()}
+    load = partial(ctx.token_dataset, end_token=params.end_token, **options)
+    sources = {name: load(files, validation=params.held_out_samples) for name, files in params.sources.items()}
+    for name, files in params.validation_sets.items():
+        whole = load(files)
+        is_sampled = 0 < params.validation_samples < len(whole.train)
+        sources[label_validation(name)] = load(files, validation=params.validation_samples) if is_sampled else whole
+    return sources
 
 
 def select_strictness(ctx: "Context", params: Params) -> dict[str, bool]:
@@ -116,9 +122,17 @@ def select_strictness(ctx: "Context", params: Params) -> dict[str, bool]:
     return {"strict": params.check_tokens} if is_known else {}
 
 
+def mix_sources(ctx: "Context", params: Params, sources: Mapping[str, Any]) -> Any:
+    """Return the result of `ctx.mixture` for that of `open_sources`."""
+    opened = {name: sources[label_validation(name)] for name in params.validation_sets}
+    sets = {name: each.validation or each.train for name, each in opened.items()}
+    options = {"validation": sets} if sets else {}  # nodes of 0.4.0 refuse it
+    return ctx.mixture({name: sources[name] for name in params.sources}, params.weights, params.phases, **options)
+
+
 def create_training(ctx: "Context", params: Params, sources: Mapping[str, Any], model: Model) -> dict[str, Any]:
     """Return the arguments of `ctx.Program` that minimize the mean cross-entropy of all tokens."""
-    data = ctx.mixture(sources, params.weights, params.phases)
+    data = mix_sources(ctx, params, sources)
     return {
         "dataset": data.train,
         "loss": create_loss(ctx, params, model.head, [params.length]),
