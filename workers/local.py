@@ -64,7 +64,7 @@ from workers.weights.reading import read_weights, write_files
 
 TERM = 1
 EXPORT_FOLDER = "muster-export"
-DROPPED_STEP_CODES = "anomaly_skipped", "anomaly_rolled_back"
+ANOMALY_CODES = "anomaly_skipped", "anomaly_rolled_back", "anomaly_new_level"
 Told = Callable[[RankReport], None]
 """Called with a rank's report."""
 Wrote = Callable[[int, str], None]
@@ -201,13 +201,13 @@ class LocalRun:
             self.changed.notify_all()
 
     def _handle_records(self, rank: LocalRank, records: Sequence[Record]) -> None:
-        """Show warnings and dropped steps, and delete the checkpoints that a new one replaces."""
+        """Show warnings and anomalies, and delete the checkpoints that a new one replaces."""
         for note in (record for record in records if record.kind == "note"):
             if self._notes.setdefault(kind_of(Reason(note.name, note.name_parts)), note) is note:
                 self.wrote(0, f"Muster: {note.name}")
         if rank is self.ranks[0]:
             for record in records:
-                if record.name_parts and kind_of(Reason(record.name, record.name_parts)) in DROPPED_STEP_CODES:
+                if record.name_parts and kind_of(Reason(record.name, record.name_parts)) in ANOMALY_CODES:
                     self.wrote(0, f"Muster: {record.name}")
         if any(record.kind == "checkpoint" for record in records):
             self._retire_checkpoints(rank)
