@@ -219,8 +219,9 @@ class LocalRun:
         storage = FolderStorage(self.scratch / "storage")
         try:
             saved = [entry for entry in read_lineage(storage, "local") if isinstance(entry, Checkpoint)]
-            needed = select_kept(saved, {saved[-1].number}, self.spec.checkpoint.keep_every)
-            for entry in saved[: -self.spec.checkpoint.keep]:
+            policy = self.spec.checkpoint
+            needed = select_kept(saved, {saved[-1].number}, policy.keep_every, policy.keep_at)
+            for entry in saved[: -policy.keep]:
                 if entry.number not in needed:
                     retire(storage, "local", entry.number)
         except (OSError, WorkerError) as error:
