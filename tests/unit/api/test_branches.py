@@ -309,16 +309,20 @@ def test_a_retry_waits_for_the_copy_of_the_first_attempt(bench, monkeypatch):
     assert (sorted(each.status_code for each in responses), len(copies)) == ([200, 201], 1)
 
 
-def test_an_extension_warns_if_it_would_not_keep_the_start_of_its_cooldown(bench):
+def test_an_extension_keeps_its_interval_and_the_start_of_its_cooldown_or_warns(bench):
     job = create_parent(bench, spec={"checkpoint": {"keep_every": 400}})
 
-    def find_warning(**body):
-        return list_messages(branch(bench, job, **body)["warnings_parts"]).get("pretrain_cooldown_not_kept")
+    def describe(**body):
+        done = branch(bench, job, **body)
+        policy = done["spec"]["checkpoint"]
+        warning = list_messages(done["warnings_parts"]).get("pretrain_cooldown_not_kept")
+        return policy["keep_every"], policy["keep_at"], warning
 
-    assert find_warning(tokens="7M") == {"step": 1400, "value": 400}
-    assert find_warning(tokens="8M") is None
-    assert find_warning(tokens="7M", overrides=["checkpoint.keep_every=700"]) is None
-    assert find_warning(cooldown=50) is None
+    assert describe(tokens="7M") == (400, [1400], None)
+    assert describe(tokens="8M") == (400, [], None)
+    assert describe(tokens="7M", overrides=["checkpoint.keep_every=700"]) == (700, [], None)
+    assert describe(tokens="7M", overrides=["checkpoint.keep_every=0"]) == (0, [], {"step": 1400, "value": 0})
+    assert describe(cooldown=50)[2] is None
 
 
 def test_only_the_sizes_of_a_large_checkpoint_are_checked_while_the_client_waits(bench, monkeypatch, tmp_path):
