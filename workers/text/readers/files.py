@@ -80,6 +80,8 @@ def detect_format(path: Source, known: Collection[str] = (), *, accepts_any_suff
         return SUFFIXES[suffix]
     if is_binary(head):
         raise ProgramError(Reason.of("text_binary", file=path.name))
+    if SUFFIXES.get(suffix) == "text" and not known and b"{" not in head:  # small files are then decoded only once
+        return "text"
     # Notepad appends .txt to any name, and Excel saves tab-separated tables as .txt.
     with reading(path):
         start = next(read_chunks(path, is_probe=True), "")
