@@ -194,7 +194,7 @@ class Context:
         """
         length = self.steps if steps is None else steps
         schedule = Schedule(length, peak, warmup, decay, floor, cooldown, decay_steps, cooldown_floor)
-        notes = schedule.list_notes(self.steps)
+        notes = schedule.list_notes(min(length, self.steps))  # skipped steps may account for a shorter schedule
         self._hooks.notes += [note for note in notes if note not in self._hooks.notes]
         return [schedule.compute_rate(step) for step in range(self.steps)]
 

@@ -485,14 +485,14 @@ def _explain_branch(
     yield Reason.of("branch_not_latest", start=start) if is_chosen and not is_latest else start
     if steps < (trained := parent.points[-1].step):
         yield Reason.of("branch_shorter", total=total, tokens=format_count(trained * parent.step_tokens))
-    yield from _explain_rates(changes, point, steps, params)
+    yield from _explain_rates(changes, steps, params)
     yield from _explain_phases(parent, changes, point, params)
     yield from _explain_history(parent, point, params)
     if names := [*_list_numeric_changes(parent, spec, params)]:
         yield Reason.of("branch_other_settings", names=", ".join(names), step=point.step)
 
 
-def _explain_rates(changes: Changes, point: BranchPoint, steps: int, params: Params) -> Iterator[Reason]:
+def _explain_rates(changes: Changes, steps: int, params: Params) -> Iterator[Reason]:
     """Say where the learning rate ends, and which params a new minimum has changed."""
     schedule = create_schedule(steps, params)
     if schedule.cooldown_steps:
@@ -501,9 +501,6 @@ def _explain_rates(changes: Changes, point: BranchPoint, steps: int, params: Par
     for name in ("schedule", "cooldown_floor"):
         if (value := getattr(params, name)) != getattr(requested, name):
             yield Reason.of("branch_floor_derived", name=name, value=value)
-    remaining = RemainingSchedule(schedule.zero_from, steps, point.step, point.updates)
-    yield from schedule.list_notes(point.updates + remaining.count)
-    yield from remaining.list_notes()
 
 
 def _explain_phases(parent: Parent, changes: Changes, point: BranchPoint, params: Params) -> Iterator[Reason]:

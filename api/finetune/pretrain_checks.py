@@ -38,9 +38,12 @@ def check_pretraining(spec: JobFields, params: Params, hub: HubAccess, access: S
     if parameters and (sizes := estimate_checkpoint(config, params, parameters, spec.execution)):
         plan.checkpoint_bytes, plan.frozen_bytes = sizes
     schedule = create_schedule(spec.steps, params)
-    schedule_notes = schedule.list_notes(spec.steps)
-    if spec.start_from is None:  # otherwise the remaining rates depend on the checkpoint
-        schedule_notes += RemainingSchedule(schedule.zero_from, spec.steps).list_notes()
+    schedule_notes = []
+    if spec.start_from is None:  # otherwise submission gives these notes, since they depend on the checkpoint
+        schedule_notes = [
+            *schedule.list_notes(spec.steps),
+            *RemainingSchedule(schedule.zero_from, spec.steps).list_notes(),
+        ]
     notes = [*notes, *survey.notes, *review_plan(plan, params), *schedule_notes]
     trained = None if params.uses_lora or params.frozen_layers else parameters
     return Report(revision=revision, notes=_abridge_notes(notes), trained_parameters=trained, plan=plan)

@@ -8,6 +8,7 @@ from api.finetune.request import Json
 from api.finetune_options import FILE_OPTIONS, PARAM_NAMES
 from workers.common.jobfolder import bundle
 from workers.common.messages.reason import Reason
+from workers.common.spec.model import JobFields
 from workers.common.storage.lineage import Checkpoint
 from workers.numerics.lr_schedule import RemainingSchedule, Schedule
 from workers.recipes.finetune.options import FINETUNE, PRETRAIN, drop_nulls, list_options
@@ -75,12 +76,28 @@ def find_exhausted_schedule(source: Json, resumed: Json, start: Checkpoint, code
     is_same_plan = (source.get("steps"), source_options) == (steps, select_schedule_options(params))
     if not (pinned and steps) or is_same_plan or not _is_recipe(code):
         return None
-    updates = start.manifest["head"].get("step_counts", {}).get("applied", start.step)
-    remaining = RemainingSchedule(create_schedule(steps, params).zero_from, steps, start.step, updates)
+    remaining = _describe_remaining(create_schedule(steps, params), steps, start)
     if not remaining.is_exhausted:
         return None
     overrides = " ".join(f"--set params.{name}=null" for name in pinned)
     return Reason.of("resume_schedule_exhausted", why=remaining.describe(), overrides=overrides)
+
+
+def explain_resumed_schedule(spec: JobFields, start: Checkpoint | None) -> list[Reason]:
+    """Return notes on the learning rates of a pretraining job that resumes from `start`."""
+    if start is None or spec.steps is None or spec.params.get("objective") != PRETRAIN:
+        return []
+    try:
+        schedule = create_schedule(spec.steps, read_params(spec.params))
+    except ValueError:  # as above
+        return []
+    remaining = _describe_remaining(schedule, spec.steps, start)
+    return [*schedule.list_notes(remaining.updates + remaining.count), *remaining.list_notes()]
+
+
+def _describe_remaining(schedule: Schedule, steps: int, start: Checkpoint) -> RemainingSchedule:
+    updates = start.manifest["head"].get("step_counts", {}).get("applied", start.step)
+    return RemainingSchedule(schedule.zero_from, steps, start.step, updates)
 
 
 def _is_recipe(code: bytes) -> bool:

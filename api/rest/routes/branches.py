@@ -70,9 +70,7 @@ def _submit_branch(
         spec = submit_draft(draft, back, by, dry_run=True, default_team=team).spec
         report = check_job(spec.model_copy(update={"team": spec.team or team, "params": mine}), back, by.caller)
     submitted = submit_draft(draft, back, by, dry_run, key, team)
-    notes = format_warnings(
-        [*dict.fromkeys([*planned.notes, *(Reason(note.text, note.parts) for note in report.notes)])]
-    )
+    notes = format_warnings([*planned.notes, *(Reason(note.text, note.parts) for note in report.notes)])
     warnings = {name: [*items, *getattr(submitted, name)] for name, items in notes.items()}
     return FinetuneSubmitted(id=submitted.id, spec=submitted.spec, preview=report, **warnings)
 

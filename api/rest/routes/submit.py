@@ -15,7 +15,12 @@ from fastapi import APIRouter, Body, Depends, Header, Request, Response
 from fastapi.concurrency import run_in_threadpool
 
 from api.finetune.kept_checkpoints import explain_resumed_storage, update_kept_steps
-from api.finetune.resuming import find_exhausted_schedule, list_changed_options, list_unsupported_options
+from api.finetune.resuming import (
+    explain_resumed_schedule,
+    find_exhausted_schedule,
+    list_changed_options,
+    list_unsupported_options,
+)
 from api.rest.access import Caller, Principal, resolve_team
 from api.rest.audit_log import annotate_audit_log, skip_audit_log
 from api.rest.backend import Back
@@ -281,7 +286,8 @@ def _describe_job(
 
 
 def _report_submission(job: str | None, spec: JobSpec, back: Backend, start: Checkpoint | None) -> Submitted:
-    warnings = [*explain_resumed_storage(spec, start), *_collect_warnings(spec, back)]
+    resumed = [*explain_resumed_schedule(spec, start), *explain_resumed_storage(spec, start)]
+    warnings = [*resumed, *_collect_warnings(spec, back)]
     return Submitted(id=job, spec=spec, **format_warnings(warnings))
 
 

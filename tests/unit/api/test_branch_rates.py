@@ -119,6 +119,13 @@ def test_a_clone_beyond_the_schedule_is_refused_with_overrides_that_work(bench, 
     assert min(list_rates(read_spec(bench, clone))[896:]) > 0
 
 
+def test_a_clone_warns_if_it_would_train_at_the_minimum_rate(bench):
+    child = branch(bench, create_skipping_parent(bench), cooldown=100, overrides=set_floor(1e-5))["id"]
+    save(bench, child, 900, SKIPPED)
+    done = bench.user.post(f"/v1/jobs/{child}/clone", json={"start_from": {"job": child}, "steps": 1500}).json()
+    assert list_messages(done["warnings_parts"])["branch_at_minimum"]["step"] == 897
+
+
 def test_a_clone_may_complete_the_plan_of_its_source(bench):
     job = create_parent(bench, (950,), decay_steps=900, **COSINE)
     assert bench.user.post(f"/v1/jobs/{job}/clone", json={"start_from": {"job": job}}).status_code == 201

@@ -226,6 +226,7 @@ NESTED = {
     "refused_pipeline.why": "refused_(has|filter|buckets|padded|sync|after_batch|repeat)",
     "saved_and_waits.why": "parked_long only_rank_leaves only_holders no_successor places_go",
     "scale_needs_resume.why": "below_fixed_min above_fixed_max",
+    "schedule_exhausted.why": "schedule_at_zero",
     "starting_progress.progress": "progress_.*",
     "text_field.expected": "text_expects_.*",
     "text_in_record.where": "text_line text_row",

@@ -132,6 +132,14 @@ def test_a_host_of_release_0_4_0_is_named_if_it_cannot_read_the_token_files(summ
     assert (explain(set(Feature) - {Feature.TOKEN_FORMATS}), explain(set(Feature))) == (code, "")
 
 
+def test_a_host_of_release_0_4_0_is_named_if_it_lacks_the_cooldown_floor():
+    failure = Failure(
+        "user", "TypeError: Context.lr_schedule() got an unexpected keyword argument 'cooldown_floor'", "", 0
+    )
+    seen = Seen({1: report(1, features=set(Feature) - {Feature.COOLDOWN_FLOOR}, failure=failure)})
+    assert find_missing_support(job(), seen, 1) == Reason.of("argument_node_too_old", name="cooldown_floor")
+
+
 def test_a_host_of_release_0_3_0_gets_no_pretraining_job():
     old = set(Feature) - {Feature.PRETRAINING}
 

@@ -76,8 +76,8 @@ def test_invalid_arguments_are_refused(arguments, code):
         ({"warmup": 100, "decay_steps": 10}, "schedule_decay_in_warmup"),
         ({"warmup": 100, "decay_steps": 100, "floor": 0.1}, "schedule_decay_in_warmup"),
         ({"decay_steps": 500, "floor": 0.1}, "branch_at_minimum"),
-        ({"decay": "wsd", "cooldown": 100, "steps": 500, "floor": 0.1}, "branch_at_minimum"),
-        ({"decay": "wsd", "cooldown": 100, "steps": 997, "floor": 0.1}, None),
+        ({"decay_steps": 997, "floor": 0.1}, None),
+        ({"decay": "wsd", "cooldown": 100, "steps": 900, "floor": 0.1}, None),
         ({"decay": "constant", "steps": 500, "floor": 0.1}, None),
     ],
 )
