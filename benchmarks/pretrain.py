@@ -24,11 +24,15 @@ rank on local files, with a spec that the benchmark writes out.
 text and a BPE tokenizer of 4,096 tokens. transformers gets the same initial weights and tokens. It runs each document
 separately, so no mask or position is Muster's. The job's first four steps also run in bf16 on the CANN emulator, which
 is not hardware. `benchmarks/pretraining/texts.py` credits the texts.
+
+**Stability.** A 12-layer Qwen3 of width 64 trains for 120 steps of 512 tokens of prose and code, with depth-scaled
+initialization, with a z-loss of 1e-4, and with neither. An option should be on by default if it lowers the validation
+loss of both seeds by 0.01 at one of two learning rates, and raises their mean by less than that at the other.
 """
 
 import sys
 
-from benchmarks.pretraining import branches, corpus, emulator, end_to_end, formats, mixing, tokenization
+from benchmarks.pretraining import branches, corpus, emulator, end_to_end, formats, mixing, stability, tokenization
 from benchmarks.report import Report, create_parser
 
 SECTIONS = {
@@ -39,6 +43,7 @@ SECTIONS = {
     "branches": branches.measure,
     "end-to-end": end_to_end.measure,
     "emulator": emulator.measure,
+    "stability": stability.measure,
 }
 
 
