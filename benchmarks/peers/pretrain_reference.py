@@ -28,7 +28,13 @@ def load_model(folder: str | Path) -> nn.Module:
     return model
 
 
-def compute_loss(model: nn.Module, tokens: torch.Tensor, end_token: int | None) -> torch.Tensor:
+def compute_cross_entropy(logits: torch.Tensor, labels: torch.Tensor, z_loss: float) -> torch.Tensor:
+    """Return the mean cross-entropy. As in OLMo-core, the z-loss is trained on, but not reported with it."""
+    penalty = z_loss * logits.logsumexp(1).square().mean()
+    return nn.functional.cross_entropy(logits, labels) + (penalty - penalty.detach())
+
+
+def compute_loss(model: nn.Module, tokens: torch.Tensor, end_token: int | None, z_loss: float) -> torch.Tensor:
     """Return the mean loss of a sequence, which has one more token than the model sees, and is one micro-batch.
 
     As in Megatron-LM, the load-balancing loss adds only to its gradient.
@@ -38,7 +44,7 @@ def compute_loss(model: nn.Module, tokens: torch.Tensor, end_token: int | None) 
     config = model.config.get_text_config()
     routing = {"output_router_logits": True} if hasattr(config, "router_aux_loss_coef") else {}
     outputs = [model(document[None], use_cache=False, **routing) for document in ids.tensor_split(starts)]
-    loss = nn.functional.cross_entropy(torch.cat([each.logits[0] for each in outputs]), tokens[1:])
+    loss = compute_cross_entropy(torch.cat([each.logits[0] for each in outputs]), tokens[1:], z_loss)
     if not routing:
         return loss
     from benchmarks.peers.megatron_experts import sum_balancing_losses  # not on the path when this is a script
@@ -48,8 +54,9 @@ def compute_loss(model: nn.Module, tokens: torch.Tensor, end_token: int | None) 
     return loss + (penalty - penalty.detach())
 
 
-def train_model(model: nn.Module, batches: Any, end_token: int | None, schedule: Json) -> list[float]:
+def train_model(model: nn.Module, batches: Any, end_token: int | None, schedule: Json, z_loss: float) -> list[float]:
     """Return each step's loss. `schedule` has `learning_rate`, and `steps`, `warmup` and `cooldown` in steps."""
+    model.get_input_embeddings().padding_idx = None  # as in Megatron-LM, every token's embedding is trained
     trained = [item for item in model.train().parameters() if item.requires_grad]
     groups = [{"params": [item for item in trained if item.ndim > 1], "weight_decay": WEIGHT_DECAY}]
     groups += [{"params": [item for item in trained if item.ndim == 1], "weight_decay": 0}]
@@ -59,7 +66,7 @@ def train_model(model: nn.Module, batches: Any, end_token: int | None, schedule:
     for batch in torch.from_numpy(np.asarray(batches)).long():
         losses.append(0.0)
         for tokens in batch:
-            loss = compute_loss(model, tokens, end_token) / len(batch)
+            loss = compute_loss(model, tokens, end_token, z_loss) / len(batch)
             loss.backward()
             losses[-1] += loss.item()
         nn.utils.clip_grad_norm_(trained, CLIP_NORM)
@@ -77,9 +84,9 @@ def complete_text(folder: str, prompt: str, count: int, penalty: float) -> str:
     return str(tokenizer.decode(tokens[0, inputs["input_ids"].shape[1] :], skip_special_tokens=True))
 
 
-def check_job(initial: str, batches: str, end_token: int, schedule: Json, completion: Json) -> Json:
+def check_job(initial: str, batches: str, end_token: int, schedule: Json, z_loss: float, completion: Json) -> Json:
     """Train from a job's initial weights on its batches, and complete a text with its export."""
-    losses = train_model(load_model(initial), np.load(batches), end_token, schedule)
+    losses = train_model(load_model(initial), np.load(batches), end_token, schedule, z_loss)
     return {"losses": losses, "completion": complete_text(**completion)}
 
 

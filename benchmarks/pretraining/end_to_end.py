@@ -100,6 +100,7 @@ def run_reference(spec: Json, folder: Path) -> Json:
         "batches": str(folder / "batches.npy"),
         "end_token": next(iter(sources.values())).end_token,
         "schedule": schedule | {"learning_rate": params.learning_rate, "steps": steps},
+        "z_loss": params.z_loss,
         "completion": {
             "folder": str(folder / "model"),
             "prompt": PROMPT,

@@ -10,6 +10,7 @@ from mindspore import Parameter, Tensor, nn, ops
 
 from service.settings import ROOT
 from tests.messages import has_code, pattern
+from tests.numerics.finetune import pretraining
 from tests.numerics.forked import run_module
 from tests.numerics.runs import train
 from tests.numerics.test_vocabulary import PlainSum
@@ -139,6 +140,17 @@ def test_token_losses_and_their_gradients(parts, chunk_size, masked, scale):
     loss, tables = create_loss(table, parts, reduction="none", chunk_size=chunk_size)
     d_hidden, d_tables = ms.grad(lambda x: (loss(x, labels) * gradient).sum(), 0, tables)(hidden)
     assert_close((loss(hidden, labels), d_hidden, ops.concat(d_tables)), expected)
+
+
+@pytest.mark.parametrize(("parts", "chunk_size"), [(1, None), (3, None), (1, 4), (3, 4)])
+@pytest.mark.usefixtures("each_device")
+def test_the_z_loss_has_the_gradients_of_pytorch_and_leaves_the_loss(parts, chunk_size):
+    hidden, table, labels = map(Tensor, pretraining.draw_head_inputs())
+    expected = json.loads((pretraining.FOLDER / "pretraining.json").read_bytes())["z-loss"]
+    loss, tables = create_loss(table, parts, chunk_size=chunk_size, z_loss=pretraining.Z_LOSS)
+    total, (d_hidden, d_tables) = ms.value_and_grad(lambda x: loss(x, labels)[0], 0, tables)(hidden)
+    assert_close((total, d_hidden, ops.concat(d_tables)), map(Tensor, expected))
+    assert float(total) == float(create_loss(table, parts, chunk_size=chunk_size)[0](hidden, labels)[0])
 
 
 def test_chunks_skip_ignored_labels_but_not_invalid_ones():

@@ -69,14 +69,14 @@ def initial_weights(tmp_path_factory):
     return dict(zip(FAMILIES, found, strict=True))
 
 
-def test_initial_weights_are_distributed_as_in_transformers(initial_weights):
+def test_initial_weights_are_distributed_as_in_transformers_but_have_no_padding_row(initial_weights):
     for family in FAMILIES:
         found = initial_weights[family]["summary"]
         expected = EXPECTED[f"weights/{family}"]
         assert found.keys() == expected.keys()
-        for name, (size, mean, deviation, zero_rows) in expected.items():
+        for name, (size, mean, deviation, _) in expected.items():
             tolerance = 5 * deviation * (2 / size) ** 0.5
-            assert (found[name][0], found[name][3]) == (size, zero_rows), (family, name)
+            assert (found[name][0], found[name][3]) == (size, []), (family, name)
             assert found[name][1:3] == pytest.approx([mean, deviation], abs=tolerance), (family, name)
 
 

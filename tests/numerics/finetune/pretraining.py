@@ -12,14 +12,15 @@ LENGTH = 72
 """Longer than a chunk of Gated DeltaNet on CPUs."""
 BATCH = 2
 SCHEDULE = {"learning_rate": 0.003, "warmup": 2, "cooldown": 3, "steps": 8}
+Z_LOSS = 0.05
 CASES = {
     "masked": ("qwen3_5_moe", {}),
-    "unmasked": ("qwen3", {"mask_documents": False}),
-    "blockwise with LoRA": ("qwen3", {"blockwise_above": 8, "lora": 3, "lora_targets": "all-linear"}),
+    "unmasked": ("qwen3", {"mask_documents": False, "z_loss": Z_LOSS}),
+    "blockwise with LoRA": ("qwen3", {"blockwise_above": 8, "lora": 3, "lora_targets": "all-linear", "z_loss": Z_LOSS}),
     "unmasked delta rule": ("qwen3_5_text", {"mask_documents": False}),
     "sliding window": ("mistral", {}),
 }
-"""The initial model and the params of each case."""
+"""The initial model and the params of each case. The `pad_token_id` of qwen3 occurs in the tokens."""
 FAMILIES = ("llama", "qwen2", "qwen3", "qwen3_moe", "qwen3_5_text", "qwen3_5_moe", "mistral", "gemma3_text")
 SIZES = {"vocab_size": 64, "hidden_size": 48, "initializer_range": 0.05, "pad_token_id": 40}
 SIZES |= {"linear_num_value_heads": 128, "linear_key_head_dim": 4, "linear_value_head_dim": 2}
@@ -36,6 +37,13 @@ ROUTINGS = {
 
 def draw_router_logits(case):
     return np.random.default_rng(0).normal(0, 2, ROUTINGS[case][:3]).astype(np.float32)
+
+
+def draw_head_inputs():
+    """Return hidden states, the table of an output head, and labels of which two are ignored."""
+    rng = np.random.default_rng(0)
+    hidden, table = (rng.normal(0, 1.5, (rows, 3)).astype(np.float32) for rows in (9, 23))
+    return hidden, table, np.array([0, 22, -100, 7, 8, 15, 7, -100, 16])
 
 
 def draw_tokens():

@@ -24,15 +24,15 @@ class Decoder(nn.Cell):  # type: ignore[misc]
         config = root.config
         ropes = {window: config.sliding_rope if window else config.rope for window in config.windows}
         tables = {window: {n: create_tables(root, rope, n) for n in lengths} for window, rope in ropes.items()}
-        self.embed_tokens = root.ctx.VocabEmbedding(table, padding_idx=config.pad_token_id)
+        self.has_padding = not root.params.is_pretraining
+        """Whether `pad_token_id` and documents of one token are padding. Pretraining trains on both."""
+        self.embed_tokens = root.ctx.VocabEmbedding(table, config.pad_token_id if self.has_padding else None)
         self.windows = config.windows
         self.scales_embeddings = config.scales_embeddings
         self.layers = nn.CellList([create_layer(root, index, tables[each]) for index, each in enumerate(self.windows)])
         self.norm = root.create_norm(f"{root.trunk}.norm")
         self.is_blockwise = is_long_context(root.params, lengths)
         self.linear_layers = config.delta_net.layers if config.delta_net else ()
-        self.has_padding = not root.params.is_pretraining
-        """Whether a document of one token is padding. Pretraining trains on it."""
         self.is_ascend = root.is_ascend
         if self.is_ascend:  # a graph would launch the same kernels, and be compiled for each micro-batch's documents
             for layer in (*self.layers, self.norm):

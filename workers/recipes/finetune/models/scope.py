@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from mindspore import Parameter, ParameterTuple, Tensor, nn
-from mindspore.common.initializer import Initializer, Normal, initializer
+from mindspore.common.initializer import Normal, initializer
 
 from ..settings import Params
 from . import ascend
@@ -31,28 +31,6 @@ def initialize_norm(config: Config, width: int, gain: float = 1.0) -> Any:
     if gain == 1:
         return initializer("zeros" if config.zero_centered_norms else "ones", width)
     return initializer(gain - 1 if config.zero_centered_norms else gain, width)
-
-
-class PaddedNormal(Initializer):  # type: ignore[misc]
-    """Normal values, except for one row of zeros."""
-
-    def __init__(self, sigma: float, row: int) -> None:
-        super().__init__()
-        self.normal = Normal(sigma)
-        self.row = row
-
-    def _initialize(self, array: Any) -> None:
-        self.normal(array)
-        array[self.row] = 0
-
-
-def clear_padding_row(table: list[Parameter], config: Config) -> None:
-    """Start the embedding of the padding token at zero, as transformers does."""
-    row = -1 if config.pad_token_id is None else config.pad_token_id
-    for index, part in enumerate(table):
-        if 0 <= row < part.shape[0]:
-            table[index] = Parameter(initializer(PaddedNormal(config.initializer_range, row), part.shape))
-        row -= part.shape[0]
 
 
 class Scope:
@@ -140,8 +118,6 @@ class Scope:
         params = self.params
         init = Normal(config.initializer_range)
         table = self.ctx.vocab_table(config.vocab_size, config.hidden_size, params.parts, init)
-        if params.is_pretraining and name != "lm_head":  # fine-tuning from scratch keeps its released values
-            clear_padding_row(table, config)
         trains_all_weights = not (params.uses_lora or params.frozen_layers)
         is_trained = trains_all_weights or name in self.list_trained_modules()
         for parameter in table:
