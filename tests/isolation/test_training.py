@@ -153,7 +153,8 @@ def test_the_plan_of_a_mixture_is_read_as_the_team(converted):
     model = converted.shared / "base"
     shared, private = (write_source(each / "web", model, 1) for each in (converted.shared, converted.installation.home))
     planned = converted.muster.client.pretrain(model, shared, **options)
-    assert planned["preview"]["plan"]["sources"][0]["tokens"] == 1000
+    [plan] = planned["preview"]["plan"]["sources"]
+    assert (plan["tokens"], "0123456789" in plan["sample"]) == (1000, True)
     for source in (private, private.with_name("absent")):  # the refusal does not show whether a path exists
         with pytest.raises(MusterError, match=pattern("tokens_path_denied")):
             converted.muster.client.pretrain(model, source, **options)

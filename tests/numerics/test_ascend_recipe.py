@@ -87,7 +87,7 @@ def describe(tmp_path_factory):
     np.save(folder / "corpus.npy", pretraining.draw_tokens())
     corpus = {"objective": "pretrain", "sources": {"all": str(folder / "corpus.npy")}, "validation_samples": 0}
     corpus |= {"length": pretraining.LENGTH, "end_token": pretraining.END_TOKEN}
-    params["masked"] = corpus | {"model": model, "z_loss": 0.1}
+    params["masked"] = corpus | {"model": model, "z_loss": 0.1, "check_tokens": False}  # no special end token
     params["unmasked"] = params["masked"] | {"mask_documents": False}
     params["masked-hybrid"] = corpus | {"model": str(FOLDER / "qwen3_5_moe")}
 
