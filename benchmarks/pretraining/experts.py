@@ -18,13 +18,13 @@ from benchmarks.report import Report
 from benchmarks.service import run_cli, running
 from workers.recipes.finetune.settings import read_params
 
-CONFIG = {"model_type": "qwen3_moe", "hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 4}
+CONFIG = {"model_type": "qwen3_moe", "hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 3}
 CONFIG |= {"num_attention_heads": 1, "num_key_value_heads": 1, "head_dim": 32, "tie_word_embeddings": True}
-CONFIG |= {"num_experts": 16, "num_experts_per_tok": 2, "moe_intermediate_size": 32, "norm_topk_prob": True}
+CONFIG |= {"num_experts": 8, "num_experts_per_tok": 2, "moe_intermediate_size": 32, "norm_topk_prob": True}
 VOCAB_SIZE = 1024
 STEPS = 500
-SHORT_LENGTH = 128
-"""A step of the default length takes 16 times as many tokens, and the section more than an hour."""
+SMALL_BATCH = "--length", "128", "--global-batch-size", "4", "--micro-batch-size", "4"
+"""`--full` takes the default batch, which has 16 times as many tokens."""
 HELD_OUT_DOCUMENTS = 50
 IDLE_SHARE = 0.1
 MAX_IDLE_FRACTION = 0.1
@@ -32,7 +32,7 @@ MAX_IDLE_FRACTION = 0.1
 
 def measure(report: Report) -> None:
     """Pretrain with the default options, and route held-out text through the export."""
-    options = () if "--full" in sys.argv else ("--length", str(SHORT_LENGTH))
+    options = () if "--full" in sys.argv else SMALL_BATCH
     with tempfile.TemporaryDirectory(prefix="muster-experts-") as name, running(2) as service:
         folder = Path(name)
         workload = prepare_workload(service, folder, CONFIG, VOCAB_SIZE)
