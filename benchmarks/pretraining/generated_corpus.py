@@ -104,7 +104,8 @@ def _generate_index(source: Source) -> list[Section]:
 def _generate_manifest(source: Source, stems: Sequence[str]) -> Section:
     """Return a manifest whose checksums are placeholders: a job computes one only if a file's version changes."""
     documents = source.file_tokens // DOCUMENT_TOKENS
-    parts = tuple(Part(stem, source.file_tokens, documents, "0" * 64, "0" * 64) for stem in stems)
+    checksums = {stem: hashlib.sha256(stem.encode()).hexdigest() for stem in stems}  # equal ones would mean copies
+    parts = tuple(Part(stem, source.file_tokens, documents, each, each) for stem, each in checksums.items())
     fields: dict[str, Any] = {"vocab_size": source.vocab_size, "end_token": END_TOKEN, "parts": parts}
     return _hold(Manifest(dtype="int32", tokenizer="generated", tokenizer_digest="", **fields).encode())
 

@@ -67,5 +67,7 @@ def test_a_disturbed_branch_has_the_hash_of_its_schedule_run_from_step_0(muster,
     params |= {"weights": {"web": 2, "code": 1}, "phases": {PHASE_STEP: HARD_PHASE, 24: {"web": 2, "math": 1}}}
     assert branch.finish() == train_reference(tmp_path, 50, params, "eager")
     assert client.rows(branch.job, "generations")[0]["from_step"] == 24
+    notes = [row["text"] for row in client.rows(branch.job, "events") if row["kind"] == "NOTE"]
+    assert sum(bool(has_code(note, "tokens_added_ignored")) for note in notes) == 1
     counts = client.job(branch.job)["result"]["step_counts"]
     assert counts == {"applied": 49, "skipped": 1, "overflowed": 0, "rolled_back": 0}
