@@ -25,6 +25,10 @@ text and a BPE tokenizer of 4,096 tokens. transformers gets the same initial wei
 separately, so no mask or position is Muster's. The job's first four steps also run in bf16 on the CANN emulator, which
 is not hardware. `benchmarks/pretraining/texts.py` credits the texts.
 
+**Experts.** `muster pretrain` trains a three-layer Qwen3-MoE of width 64, with 2 of 8 experts per token, for 500 steps
+of four sequences of 128 tokens, with otherwise default options. `--full` takes the default batch too. transformers then
+routes 100 held-out documents through the export. An expert is idle if it gets less than a tenth of an even share.
+
 **Stability.** A 12-layer Qwen3 of width 64 trains for 120 steps of 512 tokens of prose and code, with depth-scaled
 initialization, with a z-loss of 1e-4, and with neither. An option should be on by default if it lowers the validation
 loss of both seeds by 0.01 at one of two learning rates, and raises their mean by less than that at the other.
@@ -32,7 +36,17 @@ loss of both seeds by 0.01 at one of two learning rates, and raises their mean b
 
 import sys
 
-from benchmarks.pretraining import branches, corpus, emulator, end_to_end, formats, mixing, stability, tokenization
+from benchmarks.pretraining import (
+    branches,
+    corpus,
+    emulator,
+    end_to_end,
+    experts,
+    formats,
+    mixing,
+    stability,
+    tokenization,
+)
 from benchmarks.report import Report, create_parser
 
 SECTIONS = {
@@ -43,6 +57,7 @@ SECTIONS = {
     "branches": branches.measure,
     "end-to-end": end_to_end.measure,
     "emulator": emulator.measure,
+    "experts": experts.measure,
     "stability": stability.measure,
 }
 
