@@ -7,9 +7,10 @@ import numpy as np
 import pytest
 from mindspore import Tensor, grad, ops
 
+from tests.fork_servers import SERVERS
 from tests.numerics.finetune.pretraining import COEFFICIENT, FOLDER, ROUTINGS, draw_router_logits
-from tests.numerics.runs import train
 from workers.common.messages.reason import Reason
+from workers.local import run_local
 from workers.program import Context
 from workers.rank_hooks import RankHooks
 from workers.recipes.finetune.models.config import ExpertsConfig
@@ -79,6 +80,8 @@ def test_a_rank_reports_idle_experts(tmp_path):
     (code := tmp_path / "code").mkdir()
     (code / "program.py").write_text(PROGRAM)
     spec = {"program": "program:build", "steps": 200, "shards": 1, "shard_batch": 1, "execution": "eager"}
-    (code / "job.yaml").write_text(json.dumps(spec))
-    [note] = [record for record in train(code, 1, tmp_path / "run").records if record.kind == "note"]
+    lines = []
+    run = run_local(spec, code, 1, tmp_path / "run", wrote=lambda _, line: lines.append(line), servers=SERVERS)
+    [note] = [record for record in run.records if record.kind == "note"]
+    assert lines.count(f"Muster: {note.name}") == 1
     assert (note.step, note.name_parts["kind"]) == (200, "note_idle_experts")

@@ -71,11 +71,15 @@ class ConformanceRecorder(Hook):
 class IdleExpertWarner(Hook):
     """Warns of experts that stay idle. Each rank that computes the loss judges its own micro-batches."""
 
+    def __init__(self, generation: Generation) -> None:
+        super().__init__(generation)
+        self._load = self._rank_state.engine.expert_load
+
     def after_update(self) -> None:
         """See Hook.after_update."""
         rank_state = self._rank_state
         step = rank_state.state.step
-        if text := rank_state.engine.expert_load.end_step(step, rank_state.steps_total):
+        if text := self._load.end_step(step, rank_state.steps_total):
             rank_state.channel.record(
                 Record("note", self._generation.plan.generation, step, str(text), 0.0, text.parts)
             )
