@@ -47,7 +47,7 @@ class ExpertLoad:
         self._earlier_steps = 0
         self._has_warned = False
 
-    def add(self, layers: Sequence[int], tokens: NDArray[np.floating]) -> None:
+    def add(self, layers: Sequence[int], tokens: NDArray[np.float32]) -> None:
         """Add a micro-batch's tokens, which have a row for each of `layers` and a column for each expert."""
         self._layers = layers
         self._tokens = tokens.astype(np.float64) if self._tokens is None else self._tokens + tokens

@@ -285,7 +285,7 @@ def _describe_datatrove(candidate: Candidate) -> TokenFile:
     dtype = datatrove.read_dtype(data, candidate.index, candidate.metadata)
     return TokenFile(
         data=_stamp(data),
-        index=candidate.index and _stamp(candidate.index),
+        index=None if candidate.index is None else _stamp(candidate.index),
         dtype=dtype,
         tokens=data.size // np.dtype(dtype).itemsize,
         head_digest=_digest_head(data.read_range(0, HEAD_BYTES)),

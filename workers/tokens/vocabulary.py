@@ -125,7 +125,7 @@ def _review_end_tokens(
     ends = {name: token for name, source in sources.items() if (token := _find_end_token(source)) is not None}
     fitting = {token: name for name, token in ends.items() if sources[name].catalog.manifest or name in accepted}
     mismatches = []
-    doubts = []
+    doubts: list[Reason] = []
     for name, token in ends.items():
         if token in fitting:
             continue

@@ -8,7 +8,6 @@ accelerator, the partitions run as Python, and the loss is chunked and follows `
 import math
 from collections.abc import Callable, Sequence
 from itertools import pairwise
-from numbers import Real
 from typing import Any
 
 import mindspore as ms
@@ -162,7 +161,7 @@ class VocabCrossEntropy(nn.Cell):  # type: ignore[misc]
         super().__init__()
         if reduction not in ("sum", "none"):
             raise ProgramError(Reason.of("vocabulary_reduction", reduction=repr(reduction)))
-        if not (isinstance(z_loss, Real) and 0 <= z_loss < math.inf):
+        if not (isinstance(z_loss, int | float | np.number) and 0 <= z_loss < math.inf):
             raise ProgramError(Reason.of("vocabulary_z_loss", value=repr(z_loss)))
         self.partitions = make_sum([LogitsPartition(tables, index) for index in range(len(tables))])
         self.chunked = _create_chunked(DEFAULT_CHUNK_SIZE if chunk_size is None else chunk_size, operators)

@@ -2,7 +2,7 @@
 
 import inspect
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -107,7 +107,7 @@ def open_sources(ctx: "Context", params: Params, vocab_size: int | None) -> dict
         "mask_documents": params.mask_documents,
         "vocab_size": vocab_size,
     }
-    load = partial(ctx.token_dataset, end_token=params.end_token, **options)
+    load: Callable[..., Any] = partial(ctx.token_dataset, end_token=params.end_token, **options)
     sources = {name: load(files, validation=params.held_out_samples) for name, files in params.sources.items()}
     for name, files in params.validation_sets.items():
         whole = load(files)

@@ -689,7 +689,7 @@ def create_loss(
     is_frozen = params.uses_lora and not params.lora_head and not params.add_tokens
     is_large |= is_frozen and sum(part.size for part in head) > MAX_UPCAST_HEAD
     chunk_size = LOSS_CHUNK_SIZE if is_large or is_long_context(params, lengths) else None
-    z_loss = {"z_loss": params.z_loss} if params.z_loss else {}  # nodes of 0.4.0 refuse it
+    z_loss: dict[str, Any] = {"z_loss": params.z_loss} if params.z_loss else {}  # nodes of 0.4.0 refuse it
     return ctx.VocabCrossEntropy(head, reduction=reduction, chunk_size=chunk_size, **z_loss)
 
 

@@ -57,7 +57,7 @@ def _find_header(path: Source, known: Collection[str]) -> HeaderRow | None:
         return sum(name.lower() in known for name in header.names)
 
     delimiters = "\t" + DELIMITERS if ".tsv" in path.name.lower() else DELIMITERS
-    rows = []
+    rows: list[HeaderRow] = []
     for number, line in enumerate(islice(read_fragments(path, is_probe=True), HEADER_SEARCH_LINES), 1):
         if is_oversized(len(line)):
             if not rows:
@@ -96,9 +96,12 @@ def _read_rows(path: Source, header: HeaderRow) -> Iterator[tuple[int, list[str]
     """Yield each row with its first line. An oversized row has no cells."""
     is_quoted = not _has_literal_quotes(path, header)
     lines = RowLines(path, header, is_quoted)
-    quoting = csv.QUOTE_MINIMAL if is_quoted else csv.QUOTE_NONE
     reader = csv.reader(
-        lines, delimiter=header.delimiter, skipinitialspace=header.is_padded, quoting=quoting, strict=True
+        lines,
+        delimiter=header.delimiter,
+        skipinitialspace=header.is_padded,
+        quoting=csv.QUOTE_MINIMAL if is_quoted else csv.QUOTE_NONE,
+        strict=True,
     )
     while True:
         line = lines.start_row()
