@@ -75,7 +75,7 @@ def _submit_baseline(row: Json, back: Backend, by: Submitter) -> str | None:
         source = row["spec"]["start_from"]["job"]
         # If the source was deleted, the job has its own copy of that checkpoint.
         changes["start_from"] = {"job": source if back.queries.heads([source]) else row["id"], "step": step}
-    return clone(row["id"], changes, back, replace(by, response=Response())).id
+    return clone(row["id"], changes, back, replace(by, response=Response(), repeats=row["id"])).id
 
 
 def _require_second_node(faults: Iterable[str], back: Backend) -> None:

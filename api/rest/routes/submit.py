@@ -40,7 +40,7 @@ from workers.common.spec.errors import MAX_ERRORS, Json, field_error
 from workers.common.spec.model import DIGEST, JobSpec
 from workers.common.spec.quantities import MIN_MEMORY_BYTES
 from workers.common.spec.validation import SentSpec, SpecDraft
-from workers.common.storage.lineage import Checkpoint, abandon, branch
+from workers.common.storage.lineage import Checkpoint, abandon, branch, copy_inputs
 
 router = APIRouter()
 IdempotencyKey = Annotated[str | None, Header(min_length=1, max_length=255)]
@@ -63,6 +63,8 @@ class Submitter:
     caller: Principal
     request: Request
     response: Response
+    repeats: str | None = None
+    """The job whose pinned inputs the new job must read, to be its baseline."""
 
 
 async def _get_submitter(caller: Caller, request: Request, response: Response) -> Submitter:
@@ -157,6 +159,8 @@ def clone(
     if first_attempt:
         # The source's labels may have been edited since the first attempt.
         stored["labels"] = back.queries.job(first_attempt)["spec"].get("labels", {})
+    if changes.get("on_anomaly") == "fail":  # it has no limits, and `muster pretrain` sets some by default
+        changes = {"anomaly": None} | changes
     merged = drop_derived_batch_field(override_fields(stored, changes), changes)
     wanted = {name: value for name, value in merged.items() if value is not None}
     team = None if "team" in changes else source["team"]
@@ -262,7 +266,10 @@ def _create_job(
     """Create the job, or return the existing job for this idempotency key."""
     job = back.new_id()
     stored_job = ""
+    has_files = start is not None or by.repeats is not None
     try:
+        if by.repeats is not None:
+            copy_inputs(back.storage, by.repeats, job)
         if start is not None:
             # Branch before inserting the row, or the controller could start the job from step 0.
             branch(back.storage, start, job)
@@ -271,7 +278,7 @@ def _create_job(
         stored_job = job  # the insert may have committed, so keep the checkpoint
         raise
     finally:
-        if start is not None and stored_job != job:
+        if has_files and stored_job != job:
             abandon(back.storage, job)
     return _describe_job(stored_job, spec, back, by, 201 if stored_job == job else 200, start)
 

@@ -24,3 +24,11 @@ def test_bad_steps_are_skipped_within_a_budget_that_grows_with_the_run(steps, ov
     request = PretrainRequest(config=CONFIG, sources={"web": "/data/web"}, steps=steps, overrides=overrides)
     fields = read_fields(build_pretraining_spec(request))
     assert (fields.on_anomaly, fields.anomaly.budget, fields.anomaly.window) == expected
+
+
+def test_a_clone_that_fails_on_anomalies_drops_the_inherited_limits(bench):
+    job = bench.submit(on_anomaly="skip", anomaly={"budget": 200}).json()["id"]
+    clone = bench.user.post(f"/v1/jobs/{job}/clone", json={"on_anomaly": "fail"})
+    assert clone.json()["spec"]["anomaly"]["budget"] == 10
+    refused = bench.user.post(f"/v1/jobs/{job}/clone", json={"on_anomaly": "fail", "anomaly": {"budget": 5}})
+    assert refused.status_code == 422

@@ -11,11 +11,12 @@ from api.finetune.source_checks import SourceAccess, plan_mixture, read_sources
 from api.rest.routes import finetune as route
 from tests.unit.api import test_branches
 from tests.unit.api.test_branches import branch, create_parent, post, refuse
+from tests.unit.api.test_profiles import running
 from tests.unit.tokens.corpora import load, make_documents, refused, write_output, write_pair
 from workers.common.jobfolder import packing
 from workers.common.messages.reason import kinds_in
 from workers.common.spec.validation import SpecDraft
-from workers.common.storage.corpora import read_catalogs
+from workers.common.storage.corpora import CATALOG_FILE, corpora_folder, read_catalogs
 from workers.common.storage.folder import FolderStorage
 from workers.data.mixture import create_mixture
 from workers.program import Context
@@ -129,3 +130,13 @@ def test_the_recipe_trains_on_all_samples_and_evaluates_on_the_validation_files(
     web, held = (load(root / name, length=8).train for name in ("web", "held"))
     assert (data.train.sizes, data.validation.sizes) == ({"web": len(web)}, {"web": 4 if count == 4 else len(held)})
     assert data.validation[len(data.validation) - 1][0].tolist() == held[-1][0].tolist()
+
+
+def test_the_baseline_of_a_drill_inherits_the_pinned_files(bench):
+    job = running(bench)
+    storage = bench.backend.storage
+    storage.put(f"{corpora_folder(job)}/web/{CATALOG_FILE}", b"pinned")
+    twin = bench.operator.post(f"/v1/jobs/{job}/drill", json={"faults": ["kill"], "twin": True}).json()["twin"]
+    assert read_catalogs(storage, twin) == {"web": "pinned"}
+    clone = bench.user.post(f"/v1/jobs/{job}/clone", json={}).json()["id"]
+    assert read_catalogs(storage, clone) == {}

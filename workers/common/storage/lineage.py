@@ -321,13 +321,22 @@ def branch(storage: Storage, start: Checkpoint, job: str) -> None:
     # The source job may be deleted meanwhile. Its inputs are listed before its shards are copied, and `abandon`
     # removes them after the shards. So if all shards can be copied, no input is missing.
     manifest, files = relocate(start, job)
-    for sources in (relocate_inputs(storage, start.manifest["job"], job), files):
-        for _ in map_ahead(lambda item: storage.copy(item[1], item[0]), sources.items(), CONCURRENT_COPIES):
-            pass
+    copy_inputs(storage, start.manifest["job"], job)
+    _copy_files(storage, files)
     # The early stopping state and the evaluations belong to the other job.
     pins = describe_pins([pin for pin in start.pins if pin.reason not in (BEST, COMPLETIONS)])
     head = manifest["head"] | pins | {"monitor": {}, "source": start.manifest["job"]}
     publish(storage, job, manifest | {"head": head})
+
+
+def copy_inputs(storage: Storage, source: str, job: str) -> None:
+    """Make a new job read the hub revisions and token files that `source` has pinned. Earlier copies stay."""
+    _copy_files(storage, relocate_inputs(storage, source, job))
+
+
+def _copy_files(storage: Storage, sources: dict[str, str]) -> None:
+    for _ in map_ahead(lambda item: storage.copy(item[1], item[0]), sources.items(), CONCURRENT_COPIES):
+        pass
 
 
 def relocate_inputs(storage: Storage, source: str, job: str) -> dict[str, str]:
