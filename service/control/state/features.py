@@ -19,17 +19,18 @@ UNKNOWN_PRETRAINING_API = re.compile(
     r"|\b(?:Context\.(?:lr_schedule|pretrained)|Program\.__init__)\(\) got an unexpected keyword argument "
     r"'(cooldown|decay_steps|steps|weights|flops_per_token)'"
 )
-UNKNOWN_COOLDOWN_FLOOR = "lr_schedule() got an unexpected keyword argument 'cooldown_floor'"
 UNKNOWN_METRICS_OR_EMA = re.compile(
     r"\b(?:Evaluation\.__init__\(\) got an unexpected keyword argument '(metrics)'"
     r"|Program\.__init__\(\) got an unexpected keyword argument '(ema_decay)')"
+)
+UNKNOWN_PRETRAINING_OPTION = re.compile(
+    r"\b(?:lr_schedule|Context\.VocabCrossEntropy|Context\.mixture)\(\) got an unexpected keyword argument "
+    r"'(cooldown_floor|z_loss|validation)'"
 )
 UNKNOWN_TOKEN_FORMAT = re.compile(
     r"\.bin has no [^/]*\.idx beside it|has no \.bin, \.idx or \.npy files, only [^;]*\.ds\b"
 )
 """How release 0.4.0 refuses these files. Its remedy, to rename them, would make llm.c's header count as tokens."""
-UNKNOWN_Z_LOSS = "Context.VocabCrossEntropy() got an unexpected keyword argument 'z_loss'"
-UNKNOWN_VALIDATION_SETS = "Context.mixture() got an unexpected keyword argument 'validation'"
 
 
 def find_missing_support(job: Job, seen: Seen, number: int) -> Reason | None:
@@ -47,16 +48,12 @@ def _list_required_by_program(report: HostReport) -> Iterator[tuple[Feature, Rea
         yield Feature.CONTEXT_ARGUMENTS, Reason.of("argument_node_too_old", name=match[1])
     if failure and (match := UNKNOWN_PRETRAINING_API.search(failure.summary)):
         yield Feature.PRETRAINING, Reason.of("argument_node_too_old", name=match[1] or match[2])
-    if failure and UNKNOWN_COOLDOWN_FLOOR in failure.summary:
-        yield Feature.COOLDOWN_FLOOR, Reason.of("argument_node_too_old", name="cooldown_floor")
     if failure and (match := UNKNOWN_METRICS_OR_EMA.search(failure.summary)):
         yield Feature.METRICS_AND_EMA, Reason.of("argument_node_too_old", name=match[1] or match[2])
+    if failure and (match := UNKNOWN_PRETRAINING_OPTION.search(failure.summary)):
+        yield Feature.PRETRAINING_OPTIONS, Reason.of("argument_node_too_old", name=match[1])
     if failure and UNKNOWN_TOKEN_FORMAT.search(failure.summary):
-        yield Feature.TOKEN_FORMATS, Reason.of("token_format_node_too_old")
-    if failure and UNKNOWN_VALIDATION_SETS in failure.summary:
-        yield Feature.VALIDATION_SETS, Reason.of("argument_node_too_old", name="validation_files")
-    if failure and UNKNOWN_Z_LOSS in failure.summary:
-        yield Feature.Z_LOSS, Reason.of("argument_node_too_old", name="z_loss")
+        yield Feature.PRETRAINING_OPTIONS, Reason.of("token_format_node_too_old")
 
 
 def _list_required(job: Job, seen: Seen) -> Iterator[tuple[Feature, Reason]]:
@@ -74,8 +71,8 @@ def _list_required(job: Job, seen: Seen) -> Iterator[tuple[Feature, Reason]]:
         yield Feature.FRACTIONAL_EPOCHS, Reason.of("epochs_node_too_old")
     if spec.on_anomaly != "fail" or spec.audit or spec.checkpoint.keep_every or spec.replay_of:
         yield Feature.DIAGNOSIS, Reason.of("diagnosis_node_too_old")
-    if spec.checkpoint.keep_at:
-        yield Feature.KEPT_STEPS, Reason.of("argument_node_too_old", name="checkpoint.keep_at")
+    if spec.checkpoint.keep_at:  # the other ranks would wait for the shard of a rank that ignores it
+        yield Feature.PRETRAINING_OPTIONS, Reason.of("argument_node_too_old", name="checkpoint.keep_at")
     if not spec.shuffle:
         yield Feature.DATASET_ORDER, Reason.of("shuffle_node_too_old")
     if job.desired_divisor > 1:

@@ -109,7 +109,7 @@ def test_a_size_has_three_digits(size, text):
 
 def test_a_host_of_release_0_4_0_gets_no_job_with_listed_steps():
     job = builders.job(spec=builders.spec(checkpoint={"keep_at": [3]}))
-    old = Seen({1: builders.report(1, features=set(Feature) - {Feature.KEPT_STEPS})})
+    old = Seen({1: builders.report(1, features=set(Feature) - {Feature.PRETRAINING_OPTIONS})})
     assert find_missing_support(job, old, 1) == Reason.of("argument_node_too_old", name="checkpoint.keep_at")
     assert find_missing_support(replace(job, spec=builders.spec(checkpoint={"keep_every": 3})), old, 1) is None
     assert find_missing_support(job, Seen({1: builders.report(1)}), 1) is None

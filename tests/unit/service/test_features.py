@@ -102,8 +102,8 @@ def test_a_host_of_release_0_4_0_is_named_if_it_lacks_metrics_or_the_moving_aver
 def test_a_host_of_release_0_4_0_is_named_if_it_lacks_validation_files():
     error = "Context.mixture() got an unexpected keyword argument 'validation'"
     failure = Failure("user", Reason.of("refused_raised", entry="a:b", type="TypeError", why=error), "", 0)
-    seen = Seen({1: report(1, features=set(Feature) - {Feature.VALIDATION_SETS}, failure=failure)})
-    assert find_missing_support(job(), seen, 1) == Reason.of("argument_node_too_old", name="validation_files")
+    seen = Seen({1: report(1, features=set(Feature) - {Feature.PRETRAINING_OPTIONS}, failure=failure)})
+    assert find_missing_support(job(), seen, 1) == Reason.of("argument_node_too_old", name="validation")
 
 
 def test_a_host_of_release_0_4_0_is_named_if_it_lacks_the_z_loss():
@@ -112,7 +112,7 @@ def test_a_host_of_release_0_4_0_is_named_if_it_lacks_the_z_loss():
         failure = Failure("user", Reason.of("refused_raised", entry="a:b", type="TypeError", why=error), "", 0)
         return find_missing_support(job(), Seen({1: report(1, features=features, failure=failure)}), 1)
 
-    assert explain(set(Feature) - {Feature.Z_LOSS}) == Reason.of("argument_node_too_old", name="z_loss")
+    assert explain(set(Feature) - {Feature.PRETRAINING_OPTIONS}) == Reason.of("argument_node_too_old", name="z_loss")
     assert explain(set(Feature)) is None
 
 
@@ -129,14 +129,14 @@ def test_a_host_of_release_0_4_0_is_named_if_it_cannot_read_the_token_files(summ
         seen = Seen({1: report(1, features=features, failure=Failure("user", summary, "", 0))})
         return kind_of(find_missing_support(job(), seen, 1) or "")
 
-    assert (explain(set(Feature) - {Feature.TOKEN_FORMATS}), explain(set(Feature))) == (code, "")
+    assert (explain(set(Feature) - {Feature.PRETRAINING_OPTIONS}), explain(set(Feature))) == (code, "")
 
 
 def test_a_host_of_release_0_4_0_is_named_if_it_lacks_the_cooldown_floor():
     failure = Failure(
         "user", "TypeError: Context.lr_schedule() got an unexpected keyword argument 'cooldown_floor'", "", 0
     )
-    seen = Seen({1: report(1, features=set(Feature) - {Feature.COOLDOWN_FLOOR}, failure=failure)})
+    seen = Seen({1: report(1, features=set(Feature) - {Feature.PRETRAINING_OPTIONS}, failure=failure)})
     assert find_missing_support(job(), seen, 1) == Reason.of("argument_node_too_old", name="cooldown_floor")
 
 

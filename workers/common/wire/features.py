@@ -48,16 +48,8 @@ class Feature(StrEnum):
     """Token datasets, mixtures and the cooldown of `ctx.lr_schedule`."""
     METRICS_AND_EMA = "metrics_and_ema"
     """An evaluation's `metrics`, and a program's `ema_decay`."""
-    Z_LOSS = "z_loss"
-    """The argument of `ctx.VocabCrossEntropy`."""
-    KEPT_STEPS = "kept_steps"
-    """`checkpoint.keep_at`. The other ranks would wait for the shard of a rank that ignores it."""
-    COOLDOWN_FLOOR = "cooldown_floor"
-    """That argument of `ctx.lr_schedule`."""
-    TOKEN_FORMATS = "token_formats"
-    """The token files of nanoGPT, llm.c and datatrove."""
-    VALIDATION_SETS = "validation_sets"
-    """The argument `validation` of `ctx.mixture`."""
+    PRETRAINING_OPTIONS = "pretraining_options"
+    """`checkpoint.keep_at`, the arguments `z_loss`, `cooldown_floor` and `validation`, and further token formats."""
 
 
 LEGACY_FLAGS = {

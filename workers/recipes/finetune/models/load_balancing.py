@@ -1,7 +1,7 @@
 """The load-balancing loss of Switch Transformers (arXiv:2101.03961), which is added to any objective, and load metrics.
 
-It is computed for each micro-batch. Fine-tuning pools the layers, as transformers does. Pretraining balances each layer,
-as Megatron-LM does, because layers that collapse onto different experts are balanced as a pool.
+It is computed for each micro-batch. Fine-tuning pools the layers, as transformers does. Pretraining balances each
+layer, as Megatron-LM does, because layers that collapse onto different experts are balanced as a pool.
 """
 
 from typing import TYPE_CHECKING, Any
