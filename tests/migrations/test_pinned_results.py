@@ -84,11 +84,14 @@ def train_current(tmp_path_factory):
 
 @pytest.fixture
 def check_same_end(request, train_current):
-    """A function that trains a program in this tree, and compares its result with the release's."""
+    """A function that trains a program in this tree, and compares its result with the release's.
 
-    def check(code: Path, changes: dict) -> None:
+    `new_params` are options that the release lacks, with the values that select its behavior.
+    """
+
+    def check(code: Path, changes: dict, **new_params) -> None:
         name = request.node.name
-        current = train_current(code, changes)
+        current = train_current(code, changes | ({"params": changes["params"] | new_params} if new_params else {}))
         if current != find_recorded(LATEST, name):  # also after an edit of the program or its data
             released = request.getfixturevalue("train_released")(code, changes)
             record(LATEST, name, released)
@@ -135,4 +138,4 @@ def test_current_recipe_pretrains_as_the_released_one(check_same_end, tmp_path):
     params |= {"sources": write_sources(tmp_path), "weights": {"letters": 3, "digits": 1}}
     params |= {"phases": {"4": {"letters": 1}}, "schedule": "wsd", "warmup": 2, "cooldown": 3}
     changes = {"params": params, "epochs": None, "steps": 10, "shards": 2, "shard_batch": 2}
-    check_same_end(RECIPE.relative_to(ROOT), changes)
+    check_same_end(RECIPE.relative_to(ROOT), changes, depth_scaled_init=False)

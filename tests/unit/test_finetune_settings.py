@@ -89,6 +89,8 @@ def test_pretraining_has_its_own_defaults():
     assert (read_params(schedule="wsd").cooldown, read_pretraining(cooldown=0).cooldown) == (0.2, 0)
     starts = ({}, {"model": "a/b", "from_scratch": True}, {"model": "a/b"}, {"model": "a/b", "lora": 8})
     assert [read_pretraining(**each).learning_rate for each in starts] == [3e-4, 3e-4, 2e-5, 1e-3]
+    assert [read_pretraining(**each).depth_scaled_init for each in starts] == [True, True, False, False]
+    assert (read_params().depth_scaled_init, read_pretraining().z_loss) == (False, 0)
 
 
 def test_a_mixture_is_read_from_json():

@@ -110,6 +110,7 @@ class Params:
             ),
             is_fixed=True,
             commands=[PRETRAIN],
+            in_pretraining={"default": True},
         ),
     ] = False
     tokenizer: Annotated[
@@ -745,7 +746,7 @@ def _apply_pretraining(values: dict[str, Any]) -> dict[str, Any]:
         require(not tokenizer, "params.tokenizer", tokenizer, "no value, because a pretrained model has its own")
         is_scaled = values.get("depth_scaled_init")
         require(not is_scaled, "params.depth_scaled_init", is_scaled, "no value, because the weights are pretrained")
-        return values
+        return values | {"depth_scaled_init": False}
     for name in ("lora", "adapter", "frozen_layers"):
         value = values.get(name)
         require(not value, f"params.{name}", value, "no value, because a model from scratch must train all weights")
