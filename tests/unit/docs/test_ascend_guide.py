@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import sys
 import tomllib
 from importlib.metadata import distribution
 
@@ -20,7 +21,7 @@ def test_it_installs_every_package_of_ranks_in_musters_own_version():
     installed = {item.name: item.specifier for item in map(Requirement, words)}
     declared = map(Requirement, tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"])
     sources = "".join(path.read_text() for path in (ROOT / "workers" / "text").rglob("*.py"))
-    needed = {*NEEDED, "obstore", *re.findall(r'import_library\("(\w+)', sources)}
+    needed = {*NEEDED, "obstore", *re.findall(r'import_library\("(\w+)', sources)} - sys.stdlib_module_names
     assert needed >= {"tokenizers", "jinja2"}
     assert {name: installed.get(name) for name in needed} == {x.name: x.specifier for x in declared if x.name in needed}
     assert "python={}.{} ".format(*MIN_PYTHON) in GUIDE
