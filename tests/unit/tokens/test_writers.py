@@ -51,6 +51,11 @@ def test_a_fork_of_llm_c_with_another_tokenizer_needs_the_end_token(tmp_path):
     assert load(tmp_path, length=5, mask_documents=True, end_token=1).train[0][1].tolist() == [0, 0, 1, 2, 0]
 
 
+def test_documents_with_another_end_token_point_to_the_tokenizer(ds):
+    with refused("tokens_end_absent", DS, "another tokenizer"):
+        load(ds, mask_documents=True, end_token=123_456)
+
+
 @pytest.mark.parametrize("max_probed", [0, 8])
 @pytest.mark.parametrize("names", [("train.bin", "val.bin"), ("web_train_000001.bin", "web_val_000000.bin")])
 def test_validation_files_beside_the_training_files_are_left_out(tmp_path, monkeypatch, names, max_probed):
