@@ -156,7 +156,7 @@ class VocabCrossEntropy(nn.Cell):  # type: ignore[misc]
         chunk_size: int | None = None,
         operators: OperatorSelector | None = None,
         *,
-        z_loss: float = 0.0,
+        z_loss: object = 0.0,
     ) -> None:
         super().__init__()
         if reduction not in ("sum", "none"):
