@@ -22,6 +22,7 @@ PROGRAM_FILES = (("program.py",), ("settings.py",), ("models/decoder.py", "decod
 """Identifies the recipe by one file of each group. Bundles of release 0.2.0 have no `models` folder."""
 SCHEDULE_LENGTHS = ("decay_steps", "schedule_steps")
 """The params that keep the schedule from growing with the job."""
+MAX_SILENT_RISE = 1.1
 
 
 def list_changed_options(source: Json, resumed: Json, code: bytes) -> list[str]:
@@ -93,6 +94,24 @@ def explain_resumed_schedule(spec: JobFields, start: Checkpoint | None) -> list[
         return []
     remaining = _describe_remaining(schedule, spec.steps, start)
     return [*schedule.list_notes(remaining.updates + remaining.count), *remaining.list_notes()]
+
+
+def explain_rate_rise(source: Json, spec: JobFields, start: Checkpoint) -> list[Reason]:
+    """Return a note if a pretraining job's schedule returns to a higher rate than its source had reached."""
+    steps = source.get("steps")
+    if not (steps and spec.steps) or spec.params.get("objective") != PRETRAIN:
+        return []
+    try:
+        theirs = create_schedule(steps, read_params(source.get("params") or {}))
+        mine = create_schedule(spec.steps, read_params(spec.params))
+    except ValueError:  # as above
+        return []
+    last = max(0, _describe_remaining(mine, spec.steps, start).updates - 1)
+    old = theirs.compute_rate(last)
+    new = mine.compute_rate(last)
+    if new <= old * MAX_SILENT_RISE:
+        return []
+    return [Reason.of("resume_rate_rises", old=f"{old:.3g}", new=f"{new:.3g}")]
 
 
 def _describe_remaining(schedule: Schedule, steps: int, start: Checkpoint) -> RemainingSchedule:

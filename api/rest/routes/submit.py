@@ -16,6 +16,7 @@ from fastapi.concurrency import run_in_threadpool
 
 from api.finetune.kept_checkpoints import explain_resumed_storage, update_kept_steps
 from api.finetune.resuming import (
+    explain_rate_rise,
     explain_resumed_schedule,
     find_exhausted_schedule,
     list_changed_options,
@@ -294,6 +295,8 @@ def _describe_job(
 
 def _report_submission(job: str | None, spec: JobSpec, back: Backend, start: Checkpoint | None) -> Submitted:
     resumed = [*explain_resumed_schedule(spec, start), *explain_resumed_storage(spec, start)]
+    if start is not None and back.queries.heads([source := start.manifest["job"]]):  # it may just have been deleted
+        resumed += explain_rate_rise(back.queries.job(source)["spec"], spec, start)
     warnings = [*resumed, *_collect_warnings(spec, back)]
     return Submitted(id=job, spec=spec, **format_warnings(warnings))
 

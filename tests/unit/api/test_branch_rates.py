@@ -126,6 +126,14 @@ def test_a_clone_warns_if_it_would_train_at_the_minimum_rate(bench):
     assert list_messages(done["warnings_parts"])["branch_at_minimum"]["step"] == 897
 
 
+@pytest.mark.parametrize(("step", "old"), [(800, None), (901, "0.00015")])
+def test_a_longer_clone_says_if_it_undoes_a_cooldown(bench, step, old):
+    job = create_parent(bench, (step,))
+    done = bench.user.post(f"/v1/jobs/{job}/clone", json={"start_from": {"job": job}, "steps": 2000}).json()
+    expected = old and {"old": old, "new": "0.0003"}
+    assert list_messages(done["warnings_parts"]).get("resume_rate_rises") == expected
+
+
 def test_a_clone_may_complete_the_plan_of_its_source(bench):
     job = create_parent(bench, (950,), decay_steps=900, **COSINE)
     assert bench.user.post(f"/v1/jobs/{job}/clone", json={"start_from": {"job": job}}).status_code == 201
