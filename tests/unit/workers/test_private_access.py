@@ -17,6 +17,8 @@ PACKAGES = "collectives", "compute", "conformance", "data", "rank", "recipes", "
 OTHER_OWNERS = {"atexit", "np", "os", "runpy", "threading"}
 OTHER_NAMES = {"_fields", "_handle", "_handlerList", "_inst", "_NumpySlicesDataset"}
 """Private names of the standard library, and one class name whose absence only makes a script's resume slower."""
+RECIPE_HOOKS = {"_count_expert_tokens"}
+"""Muster's own methods of `Context` that only the recipe calls."""
 PRIVATE = re.compile(r"_[A-Za-z]\w*")
 PRIVATE_TEXT = re.compile(r"mindspore[\w.]*\._[A-Za-z][\w.]*|lib(mindspore|nnacl|dnnl)[\w.]*|N9mindspore.*", re.DOTALL)
 
@@ -84,7 +86,7 @@ class Module:
             parents += found
             bases = {name for other in found for name in other.bases}
         inherited = self.inherited.difference(*(other.defined for other in parents))
-        return self.named | ((self.attributes | inherited) - self.defined - OTHER_NAMES)
+        return self.named | ((self.attributes | inherited) - self.defined - OTHER_NAMES - RECIPE_HOOKS)
 
 
 @functools.cache
