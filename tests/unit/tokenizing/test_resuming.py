@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.eventually import eventually
 from tests.messages import pattern
 from tests.s3_server import BUCKET, run_moto
 from tests.unit.tokenizing.conftest import TEXTS, format_lines
@@ -16,6 +17,7 @@ from workers.common.wire.activity import Activity
 from workers.tokens.catalog import read_catalog
 from workers.tokens.stores import FileSystem
 from workers.tokens.tokenizing.inputs import choose_unit_size
+from workers.tokens.tokenizing.output import Output
 
 pytestmark = pytest.mark.slow
 FILES = {"a.jsonl": format_lines(TEXTS), **{f"small/{index:02}.txt": text for index, text in enumerate(TEXTS[:40])}}
@@ -186,6 +188,18 @@ def test_another_dataset_is_refused_and_untouched(tmp_path, job, out):
             with pytest.raises(ProgramError, match=pattern(code, output=str(out))):
                 other.run()
         assert read_tree(out) == before
+
+
+def test_a_rank_that_starts_after_the_last_part_does_not_fail_the_job(job, out, encode, monkeypatch):
+    copy_tokenizer = Output.copy_tokenizer
+
+    def copy_late(*arguments):
+        eventually(lambda: not (out / "unfinished.json").exists())
+        copy_tokenizer(*arguments)
+
+    monkeypatch.setattr(Output, "copy_tokenizer", copy_late)
+    job.run(2)
+    assert read_documents(out) == encode([*TEXTS, *TEXTS[:40]])
 
 
 @pytest.mark.parametrize("code", ["tokenize_taken_over", "tokenize_output_unseen"])

@@ -117,13 +117,19 @@ class Tokenization:
         while (announced := self._storage.read(f"{self._keys}/pending")) is None:
             time.sleep(next(intervals))
         pending = msgspec.json.decode(announced, type=list[int])
-        if pending:
-            self._rank.enter(Activity.IDLE, 0)
-            plan = msgspec.json.decode(self._storage.read(f"{self._rank.prefix}/plan") or b"", type=Plan)
-            with TemporaryDirectory() as folder:
+        if not pending:
+            return
+        self._rank.enter(Activity.IDLE, 0)
+        plan = msgspec.json.decode(self._storage.read(f"{self._rank.prefix}/plan") or b"", type=Plan)
+        with TemporaryDirectory() as folder:
+            try:
                 self._output.copy_tokenizer(plan, Path(folder))
-                tokenizer = Tokenizer(Path(folder), parses_special_tokens=self._settings.parse_special_tokens)
-            self._work(plan, tokenizer, pending)
+            except ProgramError:
+                if self._list_units("finished").issuperset(pending):  # the others have completed the dataset
+                    return
+                raise
+            tokenizer = Tokenizer(Path(folder), parses_special_tokens=self._settings.parse_special_tokens)
+        self._work(plan, tokenizer, pending)
 
     def _load_tokenizer(self) -> tuple[Tokenizer, TokenizerInfo, dict[str, bytes]]:
         """Return the tokenizer, its description and its files. The other ranks load the output's copy."""
