@@ -52,6 +52,7 @@ REMAINING = {
         f"{COMPUTE}/optimizers/lazy_rows.py workers/conformance/reference/network.py "
         "workers/conformance/reference/updates.py",
     ),
+    "nn.PolynomialDecayLR": ("users' programs use it, so Muster reads its end", f"{COMPUTE}/optimizers/factory.py"),
     "ops.rotary_position_embedding": (
         "there is no successor; without it, the startup comparison selects the portable code",
         f"{COMPUTE}/operators/ascend.py",
