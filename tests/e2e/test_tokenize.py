@@ -72,6 +72,7 @@ def test_output_survives_a_kill_and_a_rescale(muster, store, tmp_path, monkeypat
     parts = eventually(lambda: muster.client.job(job)["steps_total"], 60)
     eventually(lambda: len(list(tmp_path.glob("out/part-*.json"))) == parts - 1, 60)
     finished = {path: path.stat().st_ino for path in tmp_path.glob("out/*.bin")}
+    muster.client.scale(job, 2)  # otherwise the job restarts on one rank, if it has reported that one part is left
     os.kill(muster.client.rows(job, "ranks")[-1]["pid"], signal.SIGKILL)
     eventually(lambda: len(list_working_generations(muster, job)) == 3, 120)
     assert wait_step(muster, job, parts - 1)["metrics"]["documents"] == len(TEXTS)
