@@ -8,13 +8,13 @@ batch has 1,024 samples of 4,096 tokens, and is read by a new process without Mi
 interpreter. Real ranks then train a linear model. The paced rank takes 164,000 tokens per second, and counts as waiting
 whenever it is in the data loader and does not run. The loader's CPU time has its own row.
 
-**Mixing.** Shares are counted in every window of 20,000 positions, at 0 and at 10^12, for five sets of weights, and
-across 200 random changes of phase. A byte-level language model in NumPy trains for one epoch on prose, code and Chinese
-that are sorted by topic. Its held-out loss is compared with that of NumPy's full shuffle, over eight seeds.
-
 **Tokenization.** The baseline is the library's fastest call, `encode_batch_fast`, on one core, with SmolLM2's tokenizer
 and texts that are already in memory. A job also parses JSON, and writes and checksums its output. Its time runs from
 the moment that its ranks run until its recorded success. Their startup has its own row, and is in neither ratio.
+
+**Mixing.** Shares are counted in every window of 20,000 positions, at 0 and at 10^12, for five sets of weights, and
+across 200 random changes of phase. A byte-level language model in NumPy trains for one epoch on prose, code and Chinese
+that are sorted by topic. Its held-out loss is compared with that of NumPy's full shuffle, over eight seeds.
 
 **Branches.** A two-layer Qwen3 and four branches, one of them a branch of a branch, have their data and checkpoints on
 moto's S3 server. Each has an outage, two layout changes, two kills and a rescale. Each reference is one undisturbed
@@ -52,14 +52,15 @@ from benchmarks.report import Report, create_parser
 SECTIONS = {
     "formats": formats.measure,
     "corpus": corpus.measure,
-    "mixing": mixing.measure,
     "tokenization": tokenization.measure,
+    "mixing": mixing.measure,
     "branches": branches.measure,
     "end-to-end": end_to_end.measure,
     "emulator": emulator.measure,
     "experts": experts.measure,
     "stability": stability.measure,
 }
+"""Only `corpus` and `tokenization` are timed, so the later sections need no idle machine."""
 
 
 def main() -> int:
