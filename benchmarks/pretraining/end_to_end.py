@@ -3,7 +3,6 @@
 import json
 import math
 import tempfile
-import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -34,13 +33,11 @@ def measure(report: Report, options: Sequence[str] = OPTIONS) -> None:
     """Tokenize, pretrain with the default options, branch a cooldown, export and generate."""
     with tempfile.TemporaryDirectory(prefix="muster-pretrain-") as name, running(CORES) as service:
         folder = Path(name)
-        began = time.monotonic()
         workload = prepare_workload(service, folder)
         job = workload.pretrain(*options)
         branch = run_job(service, "branch", job, "--cooldown", str(COOLDOWN_STEPS))
         run_cli(service.home, "export", branch, str(folder / "model"), "--format", "hf")
         answer = generate_text(workload, folder / "model")
-        report.row("tokenize, pretrain, branch, export and generate, s", time.monotonic() - began, "", "")
         compare_validation(workload, job, branch, report)
         losses = [*workload.read_metric(job, "loss").values()][:COMPARED_STEPS]
         spec = service.client.job(job)["spec"]
