@@ -54,10 +54,14 @@ def list_unsupported_options(source: Json, resumed: Json, code: bytes) -> list[s
     if not added or not _is_recipe(code):
         return []
     try:
-        settings = bundle.read_file(code, "settings.py")
+        return [name for name in added if not has_option(code, name)]
     except bundle.BundleError:  # admission reports it
         return []
-    return [name for name in added if name.encode() not in settings]
+
+
+def has_option(code: bytes, name: str) -> bool:
+    """Return whether the recipe in a stored bundle has an option. Raises BundleError."""
+    return name.encode() in bundle.read_file(code, "settings.py")
 
 
 def create_schedule(steps: int, params: Params) -> Schedule:
