@@ -295,7 +295,6 @@ MECHANISMS = {
             "numerics/test_export.py::test_legacy_checkpoint_exports",
         ],
         repeats=[
-            "numerics/test_mixed_releases.py::test_either_release_publishes_and_both_skip_a_corrupt_checkpoint",
             "numerics/test_legacy_numerics.py",
             "numerics/test_export.py::test_legacy_checkpoint_restores_and_the_next_one_records_the_slice_axes",
             "numerics/test_optimizers.py::test_state_of_the_previous_release_is_restored",

@@ -177,12 +177,9 @@ class Group:
         self.far = frozenset(peer for peer, node in enumerate(nodes) if node != nodes[rank])
         """The members on other nodes."""
         self._generation = plan.generation
-        self._sequence = 0
-        """Sequence number for generations in which every member joins every exchange, as earlier releases expect."""
-        is_whole = plan.layout.ranks == 1 and not plan.givers and not plan.is_grid
-        self._sent_counts = None if is_whole else dict.fromkeys(links, 0)
-        """Messages sent per peer. Replaces `_sequence` when subgroups communicate."""
-        self._received_counts = None if is_whole else dict.fromkeys(links, 0)
+        self._sent_counts = dict.fromkeys(links, 0)
+        """Messages sent per peer."""
+        self._received_counts = dict.fromkeys(links, 0)
         """Messages received per peer."""
         self.links = dict(links)
         self.near = near
@@ -213,7 +210,6 @@ class Group:
         Advances `work` while waiting; the caller must run the remainder. Raises PeerLost if a connection closes, and
         StepAborted if the group is aborted.
         """
-        self._sequence += 1
         for peer in self._posting.keys() & outgoing.keys():
             self._posting.pop(peer).join()
         open_parts: dict[int, list[PendingSend | PendingReceive]] = {}
@@ -296,10 +292,8 @@ class Group:
             memory.release()
         self._abort_signal.close()
 
-    def _next_sequence(self, peer: int, counts: dict[int, int] | None) -> int:
+    def _next_sequence(self, peer: int, counts: dict[int, int]) -> int:
         """Return the sequence number of the next message to or from a peer."""
-        if counts is None:
-            return self._sequence
         counts[peer] += 1
         return counts[peer]
 

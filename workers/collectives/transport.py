@@ -44,7 +44,7 @@ class Transport:
         self.wait_for_direct: Callable[[int], None] = lambda size: None
         """Waits for HCCL, at most as long as `size` bytes would take through the host, and switches if it is ready.
 
-        All members call it, each with its own size, once `RankState.is_mixed` is known.
+        All members call it, each with its own size.
         """
 
     @property

@@ -5,10 +5,9 @@ Sums use float64 and the fixed tree order, so metrics do not depend on the numbe
 
 import math
 
-from workers.common.errors import LossNotFinite, PeerLost
+from workers.common.errors import LossNotFinite
 from workers.common.messages.reason import Reason
 from workers.common.wire.headers import Header, MicroBatchRecord
-from workers.common.wire.protocol import Plan
 from workers.numerics.reduction import tree_sum
 
 EVALUATION_PREFIX = "eval_"
@@ -68,17 +67,6 @@ def aggregate_metrics(records: tuple[MicroBatchRecord, ...], prefix: str = "") -
         weight = tree_sum([pair[1] for pair in pairs])
         metrics[prefix + name] = total / weight if weight else math.nan
     return metrics
-
-
-def check_finite_losses(index: int, records: tuple[MicroBatchRecord, ...], plan: Plan, rank: int) -> None:
-    """End the step if a loss is not finite: LossNotFinite on the rank that computed it, PeerLost on the others."""
-    for record in records:
-        if not math.isfinite(record.loss):
-            why = Reason.of("refused_loss", shard=record.micro_batch, value=record.loss, step=index + 1)
-            owner = next(member.rank for member in plan.members if member.begin <= record.micro_batch < member.end)
-            if owner == rank:
-                raise LossNotFinite(why)
-            raise PeerLost(owner, why)
 
 
 def check_nonzero_weight(index: int, weight: float) -> None:

@@ -82,7 +82,7 @@ class State:
     half_stored: frozenset[str] = frozenset()
     """The float32 weights that are stored in 16 bits."""
     is_relaxed: bool = False
-    """Whether peers may have other hardware or another release, so that only the host's digests are comparable."""
+    """Whether peers may have other hardware, so that only the host's digests are comparable."""
     averaged: tuple[str, ...] = ()
     """The weights whose moving averages this rank holds."""
     names: tuple[str, ...] = field(init=False)

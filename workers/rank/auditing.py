@@ -76,9 +76,7 @@ class Auditor(Hook):
         audited_fraction = rank_state.work.audit
         is_sampled = math.floor(step * audited_fraction) > math.floor((step - 1) * audited_fraction)
         # Sample generation takes minutes, and a rescale can interrupt it only after an audited step.
-        generates_completions = (
-            rank_state.prompts is not None and not rank_state.is_mixed and rank_state.evaluates_after(step)
-        )
+        generates_completions = rank_state.prompts is not None and rank_state.evaluates_after(step)
         return is_sampled or generates_completions or self._is_requested or rank_state.may_end_after(step)
 
     def confirm(self, computed: Computed) -> None:

@@ -76,8 +76,7 @@ class Checkpointer(Hook):
         """Queue a save from a local copy, and return whether all members had space for one."""
         rank_state = self._rank_state
         generation = self._generation
-        # Ranks of 0.3.0 have no queue, and writing a shard to a folder is faster than copying the whole partition.
-        if rank_state.is_mixed or not rank_state.storage.is_remote:
+        if not rank_state.storage.is_remote:  # writing a shard to a folder is faster than copying the whole partition
             return False
         self._is_busy()  # called for its brief wait, which keeps the queue short if the store is responsive
         copy = rank_state.checkpointing.copy_state(

@@ -56,8 +56,7 @@ class Evaluator(Hook):
         rank_state = self._rank_state
         self._generation.barrier()
         is_last = rank_state.is_done or rank_state.state.step >= rank_state.rung
-        can_queue = not rank_state.is_mixed and rank_state.storage.is_remote
-        if is_last or not can_queue:
+        if is_last or not rank_state.storage.is_remote:
             self._checkpointer.save(Guarantee.DURABLE)
             return True
         self._checkpointer.save(Guarantee.PINNED)
@@ -66,7 +65,7 @@ class Evaluator(Hook):
     def generate_deferred_completions(self) -> None:
         """If the job may end at this step, wait for the storage and generate the completions of earlier evaluations."""
         rank_state = self._rank_state
-        if rank_state.prompts is None or rank_state.is_mixed:
+        if rank_state.prompts is None:
             return
         previous_step = rank_state.state.step - 1
         has_deferred = any(step <= previous_step for step in rank_state.pending_completions)

@@ -1,9 +1,5 @@
-"""A rank's membership in one process group, and the collective operations that all phases of a generation use.
+"""A rank's membership in one process group, and the collective operations that all phases of a generation use."""
 
-Ranks of two releases may share a group, so the order of collective operations is part of the wire format.
-"""
-
-import dataclasses
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -71,7 +67,7 @@ class Generation:
         is_able = model.device_gradients is not None
         if not (rank_state.work.is_relaxed and rank_state.work.device == "npu"):
             return is_able
-        return not rank_state.is_mixed and all(self.all_gather(is_able, bool))
+        return all(self.all_gather(is_able, bool))
 
     def make_header(self, records: tuple[MicroBatchRecord, ...] = ()) -> Header:
         """Return this rank's header. Only one with the `records` of a step requests scheduled checkpoints."""
@@ -140,9 +136,8 @@ class Generation:
         model = self.rank_state.engine.model
         header = self.make_header()
         ranks = self.plan.layout.network
-        is_legacy = self.rank_state.work.legacy_numerics
         degree = 1 if model.program.ema_decay is None else self.plan.layout.optimizer
-        return weights_sha256(state, self.group, self.reduce, header, ranks, is_legacy=is_legacy, zero_degree=degree)
+        return weights_sha256(state, self.group, self.reduce, header, ranks, zero_degree=degree)
 
     def begin_save(self, copy: LocalCopy | None = None) -> None:
         """Begin a checkpoint of the current step, from live memory or from a copy."""
@@ -150,7 +145,6 @@ class Generation:
         save = rank_state.checkpointing.describe_save(
             rank_state.state, *rank_state.describe_checkpoint(), self.plan, self.group.rank
         )
-        save = dataclasses.replace(save, balances_frozen=not rank_state.is_mixed)
         if copy is None:
             rank_state.checkpointing.begin(save, rank_state.state, self.plan, self.group.poll)
         else:
@@ -166,7 +160,7 @@ class Generation:
         self.report_committed_steps(self.gather_headers())
 
     def gather_peak_device_memory(self) -> int:
-        """Act as `barrier`, and return the largest member's peak. Ranks of 0.3.0 call `barrier`, and send none."""
+        """Act as `barrier`, and return the largest member's peak."""
         is_on_cpu = self.rank_state.work.device == "cpu"
         peak = 0 if is_on_cpu else self.rank_state.engine.read_peak_device_memory()
         headers = self.gather_headers(state=peak.to_bytes(8) if peak else b"")

@@ -1,7 +1,6 @@
 """The hook for `on_anomaly`: checks each reduced step, explains a bad one, and schedules the restore points."""
 
 from workers.common.errors import BadStep
-from workers.common.messages.reason import Reason
 from workers.rank.auditing import Auditor
 from workers.rank.checkpointer import Checkpointer, Guarantee
 from workers.rank.generation import Generation
@@ -29,8 +28,6 @@ class AnomalyGuard(Hook):
         plan = self._generation.plan
         if (anomaly := rank_state.check_step()) is None:
             return
-        if not rank_state.step_monitor.is_shared:  # ranks of earlier releases would join none of these exchanges
-            raise BadStep(Reason.of("anomaly_unexplained", step=anomaly.step, why=anomaly.why))
         if anomaly.action == "rollback":  # it reads its restore point from the storage
             self._checkpointer.wait_pinned()
         # Peers may still read the gradient buffers, which the recomputation overwrites.

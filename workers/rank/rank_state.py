@@ -102,8 +102,6 @@ class RankState:
         self.is_reproducible = not work.is_relaxed
         self.pending_completions: tuple[int, ...] = ()
         """The evaluated steps whose completions may be missing. Members may differ in the steps that have them."""
-        self.is_mixed = False
-        """Whether the generation has ranks of 0.3.0 or earlier, with whose collective operations it must agree."""
         self.moved_at = time.monotonic()
         """When the last step was applied, or a generation began."""
         self._declare_constants()
@@ -287,11 +285,7 @@ class RankState:
     def measure_update(self) -> UpdateStats:
         """Return this rank's statistics for the next optimizer update."""
         is_sampled = is_sampled_step(self.state.step) or self.state.step + 1 == self.steps_total
-        # Ranks of earlier releases send their part of the norm only in sampled steps, and the earliest ones never.
-        is_sampled &= not self.work.legacy_numerics
-        has_older_peers = self.is_mixed or self.work.legacy_numerics
-        needs_norm = self.work.anomaly.action != "fail" or not has_older_peers
-        stats = self.engine.measure_update(is_sampled=is_sampled, needs_norm=needs_norm)
+        stats = self.engine.measure_update(is_sampled=is_sampled, needs_norm=True)
         if not stats.is_finite:
             return replace(stats, is_finite=self._repairs_gradients())
         if self.engine.model.has_overflowing_buffer():
@@ -390,7 +384,7 @@ class RankState:
         step_monitor = self.step_monitor
         generation_and_step = (plan.generation, self.state.step + 1)
         records = []
-        if step_monitor.is_shared and not self.work.is_relaxed:
+        if not self.work.is_relaxed:
             fingerprint = step_monitor.take_fingerprint(self.step_commit.stats, self.engine.model)
             records.append(Record("fingerprint", *generation_and_step, fingerprint.to_text(), 0.0))
         text = step_monitor.new_level if step_monitor.anomaly is None else step_monitor.describe_anomaly()

@@ -26,12 +26,11 @@ def reconcile(generation: Generation) -> None:
     headers = _gather_states(generation, has_peers, tensor_keys)
     rank_state.checkpointing.duplicates = find_duplicates(state.names, headers, plan.layout, group.rank)
     restored_different_steps = plan.restore is not None and len({header.applied for header in headers}) > 1
-    if restored_different_steps and not rank_state.work.legacy_numerics:
+    if restored_different_steps:
         # A rank skipped a checkpoint for damage in tensors that the others did not read.
         rank_state.load(plan, verify_all=True)
         headers = _gather_states(generation, has_peers)
     headers = _settle_step(generation, has_peers, headers)
-    rank_state.is_mixed = any(header.pending is None for header in headers)
     # A rank must know the pending saves before it gets the state, since it may outlive their holders.
     rank_state.checkpointing.resume_queue(headers, plan.generation, group.rank)
     applied = headers[group.rank].applied
@@ -64,7 +63,6 @@ def follow_reconciliation(generation: Generation) -> int:
     headers = _gather_states(generation, has_peers=False)
     generation.rank_state.moved_at = time.monotonic()  # the senders have finished their last step
     headers = _settle_step(generation, has_peers=False, headers=headers)
-    generation.rank_state.is_mixed = any(header.pending is None for header in headers)
     generation.rank_state.checkpointing.resume_queue(headers, generation.plan.generation, generation.group.rank)
     applied = {header.applied for header in headers}
     if len(applied) > 1:  # `synchronize_state` then ends with one more exchange

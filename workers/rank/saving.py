@@ -3,8 +3,7 @@
 Each rank writes one shard, and rank 0 publishes the manifest once all are complete. A save can span generations.
 Pinned checkpoints wait in save_queue.py, and checkpointer.py decides when to save.
 
-A replicated tensor is written only by the first position in the layout that holds it. A rank of an earlier release
-announces no tensors and skips none, so a mixed generation may write duplicates but never omits a tensor.
+A replicated tensor is written only by the first position in the layout that holds it.
 """
 
 import time
@@ -246,8 +245,6 @@ class Checkpointing:
         self.origins: Origins = {}
         self.duplicates: frozenset[str] = frozenset()
         """Replicated tensors that other ranks write in this generation."""
-        self._is_legacy = work.legacy_numerics
-        """Whether the publisher may run an earlier release, which knows neither frozen files nor abandoned saves."""
         self._saver = Saver(storage, self._published, channel.report_storage_error)
         self.saving = SaveScheduler(work.checkpoint, self._saver, page)
         self.blocked_seconds = 0.0
@@ -299,11 +296,10 @@ class Checkpointing:
 
     def resume_queue(self, headers: Sequence[Header], generation: int, rank: int) -> None:
         """Divide the pending saves among a new group. Raise StorageError, which restarts the job, if one is lost."""
-        announced = [header.pending or () for header in headers]
+        announced = [header.pending for header in headers]
         published = max(header.saved for header in headers)
         saves = list_unpublished(announced, published, start=max(header.applied for header in headers))
-        is_mixed = any(header.pending is None for header in headers)  # earlier releases join no queued save
-        incomplete = [each for each in saves if is_mixed or not can_complete(each, announced)]
+        incomplete = [each for each in saves if not can_complete(each, announced)]
         if incomplete:
             published = self._require_published(incomplete[-1])
             self.saving.take_published(published)
@@ -332,9 +328,6 @@ class Checkpointing:
         self, state: State, stable: frozenset[str], frozen: frozenset[str], extras: Json, plan: Plan, rank: int
     ) -> Save:
         """Return this rank's request to save the state. `extras` join the manifest's metadata."""
-        if self._is_legacy:
-            stable = frozenset()
-            frozen = frozenset()
         head = {
             "samples": self._sampling.samples_before(state.step),
             "ledger": state.ledger.hex(),

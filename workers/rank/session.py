@@ -82,8 +82,7 @@ class Session:
         if not plan.givers:
             self._select_partition(find_mesh(plan, rank))
         if plan.restore is not None and not self._rank_state.holds_state:
-            # Ranks of earlier releases verify the whole checkpoint, and do not repeat the restore if ranks disagree.
-            self._rank_state.load(plan, verify_all=self.work.legacy_numerics)
+            self._rank_state.load(plan, verify_all=False)
         if self._left_at is not None:
             # `detect` runs from the last applied step to the end of the generation, and includes the discarded step.
             # `decide` runs from then until this plan arrived.

@@ -53,8 +53,6 @@ class StepMonitor:
         """The event of a checked step that is applied after lasting spikes."""
         self.samples = ""
         """The samples that caused the anomaly, once they are known."""
-        self.is_shared = False
-        """Whether all members run a release that has fingerprints."""
         self._initial_weights: dict[str, int] = {}
         self._reading: StepReading | None = None
         self._headers: tuple[Header, ...] = ()
@@ -82,7 +80,6 @@ class StepMonitor:
         self._headers = headers
         self._records = records
         self.samples = ""
-        self.is_shared = all(header.contribution is not None for header in headers)
 
     def plan_control(self, step: int) -> int | None:
         """Return the earlier step whose batch must be recomputed before `step` is checked, or None."""
@@ -172,7 +169,7 @@ class StepMonitor:
         names = sorted(blocks)
         # Unlike `struct.pack`, `array` turns a loss that is too large for float32 into infinity.
         losses = array("f", [record.loss / (record.weight or 1) for record in self._records]).tobytes()
-        contributions = pack_digests(header.contribution or 0 for header in self._headers)
+        contributions = pack_digests(header.contribution for header in self._headers)
         schema = self._build_schema(tuple(names)) if self._headers[0].slots else None
         digests = [blocks[name] for name in names]
         is_from_device = model.device_gradients is not None

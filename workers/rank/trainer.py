@@ -1,7 +1,7 @@
 """The training loop of one generation. Audits, anomalies, evaluation and checkpoints are hooks (hooks.py).
 
 `Trainer._train` is the loop, and `Trainer._run_step` is one step. All members run the same collective operations in
-this order, and ranks of 0.3.0 share it:
+this order:
 
     before_step      TransportSwitch changes to HCCL once all members are ready; RungGate waits at a sweep's rung;
                      Auditor recomputes the next replica's micro-batches
@@ -51,7 +51,7 @@ from workers.compute.engine.passes import Clock
 from workers.compute.engine.step import Computed
 from workers.numerics.anomalies import find_missing_update
 from workers.numerics.mesh import find_groups
-from workers.numerics.metrics import check_finite_losses, check_nonzero_weight, collect_records
+from workers.numerics.metrics import check_nonzero_weight, collect_records
 from workers.numerics.voting import FaultAttribution
 from workers.rank.auditing import Auditor
 from workers.rank.checkpointer import Checkpointer, Guarantee
@@ -238,10 +238,6 @@ class Trainer:
         generation.report_committed_steps(totals.headers)
         records = collect_records(totals.headers)
         rank_state.step_monitor.begin(generation.plan, totals.headers, records)
-        # The AnomalyGuard handles a non-finite loss, unless some members run a release without fingerprints.
-        defers_loss_check = rank_state.step_monitor.is_shared or engine.model.may_overflow()
-        if not defers_loss_check:
-            check_finite_losses(index, records, generation.plan, generation.group.rank)
         if rank_state.work.anomaly.action == "fail":  # otherwise the loss is NaN, and the step is dropped
             check_nonzero_weight(index, totals.weight)
 
@@ -354,9 +350,7 @@ def _leave_if_planned(generation: Generation, hooks: Sequence[Hook], headers: tu
         return
     # The headers of a step's all-reduce predate its update. Those of a waiting hook are current.
     follows_update = count_committed_steps(headers) < rank_state.state.step
-    # Ranks of 0.3.0 leave a wait without an audit, so a generation that has any must do the same.
-    asks_hooks = follows_update or not rank_state.is_mixed
-    if asks_hooks and not all(hook.before_leave() for hook in hooks):
+    if not all(hook.before_leave() for hook in hooks):
         return
     if follows_update:  # only new headers show that all members have applied the step
         headers = generation.gather_headers()

@@ -141,11 +141,7 @@ class TransportSwitch(Hook):
 
     def _decide(self, size: int) -> None:
         """Choose the transport, and begin the set-up. Only conditions that all members share may skip the exchange."""
-        if self._generation.group.size == 1 or self._rank_state.work.device != "npu":
-            return
-        if self._rank_state.is_mixed:
-            self._refuse(Reason.of("transport_mixed"))
-        else:
+        if self._generation.group.size > 1 and self._rank_state.work.device == "npu":
             self._negotiate(size)
 
     def _negotiate(self, size: int) -> None:

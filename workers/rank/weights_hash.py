@@ -6,7 +6,6 @@ be connected to their holders.
 """
 
 import hashlib
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from math import prod
 
@@ -28,28 +27,26 @@ Holders = Mapping[str, tuple[int, Named]]
 """For each weight, the rank from which this one gets it, and its description."""
 
 
-def weights_sha256(  # noqa: PLR0913
-    state: State, group: Group, reduce: Reduce, header: Header, ranks: int, *, is_legacy: bool, zero_degree: int = 1
+def weights_sha256(
+    state: State, group: Group, reduce: Reduce, header: Header, ranks: int, *, zero_degree: int = 1
 ) -> str:
     """Return to every member of the group the hash of the weights, which the first `ranks` members hold together.
 
-    `is_legacy`: some members may run an earlier release, which expects one message per tensor. The moving
-    averages are on the first `ranks` × `zero_degree` members.
+    The moving averages are on the first `ranks` × `zero_degree` members.
     """
     if ranks * zero_degree == 1:
         return state.weights_sha256()
     total = hashlib.sha256()
-    limit = sys.maxsize if is_legacy else CHUNK_BYTES
     sources = _list_sources(group.rank, ranks, zero_degree)
     if group.rank == 0:
         holders = _find_holders(state, group, sources)
         _request_weights(group, sources, holders, sorted(holders))
         for name in sorted(holders):
             total.update(encode_hash_prefix(*holders[name][1]))
-            for chunk in _stream_weight(state, group, *holders[name], limit):
+            for chunk in _stream_weight(state, group, *holders[name]):
                 total.update(chunk)
     elif group.rank < ranks * zero_degree:
-        _serve_weights(state, group, sources, 0 if group.rank < ranks else group.rank % ranks, limit)
+        _serve_weights(state, group, sources, 0 if group.rank < ranks else group.rank % ranks)
     headers = reduce.gather_headers(msgspec.structs.replace(header, state=total.hexdigest().encode()))
     return headers[0].state.decode()
 
@@ -61,36 +58,36 @@ def _list_sources(rank: int, ranks: int, zero_degree: int) -> list[int]:
     return [*partitions, *zero_peers]
 
 
-def _serve_weights(state: State, group: Group, sources: Sequence[int], receiver: int, limit: int) -> None:
+def _serve_weights(state: State, group: Group, sources: Sequence[int], receiver: int) -> None:
     """Offer the weights of this rank and its sources, and send those that the receiver requests."""
     holders = _find_holders(state, group, sources)
     group.exchange({receiver: Outgoing(encode([named for _, named in holders.values()]))}, {})
     names = decode(list[str], group.exchange({}, {receiver: ()})[receiver].header)
     _request_weights(group, sources, holders, names)
     for name in names:
-        for chunk in _stream_weight(state, group, *holders[name], limit):
+        for chunk in _stream_weight(state, group, *holders[name]):
             group.exchange({receiver: Outgoing(b"", [chunk])}, {})
 
 
-def _split_weight(state: State, name: str, limit: int) -> Iterator[memoryview]:
-    """Yield the hashed bytes of a weight in chunks of `limit` bytes. A half-stored weight counts as float32."""
+def _split_weight(state: State, name: str) -> Iterator[memoryview]:
+    """Yield the hashed bytes of a weight in chunks of CHUNK_BYTES. A half-stored weight counts as float32."""
     flat = state.read(name).ravel()
     has_half_storage = name in state.half_stored
-    count = limit // (4 if has_half_storage else flat.itemsize)
+    count = CHUNK_BYTES // (4 if has_half_storage else flat.itemsize)
     for begin in range(0, max(flat.size, 1), count):
         values = flat[begin : begin + count]
         yield as_bytes(upcast(values, flat.dtype.name) if has_half_storage else values)
 
 
-def _stream_weight(state: State, group: Group, holder: int, named: Named, limit: int) -> Iterator[memoryview]:
-    """Yield the hashed bytes of a weight, receiving a remote one in messages of at most `limit` bytes."""
+def _stream_weight(state: State, group: Group, holder: int, named: Named) -> Iterator[memoryview]:
+    """Yield the hashed bytes of a weight, receiving a remote one in messages of at most CHUNK_BYTES."""
     name, dtype, shape = named
     if holder == group.rank:
-        yield from _split_weight(state, name, limit)
+        yield from _split_weight(state, name)
         return
     size = prod(shape) * np.dtype(dtype).itemsize
-    for begin in range(0, max(size, 1), limit):
-        buffers = [memoryview(bytearray(min(limit, size - begin)))]
+    for begin in range(0, max(size, 1), CHUNK_BYTES):
+        buffers = [memoryview(bytearray(min(CHUNK_BYTES, size - begin)))]
         copy_received(group.exchange({}, {holder: buffers})[holder], buffers)
         yield buffers[0]
 

@@ -49,9 +49,9 @@ class Device:
 
 def test_each_writer_downloads_its_share_and_no_stored_weight(storage):
     def save(step, devices):
-        fields = {"frozen": FROZEN, "balances_frozen": True}
+        count = len(devices)
         writers = enumerate(devices)
-        for saver in [begin(storage, each.tensors, step, writer=(at, len(devices)), **fields) for at, each in writers]:
+        for saver in [begin(storage, each.tensors, step, writer=(at, count), frozen=FROZEN) for at, each in writers]:
             saver.wait()
         assert devices[0].is_saved(storage, step)
         return [each.take_downloads() for each in devices]
@@ -63,9 +63,8 @@ def test_each_writer_downloads_its_share_and_no_stored_weight(storage):
 
 def test_a_large_frozen_weight_does_not_unbalance_the_trained_ones():
     sizes = {"table": 100, "left": 10, "right": 10}
-    saves = [Save("j", 1, 1, writer, 2, {}, frozen=frozenset({"table"}), balances_frozen=True) for writer in range(2)]
+    saves = [Save("j", 1, 1, writer, 2, {}, frozen=frozenset({"table"})) for writer in range(2)]
     assert [save.select_shard(sizes) for save in saves] == [["table", "left"], ["right"]]
-    assert Save("j", 1, 1, 1, 2, {}, frozen=frozenset({"table"})).select_shard(sizes) == ["left", "right"]
 
 
 @pytest.mark.parametrize("damage", [b"", b"x"], ids=["truncated", "overwritten"])

@@ -73,8 +73,7 @@ def test_an_interrupted_transfer_is_rolled_back(has_disk, monkeypatch, tmp_path)
     assert (allocated[0] < 500_000) == has_disk
 
 
-@pytest.mark.parametrize("is_legacy", [False, True])
-def test_the_hash_of_partitioned_weights_covers_a_tied_weight_once(is_legacy, monkeypatch):
+def test_the_hash_of_partitioned_weights_covers_a_tied_weight_once(monkeypatch):
     monkeypatch.setattr("workers.rank.weights_hash.CHUNK_BYTES", 48)
     whole = {"a": np.arange(35.0).reshape(5, 7), "b": np.array(2), "c": np.zeros(0), "tied": np.arange(12)}
 
@@ -83,7 +82,7 @@ def test_the_hash_of_partitioned_weights_covers_a_tied_weight_once(is_legacy, mo
         state = State({name: whole[name] for name in names}, names)
         ranges = tuple((member.begin, member.end) for member in rank.plan.members)
         tree = TreeReduce(group, LAYOUT, ranges, aligned_zeros(LAYOUT.size))
-        return weights_sha256(state, group, tree, Header(0, 0, 1, False, b"", ()), 2, is_legacy=is_legacy)
+        return weights_sha256(state, group, tree, Header(0, 0, 1, False, b"", ()), 2)
 
     with members(2) as ranks:
         assert together(ranks, act) == [sha256_of(whole)] * 2
@@ -100,7 +99,7 @@ def test_the_hash_covers_the_averages_of_all_optimizer_shards_over_the_links_of_
         ranges = tuple((member.begin, member.end) for member in rank.plan.members)
         tree = TreeReduce(group, LAYOUT, ranges, aligned_zeros(LAYOUT.size))
         linked = Mock(rank=group.rank, exchange=Mock(wraps=group.exchange))
-        found = weights_sha256(state, linked, tree, Header(0, 0, 1, False, b"", ()), 2, is_legacy=False, zero_degree=2)
+        found = weights_sha256(state, linked, tree, Header(0, 0, 1, False, b"", ()), 2, zero_degree=2)
         return found, {peer for call in linked.exchange.call_args_list for peers in call.args for peer in peers}
 
     with members(4, layout=Layout(stages=2, optimizer=2)) as ranks:

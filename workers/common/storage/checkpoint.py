@@ -59,15 +59,12 @@ class Save:
     """The weights that are expected to be equal in all checkpoints of the job."""
     repeats: int | None = None
     """The generation of an earlier attempt, which may still succeed."""
-    balances_frozen: bool = False
-    """Whether frozen and other tensors are divided separately, which the ranks of 0.3.0 and earlier do not."""
 
     def select_shard(self, sizes: Mapping[str, int]) -> list[str]:
         """Return the tensors that this writer saves, of those that its rank holds."""
         index, count = self.share or (self.writer, self.writers)
-        frozen = {name: size for name, size in sizes.items() if self.balances_frozen and name in self.frozen}
+        frozen = {name: size for name, size in sizes.items() if name in self.frozen}
         others = {name: size for name, size in sizes.items() if name not in frozen}
-        # Duplicates are dropped after the assignment, which must match that of ranks running an earlier release.
         assigned = *assign(frozen, count)[index], *assign(others, count)[index]
         return [name for name in assigned if name not in self.duplicates]
 

@@ -68,11 +68,11 @@ class Header(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The digest of each reduced gradient of step `squares_of`."""
     is_finite: bool = True
     """Whether these gradients may be applied."""
-    contribution: int | None = None
-    """In an all-reduce, the digest of the rank's partial sums. None from a release without fingerprints."""
+    contribution: int = 0
+    """In an all-reduce, the digest of the rank's partial sums."""
     slots: bytes = b""
     """The names of these sums, in a generation's first step."""
     weights: dict[str, int] = {}
     """The digests of the initial weights, in step 1."""
-    pending: tuple[PendingSave, ...] | None = None
-    """The rank's pending saves, when a generation begins. None from releases up to 0.3.0."""
+    pending: tuple[PendingSave, ...] = ()
+    """The rank's pending saves, when a generation begins."""
