@@ -52,6 +52,7 @@ def family_of(host: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in host else socket.AF_INET
 
 
+KEEPALIVE_SECONDS = 1
 SILENCE_SECONDS = 5.0
 """A machine that has not acknowledged anything for this long cannot be reached."""
 TCP_INFO = struct.Struct("=xxBB52xI")
@@ -59,10 +60,10 @@ TCP_INFO = struct.Struct("=xxBB52xI")
 
 
 def keep_alive(sock: socket.socket) -> None:
-    """Enable TCP keepalive with a one-second interval."""
+    """Enable TCP keepalive."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
-        sock.setsockopt(socket.IPPROTO_TCP, option, 1)
+        sock.setsockopt(socket.IPPROTO_TCP, option, KEEPALIVE_SECONDS)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 100)  # `is_silent` notices it sooner, and gives a reason
 
 

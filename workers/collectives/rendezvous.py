@@ -96,13 +96,18 @@ class _Rendezvous:
                 del self.retry_at[peer]
                 if peer not in self.links:
                     self._dial(peer)
-            for peer, when in self.give_up_at.items():
-                if now >= when:
-                    why = Reason.of("heard_unreached", seconds=f"{CONNECT_TIMEOUT_SECONDS:g}")
-                    raise PeerLost(peer, why, is_cut=True)
             due = min([deadline, *self.retry_at.values(), *self.give_up_at.values()])
-            for key, _ in self.selector.select(max(0.0, due - time.monotonic())):
+            polled_at = time.monotonic()
+            for key, _ in self.selector.select(max(0.0, due - polled_at)):
                 self._serve(key.fileobj)
+            self._refuse_unreached(polled_at)
+
+    def _refuse_unreached(self, polled_at: float) -> None:
+        """Raise PeerLost for a timeout that had expired before the last poll, so that a pause here blames no peer."""
+        for peer, when in self.give_up_at.items():
+            if when <= polled_at:
+                why = Reason.of("heard_unreached", seconds=f"{CONNECT_TIMEOUT_SECONDS:g}")
+                raise PeerLost(peer, why, is_cut=True)
 
     def _serve(self, ready: Any) -> None:
         if ready is self.abort_signal.reader:

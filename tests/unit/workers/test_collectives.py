@@ -1,6 +1,7 @@
 """Bitwise-reproducible all-reduce and prompt peer loss detection over loopback."""
 
 import secrets
+import select
 import socket
 import threading
 import time
@@ -16,6 +17,7 @@ import pytest
 
 from tests.eventually import eventually
 from tests.messages import pattern
+from workers.collectives import rendezvous
 from workers.collectives.group import Group, Outgoing
 from workers.collectives.links import AbortSignal, Listener, listen
 from workers.collectives.memory import SharedMemory
@@ -248,6 +250,30 @@ def test_dead_member_ends_the_rendezvous_immediately() -> None:
         results = together(ranks[1:], lambda rank, group: "formed")
     assert all(isinstance(item, PeerLost) for item in results), results
     assert time.monotonic() - began < LIMIT.total_seconds() / 2
+
+
+def test_a_member_that_is_paused_while_it_connects_blames_no_peer(monkeypatch: pytest.MonkeyPatch) -> None:
+    dial = rendezvous._Rendezvous._dial
+
+    def dial_and_pause(self: Any, peer: int) -> None:
+        dial(self, peer)
+        self.give_up_at[peer] -= rendezvous.CONNECT_TIMEOUT_SECONDS
+        select.select([], [*self.dialled, *self.probes], [], LIMIT.total_seconds())  # the kernel connects meanwhile
+
+    monkeypatch.setattr(rendezvous._Rendezvous, "_dial", dial_and_pause)
+    with members(2) as ranks:
+        assert together(ranks, lambda rank, group: group.size) == [2, 2]
+
+
+def test_a_peer_that_accepts_no_connection_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rendezvous, "CONNECT_TIMEOUT_SECONDS", 0.05)
+    with members(2) as ranks:
+        server = ranks[0].listener.socket
+        server.listen(0)
+        with socket.create_connection(server.getsockname()):  # the kernel drops further requests
+            select.select([server], [], [], LIMIT.total_seconds())
+            with pytest.raises(PeerLost, match=pattern("heard_unreached")):
+                form_group(ranks[1].plan, 1, ranks[1].listener, LIMIT)
 
 
 def test_wakeup_interrupts_a_rendezvous_blocked_by_a_stopped_member() -> None:
