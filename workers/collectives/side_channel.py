@@ -41,12 +41,23 @@ def all_gather(group: Group, value: Value, kind: type[Value]) -> list[Value]:
     """Return all members' values in rank order, by dissemination, for which a grid has the connections."""
     gathered = [encode(value)]
     for offsets in distances(group.size):
-        receivers = [(group.rank + offset) % group.size for offset in offsets]
-        senders = [(group.rank - offset) % group.size for offset in offsets]
-        received = group.exchange(dict.fromkeys(receivers, Outgoing(encode(gathered))), dict.fromkeys(senders, ()))
-        for offset, sender in zip(offsets, senders, strict=True):
-            gathered += decode(list[bytes], received[sender].header)[: group.size - offset]
+        for offset, message in zip(offsets, _disseminate(group, offsets, encode(gathered)), strict=True):
+            gathered += decode(list[bytes], message)[: group.size - offset]
     return [decode(kind, gathered[(group.rank - rank) % group.size]) for rank in range(group.size)]
+
+
+def _disseminate(group: Group, offsets: Sequence[int], message: bytes) -> list[bytes]:
+    """Send a message to the ranks that are `offsets` ahead, and return those of the ranks that are as far behind."""
+    receivers = [(group.rank + offset) % group.size for offset in offsets]
+    senders = [(group.rank - offset) % group.size for offset in offsets]
+    received = group.exchange(dict.fromkeys(receivers, Outgoing(message)), dict.fromkeys(senders, ()))
+    return [received[sender].header for sender in senders]
+
+
+def gather_communicators(group: Group, own: Sequence[Ranks]) -> list[Ranks]:
+    """Return all members' communicators. Only its first rank sends each, or the messages would grow with ranks²."""
+    rooted = tuple(ranks for ranks in own if ranks[0] == group.rank)
+    return [ranks for each in all_gather(group, rooted, tuple[Ranks, ...]) for ranks in each]
 
 
 def schedule_rounds(communicators: Iterable[Ranks]) -> list[list[Ranks]]:
@@ -68,9 +79,15 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True):
     awaits_transfer: bool
 
 
-def has_stalled(heartbeats: Sequence[Heartbeat]) -> bool:
-    """Return whether a transfer does not end although no member has anything else to do."""
-    return all(each.is_blocked for each in heartbeats) and any(each.awaits_transfer for each in heartbeats)
+def agree_on_stall(group: Group, heartbeat: Heartbeat) -> bool:
+    """Return to all members whether a transfer does not end although none has anything else to do.
+
+    Each round merges the heartbeats, so a message has the same size for any number of members.
+    """
+    for offsets in distances(group.size):
+        known = [heartbeat, *(decode(Heartbeat, each) for each in _disseminate(group, offsets, encode(heartbeat)))]
+        heartbeat = Heartbeat(all(each.is_blocked for each in known), any(each.awaits_transfer for each in known))
+    return heartbeat.is_blocked and heartbeat.awaits_transfer
 
 
 class BlockedClock:

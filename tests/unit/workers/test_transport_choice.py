@@ -5,7 +5,14 @@ from itertools import chain
 import pytest
 from msgspec.structs import replace
 
-from workers.collectives.side_channel import BlockedClock, Heartbeat, has_stalled, schedule_rounds
+from tests.unit.workers.test_collectives import members, together
+from workers.collectives.side_channel import (
+    BlockedClock,
+    Heartbeat,
+    agree_on_stall,
+    gather_communicators,
+    schedule_rounds,
+)
 from workers.common.messages.reason import Reason, kind_of, kinds_in
 from workers.common.wire.protocol import Layout, Member, Plan
 from workers.compute.transport.hccl_library import RECEIVE, SEND, split_group_call
@@ -84,11 +91,22 @@ def test_a_member_is_blocked_only_if_it_neither_works_nor_ends_a_transfer():
 
 
 def test_a_transfer_has_stalled_only_if_all_members_are_blocked():
-    awaiting = Heartbeat(is_blocked=True, awaits_transfer=True)
-    blocked = Heartbeat(is_blocked=True, awaits_transfer=False)
-    assert has_stalled([awaiting, blocked])
-    assert not has_stalled([awaiting, Heartbeat(is_blocked=False, awaits_transfer=False)])
-    assert not has_stalled([blocked, blocked])
+    """With ten members, some learn of a heartbeat only through others."""
+
+    def agree(rank, group):
+        cases = [(True, rank.rank == 3), (rank.rank != 4, rank.rank == 3), (True, False)]
+        return [agree_on_stall(group, Heartbeat(*case)) for case in cases]
+
+    with members(10) as ranks:
+        assert together(ranks, agree) == [[True, False, False]] * 10
+
+
+def test_each_communicator_is_sent_once():
+    def gather(rank, group):
+        return gather_communicators(group, list_communicators(rank.plan, rank.rank))
+
+    with members(4, layout=Layout(stages=2)) as ranks:
+        assert together(ranks, gather) == [[(0, 1), (0, 2), (1, 0), (1, 3), (2, 3), (3, 2)]] * 4
 
 
 def test_a_large_group_call_is_split_at_the_same_items_on_both_sides():

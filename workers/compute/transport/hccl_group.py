@@ -18,11 +18,11 @@ from workers.collectives.links import AbortSignal, Listener
 from workers.collectives.side_channel import (
     HEARTBEAT_SECONDS,
     BlockedClock,
-    Heartbeat,
     Ranks,
+    agree_on_stall,
     all_gather,
     form_side_channel,
-    has_stalled,
+    gather_communicators,
     schedule_rounds,
 )
 from workers.common.errors import DeviceUnusable, HcclError, PeerLost, StepAborted, WorkerError
@@ -183,8 +183,7 @@ class HcclGroup:
         while any(each._closer.is_alive() for each in earlier):  # set-ups must not overlap, and share device memory
             self._pause(side, 10 * POLL_SECONDS)
         has_group_calls = all(all_gather(side, cann.supports_group_calls(self._chip_family), bool))
-        wanted = all_gather(side, self._communicators, tuple[Ranks, ...])
-        for communicators in schedule_rounds(ranks for each in wanted for ranks in each):
+        for communicators in schedule_rounds(gather_communicators(side, self._communicators)):
             ranks = next((ranks for ranks in communicators if side.rank in ranks), ())
             with self._initializing():
                 is_root = ranks[:1] == (side.rank,)
@@ -242,7 +241,7 @@ class HcclGroup:
         while not self._is_stopped.wait(HEARTBEAT_SECONDS):
             worked_seconds = time.perf_counter() - supervision.group.waiting
             heartbeat = clock.sample(worked_seconds, supervision.awaited, supervision.pending_bytes)
-            if has_stalled(all_gather(side, heartbeat, Heartbeat)):
+            if agree_on_stall(side, heartbeat):
                 stall = Reason.of("hccl_stalled", seconds=f"{clock.timeout_seconds:g}")
                 self.failure = Reason.of("hccl_broken", why=stall)
                 raise PeerLost(side.rank, self.failure)
