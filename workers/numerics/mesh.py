@@ -5,9 +5,10 @@ optimizer shard and the replica. A replica is a group of ranks that together hol
 position is a rank's index within its replica.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cached_property
 
-from workers.common.wire.protocol import Layout, Plan
+from workers.common.wire.protocol import Layout, Member, Plan
 from workers.numerics.schedules import count_virtual_stages
 
 
@@ -53,7 +54,7 @@ class Mesh:
         return self.layout.speeds[stage * self.layout.tensor : (stage + 1) * self.layout.tensor]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class RankGroups:
     """A rank's micro-batches and communication groups in one generation."""
 
@@ -65,8 +66,6 @@ class RankGroups:
     """The ranks with the same model partition and optimizer shard, which can copy state from each other."""
     zero_group: tuple[int, ...]
     """The optimizer sharding (ZeRO-1) group."""
-    ranges: tuple[tuple[int, int], ...]
-    """The micro-batches of each rank in the data-parallel group."""
     tp_group: tuple[int, ...]
     """The tensor-parallel group."""
     pp_group: tuple[int, ...]
@@ -79,6 +78,12 @@ class RankGroups:
     """Whether this rank reports the losses and metrics of the micro-batches that it computes."""
     weight_group: tuple[int, ...]
     """The weight sharding (ZeRO-3) group."""
+    members: tuple[Member, ...] = field(repr=False)
+
+    @cached_property
+    def ranges(self) -> tuple[tuple[int, int], ...]:
+        """The micro-batches of each rank in the data-parallel group. Lazy, because `peers_of` does not need it."""
+        return tuple((self.members[other].begin, self.members[other].end) for other in self.dp_group)
 
 
 def find_groups(plan: Plan, rank: int) -> RankGroups:
@@ -96,13 +101,13 @@ def find_groups(plan: Plan, rank: int) -> RankGroups:
         dp_group=dp_group,
         state_peers=tuple(ranks[mesh.mesh_position :: layout.ranks]),
         zero_group=along(mesh.optimizer_rank, layout.optimizer, layout.network),
-        ranges=tuple((plan.members[other].begin, plan.members[other].end) for other in dp_group),
         tp_group=along(mesh.tensor_rank, layout.tensor, 1),
         pp_group=pipeline,
         before=pipeline[mesh.stage - 1],
         after=pipeline[(mesh.stage + 1) % layout.stages],
         reports_loss=rank == pipeline[-1] and mesh.tensor_rank == 0,
         weight_group=along(mesh.weight_rank, layout.weights, layout.tensor),
+        members=plan.members,
     )
 
 

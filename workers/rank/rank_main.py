@@ -137,7 +137,7 @@ def run(channel: HostChannel, work: Work) -> None:
     session = Session(work, prepared, channel, storage, page)
     del prepared  # the session frees it after a layout change
     plan = session.wait_plan(0)
-    while not _run_generation(session, plan, listener, channel):
+    while not run_generation(session, plan, listener, channel):
         plan = session.wait_plan(plan.generation)
 
 
@@ -153,7 +153,7 @@ def mark_step_rules(digests: dict[str, str], work: Work, *, has_scaler: bool) ->
     return digests | {name: f"{digests[name]}, step rules {version}" for name in marked}
 
 
-def _run_generation(session: "Session", plan: Plan, listener: "Listener", channel: HostChannel) -> bool:
+def run_generation(session: "Session", plan: Plan, listener: "Listener", channel: HostChannel) -> bool:
     """Train in one generation. Return whether this rank is done with the job."""
     if not plan.needs(session.work.host):
         session.leave(plan)
