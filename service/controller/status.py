@@ -39,9 +39,10 @@ class StatusWriter:
         if _awaits_first_report(snapshot, seen):
             return
         rows = _rank_rows(snapshot, seen)
-        if self._ranks.get(snapshot.job.id) != rows:
-            self._jobs.show_ranks(snapshot.job.id, rows)
-            self._ranks[snapshot.job.id] = rows
+        shown = self._ranks.pop(snapshot.job.id, None)  # after a failed write, the stored rows are unknown
+        if shown != rows:
+            self._jobs.show_ranks(snapshot.job.id, rows, shown)
+        self._ranks[snapshot.job.id] = rows
 
     def show_nodes(self, capacity: Capacity, now: datetime) -> None:
         """Publish node status. Resource usage changes too often to trigger a write by itself."""

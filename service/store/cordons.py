@@ -62,7 +62,7 @@ class CordonStore(Repository):
                 connection.execute(sa.delete(t.cordons).filter_by(node=item.node, kind=item.kind))
 
     def list_host_outcomes(self, now: datetime) -> tuple[HostOutcome, ...]:
-        """Return the hosts of all jobs that lost one within the last hour.
+        """Return the outcomes on each node of all jobs that lost a host within the last hour.
 
         Losses before a node's last cordon was lifted do not count, nor do those that a drill may have caused.
         """
@@ -75,7 +75,7 @@ class CordonStore(Repository):
         wanted = sa.select(t.hosts.c.job, t.hosts.c.node, t.hosts.c.fault, t.hosts.c.lost_at, since.c.at)
         wanted = wanted.select_from(t.hosts.outerjoin(since, since.c.node == t.hosts.c.node))
         with reading(self._engine) as connection:
-            rows = connection.execute(wanted.where(t.hosts.c.job.in_(recent), is_real)).all()
+            rows = connection.execute(wanted.where(t.hosts.c.job.in_(recent), is_real).distinct()).all()
         return tuple(
             HostOutcome(row.job, row.node, row.fault if _counts_against_node(row.lost_at, row.at, now) else "")
             for row in rows

@@ -25,6 +25,7 @@ from service.store.last_events import TROUBLE_PARTS
 from service.store.lease import writing_as_leader
 from service.store.repository import lock_job_if_exists
 from service.store.rows import (
+    Row,
     columns_of,
     generation_from,
     host_from,
@@ -64,6 +65,7 @@ GENERATIONS = (
 )
 IS_EXISTING_HOST = (t.hosts.c.job == OF) & (t.hosts.c.state != HostState.GONE.value)
 HOSTS = sa.select(t.hosts).where(IS_EXISTING_HOST).order_by(t.hosts.c.number)
+UPDATE_HOST = sa.update(t.hosts).where(t.hosts.c.job == OF, t.hosts.c.number == sa.bindparam("host"))
 DRAINED = sa.select(t.hosts.c.drained).where(t.hosts.c.job == OF, t.hosts.c.number == sa.bindparam("host"))
 DRILLED_GENERATIONS = sa.select(t.strikes.c.generation).where(t.strikes.c.job == OF)
 LAST_RESUME_EVENT = (
@@ -163,18 +165,20 @@ class JobStore:
             ]
             for generation in written:
                 self._put_generation(connection, job, generation, old)
-            known = {host.number: host for host in old.hosts}
-            for host in decision.hosts:
-                self._put_host(connection, job, host, known.get(host.number))
-                if host.state is HostState.GONE:  # snapshots omit such hosts, so this happens once for each
-                    record_host_usage(connection, decision.job, host, now)
+            has_same_hosts = decision.hosts == old.hosts
+            if not has_same_hosts:
+                _put_hosts(connection, job, decision.hosts, old.hosts)
+                # Snapshots omit the hosts that are gone, so each is recorded once.
+                gone = [host for host in decision.hosts if host.state is HostState.GONE]
+                record_host_usage(connection, decision.job, gone, now)
             _add_events(connection, job, decision.job.generation, decision.events, now)
             if decision.job.phase.is_terminal:  # the job will not be reconciled again
                 connection.execute(sa.delete(t.ranks).where(t.ranks.c.job == job))
                 if not old.job.phase.is_terminal:
                     enqueue_job_end(connection, decision.job, now)
             first = min((item.number for item in written), default=old.last + 1)
-            return _load(connection, job, [item for item in before.generations if item.number < first])
+            unchanged = [item for item in before.generations if item.number < first]
+            return _load(connection, job, unchanged, old.hosts if has_same_hosts else None)
 
     def _update_job(self, connection: Connection, before: Versioned, decision: Decision, now: datetime) -> None:
         table = t.jobs
@@ -195,17 +199,6 @@ class JobStore:
         else:
             connection.execute(sa.insert(t.generations).values(**row))
 
-    def _put_host(self, connection: Connection, job: str, host: Host, known: Host | None) -> None:
-        if host == known:
-            return
-        row = row_of_host(job, host)
-        if known is None:
-            name = sa.select(t.nodes.c.name).where(t.nodes.c.id == host.node).scalar_subquery()
-            connection.execute(sa.insert(t.hosts).values(node_name=name, **row))
-        else:
-            where = (t.hosts.c.job == job, t.hosts.c.number == host.number)
-            connection.execute(sa.update(t.hosts).where(*where).values(**row))
-
     def add_events(self, job: str, generation: int, events: Sequence[Event], now: datetime) -> None:
         """Add events that do not come with a decision, such as a divergence. Those of a deleted job are dropped."""
         if not events:
@@ -214,10 +207,15 @@ class JobStore:
             if lock_job_if_exists(connection, job):
                 _add_events(connection, job, generation, events, now)
 
-    def show_ranks(self, job: str, ranks: Sequence[RankRow]) -> None:
-        """Replace a job's rank status rows."""
+    def show_ranks(self, job: str, ranks: Sequence[RankRow], shown: Sequence[RankRow] | None = None) -> None:
+        """Replace a job's rank status rows. Given the stored ones in `shown`, write only those that differ."""
+        outdated = sa.delete(t.ranks).where(t.ranks.c.job == job)
+        if shown is not None:
+            unchanged = set(shown).intersection(ranks)
+            ranks = [rank for rank in ranks if rank not in unchanged]
+            outdated = outdated.where(t.ranks.c.host.in_([rank.host for rank in shown if rank not in unchanged]))
         with writing_as_leader(self._engine, self.term) as connection:
-            connection.execute(sa.delete(t.ranks).where(t.ranks.c.job == job))
+            connection.execute(outdated)
             if ranks:
                 rows = [{name: getattr(rank, name) for name in RankRow.__slots__} | {"job": job} for rank in ranks]
                 connection.execute(sa.insert(t.ranks), rows)
@@ -239,18 +237,8 @@ class JobStore:
         """Replace the node status rows. `usage` holds each job's resource usage, by node."""
         with writing_as_leader(self._engine, self.term) as connection:
             connection.execute(sa.delete(t.nodes))
-            for node in nodes:
-                values = {
-                    "id": node.id,
-                    "name": node.name,
-                    "total": dict(node.total),
-                    "is_alive": node.is_alive,
-                    "leaves_by": node.notice.by if node.notice else None,
-                    "labels": dict(node.labels),
-                    "devices": msgspec.to_builtins(node.devices),
-                    "usage": dict((usage or {}).get(node.id, {})),
-                }
-                connection.execute(sa.insert(t.nodes).values(seen=now, **values, **columns_of("closed", node.closed)))
+            if rows := [_row_of_node(node, (usage or {}).get(node.id, {}), now) for node in nodes]:
+                connection.execute(sa.insert(t.nodes), rows)
 
     def gone_hosts(self, jobs: Collection[str]) -> dict[tuple[str, int], str]:
         """Return the node of each host of these jobs that is gone, by its job and number."""
@@ -261,14 +249,43 @@ class JobStore:
             return gone | find_deleted_hosts(connection, jobs)
 
 
-def _load(connection: Connection, job: str, known: Sequence[Generation] = ()) -> Versioned:
-    """Load a job's rows. `known` holds leading generations that need no reload."""
+def _put_hosts(connection: Connection, job: str, hosts: Sequence[Host], stored: Sequence[Host]) -> None:
+    """Insert the new hosts and update the changed ones, with one statement each."""
+    known = {host.number: host for host in stored}
+    if new := [host for host in hosts if host.number not in known]:
+        nodes = sa.select(t.nodes.c.id, t.nodes.c.name).where(t.nodes.c.id.in_({host.node for host in new}))
+        names = {row.id: row.name for row in connection.execute(nodes)}
+        rows = [row_of_host(job, host) | {"node_name": names.get(host.node)} for host in new]
+        connection.execute(sa.insert(t.hosts), rows)
+    if changed := [host for host in hosts if host.number in known and host != known[host.number]]:
+        connection.execute(UPDATE_HOST, [row_of_host(job, host) | {"of": job, "host": host.number} for host in changed])
+
+
+def _row_of_node(node: Node, usage: Usage, now: datetime) -> Row:
+    return columns_of("closed", node.closed) | {
+        "id": node.id,
+        "name": node.name,
+        "total": dict(node.total),
+        "is_alive": node.is_alive,
+        "leaves_by": node.notice.by if node.notice else None,
+        "labels": dict(node.labels),
+        "devices": msgspec.to_builtins(node.devices),
+        "usage": dict(usage),
+        "seen": now,
+    }
+
+
+def _load(
+    connection: Connection, job: str, known: Sequence[Generation] = (), hosts: tuple[Host, ...] | None = None
+) -> Versioned:
+    """Load a job's rows, except for the leading generations in `known`, and the hosts if they are given."""
     parameters = {"of": job}
     row = connection.execute(JOB, parameters).mappings().one()
     first_unknown = known[-1].number + 1 if known else 0
     rest = connection.execute(GENERATIONS, parameters | {"first": first_unknown}).mappings()
     loaded = (*known, *(generation_from(item) for item in rest))
-    hosts = tuple(host_from(item) for item in connection.execute(HOSTS, parameters).mappings())
+    if hosts is None:
+        hosts = tuple(host_from(item) for item in connection.execute(HOSTS, parameters).mappings())
     current = next((item for item in reversed(loaded) if item.number == row["generation"]), None)
     planned = next((item for item in loaded if item.number > row["generation"] and item.state is PLANNED), None)
     drilled = set(connection.scalars(DRILLED_GENERATIONS, parameters))
@@ -311,4 +328,4 @@ def _add_events(connection: Connection, job: str, generation: int, events: Itera
         if item.kind == "NOTE" and _has_event(connection, job, item):
             continue
         values = {"job": job, "generation": generation, "at": now, "kind": item.kind}
-        connection.execute(sa.insert(t.events).values(**values, **columns_of("text", item.text)))
+        connection.execute(sa.insert(t.events), values | columns_of("text", item.text))

@@ -5,7 +5,7 @@ A host reserves one rank's resources from its launch until it is gone. Gone host
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import chain
@@ -163,22 +163,33 @@ class UsageStore:
         return dict(means)
 
 
-def record_host_usage(connection: Connection, job: Job, host: Host, now: datetime) -> None:
-    """Record a host's reservation, in the transaction that marks the host as gone."""
-    stored = sa.select(LAUNCHED_AT).where(t.hosts.c.job == job.id, t.hosts.c.number == host.number)
-    until = host.lost_at if host.fault == "PREEMPTED" and host.lost_at else now  # excludes the service's downtime
-    started = (host.wanted_at or connection.scalar(stored) or now).timestamp()
-    ended = until.timestamp()
-    if ended <= started:  # the clock was set back
-        return
+def record_host_usage(connection: Connection, job: Job, hosts: Iterable[Host], now: datetime) -> None:
+    """Record the reservations of hosts, in the transaction that marks them as gone."""
+    by_end: dict[float, dict[int, float]] = defaultdict(dict)
+    for host in hosts:
+        started = (host.wanted_at or _load_launch_time(connection, job.id, host.number) or now).timestamp()
+        until = host.lost_at if host.fault == "PREEMPTED" and host.lost_at else now  # excludes the service's downtime
+        if until.timestamp() > started:  # otherwise the clock was set back
+            by_end[until.timestamp()][host.number] = started
+    for ended, starts in sorted(by_end.items()):
+        _record_intervals(connection, job, starts, ended)
+
+
+def _load_launch_time(connection: Connection, job: str, host: int) -> datetime | None:
+    return connection.scalar(sa.select(LAUNCHED_AT).where(t.hosts.c.job == job, t.hosts.c.number == host))
+
+
+def _record_intervals(connection: Connection, job: Job, starts: Mapping[int, float], ended: float) -> None:
+    """Record the reservations of hosts that ended together, given their start times by host number."""
     # The shared lock excludes a concurrent change of the half-life.
     half_life = connection.execute(sa.select(t.scheduler.c.half_life).with_for_update(read=True)).scalar_one()
-    row = {"job": job.id, "host": host.number, "job_name": job.spec.name, "team": job.team, "owner": job.owner}
+    shared = {"job": job.id, "job_name": job.spec.name, "team": job.team, "owner": job.owner, "ended": ended}
+    rows = [shared | {"host": host, "started": started} for host, started in starts.items()]
+    seconds = sum(ended - started for started in starts.values())
+    weight = sum(_weigh_interval(started, ended, ended, half_life) for started in starts.values())
     for resource, amount in job.spec.resources.wanted().items():
-        reserved = {"resource": resource, "amount": amount, "started": started, "ended": ended}
-        connection.execute(records.insert(), row | reserved)
-        mean = amount * _weigh_interval(started, ended, ended, half_life)
-        _add_to_total(connection, (job.team, job.owner, resource), amount * (ended - started), mean, ended, half_life)
+        connection.execute(records.insert(), [row | {"resource": resource, "amount": amount} for row in rows])
+        _add_to_total(connection, (job.team, job.owner, resource), amount * seconds, amount * weight, ended, half_life)
 
 
 def recompute_means(connection: Connection, half_life: float) -> None:
