@@ -2,6 +2,7 @@
 
 import threading
 from collections import defaultdict
+from collections.abc import Container
 from datetime import timedelta
 
 from service.cluster.names import HostName
@@ -40,11 +41,18 @@ class Observations:
         with self._changed:
             return dict(self._seen.get(job, {}))
 
-    def forget(self, job: str) -> None:
-        """Drop the observations of a job's dead hosts."""
+    def count(self, job: str) -> int:
+        """Return the number of a job's observed hosts."""
+        with self._changed:
+            return len(self._seen.get(job, ()))
+
+    def forget(self, job: str, keep: Container[int] = ()) -> None:
+        """Drop the observations of a job's dead hosts, except for the numbers in `keep`."""
         with self._changed:
             seen = self._seen.pop(job, {})
-            if left := [number for number, observed in seen.items() if not isinstance(observed, Dead)]:
+            if left := [
+                number for number, observed in seen.items() if number in keep or not isinstance(observed, Dead)
+            ]:
                 self._seen[job] = {number: seen[number] for number in left}
 
     def wait(self, limit: timedelta) -> frozenset[str]:

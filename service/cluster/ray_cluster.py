@@ -8,7 +8,7 @@ import contextlib
 import re
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
@@ -45,6 +45,8 @@ from workers.host.process import folder_of, mark_of
 
 REPORT_WAIT_SECONDS = 0.5
 """Long-poll duration of a report call. If nothing changes, the response carries only the training progress."""
+MAX_REPORTS_PER_SECOND = 256
+"""The routine report calls of one job. Each costs the controller CPU time, so a larger job has longer polls."""
 UNREACHABLE_SECONDS = 2.5
 """Additional wait after the long poll before a host counts as unreachable (not necessarily dead)."""
 UNRESPONSIVE_AFTER_CALLS = 3
@@ -66,6 +68,11 @@ def connect(address: str) -> None:
     ray.init(address=address, namespace=NAMESPACE, log_to_driver=False, logging_level="ERROR")
 
 
+def choose_report_wait(hosts: int) -> float:
+    """Return the long-poll duration for a job with this many hosts, in seconds. An update ends a poll at once."""
+    return max(REPORT_WAIT_SECONDS, hosts / MAX_REPORTS_PER_SECOND)
+
+
 class RayCluster:
     """The `Cluster` backed by the connected Ray cluster. Only the lease holder may use it."""
 
@@ -76,7 +83,9 @@ class RayCluster:
         self._placements: dict[HostName, str] = {}
         """The node of each host that this controller launched, which may be lost before the host reports."""
         self._ending: set[HostName] = set()
-        self._commands_in_flight: set[tuple[HostName, Command]] = set()
+        self._commands_in_flight: set[tuple[HostName, bytes]] = set()
+        self._last_command: tuple[Command | None, bytes] = None, b""
+        """The latest command and its encoding. All hosts get the same plan, which lists all of them."""
         self._lock = threading.Lock()
         self._is_closed = threading.Event()
         # Separate, large pools: each attempt to terminate a host on an unresponsive node blocks for a minute.
@@ -137,7 +146,7 @@ class RayCluster:
         """See Cluster.end."""
         with self._lock:
             # The caller may not know yet that the host is being ended, or has been.
-            if name in self._ending or self._is_cleaned_up(name):
+            if self._is_terminated(name):
                 return
             self._ending.add(name)
         self._termination_pool.submit(self._end, name, node)
@@ -145,10 +154,13 @@ class RayCluster:
     def send_command(self, name: HostName, command: Command) -> None:
         """See Cluster.send_command."""
         with self._lock:
-            if (name, command) in self._commands_in_flight:
+            if command is not self._last_command[0]:
+                self._last_command = command, encode(command)
+            data = self._last_command[1]
+            if (name, data) in self._commands_in_flight:
                 return  # already in flight: a duplicate would only occupy another thread
-            self._commands_in_flight.add((name, command))
-        self._command_pool.submit(self._send_command, name, command)
+            self._commands_in_flight.add((name, data))
+        self._command_pool.submit(self._send_command, name, data)
 
     def strike(self, name: HostName, fault: str) -> str:
         """See Cluster.strike."""
@@ -186,9 +198,9 @@ class RayCluster:
         """See Cluster.wait."""
         return self._observations.wait(limit)
 
-    def forget(self, job: str) -> None:
+    def forget(self, job: str, keep: Container[int] = ()) -> None:
         """See Cluster.forget."""
-        self._observations.forget(job)
+        self._observations.forget(job, keep)
 
     def close(self) -> None:
         """See Cluster.close."""
@@ -243,9 +255,10 @@ class RayCluster:
         after = 0
         missed = 0
         while not self._is_closed.is_set():
+            wait = REPORT_WAIT_SECONDS if missed else choose_report_wait(self._observations.count(name.job))
             try:
-                ref = handle.report.remote(after=after, wait=REPORT_WAIT_SECONDS)
-                report = decode_host_report(ray.get(ref, timeout=REPORT_WAIT_SECONDS + UNREACHABLE_SECONDS))
+                ref = handle.report.remote(after=after, wait=wait)
+                report = decode_host_report(ray.get(ref, timeout=wait + UNREACHABLE_SECONDS))
             except (ActorUnavailableError, GetTimeoutError):
                 # The host need not be dead: its last report stays, marked as unreachable.
                 missed += 1
@@ -269,13 +282,19 @@ class RayCluster:
 
     def _record_death(self, name: HostName, why: str, *, is_full: bool = False) -> None:
         """Record a host's death, unless this controller terminated it and therefore has a more precise status."""
+        if self._is_terminated(name):
+            return
+        observed = self._observations.get(name)
+        node = observed.report.node if isinstance(observed, Reporting) else self._placements.get(name)
+        # Not under the lock, which commands need: this lists all nodes, and hundreds of hosts may die together.
+        is_node_lost = node is not None and not is_alive(node)
         with self._lock:
-            if name in self._ending or self._is_cleaned_up(name):
-                return
-            observed = self._observations.get(name)
-            node = observed.report.node if isinstance(observed, Reporting) else self._placements.get(name)
-            is_node_lost = node is not None and not is_alive(node)
-            self._observations.record(name, Dead(summarize_actor_error(why), is_node_lost, False, is_full))
+            if not self._is_terminated(name):
+                self._observations.record(name, Dead(summarize_actor_error(why), is_node_lost, False, is_full))
+
+    def _is_terminated(self, name: HostName) -> bool:
+        """Return whether this controller is terminating a host, or has done so."""
+        return name in self._ending or self._is_cleaned_up(name)
 
     def _is_cleaned_up(self, name: HostName) -> bool:
         observed = self._observations.get(name)
@@ -328,12 +347,12 @@ class RayCluster:
                 return Dead(Reason.of("processes_unkillable"), False, False, is_away=True)
         return Dead("ended", False, True)
 
-    def _send_command(self, name: HostName, command: Command) -> None:
+    def _send_command(self, name: HostName, command: bytes) -> None:
         handle = self._handles.get(name)
         try:
             if handle is None:
                 return
-            answer = ray.get(handle.tell.remote(command=encode(command)), timeout=CALL_TIMEOUT_SECONDS)
+            answer = ray.get(handle.tell.remote(command=command), timeout=CALL_TIMEOUT_SECONDS)
         except RayError as error:
             log.warning("tell failed", host=str(name), error=repr(error))
             return
