@@ -3,6 +3,8 @@
 The same inputs always yield the same effects, and applying an effect twice is harmless. The reconciler applies them.
 """
 
+from collections import Counter
+from collections.abc import Container
 from dataclasses import dataclass
 
 from service.control.policies.measuring import plan_measurements
@@ -85,14 +87,17 @@ def required_effects(snapshot: Snapshot, seen: Seen, term: int) -> tuple[Effect,
     # Commands come first: ranks stall until they receive their plan, and terminating a host can be slow.
     effects = [] if generation is None else _commands(snapshot, generation, seen, term)
     previously_ready = _previously_ready_hosts(snapshot)
+    wanted = {host.number for host in snapshot.hosts if host.state is HostState.WANTED}
+    peer = ""
     for host in snapshot.hosts:
         observed = seen.host(host.number)
         is_unlaunched = isinstance(observed, Unknown) and host.number not in previously_ready
         is_cleaned_up = isinstance(observed, Dead) and observed.is_cleaned_up
         if host.state is HostState.WANTED and is_unlaunched:
             is_newcomer = job.phase is not Phase.LAUNCHING
-            peer = _find_peer_address(snapshot, generation, seen) if is_newcomer and generation is not None else ""
-            earlier = _hosts_to_clean_up(host, snapshot.hosts)
+            if is_newcomer and generation is not None:
+                peer = peer or _find_peer_address(snapshot, generation, seen)
+            earlier = _hosts_to_clean_up(host, wanted)
             layout = _layout_ahead(host) if host.is_ahead else None
             effects.append(
                 LaunchHost(job.id, host.number, host.node, earlier, is_newcomer, peer, host.mesh_position, layout)
@@ -186,11 +191,10 @@ def _previously_ready_hosts(snapshot: Snapshot) -> frozenset[int]:
     return frozenset(number for each in known for number in (*each.hosts, *each.leaving))
 
 
-def _hosts_to_clean_up(host: Host, hosts: tuple[Host, ...]) -> tuple[int, ...]:
+def _hosts_to_clean_up(host: Host, wanted: Container[int]) -> tuple[int, ...]:
     """Return the earlier hosts whose orphaned processes this host must kill before it starts its rank."""
-    alive = {other.number for other in hosts if other.state is HostState.WANTED}
     first = max(1, host.number - MAX_EARLIER_HOSTS)
-    return tuple(number for number in range(first, host.number) if number not in alive)
+    return tuple(number for number in range(first, host.number) if number not in wanted)
 
 
 def work_of(
@@ -215,13 +219,16 @@ def work_of(
     )
 
 
-def get_memory_budget(snapshot: Snapshot, number: int) -> MemoryBudget:
-    """Return the budget of host `number`. A job has probe digests once its ranks have started in its current layout."""
+def get_memory_budgets(snapshot: Snapshot) -> dict[int, MemoryBudget]:
+    """Return each host's budget. A job has probe digests once its ranks have started in its current layout."""
     job = snapshot.job
-    host = next(each for each in snapshot.hosts if each.number == number)
-    nodes = [each.node for each in snapshot.hosts if each.state is HostState.WANTED and not each.leaves]
-    is_admitted = bool(job.probe) and not host.is_ahead
-    return MemoryBudget(job.spec.resources.memory, max(1, len(nodes)), max(1, nodes.count(host.node)), is_admitted)
+    nodes = Counter(host.node for host in snapshot.hosts if host.state is HostState.WANTED and not host.leaves)
+    ranks = max(1, nodes.total())
+    budgets = {}
+    for host in snapshot.hosts:
+        is_admitted = bool(job.probe) and not host.is_ahead
+        budgets[host.number] = MemoryBudget(job.spec.resources.memory, ranks, max(1, nodes[host.node]), is_admitted)
+    return budgets
 
 
 def _has_legacy_numerics(job: Job) -> bool:

@@ -85,6 +85,7 @@ class NodeMonitor:
     def record_health_checks(self, job: str, seen: Seen) -> None:
         """Record, once per host, the node health check that it ran before starting its rank."""
         known = self._recorded.setdefault(job, set())
+        known.intersection_update(seen.hosts)
         for number, observed in seen.hosts.items():
             if not isinstance(observed, Reporting) or number in known:
                 continue
@@ -118,6 +119,7 @@ class NodeMonitor:
         nodes = apply_cordons(capacity.nodes, self._store.list_active(), now)
         alive = {node.id: node for node in nodes if node.is_alive}
         self._healths = {node: health for node, health in self._healths.items() if node in alive}
+        self._last = {node: health for node, health in self._last.items() if node in alive}
         outcomes = self._store.list_host_outcomes(now)
         convicted = self._find_convicted(outcomes)
         unhealthy = find_failing_nodes(outcomes) | find_unhealthy_nodes(self._healths) | convicted

@@ -3,7 +3,7 @@
 Effects are derived only from committed rows and are idempotent, so a crash at any point merely repeats work.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Executor
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -17,12 +17,11 @@ from service.cluster.names import HostName
 from service.cluster.port import Cluster, LaunchRequest
 from service.control.decide import decide
 from service.control.effects import (
-    Effect,
     EndHost,
     LaunchHost,
     SealLineage,
     SendCommand,
-    get_memory_budget,
+    get_memory_budgets,
     required_effects,
     work_of,
 )
@@ -297,9 +296,12 @@ class Reconciler:
         self._nodes.record_audits(after.snapshot)
         if not _is_progress_only(before.snapshot, after.snapshot):
             self._queue.add_now(job)
+        effects = required_effects(after.snapshot, seen, self._stores.jobs.term)
         self._status.show_ranks(after.snapshot, seen)
-        for effect in required_effects(after.snapshot, seen, self._stores.jobs.term):
-            self._perform(effect, after.snapshot, now)
+        for effect in effects:
+            if not isinstance(effect, LaunchHost):
+                self._perform(effect, after.snapshot, now)
+        self._launch_hosts([effect for effect in effects if isinstance(effect, LaunchHost)], after.snapshot)
         self._records.take_due(after.snapshot, seen, now)
         self._profiles.advance(after.snapshot, seen, now)
         interval = RESYNC_INTERVALS.get(after.snapshot.job.phase)
@@ -308,19 +310,33 @@ class Reconciler:
             # Reload, so that the next decision knows of the injected fault and spends no retry budget on it.
             cache.known[job] = self._stores.jobs.load(job)
 
-    def _perform(self, effect: Effect, snapshot: Snapshot, now: datetime) -> None:
+    def _launch_hosts(self, launches: Sequence[LaunchHost], snapshot: Snapshot) -> None:
+        if not launches:
+            return
+        job = snapshot.job
+        shared = self._load_shared_settings(snapshot)
+        budgets = get_memory_budgets(snapshot)
+        storage = self._stores.storage_name
+        for launch in launches:
+            work = work_of(job, launch.number, storage, launch.is_newcomer, launch.mesh_position, launch.layout)
+            work = msgspec.structs.replace(work, peer=launch.peer, memory=budgets[launch.number], **shared)
+            self._cluster.launch(LaunchRequest(work, launch.node, job.spec.resources, launch.earlier))
+
+    def _load_shared_settings(self, snapshot: Snapshot) -> Json:
+        """Return the fields of `Work` that are equal for all hosts, and that take a query or a read of the storage."""
+        limits = self._stores.retention.load_rules().resolve_limits(snapshot.job.team)
+        work = self._stores.secrets.attach(work_of(snapshot.job, 0, self._stores.storage_name), snapshot.job)
+        return {
+            "nonce": self._stores.nonce(),
+            "has_hccl_failed": has_hccl_failed(snapshot.past),
+            "log_mib_per_hour": limits.log_mib_per_hour,
+            "profile_events": limits.profile_events,
+            "secrets": work.secrets,
+            "secret_errors": work.secret_errors,
+        }
+
+    def _perform(self, effect: EndHost | SendCommand | SealLineage, snapshot: Snapshot, now: datetime) -> None:
         match effect:
-            case LaunchHost(job, number, node, earlier, is_newcomer, peer, mesh_position, layout):
-                work = work_of(snapshot.job, number, self._stores.storage_name, is_newcomer, mesh_position, layout)
-                memory = get_memory_budget(snapshot, number)
-                work = msgspec.structs.replace(work, nonce=self._stores.nonce(), peer=peer, memory=memory)
-                work = msgspec.structs.replace(work, has_hccl_failed=has_hccl_failed(snapshot.past))
-                limits = self._stores.retention.load_rules().resolve_limits(snapshot.job.team)
-                work = msgspec.structs.replace(
-                    work, log_mib_per_hour=limits.log_mib_per_hour, profile_events=limits.profile_events
-                )
-                work = self._stores.secrets.attach(work, snapshot.job)
-                self._cluster.launch(LaunchRequest(work, node, snapshot.job.spec.resources, earlier))
             case EndHost(job, number, node):
                 # Collecting the records of an unreachable host would block the loop.
                 observed = self._cluster.observe(job).get(number)
@@ -354,7 +370,10 @@ class Reconciler:
         """Terminate hosts whose rows are marked GONE. Actor names must be read before the rows."""
         if not self._orphans.begin_if_due(now):
             return
-        names = self._cluster.names()
+        known = self._cache.known.items()
+        existing = {(job, host.number) for job, item in known for host in item.snapshot.hosts}
+        # A job that has run for long has many rows of past hosts, which are read only if it has an unknown actor.
+        names = [name for name in self._cluster.names() if (name.job, name.number) not in existing]
         gone = self._stores.jobs.gone_hosts({name.job for name in names})
         for name in names:
             if (node := gone.get((name.job, name.number))) is not None:

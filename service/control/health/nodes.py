@@ -8,6 +8,7 @@ nodes without failures count. A node that an audit convicts is quarantined too.
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from math import inf
 from statistics import median
 from typing import Final, Literal
 
@@ -134,13 +135,12 @@ def find_unhealthy_nodes(healths: Mapping[str, Health]) -> dict[str, Reason]:
     """Return the nodes that compute wrong results or are far slower than the others, with their measurements."""
     unhealthy = {node: Reason.recognize(health.wrong) for node, health in healths.items() if health.wrong}
     for part, (factor, min_seconds) in SLOW_THRESHOLDS.items():
+        times = sorted(getattr(health, part) for health in healths.values() if not health.wrong)
+        # A slow node is above the median, so the median of the others is that of all but the slowest.
+        usual = median(times[:-1] or [inf])
         for node, health in healths.items():
-            others = [getattr(other, part) for name, other in healths.items() if name != node and not other.wrong]
-            if node in unhealthy or not others:
-                continue
             seconds = getattr(health, part)
-            usual = median(others)
-            if seconds > max(min_seconds, factor * usual):
+            if node not in unhealthy and seconds > max(min_seconds, factor * usual):
                 unhealthy[node] = Reason.of("slow_node", part=part, mine=f"{seconds:.3g}", usual=f"{usual:.3g}")
     return unhealthy
 

@@ -8,8 +8,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from enum import StrEnum
+from functools import cached_property
 from itertools import accumulate, pairwise
-from typing import Any
+from typing import Any, SupportsIndex
 
 from service.control.state.teams import DEFAULT_TEAM
 from workers.common.messages.reason import NOTHING, Reason
@@ -19,6 +20,8 @@ from workers.numerics.sampling import split_evenly
 
 Json = dict[str, Any]
 SUBMITTED = Reason.of("submitted")
+MAX_SCANNED_HOSTS = 32
+"""A linear search of this many hosts is faster than a `RankOrder`."""
 
 
 class Phase(StrEnum):
@@ -101,6 +104,22 @@ class Host:
     lost_at: datetime | None = None
 
 
+class RankOrder(tuple[int, ...]):
+    """Distinct host numbers, for which `in` and `index` take constant time. Decisions ask both for every host."""
+
+    @cached_property
+    def _ranks(self) -> dict[object, int]:
+        return {number: rank for rank, number in enumerate(self)}
+
+    def __contains__(self, number: object) -> bool:
+        return number in self._ranks
+
+    def index(self, number: Any, /, *bounds: SupportsIndex) -> int:
+        """Return a host's rank. Raises ValueError if it has none."""
+        rank = self._ranks.get(number)
+        return super().index(number, *bounds) if rank is None or bounds else rank
+
+
 @dataclass(frozen=True, slots=True)
 class Generation:
     """A period of training with a fixed set of ranks."""
@@ -146,6 +165,10 @@ class Generation:
     """The message that explains `outcome`."""
     seconds: Json = field(default_factory=dict)
     """Duration of each startup and step phase."""
+
+    def __post_init__(self) -> None:
+        if len(self.hosts) > MAX_SCANNED_HOSTS and not isinstance(self.hosts, RankOrder):
+            object.__setattr__(self, "hosts", RankOrder(self.hosts))
 
     def ranges(self, micro_batch_count: int, each: int = 1) -> tuple[tuple[int, int], ...]:
         """Return each rank's micro-batch range [begin, end). The `each` ranks of a data-parallel replica share one."""
