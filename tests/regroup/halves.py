@@ -18,6 +18,7 @@ from workers.rank.regroup import (
     decide_next_action,
     find_partial_step,
     find_start,
+    find_stats_source,
 )
 
 MESH_POSITIONS = (0, 1, 0, 1)
@@ -42,6 +43,8 @@ class Rank(NamedTuple):
     """Whether it holds the reduced gradients of the next step, which it may still have to apply."""
     sources: tuple[int, ...] = ()
     """The hosts from which it copies its half."""
+    has_stats: bool = False
+    """Whether it has applied its latest step itself, and so knows the gradient norm of both halves."""
 
 
 class Note(NamedTuple):
@@ -53,6 +56,7 @@ class Note(NamedTuple):
     applied: int
     plan: int
     is_summed: bool
+    has_stats: bool
 
 
 class World(NamedTuple):
@@ -85,7 +89,7 @@ def begin(deaths: int, joins: int, steps: int) -> World:
 def send(world: World, host: int) -> World:
     """Send this exchange's header."""
     rank = world.ranks[host]
-    note = Note(rank.generation, rank.number, host, rank.applied, rank.plan, rank.is_summed)
+    note = Note(rank.generation, rank.number, host, rank.applied, rank.plan, rank.is_summed, rank.has_stats)
     return world._replace(notes=world.notes | {note})
 
 
@@ -93,7 +97,8 @@ def send(world: World, host: int) -> World:
 def header_of(note: Note) -> Header:
     """Return the header of a message, as ranks read it."""
     state = b"%d" % note.applied
-    return Header(note.applied, note.applied, note.plan, False, state, (), is_summed=note.is_summed)
+    stats_of = note.applied - 1 if note.has_stats else -1
+    return Header(note.applied, note.applied, note.plan, False, state, (), is_summed=note.is_summed, stats_of=stats_of)
 
 
 def column(world: World, host: int) -> tuple[int, ...]:
@@ -126,14 +131,14 @@ def complete(world: World, host: int, headers: list[Header]) -> World:  # noqa: 
         case "form":
             return go(world, host, "compare")
         case "compare" if (step := find_partial_step(tuple(headers))) is not None:
-            if rank.is_summed and step == rank.applied:
-                world = put(world, host, applied=step + 1, is_summed=False)
+            if rank.is_summed and step == rank.applied and find_stats_source(headers, step) is not None:
+                world = put(world, host, applied=step + 1, is_summed=False, has_stats=True)
             return go(world, host, "compare again")
         case "compare" | "compare again":
             return start(put(world, host, is_summed=False), host, headers)
         case "copy":
             step = max(world.ranks[peer].applied for peer in rank.sources)
-            return go(put(world, host, applied=step), host, "confirm")
+            return go(put(world, host, applied=step, has_stats=False), host, "confirm")
         case "confirm":
             if len({header.applied for header in headers}) > 1:
                 raise Wrong("a member is behind after the copy")
@@ -149,7 +154,7 @@ def complete(world: World, host: int, headers: list[Header]) -> World:  # noqa: 
         case "gather":
             return go(put(world, host, is_summed=True), host, "agree")
         case "agree":
-            after = put(world, host, applied=rank.applied + 1, is_summed=False)
+            after = put(world, host, applied=rank.applied + 1, is_summed=False, has_stats=True)
             return go(after, host, "leave") if rank.verdict else train(after, host)
         case "leave":
             return put(world, host, stage="parked")

@@ -24,6 +24,7 @@ from workers.collectives.group import Group
 from workers.collectives.tree import Accumulator, ReduceTimes, Totals, TreeReduce
 from workers.common.wire.headers import Header
 from workers.numerics.flat_buffer import FlatLayout, Floats, average
+from workers.numerics.mesh import RankGroups
 from workers.numerics.reduction import Subtree
 
 BUCKET = 1 << 21
@@ -35,6 +36,12 @@ def split_buckets(size: int) -> list[slice]:
     return [slice(begin, min(begin + BUCKET, size)) for begin in range(0, size, BUCKET)]
 
 
+def find_order_sender(groups: RankGroups) -> int:
+    """Return the rank whose order of buckets a data-parallel group adopts: the first that has micro-batches."""
+    computing = (rank for rank, (begin, end) in zip(groups.dp_group, groups.ranges, strict=True) if begin < end)
+    return next(computing, groups.dp_group[0])
+
+
 class BucketedReduce:
     """Bucketed all-reduce for one generation. `create` returns the all-reduce for a bucket's layout."""
 
@@ -42,12 +49,12 @@ class BucketedReduce:
         self,
         group: Group,
         layout: FlatLayout,
-        dp_group: Sequence[int],
+        groups: RankGroups,
         create: Callable[[FlatLayout], GridReduce | TreeReduce],
     ) -> None:
         self._group = group
-        self._dp_group = dp_group
-        self._is_one_node = group.far.isdisjoint(dp_group)
+        self._order_sender = find_order_sender(groups)
+        self._is_one_node = group.far.isdisjoint(groups.dp_group)
         self._cuts = split_buckets(layout.size)
         self._layouts = [slice_layout(layout, cut) for cut in self._cuts]
         distinct = {part: create(part) for part in set(self._layouts)}  # equal buckets share their receive buffers
@@ -56,7 +63,7 @@ class BucketedReduce:
         self._buckets = {slot.name: range(slot.begin // BUCKET, math.ceil(slot.end / BUCKET)) for slot in layout.slots}
         self._slot_counts = Counter(bucket for buckets in self._buckets.values() for bucket in buckets)
         self._order = tuple(reversed(range(len(self._cuts))))
-        self._is_order_observed = False
+        self._must_send_order = group.rank == self._order_sender
         self.times = ReduceTimes()
         """The time that did not overlap with the backward pass."""
 
@@ -90,7 +97,7 @@ class BucketedReduce:
         self._pending_slots.clear()  # a rank without micro-batches has marked nothing
         self._start_ready_buckets()
         self._group.join()
-        if not self._is_order_observed and len(self._ready) == len(self._order):
+        if self._must_send_order and len(self._ready) == len(self._order):
             header = msgspec.structs.replace(header, bucket_order=tuple(self._ready))
         totals = self._reduces[last].collect(header, micro_batch_count, self._cut(mine, last))
         self.times.exchange_seconds += time.perf_counter() - began
@@ -141,8 +148,6 @@ class BucketedReduce:
 
     def _adopt_order(self, headers: Sequence[Header]) -> None:
         """Use the order that the first computing rank observed, or one late slot could delay all buckets."""
-        for rank in self._dp_group:
-            if order := headers[rank].bucket_order:
-                self._order = order
-                self._is_order_observed = True
-                return
+        if order := headers[self._order_sender].bucket_order:
+            self._order = order
+            self._must_send_order = False

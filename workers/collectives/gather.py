@@ -1,9 +1,64 @@
-"""Gather of variable-sized payloads on rank 0, along a tree whose edges every topology connects."""
+"""Collectives for variable-sized control data, along the connections that every topology has."""
+
+import struct
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Sequence
+from typing import TypeVar
+
+import msgspec
+import xxhash
 
 from workers.collectives.buffers import copy_received
 from workers.collectives.group import Group, Outgoing
+from workers.collectives.reduce import Reduce
+from workers.common.wire.headers import Header
 from workers.common.wire.protocol import decode, encode
 from workers.numerics.grid import FANOUT, distances
+
+Gather = Callable[[bytes], list[bytes]]
+"""An all-gather that returns the members' values in rank order."""
+Value = TypeVar("Value", bound=Hashable)
+_STRIPES = msgspec.msgpack.Decoder(list[bytes])
+
+
+def gather_bytes(reduce: Reduce, header: Header, data: bytes) -> list[bytes]:
+    """All-gather a small value in the headers."""
+    return [each.state for each in reduce.gather_headers(msgspec.structs.replace(header, state=data))]
+
+
+def gather_distinct(gather: Gather, rank: int, *values: bytes) -> list[list[bytes]]:
+    """All-gather large values that many members have in common. For each of `values`, return those of all members.
+
+    The members compare digests, and the holders of a value then send a stripe of it each. So the traffic and the memory
+    grow with the distinct values, and not with the members.
+    """
+    announced = gather(struct.pack(f"{len(values)}Q", *map(xxhash.xxh3_64_intdigest, values)))
+    digests = [*zip(*struct.iter_unpack(f"{len(values)}Q", b"".join(announced)), strict=True)]
+    if len(set(announced)) == 1:
+        return [[value] * len(announced) for value in values]
+    own = [_cut_stripe(value, each, rank) for value, each in zip(values, digests, strict=True)]
+    stripes = zip(*map(_STRIPES.decode, gather(encode(own))), strict=True)
+    return [*map(_join_stripes, digests, stripes)]
+
+
+def _cut_stripe(value: bytes, digests: Sequence[int], rank: int) -> bytes:
+    index = digests[:rank].count(digests[rank])
+    holders = digests.count(digests[rank])
+    return value[len(value) * index // holders : len(value) * (index + 1) // holders]
+
+
+def _join_stripes(digests: Sequence[int], stripes: Sequence[bytes]) -> list[bytes]:
+    parts = defaultdict[int, list[bytes]](list)
+    for digest, stripe in zip(digests, stripes, strict=True):
+        parts[digest].append(stripe)
+    values = {digest: b"".join(each) for digest, each in parts.items()}
+    return [values[digest] for digest in digests]
+
+
+def number_distinct(values: Sequence[Value]) -> tuple[tuple[Value, ...], list[int]]:
+    """Return the distinct values in the order of their first occurrence, and each value's index among them."""
+    indices = {value: index for index, value in enumerate(dict.fromkeys(values))}
+    return tuple(indices), [indices[value] for value in values]
 
 
 def gather_payloads(group: Group, payload: bytes) -> list[memoryview]:

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Mapping, Sequence
 
 import numpy as np
-from msgspec import Raw
+from msgspec import Raw, msgpack
 
 from workers.collectives.buffers import GradientCodec, copy_received
 from workers.collectives.group import Group, Outgoing, Received
@@ -25,8 +25,7 @@ from workers.numerics.reduction import Subtree, cover
 
 Buffers = Mapping[int, Sequence[memoryview]]
 """Send or receive buffers, by peer."""
-HEADERS_PER_DECODE = 64
-"""Number of headers decoded per call."""
+_HEADER = msgpack.Decoder(Header)
 
 
 class SharedBuffers:
@@ -81,15 +80,15 @@ class GridReduce:
         gathered = [Raw(encode(header))]
         """Headers in reverse ring order, starting with this rank's."""
         for offsets in distances(count):
-            receivers = [(rank + offset) % count for offset in offsets]
+            # In the last round, the farthest peer may lack only some of the headers.
+            sizes = {(rank + offset) % count: min(len(gathered), count - offset) for offset in offsets}
+            messages = {size: Outgoing(encode(gathered[:size])) for size in set(sizes.values())}
             senders = [(rank - offset) % count for offset in offsets]
-            received = self._exchange(encode(gathered), dict.fromkeys(receivers, ()), dict.fromkeys(senders, ()))
-            for offset, sender in zip(offsets, senders, strict=True):
-                gathered += decode(list[Raw], received[sender].header)[: count - offset]
-        # Decode in batches: hundreds of headers may exceed the message size limit.
-        parts = (gathered[begin : begin + HEADERS_PER_DECODE] for begin in range(0, count, HEADERS_PER_DECODE))
-        headers = [header for part in parts for header in decode(list[Header], encode(part))]
-        return tuple(headers[(rank - other) % count] for other in range(count))
+            outgoing = {receiver: messages[size] for receiver, size in sizes.items()}
+            received = self.times.exchange(self._group, outgoing, dict.fromkeys(senders, ()))
+            for sender in senders:
+                gathered += decode(list[Raw], received[sender].header)
+        return tuple(map(_HEADER.decode, gathered[rank::-1] + gathered[:rank:-1]))
 
     def collect(self, header: Header, micro_batch_count: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """All-gather the headers, reduce-scatter `mine` within the block, and start the lane's all-reduce."""
@@ -120,7 +119,7 @@ class GridReduce:
             }
         cuts = {peer: cut for peer, cut in self._cuts.items() if peer != self._group.rank}
         places = {peer: [self._gradient_codec.place(peer, result[cut], cut.start)] for peer, cut in cuts.items()}
-        for peer, arrival in self._exchange(b"", sent, places).items():
+        for peer, arrival in self._exchange(sent, places).items():
             copy_received(arrival, places[peer])
             self._gradient_codec.open(peer, result[cuts[peer]], cuts[peer].start)
         self._group.confirm()
@@ -135,14 +134,14 @@ class GridReduce:
             if peer != self._group.rank
         }
         if own is None:
-            self._exchange(b"", sent, {})
+            self._exchange(sent, {})
             return {}
         nodes = {peer: cover(micro_batch_count, *self._ranges[peer]) for peer in self._block_peers}
         places = {
             peer: [codec.place(peer, self._inbox[peer, node], own.start) for node in theirs]
             for peer, theirs in nodes.items()
         }
-        received = self._exchange(b"", sent, places)
+        received = self._exchange(sent, places)
         began = time.perf_counter()
         parts = {node: flat[own] for node, flat in mine.items()}
         for peer, arrival in received.items():
@@ -170,8 +169,8 @@ class GridReduce:
                     np.copyto(target, found)
         return total
 
-    def _exchange(self, header: bytes, sent: Buffers, places: Buffers) -> dict[int, Received]:
-        return self.times.exchange(self._group, {peer: Outgoing(header, each) for peer, each in sent.items()}, places)
+    def _exchange(self, sent: Buffers, places: Buffers) -> dict[int, Received]:
+        return self.times.exchange(self._group, {peer: Outgoing(b"", each) for peer, each in sent.items()}, places)
 
 
 def slice_layout(layout: FlatLayout, cut: slice) -> FlatLayout:

@@ -68,5 +68,5 @@ def create_all_reduce(  # noqa: PLR0913
         return OneBitReduce(group, layout, plan, groups, create_unbucketed)
     can_overlap = overlaps and plan.smaller is None and len(groups.dp_group) > 1
     if can_overlap and len(split_buckets(layout.size)) > 1:
-        return BucketedReduce(group, layout, groups.dp_group, create)
+        return BucketedReduce(group, layout, groups, create)
     return create_unbucketed(layout)

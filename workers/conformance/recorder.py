@@ -19,7 +19,7 @@ from workers.compute.device.arrays import Value, is_floating, read_tensor, to_ho
 from workers.compute.engine.evaluation import evaluate, open_evaluation
 from workers.compute.engine.executor import BackwardResult, MicroBatch
 from workers.compute.engine.observers import ExecutorWrapper
-from workers.compute.engine.step import Step, UpdateStats
+from workers.compute.engine.step import Step
 from workers.compute.loading.pretrained import list_parameters
 from workers.compute.rng.dropout import Hashing, keys
 from workers.compute.rng.substitution import REPLACED
@@ -43,9 +43,9 @@ from workers.conformance.recordings import (
     sketch,
 )
 from workers.conformance.samples import select_evaluation_batches
-from workers.numerics.clipping import overflows
 from workers.numerics.metrics import EVALUATION_PREFIX, aggregate_metrics
 from workers.numerics.state import Array
+from workers.numerics.update_stats import UpdateStats
 from workers.program import Program
 
 STEPS = 0, 1, 2, 3, 4, 7, 11, 15
@@ -292,7 +292,7 @@ class UpdateRecorder:
 
     def _apply(self, apply: Callable[[int, UpdateStats], None], step: int, stats: UpdateStats) -> None:
         self._next_step = step + 1
-        if self._model.scaler is not None and overflows(stats.squares):  # this changes only the loss scale
+        if self._model.scaler is not None and stats.overflows:  # this changes only the loss scale
             apply(step, stats)
             return
         scale = np.float32(self._model.loss_scale)

@@ -5,7 +5,7 @@ rank holds which gradient.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 
@@ -25,18 +25,28 @@ def square_sum(gradient: Floats) -> float:
     return float(total)
 
 
-def compute_norm(squares: Mapping[str, float], scale: float) -> float:
-    """Return the global gradient norm without the loss scale `scale`."""
-    return math.sqrt(tree_sum([squares[name] for name in sorted(squares)])) / scale
+def add_squares(squares: Mapping[str, float]) -> float:
+    """Return the squared global norm, given each gradient's sum of squares."""
+    return tree_sum([squares[name] for name in sorted(squares)])
 
 
-def compute_clip_factor(squares: Mapping[str, float], limit: float | None, scale: float) -> np.float32:
+def condense_squares(squares: Sequence[float]) -> tuple[float, ...]:
+    """Return a few terms with exactly the same sum, so that `math.fsum` gives one result for any split of `squares`."""
+    terms: list[float] = []
+    while remainder := math.fsum([*squares, *(-term for term in terms)]):
+        if not math.isfinite(remainder):
+            return (remainder,)
+        terms.append(remainder)
+    return tuple(terms)
+
+
+def compute_norm(squares: float, scale: float) -> float:
+    """Return the global gradient norm without the loss scale `scale`, given its square."""
+    return math.sqrt(squares) / scale
+
+
+def compute_clip_factor(squares: float, limit: float | None, scale: float) -> np.float32:
     """Return the clipping coefficient (at most 1) for maximum norm `limit` and loss scale `scale`."""
     if limit is not None and (norm := compute_norm(squares, scale)) > limit:
         return np.float32(limit / norm)
     return np.float32(1.0)
-
-
-def overflows(squares: Mapping[str, float]) -> bool:
-    """Return whether any gradient is non-finite. Squares of finite gradients cannot overflow float64."""
-    return not all(map(math.isfinite, squares.values()))

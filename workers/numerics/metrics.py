@@ -52,13 +52,17 @@ def collect_records(headers: tuple[Header, ...]) -> tuple[MicroBatchRecord, ...]
     return tuple(sorted((record for header in headers for record in header.records), key=lambda item: item.micro_batch))
 
 
+def compute_mean_loss(records: tuple[MicroBatchRecord, ...]) -> float:
+    """Return the weighted mean of the micro-batches' losses."""
+    weight = tree_sum([item.weight for item in records])
+    return tree_sum([item.loss for item in records]) / weight if weight else math.nan
+
+
 def aggregate_metrics(records: tuple[MicroBatchRecord, ...], prefix: str = "") -> dict[str, float]:
     """Return each metric's weighted mean, and the loss for a training step."""
     metrics: dict[str, float] = {}
     if not prefix and records:
-        loss = tree_sum([item.loss for item in records])
-        weight = tree_sum([item.weight for item in records])
-        metrics["loss"] = loss / weight if weight else math.nan
+        metrics["loss"] = compute_mean_loss(records)
     if (tokens := sum_tokens(records)) is not None:
         metrics["tokens"] = tokens
     for name in sorted({name for record in records for name in record.metrics}):

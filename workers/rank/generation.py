@@ -3,11 +3,12 @@
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec.structs import replace
 
+from workers.collectives.gather import gather_bytes, gather_distinct
 from workers.collectives.group import Group
 from workers.collectives.reduce import Reduce
 from workers.collectives.transport import Transport
@@ -21,6 +22,7 @@ from workers.compute.transport.host import HostCommunicator
 from workers.conformance.recorder import STEPS as RECORDED_STEPS
 from workers.numerics.mesh import RankGroups, find_groups
 from workers.numerics.state import Array
+from workers.rank.tensor_names import GenerationTensors
 from workers.rank.weights_hash import weights_sha256
 
 if TYPE_CHECKING:  # it imports MindSpore
@@ -48,6 +50,12 @@ class Generation:
     def transport(self) -> Transport:
         """The communicators for tensors."""
         return Transport(self.group, HostCommunicator(self.group))
+
+    @cached_property
+    def tensors(self) -> GenerationTensors:
+        """What this rank knows about the members' tensors. The first use is a collective operation."""
+        gather = partial(gather_bytes, self.reduce, self.make_header())
+        return self.rank_state.tensor_names.exchange(self.plan, self.group.rank, gather)
 
     @cached_property
     def gradient_reduce(self) -> Reduce:
@@ -96,8 +104,15 @@ class Generation:
         return headers
 
     def all_gather(self, value: Value, kind: type[Value]) -> list[Value]:
-        """Return all members' values in rank order."""
-        return [decode(kind, header.state) for header in self.gather_headers(state=encode(value))]
+        """Return all members' values in rank order. For a value with an entry per tensor, see `gather_distinct`."""
+        return [decode(kind, data) for data in self._gather_bytes(encode(value))]
+
+    def gather_distinct(self, data: bytes) -> list[bytes]:
+        """Return all members' values in rank order. Equal values are sent once."""
+        return gather_distinct(self._gather_bytes, self.group.rank, data)[0]
+
+    def _gather_bytes(self, data: bytes) -> list[bytes]:
+        return [header.state for header in self.gather_headers(state=data)]
 
     def recompute(self, micro_batches: tuple[int, int], arrays: Sequence[Array] | None = None) -> "Computed":
         """Compute micro-batches of the next step on this replica, without applying them. See Step.recompute."""

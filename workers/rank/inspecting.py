@@ -4,40 +4,48 @@ All members must make the same calls. Each overwrites the reduced gradients.
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
 
 import msgspec
 import numpy as np
 
 from workers.common.messages.reason import Reason
+from workers.common.wire.fingerprints import pack_names, unpack_names
 from workers.common.wire.headers import MicroBatchRecord
 from workers.compute.engine.observers import MeasuringExecutor
 from workers.data.feed import Feed
 from workers.data.naming import name_samples, unpack_sample
 from workers.numerics.anomalies import Anomaly, list_non_finite
-from workers.numerics.metrics import aggregate_metrics, collect_records
+from workers.numerics.clipping import condense_squares
+from workers.numerics.mesh import list_dp_replicas
+from workers.numerics.metrics import collect_records, compute_mean_loss
 from workers.numerics.state import Array
 from workers.rank.generation import Generation
 
 MAX_NAMED = 8
 
 
-class Measurement(msgspec.Struct, frozen=True):
-    """One micro-batch's loss sum and weight, its squared gradient norms by slot, and its non-finite calls."""
+class Measurement(msgspec.Struct, frozen=True, array_like=True):
+    """One micro-batch's loss sum and weight, the size of its gradient, and its first call with a non-finite output."""
 
-    micro_batch: int = msgspec.field(name="shard")
+    micro_batch: int
     loss: float
     weight: float
-    squares: dict[str, float]
-    non_finite: dict[int, str]
+    squares: tuple[float, ...] = ()
+    """A few terms whose exact sum is that of all slots' squared norms."""
+    non_finite: tuple[int, str] | None = None
+    """The call's index and block."""
 
     @property
     def norm(self) -> float:
         """The norm of the gradient of the scaled loss sum. A tied weight's uses count separately."""
-        return math.sqrt(math.fsum(self.squares.values()))
+        return math.sqrt(math.fsum(self.squares))
 
 
 Score = Callable[[Measurement], float]
+LocalResult = tuple[Measurement, Mapping[str, float]]
+"""A rank's measurement without `squares`, and its squared gradient norms by slot."""
 
 
 def measure_step(generation: Generation) -> list[Measurement]:
@@ -46,8 +54,10 @@ def measure_step(generation: Generation) -> list[Measurement]:
     begin, end = generation.groups.micro_batches
     count = rank_state.count_micro_batches()
     own = [_measure_locally(generation, micro_batch) for micro_batch in range(begin, min(end, count))]
-    parts = [part for each in generation.all_gather(own, list[Measurement]) for part in each]
-    return [_merge([part for part in parts if part.micro_batch == micro_batch]) for micro_batch in range(count)]
+    parts: list[list[Measurement]] = [[] for _ in range(count)]
+    for part in chain.from_iterable(_gather_measurements(generation, own)):
+        parts[part.micro_batch].append(part)
+    return [*map(_merge, parts)]
 
 
 def measure_control(generation: Generation, index: int) -> float:
@@ -63,24 +73,37 @@ def measure_control(generation: Generation, index: int) -> float:
     allows_non_finite = engine.model.scaler is not None or engine.model.has_custom_update
     is_bad = not allows_non_finite and not all(map(math.isfinite, observer.squares.values()))
     headers = generation.gather_headers(records=records if generation.groups.reports_loss else (), flag=is_bad)
-    return math.nan if any(header.flag for header in headers) else aggregate_metrics(collect_records(headers))["loss"]
+    return math.nan if any(header.flag for header in headers) else compute_mean_loss(collect_records(headers))
 
 
-def _measure_locally(generation: Generation, micro_batch: int, arrays: Sequence[Array] | None = None) -> Measurement:
+def _measure_locally(generation: Generation, micro_batch: int, arrays: Sequence[Array] | None = None) -> LocalResult:
     with (observer := MeasuringExecutor(generation.rank_state.engine)).attached():
         records = generation.recompute((micro_batch, micro_batch + 1), arrays).records
     has_loss = records and generation.groups.reports_loss  # only the first rank of a weight sharding group computes
     loss, weight = (records[0].loss, records[0].weight) if has_loss else (0.0, 0.0)
-    return Measurement(micro_batch, loss, weight, observer.squares, observer.non_finite)
+    return Measurement(micro_batch, loss, weight, (), min(observer.non_finite.items(), default=None)), observer.squares
+
+
+def _gather_measurements(generation: Generation, results: Sequence[LocalResult]) -> list[list[Measurement]]:
+    """Return each member's measurements. A slot counts only on the last rank of a replica that has measured it."""
+    rank = generation.group.rank
+    slots = generation.gather_distinct(pack_names({slot for _, squares in results for slot in squares}))
+    replica = next(ranks for ranks in list_dp_replicas(generation.plan) if rank in ranks)
+    later = {slot for data in set(slots[rank + 1 : replica.stop]) for slot in unpack_names(data)}
+    own = []
+    for measurement, squares in results:
+        terms = condense_squares([value for slot, value in squares.items() if slot not in later])
+        own.append(msgspec.structs.replace(measurement, squares=terms))
+    return generation.all_gather(own, list[Measurement])
 
 
 def _merge(parts: Sequence[Measurement]) -> Measurement:
     """Combine the measurements of one replica's ranks."""
-    squares = {name: value for part in parts for name, value in part.squares.items()}
-    calls = {index: block for part in parts for index, block in part.non_finite.items()}
+    squares = tuple(term for part in parts for term in part.squares)
+    calls = dict(part.non_finite for part in parts if part.non_finite is not None)
     loss = sum(part.loss for part in parts)
     weight = sum(part.weight for part in parts)
-    return Measurement(parts[0].micro_batch, loss, weight, squares, calls)
+    return Measurement(parts[0].micro_batch, loss, weight, squares, min(calls.items(), default=None))
 
 
 def score_gradient(measurement: Measurement) -> float:
@@ -99,7 +122,7 @@ def find_samples(generation: Generation, anomaly: Anomaly, records: Sequence[Mic
     def score_loss(item: Measurement) -> float:
         return item.loss - median_loss * item.weight if math.isfinite(item.loss) else math.inf
 
-    losses = [Measurement(each.micro_batch, each.loss, each.weight, {}, {}) for each in records]
+    losses = [Measurement(each.micro_batch, each.loss, each.weight) for each in records]
     return name_worst(generation, losses, score_loss)
 
 
@@ -154,8 +177,8 @@ def _bisect(generation: Generation, feed: Feed, ids: list[int], whole: Measureme
         scores = []
         for begin in range(0, len(half), size):  # a packed sample may have more documents than a micro-batch has rows
             arrays = feed.fetch(np.resize(half[begin : begin + size], size), sampling.epoch_of(index)).arrays
-            parts = generation.all_gather(_measure_locally(generation, whole.micro_batch, arrays), Measurement)
-            scores.append(score(_merge(parts[: generation.plan.layout.network])))
+            members = _gather_measurements(generation, [_measure_locally(generation, whole.micro_batch, arrays)])
+            scores.append(score(_merge([part for [part] in members[: generation.plan.layout.network]])))
         return max(scores)
 
     while len(ids) > 1:

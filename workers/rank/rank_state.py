@@ -7,6 +7,7 @@ import math
 import time
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import cast
 
 import msgspec
 import numpy as np
@@ -33,20 +34,21 @@ from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.headers import MicroBatchRecord, PendingSave
 from workers.common.wire.protocol import Plan, Restore, Work
 from workers.common.wire.reports import Record, Restored
-from workers.compute.engine.step import UpdateStats
+from workers.compute.device.arrays import DeviceArray
+from workers.compute.device.statistics import digest_values
 from workers.compute.optimizers.averaging import update_averages
 from workers.compute.optimizers.factory import has_user_code
 from workers.conformance.checker import Checker
 from workers.data.mixture import Mixture
 from workers.numerics.anomalies import Anomaly, History, warn_of_long_rollbacks
 from workers.numerics.averaging import DECAY_KEY, compute_decay, describe_decay_change
-from workers.numerics.clipping import overflows
-from workers.numerics.digests import add_digests
+from workers.numerics.digests import add_digests, digest_array
 from workers.numerics.early_stopping import MonitorState, should_stop
 from workers.numerics.lr_schedule import RemainingSchedule
 from workers.numerics.metrics import aggregate_metrics, is_sampled_step
 from workers.numerics.sampling import MAX_STEPS
 from workers.numerics.state import LazyArrays
+from workers.numerics.update_stats import LocalStats, UpdateStats
 from workers.program import Evaluation
 from workers.rank.host_channel import HostChannel
 from workers.rank.preparation import Prepared
@@ -59,6 +61,7 @@ from workers.rank.state_sync import StateExtras, undoing
 from workers.rank.step_commit import StepCommit
 from workers.rank.step_monitor import StepMonitor
 from workers.rank.step_profiler import Profiling
+from workers.rank.tensor_names import TensorNames
 
 
 class RankState:
@@ -95,6 +98,7 @@ class RankState:
         self.profiling = Profiling(work, channel, storage, page)
         self.conformance = Checker(work, prepared.inventory, storage, self._announce_conformance, prepared.notes)
         self.step_commit = StepCommit()
+        self.tensor_names = self._name_tensors()
         self.monitor = MonitorState()
         self.evaluation: dict[str, float] = {}
         self.holds_state = False
@@ -128,7 +132,7 @@ class RankState:
             notes += warn_of_long_rollbacks(self.step_monitor.history, self.work.anomaly, self.steps_total)
             notes += tuple(check_remaining_schedule(self._describe_schedule(), self.state, loaded.head))
         if not loaded.step:
-            self.step_monitor.note_initial_weights(self.state, self.engine.model)
+            self.step_monitor.initial_weights = self._digest_weights()
         self.holds_state = True
         report = self.channel.report
         self.channel.update_report(
@@ -138,6 +142,18 @@ class RankState:
             seconds=report.seconds | {"load": time.monotonic() - began},
             notes=report.notes + tuple(note for note in notes if note not in report.notes),
         )
+
+    def _digest_weights(self) -> dict[str, int]:
+        model = self.engine.model
+        if model.device_gradients is None:
+            return {name: digest_array(self.state.read(name), name) for name in self.state.weights}
+        return digest_values({name: cast(DeviceArray, model.transfer.get_value(name)) for name in self.state.weights})
+
+    def _name_tensors(self) -> TensorNames:
+        model = self.engine.model
+        untrained = set(self.state.weights).difference(item.name for item in model.weights)
+        keys = self.state.arrays.keys() - self.state.others
+        return TensorNames(model.gradient_slots, self.engine.list_measured(), keys, untrained)
 
     def _describe_schedule(self) -> RemainingSchedule:
         """Return the schedule from the job's first step on, so that each restart gives the same note."""
@@ -242,7 +258,7 @@ class RankState:
 
     def digest_gradients(self) -> int:
         """Return the digest of the pending step's reduced gradients."""
-        return add_digests(self.step_commit.stats.digests.values())
+        return add_digests(self.step_commit.stats.blocks)
 
     def evaluates_after(self, step: int) -> bool:
         """Return whether a periodic evaluation, or the initial one, follows a step."""
@@ -279,10 +295,11 @@ class RankState:
         self.state = partition.state
         self._declare_constants()
         self.step_commit = StepCommit()
+        self.tensor_names = self._name_tensors()
         self.checkpointing.origins = partition.origins
         self.channel.update_report(load=partition.step.load)
 
-    def measure_update(self) -> UpdateStats:
+    def measure_update(self) -> LocalStats:
         """Return this rank's statistics for the next optimizer update."""
         is_sampled = is_sampled_step(self.state.step) or self.state.step + 1 == self.steps_total
         stats = self.engine.measure_update(is_sampled=is_sampled, needs_norm=True)
@@ -328,14 +345,14 @@ class RankState:
             self.engine.note_update(commit.stats)
             if anomaly.action == "rollback":
                 self._roll_back(plan, anomaly.restore_step)
-        commit.is_begun = self.engine.shares_weights
+        commit.mark_applied(self.state.step, shares_weights=self.engine.shares_weights)
 
     def _update_averages(self, stats: UpdateStats) -> None:
         """Advance the moving average after an update. An overflow has changed only the loss scale."""
         model = self.engine.model
         if (decay := model.program.ema_decay) is None:
             return
-        has_overflowed = model.scaler is not None and overflows(stats.squares)
+        has_overflowed = model.scaler is not None and stats.overflows
         if not has_overflowed:
             began = time.perf_counter()
             update_averages(model.transfer, model.averaged, compute_decay(decay, self._count_updates() + 1))

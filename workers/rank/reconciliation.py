@@ -11,7 +11,6 @@ from workers.rank.generation import Generation
 from workers.rank.regroup import find_partial_step
 from workers.rank.replica_sync import ReplicaSync, spans_classes
 from workers.rank.restoring import raise_restore_mismatch
-from workers.rank.saving import announce_keys, find_duplicates
 from workers.rank.state_sync import synchronize_state
 
 
@@ -22,9 +21,7 @@ def reconcile(generation: Generation) -> None:
     group = generation.group
     state = rank_state.state
     has_peers = len(generation.groups.state_peers) > 1
-    tensor_keys = announce_keys(state.arrays.keys() - state.others, plan.layout, group.rank)
-    headers = _gather_states(generation, has_peers, tensor_keys)
-    rank_state.checkpointing.duplicates = find_duplicates(state.names, headers, plan.layout, group.rank)
+    headers = _gather_states(generation, has_peers)
     restored_different_steps = plan.restore is not None and len({header.applied for header in headers}) > 1
     if restored_different_steps:
         # A rank skipped a checkpoint for damage in tensors that the others did not read.
@@ -76,18 +73,18 @@ def create_step_sync(generation: Generation) -> ReplicaSync | None:
     properties = rank_state.describe_numerics()
     if not rank_state.work.is_relaxed:
         return None
-    if not spans_classes(generation.reduce, generation.make_header(), properties):
+    if not spans_classes(generation.reduce, generation.make_header(), generation.group.rank, properties):
         return None
     return _create_sync(generation, set(rank_state.state.names) - rank_state.list_frozen())
 
 
-def _gather_states(generation: Generation, has_peers: bool, tensor_keys: bytes = b"") -> tuple[Header, ...]:
+def _gather_states(generation: Generation, has_peers: bool) -> tuple[Header, ...]:
     """All-gather the members' steps. The costly digest is included only if a peer holds the same state."""
     rank_state = generation.rank_state
     applied = rank_state.state.step if rank_state.holds_state else -1
     digest = rank_state.state.digest() if has_peers and rank_state.holds_state else b""
     pending = rank_state.announce_saves()
-    header = replace(generation.make_header(), applied=applied, state=digest, tensor_keys=tensor_keys, pending=pending)
+    header = replace(generation.make_header(), applied=applied, state=digest, pending=pending)
     return generation.reduce.gather_headers(rank_state.step_commit.annotate_header(header))
 
 
@@ -95,7 +92,7 @@ def _settle_step(generation: Generation, has_peers: bool, headers: tuple[Header,
     """Apply the pending step if another rank has, and otherwise discard it. Return the updated headers."""
     rank_state = generation.rank_state
     if find_partial_step(headers) is not None:
-        if rank_state.step_commit.must_complete(headers, rank_state.state.step):
+        if rank_state.step_commit.recover(generation.reduce, headers, generation.group.rank, rank_state.state.step):
             if not rank_state.step_commit.is_begun:
                 rank_state.check_step()
             rank_state.update_weights(generation.plan)  # `reconcile` all-gathers the ZeRO-1 shards

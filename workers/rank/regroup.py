@@ -68,6 +68,14 @@ def find_partial_step(headers: tuple[Header, ...]) -> int | None:
     return None
 
 
+def find_stats_source(headers: Sequence[Header], step: int) -> int | None:
+    """Return a member that has applied the update statistics of a partial step, which the others need to complete it.
+
+    There is none if all that are ahead have copied the result. The others must then copy it too.
+    """
+    return next((rank for rank, header in enumerate(headers) if header.stats_of == step), None)
+
+
 @dataclass(frozen=True, slots=True)
 class Start:
     """The state from which a generation starts."""

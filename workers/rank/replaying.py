@@ -3,8 +3,9 @@
 import logging
 import math
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from typing import TypeVar
 
 import xxhash
 
@@ -21,7 +22,7 @@ from workers.common.wire.fingerprints import (
     pack_digests,
     unpack_names,
 )
-from workers.common.wire.protocol import Plan
+from workers.common.wire.protocol import Plan, decode, encode
 from workers.common.wire.reports import Result
 from workers.compute.checks.debugging import find_non_finite_cell, run_as_python, stopping_in
 from workers.compute.engine.executor import MicroBatch
@@ -39,6 +40,7 @@ from workers.rank.trainer import Trainer
 
 MAX_LISTED = 256
 """The most samples that a report lists for one micro-batch."""
+Value = TypeVar("Value")
 log = logging.getLogger(__name__)
 
 
@@ -113,17 +115,23 @@ class Replayer(Trainer):
         step = self.rank_state.state.step
         matches: dict[str, bool] = {}
         own_names = state.arrays.keys() - state.others
-        for name in self._request.tensors.keys() & own_names:
+        for name in sorted(self._request.tensors.keys() & own_names):
             array = state.read(name)
             stored = self._request.tensors[name]
             if "xxh3" in stored and (stored["dtype"], tuple(stored["shape"])) == (array.dtype.name, array.shape):
                 matches[name] = xxhash.xxh3_128_hexdigest(as_bytes(array)) == stored["xxh3"]
-        parts = self.generation.all_gather(matches, dict[str, bool])
-        wrong = sorted({name for part in parts for name, is_equal in part.items() if not is_equal})
+        differing = {name: True for name, is_equal in matches.items() if not is_equal}
+        wrong = sorted(self._gather_by_name(differing, dict[str, bool]))
+        is_compared = any(header.flag for header in self.generation.gather_headers(flag=bool(matches)))
         if self._platform_changes or not wrong:
-            return self._report(self._confirm(has_equal_state=any(parts)))
+            return self._report(self._confirm(has_equal_state=is_compared))
         text = Reason.of("replay_state_differs", step=step, names=abridge(wrong))
         return self._report({"outcome": "differs", "differs_at": step, **describe(text)})
+
+    def _gather_by_name(self, own: Mapping[str, Value], kind: type[dict[str, Value]]) -> dict[str, Value]:
+        """Return the union of all members' values. Replicas compute the same ones, which are sent once."""
+        parts = dict.fromkeys(self.generation.gather_distinct(encode(dict(own))))
+        return {name: value for data in parts for name, value in decode(kind, data).items()}
 
     def _confirm(self, *, has_equal_state: bool) -> Json:
         request = self._request
@@ -160,26 +168,22 @@ class Replayer(Trainer):
     def _recompute_contributions(self, schema: FingerprintSchema) -> bytes:
         """Return the contributions that the schema's ranks should have made."""
         generation = self.generation
-        digests = defaultdict[tuple[int, int], dict[str, int]](dict)
+        slots = [*map(unpack_names, schema.partitions)]
+        contributions = {}
         self.rank_state.engine.digests_sums = True
         for micro_batches in sorted({(each.begin, each.end) for each in schema.ranks}):
-            for part in generation.all_gather(dict(generation.recompute(micro_batches).digests), dict[str, int]):
-                digests[micro_batches] |= part
-        slots = [*map(unpack_names, schema.partitions)]
-        contributions = []
-        for rank in schema.ranks:
-            by_slot = digests[rank.begin, rank.end]
-            contributions.append(add_digests([by_slot.get(name, 0) for name in slots[rank.partition]]))
-        return pack_digests(contributions)
+            by_slot = self._gather_by_name(generation.recompute(micro_batches).digests, dict[str, int])
+            for rank in schema.ranks:
+                if (rank.begin, rank.end) == micro_batches:
+                    contributions[rank] = add_digests([by_slot.get(name, 0) for name in slots[rank.partition]])
+        return pack_digests(contributions[rank] for rank in schema.ranks)
 
     def _measure_blocks(self) -> dict[str, float]:
         """Return the norm of each block's reduced gradients, in the order of the network's parameters."""
         model = self.rank_state.engine.model
         blocks = defaultdict[str, float](float)
         own_squares = {name: square_sum(gradient) for name, gradient in model.gradients.items()}
-        parts = self.generation.all_gather(own_squares, dict[str, float])
-        all_squares = {name: value for part in parts for name, value in part.items()}
-        for name, squares in all_squares.items():
+        for name, squares in self._gather_by_name(own_squares, dict[str, float]).items():
             blocks[find_block(name)] += squares
         return {name: math.sqrt(squares) / model.loss_scale for name, squares in blocks.items()}
 
@@ -216,7 +220,7 @@ class Replayer(Trainer):
         batch = self._load_suspect()
         if columns := [index for index, array in enumerate(batch.arrays) if is_overflow(array)]:
             return Reason.of("replay_input", shard=suspect.micro_batch, column=columns[0])
-        block = suspect.non_finite[min(suspect.non_finite)] if suspect.non_finite else None
+        block = None if suspect.non_finite is None else suspect.non_finite[1]
         if self.rank_state.work.execution == "graph" and self.generation.plan.layout.network == 1:
             try:
                 block = find_non_finite_cell(self.rank_state.engine, batch)

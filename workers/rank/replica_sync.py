@@ -7,16 +7,16 @@ An interrupted copy needs no rollback. Only complete elements are written, each 
 same step, and the next generation synchronizes again before it uses the state.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, lru_cache, partial
 
-import msgspec
 import numpy as np
 import xxhash
 
 from workers.collectives.buffers import as_bytes, copy_received
+from workers.collectives.gather import gather_bytes, gather_distinct, number_distinct
 from workers.collectives.group import Group, Outgoing
 from workers.collectives.reduce import Reduce
 from workers.common.errors import DivergenceError, ProgramError
@@ -30,8 +30,6 @@ from workers.rank.regroup import Start, plan_copy_rounds
 CHUNK_BYTES = 8 << 20
 """Maximum bytes per exchange, which bounds the staging memory. A multiple of every element size."""
 DIGEST_BYTES = 8
-Holders = Mapping[tuple[str, int], Sequence[int]]
-"""The ranks that hold each tensor, by its name and size in bytes."""
 Rounds = tuple[Mapping[int, tuple[int, ...]], ...]
 """The rounds of a copy, each mapping a receiver to its possible senders."""
 
@@ -46,12 +44,27 @@ class Chunk:
     rounds: Rounds
 
 
-def spans_classes(reduce: Reduce, header: Header, properties: Mapping[str, str]) -> bool:
+@dataclass(frozen=True, slots=True)
+class Holders:
+    """The holders of the tensors that several ranks hold. Ranks with the same tensors have the same partition."""
+
+    partitions: Sequence[int]
+    """Each rank's partition."""
+    tensors: Mapping[tuple[str, int], tuple[int, ...]]
+    """The partitions that hold each tensor, by its name and size in bytes."""
+
+    def list_ranks(self, partitions: Collection[int]) -> tuple[int, ...]:
+        """Return the ranks of some partitions."""
+        wanted = set(partitions)
+        return tuple(rank for rank, partition in enumerate(self.partitions) if partition in wanted)
+
+
+def spans_classes(reduce: Reduce, header: Header, rank: int, properties: Mapping[str, str]) -> bool:
     """Return to all members whether any two differ in `properties`: their numeric class and probe digests."""
     first_seen: dict[str, str] = {}
-    members = (decode(dict[str, str], data) for data in _all_gather(reduce, header, encode(dict(properties))))
-    for member in members:
-        for key, value in member.items():
+    [members] = gather_distinct(partial(gather_bytes, reduce, header), rank, encode(dict(properties)))
+    for data in set(members):
+        for key, value in decode(dict[str, str], data).items():
             if first_seen.setdefault(key, value) != value:
                 return True
     return False
@@ -63,19 +76,17 @@ class ReplicaSync:
     def __init__(self, plan: Plan, group: Group, reduce: Reduce, header: Header, sizes: Mapping[str, int]) -> None:
         """Find the holders of each tensor. `sizes` gives the bytes of those for which this rank takes part."""
         self._group = group
-        self._reduce = reduce
-        self._header = header
+        self._gather = partial(gather_distinct, partial(gather_bytes, reduce, header), group.rank)
         self._peers = cache(partial(peers_of, plan)) if plan.is_grid else lambda _: range(group.size)
-        self._holders = find_holders(
-            decode(dict[str, int], data) for data in _all_gather(reduce, header, encode(dict(sizes)))
-        )
-        self._names = [name for (name, _), ranks in self._holders.items() if group.rank in ranks]
+        self._holders = find_holders(self._gather(encode(sorted(sizes.items())))[0])
+        own = self._holders.partitions[group.rank]
+        self._names = [name for (name, _), partitions in self._holders.tensors.items() if own in partitions]
         _check_connected(self._holders, self._peers)
 
     def synchronize(self, state: State, before_write: Callable[[], None]) -> bool:
         """Copy each tensor to the ranks on which it differs. Return to all members whether there was any."""
         own_digests = b"".join(xxhash.xxh3_64_digest(as_bytes(state.read(name))) for name in self._names)
-        chunks = list(plan_chunks(self._holders, _all_gather(self._reduce, self._header, own_digests), self._peers))
+        chunks = list(plan_chunks(self._holders, self._gather(own_digests)[0], self._peers))
         is_receiver = any(self._group.rank in copy_round for chunk in chunks for copy_round in chunk.rounds)
         if is_receiver:
             before_write()
@@ -110,35 +121,54 @@ class ReplicaSync:
                 view[:] = data
 
 
-def find_holders(sizes: Iterable[Mapping[str, int]]) -> Holders:
-    """Return the holders of the tensors that several ranks hold, given each rank's tensor sizes."""
-    holders = defaultdict(list)
-    for rank, tensors in enumerate(sizes):
-        for tensor in tensors.items():
-            holders[tensor].append(rank)
-    return {tensor: ranks for tensor, ranks in sorted(holders.items()) if len(ranks) > 1}
+def find_holders(sizes: Sequence[bytes]) -> Holders:
+    """Return the holders of the tensors that several ranks hold, given each rank's encoded names and sizes."""
+    distinct, indices = number_distinct(sizes)
+    rank_counts = Counter(indices)
+    holders = defaultdict[tuple[str, int], list[int]](list)
+    for partition, data in enumerate(distinct):
+        for tensor in decode(list[tuple[str, int]], data):
+            holders[tensor].append(partition)
+    replicated = sorted(tensor for tensor, each in holders.items() if len(each) > 1 or rank_counts[each[0]] > 1)
+    return Holders(indices, {tensor: tuple(holders[tensor]) for tensor in replicated})
 
 
 def plan_chunks(holders: Holders, digests: Sequence[bytes], peers: Callable[[int], Collection[int]]) -> Iterator[Chunk]:
     """Yield the copies that make all holders equal. `digests` has each rank's digests, in the order of `holders`."""
-    offsets = [0] * len(digests)
-    route = cache(lambda start: tuple(plan_copy_rounds(start, peers)))
-    for (name, size), ranks in holders.items():
-        tensor_digests = {rank: digests[rank][offsets[rank] : offsets[rank] + DIGEST_BYTES] for rank in ranks}
-        for rank in ranks:
-            offsets[rank] += DIGEST_BYTES
-        # The last holder's gradient is the one that was checked for overflow (step_commit.py).
-        sources = tuple(rank for rank in ranks if tensor_digests[rank] == tensor_digests[ranks[-1]])
-        if len(sources) < len(ranks):
-            rounds = route(Start(0, sources, tuple(rank for rank in ranks if rank not in sources)))
+    # Ranks with the same partition and digests are compared once, as the last of them.
+    by_rank = [*zip(holders.partitions, digests, strict=True)]
+    last_ranks = {variant: rank for rank, variant in enumerate(by_rank)}
+    compared = defaultdict[int, list[int]](list)
+    for (partition, _), rank in last_ranks.items():
+        compared[partition].append(rank)
+
+    @cache
+    def route(partitions: tuple[int, ...], equal: frozenset[int]) -> Rounds:
+        ranks = holders.list_ranks(partitions)
+        sources = tuple(rank for rank in ranks if last_ranks[by_rank[rank]] in equal)
+        receivers = tuple(rank for rank in ranks if last_ranks[by_rank[rank]] not in equal)
+        return tuple(plan_copy_rounds(Start(0, sources, receivers), peers))
+
+    offsets = dict.fromkeys(compared, 0)
+    for (name, size), partitions in holders.tensors.items():
+        found: dict[int, bytes] = {}
+        for partition in partitions:
+            offset = offsets[partition]
+            found |= {rank: digests[rank][offset : offset + DIGEST_BYTES] for rank in compared[partition]}
+            offsets[partition] += DIGEST_BYTES
+        # The last holder's gradient is the one that was checked for overflow (update_stats.py).
+        wanted = found[max(found)]
+        equal = frozenset(rank for rank, digest in found.items() if digest == wanted)
+        if len(equal) < len(found):
             for begin in range(0, size, CHUNK_BYTES):
-                yield Chunk(name, begin, min(begin + CHUNK_BYTES, size), rounds)
+                yield Chunk(name, begin, min(begin + CHUNK_BYTES, size), route(partitions, equal))
 
 
 def _check_connected(holders: Holders, peers: Callable[[int], Collection[int]]) -> None:
     """Raise ProgramError if the hierarchical topology does not connect the holders of a tensor."""
-    name_by_holders = {tuple(ranks): name for (name, _), ranks in holders.items()}
-    for ranks, name in name_by_holders.items():
+    name_by_partitions = {partitions: name for (name, _), partitions in holders.tensors.items()}
+    for partitions, name in name_by_partitions.items():
+        ranks = holders.list_ranks(partitions)
         try:
             list(plan_copy_rounds(Start(0, ranks[-1:], ranks[:-1]), peers))
         except DivergenceError as error:
@@ -158,7 +188,3 @@ def _batch(chunks: Iterable[Chunk]) -> Iterator[list[Chunk]]:
         size += chunk.end - chunk.begin
     if batch:
         yield batch
-
-
-def _all_gather(reduce: Reduce, header: Header, data: bytes) -> list[bytes]:
-    return [each.state for each in reduce.gather_headers(msgspec.structs.replace(header, state=data))]

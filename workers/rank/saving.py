@@ -8,7 +8,7 @@ A replicated tensor is written only by the first position in the layout that hol
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import accumulate
@@ -23,9 +23,8 @@ from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Json, find_published
 from workers.common.storage.tensors import Readable
 from workers.common.wire.activity import Activity, ActivityPage
-from workers.common.wire.fingerprints import pack_names, unpack_names
 from workers.common.wire.headers import Header, PendingSave
-from workers.common.wire.protocol import Cadence, Layout, Plan, Work
+from workers.common.wire.protocol import Cadence, Plan, Work
 from workers.common.wire.reports import Record
 from workers.data.stream import StreamSampling
 from workers.numerics.mesh import find_groups
@@ -371,14 +370,3 @@ def _list_tensors(state: State, plan: Plan, rank: int) -> dict[str, Readable]:
 def stretch_interval(every_seconds: float, blocked_seconds: float) -> float:
     """Return the seconds until the next periodic checkpoint, given how long the latest one blocked training."""
     return min(max(every_seconds, blocked_seconds / MAX_BLOCKED_SHARE), MAX_STRETCH * every_seconds)
-
-
-def announce_keys(keys: Iterable[str], layout: Layout, rank: int) -> bytes:
-    """Return a rank's `Header.tensor_keys`; empty if no other rank needs them."""
-    return pack_names(keys) if rank < layout.ranks - 1 else b""
-
-
-def find_duplicates(keys: Iterable[str], headers: Sequence[Header], layout: Layout, rank: int) -> frozenset[str]:
-    """Return those of a rank's keys that an earlier position in the layout writes."""
-    announced = filter(None, (header.tensor_keys for header in headers[: rank % layout.ranks]))
-    return frozenset(keys).intersection(key for data in announced for key in unpack_names(data))

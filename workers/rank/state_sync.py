@@ -91,7 +91,8 @@ def synchronize_state(  # noqa: PLR0913
             if copier is None:
                 _send_state(state, group, receivers, received or extras)
             else:
-                group.exchange(dict.fromkeys(receivers, Outgoing(encode(received or extras))), {})
+                encoded = _address_extras(group.rank, receivers, received or extras)
+                group.exchange({receiver: Outgoing(data) for receiver, data in encoded.items()}, {})
                 copier.copy([*receivers], {})
     digest = b"" if len(state_peers) == 1 else state.digest()
     updated_header = msgspec.structs.replace(header, step=state.step, applied=state.step, state=digest)
@@ -100,14 +101,20 @@ def synchronize_state(  # noqa: PLR0913
     return received
 
 
+def _address_extras(rank: int, receivers: Mapping[int, tuple[int, ...]], extras: StateExtras) -> dict[int, bytes]:
+    """Return the encoded extras by receiver. They may have megabytes, so only a receiver's first sender sends them."""
+    data = encode(extras)
+    return {receiver: data if sources[0] == rank else b"" for receiver, sources in receivers.items()}
+
+
 def _send_state(state: State, group: Group, receivers: Mapping[int, tuple[int, ...]], extras: StateExtras) -> None:
     """Send this rank's slice of the state to each receiver. `receivers` maps receivers to their senders."""
     tensors = [*state.describe_all(state.names).values()]
-    encoded_extras = encode(extras)
+    encoded_extras = _address_extras(group.rank, receivers, extras)
     outgoing = {}
     for receiver, sources in receivers.items():
         begin, end = _split_bytes(tensors, sources)[sources.index(group.rank)]
-        outgoing[receiver] = Outgoing(encoded_extras, _view_range(tensors, begin, end))
+        outgoing[receiver] = Outgoing(encoded_extras[receiver], _view_range(tensors, begin, end))
     group.exchange(outgoing, {})
 
 

@@ -1,79 +1,88 @@
 """Atomic optimizer steps across model-parallel ranks, by two-phase commit.
 
 Each rank announces that it has its reduced gradients, and applies them once all ranks have. After a failure, the next
-generation's headers show whether any rank applied the step. If so, all complete it from their retained gradients.
+generation's headers show whether any rank applied the step. If so, all complete it from their retained gradients and
+that rank's statistics, which do not depend on the members of either generation.
 """
 
-from collections import defaultdict
+from functools import partial
 
-import msgspec
+from msgspec.structs import replace
 
+from workers.collectives.gather import gather_bytes, gather_distinct
 from workers.collectives.reduce import Reduce
-from workers.common.wire.headers import Header, MicroBatchRecord
-from workers.compute.engine.step import UpdateStats
-from workers.numerics.digests import NON_FINITE, add_digests
-from workers.rank.regroup import find_partial_step
+from workers.common.wire.headers import Header, MicroBatchRecord, StatsShare
+from workers.common.wire.protocol import decode, encode
+from workers.numerics.update_stats import GradientTable, LocalStats, UpdateStats, compute_checksum
+from workers.rank.regroup import find_partial_step, find_stats_source
 
 
 class StepCommit:
     """One rank's state in the two-phase commit of a step."""
 
     def __init__(self) -> None:
-        self._local_stats = UpdateStats({})
-        """This rank's statistics. Kept until the next step, since recovering peers may need them."""
-        self._index = -1
-        """The step that `_local_stats` belongs to."""
         self.records: tuple[MicroBatchRecord, ...] = ()
         """The records of the step that is reduced but not yet applied."""
         self.is_begun = False
         """Whether this rank has updated its ZeRO-1 shard but may lack the other ranks' updates."""
-        self.stats = UpdateStats({})
+        self.stats = UpdateStats()
         """The statistics of all partitions."""
+        self._applied_step = -1
+        self._applied_stats = self.stats
+        """Kept until the next update, since recovering peers may need them."""
 
-    def agree(self, header: Header, reduce: Reduce, records: tuple[MicroBatchRecord, ...], local: UpdateStats) -> None:
-        """Wait until all members have their reduced gradients."""
+    def measure(self, table: GradientTable, local: LocalStats) -> None:
+        """Set `stats` on a rank that holds the whole training state, and so needs no agreement."""
+        self.stats = table.order.summarize(table.list_entries(local), local.learning_rate, is_finite=local.is_finite)
+
+    def agree(
+        self,
+        header: Header,
+        reduce: Reduce,
+        table: GradientTable,
+        records: tuple[MicroBatchRecord, ...],
+        local: LocalStats,
+    ) -> None:
+        """Wait until all members have their reduced gradients, and set `stats`."""
         self.records = records
-        self._local_stats = local
-        self._index = header.applied
-        self._merge_stats(reduce.gather_headers(self.annotate_header(header)))
+        own = table.list_entries(local)
+        share = StatsShare(table.select_share(own), compute_checksum(own), local.learning_rate, local.is_finite)
+        shares = [each.stats for each in reduce.gather_headers(replace(header, stats=share)) if each.stats is not None]
+        entries = table.assemble([each.entries for each in shares], [each.checksum for each in shares])
+        if entries is None:
+            [copies] = gather_distinct(partial(gather_bytes, reduce, header), table.rank, own.tobytes())
+            entries = table.merge_copies(copies)
+        learning_rate = next((each.learning_rate for each in shares if each.learning_rate is not None), None)
+        self.stats = table.order.summarize(entries, learning_rate, is_finite=all(each.is_finite for each in shares))
+
+    def mark_applied(self, step: int, *, shares_weights: bool) -> None:
+        """Note that this rank has updated its part of the state with `stats`, in the step with this index."""
+        self._applied_step = step
+        self._applied_stats = self.stats
+        self.is_begun = shares_weights
 
     def annotate_header(self, header: Header) -> Header:
-        """Add this rank's commit status and statistics to a header."""
-        status = {
-            "is_summed": bool(self.records),
-            "is_begun": self.is_begun,
-            "learning_rate": self._local_stats.learning_rate,
-            "digests": self._local_stats.digests,
-            "is_finite": self._local_stats.is_finite,
-        }
-        return msgspec.structs.replace(header, **status, squares=self._local_stats.squares, squares_of=self._index)
+        """Add this rank's commit status to a header at the start of a generation."""
+        # After a restore, the statistics belong to a discarded attempt.
+        is_current = self.is_begun or header.applied == self._applied_step + 1
+        stats_of = self._applied_step if is_current else -1
+        return replace(header, is_summed=bool(self.records), is_begun=self.is_begun, stats_of=stats_of)
 
-    def must_complete(self, headers: tuple[Header, ...], applied: int) -> bool:
-        """Return whether this rank, at step `applied`, must complete its pending step."""
-        if not self.records or find_partial_step(headers) != applied:
+    def recover(self, reduce: Reduce, headers: tuple[Header, ...], rank: int, applied: int) -> bool:
+        """Return whether this rank, at step `applied`, must complete its pending step, and set `stats` if so.
+
+        All members must call this with the same headers.
+        """
+        step = find_partial_step(headers)
+        if step is None or (source := find_stats_source(headers, step)) is None:
             return False
-        self._merge_stats(headers)
+        found = gather_bytes(reduce, headers[rank], encode(self._applied_stats) if rank == source else b"")
+        if not self.records or step != applied:
+            return False
+        self.stats = decode(UpdateStats, found[source])
         return True
 
     def end(self) -> None:
         """Clear the pending step after all ranks have applied or discarded it."""
         self.records = ()
         self.is_begun = False
-
-    def _merge_stats(self, headers: tuple[Header, ...]) -> None:
-        current = [header for header in headers if header.squares_of == self._index]
-        self.stats = UpdateStats(
-            {name: value for header in current for name, value in header.squares.items()},
-            next((header.learning_rate for header in current if header.learning_rate is not None), None),
-            _merge_digests(current),
-            all(header.is_finite for header in current),
-        )
-
-
-def _merge_digests(headers: list[Header]) -> dict[str, int]:
-    """Combine the ranks' digests of each gradient, so that one wrong copy of a replicated gradient changes the sum."""
-    copies = defaultdict[str, set[int]](set)
-    for header in headers:
-        for name, digest in header.digests.items():
-            copies[name].add(digest)
-    return {name: NON_FINITE if NON_FINITE in digests else add_digests(digests) for name, digests in copies.items()}

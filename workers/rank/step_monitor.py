@@ -3,22 +3,18 @@
 import math
 from array import array
 from bisect import bisect_left
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from statistics import median
-from typing import cast
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from workers.collectives.gather import number_distinct
 from workers.common.messages.reason import Reason
-from workers.common.wire.fingerprints import Fingerprint, FingerprintSchema, RankAssignment, pack_digests, pack_names
+from workers.common.wire.fingerprints import Fingerprint, FingerprintSchema, RankAssignment, pack_digests
 from workers.common.wire.headers import Header, MicroBatchRecord
-from workers.common.wire.protocol import AnomalyPolicy, Plan
+from workers.common.wire.protocol import AnomalyPolicy
 from workers.common.wire.reports import StepCounts
-from workers.compute.device.arrays import DeviceArray
-from workers.compute.device.statistics import digest_values
-from workers.compute.engine.model import Model
-from workers.compute.engine.step import UpdateStats
 from workers.numerics.anomalies import (
     Anomaly,
     History,
@@ -30,10 +26,14 @@ from workers.numerics.anomalies import (
     find_anomaly,
     plan_control,
 )
-from workers.numerics.clipping import compute_norm, overflows
-from workers.numerics.digests import NON_FINITE, add_digests, digest_array, find_block
-from workers.numerics.metrics import aggregate_metrics
-from workers.numerics.state import State
+from workers.numerics.clipping import compute_norm
+from workers.numerics.digests import add_digests
+from workers.numerics.metrics import compute_mean_loss
+from workers.numerics.update_stats import UpdateStats
+from workers.rank.tensor_names import GenerationTensors
+
+if TYPE_CHECKING:  # it imports MindSpore
+    from workers.compute.engine.model import Model
 
 
 class StepMonitor:
@@ -53,30 +53,27 @@ class StepMonitor:
         """The event of a checked step that is applied after lasting spikes."""
         self.samples = ""
         """The samples that caused the anomaly, once they are known."""
-        self._initial_weights: dict[str, int] = {}
+        self.initial_weights: Mapping[str, int] = {}
+        """The digests of this rank's weights, if it has loaded them before step 1."""
         self._reading: StepReading | None = None
         self._headers: tuple[Header, ...] = ()
         self._records: tuple[MicroBatchRecord, ...] = ()
-        self._plan: Plan | None = None
+        self._tensors: GenerationTensors | None = None
+        self._is_first_step = False
+        """Whether the step is the first of its generation."""
 
-    def note_initial_weights(self, state: State, model: Model) -> None:
-        """Hash the weights before step 1."""
-        if model.device_gradients is None:
-            self._initial_weights = {name: digest_array(state.read(name), name) for name in state.weights}
-            return
-        values = {name: cast(DeviceArray, model.transfer.get_value(name)) for name in state.weights}
-        self._initial_weights = digest_values(values)
-
-    def annotate_header(self, header: Header, plan: Plan, model: Model, digests: Mapping[str, int]) -> Header:
+    def annotate_header(self, header: Header, tensors: GenerationTensors, digests: Mapping[str, int]) -> Header:
         """Add this rank's part of the fingerprint to the header of an all-reduce."""
-        is_new_generation = plan is not self._plan
-        slots = pack_names(model.gradient_slots) if is_new_generation else b""
-        weights = self._initial_weights if header.step == 0 else {}
-        return replace(header, contribution=add_digests(digests.values()), slots=slots, weights=weights)
+        weights = self.initial_weights if header.step == 0 else {}
+        initial = add_digests(map(weights.__getitem__, tensors.select_first_copies(weights))) if weights else None
+        return replace(header, contribution=add_digests(digests.values()), initial_weights=initial)
 
-    def begin(self, plan: Plan, headers: tuple[Header, ...], records: tuple[MicroBatchRecord, ...]) -> None:
+    def begin(
+        self, tensors: GenerationTensors, headers: tuple[Header, ...], records: tuple[MicroBatchRecord, ...]
+    ) -> None:
         """Start to monitor a step, given the headers and the micro-batch records of its all-reduce."""
-        self._plan = plan
+        self._is_first_step = tensors is not self._tensors
+        self._tensors = tensors
         self._headers = headers
         self._records = records
         self.samples = ""
@@ -88,17 +85,17 @@ class StepMonitor:
     def _find_phase_start(self, step: int) -> int:
         return self._phase_starts[bisect_left(self._phase_starts, step) - 1]
 
-    def check(self, step: int, stats: UpdateStats, model: Model) -> Anomaly | None:
+    def check(self, step: int, stats: UpdateStats, model: "Model") -> Anomaly | None:
         """Return the step's anomaly, if any. An overflow that the loss scale handles does not count as one."""
         model.set_min_scale(self._records)
-        norm = compute_norm(stats.squares, model.loss_scale) if stats.squares else math.nan
-        has_finite_gradients = stats.is_finite and (model.scaler is None or not overflows(stats.squares))
+        norm = math.nan if stats.squares is None else compute_norm(stats.squares, model.loss_scale)
+        has_finite_gradients = stats.is_finite and (model.scaler is None or not stats.overflows)
         self._reading = StepReading(
             step,
-            aggregate_metrics(self._records)["loss"],
+            compute_mean_loss(self._records),
             norm if math.isfinite(norm) else None,
             has_finite_gradients,
-            has_finite_buffers=stats.is_finite or NON_FINITE in stats.digests.values(),
+            has_finite_buffers=stats.is_finite or stats.has_non_finite_gradient,
             non_finite_columns=frozenset(column for record in self._records for column in record.non_finite_columns),
             fill=sum(record.samples for record in self._records) / self._full_step,
             scale=_read_scale(model),
@@ -161,34 +158,29 @@ class StepMonitor:
         """Return the nonzero counts of unapplied steps, as metrics."""
         return {name: count for name, count in self.history.count_steps(step).metrics.items() if count}
 
-    def take_fingerprint(self, stats: UpdateStats, model: Model) -> Fingerprint:
+    def take_fingerprint(self, stats: UpdateStats, model: "Model") -> Fingerprint:
         """Return the step's fingerprint."""
-        blocks: dict[str, int] = defaultdict(int)
-        for name, digest in stats.digests.items():
-            blocks[find_block(name)] += digest
-        names = sorted(blocks)
         # Unlike `struct.pack`, `array` turns a loss that is too large for float32 into infinity.
         losses = array("f", [record.loss / (record.weight or 1) for record in self._records]).tobytes()
         contributions = pack_digests(header.contribution for header in self._headers)
-        schema = self._build_schema(tuple(names)) if self._headers[0].slots else None
-        digests = [blocks[name] for name in names]
+        schema = self._build_schema() if self._is_first_step else None
+        digests = stats.blocks
         is_from_device = model.device_gradients is not None
         return Fingerprint(add_digests(digests), losses, pack_digests(digests), contributions, schema, is_from_device)
 
-    def _build_schema(self, blocks: tuple[str, ...]) -> FingerprintSchema:
-        assert self._plan is not None, "the step has begun"
-        partitions = tuple(dict.fromkeys(header.slots for header in self._headers))
-        members = zip(self._plan.members, self._headers, strict=True)
-        ranks = tuple(
-            RankAssignment(each.host, each.begin, each.end, partitions.index(header.slots)) for each, header in members
-        )
-        weights = {name: digest for header in self._headers for name, digest in header.weights.items()}
-        is_complete = bool(weights) and self._plan.restore is not None
-        initial = add_digests(weights.values()) if is_complete else None
-        return FingerprintSchema(self._plan.generation, blocks, ranks, partitions, initial)
+    def _build_schema(self) -> FingerprintSchema:
+        assert self._tensors is not None, "the step has begun"
+        plan = self._tensors.plan
+        partitions, indices = number_distinct(self._tensors.slots)
+        members = zip(plan.members, indices, strict=True)
+        ranks = tuple(RankAssignment(each.host, each.begin, each.end, index) for each, index in members)
+        weights = [header.initial_weights for header in self._headers if header.initial_weights is not None]
+        is_complete = bool(weights) and plan.restore is not None
+        initial = add_digests(weights) if is_complete else None
+        return FingerprintSchema(plan.generation, self._tensors.table.order.blocks, ranks, partitions, initial)
 
 
-def _read_scale(model: Model) -> LossScaleReading | None:
+def _read_scale(model: "Model") -> LossScaleReading | None:
     if model.scaler is None:
         return None
     return LossScaleReading(model.metrics()["loss_scale"], model.scaler.follows, model.may_overflow())

@@ -12,7 +12,7 @@ this order:
                         and the exchange of partial gradient sums. Earlier steps are now committed, and are reported.
                      2. all-gather of the reduced slices, and then the sum of tied gradients across pipeline stages
                      3. if the model or the optimizer is partitioned, a second all-gather of headers: all members have
-                        their gradients
+                        their gradients, and share their norms and digests
     after_reduce     Auditor compares gradients; AnomalyGuard checks the step, and explains a bad one; Checkpointer
                      notes a requested checkpoint
     update           the optimizer step, a skip or a rollback; then the all-gather of ZeRO-1 weights, the increment of
@@ -22,10 +22,11 @@ this order:
                      an all-gather of headers commits the step, and the generation ends
     after_step       AnomalyGuard adds a restore point; Evaluator evaluates; Checkpointer saves
 
-A step is committed once all members have applied it. A generation begins with `reconcile` and then `after_step`, unless
-it only saves the state of a job that stops. Members that leave for a newer plan skip `after_step`, which the next
-generation therefore runs for them. A lost peer raises an exception that ends the generation. `reconcile` then brings
-all members to the latest applied step, and completes one that only some partitions have applied.
+A step is committed once all members have applied it. A generation begins with `reconcile`, the exchange of tensor names
+and then `after_step`, unless it only saves the state of a job that stops. Members that leave for a newer plan skip
+`after_step`, which the next generation therefore runs for them. A lost peer raises an exception that ends the
+generation. `reconcile` then brings all members to the latest applied step, and completes one that only some partitions
+have applied.
 
 `rank_state.state.step` counts the completed steps, so it is also the zero-based `index` of the step in progress.
 `rank_state.engine` is the `Step` object that runs the passes and the optimizer.
@@ -182,6 +183,7 @@ class Trainer:
         began = time.monotonic()
         reconcile(generation)
         rank_state.holds_state = True
+        rank_state.checkpointing.duplicates = generation.tensors.duplicates
         self._replica_sync = create_step_sync(generation)
         rank_state.reporting.enter(rank_state.state.step, generation.group.rank, generation.group.size)
         rank_state.saving.enter(generation.plan, rank_state.state.step)
@@ -232,12 +234,12 @@ class Trainer:
         # All-gather the headers, and exchange the partial sums.
         own_records = computed.records if generation.groups.reports_loss else ()
         header = generation.make_header(own_records)
-        header = rank_state.step_monitor.annotate_header(header, generation.plan, engine.model, computed.digests)
+        header = rank_state.step_monitor.annotate_header(header, generation.tensors, computed.digests)
         rank_state.page.enter(Activity.SEND, index)
         totals = reduce.collect(header, rank_state.count_micro_batches(), computed.sums)
         generation.report_committed_steps(totals.headers)
         records = collect_records(totals.headers)
-        rank_state.step_monitor.begin(generation.plan, totals.headers, records)
+        rank_state.step_monitor.begin(generation.tensors, totals.headers, records)
         if rank_state.work.anomaly.action == "fail":  # otherwise the loss is NaN, and the step is dropped
             check_nonzero_weight(index, totals.weight)
 
@@ -247,10 +249,11 @@ class Trainer:
         engine.sum_tied(generation.group, generation.groups)
 
         # No partition of a model may apply the step until all have their gradients. See step_commit.py.
+        table = generation.tensors.table
         if generation.plan.layout.ranks > 1:
-            rank_state.step_commit.agree(generation.make_header(), reduce, records, rank_state.measure_update())
+            rank_state.step_commit.agree(generation.make_header(), reduce, table, records, rank_state.measure_update())
         else:
-            rank_state.step_commit.stats = rank_state.measure_update()
+            rank_state.step_commit.measure(table, rank_state.measure_update())
         return ReducedStep(computed, totals.headers, records)
 
     def _update(self, records: tuple[MicroBatchRecord, ...]) -> None:

@@ -39,14 +39,16 @@ def weights_sha256(
     total = hashlib.sha256()
     sources = _list_sources(group.rank, ranks, zero_degree)
     if group.rank == 0:
-        holders = _find_holders(state, group, sources)
+        holders = _find_holders(state, group, sources, state.hashed)
         _request_weights(group, sources, holders, sorted(holders))
         for name in sorted(holders):
             total.update(encode_hash_prefix(*holders[name][1]))
             for chunk in _stream_weight(state, group, *holders[name]):
                 total.update(chunk)
-    elif group.rank < ranks * zero_degree:
-        _serve_weights(state, group, sources, 0 if group.rank < ranks else group.rank % ranks)
+    elif group.rank < ranks:
+        _serve_weights(state, group, sources, 0, state.hashed)
+    elif group.rank < ranks * zero_degree:  # the first optimizer shard has the same weights
+        _serve_weights(state, group, sources, group.rank % ranks, state.hashed[len(state.weights) :])
     headers = reduce.gather_headers(msgspec.structs.replace(header, state=total.hexdigest().encode()))
     return headers[0].state.decode()
 
@@ -58,9 +60,9 @@ def _list_sources(rank: int, ranks: int, zero_degree: int) -> list[int]:
     return [*partitions, *zero_peers]
 
 
-def _serve_weights(state: State, group: Group, sources: Sequence[int], receiver: int) -> None:
-    """Offer the weights of this rank and its sources, and send those that the receiver requests."""
-    holders = _find_holders(state, group, sources)
+def _serve_weights(state: State, group: Group, sources: Sequence[int], receiver: int, own: Sequence[str]) -> None:
+    """Offer `own` and the weights of this rank's sources, and send those that the receiver requests."""
+    holders = _find_holders(state, group, sources, own)
     group.exchange({receiver: Outgoing(encode([named for _, named in holders.values()]))}, {})
     names = decode(list[str], group.exchange({}, {receiver: ()})[receiver].header)
     _request_weights(group, sources, holders, names)
@@ -92,20 +94,23 @@ def _stream_weight(state: State, group: Group, holder: int, named: Named) -> Ite
         yield buffers[0]
 
 
-def _find_holders(state: State, group: Group, sources: Sequence[int]) -> Holders:
+def _find_holders(state: State, group: Group, sources: Sequence[int], own: Sequence[str]) -> Holders:
     """Return the lowest rank that offers each weight, among this one and its sources."""
     received = group.exchange({}, dict.fromkeys(sources, ())) if sources else {}
     held = {rank: decode(list[Named], arrival.header) for rank, arrival in received.items()}
-    held[group.rank] = _describe_weights(state)
+    held[group.rank] = _describe_weights(state, own)
     return {named[0]: (rank, named) for rank in sorted(held, reverse=True) for named in held[rank]}
 
 
 def _request_weights(group: Group, sources: Sequence[int], holders: Holders, names: Sequence[str]) -> None:
-    requests = {source: [name for name in names if holders[name][0] == source] for source in sources}
+    requests: dict[int, list[str]] = {source: [] for source in sources}
+    for name in names:
+        if (holder := holders[name][0]) != group.rank:
+            requests[holder].append(name)
     if requests:
         group.exchange({source: Outgoing(encode(wanted)) for source, wanted in requests.items()}, {})
 
 
-def _describe_weights(state: State) -> list[Named]:
-    arrays = state.describe_all(state.hashed).items()
+def _describe_weights(state: State, names: Sequence[str]) -> list[Named]:
+    arrays = state.describe_all(names).items()
     return [(name, "float32" if name in state.half_stored else array.dtype.name, array.shape) for name, array in arrays]

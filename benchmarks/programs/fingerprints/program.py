@@ -6,6 +6,7 @@ With `params.alternates`, every second pair of steps runs without fingerprints a
 import json
 import sys
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from importlib.machinery import SourceFileLoader
 from types import SimpleNamespace
@@ -13,14 +14,17 @@ from unittest.mock import patch
 
 from workers.compute.engine import accumulation
 from workers.numerics.digests import GradientHasher
+from workers.program import Context, Program
 from workers.rank.rank_state import RankState
 from workers.rank.trainer import Trainer
 
 SECONDS = []
 
 
-def timed(call):
-    def run(*arguments):
+def timed(call: Callable) -> Callable:
+    """Return a wrapper that adds the time of each call to SECONDS."""
+
+    def run(*arguments: object) -> object:
         began = time.perf_counter()
         result = call(*arguments)
         SECONDS.append(time.perf_counter() - began)
@@ -29,28 +33,32 @@ def timed(call):
     return run
 
 
-def time_hashing():
+def time_hashing() -> None:
+    """Time the functions that compute a fingerprint."""
     start = accumulation.start_digest
 
-    def start_timed(name):
+    def start_timed(name: str) -> SimpleNamespace:
         return SimpleNamespace(update=timed((digest := start(name)).update), intdigest=digest.intdigest)
 
     accumulation.start_digest, GradientHasher.hash_chunk = start_timed, timed(GradientHasher.hash_chunk)
     RankState.list_step_records = timed(RankState.list_step_records)
 
 
-def disable_fingerprints(rank_state, stack):
-    hasher = SimpleNamespace(known={}, list_chunks=lambda part: (), finish=dict)
+def disable_fingerprints(rank_state: RankState, stack: ExitStack) -> None:
+    """Skip all hashing until the stack closes."""
+    digests = dict.fromkeys(rank_state.engine.list_measured(), 1)
+    hasher = SimpleNamespace(known={}, list_chunks=lambda part: (), finish=lambda: digests)
     stack.enter_context(patch.object(rank_state.engine.model, "hasher", hasher))
     stack.enter_context(patch.object(rank_state.engine, "digests_sums", False))
     stack.enter_context(patch.object(rank_state, "list_step_records", lambda plan: []))
 
 
-def build(ctx):
+def build(ctx: Context) -> Program:
+    """Build the measured program."""
     folder, log, alternates = (ctx.params.pop(name) for name in ("folder", "log", "alternates"))
     run_step = Trainer._run_step
 
-    def measure_step(trainer):
+    def measure_step(trainer: Trainer) -> tuple:
         rank_state, kind = trainer.rank_state, "on"
         with ExitStack() as stack:
             if alternates and rank_state.state.step % 4 >= 2:

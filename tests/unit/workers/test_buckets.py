@@ -96,7 +96,8 @@ class Worker:
             MicroBatchRecord(micro_batch, 5, 0.0, 3.0, b"", {}) for node in self.mine for micro_batch in range(*node)
         )
         header = Header(0, 0, 1, False, b"", records if self.groups.reports_loss else ())
-        self.reduce.finish(self.reduce.collect(header, self.micro_batch_count, self.mine), self.result)
+        self.totals = self.reduce.collect(header, self.micro_batch_count, self.mine)
+        self.reduce.finish(self.totals, self.result)
         return self.result.tobytes()
 
     def run(self, step, names):
@@ -149,6 +150,20 @@ def test_a_peers_gradients_arrive_before_the_backward_pass_ends(transport, order
 
     with members(2, 2, **transport) as ranks:
         assert together(ranks, act) == [expected(step, 2)] * 2
+
+
+def test_one_rank_sends_the_order_of_the_buckets_once():
+    def act(rank, group):
+        worker = Worker(rank, group, 3)
+        senders = []
+        for step in range(2):
+            worker.run(step, BACKWARD)
+            senders.append([bool(header.bucket_order) for header in worker.totals.headers])
+        worker.barrier()
+        return senders
+
+    with members(3, 3) as ranks:
+        assert together(ranks, act) == [[[True, False, False], [False] * 3]] * 3
 
 
 def test_model_parallel_traffic_continues_while_a_bucket_waits():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from workers.numerics.clipping import compute_clip_factor, overflows
+from workers.numerics.clipping import add_squares, compute_clip_factor
 from workers.numerics.loss_scale import (
     GROWTH_INTERVAL,
     INITIAL_SCALE,
@@ -12,6 +12,7 @@ from workers.numerics.loss_scale import (
     resolve_loss_scale,
     update_loss_scale,
 )
+from workers.numerics.update_stats import UpdateStats
 
 
 def test_scale_halves_on_overflow_and_doubles_after_stable_steps() -> None:
@@ -30,10 +31,10 @@ def test_fp16_defaults_to_dynamic_loss_scaling(asked: float | str | None, comput
 
 
 def test_one_gradient_that_is_not_finite_is_an_overflow() -> None:
-    assert not overflows({"a": 1e77, "b": 0.0})
-    assert overflows({"a": 1.0, "b": float("nan")})
-    assert compute_clip_factor({"a": 9.0, "b": 16.0}, None, 1.0) == 1
-    assert compute_clip_factor({"a": 9.0, "b": 16.0}, 1.0, 1.0) == pytest.approx(0.2)
+    assert not UpdateStats(add_squares({"a": 1e77, "b": 0.0})).overflows
+    assert UpdateStats(add_squares({"a": 1.0, "b": float("nan")})).overflows
+    assert compute_clip_factor(25.0, None, 1.0) == 1
+    assert compute_clip_factor(25.0, 1.0, 1.0) == pytest.approx(0.2)
 
 
 @pytest.mark.parametrize(("weight", "divisor"), [(0, 1), (0.3, 1), (1, 1), (3, 4), (256, 256), (257, 512)])

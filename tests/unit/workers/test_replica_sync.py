@@ -2,7 +2,6 @@
 
 from types import SimpleNamespace
 
-import msgspec
 import numpy as np
 import pytest
 
@@ -22,19 +21,25 @@ def build_plan(ranks, **options):
     return Plan("job", 1, 1, tuple(Member(rank, rank, "", 0, 0) for rank in range(ranks)), "", None, **options)
 
 
-def build_tree(*replies):
-    """Return an all-gather that gives each reply in turn: one payload per rank, with None for the caller's."""
-    turns = iter(replies)
+def pack(**sizes):
+    return encode(sorted(sizes.items()))
 
-    def gather_headers(header):
-        return [header if data is None else msgspec.structs.replace(header, state=data) for data in next(turns)]
 
-    return SimpleNamespace(gather_headers=gather_headers)
+@pytest.fixture
+def reply(monkeypatch):
+    """Make the all-gather give each reply in turn: one payload per rank, with None for the caller's."""
+    turns = []
+
+    def gather_distinct(gather, rank, own):
+        return [[own if data is None else data for data in turns.pop(0)]]
+
+    monkeypatch.setattr(replica_sync, "gather_distinct", gather_distinct)
+    return turns.append
 
 
 def test_only_tensors_that_differ_are_copied_in_chunks(monkeypatch):
     monkeypatch.setattr(replica_sync, "CHUNK_BYTES", 8)
-    holders = find_holders([{"a": 4, "b": 12, "own": 4}, {"b": 12}, {"b": 12, "a": 4}])
+    holders = find_holders([pack(a=4, b=12, own=4), pack(b=12), pack(b=12, a=4)])
     chunks = plan_chunks(holders, [b"A" * 8 + b"X" * 8, b"B" * 8, b"A" * 8 + b"B" * 8], lambda _: range(3))
     assert [(chunk.name, chunk.begin, chunk.end, chunk.rounds) for chunk in chunks] == [
         ("b", 0, 8, ({0: (1, 2)},)),
@@ -42,34 +47,42 @@ def test_only_tensors_that_differ_are_copied_in_chunks(monkeypatch):
     ]
 
 
+def test_ranks_with_equal_tensors_copy_from_the_last_holder_together():
+    first, second = b"A" * 8, b"B" * 8
+    (chunk,) = plan_chunks(find_holders([pack(a=4)] * 4), [first, second, second, first], lambda _: range(4))
+    assert chunk.rounds == ({1: (0, 3), 2: (0, 3)},)
+
+
 def test_copies_reach_every_rank_of_a_grid_over_its_connections():
     plan = build_plan(100, is_grid=True)
     updated = {99}
     digests = [bytes([rank]) * 8 for rank in range(100)]
-    (chunk,) = plan_chunks(find_holders([{"a": 4}] * 100), digests, lambda rank: peers_of(plan, rank))
+    (chunk,) = plan_chunks(find_holders([pack(a=4)] * 100), digests, lambda rank: peers_of(plan, rank))
     for turn in chunk.rounds:
         assert all(set(senders) <= updated & peers_of(plan, rank) for rank, senders in turn.items())
         updated |= turn.keys()
     assert len(updated) == 100
 
 
-def test_unconnected_holders_are_refused():
+def test_unconnected_holders_are_refused(reply):
     plan = build_plan(100, is_grid=True, layout=Layout(stages=10))
     far = min(set(range(1, 100)) - peers_of(plan, 0))
-    tree = build_tree([encode({"tied": 4} if rank in (0, far) else {}) for rank in range(100)])
+    reply([pack(tied=4) if rank in (0, far) else pack() for rank in range(100)])
     with pytest.raises(ProgramError) as raised:
-        ReplicaSync(plan, SimpleNamespace(rank=0, size=100), tree, HEADER, {"tied": 4})
+        ReplicaSync(plan, SimpleNamespace(rank=0, size=100), None, HEADER, {"tied": 4})
     assert has_code(raised.value.args[0], "relaxed_unconnected")
 
 
-def test_message_that_breaks_off_leaves_the_tensor_unchanged():
+def test_message_that_breaks_off_leaves_the_tensor_unchanged(reply):
     def exchange(outgoing, incoming):
         incoming[1][0][:6] = b"\xff" * 6
         raise PeerLost(1, "closed")
 
     arrays = {"a": np.ones(2, np.float32)}
     group = SimpleNamespace(rank=0, size=2, exchange=exchange)
-    sync = ReplicaSync(build_plan(2), group, build_tree([None, encode({"a": 8})], [None, b"X" * 8]), HEADER, {"a": 8})
+    reply([None, pack(a=8)])
+    reply([None, b"X" * 8])
+    sync = ReplicaSync(build_plan(2), group, None, HEADER, {"a": 8})
     with pytest.raises(PeerLost):
         sync.synchronize(State(arrays, ()), lambda: None)
     assert arrays["a"].tolist() == [1, 1]

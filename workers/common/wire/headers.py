@@ -1,4 +1,7 @@
-"""Control data, such as the applied step and losses, that ranks all-gather in every step and after a rendezvous."""
+"""Control data, such as the applied step and losses, that ranks all-gather in every step and after a rendezvous.
+
+Every member receives every header, so no field may have an entry for each of a rank's tensors.
+"""
 
 import msgspec
 
@@ -33,6 +36,18 @@ class PendingSave(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The partition of which the announcing rank holds a copy."""
 
 
+class StatsShare(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A rank's part of a step's gradient statistics (workers/numerics/update_stats.py)."""
+
+    entries: bytes
+    """The squared norms and digests that this rank sends for all holders of these gradients."""
+    checksum: int
+    """The sum of the digests of all its gradients."""
+    learning_rate: float | None
+    """From the ranks that update the optimizer's first weight."""
+    is_finite: bool
+
+
 class Header(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A rank's status, sent to all members of its generation."""
 
@@ -52,27 +67,17 @@ class Header(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether the rank holds reduced gradients for the step after `applied`."""
     is_begun: bool = False
     """Whether the rank has started that optimizer step, so that all ranks must complete it."""
-    squares: dict[str, float] = {}
-    """The squared norm of each local gradient, for global norm clipping (workers/numerics/clipping.py)."""
-    squares_of: int = -1
-    """The step of these gradients."""
+    stats_of: int = -1
+    """The step whose update statistics the rank has applied, and can give to members that must complete it."""
+    stats: StatsShare | None = None
+    """In the exchange that precedes the update of a partitioned model or optimizer."""
     profile: tuple[int, int] = (0, 0)
     """The latest known profile request: its number and last step."""
-    tensor_keys: bytes = b""
-    """The tensors that it can checkpoint, when a generation begins (workers/rank/saving.py)."""
     bucket_order: tuple[int, ...] = ()
-    """The order in which its gradient buckets became ready, in a generation's first step (collectives/buckets.py)."""
-    learning_rate: float | None = None
-    """The learning rate of step `squares_of`, from the ranks that update the optimizer's first weight."""
-    digests: dict[str, int] = {}
-    """The digest of each reduced gradient of step `squares_of`."""
-    is_finite: bool = True
-    """Whether these gradients may be applied."""
+    """The order in which its gradient buckets became ready, from one rank of each data-parallel group, once."""
     contribution: int = 0
     """In an all-reduce, the digest of the rank's partial sums."""
-    slots: bytes = b""
-    """The names of these sums, in a generation's first step."""
-    weights: dict[str, int] = {}
-    """The digests of the initial weights, in step 1."""
+    initial_weights: int | None = None
+    """In step 1, the sum of the digests of the initial weights of which the rank is the first holder."""
     pending: tuple[PendingSave, ...] = ()
     """The rank's pending saves, when a generation begins."""

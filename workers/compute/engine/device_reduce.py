@@ -13,6 +13,7 @@ from dataclasses import replace
 import msgspec
 import numpy as np
 
+from workers.collectives.buckets import find_order_sender
 from workers.collectives.grid_reduce import slice_layout
 from workers.collectives.reduce import Reduce, create_all_reduce
 from workers.collectives.tied import TiedWeight, sum_tied_gradients
@@ -63,7 +64,8 @@ class DeviceReduce:
         self._needs_all = False
         self._is_resident = False
         self._order = tuple(reversed(range(len(self._gradients.buckets))))
-        self._is_order_observed = False
+        self._order_sender = find_order_sender(self._groups)
+        self._must_send_order = self._rank == self._order_sender
         self._completed: Sequence[int] = ()
         self._rounds: dict[tuple[int, bool], list[Round]] = {}
         self.times = host.times
@@ -101,7 +103,7 @@ class DeviceReduce:
         with self._timed():
             if (all_reduce := self._gradients.all_reduce) is not None:
                 all_reduce.finish()
-                if not self._is_order_observed:
+                if self._must_send_order:
                     header = msgspec.structs.replace(header, bucket_order=tuple(self._completed))
             buffers = {node: flat[self._buffers] for node, flat in mine.items()}
             return self._buffer_reduce.collect(header, micro_batch_count, buffers)
@@ -141,9 +143,9 @@ class DeviceReduce:
 
     def _adopt_order(self, headers: Sequence[Header]) -> None:
         """Use the order that the first computing rank observed, or one late bucket could delay all rounds."""
-        if order := next(filter(None, (headers[rank].bucket_order for rank in self._groups.dp_group)), None):
+        if order := headers[self._order_sender].bucket_order:
             self._order = order
-            self._is_order_observed = True
+            self._must_send_order = False
             self._rounds.clear()
 
     def _take_totals(self) -> dict[int, DeviceArray]:

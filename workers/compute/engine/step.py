@@ -6,7 +6,7 @@ statistics are captured and reset after each micro-batch. The trainer runs the a
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 
 import numpy as np
@@ -27,7 +27,7 @@ from workers.compute.engine.executor import Executor, MicroBatch
 from workers.compute.engine.passes import PassRunner
 from workers.compute.internals.memory_pool import HIGH_WATER_MARK, read_pool
 from workers.data.feed import Feed
-from workers.numerics.clipping import compute_clip_factor, compute_norm, overflows, square_sum
+from workers.numerics.clipping import add_squares, compute_clip_factor, compute_norm, square_sum
 from workers.numerics.digests import NON_FINITE, GradientHasher
 from workers.numerics.flat_buffer import FlatLayout, Floats
 from workers.numerics.mesh import RankGroups
@@ -35,6 +35,7 @@ from workers.numerics.one_bit import select_quantized
 from workers.numerics.reduction import Subtree, count_partial_sums, cover
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array
+from workers.numerics.update_stats import LocalStats, UpdateStats
 from workers.rank_hooks import RankHooks
 
 DATA_CHECK_STEPS = 100
@@ -50,17 +51,6 @@ class Computed:
     records: tuple[MicroBatchRecord, ...]
     digests: Mapping[str, int]
     """The digests of the sums by slot, if the rank has peers."""
-
-
-@dataclass(frozen=True, slots=True)
-class UpdateStats:
-    """What model-parallel ranks exchange before an optimizer update."""
-
-    squares: dict[str, float]
-    """The sum of squares of each reduced gradient. Empty if the step needs no norm."""
-    learning_rate: float | None = None
-    digests: dict[str, int] = field(default_factory=dict)
-    is_finite: bool = True
 
 
 class Step(PassRunner):
@@ -249,7 +239,12 @@ class Step(PassRunner):
             sum_tied_gradients(group, groups, self.model.tied, self.model.slots, self.model.reduced)
             self.clock.exchange += time.perf_counter() - began
 
-    def measure_update(self, *, is_sampled: bool = False, needs_norm: bool = False) -> UpdateStats:
+    def list_measured(self) -> list[str]:
+        """Return the gradients that `measure_update` covers. An NPU measures only those that it applies."""
+        model = self.model
+        return [item.name for item in (model.weights if model.device_gradients is None else model.update.updated)]
+
+    def measure_update(self, *, is_sampled: bool = False, needs_norm: bool = False) -> LocalStats:
         """Return this rank's statistics for the next update. `is_sampled` adds those that only metrics need."""
         model = self.model
         needs_norm |= is_sampled or model.program.clip_norm is not None or model.scaler is not None
@@ -259,19 +254,21 @@ class Step(PassRunner):
         else:
             all_squares, digests = model.device_gradients.measure()
             squares = all_squares if needs_norm else {}
-        return UpdateStats(squares, model.read_learning_rate(is_sampled), digests, NON_FINITE not in digests.values())
+        return LocalStats(squares, model.read_learning_rate(is_sampled), digests, NON_FINITE not in digests.values())
 
     def note_update(self, stats: UpdateStats) -> None:
         """Set `update_metrics`."""
         self.update_metrics = {} if stats.learning_rate is None else {"learning_rate": stats.learning_rate}
-        if stats.squares:
+        if stats.squares is not None:
             self.update_metrics["gradient_norm"] = compute_norm(stats.squares, self.model.loss_scale)
 
     def apply(self, step: int = 0, stats: UpdateStats | None = None) -> None:
         """Apply the reduced buffers and gradients. `stats` covers all partitions, and defaults to this rank's."""
-        stats = stats or self.measure_update()
+        if stats is None:
+            local = self.measure_update()
+            stats = UpdateStats(add_squares(local.squares) if local.squares else None, local.learning_rate)
         self.note_update(stats)
-        factor = self._find_factor(stats.squares)
+        factor = self._find_factor(stats)
         if factor is None:  # an overflow
             return
         for name, value in self.model.reduced_buffers.items():
@@ -283,19 +280,19 @@ class Step(PassRunner):
         self.model.apply(factor)
         self.clock.apply += time.perf_counter() - began
 
-    def _find_factor(self, squares: Mapping[str, float]) -> np.float32 | None:
+    def _find_factor(self, stats: UpdateStats) -> np.float32 | None:
         """Return the factor that clips the gradients and removes Muster's loss scale, and update that scale.
 
         Returns None on overflow. The step then still counts, but changes only the loss scale.
         """
         model = self.model
-        if not squares:
+        if stats.squares is None:
             return np.float32(1)
-        if model.scaler is not None and overflows(squares):
+        if model.scaler is not None and stats.overflows:
             model.update_loss_scale(overflows=True)
             self.update_metrics = {}
             return None
-        clip_factor = compute_clip_factor(squares, model.program.clip_norm, model.loss_scale)
+        clip_factor = compute_clip_factor(stats.squares, model.program.clip_norm, model.loss_scale)
         factor = clip_factor * np.float32(model.scale / model.loss_scale)
         model.update_loss_scale(overflows=False)
         return factor

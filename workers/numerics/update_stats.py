@@ -1,0 +1,181 @@
+"""The gradient statistics of a step, assembled from arrays in the order of the gradients' names.
+
+Each gradient's squared norm and digest are sent by one of the ranks that hold it, so the traffic does not depend on
+the number of ranks. The other holders send a checksum, which shows whether their copies are equal.
+"""
+
+import math
+from bisect import bisect_left
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import chain
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from workers.numerics.digests import NON_FINITE, NUMBERED, find_block
+
+Entries = NDArray[np.uint64]
+"""A row for each gradient: the bits of its squared norm, and its digest."""
+Indices = NDArray[np.intp]
+SQUARES = 0
+DIGEST = 1
+
+
+@dataclass(frozen=True, slots=True)
+class LocalStats:
+    """The statistics of one rank's reduced gradients."""
+
+    squares: Mapping[str, float]
+    """The sum of squares of each gradient. Empty if the step needs no norm."""
+    learning_rate: float | None = None
+    digests: Mapping[str, int] = field(default_factory=dict)
+    is_finite: bool = True
+    """Whether the gradients and buffers may be applied."""
+
+
+class UpdateStats(msgspec.Struct, frozen=True, array_like=True):
+    """The statistics of the whole model's reduced gradients. They do not depend on the layout."""
+
+    squares: float | None = None
+    """The squared global norm, if the step has one."""
+    learning_rate: float | None = None
+    is_finite: bool = True
+    has_non_finite_gradient: bool = False
+    blocks: tuple[int, ...] = ()
+    """The digest of each block, in the order of `GradientOrder.blocks`."""
+
+    @property
+    def overflows(self) -> bool:
+        """Whether any gradient is non-finite. Squares of finite gradients cannot overflow float64."""
+        return self.squares is not None and not math.isfinite(self.squares)
+
+
+class GradientOrder:
+    """The positions of all gradients when sorted by name. A partition is the sorted names that some ranks hold."""
+
+    def __init__(self, partitions: Sequence[Sequence[str]]) -> None:
+        held = [*chain.from_iterable(partitions)]
+        names = sorted(dict.fromkeys(held))
+        positions = dict(zip(names, range(len(names)), strict=True))
+        self.size = len(names)
+        self.positions: Indices = np.fromiter(map(positions.__getitem__, held), np.intp, len(held))
+        """The positions of each partition's gradients, concatenated."""
+        self.bounds: Indices = np.cumsum([0, *map(len, partitions)])
+        """Where each partition begins in `positions`, and where the last one ends."""
+        members = _group_by_block(names)
+        self.blocks = tuple(sorted(members))
+        self._by_block = np.array([*chain.from_iterable(members[block] for block in self.blocks)], np.intp)
+        self._block_bounds: Indices = np.cumsum([0, *(len(members[block]) for block in self.blocks)])
+
+    def get_positions(self, partition: int) -> Indices:
+        """Return the positions of a partition's gradients."""
+        return self.positions[self.bounds[partition] : self.bounds[partition + 1]]
+
+    def summarize(self, entries: Entries, learning_rate: float | None, *, is_finite: bool) -> UpdateStats:
+        """Return the statistics, given the entries of all gradients."""
+        digests = entries[:, DIGEST]
+        squares = _sum_in_tree_order(entries[:, SQUARES].view(np.float64)) if self.size else None
+        blocks = _sum_segments(digests[self._by_block], self._block_bounds)
+        return UpdateStats(squares, learning_rate, is_finite, NON_FINITE in digests, tuple(blocks.tolist()))
+
+
+class GradientTable:
+    """Assigns each gradient's entry to a sender, and assembles the entries of all ranks."""
+
+    def __init__(self, order: GradientOrder, partitions: Sequence[int], rank: int, names: Sequence[str]) -> None:
+        """`partitions` has each rank's partition in `order`, and `names` is that of `rank`."""
+        self.order = order
+        self.rank = rank
+        self._partitions = np.array(partitions, np.intp)
+        self._names = names
+        senders = _choose_senders(order, self._partitions)
+        self._sent = np.flatnonzero(senders[order.get_positions(partitions[rank])] == rank)
+        self._rows = np.empty(order.size, np.intp)
+        """The row of each gradient in the concatenated shares."""
+        self._rows[np.argsort(senders, kind="stable")] = np.arange(order.size)
+
+    def list_entries(self, stats: LocalStats) -> Entries:
+        """Return the entries of this rank's gradients."""
+        names = self._names
+        squares = np.fromiter(map(stats.squares.__getitem__, names), np.float64, len(names))
+        digests = np.fromiter(map(stats.digests.__getitem__, names), np.uint64, len(names))
+        return np.column_stack((squares.view(np.uint64), digests))
+
+    def select_share(self, entries: Entries) -> bytes:
+        """Return those of this rank's entries that it sends."""
+        return entries[self._sent].tobytes()
+
+    def assemble(self, shares: Sequence[bytes], checksums: Sequence[int]) -> Entries | None:
+        """Return the entries of all gradients, or None if some rank's copy of one differs from the sender's."""
+        entries = _join_entries(shares).take(self._rows, axis=0)
+        expected = _sum_segments(entries[:, DIGEST][self.order.positions], self.order.bounds)
+        return entries if expected[self._partitions].tolist() == list(checksums) else None
+
+    def merge_copies(self, rank_entries: Sequence[bytes]) -> Entries:
+        """Return the entries of all gradients, given all entries of each rank.
+
+        A gradient has its last holder's norm. Its distinct digests are added, so that one wrong copy changes the sum.
+        """
+        by_rank = [*zip(self._partitions.tolist(), rank_entries, strict=True)]
+        copies = [*dict.fromkeys(by_rank[::-1])][::-1]
+        positions = np.concatenate([self.order.get_positions(partition) for partition, _ in copies])
+        found = _join_entries([data for _, data in copies])
+        entries = np.zeros((self.order.size, 2), np.uint64)
+        entries[positions, SQUARES] = found[:, SQUARES]
+        distinct = np.unique(np.column_stack((positions.astype(np.uint64), found[:, DIGEST])), axis=0)
+        np.add.at(entries[:, DIGEST], distinct[:, 0].astype(np.intp), distinct[:, 1])
+        entries[positions[found[:, DIGEST] == NON_FINITE], DIGEST] = NON_FINITE
+        return entries
+
+
+def compute_checksum(entries: Entries) -> int:
+    """Return the sum of the entries' digests, modulo 2**64."""
+    return int(entries[:, DIGEST].sum())
+
+
+def _choose_senders(order: GradientOrder, partitions: Indices) -> Indices:
+    """Deal each partition's gradients to its ranks in turn. One in several partitions goes to the last."""
+    ranks = np.argsort(partitions, kind="stable")
+    counts = np.bincount(partitions)
+    firsts = np.cumsum(counts) - counts
+    owners = np.empty(order.size, np.intp)
+    owners[order.positions] = np.repeat(np.arange(len(counts)), np.diff(order.bounds))
+    turns = np.empty(order.size, np.intp)
+    turns[order.positions] = np.arange(len(order.positions))
+    senders: Indices = ranks[firsts[owners] + turns % counts[owners]]
+    return senders
+
+
+def _group_by_block(names: Sequence[str]) -> dict[str, list[int]]:
+    """Return the positions of each block's gradients among sorted names."""
+    members: dict[str, list[int]] = {}
+    begin = 0
+    while begin < len(names):
+        block = find_block(names[begin])
+        # All names that begin with "layers.3." are in one block, and "/" is the character after ".".
+        end = bisect_left(names, block + "/", begin) if NUMBERED.match(names[begin]) else begin + 1
+        members.setdefault(block, []).extend(range(begin, end))
+        begin = end
+    return members
+
+
+def _join_entries(parts: Sequence[bytes]) -> Entries:
+    return np.frombuffer(b"".join(parts), np.uint64).reshape(-1, 2)
+
+
+def _sum_segments(values: NDArray[np.uint64], bounds: Indices) -> NDArray[np.uint64]:
+    """Return the sums between consecutive bounds, modulo 2**64. Unlike `reduceat`, this allows empty segments."""
+    totals = np.zeros(len(values) + 1, np.uint64)
+    np.cumsum(values, out=totals[1:])
+    return totals[bounds[1:]] - totals[bounds[:-1]]
+
+
+def _sum_in_tree_order(squares: NDArray[np.float64]) -> float:
+    """Return `tree_sum` of some squares. Padding to a power of two adds only zeros, which change no bit."""
+    sums = np.zeros(1 << (len(squares) - 1).bit_length())
+    sums[: len(squares)] = squares
+    while len(sums) > 1:
+        sums = sums[::2] + sums[1::2]
+    return float(sums[0])
