@@ -8,8 +8,15 @@ from workers.common.errors import CorruptFile
 from workers.common.messages.reason import Reason
 from workers.common.storage.index import is_indexed
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Broken, Checkpoint, key, read_lineage, select_valid_checkpoints
-from workers.common.storage.verifying import find_best_step, reporting_damage, verify_piece, verify_size
+from workers.common.storage.lineage import (
+    Broken,
+    Checkpoint,
+    key,
+    read_manifest,
+    read_summaries,
+    select_valid_checkpoints,
+)
+from workers.common.storage.verifying import find_best_step, verify_files
 
 
 def require_checkpoint(back: Backend, job_view: dict[str, Any], choice: str | None) -> Checkpoint:
@@ -25,7 +32,7 @@ def select_checkpoint(back: Backend, job_view: dict[str, Any], choice: str | Non
     job = job_view["id"]
     # Rows are read first, because a checkpoint is published before its row is written.
     recorded = {row["number"]: row["step"] for row in back.queries.checkpoints(job) if not row["is_deleted"]}
-    entries = read_lineage(back.storage, job)
+    entries = read_summaries(back.storage, job)
     valid = [entry for entry in select_valid_checkpoints(entries) if isinstance(entry, Checkpoint)]
     if choice is not None and choice.isdigit():
         step: int | None = int(choice)
@@ -50,16 +57,14 @@ def select_checkpoint(back: Backend, job_view: dict[str, Any], choice: str | Non
     return None
 
 
-def _check_files(storage: Storage, job: str, entry: Checkpoint) -> Checkpoint:
+def _check_files(storage: Storage, job: str, summary: Checkpoint) -> Checkpoint:
     """Check the file sizes. Tensors are verified as they are exported, unless only their file has a checksum."""
     try:
-        for piece in entry.manifest["pieces"]:
-            with reporting_damage(storage, entry, piece):
-                verify = verify_size if is_indexed(piece) else verify_piece
-                verify(storage, piece)
+        entry = read_manifest(storage, job, summary)
+        verify_files(storage, entry, lambda piece: not is_indexed(piece))
     except CorruptFile as error:
-        if storage.size(key(job, entry.number)) is None:
-            raise Problem(503, Reason.of("export_checkpoint_deleted", step=entry.step)) from error
+        if storage.size(key(job, summary.number)) is None:
+            raise Problem(503, Reason.of("export_checkpoint_deleted", step=summary.step)) from error
         raise _describe_loss(job, Reason.from_error(error)) from error
     return entry
 

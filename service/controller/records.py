@@ -10,6 +10,7 @@ from functools import partial
 from typing import Literal
 
 import msgspec
+import structlog
 
 from service.clock import IntervalTimer
 from service.cluster.names import HostName
@@ -24,14 +25,16 @@ from workers.common.storage.lineage import (
     Checkpoint,
     Entry,
     conformance_folder,
-    read_lineage,
+    read_summaries,
     remove_debris,
     retire,
     seal,
     select_valid_checkpoints,
 )
 from workers.common.wire.reports import Record
+from workers.common.wire.untrusted import check_records
 
+log = structlog.get_logger()
 RECORDS_INTERVAL = timedelta(seconds=1)
 """Collection interval per host."""
 BATCHES_PER_VISIT = 4
@@ -119,14 +122,18 @@ def _clean_up_and_read_lineage(storage: Storage, snapshot: Snapshot, trusted: in
         delete_completions(storage, job, trusted)
         # The faulty device may have made the recordings, or run the reference. The next generation checks again.
         storage.delete_tree(conformance_folder(job))
-        for entry in read_lineage(storage, job, fence.number):
+        for entry in read_summaries(storage, job, fence.number):
             if isinstance(entry, Checkpoint) and entry.step > trusted:
                 retire(storage, job, entry.number)
-    return read_lineage(storage, job)
+    return read_summaries(storage, job)
 
 
 def store_embedded_records(stores: Stores, job: Job, entry: Checkpoint, now: datetime, *more: Record) -> None:
     """Store the records embedded in a checkpoint, skipping duplicates."""
-    carried = msgspec.convert(entry.manifest["head"].get("records", []), tuple[Record, ...])
+    try:  # the storage gateway has validated the whole manifest, but not its summary
+        carried = check_records(msgspec.convert(entry.manifest["head"].get("records", []), tuple[Record, ...]))
+    except (msgspec.DecodeError, ValueError, TypeError) as error:
+        log.warning("a checkpoint has invalid records", job=job.id, number=entry.number, why=repr(error))
+        carried = ()
     events = stores.bulk.keep(job.id, (*carried, *more), now)
     stores.jobs.add_events(job.id, job.generation, events, now)

@@ -2,10 +2,14 @@
 
 An old checkpoint is deleted only after a newer one has been verified, and the metrics that the old one embeds have been
 written to the database. `select_kept` lists those that stay in addition.
+
+Each rank reads its own files back before the checkpoint is published, so the controller checks only their sizes. It
+reads the files that ranks of earlier releases have written.
 """
 
 from collections.abc import Collection
 from concurrent.futures import Executor, Future
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -15,11 +19,11 @@ from service.control.state.job import Event, Snapshot
 from service.controller.records import store_embedded_records
 from service.controller.stores import Stores
 from service.errors import LeaseLost, StoreUnavailable
-from workers.common.errors import StorageUnavailable
+from workers.common.errors import CorruptFile, StorageUnavailable
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Checkpoint, read_lineage, retire, select_kept
-from workers.common.storage.verifying import why_broken
+from workers.common.storage.lineage import Checkpoint, read_manifest, read_summaries, retire, select_kept
+from workers.common.storage.verifying import is_unverified, verify_files
 
 log = structlog.get_logger()
 
@@ -32,7 +36,7 @@ class Verification:
     newest: int
     """The newest checkpoint when the check began."""
     found: Future[tuple[int | None, list[Checkpoint]]]
-    """The latest intact checkpoint, and all checkpoints."""
+    """The latest intact checkpoint, and the summaries of all checkpoints."""
 
 
 class Retention:
@@ -105,12 +109,18 @@ class Retention:
 
 
 def verify_latest(storage: Storage, job: str, numbers: Collection[int]) -> tuple[int | None, list[Checkpoint]]:
-    """Return the newest of these checkpoints that verifies, and the job's checkpoints after the verification."""
+    """Return the newest of these checkpoints that verifies, and the job's summaries after the verification."""
     newest = reversed([entry for entry in _checkpoints(storage, job) if entry.number in numbers])
-    # Each check reads and hashes a whole state, so stop at the first that passes.
-    intact = next((entry.number for entry in newest if why_broken(storage, entry) is None), None)
+    intact = next((entry.number for entry in newest if _is_intact(storage, job, entry)), None)
     return intact, _checkpoints(storage, job)
 
 
+def _is_intact(storage: Storage, job: str, summary: Checkpoint) -> bool:
+    with suppress(CorruptFile):
+        verify_files(storage, read_manifest(storage, job, summary), is_unverified)
+        return True
+    return False
+
+
 def _checkpoints(storage: Storage, job: str) -> list[Checkpoint]:
-    return [entry for entry in read_lineage(storage, job) if isinstance(entry, Checkpoint)]
+    return [entry for entry in read_summaries(storage, job) if isinstance(entry, Checkpoint)]

@@ -20,8 +20,10 @@ from workers.common.spec.errors import field_error
 from workers.common.spec.model import JobSpec, Layout
 from workers.common.storage.lineage import (
     Checkpoint,
+    encode_manifest,
     key,
-    read_lineage,
+    read_manifest,
+    read_summaries,
     relocate,
     relocate_inputs,
     select_valid_checkpoints,
@@ -66,7 +68,7 @@ class ReplaySource:
 
     job: Job
     checkpoints: Mapping[int, Checkpoint]
-    """By step."""
+    """The summaries, by step."""
     generations: Sequence[Json]
 
     @property
@@ -104,7 +106,7 @@ def load_source(back: Backend, name: str) -> ReplaySource:
         raise Conflict(Reason.of("replay_not_started", job=name))
     saved = {
         entry.step: entry
-        for entry in select_valid_checkpoints(read_lineage(back.storage, name))
+        for entry in select_valid_checkpoints(read_summaries(back.storage, name))
         if isinstance(entry, Checkpoint)
     }
     return ReplaySource(job, saved, back.queries.generations(name))
@@ -190,8 +192,8 @@ def list_files(back: Backend, source: ReplaySource, segment: Segment, job: str) 
     if (start := source.checkpoints.get(segment.start)) is not None:
         points = start.manifest["head"].get("history", {}).get("restore_points", ())
         for number, step in enumerate(sorted({*points, start.step} & source.checkpoints.keys()), 1):
-            manifest, pieces = relocate(source.checkpoints[step], job)
-            files |= {**pieces, key(job, number): json.dumps(manifest).encode()}
+            manifest, pieces = relocate(read_manifest(back.storage, source.job.id, source.checkpoints[step]), job)
+            files |= {**pieces, key(job, number): encode_manifest(manifest)}
     report: Json = {
         "id": job,
         "kind": "replay" if segment.inspects else "verify",
@@ -214,7 +216,7 @@ def list_files(back: Backend, source: ReplaySource, segment: Segment, job: str) 
 def _build_request(back: Backend, source: ReplaySource, segment: Segment) -> ReplayRequest:
     job = source.job
     end = source.checkpoints.get(segment.step)
-    pieces = end.manifest["pieces"] if end else ()
+    pieces = read_manifest(back.storage, job.id, end).manifest["pieces"] if end else ()
     tensors = {name: entry for piece in pieces for name, entry in piece.get("tensors", {}).items()}
     nodes = {
         host: node for row in source.generations for host, node in zip(row["hosts"], row["nodes"], strict=True) if node

@@ -108,6 +108,9 @@ class HubUnavailable(StorageError):
 class CorruptFile(StorageError):
     """A checkpoint file is missing, or does not match its manifest."""
 
+    key = ""
+    """The file's storage key, if it is known."""
+
 
 class UnfitNode(WorkerError):
     """This node computes wrong results, or cannot reach what a rank needs."""

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.common.storage.lineage import Checkpoint, Json, read_lineage, select_valid_checkpoints
+from workers.common.storage.lineage import Checkpoint, Json, read_manifest, read_summaries, select_valid_checkpoints
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.protocol import decode
 from workers.compute.internals.lazy_imports import deferring_scipy
@@ -30,8 +30,9 @@ GREEDY = TokenSampling(max_new_tokens=128)
 def export_checkpoint(request: CompletionRequest, folder: Path) -> None:
     """Write the step's model folder, unless the model would take more than half of the spare memory or disk."""
     storage = open_job_storage(request.work.storage)
-    entries = reversed(select_valid_checkpoints(read_lineage(storage, request.work.job)))
-    checkpoint = next(item for item in entries if isinstance(item, Checkpoint) and item.step == request.step)
+    entries = reversed(select_valid_checkpoints(read_summaries(storage, request.work.job)))
+    summary = next(item for item in entries if isinstance(item, Checkpoint) and item.step == request.step)
+    checkpoint = read_manifest(storage, request.work.job, summary)
     weights = read_weights(storage, checkpoint)
     size = 4 * sum(prod(weights.tensors[key].spec.shape) for key in weights.index.networks[0])
     if size > min(measure_spare_memory(), shutil.disk_usage(folder).free // 2):

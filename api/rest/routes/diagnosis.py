@@ -30,7 +30,7 @@ from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import MAX_NUMBER
 from workers.common.spec.model import JobSpec, Layout
 from workers.common.spec.validation import SpecDraft
-from workers.common.storage.lineage import abandon
+from workers.common.storage.lineage import abandon, copy_files
 from workers.common.storage.replays import describe, list_reports, report_key, summarize_verification
 from workers.common.storage.uploads import data_key
 from workers.common.wire.fingerprints import Fingerprint
@@ -184,11 +184,11 @@ def _submit(
 
 def _store_files(back: Backend, source: replays.ReplaySource, segment: replays.Segment, job: str) -> None:
     try:
-        for key, content in replays.list_files(back, source, segment, job).items():
+        files = replays.list_files(back, source, segment, job)
+        copy_files(back.storage, {key: content for key, content in files.items() if isinstance(content, str)})
+        for key, content in files.items():
             if isinstance(content, bytes):
                 back.storage.put(key, content)
-            else:
-                back.storage.copy(content, key)
     except StorageError:  # for example, retention has just deleted the checkpoint
         abandon(back.storage, job)
         back.storage.delete(report_key(source.job.id, job))

@@ -20,7 +20,7 @@ from service.errors import Conflict
 from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import derive_job_name
 from workers.common.spec.errors import field_error
-from workers.common.storage.lineage import Checkpoint, read_lineage, select_valid_checkpoints
+from workers.common.storage.lineage import Checkpoint, read_summaries, select_valid_checkpoints
 from workers.numerics.ledger import expected_ledger
 from workers.numerics.sampling import Sampling
 
@@ -121,7 +121,7 @@ def _verify_samples(item: Drill, row: Json, back: Backend) -> bool | None:
     may_save_again = row["phase"] not in TERMINAL
     if may_save_again and any(rows[-1]["at"] <= strike.at for strike in item.strikes):
         return None
-    entries = select_valid_checkpoints(read_lineage(back.storage, row["id"]))
+    entries = select_valid_checkpoints(read_summaries(back.storage, row["id"]))
     saved = [entry for entry in entries if isinstance(entry, Checkpoint)]
     if not saved:
         return None

@@ -84,8 +84,8 @@ def test_a_damaged_frozen_file_is_downloaded_again(storage, tmp_path, monkeypatc
 def test_a_slow_storage_gets_the_frozen_weights_at_a_later_fence(storage, monkeypatch):
     monkeypatch.setattr(checkpoint, "MAX_WAIT_SECONDS", 0.01)
     responds = threading.Event()
-    scan = storage.scan
-    monkeypatch.setattr(storage, "scan", lambda prefix: responds.wait() and scan(prefix))
+    size = storage.size
+    monkeypatch.setattr(storage, "size", lambda key: responds.wait() and size(key))
     device = Device()
     saver = begin(storage, device.tensors, frozen=FROZEN)
     saver.fence()

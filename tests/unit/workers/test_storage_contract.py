@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.eventually import eventually
 from tests.messages import pattern
-from tests.s3_server import ACCESS_KEY, BUCKET, SECRET_KEY, FaultProxy, run_moto, run_seaweedfs
+from tests.s3_server import ACCESS_KEY, BUCKET, SECRET_KEY, FaultProxy, build_error, run_moto, run_seaweedfs
 from tests.s3_vendors import AliyunOss
 from workers.common.errors import StorageError, StorageRefused, StorageUnavailable
 from workers.common.storage import s3
@@ -219,6 +219,24 @@ def test_a_copy_outlives_its_source_and_replaces_nothing(storage, monkeypatch, l
     assert (storage.read("copy"), storage.read("taken")) == (content, b"kept")
     with pytest.raises(StorageError):
         storage.copy("source", "other")
+
+
+@pytest.mark.parametrize("has_part_copies", [True, False])
+def test_the_store_copies_a_large_object_in_parts_if_it_can(proxy, monkeypatch, has_part_copies):
+    monkeypatch.setattr(s3, "MAX_SERVER_COPY_BYTES", PART)
+    monkeypatch.setattr("workers.common.storage.multipart.COPY_PART_BYTES", PART)
+    forward = proxy.forward
+
+    def refuse_part_copies(request):
+        return build_error(501, "NotImplemented") if "x-amz-copy-source" in request.headers else forward(request)
+
+    if not has_part_copies:
+        proxy.forward = refuse_part_copies
+    storage = connect(proxy)
+    storage.put("source", LARGE)
+    storage.copy("source", "copy")
+    assert proxy.bytes_read == (0 if has_part_copies else len(LARGE))
+    assert (storage.read("copy") == LARGE, proxy.list_uploads(storage.config.prefix)) == (True, [])
 
 
 @slow

@@ -173,6 +173,7 @@ def test_only_selected_tensors_are_read_unless_all_are_verified(storage):
         begin(storage, make_state(), step).wait()
     flip_last_bit(storage, storage.written[-1])
     target = {"b": np.zeros((3001, 7), np.float32).T}
+    storage.bytes_read = 0
     assert load(storage, select=lambda _: target).step == 2
     assert storage.bytes_read == target["b"].nbytes
     np.testing.assert_equal(target, make_state("b"))
@@ -220,8 +221,9 @@ def test_a_save_repairs_a_frozen_file_for_all_checkpoints(storage, damage, monke
 
 
 def test_an_unreadable_frozen_file_is_kept_and_replaced_by_a_copy_in_the_shard(storage, monkeypatch):
+    read_into = storage.read_into
     with monkeypatch.context() as patch:
-        patch.setattr(storage, "read_into", lambda *_: fail())
+        patch.setattr(storage, "read_into", lambda key, *span: fail() if "/frozen/" in key else read_into(key, *span))
         begin(storage, make_state(), frozen=FROZEN).wait()
     assert len(storage.list("jobs/j/frozen")) == 2
     np.testing.assert_equal(load(storage).tensors, make_state())

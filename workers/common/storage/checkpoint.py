@@ -1,9 +1,10 @@
 """Asynchronous sharded checkpoint saving.
 
-Each rank streams one checkpoint shard (a "piece" in the manifest) into a safetensors file, followed by a completion
-marker. Publishing the manifest commits the checkpoint. See docs/decisions/checkpoints.md.
+Each rank streams one checkpoint shard (a "piece" in the manifest) into a safetensors file, reads it back, and writes
+a completion marker. Publishing the manifest commits the checkpoint. See docs/decisions/checkpoints.md.
 """
 
+import heapq
 import json
 import threading
 import time
@@ -12,7 +13,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 
-from workers.common.errors import DiskUnwritable, LossNotFinite, StorageError, StorageUnavailable
+from workers.common.errors import CorruptFile, DiskUnwritable, LossNotFinite, StorageError, StorageUnavailable
 from workers.common.messages.reason import Reason
 from workers.common.storage.copies import LocalCopy
 from workers.common.storage.interface import Storage
@@ -22,8 +23,11 @@ from workers.common.storage.retrying import RETRY_SECONDS, is_vague, poll_interv
 from workers.common.storage.shards import Check, FrozenStore, read_sha256, write_file
 from workers.common.storage.staging import LazySnapshot
 from workers.common.storage.tensors import Array, Readable, is_finite, is_float
+from workers.common.storage.threads import map_ahead
+from workers.common.storage.verifying import verify_piece
 
 POLL_SECONDS = 0.02
+CONCURRENT_MARKER_READS = 16
 MAX_WAIT_SECONDS = 2.0
 """On an object store, training waits for the previous save only if saves take less than this."""
 SLOW_SECONDS = 30.0
@@ -75,25 +79,28 @@ class Save:
 
 def assign(sizes: Mapping[str, int], writers: int) -> list[list[str]]:
     """Assign tensors to writers, largest first, each to the least loaded writer."""
-    loads = [0] * writers
+    loads = [(0, writer) for writer in range(writers)]  # a heap
     assigned: list[list[str]] = [[] for _ in range(writers)]
     for name in sorted(sizes, key=lambda name: (-sizes[name], name)):
-        writer = loads.index(min(loads))
-        loads[writer] += sizes[name]
+        load, writer = loads[0]
+        heapq.heapreplace(loads, (load + sizes[name], writer))
         assigned[writer].append(name)
     return assigned
 
 
 def write_piece(storage: Storage, save: Save, snapshot: OnDemandSnapshot, frozen: FrozenStore) -> Json:
-    """Durably write this writer's files, and return its completion marker."""
+    """Durably write and verify this writer's files, and return its completion marker."""
     check = partial(_refuse_not_finite, save)
     shared = _store_from_device(save, snapshot, frozen, check)
     shared += frozen.store(save.job, snapshot, save.frozen.intersection(snapshot.specs), check)
     names = snapshot.specs.keys() - {name for piece in shared for name in piece["tensors"]}
     key = save.get_key(save.writer, "safetensors")
     # A shard without a marker is left by a failed attempt, which may have included other frozen weights.
-    is_stale = storage.size(key) is not None and storage.size(save.get_key(save.writer, "done.json")) is None
-    shard = write_file(storage, key, snapshot, names, check, overwrite=is_stale)
+    exists = storage.size(key) is not None
+    has_marker = exists and storage.size(save.get_key(save.writer, "done.json")) is not None
+    shard = write_file(storage, key, snapshot, names, check, overwrite=exists and not has_marker)
+    if not has_marker:  # otherwise the stored shard and its marker stay
+        _read_back(storage, shard)
     if not storage.is_remote:  # only earlier releases verify the SHA-256, and they cannot open an object store
         shard["sha256"] = read_sha256(storage, key)
     shared = [frozen.verify(piece) for piece in shared]
@@ -101,6 +108,15 @@ def write_piece(storage: Storage, save: Save, snapshot: OnDemandSnapshot, frozen
         for piece in (shard, *shared):
             piece["origins"] = {name: save.origins[name] for name in piece["tensors"] if name in save.origins}
     return (shard | {"frozen": shared}) if shared else shard
+
+
+def _read_back(storage: Storage, shard: Json) -> None:
+    """Verify a shard in the storage, and note that in its entry. Retention then need not read the checkpoint."""
+    try:
+        verify_piece(storage, shard)
+    except CorruptFile as error:
+        raise StorageError(Reason.of("refused_read", key=shard["key"], why=error)) from error
+    shard["verified"] = True
 
 
 def _store_from_device(save: Save, snapshot: OnDemandSnapshot, frozen: FrozenStore, check: Check) -> list[Json]:
@@ -118,10 +134,14 @@ def wait_for_pieces(storage: Storage, save: Save, is_lost: Callable[[int], bool]
     """Wait for all completion markers and return the files they list, or None if a writer was lost."""
     pieces: list[Json] = []
     intervals = poll_intervals(storage, POLL_SECONDS)
-    for writer in range(save.writers):
-        name = save.get_key(writer, "done.json")
+    names = [save.get_key(writer, "done.json") for writer in range(save.writers)]
+    # A thousand requests to an object store would take half a minute, one after the other.
+    first_reads = (
+        map_ahead(storage.read, names, CONCURRENT_MARKER_READS) if storage.is_remote else map(storage.read, names)
+    )
+    for writer, first_read in enumerate(first_reads):
         was_lost = False
-        while (data := storage.read(name)) is None:
+        while (data := first_read or storage.read(names[writer])) is None:
             if was_lost:
                 return None
             was_lost = is_lost(writer)  # read once more: it may have finished just before exiting

@@ -9,10 +9,12 @@ import errno
 import hashlib
 import os
 import secrets
+import shutil
 import stat
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import BinaryIO, TypeVar
 
 from workers.common.errors import DiskUnwritable, StorageError
 from workers.common.messages.reason import Reason
@@ -21,6 +23,10 @@ from workers.common.storage.interface import CHUNK_BYTES, Chunk, StoredObject
 
 NO_LINKS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS, errno.EMLINK})
 """Errors of link(2) on file systems without hard links, or at their limit."""
+NO_RANGE_COPIES = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS, errno.EXDEV})
+COPY_RANGE_BYTES = 1 << 30
+READ_BACK_SUFFIX = ".safetensors"
+"""These files leave the page cache once they are durable, so that their writer verifies what the disk returns."""
 AT_FDCWD = -100
 RENAME_NOREPLACE = 1
 Found = TypeVar("Found")
@@ -45,6 +51,18 @@ def _rename_to_free(staging: Path, target: Path) -> None:
     code = errno.ENOSYS if rename is None else ctypes.get_errno()
     why = "the storage's file system has neither hard links nor rename with RENAME_NOREPLACE; Muster needs one of them"
     raise OSError(code, why if code in NO_LINKS else os.strerror(code), str(target))
+
+
+def _copy_content(source: BinaryIO, target: BinaryIO) -> None:
+    """Copy a file with copy_file_range(2), which SMB and NFS 4.2 perform on the server, or else by reading it."""
+    copy_range = getattr(os, "copy_file_range", None)  # a Python built for an older C library has none
+    try:
+        while copy_range is not None and copy_range(source.fileno(), target.fileno(), COPY_RANGE_BYTES):
+            pass
+    except OSError as error:
+        if error.errno not in NO_RANGE_COPIES:
+            raise
+    shutil.copyfileobj(source, target, CHUNK_BYTES)  # the rest, if any
 
 
 def _remove_tree(path: Path) -> None:
@@ -75,21 +93,24 @@ class FolderStorage:
 
     def put_stream(self, key: str, chunks: Iterable[Chunk]) -> bool:
         """See Storage.put_stream."""
-        return self._write(key, chunks, _publish)
+        return self._write(key, lambda file: file.writelines(chunks), _publish)
 
     def replace(self, key: str, chunks: Iterable[Chunk]) -> None:
         """See Storage.replace."""
-        self._write(key, chunks, os.replace)
+        self._write(key, lambda file: file.writelines(chunks), os.replace)
 
-    def _write(self, key: str, chunks: Iterable[Chunk], publish: Callable[[Path, Path], None]) -> bool:
+    def _write(self, key: str, fill: Callable[[BinaryIO], None], publish: Callable[[Path, Path], None]) -> bool:
         target = self._path(key)
         staging = target.with_name(f".{target.name}.{secrets.token_hex(6)}.staging")
         try:
             target.parent.mkdir(parents=True, exist_ok=True)
             with staging.open("xb") as file:
-                file.writelines(chunks)
+                fill(file)
                 file.flush()
                 os.fsync(file.fileno())
+                if key.endswith(READ_BACK_SUFFIX):
+                    with contextlib.suppress(OSError):  # it is only advice
+                        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             try:
                 publish(staging, target)
             except FileExistsError:
@@ -113,7 +134,7 @@ class FolderStorage:
         except OSError as error:
             if error.errno in NO_LINKS:
                 with contextlib.suppress(FileNotFoundError), self._path(source).open("rb") as file:
-                    self.put_stream(target, iter(lambda: file.read(CHUNK_BYTES), b""))
+                    self._write(target, partial(_copy_content, file), _publish)
                     return
             why = Reason.of("refused_copying", source=source, target=target, why=error)
             raise self._convert_error(error, why) from error

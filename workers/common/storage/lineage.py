@@ -3,14 +3,17 @@
 Before a job starts or restarts, the controller appends a seal. It invalidates earlier generations' checkpoints beyond
 the seal's step. Numbers are claimed by put-if-absent, so a late writer and a seal cannot get the same one. This module
 also defines a job's storage keys and stores its end record. It uses no third-party libraries.
+
+A manifest's list of files takes megabytes for a large model. It is stored last, so that most readers stop before it.
 """
 
 import json
-from collections.abc import Container, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from workers.common.errors import StorageError
+from workers.common.errors import CorruptFile, StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage.corpora import relocate_catalogs
 from workers.common.storage.interface import Storage
@@ -18,6 +21,12 @@ from workers.common.storage.threads import map_ahead
 
 Json = dict[str, Any]
 CONCURRENT_COPIES = 8
+MAX_CONCURRENT_COPIES = 64
+COPY_WINDOW_BYTES = 8 << 30
+"""More files are copied at once while they fit this. A slow store must finish each within the timeout of a request."""
+PIECES_SEPARATOR = b',\n"pieces": '
+"""Ends the summary of a manifest. JSON strings cannot contain it."""
+SUMMARY_READ_BYTES = 256 << 10
 RESTORE_POINT = "restore_point"
 """A rollback may return to this step."""
 BEST = "best"
@@ -40,7 +49,10 @@ class Pin(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """A published checkpoint. The manifest lists its shards, its step and the generation that started the save."""
+    """A published checkpoint. The manifest lists its shards, its step and the generation that started the save.
+
+    A *summary* is a Checkpoint whose manifest lacks `pieces`, the list of files and tensors.
+    """
 
     number: int
     generation: int
@@ -170,6 +182,10 @@ def _read_entry(storage: Storage, job: str, number: int) -> Entry | None:
         if storage.read(retired_key(job, number)) is not None:
             return None
         return Broken(number, f"{key(job, number)} is missing")
+    return _parse_entry(job, number, data)
+
+
+def _parse_entry(job: str, number: int, data: bytes) -> Entry:
     try:
         body = json.loads(data)
         if body["kind"] == "seal":
@@ -179,12 +195,63 @@ def _read_entry(storage: Storage, job: str, number: int) -> Entry | None:
         return Broken(number, Reason.of("invalid_manifest", key=key(job, number), why=repr(error)))
 
 
-def read_lineage(storage: Storage, job: str, below: int | None = None) -> list[Entry]:
+def _read_summary(storage: Storage, job: str, number: int) -> Entry | None:
+    """Like `_read_entry`, but without `pieces`. Of a large manifest, only the beginning is read."""
+    entry = None
+    if (size := storage.size(key(job, number)) or 0) > SUMMARY_READ_BYTES:
+        with suppress(StorageError):  # the whole read below tells an outage from a deletion
+            entry = _parse_entry(job, number, _read_until_pieces(storage, key(job, number), size))
+    if not _is_own_checkpoint(entry, job):
+        entry = _read_entry(storage, job, number)
+    if not isinstance(entry, Checkpoint):
+        return entry
+    return replace(entry, manifest={name: value for name, value in entry.manifest.items() if name != "pieces"})
+
+
+def _read_until_pieces(storage: Storage, name: str, size: int) -> bytes:
+    """Return the JSON text of a summary. A manifest of 0.4.0 or earlier has no separator, and is returned whole."""
+    data = bytearray()
+    while (end := data.find(PIECES_SEPARATOR)) < 0 and len(data) < size:
+        window = bytearray(min(max(len(data), SUMMARY_READ_BYTES), size - len(data)))
+        storage.read_into(name, len(data), memoryview(window))
+        data += window
+    return bytes(data) if end < 0 else bytes(data[:end]) + b"}"
+
+
+def _is_own_checkpoint(entry: Entry | None, job: str) -> bool:
+    """Check a summary again: the storage gateway has validated the whole manifest, where a later key overrides it."""
+    if not isinstance(entry, Checkpoint):
+        return False
+    are_counts = all(isinstance(value, int) and 0 <= value < 1 << 31 for value in (entry.step, entry.generation))
+    return are_counts and entry.manifest.get("job") == job and isinstance(entry.manifest.get("head"), dict)
+
+
+def read_manifest(storage: Storage, job: str, summary: Checkpoint) -> Checkpoint:
+    """Return the checkpoint of a summary with its `pieces`. Raise CorruptFile if it is damaged or has been deleted."""
+    entry = _read_entry(storage, job, summary.number)
+    if isinstance(entry, Checkpoint):
+        return entry
+    unreadable = Reason.of("manifest_unreadable", key=key(job, summary.number))
+    raise CorruptFile(entry.why if isinstance(entry, Broken) else unreadable)
+
+
+def read_summaries(storage: Storage, job: str, below: int | None = None) -> list[Entry]:
     """Return the entries in order, only those below number `below`. A missing entry above the oldest one is Broken."""
     return list(_newest_first(storage, job, _list_numbers(storage, job), below))[::-1]
 
 
-def _newest_first(storage: Storage, job: str, numbers: Mapping[int, bool], below: int | None = None) -> Iterator[Entry]:
+def read_lineage(storage: Storage, job: str, below: int | None = None) -> list[Entry]:
+    """Like `read_summaries`, but with whole manifests."""
+    return list(_newest_first(storage, job, _list_numbers(storage, job), below, _read_entry))[::-1]
+
+
+def _newest_first(
+    storage: Storage,
+    job: str,
+    numbers: Mapping[int, bool],
+    below: int | None = None,
+    read: Callable[[Storage, str, int], Entry | None] = _read_summary,
+) -> Iterator[Entry]:
     """Yield entries, newest first. Retired ones are skipped unread, since a long job has thousands."""
     last = max(numbers, default=0) if below is None else below - 1
     first = min(numbers, default=last + 1)
@@ -192,7 +259,7 @@ def _newest_first(storage: Storage, job: str, numbers: Mapping[int, bool], below
         is_retired = number in numbers and not numbers[number]
         if is_retired:
             continue
-        if (entry := _read_entry(storage, job, number)) is not None:
+        if (entry := read(storage, job, number)) is not None:
             yield entry
 
 
@@ -217,7 +284,7 @@ def publish(storage: Storage, job: str, body: Json) -> int | None:
     This keeps a stalled rank's old checkpoint from becoming the latest. The call is idempotent: a checkpoint that is
     already published keeps its number.
     """
-    data = json.dumps(body, sort_keys=True).encode()
+    data = encode_manifest(body)
     while True:
         numbers = _list_numbers(storage, job)
         known = _search_published(_newest_first(storage, job, numbers), body["generation"], body["step"])
@@ -227,6 +294,12 @@ def publish(storage: Storage, job: str, body: Json) -> int | None:
         # If another entry took the number meanwhile, it may be such a later step: check again.
         if storage.put(key(job, number), data):
             return number
+
+
+def encode_manifest(body: Json) -> bytes:
+    """Return a manifest as JSON, with `pieces` last."""
+    summary = json.dumps({name: value for name, value in body.items() if name != "pieces"}, sort_keys=True).encode()
+    return summary[:-1] + PIECES_SEPARATOR + json.dumps(body["pieces"], sort_keys=True).encode() + b"}"
 
 
 def _search_published(newest_first: Iterator[Entry], generation: int, step: int) -> int | None:
@@ -289,7 +362,7 @@ def seal(storage: Storage, job: str, generation: int, reported: int, *, is_rewin
 
 def find_rewound_step(storage: Storage, job: str) -> int:
     """Return the highest step to which a failed audit has returned the job, or 0."""
-    seals = (entry for entry in read_lineage(storage, job) if isinstance(entry, Seal))
+    seals = (entry for entry in read_summaries(storage, job) if isinstance(entry, Seal))
     return max((entry.ended for entry in seals if entry.is_rewind), default=0)
 
 
@@ -322,7 +395,9 @@ def branch(storage: Storage, start: Checkpoint, job: str) -> None:
     # removes them after the shards. So if all shards can be copied, no input is missing.
     manifest, files = relocate(start, job)
     copy_inputs(storage, start.manifest["job"], job)
-    _copy_files(storage, files)
+    largest = max((piece["size"] for piece in manifest["pieces"]), default=0)
+    concurrency = min(max(COPY_WINDOW_BYTES // max(largest, 1), CONCURRENT_COPIES), MAX_CONCURRENT_COPIES)
+    copy_files(storage, files, concurrency)
     # The early stopping state and the evaluations belong to the other job.
     pins = describe_pins([pin for pin in start.pins if pin.reason not in (BEST, COMPLETIONS)])
     head = manifest["head"] | pins | {"monitor": {}, "source": start.manifest["job"]}
@@ -331,11 +406,12 @@ def branch(storage: Storage, start: Checkpoint, job: str) -> None:
 
 def copy_inputs(storage: Storage, source: str, job: str) -> None:
     """Make a new job read the hub revisions and token files that `source` has pinned. Earlier copies stay."""
-    _copy_files(storage, relocate_inputs(storage, source, job))
+    copy_files(storage, relocate_inputs(storage, source, job))
 
 
-def _copy_files(storage: Storage, sources: dict[str, str]) -> None:
-    for _ in map_ahead(lambda item: storage.copy(item[1], item[0]), sources.items(), CONCURRENT_COPIES):
+def copy_files(storage: Storage, sources: Mapping[str, str], concurrency: int = CONCURRENT_COPIES) -> None:
+    """Have the storage copy files. `sources` maps each new key to an existing one."""
+    for _ in map_ahead(lambda item: storage.copy(item[1], item[0]), sources.items(), concurrency):
         pass
 
 
@@ -374,12 +450,11 @@ def abandon(storage: Storage, job: str) -> None:
 
 def retire(storage: Storage, job: str, number: int) -> None:
     """Delete a checkpoint: write its tombstone, then remove the manifest, then the shards. Frozen weights stay."""
-    entry = _read_entry(storage, job, number)
+    entry = _read_summary(storage, job, number)
     storage.put(retired_key(job, number), b"{}")
     storage.delete(key(job, number))
     if isinstance(entry, Checkpoint):
-        for name in storage.list(save_folder(job, entry.step, entry.generation)):
-            storage.delete(name)
+        storage.delete_tree(save_folder(job, entry.step, entry.generation))
 
 
 def remove_debris(storage: Storage, job: str, generation: int | None = None) -> None:
@@ -392,7 +467,7 @@ def remove_debris(storage: Storage, job: str, generation: int | None = None) -> 
     shards = storage.list(f"{folder(job)}/saves")
     # The next generation reuses the keys of frozen weights, and an object store may execute a delete request late.
     frozen = [] if storage.is_remote else storage.list(frozen_folder(job))
-    entries = read_lineage(storage, job)
+    entries = read_summaries(storage, job)
     if any(isinstance(entry, Broken) for entry in entries):
         return  # some pieces may belong to the broken entry, and a user may want to rescue them
     if generation is not None and any(isinstance(entry, Seal) and entry.generation > generation for entry in entries):
@@ -401,9 +476,17 @@ def remove_debris(storage: Storage, job: str, generation: int | None = None) -> 
     for name in shards:
         if name.rsplit("/", 1)[0] not in owned:
             storage.delete(name)
-    used = {piece["key"] for entry in entries if isinstance(entry, Checkpoint) for piece in entry.manifest["pieces"]}
-    for name in set(frozen) - used:
-        storage.delete(name)
+    with suppress(CorruptFile):  # as for a broken entry
+        for name in _find_unused(storage, job, set(frozen), entries):
+            storage.delete(name)
+
+
+def _find_unused(storage: Storage, job: str, names: set[str], summaries: Sequence[Entry]) -> set[str]:
+    """Return the files that no manifest lists. Usually the newest one lists all, and the others are not read."""
+    for entry in reversed(summaries):
+        if names and isinstance(entry, Checkpoint):
+            names = names - {piece["key"] for piece in read_manifest(storage, job, entry).manifest["pieces"]}
+    return names
 
 
 def put_result(storage: Storage, job: str, result: Json) -> None:

@@ -19,7 +19,14 @@ from workers.common.storage.index import (
     read_specs,
 )
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Broken, Checkpoint, Json, read_lineage, select_valid_checkpoints
+from workers.common.storage.lineage import (
+    Broken,
+    Checkpoint,
+    Json,
+    read_manifest,
+    read_summaries,
+    select_valid_checkpoints,
+)
 from workers.common.storage.tensors import Array
 from workers.common.storage.verifying import reporting_damage, verify_piece, verify_size
 from workers.common.wire.progress import STARTUP
@@ -61,14 +68,15 @@ def load_newest(
     Raises RestoreError if checkpoints exist but all fail verification.
     """
     skipped: list[str] = []
-    entries = select_valid_checkpoints(read_lineage(storage, job, below)) if below > 1 else []
+    entries = select_valid_checkpoints(read_summaries(storage, job, below)) if below > 1 else []
     for entry in reversed(entries):
         if isinstance(entry, Broken):
             skipped.append(entry.why)
         elif isinstance(entry, Checkpoint):
             try:
-                targets = select(entry)
-                _load(storage, entry, targets, verify_all=verify_all)
+                checkpoint = read_manifest(storage, job, entry)
+                targets = select(checkpoint)
+                _load(storage, checkpoint, targets, verify_all=verify_all)
             except CorruptFile as error:
                 skipped.append(Reason.from_error(error))
             else:

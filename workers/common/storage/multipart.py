@@ -1,6 +1,6 @@
-"""Removal of incomplete multipart uploads, whose parts take space but are not listed as objects.
+"""Server-side copies of large objects, and removal of incomplete multipart uploads, which listings do not show.
 
-obstore can neither list nor abort them, so this module uses botocore. Ranks never call it and need not have botocore.
+obstore can do neither, so this module uses botocore. Ranks never call it and need not have botocore.
 """
 
 import os
@@ -8,16 +8,44 @@ import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
 from workers.common.storage.config import S3Config, Timeouts
 from workers.common.storage.s3_errors import RequestFailure, classify_failure
+from workers.common.storage.threads import map_ahead
 
 MAX_ATTEMPTS = 3
+COPY_PART_BYTES = 256 << 20
+CONCURRENT_COPY_PARTS = 4
 _SESSIONS: dict[str, Any] = {}
 """By URL. A session caches the parsed S3 model and, with instance credentials, the current keys."""
 _SESSION_LOCK = threading.Lock()
+
+
+def copy_in_parts(config: S3Config, timeouts: Timeouts, source: str, target: str, size: int) -> None:
+    """Have the store copy an object with UploadPartCopy. The upload is aborted if that fails."""
+    prefix = f"{config.prefix}/" if config.prefix else ""
+    origin = {"Bucket": config.bucket, "Key": prefix + source}
+    upload = {"Bucket": config.bucket, "Key": prefix + target}
+    # The response to a part begins only when it has been copied.
+    with connect(config, replace(timeouts, response=timeouts.transfer)) as client:
+        upload["UploadId"] = client.create_multipart_upload(**upload)["UploadId"]
+
+        def copy_part(begin: int) -> dict[str, Any]:
+            number = begin // COPY_PART_BYTES + 1
+            span = f"bytes={begin}-{min(begin + COPY_PART_BYTES, size) - 1}"
+            response = client.upload_part_copy(**upload, PartNumber=number, CopySource=origin, CopySourceRange=span)
+            return {"PartNumber": number, "ETag": response["CopyPartResult"]["ETag"]}
+
+        try:
+            parts = [*map_ahead(copy_part, range(0, size, COPY_PART_BYTES), CONCURRENT_COPY_PARTS)]
+            client.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
+        except Exception:
+            with suppress(client.exceptions.NoSuchUpload):
+                client.abort_multipart_upload(**upload)
+            raise
 
 
 def abort_uploads(config: S3Config, timeouts: Timeouts, prefix: str, before: datetime | None = None) -> None:

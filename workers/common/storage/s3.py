@@ -19,7 +19,7 @@ from workers.common.errors import StorageError, StorageRefused, StorageUnavailab
 from workers.common.messages.reason import Reason
 from workers.common.storage.config import IF_NONE_MATCH, S3Config, Timeouts, WatchedConfig
 from workers.common.storage.interface import CHUNK_BYTES, Chunk, StoredObject
-from workers.common.storage.multipart import abort_uploads
+from workers.common.storage.multipart import abort_uploads, copy_in_parts
 from workers.common.storage.s3_client import build_client, translate_errors
 from workers.common.storage.threads import feed_consumer, map_ahead
 
@@ -198,12 +198,15 @@ class S3Storage:
             raise StorageUnavailable(Reason.of("s3_failed", url=f"{self.config.url}/{key}", why=why)) from None
 
     def copy(self, source: str, target: str) -> None:
-        """See Storage.copy. The store copies the bytes, except those of very large objects."""
+        """See Storage.copy. The store copies the bytes."""
         if self.size(target) is not None:
             return
         size = self.size(source)
         if size is not None and size > MAX_SERVER_COPY_BYTES:
-            self.put_stream(target, self.read_stream(source, 0, size))
+            try:
+                copy_in_parts(self.config, self._timeouts, source, target, size)
+            except StorageRefused:  # the store may lack UploadPartCopy; any other cause is raised again
+                self.put_stream(target, self.read_stream(source, 0, size))
             return
         if size is not None:
             with suppress(FileNotFoundError), translate_errors(self.config, target):

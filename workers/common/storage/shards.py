@@ -5,6 +5,7 @@ A frozen weight has a file of its own, which all checkpoints of the job refer to
 
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import cached_property
 
 import numpy as np
 import xxhash
@@ -59,6 +60,30 @@ def read_sha256(storage: Storage, key: str) -> str:
     return found[1]
 
 
+class _FrozenListing:
+    """The files of a job's frozen weights. They are listed on demand, since all ranks would otherwise list all."""
+
+    def __init__(self, storage: Storage, job: str) -> None:
+        self._storage = storage
+        self._job = job
+
+    @cached_property
+    def _sizes(self) -> dict[str, int]:
+        return {item.key: item.size for item in self._storage.scan(frozen_folder(self._job))}
+
+    @cached_property
+    def _stems(self) -> set[str]:
+        return {key.rpartition("-")[0] for key in self._sizes}
+
+    def read_size(self, key: str) -> int | None:
+        """Return a file's size. On a shared file system, the listing may be outdated."""
+        return self._sizes.get(key) if self._storage.is_remote else self._storage.size(key)
+
+    def has_other_version(self, key: str) -> bool:
+        """Return whether the weight is stored only with other values."""
+        return key not in self._sizes and key.rpartition("-")[0] in self._stems
+
+
 class FrozenStore:
     """Writes each frozen weight once per job, and rewrites its file if that is lost or corrupt."""
 
@@ -73,21 +98,18 @@ class FrozenStore:
     def store(self, job: str, snapshot: StagedTensors, names: Collection[str], check: Check) -> list[Json]:
         """Write the files that are missing, and return the manifest entries of the weights that have a file."""
         large = [name for name in names if snapshot.specs[name].nbytes >= MIN_FROZEN_BYTES]
-        sizes = self._list_sizes(job) if large else {}
-        stems = {key.rpartition("-")[0] for key in sizes}
+        listing = _FrozenListing(self._storage, job)
         pieces = []
         for name in sorted(set(large) - self._excluded):
             piece = _describe_frozen(job, name, snapshot.specs[name], _hash_tensor(snapshot, name))
             key = piece["key"]
-            has_changed = key not in sizes and key.rpartition("-")[0] in stems
-            if has_changed:
+            size = listing.read_size(key)
+            if size is None and listing.has_other_version(key):
                 self._excluded.add(name)  # for example a moving average: its old versions would accumulate
                 continue
-            size = self._read_size(key, sizes)
             if key in self._corrupt or size != piece["size"]:
                 write_file(self._storage, key, snapshot, [name], check, overwrite=size is not None)
-                if self._storage.is_remote:  # reading back every upload would double its traffic
-                    self._verified_at[key] = time.monotonic()
+                self._verified_at.pop(key, None)
                 self._corrupt.discard(key)
             snapshot.mark_written(name)
             pieces.append(piece)
@@ -95,20 +117,13 @@ class FrozenStore:
 
     def find_stored(self, job: str, weights: Mapping[str, tuple[TensorSpec, str]]) -> dict[str, Json]:
         """Return the manifest entries of those weights, given by spec and checksum, that need not be written."""
-        sizes = self._list_sizes(job) if weights else {}
+        listing = _FrozenListing(self._storage, job)
         pieces = {name: _describe_frozen(job, name, *weights[name]) for name in sorted(weights.keys() - self._excluded)}
         intact = {name: piece for name, piece in pieces.items() if piece["key"] not in self._corrupt}
-        return {name: piece for name, piece in intact.items() if self._read_size(piece["key"], sizes) == piece["size"]}
-
-    def _read_size(self, key: str, listed: Mapping[str, int]) -> int | None:
-        return listed.get(key) if self._storage.is_remote else self._storage.size(key)
-
-    def _list_sizes(self, job: str) -> dict[str, int]:
-        """Return the sizes of the job's frozen files. On a shared file system, the listing may be outdated."""
-        return {item.key: item.size for item in self._storage.scan(frozen_folder(job))}
+        return {name: piece for name, piece in intact.items() if listing.read_size(piece["key"]) == piece["size"]}
 
     def verify(self, piece: Json) -> Json:
-        """Return a file's manifest entry, with its SHA-256 in a folder.
+        """Read a file back if that is due, and return its manifest entry, with its SHA-256 in a folder.
 
         Raises StorageError if the file is damaged; `store` then replaces it.
         """
@@ -128,7 +143,8 @@ class FrozenStore:
         except StorageError:
             self._excluded.update(piece["tensors"])  # the file may be intact, so it must not be deleted
             raise
-        return piece if self._storage.is_remote else piece | {"sha256": self._sha256[key]}
+        verified = piece | {"verified": True}
+        return verified if self._storage.is_remote else verified | {"sha256": self._sha256[key]}
 
 
 def _hash_tensor(snapshot: StagedTensors, name: str) -> str:

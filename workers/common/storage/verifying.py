@@ -3,15 +3,23 @@
 `find` selects a job's latest intact checkpoint, or that of a given step.
 """
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Literal
 
 from workers.common.errors import CorruptFile, StorageError, StorageRefused, StorageUnavailable
 from workers.common.messages.reason import Reason
 from workers.common.storage.index import group_adjacent, is_indexed, locate_tensors, read_run
 from workers.common.storage.interface import Storage
-from workers.common.storage.lineage import Checkpoint, Json, key, read_lineage, select_valid_checkpoints
+from workers.common.storage.lineage import (
+    Checkpoint,
+    Json,
+    key,
+    read_manifest,
+    read_summaries,
+    select_valid_checkpoints,
+)
 
 
 def verify_size(storage: Storage, piece: Json) -> None:
@@ -46,16 +54,36 @@ def reporting_damage(storage: Storage, checkpoint: Checkpoint, piece: Json) -> I
         if not isinstance(error, CorruptFile):
             storage.read(key(checkpoint.manifest["job"], checkpoint.number))  # raises during an outage
             why = Reason.of("heard_unreadable", why=error)
-        damage = Reason.of("heard_skipped", number=checkpoint.number, step=checkpoint.step, key=piece["key"], why=why)
-        raise CorruptFile(damage) from error
+        damage = CorruptFile(
+            Reason.of("heard_skipped", number=checkpoint.number, step=checkpoint.step, key=piece["key"], why=why)
+        )
+        damage.key = piece["key"]
+        raise damage from error
+
+
+def verify_files(storage: Storage, checkpoint: Checkpoint, must_read: Callable[[Json], bool]) -> None:
+    """Raise CorruptFile unless all files have the right size, and those that `must_read` selects are intact."""
+    pieces = checkpoint.manifest["pieces"]
+    # A listing takes one request per thousand files. It may be outdated, so a file that it lacks is looked up.
+    folders = {piece["key"].rpartition("/")[0] for piece in pieces if not must_read(piece)}
+    listed = {item.key: item.size for folder in folders for item in storage.scan(folder)}
+    for piece in pieces:
+        with reporting_damage(storage, checkpoint, piece):
+            if must_read(piece):
+                verify_piece(storage, piece)
+            elif listed.get(piece["key"]) != piece["size"]:
+                verify_size(storage, piece)
+
+
+def is_unverified(piece: Json) -> bool:
+    """Return whether a file's writer has not read it back, as the ranks of 0.4.0 and earlier do not."""
+    return not piece.get("verified")
 
 
 def why_broken(storage: Storage, checkpoint: Checkpoint) -> str | None:
-    """Return why a checkpoint does not verify, or None if it does."""
+    """Read all files of a checkpoint, and return why it does not verify, or None if it does."""
     try:
-        for piece in checkpoint.manifest["pieces"]:
-            with reporting_damage(storage, checkpoint, piece):
-                verify_piece(storage, piece)
+        verify_files(storage, checkpoint, lambda piece: True)
     except CorruptFile as error:
         return Reason.from_error(error)
     return None
@@ -66,7 +94,7 @@ def find_best_step(storage: Storage, job: str) -> int | None:
     # The best step never decreases, and a late writer may have published an older one last.
     steps = (
         entry.best_step
-        for entry in select_valid_checkpoints(read_lineage(storage, job))
+        for entry in select_valid_checkpoints(read_summaries(storage, job))
         if isinstance(entry, Checkpoint)
     )
     return max(filter(None, steps), default=None)
@@ -77,20 +105,33 @@ def find_intermediate(storage: Storage, job: str) -> list[int]:
     if (final := find(storage, job, None)) is None:
         return []
     best = find_best_step(storage, job)
-    earlier = [entry for entry in read_lineage(storage, job, final.number) if isinstance(entry, Checkpoint)]
+    earlier = [entry for entry in read_summaries(storage, job, final.number) if isinstance(entry, Checkpoint)]
     kept = {entry.number for entry in earlier if entry.step == best}
     if final.best_step != best:  # a late writer published it, so only an earlier manifest names the best step
         kept |= {entry.number for entry in earlier if entry.best_step == best}
     return [entry.number for entry in earlier if entry.number not in kept]
 
 
-def find(storage: Storage, job: str, step: int | Literal["best"] | None) -> Checkpoint | None:
-    """Return the latest valid, verified checkpoint, optionally of a given step or the best one, or None."""
+def find(
+    storage: Storage, job: str, step: int | Literal["best"] | None, max_read_bytes: float = math.inf
+) -> Checkpoint | None:
+    """Return the latest valid, verified checkpoint, optionally of a given step or the best one, or None.
+
+    Of a checkpoint larger than `max_read_bytes`, only the file sizes are checked.
+    """
     if step == "best":
         step = find_best_step(storage, job)
         if step is None:
             return None
-    for entry in reversed(select_valid_checkpoints(read_lineage(storage, job))):
-        if isinstance(entry, Checkpoint) and step in (None, entry.step) and why_broken(storage, entry) is None:
-            return entry
+    for entry in reversed(select_valid_checkpoints(read_summaries(storage, job))):
+        if isinstance(entry, Checkpoint) and step in (None, entry.step):
+            with suppress(CorruptFile):
+                return _read_verified(storage, job, entry, max_read_bytes)
     return None
+
+
+def _read_verified(storage: Storage, job: str, summary: Checkpoint, max_read_bytes: float) -> Checkpoint:
+    checkpoint = read_manifest(storage, job, summary)
+    is_small = sum(piece["size"] for piece in checkpoint.manifest["pieces"]) <= max_read_bytes
+    verify_files(storage, checkpoint, lambda piece: is_small)
+    return checkpoint

@@ -1,0 +1,178 @@
+"""The bytes that the controller and the API read in order to verify, delete and branch checkpoints."""
+
+import json
+from dataclasses import asdict
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import sqlalchemy as sa
+
+from service.controller.retention import Retention
+from service.controller.storage_tasks import InlineExecutor
+from service.store import tables as t
+from tests.s3_server import FaultProxy, run_moto
+from tests.unit.api.bench import SPEC
+from tests.unit.api.ended_jobs import execute, submit
+from tests.unit.api.test_object_storage import use_bucket
+from tests.unit.workers.test_streaming import flip_last_bit
+from workers.common.storage import lineage
+from workers.common.storage.backends import open_storage
+from workers.common.storage.checkpoint import Save, Saver
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.loading import load_newest
+from workers.host.gateway import Gateway
+from workers.numerics.sampling import Sampling
+
+STATE = {name: np.full(1 << 16, ord(name), np.float32) for name in "abc"}
+STATE_BYTES = sum(array.nbytes for array in STATE.values())
+MAX_METADATA_BYTES = STATE_BYTES // 20
+HEAD = {"sampling": asdict(Sampling(64, SPEC["shards"], SPEC["shard_batch"], 0))}
+
+
+class CountingFolder(FolderStorage):
+    """Counts the bytes that are read."""
+
+    bytes_read = 0
+
+    def read(self, key):
+        data = super().read(key)
+        self.bytes_read += len(data or b"")
+        return data
+
+    def read_into(self, key, offset, buffer):
+        self.bytes_read += len(buffer)
+        super().read_into(key, offset, buffer)
+
+    def digest(self, key):
+        self.bytes_read += self.size(key)
+        return super().digest(key)
+
+
+@pytest.fixture
+def folder(bench, tmp_path):
+    bench.storage.__class__ = CountingFolder
+    return bench.storage
+
+
+@pytest.fixture
+def bucket(bench):
+    with run_moto() as server, FaultProxy(server) as proxy:
+        use_bucket(bench, proxy.config())
+        yield proxy
+
+
+@pytest.fixture(params=["folder", pytest.param("bucket", marks=pytest.mark.slow)])
+def counter(request):
+    return request.getfixturevalue(request.param)
+
+
+def save(bench, job, step, storage=None):
+    """Save with two writers and a frozen weight, and record the checkpoint."""
+    savers = [Saver(storage or bench.storage, lambda *_: None) for _ in range(2)]
+    for writer in (1, 0):
+        savers[writer].begin(Save(job, step, 1, writer, 2, HEAD, frozen=frozenset("a")), STATE)
+        savers[writer].wait()
+    number = lineage.number_of(bench.storage, job, step)
+    execute(bench, sa.insert(t.checkpoints).values(job=job, number=number, step=step, generation=1, at=bench.now))
+    return lineage.read_lineage(bench.storage, job)[-1]
+
+
+def apply_retention(bench, job):
+    """Run the controller's retention, and return the steps of the remaining checkpoints."""
+    stores = bench.lead()
+    stores.tasks.executor = InlineExecutor()
+    retention = Retention(stores, InlineExecutor())
+    retention.start_verification(SimpleNamespace(job=bench.backend.queries.load(job), generation=None))
+    retention.prune(bench.now)
+    return [entry.step for entry in lineage.read_summaries(bench.storage, job)]
+
+
+def test_retention_reads_no_tensor(bench, counter):
+    job = submit(bench, checkpoint={"keep": 1})
+    save(bench, job, 1)
+    save(bench, job, 2)
+    counter.bytes_read = 0
+    assert apply_retention(bench, job) == [2]
+    assert 0 < counter.bytes_read < MAX_METADATA_BYTES
+
+
+@pytest.mark.parametrize("piece", range(3))
+def test_retention_keeps_the_old_checkpoint_if_a_file_of_the_new_one_is_lost(bench, piece):
+    job = submit(bench, checkpoint={"keep": 1})
+    save(bench, job, 1)
+    bench.storage.delete(save(bench, job, 2).manifest["pieces"][piece]["key"])
+    assert apply_retention(bench, job) == [1, 2]
+
+
+@pytest.mark.parametrize(("is_damaged", "steps"), [(False, [2]), (True, [1, 2])])
+def test_retention_reads_the_files_of_an_earlier_release(bench, folder, is_damaged, steps):
+    job = submit(bench, checkpoint={"keep": 1})
+    save(bench, job, 1)
+    newest = save(bench, job, 2)
+    for piece in newest.manifest["pieces"]:
+        del piece["verified"]
+    folder.replace(lineage.key(job, newest.number), [json.dumps(newest.manifest, sort_keys=True).encode()])
+    if is_damaged:
+        flip_last_bit(folder, newest.manifest["pieces"][-1]["key"])
+    folder.bytes_read = 0
+    assert apply_retention(bench, job) == steps
+    assert folder.bytes_read > STATE_BYTES
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+@pytest.mark.parametrize("damaged", ["/saves/", "/frozen/"])
+def test_a_file_that_the_storage_damages_is_written_again_before_its_checkpoint_is_published(
+    bench, folder, monkeypatch, damaged, is_remote
+):
+    monkeypatch.setattr("workers.common.storage.checkpoint.RETRY_SECONDS", 0.001)
+    folder.is_remote = is_remote
+    flipped = []
+
+    def put_and_damage(key, chunks):
+        is_new = FolderStorage.put_stream(folder, key, chunks)
+        if damaged in key and key.endswith(".safetensors") and not flipped:
+            flipped.append(key)
+            flip_last_bit(folder, key)
+        return is_new
+
+    job = submit(bench)
+    monkeypatch.setattr(folder, "put_stream", put_and_damage)
+    save(bench, job, 1)
+    assert flipped
+    np.testing.assert_equal(load_newest(folder, job, 2).tensors, STATE)
+
+
+@pytest.mark.parametrize("step", [1, None])
+def test_a_job_starts_from_a_checkpoint_whose_tensors_the_api_does_not_read(bench, counter, monkeypatch, step):
+    monkeypatch.setattr("service.admission.checkpoints.MAX_VERIFIED_BYTES", STATE_BYTES // 2)
+    monkeypatch.setattr("workers.common.storage.s3.MAX_SERVER_COPY_BYTES", 1000 if step else STATE_BYTES)
+    source = submit(bench)
+    save(bench, source, 1)
+    counter.bytes_read = 0
+    response = bench.user.post(f"/v1/jobs/{source}/clone", json={"start_from": {"job": source, "step": step}})
+    assert response.status_code == 201, response.text
+    assert 0 < counter.bytes_read < MAX_METADATA_BYTES
+    lineage.abandon(bench.storage, source)
+    np.testing.assert_equal(load_newest(bench.storage, response.json()["id"], 2).tensors, STATE)
+
+
+def test_isolated_jobs_save_and_resume_through_their_gateways(bench, folder, tmp_path):
+    def serve(job):
+        work = SimpleNamespace(job=job, code="0" * 64, data={}, replay_of=None, script=())
+        return Gateway(FolderStorage(tmp_path / "storage"), work, tmp_path / f"{job}.socket")
+
+    source = submit(bench, checkpoint={"keep": 1})
+    gateway = serve(source)
+    save(bench, source, 1, open_storage(gateway.root))
+    newest = save(bench, source, 2, open_storage(gateway.root))
+    gateway.close()
+    folder.bytes_read = 0
+    assert apply_retention(bench, source) == [2]
+    lineage.branch(folder, newest, "branch")
+    assert folder.bytes_read < MAX_METADATA_BYTES
+    assert all(folder.place(piece["key"]).stat().st_nlink == 2 for piece in newest.manifest["pieces"])
+    lineage.abandon(folder, source)
+    gateway = serve("branch")
+    np.testing.assert_equal(load_newest(open_storage(gateway.root), "branch", 2).tensors, STATE)
+    gateway.close()
