@@ -6,6 +6,7 @@ from api.rest.problems import Problem
 from service.backend import Backend
 from workers.common.errors import CorruptFile
 from workers.common.messages.reason import Reason
+from workers.common.storage.deferred import complete_copies
 from workers.common.storage.index import is_indexed
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import (
@@ -59,6 +60,7 @@ def select_checkpoint(back: Backend, job_view: dict[str, Any], choice: str | Non
 
 def _check_files(storage: Storage, job: str, summary: Checkpoint) -> Checkpoint:
     """Check the file sizes. Tensors are verified as they are exported, unless only their file has a checksum."""
+    complete_copies(storage, target=job)  # it may be a branch that has not started
     try:
         entry = read_manifest(storage, job, summary)
         verify_files(storage, entry, lambda piece: not is_indexed(piece))

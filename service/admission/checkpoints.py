@@ -1,6 +1,7 @@
 """The search for the checkpoint that a new job starts from, while its client waits."""
 
 from workers.common.spec.model import StartFrom
+from workers.common.storage.deferred import complete_copies
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Checkpoint, read_summaries, select_valid_checkpoints
 from workers.common.storage.verifying import find
@@ -20,4 +21,5 @@ def find_start(storage: Storage, start: StartFrom) -> Checkpoint | None:
 
     Of a large one, only the file sizes are checked. The new job's ranks verify its checksums when they load it.
     """
+    complete_copies(storage, target=start.job)  # it may be a branch that has not started
     return find(storage, start.job, start.step, MAX_VERIFIED_BYTES)

@@ -48,6 +48,7 @@ from service.errors import Fenced, LeaseLost, StoreUnavailable, StoreUnwritable
 from service.store.reserve import REQUESTS_SHARE, spend_reserve
 from workers.common.errors import DiskUnwritable
 from workers.common.messages.reason import Reason
+from workers.common.storage.deferred import complete_copies
 from workers.common.storage.lineage import seal
 
 PROGRESS_INTERVAL = timedelta(seconds=0.5)
@@ -289,6 +290,10 @@ class Reconciler:
         if before.snapshot.job.phase is Phase.DRAINING and decision.job.phase is not Phase.DRAINING:
             # Every host has exited or lost its node, so nothing writes to the job's storage directory.
             self._records.close_generation(before.snapshot, now)
+        is_first_launch = decision.job.phase is Phase.LAUNCHING and not before.snapshot.last
+        if is_first_launch and decision.job.spec.start_from is not None:
+            # The job stays queued meanwhile, so that a slow copy of its checkpoint does not exceed `limits.start`.
+            self._stores.tasks.poll(job, "copy", 0, partial(complete_copies, self._stores.storage, target=job))
         after = self._stores.jobs.commit(before, decision, now)
         cache.known[job] = after
         if any(host.fault in (MISCOMPUTES, OUTVOTED) for host in decision.hosts):

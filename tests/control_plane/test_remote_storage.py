@@ -20,6 +20,7 @@ from tests.eventually import eventually
 from tests.s3_server import FaultProxy, run_moto
 from workers.common.errors import StorageUnavailable
 from workers.common.storage.backends import open_storage
+from workers.common.storage.deferred import defer_copies
 from workers.common.storage.lineage import Checkpoint, read_lineage
 
 
@@ -141,6 +142,24 @@ def test_a_checkpoint_whose_deletion_met_an_outage_is_deleted_afterward(tmp_path
     run.guarded.failing = set()
     run.settle()
     assert count_checkpoints() == 1
+    close(run)
+
+
+@pytest.mark.slow
+def test_a_branch_stays_queued_until_its_checkpoint_is_copied(tmp_path):
+    put_files(tmp_path)
+    run = RemoteRun(tmp_path, Random(0))
+    storage = run.world.storage
+    storage.put("jobs/parent/shard", b"state")
+    defer_copies(storage, "parent", "job", {"jobs/job/shard": "jobs/parent/shard"}, 5)
+    run.advance()
+    run.guarded.failing = {"copy"}
+    submit(run, start_from={"job": "parent"})
+    run.advance(10)
+    assert (run.phases["job"], run.count_launches()) == ("WAITING", 0)
+    run.guarded.failing = set()
+    eventually(lambda: run.advance() or run.count_launches())
+    assert storage.read("jobs/job/shard") == b"state"
     close(run)
 
 

@@ -30,7 +30,8 @@ from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import MAX_NUMBER
 from workers.common.spec.model import JobSpec, Layout
 from workers.common.spec.validation import SpecDraft
-from workers.common.storage.lineage import abandon, copy_files
+from workers.common.storage.deferred import copy_files
+from workers.common.storage.lineage import abandon
 from workers.common.storage.replays import describe, list_reports, report_key, summarize_verification
 from workers.common.storage.uploads import data_key
 from workers.common.wire.fingerprints import Fingerprint

@@ -3,6 +3,7 @@
 import json
 from dataclasses import asdict
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -16,9 +17,11 @@ from tests.unit.api.bench import SPEC
 from tests.unit.api.ended_jobs import execute, submit
 from tests.unit.api.test_object_storage import use_bucket
 from tests.unit.workers.test_streaming import flip_last_bit
+from workers.common.errors import RestoreError, StorageError, StorageUnavailable
 from workers.common.storage import lineage
 from workers.common.storage.backends import open_storage
 from workers.common.storage.checkpoint import Save, Saver
+from workers.common.storage.deferred import complete_copies
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.loading import load_newest
 from workers.host.gateway import Gateway
@@ -176,3 +179,73 @@ def test_isolated_jobs_save_and_resume_through_their_gateways(bench, folder, tmp
     gateway = serve("branch")
     np.testing.assert_equal(load_newest(open_storage(gateway.root), "branch", 2).tensors, STATE)
     gateway.close()
+
+
+@pytest.fixture
+def deferring(monkeypatch):
+    monkeypatch.setattr(lineage, "MAX_IMMEDIATE_BYTES", STATE_BYTES // 2)
+    monkeypatch.setattr("service.admission.checkpoints.MAX_VERIFIED_BYTES", 0)
+
+
+def submit_branch(bench):
+    source = submit(bench)
+    save(bench, source, 1)
+    return source, submit(bench, start_from={"job": source})
+
+
+@pytest.mark.slow
+def test_the_store_copies_a_large_checkpoint_after_the_submission(bench, bucket, deferring):
+    _, job = submit_branch(bench)
+    assert [bench.storage.list(prefix) for prefix in lineage.checkpoint_folders(job)] == [[], []]
+    bucket.bytes_read = 0
+    complete_copies(bench.storage, target=job)
+    assert bucket.bytes_read < MAX_METADATA_BYTES
+    np.testing.assert_equal(load_newest(bench.storage, job, 2).tensors, STATE)
+    assert bench.storage.list("copies") == []
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda bench, source, job: lineage.retire(bench.storage, source, 1),
+        lambda bench, source, job: lineage.abandon(bench.storage, source),
+        lambda bench, source, job: submit(bench, start_from={"job": job}),
+        lambda bench, source, job: bench.user.get(f"/v1/jobs/{job}/export").raise_for_status(),
+    ],
+    ids=["retention", "deletion", "branch", "export"],
+)
+def test_a_deferred_copy_is_made_before_its_source_is_deleted_or_its_files_are_used(bench, deferring, use):
+    bench.storage.is_remote = True
+    source, job = submit_branch(bench)
+    use(bench, source, job)
+    np.testing.assert_equal(load_newest(bench.storage, job, 2).tensors, STATE)
+
+
+def test_a_deferred_copy_survives_a_deletion_that_an_outage_interrupts(bench, deferring):
+    bench.storage.is_remote = True
+    source, job = submit_branch(bench)
+    with patch.object(bench.storage, "copy", side_effect=StorageUnavailable("503")), pytest.raises(StorageUnavailable):
+        lineage.retire(bench.storage, source, 1)
+    lineage.remove_debris(bench.storage, source)
+    complete_copies(bench.storage, target=job)
+    np.testing.assert_equal(load_newest(bench.storage, job, 2).tensors, STATE)
+
+
+def test_a_copy_is_not_deferred_after_its_source_is_deleted(bench, deferring):
+    bench.storage.is_remote = True
+    source = submit(bench)
+    start = save(bench, source, 1)
+    lineage.retire(bench.storage, source, start.number)
+    with pytest.raises(StorageError):
+        lineage.branch(bench.storage, start, "branch")
+    lineage.abandon(bench.storage, "branch")
+    assert bench.storage.list("copies") == []
+
+
+def test_a_lost_source_does_not_keep_the_job_from_reporting_it(bench, deferring):
+    bench.storage.is_remote = True
+    source, job = submit_branch(bench)
+    bench.storage.delete_tree(lineage.frozen_folder(source))
+    complete_copies(bench.storage, target=job)
+    with pytest.raises(RestoreError):
+        load_newest(bench.storage, job, 2)

@@ -16,14 +16,16 @@ from typing import Any, NamedTuple
 from workers.common.errors import CorruptFile, StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage.corpora import relocate_catalogs
+from workers.common.storage.deferred import (
+    MAX_IMMEDIATE_BYTES,
+    complete_copies,
+    copy_files,
+    defer_copies,
+    list_deferred,
+)
 from workers.common.storage.interface import Storage
-from workers.common.storage.threads import map_ahead
 
 Json = dict[str, Any]
-CONCURRENT_COPIES = 8
-MAX_CONCURRENT_COPIES = 64
-COPY_WINDOW_BYTES = 8 << 30
-"""More files are copied at once while they fit this. A slow store must finish each within the timeout of a request."""
 PIECES_SEPARATOR = b',\n"pieces": '
 """Ends the summary of a manifest. JSON strings cannot contain it."""
 SUMMARY_READ_BYTES = 256 << 10
@@ -395,24 +397,28 @@ def branch(storage: Storage, start: Checkpoint, job: str) -> None:
     # removes them after the shards. So if all shards can be copied, no input is missing.
     manifest, files = relocate(start, job)
     copy_inputs(storage, start.manifest["job"], job)
-    largest = max((piece["size"] for piece in manifest["pieces"]), default=0)
-    concurrency = min(max(COPY_WINDOW_BYTES // max(largest, 1), CONCURRENT_COPIES), MAX_CONCURRENT_COPIES)
-    copy_files(storage, files, concurrency)
+    _copy_checkpoint(storage, start, job, files)
     # The early stopping state and the evaluations belong to the other job.
     pins = describe_pins([pin for pin in start.pins if pin.reason not in (BEST, COMPLETIONS)])
     head = manifest["head"] | pins | {"monitor": {}, "source": start.manifest["job"]}
     publish(storage, job, manifest | {"head": head})
 
 
+def _copy_checkpoint(storage: Storage, start: Checkpoint, job: str, files: Mapping[str, str]) -> None:
+    """Link or copy a checkpoint's files into a job. On an object store, the copy of a large one is deferred."""
+    source = start.manifest["job"]
+    sizes = [piece["size"] for piece in start.manifest["pieces"]]
+    if not storage.is_remote or sum(sizes) <= MAX_IMMEDIATE_BYTES:
+        copy_files(storage, files)
+        return
+    defer_copies(storage, source, job, files, max(sizes))
+    if storage.size(key(source, start.number)) is None:
+        raise StorageError(Reason.of("manifest_unreadable", key=key(source, start.number)))
+
+
 def copy_inputs(storage: Storage, source: str, job: str) -> None:
     """Make a new job read the hub revisions and token files that `source` has pinned. Earlier copies stay."""
     copy_files(storage, relocate_inputs(storage, source, job))
-
-
-def copy_files(storage: Storage, sources: Mapping[str, str], concurrency: int = CONCURRENT_COPIES) -> None:
-    """Have the storage copy files. `sources` maps each new key to an existing one."""
-    for _ in map_ahead(lambda item: storage.copy(item[1], item[0]), sources.items(), concurrency):
-        pass
 
 
 def relocate_inputs(storage: Storage, source: str, job: str) -> dict[str, str]:
@@ -444,7 +450,11 @@ def is_at_branch(storage: Storage, job: str) -> bool:
 
 def abandon(storage: Storage, job: str) -> None:
     """Remove all files of a job that was deleted, or could not be created. Manifests are removed before shards."""
-    for prefix in (f"{folder(job)}/lineage", *checkpoint_folders(job), folder(job)):
+    for record in list_deferred(storage, target=job):
+        storage.delete(record)
+    storage.delete_tree(f"{folder(job)}/lineage")
+    complete_copies(storage, source=job)
+    for prefix in (*checkpoint_folders(job), folder(job)):
         storage.delete_tree(prefix)
 
 
@@ -454,6 +464,7 @@ def retire(storage: Storage, job: str, number: int) -> None:
     storage.put(retired_key(job, number), b"{}")
     storage.delete(key(job, number))
     if isinstance(entry, Checkpoint):
+        complete_copies(storage, source=job)
         storage.delete_tree(save_folder(job, entry.step, entry.generation))
 
 
@@ -472,6 +483,8 @@ def remove_debris(storage: Storage, job: str, generation: int | None = None) -> 
         return  # some pieces may belong to the broken entry, and a user may want to rescue them
     if generation is not None and any(isinstance(entry, Seal) and entry.generation > generation for entry in entries):
         return  # a newer controller has restarted the job, so unpublished files may belong to a save in progress
+    if list_deferred(storage, source=job):
+        return  # another job may need the files of a checkpoint whose deletion was interrupted
     owned = {save_folder(job, entry.step, entry.generation) for entry in entries if isinstance(entry, Checkpoint)}
     for name in shards:
         if name.rsplit("/", 1)[0] not in owned:
