@@ -51,6 +51,13 @@ def test_all_stages_fall_back_past_tensors_that_only_one_reads(ranks, fields, tm
     assert [storage.place(key).stat().st_mtime_ns for key in storage.list("jobs/local/frozen")] == [written]
 
 
+def test_one_slow_disk_postpones_the_periodic_saves_of_all_ranks_but_not_the_others(tmp_path):
+    policy = {"every_steps": 1, "keep_at": [5]}
+    done = train(PROGRAM, 2, tmp_path, steps=6, checkpoint=policy, execution="eager", params={"held_until": 4})
+    assert [entry.step for entry in read_lineage(FolderStorage(tmp_path / "storage"), "local")] == [1, 5, 6]
+    assert [report.trouble for report in done.reports] == ["", ""]
+
+
 @pytest.mark.endurance
 def test_ranks_replace_a_save_that_failed_after_the_fence(tmp_path):
     params = {"failing": "0030-g1/piece-1"}

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 
 from workers.common.messages.reason import Reason
+from workers.common.storage.checkpoint import Backlog, should_postpone
 from workers.common.storage.lineage import is_kept_step
 from workers.common.wire.headers import PendingSave
 from workers.rank.generation import Generation
@@ -63,14 +64,17 @@ class Checkpointer(Hook):
         self._generation.barrier()
 
     def _begin_or_postpone(self) -> None:
-        """Begin a save, unless it would wait for a member's upload to an object store."""
-        generation = self._generation
-        if self._rank_state.storage.is_remote:
-            headers = generation.gather_headers(flag=self._is_busy())
-            if any(header.flag for header in headers):
-                self._saving.postpone()
-                return
-        generation.begin_save()
+        """Begin a save, unless it would wait for a member's previous one. All members decide alike."""
+        checkpointing = self._rank_state.checkpointing
+        blocked_before = checkpointing.blocked_seconds
+        with checkpointing.blocking():
+            backlog = self._check_backlog()
+        waited = checkpointing.blocked_seconds - blocked_before
+        if should_postpone(self._generation.all_gather(backlog, Backlog)):
+            self._saving.postpone()
+            return
+        self._generation.begin_save()
+        self._saving.blocked_seconds += waited  # the wait lengthens the interval of `every_seconds`
 
     def _enqueue_copy(self) -> bool:
         """Queue a save from a local copy, and return whether all members had space for one."""
@@ -78,7 +82,7 @@ class Checkpointer(Hook):
         generation = self._generation
         if not rank_state.storage.is_remote:  # writing a shard to a folder is faster than copying the whole partition
             return False
-        self._is_busy()  # called for its brief wait, which keeps the queue short if the store is responsive
+        self._check_backlog()  # called for its brief wait, which keeps the queue short if the store is responsive
         copy = rank_state.checkpointing.copy_state(
             rank_state.state, rank_state.list_frozen(), generation.plan, generation.group.rank
         )
@@ -90,9 +94,11 @@ class Checkpointer(Hook):
         generation.begin_save(copy)
         return True
 
-    def _is_busy(self) -> bool:
-        """Wait briefly for this rank's previous save, and return whether it is still running."""
-        return self._saving.is_busy(self._rank_state.state.step, self._generation.plan, self._generation.group.poll)
+    def _check_backlog(self) -> Backlog:
+        """Wait briefly for this rank's previous save, and return its state."""
+        return self._saving.check_backlog(
+            self._rank_state.state.step, self._generation.plan, self._generation.group.poll
+        )
 
     def fence(self) -> None:
         """Wait until the optimizer may modify the state. No member applies the step before all have passed this."""

@@ -17,7 +17,7 @@ import msgspec
 
 from workers.common.errors import StorageError
 from workers.common.messages.reason import Reason
-from workers.common.storage.checkpoint import Save, Saver
+from workers.common.storage.checkpoint import Backlog, Save, Saver
 from workers.common.storage.copies import Copier, LocalCopy
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Json, find_published
@@ -175,10 +175,10 @@ class SaveScheduler:
         dropped = sum(size > MAX_CARRIED_CHARACTERS for size in sizes_from_newest)
         return records[dropped:]
 
-    def is_busy(self, step: int, plan: Plan, poll: Poll = lambda: None) -> bool:
-        """Return whether this rank's previous save is still running after a brief wait. `poll`: see `wait`."""
+    def check_backlog(self, step: int, plan: Plan, poll: Poll = lambda: None) -> Backlog:
+        """Return the state of this rank's previous save after a brief wait. `poll`: see `wait`."""
         self.drop_departed_writers(plan)
-        return self._saver.is_busy(self._enter_save(step, poll))
+        return self._saver.check_backlog(self._enter_save(step, poll))
 
     def postpone(self) -> None:
         """Skip a due save, and request it again after every step."""

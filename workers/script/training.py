@@ -14,8 +14,8 @@ import numpy as np
 from workers.common.errors import ProgramError
 from workers.common.messages.compact import compact
 from workers.common.messages.reason import Reason
-from workers.common.storage.checkpoint import Save, Saver, assign
-from workers.common.storage.lineage import Checkpoint, read_lineage
+from workers.common.storage.checkpoint import Save, Saver, assign, should_postpone
+from workers.common.storage.lineage import Checkpoint, read_summaries
 from workers.common.storage.retrying import poll_intervals
 from workers.common.wire.activity import Activity
 from workers.numerics.epochs import Place
@@ -180,18 +180,17 @@ class Training:
                 attempt.report_stopped()
                 raise Stopped
         elif agreed.save or is_step_due:
-            if self._is_any_saving():
+            if self._should_postpone():
                 self._is_save_owed = True
             else:
                 self._save()
         attempt.page.enter(Activity.EVALUATE, attempt.step)  # the script may evaluate before its next step
 
-    def _is_any_saving(self) -> bool:
-        """Agree on whether a rank is still uploading the previous checkpoint, which would block the next one."""
-        if not self._attempt.storage.is_remote:
-            return False
+    def _should_postpone(self) -> bool:
+        """Agree on whether a rank is still writing the previous checkpoint, which would block the next one."""
         self._attempt.page.enter(Activity.SAVE, self._attempt.step)
-        return bool(self._gather(np.array([self._saver.is_busy()], np.float32)).any())
+        backlogs = self._gather(np.array([self._saver.check_backlog()], np.float32))
+        return should_postpone(map(int, backlogs.flat))
 
     def leave(self, *, is_complete: bool) -> None:
         """End the current call, and store the state that the code after it depends on."""
@@ -338,7 +337,7 @@ class Training:
         self._saver.wait()
         intervals = poll_intervals(self._attempt.storage, POLL_SECONDS)
         while (save := self._last_save) is not None:
-            for entry in read_lineage(self._attempt.storage, save.job):
+            for entry in read_summaries(self._attempt.storage, save.job):
                 if isinstance(entry, Checkpoint) and (entry.generation, entry.step) == (save.generation, save.step):
                     return entry.number
             time.sleep(next(intervals))

@@ -1,14 +1,16 @@
 """A network with a buffer and a frozen weight, whose checkpoints are written slowly and entirely from live memory."""
 
 import os
+import threading
 import time
 
 import numpy as np
 from mindspore import nn
 
 from workers.common.errors import StorageError
-from workers.common.storage import staging
+from workers.common.storage import checkpoint, staging
 from workers.common.storage.folder import FolderStorage
+from workers.rank.trainer import Trainer
 
 
 def slow_down_saves(failing):
@@ -28,7 +30,33 @@ def slow_down_saves(failing):
     FolderStorage.put_stream = put_slowly
 
 
+def hold_second_shard(until):
+    """Let rank 1 write no shard before the step after `until`, by when the ranks must report the delay."""
+    put_stream = FolderStorage.put_stream
+    run_step = Trainer._run_step
+    released = threading.Event()
+
+    def put_when_released(storage, key, chunks):
+        if key.endswith("piece-1-of-2.safetensors"):
+            released.wait()
+        return put_stream(storage, key, chunks)
+
+    def release_and_step(trainer):
+        if trainer.rank_state.state.step == until:
+            assert trainer.rank_state.channel.report.trouble == checkpoint.SLOW
+            released.set()
+        return run_step(trainer)
+
+    FolderStorage.put_stream = put_when_released
+    Trainer._run_step = release_and_step
+    checkpoint.FOLDER_WAIT_SECONDS = 0.05
+    checkpoint.MAX_WAIT_SECONDS = 0.05
+    checkpoint.can_spill = lambda size: True
+
+
 def build(ctx):
+    if "held_until" in ctx.params:
+        hold_second_shard(ctx.params["held_until"])
     slow_down_saves(ctx.params.get("failing"))
     frozen, rng = nn.Dense(131, 129), np.random.default_rng(0)
     frozen.weight.requires_grad = False

@@ -20,7 +20,7 @@ from tests.unit.workers.test_scripts import among
 from tests.unit.workers.test_streaming import allocating_at_most, begin, flip_last_bit, load, make_state
 from workers.common.errors import StorageUnavailable
 from workers.common.messages.reason import Reason
-from workers.common.storage.checkpoint import Save, Saver, wait_for_pieces
+from workers.common.storage.checkpoint import Backlog, Save, Saver, wait_for_pieces
 from workers.common.storage.folder import FolderStorage
 from workers.common.storage.lineage import read_lineage, remove_debris, seal
 from workers.common.storage.retrying import DELAYS, RetryingStorage, locate_client
@@ -46,7 +46,7 @@ def test_training_continues_through_an_outage_without_a_copy_in_memory(store):
         begin(store.client, state, saver=saver).fence(iter(range(len(state))).__next__)
     for value in state.values():
         value += 1
-    assert saver.is_busy()
+    assert saver.check_backlog() is Backlog.SLOW
     assert has_code(warnings[-1], "checkpoints_delayed")
     eventually(lambda: store.delays == ["503"])
     store.is_down = False

@@ -9,17 +9,18 @@ import json
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from enum import IntEnum
 from functools import partial
 
 from workers.common.errors import CorruptFile, DiskUnwritable, LossNotFinite, StorageError, StorageUnavailable
 from workers.common.messages.reason import Reason
-from workers.common.storage.copies import LocalCopy
+from workers.common.storage.copies import LocalCopy, can_spill
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Json, find_published, publish, save_folder
 from workers.common.storage.on_demand import OnDemandSnapshot, select_on_demand
-from workers.common.storage.retrying import RETRY_SECONDS, is_vague, poll_intervals
+from workers.common.storage.retrying import DELAYS, RETRY_SECONDS, is_vague, poll_intervals
 from workers.common.storage.shards import Check, FrozenStore, read_sha256, write_file
 from workers.common.storage.staging import LazySnapshot
 from workers.common.storage.tensors import Array, Readable, is_finite, is_float
@@ -29,12 +30,33 @@ from workers.common.storage.verifying import verify_piece
 POLL_SECONDS = 0.02
 CONCURRENT_MARKER_READS = 16
 MAX_WAIT_SECONDS = 2.0
-"""On an object store, training waits for the previous save only if saves take less than this."""
+"""On an object store, training waits for the previous save only if saves take less than this.
+
+In a folder, the fence waits this long before it spills to disk.
+"""
+FOLDER_WAIT_SECONDS = 5.0
+"""How long training waits for the previous save in a folder, unless the folder is known to be slow."""
+MAX_POSTPONED_SECONDS = 1800.0
+"""Training waits for a longer save in a folder, so that hang detection finds a node whose mount has stalled."""
 SLOW_SECONDS = 30.0
 """A longer upload that a rank must wait for is reported as delayed, so that it does not count as a hang."""
 SLOW = Reason.of("checkpoints_delayed", why=Reason.of("storage_slow"))
 ABANDONED: Json = {"abandoned": True}
 """The marker of a writer whose write failed after training had modified the state."""
+
+
+class Backlog(IntEnum):
+    """The state of a rank's previous save when a periodic one is due."""
+
+    NONE = 0
+    SLOW = 1
+    STALLED = 2
+    """A folder refuses the save, or has not completed it in MAX_POSTPONED_SECONDS."""
+
+
+def should_postpone(backlogs: Iterable[int]) -> bool:
+    """Return whether ranks with these backlogs postpone a periodic save. Otherwise they wait and begin it."""
+    return max(backlogs) == Backlog.SLOW
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,6 +224,8 @@ class Saver:
         self._began_at = 0.0
         self._last_seconds = 0.0
         self._has_postponed = False
+        self._is_slow = False
+        """Whether a save has been postponed since the last fast one."""
         self._thread: threading.Thread | None = None
         self._error: Exception | None = None
         self._lost: set[int] = set()
@@ -266,28 +290,47 @@ class Saver:
     def fence(self, poll: Callable[[], None] = lambda: None) -> None:
         """Wait until the state may be modified. `poll` is polled and may raise."""
         self.serve_downloads()
-        while self._snapshot is not None and not self._snapshot.try_detach():
+        snapshot = self._snapshot
+        deadline = time.monotonic() + MAX_WAIT_SECONDS
+        may_spill = True if self._storage.is_remote else None  # in a folder, this is decided at the deadline
+        while snapshot is not None and not snapshot.try_detach():
             self.serve_downloads()
             poll()
-            has_spilled = self._storage.is_remote and self._snapshot.spill_tensor()
+            if may_spill is None and time.monotonic() >= deadline:
+                may_spill = can_spill(sum(spec.nbytes for spec in snapshot.specs.values()))
+            has_spilled = may_spill and snapshot.spill_tensor()
             if not has_spilled:
+                if may_spill is not None:
+                    self._report_wait()
                 time.sleep(POLL_SECONDS)
         self._snapshot = None
 
-    def is_busy(self, poll: Callable[[], None] = lambda: None) -> bool:
+    def check_backlog(self, poll: Callable[[], None] = lambda: None) -> Backlog:
         """Wait briefly for the current saves. If one is still running, report that the next one is delayed."""
-        are_saves_fast = self._last_seconds < MAX_WAIT_SECONDS
-        deadline = self._began_at + MAX_WAIT_SECONDS if are_saves_fast else self._began_at
+        deadline = self._find_wait_deadline()
         while self._thread is not None and self._tasks and time.monotonic() < deadline:
             self.serve_downloads()
             self._thread.join(POLL_SECONDS)
             poll()
         with self._lock:
             self.raise_error()  # after this writer's failure, the other writers would wait forever
-            if self._tasks:
-                self._has_postponed = True
-                self._set_warning(SLOW)
-            return bool(self._tasks)
+            if not self._tasks:
+                return Backlog.NONE
+            has_failed = not is_vague(self._warning) or DELAYS.has_storage_error
+            is_overdue = time.monotonic() - self._began_at >= MAX_POSTPONED_SECONDS
+            if not self._storage.is_remote and (has_failed or is_overdue):
+                return Backlog.STALLED
+            self._has_postponed = True
+            self._is_slow = True
+            self._set_warning(SLOW)
+            return Backlog.SLOW
+
+    def _find_wait_deadline(self) -> float:
+        if self._storage.is_remote:
+            are_saves_fast = self._last_seconds < MAX_WAIT_SECONDS
+            return self._began_at + MAX_WAIT_SECONDS if are_saves_fast else self._began_at
+        # This counts from now, since the writer thread makes no progress while MindSpore compiles.
+        return time.monotonic() + (0 if self._is_slow else FOLDER_WAIT_SECONDS)
 
     @property
     def needs_fence(self) -> bool:
@@ -309,7 +352,7 @@ class Saver:
             self.serve_downloads()
             self._thread.join(POLL_SECONDS)
             if self._thread.is_alive():
-                self._warn_if_slow()
+                self._report_wait()
                 poll()
             else:
                 self._thread = None
@@ -321,8 +364,11 @@ class Saver:
             self._error = None
             raise error
 
-    def _warn_if_slow(self) -> None:
+    def _report_wait(self) -> None:
+        """Update the status while training waits. A warning suspends hang detection, which a folder needs now."""
         with self._lock:
+            if not self._storage.is_remote and self._warning == SLOW:
+                self._set_warning("")
             is_uploading = self._storage.is_remote and bool(self._tasks) and not self.waits
             is_late = len(self._tasks) > 1 or time.monotonic() - self._began_at >= SLOW_SECONDS
             if is_uploading and is_late:
@@ -352,6 +398,7 @@ class Saver:
             if self._error is not None:  # a later checkpoint may need the failed one
                 self._tasks.clear()
             self._last_seconds = time.monotonic() - self._began_at
+            self._is_slow &= self._last_seconds >= FOLDER_WAIT_SECONDS
             self._began_at = time.monotonic()
             if not (self._tasks or self._has_postponed):  # otherwise the checkpoints have not caught up yet
                 self._set_warning("")

@@ -120,13 +120,29 @@ class Copier:
         return extents
 
 
+def _has_space(size: int) -> bool:
+    disk = shutil.disk_usage(tempfile.gettempdir())
+    return disk.free - size >= min(disk.total // 10, MAX_RESERVED_BYTES)
+
+
+def can_spill(size: int) -> bool:
+    """Return whether TMPDIR takes a shard without using memory, and with space for a storage on the same disk."""
+    try:
+        device = os.stat(tempfile.gettempdir()).st_dev
+        mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
+        own = [line for line in mounts if line.split()[2] == f"{os.major(device)}:{os.minor(device)}"]
+        return not any(" - tmpfs " in line for line in own) and _has_space(2 * size)
+    except OSError as error:
+        log.warning("Muster: cannot use the temporary folder (%s); training waits for the checkpoint", error)
+        return False
+
+
 def _write_file(arrays: Mapping[str, Readable]) -> dict[str, _Extent]:
     """Write tensors into one unnamed file. Raises OSError, also if too little space would remain."""
     if not arrays:
         return {}
     size = sum(array.nbytes for array in arrays.values())
-    disk = shutil.disk_usage(tempfile.gettempdir())
-    if disk.free - size < min(disk.total // 10, MAX_RESERVED_BYTES):
+    if not _has_space(size):
         raise OSError(f"{tempfile.gettempdir()} has too little free space for {size} bytes")
     file = _TemporaryFile()
     extents = {}

@@ -99,6 +99,12 @@ class DelayMonitor:
                 of_data = request.origin and Reason.of("data_awaited", origin=request.origin, why=why)
                 self.handler(of_data or why, request)
 
+    @property
+    def has_storage_error(self) -> bool:
+        """Whether a request to the job's storage has failed and is being repeated."""
+        with self._lock:
+            return any(not request.origin and not is_vague(request.why) for request in self._requests)
+
     def wait_for(self, future: Future[Any]) -> None:
         """Wait for another thread's read of the job's data."""
         while not future.done() and wait([future], INTERRUPT_SECONDS).not_done:

@@ -1,7 +1,7 @@
 """Asynchronous checkpointing without a full copy: tensors are written directly from training memory.
 
 Before the trainer modifies the state, it waits until the unwritten remainder fits a bounded staging buffer, and copies
-it there. With an object store, it spills the excess to local disk instead of waiting.
+it there. With an object store or a slow folder, it spills the excess to local disk instead of waiting.
 See docs/decisions/checkpoints.md.
 """
 
