@@ -25,8 +25,10 @@ HEAD_BYTES = 512
 SAMPLED_DOCUMENTS = 32
 ENDING_TOKENS = 256
 
-ZERO_PLACES = (0.5, 0.9)
-"""A run of zeros covers one of these if it is most of a file, or its last tenth."""
+ZERO_PLACES = (0.9, 0.5)
+"""A run of zeros covers one of these if it is a file's last tenth, or most of it."""
+MAX_FILES_FOR_ZERO_GAPS = 64
+"""In a larger corpus, each file is read only at the first place."""
 ZERO_TOKENS = 256
 SEARCHED_WINDOWS = 64
 SEARCHED_TOKENS = 1 << 16
@@ -176,6 +178,7 @@ def describe_listing(listing: Listing) -> Catalog:
     manifests = _read_manifests(listing)
     parts = {folder / f"{part.name}.bin": part for folder, each in manifests.items() for part in each.parts}
     _check_complete(listing, parts)
+    zero_places = ZERO_PLACES if len(listing.candidates) <= MAX_FILES_FOR_ZERO_GAPS else ZERO_PLACES[:1]
 
     def describe(candidate: Candidate) -> TokenFile:
         STARTUP.advance("building")
@@ -183,7 +186,7 @@ def describe_listing(listing: Listing) -> Catalog:
         if location.parent in manifests:
             return _describe_part(candidate, manifests[location.parent], parts.get(location))
         file = _describe_file(candidate)
-        return msgspec.structs.replace(file, is_zero_filled=_is_zero_filled(file, candidate.data))
+        return msgspec.structs.replace(file, is_zero_filled=_is_zero_filled(file, candidate.data, zero_places))
 
     files = map_concurrently(describe, listing.candidates)
     _check_raw_types(files)
@@ -310,11 +313,11 @@ def _digest_head(head: bytes) -> str:
     return hashlib.sha256(head).hexdigest()[:16]
 
 
-def _is_zero_filled(file: TokenFile, data: File) -> bool:
+def _is_zero_filled(file: TokenFile, data: File, places: Sequence[float]) -> bool:
     """Return whether a part of a file is mostly zeros. dolma and nanoGPT allocate a whole file before they fill it."""
     if file.tokens < 4 * ZERO_TOKENS:
         return False
-    starts = (min(int(place * file.tokens), file.tokens - ZERO_TOKENS) for place in ZERO_PLACES)
+    starts = (min(int(place * file.tokens), file.tokens - ZERO_TOKENS) for place in places)
     windows = (file.read_tokens(data, range(start, start + ZERO_TOKENS)) for start in starts)
     return any(np.count_nonzero(window) < ZERO_TOKENS / 2 for window in windows)
 

@@ -24,13 +24,15 @@ from workers.tokens.locations import File
 from workers.tokens.megatron import Index
 from workers.tokens.prefetch import map_concurrently
 
-# The samples of datasets that overlap depend on these four.
+# The samples of datasets that overlap depend on these five.
 PROBE_TOKENS = 32
 DEPTHS = (0, 256, 4096, 65536)
 """The distances of anchors from a file's ends, in tokens. A file uses the largest that fits."""
 COMPARED_PROBES = 5
 MAX_CANDIDATES = 8
 """Of the files with the same anchor, only the largest are compared with a place in a merge."""
+MAX_PROBED_PARTS = 64
+"""If manifests list more parts, they are probed only after one of `_select_outer` has matched another file."""
 PARTITION_NUMBER = re.compile(r"_([0-9]{1,3})(?=_)")
 """Megatron merges PREFIX_0_text_document, PREFIX_1_text_document and so on into PREFIX_text_document."""
 Use = Callable[[Stamp, Callable[[File], Any]], Any]
@@ -114,10 +116,30 @@ def open_probes(catalog: Catalog, use: Use) -> list[ProbedFile]:
 def find_places(listed: Iterable[ProbedFile]) -> dict[str, Place]:
     """Return a place of each file whose tokens another file has too. Of equal files, the first by name has none."""
     files = sorted({file.name: file for file in listed}.values(), key=lambda file: (file.tokens, file.name))
-    if all(file.checksum for file in files):  # `muster tokenize` writes no merges
-        return _place_copies(_group(files, [file.checksum for file in files]))
-    if len(files) == 1:
-        return {}
+    parts = [file for file in files if file.checksum]
+    copies = _place_copies(_group(parts, [part.checksum for part in parts]))
+    if len(parts) == len(files) or len(files) == 1:  # `muster tokenize` writes no merges
+        return copies
+    if len(parts) > MAX_PROBED_PARTS:
+        places = _place_by_probes(_select_outer([file for file in files if file.name not in copies]))
+        matched = {*places, *(place.container for place in places.values())}
+        if matched.isdisjoint(part.name for part in parts):
+            return copies | places
+    return _place_by_probes(files)
+
+
+def _select_outer(files: Sequence[ProbedFile]) -> list[ProbedFile]:
+    """Return the files without a manifest, the parts that have the size of one, and each folder's first and last."""
+    sizes = {file.tokens for file in files if not file.checksum}
+    folders = defaultdict(list)
+    for file in files:
+        if file.checksum:
+            folders[posixpath.dirname(file.name)].append(file.name)
+    ends = {end(names) for names in folders.values() for end in (min, max)}
+    return [file for file in files if file.tokens in sizes or file.name in ends]
+
+
+def _place_by_probes(files: Sequence[ProbedFile]) -> dict[str, Place]:
     similar = [*chain(*_group(files, map_concurrently(_read_anchors, files)))]
     copies = _place_copies(_group(similar, map_concurrently(_read_signature, similar)))
     return copies | _place_parts([file for file in files if file.name not in copies])

@@ -188,6 +188,19 @@ def test_files_that_share_only_their_first_and_last_documents_differ_and_cost_a_
     assert len(reads) <= len(files) * (2 if first_document < 65_536 else 40)
 
 
+@pytest.mark.parametrize("repeated", [[], [40], range(3), range(97, 100)])
+def test_many_parts_of_a_manifest_are_read_only_if_another_file_has_one(repeated):
+    tokens = [np.arange(1000 * number, 1000 * number + 300 + number) for number in range(101)]
+    reads = set()
+    parts = [probe(f"out/{number:03}", tokens[number], reads) for number in range(100)]
+    parts = [replace(part, checksum=part.name) for part in parts]
+    other = np.concatenate([tokens[number] for number in repeated or [100]])
+    places = find_places([*parts, replace(parts[7], name="twin/007"), probe("a", other, set())])
+    assert places.pop("twin/007") == Place("out/007", 0)
+    assert {name: place.container for name, place in places.items()} == {f"out/{each:03}": "a" for each in repeated}
+    assert repeated or len(reads) < 20
+
+
 def test_each_part_of_a_merge_is_placed_although_all_begin_alike():
     generator = np.random.default_rng(0)
     parts = [np.concatenate([np.arange(100), generator.integers(0, 50_000, 300 + size)]) for size in range(30)]

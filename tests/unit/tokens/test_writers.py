@@ -11,7 +11,7 @@ from tests.unit.tokens.corpora import END, join, load, make_documents, read_toke
 from tests.unit.tokens.writers.generate import DOCUMENTS, FOLDER, LLMC_DOCUMENTS
 from workers.common.messages.reason import kind_of, parts_of
 from workers.common.storage.folder import FolderStorage
-from workers.tokens.catalog import read_catalog
+from workers.tokens.catalog import MAX_FILES_FOR_ZERO_GAPS, read_catalog
 from workers.tokens.pinning import JobFiles
 from workers.tokens.stores import FileSystem
 
@@ -200,6 +200,17 @@ def test_a_file_that_its_writer_did_not_fill_is_named(tmp_path, zeros):
     assert parts_of(note) == {"kind": "tokens_zero_filled", "values": {"files": f"{tmp_path}/b.npy"}}
 
 
+def test_an_unfilled_file_is_named_among_many(tmp_path):
+    tokens = np.tile(TOKENS, 5)
+    for number in range(MAX_FILES_FOR_ZERO_GAPS):
+        np.save(tmp_path / f"{number}.npy", tokens[number:])
+    tokens[1000:] = 0
+    np.save(tmp_path / "b.npy", tokens)
+    assert {"kind": "tokens_zero_filled", "values": {"files": f"{tmp_path}/b.npy"}} in map(
+        parts_of, load(tmp_path).notes
+    )
+
+
 def test_an_end_token_that_never_occurs_is_named(tmp_path):
     tokens = np.tile(TOKENS, 50)
     tokens[-1] = END
@@ -221,7 +232,7 @@ def test_the_checks_read_little_of_each_file(tmp_path, monkeypatch):
     read_range = FileSystem.read_range
     monkeypatch.setattr(FileSystem, "read_range", lambda *call: reads.append(call) or read_range(*call))
     read_catalog(tmp_path, {})
-    assert len(reads) == 3 * 100
+    assert len(reads) == 2 * 100
     for end_token, most in {int(TOKENS[9]): 1, END: 65}.items():
         reads.clear()
         load(tmp_path, access, mask_documents=True, end_token=end_token)
