@@ -115,6 +115,7 @@ nav:
           - decisions/grids.md
           - decisions/compression.md
           - decisions/regroup.md
+          - decisions/releases.md
           - decisions/checkpoints.md
           - decisions/diagnosis.md
           - decisions/isolation.md

@@ -10,6 +10,7 @@ import msgspec
 from service.control.state.job import Generation, GenerationState, Host, Job, Phase
 from service.control.state.observation import Capacity, Node, Reporting
 from service.control.state.teams import Team
+from workers.common.release import RELEASE
 from workers.common.spec.model import JobSpec
 from workers.common.wire.features import Feature
 from workers.common.wire.reports import Exit, Failure, HostReport, RankReport, Restored
@@ -40,7 +41,7 @@ def spec(**changes: Any) -> JobSpec:
 
 def job(phase: Phase = Phase.WAITING, **changes: Any) -> Job:
     """Build a job in the given phase."""
-    values: dict[str, Any] = {"id": "j1", "spec": spec(), "created": NOW, "phase": phase}
+    values: dict[str, Any] = {"id": "j1", "spec": spec(), "created": NOW, "phase": phase, "rank_release": RELEASE}
     return Job(**(values | changes))
 
 
@@ -90,6 +91,7 @@ def report(
     received: int = 1,
     end: Exit | None = None,
     features: Iterable[str] = SPEC_FEATURES,
+    release: str = RELEASE,
     **changes: Any,
 ) -> Reporting:
     """Build the report of a host whose rank is in `state` and has received generation `received`."""
@@ -104,7 +106,9 @@ def report(
         "steps_total": 12,
     }
     rank = RankReport(**(values | changes))
-    return Reporting(HostReport(number, 1, "a", 1, received, rank, end, 0, features=frozenset(features)))
+    return Reporting(
+        HostReport(number, 1, "a", 1, received, rank, end, 0, features=frozenset(features), release=release)
+    )
 
 
 def killed(number: int, signal: int = 9, **changes: Any) -> Reporting:

@@ -1,4 +1,4 @@
-"""Ray actors and tasks that run on the nodes: rank hosts, orphan cleanup and device telemetry.
+"""Ray actors and tasks that run on the nodes: rank hosts, orphan cleanup, device telemetry and the release query.
 
 During an upgrade, the controller and the nodes run different releases. Pickled code refers to other code by module and
 name, so it may use only the names in this module, which every release provides.
@@ -64,6 +64,21 @@ def poll_devices(kinds: list[str]) -> bytes:
 
     encode = getattr(actors, "encode_devices", None)
     return b"\x90" if encode is None else bytes(encode(kinds))  # an empty MessagePack array
+
+
+@ray.remote(num_cpus=0, max_retries=0, max_calls=1, enable_task_events=False)  # type: ignore[untyped-decorator]
+def read_release() -> str:
+    """Return the release that a new host on this node would run, or "" for 0.4.0 and earlier.
+
+    It reads the file, because this worker may have imported modules before an upgrade. The worker then exits, so that
+    it cannot become a host after one.
+    """
+    import runpy
+
+    import workers
+
+    path = Path(workers.__file__).parent / "common" / "release.py"
+    return str(runpy.run_path(str(path))["RELEASE"]) if path.exists() else ""
 
 
 class RankHostActor:

@@ -33,6 +33,7 @@ from service.cluster.names import NAMESPACE, HostName
 from service.cluster.observations import Observations
 from service.cluster.port import LaunchRequest
 from service.cluster.ray_queries import find_actor, is_alive, list_live_hosts, list_nodes
+from service.cluster.release_poller import ReleasePoller
 from service.cluster.worker_requests import WorkerRequests
 from service.control.state.observation import Capacity, Dead, HostSeen, Reporting, Starting
 from service.control.state.workers import AutoscalerSeen, WorkerRequest
@@ -93,6 +94,7 @@ class RayCluster:
         self._termination_pool = ThreadPoolExecutor(64, "end")
         self._nodes_listed_at = 0.0
         self._devices = DevicePoller()
+        self._releases = ReleasePoller()
         self._workers = WorkerRequests()
         self._threads: list[threading.Thread] = []
         self._watch_once()
@@ -237,7 +239,7 @@ class RayCluster:
         # A telemetry task would restart the idle timeout of a node that the autoscaler is to terminate.
         excluded = self._workers.wanted.excluded if self._workers.wanted else ()
         polled = {node.id: node for node in self._devices.attach(node for node in nodes if node.id not in excluded)}
-        self._nodes = tuple(polled.get(node.id, node) for node in nodes)
+        self._nodes = self._releases.attach((polled.get(node.id, node) for node in nodes), excluded)
         for name in list_live_hosts():
             if name not in self._handles and (handle := find_actor(name)) is not None:
                 self._adopt(name, handle)
@@ -273,6 +275,8 @@ class RayCluster:
                 log.warning("report failed", host=str(name), error=repr(error))
                 self._is_closed.wait(REPORT_WAIT_SECONDS)
             else:
+                if not after:
+                    self._releases.note_host(report)
                 self._observations.record(name, Reporting(report), is_update=report.seq > after)
                 after = report.seq
                 missed = 0

@@ -37,6 +37,7 @@ from service.control.policies.assigned_size import follow_offer, record_step_tim
 from service.control.policies.balance import assign_evenly
 from service.control.policies.scaling import autoscale
 from service.control.ranks.leaving import release_hosts
+from service.control.ranks.releases import end_mixed_launch, record_release
 from service.control.regroup.entering import promote_next_generation
 from service.control.regroup.transition import regroup
 from service.control.scheduling.claims import Offer
@@ -153,7 +154,7 @@ def _reconcile_launching(draft: Draft, offer: Offer) -> None:
     if trained and (len(trained) == len(draft.live.hosts) or _has_lost_member(draft)):
         _go_live(draft, trained)
         return
-    if _leave_draining_nodes(draft) or _refuse_old_hosts(draft):
+    if _leave_draining_nodes(draft) or end_mixed_launch(draft) or _refuse_old_hosts(draft):
         return
     if handle_startup_failure(draft) or _stop_launch(draft, offer):
         return
@@ -219,6 +220,7 @@ def _commit_addresses(draft: Draft, reports: list[RankReport]) -> None:
     if (refusal := _explain_mismatch(draft.job, reports)) is not None:
         fail(draft, Cause("STARTUP", refusal, -1))
         return
+    record_release(draft)
     addresses = tuple(report.address for report in reports)
     draft.generation = replace(draft.live, addresses=addresses, is_grid=forms_grid(draft.live.hosts, draft.seen))
 
@@ -305,6 +307,7 @@ def _describe_start(job: Job, restored: Restored, ranks: int) -> Reason:
 
 def _reconcile_running(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
     promote_next_generation(draft)
+    record_release(draft)  # a controller of an earlier release may have started the ranks
     reports = [report for number in draft.live.hosts if (report := get_last_report(draft.seen, number)) is not None]
     _update_progress(draft, reports)
     _report_blockage(draft, reports)

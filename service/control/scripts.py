@@ -16,6 +16,7 @@ from service.control.lifecycle.stopping import end_stopped_generation, find_stop
 from service.control.policies.gate import has_stabilized
 from service.control.ranks.joining import report_missing_capacity
 from service.control.ranks.leaving import mark_evictions
+from service.control.ranks.releases import accept_move
 from service.control.regroup.planning import plan_generation
 from service.control.scheduling.claims import Offer
 from service.control.state.membership import get_last_report
@@ -85,6 +86,8 @@ def _list_stop_reasons(draft: Draft, offer: Offer) -> Iterator[Reason]:
     for host in draft.hosts:
         if host.leaves and host.number in live.hosts:
             yield Reason.of("leaves", rank=live.hosts.index(host.number), why=host.leaves)
+    if (move := accept_move(draft, offer)) is not None:
+        yield move
     missing = job.target - len(live.hosts)
     if job.is_resizable:
         yield from _follow_capacity(draft, offer)

@@ -56,7 +56,17 @@ class Observer:
         }
         blocked_at = self._update_blocked_at(snapshot.job.id, hosts.values(), now)
         is_remote = self._stores.storage.is_remote
-        return Seen(hosts, seal, result, displaced, notices, is_storage_remote=is_remote, blocked_at=blocked_at)
+        releases = {node.id: node.release for node in capacity.nodes if node.release}
+        return Seen(
+            hosts,
+            seal,
+            result,
+            displaced,
+            notices,
+            is_storage_remote=is_remote,
+            blocked_at=blocked_at,
+            node_releases=releases,
+        )
 
     def _update_blocked_at(self, job: str, hosts: Iterable[HostSeen], now: datetime) -> datetime | None:
         """Return `Seen.blocked_at`."""

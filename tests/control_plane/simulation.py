@@ -16,6 +16,7 @@ from datetime import timedelta
 from pathlib import Path
 from random import Random
 
+from service.cluster.names import HostName
 from service.control.state.job import TERMINAL
 from service.control.state.observation import Node
 from service.control.state.teams import Team
@@ -27,7 +28,9 @@ from tests.builders import put_team, spec
 from tests.control_plane.happenings import happenings
 from tests.control_plane.run import SETTLE, Broken, Run
 from tests.databases import put_files
+from workers.common.release import RELEASE, UNREPORTED_RELEASE, parse_release
 from workers.common.spec.model import Layout
+from workers.common.wire.protocol import Plan
 
 MAX_TURNS = 20
 
@@ -186,6 +189,46 @@ def sharing(run: Run) -> None:
         wishes.cancel(job, run.now)
 
 
+def upgrading(run: Run) -> None:
+    """Upgrade the nodes one by one, through crashes and faults. The controller learns of each upgrade only later."""
+    random = run.random
+    world = run.world
+    wishes = RequestStore(run.engine)
+    world.nodes = {name: Node(name, f"node-{name}", {"CPU": 2}) for name in "abc"}
+    world.installed = dict.fromkeys("abc", UNREPORTED_RELEASE)
+    for job in ("j0", "j1"):
+        layout = random.choice(({}, {}, {"tensor": 2}))
+        ranks = {"initial": random.choice((2, 4)), "min": 2, "max": 4}
+        timeouts = {"scaling": {"patience": 2}, "limits": {"park_for": 3}, "backoff": {"STARTUP": {"most": 5}}}
+        run.jobs.append(job)
+        wishes.submit(job, spec(layout=layout, ranks=ranks, steps=40, **timeouts), run.now)
+    for _ in range(40):
+        node = random.choice("abc")
+        match random.choice(("in place", "restart", "kill", "fuse", "poll", "poll", *["nothing"] * 8)):
+            case "in place":
+                world.installed[node] = RELEASE
+            case "restart":
+                world.lose_node(node)
+                world.installed[node] = RELEASE
+            case "kill" if world.hosts:
+                world.kill_rank(random.choice(sorted(world.hosts)))
+            case "fuse":
+                run.burn()
+            case "poll":
+                world.poll_releases()
+        _pass(run)
+        world.return_nodes()
+    world.installed.clear()
+    world.poll_releases()
+    for job in run.jobs:
+        releases = [world.hosts[HostName(job, plan.members[0].host)].release for plan in _list_plans(run, job)]
+        assert releases == sorted(releases, key=parse_release), f"{job} has returned to an older release"
+
+
+def _list_plans(run: Run, job: str) -> list[Plan]:
+    return [run.world.plans[key] for key in sorted(run.world.plans) if key[0] == job]
+
+
 def _pass(run: Run) -> None:
     """Advance time and run one controller iteration."""
     run.world.advance()
@@ -203,7 +246,7 @@ def databases() -> Iterator[Path]:
 
 
 def run_seed(seed: int) -> str | None:
-    """Run the random schedule of a seed and one of the four special kinds. Return the broken invariant, if any."""
+    """Run the random schedule of a seed, and some of the special kinds. Return the broken invariant, if any."""
     try:
         with databases() as folder:
             run_schedule(folder, seed)
@@ -219,6 +262,9 @@ def run_seed(seed: int) -> str | None:
         if seed % 4 == 3:
             with databases() as folder:
                 run_schedule(folder, seed, sharing)
+        if seed % 4 == 0:
+            with databases() as folder:
+                run_schedule(folder, seed, upgrading)
     except Broken as error:
         return str(error)
     return None

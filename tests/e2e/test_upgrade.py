@@ -24,6 +24,7 @@ from workers.numerics.ledger import expected_ledger
 from workers.numerics.sampling import Sampling
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
+CONTROLLER = ["controller"]
 
 
 def forget_machine(database: Path) -> None:
@@ -76,28 +77,32 @@ def test_job_resumes_from_a_checkpoint_of_an_earlier_release(release: Path, tmp_
 @pytest.mark.postgres
 @needs_root
 @pytest.mark.parametrize(
-    "release",
+    ("release", "parts"),
     [
-        pytest.param("6bc8056", marks=pytest.mark.endurance),
-        pytest.param("f36d8d5", marks=pytest.mark.endurance),
-        pytest.param(RELEASE_0_2, marks=[pytest.mark.release, OWN_SERVICE]),
-        pytest.param(RELEASE_0_3, marks=[pytest.mark.release, OWN_SERVICE]),
-        pytest.param(LATEST, marks=pytest.mark.release),
+        pytest.param("6bc8056", CONTROLLER, marks=pytest.mark.endurance, id="6bc8056"),
+        pytest.param("f36d8d5", CONTROLLER, marks=pytest.mark.endurance, id="f36d8d5"),
+        pytest.param(RELEASE_0_2, CONTROLLER, marks=[pytest.mark.release, OWN_SERVICE], id=RELEASE_0_2),
+        pytest.param(RELEASE_0_3, CONTROLLER, marks=[pytest.mark.release, OWN_SERVICE], id=RELEASE_0_3),
+        pytest.param(LATEST, ["controller", "node"], marks=pytest.mark.release, id=LATEST),
+        pytest.param(LATEST, ["node", "controller"], marks=pytest.mark.endurance, id="node first"),
     ],
 )
-def test_training_continues_through_a_controller_upgrade(release: str, tmp_path: Path, postgres: Postgres) -> None:
+def test_training_continues_through_a_controller_upgrade(
+    release: str, parts: list[str], tmp_path: Path, postgres: Postgres
+) -> None:
+    """The old ranks train on until both the controller and the node are upgraded. The job then moves."""
     old = extract_release(release, tmp_path)
-    alone = [
-        "unshare",
-        "-n",
-        "sh",
-        "-c",
-        'ip link set lo up; exec "$0" "$@"',
-    ]  # the Ray of that release contacts external addresses
-    argv = [sys.executable, "-m", "tests.migrations.live_upgrade", str(old), str(tmp_path), postgres.empty()]
-    done = subprocess.run([*alone, *argv], cwd=ROOT, check=True, capture_output=True, text=True)
+    # The Ray of early releases contacts external addresses.
+    alone = ["unshare", "-n", "sh", "-c", 'ip link set lo up; exec "$0" "$@"']
+    argv = [sys.executable, "-m", "tests.migrations.live_upgrade", str(old), str(tmp_path), postgres.empty(), *parts]
+    done = subprocess.run([*alone, *argv], cwd=ROOT, check=False, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
     assert found["phase"] == "SUCCEEDED", found["reason"]
-    assert found["trained_on"]
+    assert found["has_survived"] == [True, False][: len(parts)]
+    assert found["upgrades"].count("release_changed") == len(parts) - 1
+    kills = 2 if parts == ["controller", "node"] else 1
+    failures = [outcome for outcome in found["outcomes"] if outcome not in ("RESCALE", "SUPERSEDED", "FINISHED")]
+    assert failures == ["RANK_CRASH"] * kills, "only the kills use retries"
     assert found["result"]["weights_sha256"] == undisturbed(TINY, **LENGTH)["weights_sha256"]
     assert found["steps_redone"] == 0

@@ -18,6 +18,7 @@ from service.control.state.observation import Capacity, Dead, HostSeen, Node, Re
 from service.control.state.workers import AutoscalerSeen, WorkerRequest
 from service.errors import ClusterUnavailable
 from workers.common.messages.reason import Reason
+from workers.common.release import RELEASE
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Checkpoint, publish, read_lineage, result_key, select_valid_checkpoints
 from workers.common.wire.costs import CellCost, Cost, Link, Survey
@@ -77,6 +78,7 @@ class FakeHost:
     survey: Survey | None = None
     mesh_position: int = -1
     """The rank's mesh position."""
+    release: str = RELEASE
 
     def __post_init__(self) -> None:
         self.mesh_position = self.order.work.mesh_position
@@ -116,6 +118,7 @@ class FakeHost:
             survey=self.survey,
             listens="127.0.0.1:1",
             features=frozenset(Feature),
+            release=self.release,
         )
 
 
@@ -149,6 +152,14 @@ class World:
         self.request = WorkerRequest()
         self.autoscaler = AutoscalerSeen()
         """What controllers and a `FakeAutoscaler` exchange."""
+        self.installed: dict[str, str] = {}
+        """The release that a node's new hosts run, if not this one. Controllers see it after `poll_releases`."""
+
+    def poll_releases(self) -> None:
+        """Show the installed releases in the capacity."""
+        self.nodes = {
+            name: replace(node, release=self.installed.get(name, RELEASE)) for name, node in self.nodes.items()
+        }
 
     def alive(self, node: str) -> bool:
         """Return whether the node is alive."""
@@ -188,7 +199,10 @@ class World:
 
     def return_nodes(self) -> None:
         """Bring all nodes back, without hosts."""
-        self.nodes = {name: Node(name, node.name, node.total, labels=node.labels) for name, node in self.nodes.items()}
+        self.nodes = {
+            name: Node(name, node.name, node.total, labels=node.labels, release=node.release)
+            for name, node in self.nodes.items()
+        }
 
     def advance(self) -> None:
         """Advance one tick: complete terminations, continue startups, and let groups form, train, save and finish."""
@@ -500,7 +514,8 @@ class FakeCluster:
         known = self._world.hosts.get(name)
         if known is None or (known.is_dead and name not in self._known):
             is_there = self._world.alive(order.node)
-            self._world.hosts[name] = FakeHost(order, is_dead=not is_there, has_tree=is_there)
+            release = self._world.installed.get(order.node, RELEASE)
+            self._world.hosts[name] = FakeHost(order, is_dead=not is_there, has_tree=is_there, release=release)
             self._world.of.setdefault(name.job, set()).add(name)
             self._world.launched.append(name)
         self._known.setdefault(name, Starting())
@@ -536,6 +551,8 @@ class FakeCluster:
                 wanted = count_active_ranks(len(busy), each, redundancy)
                 is_mixed = command.smaller is not None
                 assert is_mixed or busy == [rank < wanted for rank in range(len(busy))], f"others are idle: {command}"
+                peers = [self._world.hosts[HostName(name.job, each.host)] for each in command.members + command.givers]
+                assert all(peer.release == host.release for peer in peers), f"releases are mixed: {command}"
                 host.plan = command
             case Measure(pair=pair):
                 self._measure(host, pair)

@@ -1,16 +1,18 @@
-"""Upgrade of the controller and API to this tree while a job trains. Prints the outcome as JSON.
+"""Upgrade to this tree while a job trains. Prints the outcome as JSON.
 
-Usage: `live_upgrade OLD FOLDER DATABASE`. OLD is the tree of an earlier release, whose Ray, hosts and ranks keep
-running. Run it with only a loopback interface, because Ray contacts external addresses in early releases.
+Usage: `live_upgrade OLD FOLDER DATABASE PART...`. OLD is the tree of an earlier release, whose Ray keeps running. Each
+PART is upgraded in turn, after which the job loses a rank: `controller`, with the API, or the `node`, in place.
+Run it with only a loopback interface, because Ray contacts external addresses in early releases.
 """
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from api.client import Client
@@ -18,9 +20,9 @@ from service.settings import ROOT
 from tests.e2e.jobs import AT_MOST_TWO, held, wait_ranks, wait_step
 from tests.eventually import eventually
 from tests.migrations.releases import build_environment, run_cli
-from tests.service_fixture import TINY, Muster
+from tests.service_fixture import TINY, Json, Muster
 
-LENGTH = {"epochs": None, "steps": 250}
+LENGTH = {"epochs": None, "steps": 400}
 CHECKPOINT_STEPS = 4
 """The job saves a checkpoint under each controller."""
 SERVE = """
@@ -69,39 +71,78 @@ def served(tree: Path, home: Path) -> Iterator[None]:
         yield
 
 
+def install_in_place(node: Path) -> None:
+    """Replace the packages of a node's tree with those of this one."""
+    for package in ("api", "service", "workers"):
+        staged = shutil.copytree(ROOT / package, node / "staged")
+        (node / package).rename(node / f"old-{package}")
+        staged.rename(node / package)
+
+
+def list_pids(client: Client, job: str) -> list[int]:
+    return [row["pid"] for row in client.rows(job, "ranks")]
+
+
+def list_events(client: Client, job: str, kind: str) -> list[Json]:
+    return [row for row in client.rows(job, "events") if row["kind"] == kind]
+
+
+def lose_rank(muster: Muster, job: str, *, is_replaced: bool) -> None:
+    """Kill a rank, and wait until its replacement has joined or has been rejected."""
+    client = muster.client
+    os.kill(list_pids(client, job)[-1], signal.SIGKILL)
+    eventually(lambda: len(list_pids(client, job)) == 1, 60)
+    if is_replaced:
+        wait_ranks(muster, job, 2)
+    else:
+        eventually(lambda: list_events(client, job, "JOIN_FAILED"), 180)
+
+
 def main() -> None:
-    """Train under the old release, replace its controller, lose a rank, and train to the end."""
+    """Train under the old release, upgrade each part, and train to the end."""
     old = Path(sys.argv[1])
     folder = Path(sys.argv[2])
     database = sys.argv[3]
+    parts = sys.argv[4:]
     home = folder / "home"
+    # The old controller must keep its files if it outlives the node's.
+    node = shutil.copytree(old, folder / "node") if parts[0] == "node" else old
     program = LENGTH | {"params": held(folder), "checkpoint": {"every_steps": CHECKPOINT_STEPS}}
     words = ["configure", "--ray", "127.0.0.1:6379", "--database", database, "--port", "8080", "--local", str(folder)]
     run_cli(old, home, *words)
-    with running(old, home, "-m", "api.cli", "serve", "--cpus=4", "ray"), Client.of_home(home) as client:
+    with (
+        running(node, home, "-m", "api.cli", "serve", "--cpus=4", "ray"),
+        Client.of_home(home) as client,
+        ExitStack() as services,
+    ):
         muster = Muster(home, client)
-        with served(old, home):
-            eventually(client.is_ready, 60)
-            job = muster.submit(TINY, ranks=AT_MOST_TWO, **program)
-            wait_ranks(muster, job, 2)
-            before = [row["pid"] for row in client.rows(job, "ranks")]
-            step = wait_step(muster, job, CHECKPOINT_STEPS + 1)["step"]
-        with served(ROOT, home):
-            eventually(client.is_ready, 60)
-            wait_step(muster, job, step + CHECKPOINT_STEPS + 1)
-            after = [row["pid"] for row in client.rows(job, "ranks")]
-            os.kill(after[-1], signal.SIGKILL)
-            eventually(lambda: len(client.rows(job, "ranks")) == 1, 30)
-            wait_ranks(muster, job, 2)
-            (folder / "held").unlink()
-            ended = client.wait(job, 400)
-    found = {
-        "phase": ended["phase"],
-        "reason": ended["reason"],
-        "steps_redone": ended["steps_redone"],
-        "trained_on": before == after,
-        "result": ended["result"],
-    }
+        services.enter_context(served(old, home))
+        eventually(client.is_ready, 60)
+        job = muster.submit(TINY, ranks=AT_MOST_TWO, **program)
+        wait_ranks(muster, job, 2)
+        step = wait_step(muster, job, CHECKPOINT_STEPS + 1)["step"]
+        first_pid = list_pids(client, job)[0]
+        has_survived = []
+        for part in parts:
+            if part == "node":
+                install_in_place(node)
+            else:
+                services.close()
+                services.enter_context(served(ROOT, home))
+                eventually(client.is_ready, 60)
+                wait_step(muster, job, step + CHECKPOINT_STEPS + 1)
+            if len(list_pids(client, job)) == 2 and not list_events(client, job, "JOIN_FAILED"):
+                lose_rank(muster, job, is_replaced=part != "node" or part != parts[0])
+            else:  # the old controller has rejected the replacement
+                eventually(lambda: list_events(client, job, "UPGRADED"), 180)
+                wait_ranks(muster, job, 2)
+            has_survived.append(first_pid in list_pids(client, job))
+        (folder / "held").unlink()
+        ended = client.wait(job, 400)
+        found = {name: ended[name] for name in ("phase", "reason", "steps_redone", "result")}
+        found["has_survived"] = has_survived
+        found["outcomes"] = [row["outcome"] for row in client.rows(job, "generations")]
+        found["upgrades"] = [row["text_parts"]["kind"] for row in list_events(client, job, "UPGRADED")]
     sys.stdout.write(json.dumps(found))
 
 

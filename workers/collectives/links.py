@@ -2,8 +2,12 @@
 
 Each rank listens on an ephemeral port listed in the plan. In a non-blocking challenge-response handshake, both sides
 sign (job, generation, ranks) with the plan's secret and exchange their shared-memory locators.
+
+All releases share this handshake, so that a rank can tell a peer of another release from one that lacks the plan. Each
+nonce begins with a digest of its sender's release, where those of 0.4.0 and earlier have random bytes.
 """
 
+import hashlib
 import hmac
 import secrets
 import socket
@@ -12,10 +16,13 @@ from collections.abc import Generator
 from dataclasses import dataclass
 
 from workers.collectives.memory import LOCATOR, SharedMemory
-from workers.common.errors import WireError
+from workers.common.errors import PeerLost, WireError
+from workers.common.messages.reason import Reason
+from workers.common.release import RELEASE
 from workers.common.wire.protocol import Plan
 
 NONCE_BYTES = 16
+RELEASE_TAG = hashlib.sha256(RELEASE.encode()).digest()[:4]
 DIGEST_BYTES = 32
 HELLO = struct.Struct("!4sIII")
 MAGIC = b"MSTR"
@@ -103,13 +110,14 @@ class AbortSignal:
 
 def run_client_handshake(plan: Plan, rank: int, peer: int, place: bytes) -> HandshakeSteps:
     """Run the client side of the handshake. Raise WireError if authentication fails."""
-    nonce = secrets.token_bytes(NONCE_BYTES)
+    nonce = _create_nonce()
     yield HELLO.pack(MAGIC, plan.generation, rank, peer) + nonce
     answer = yield NONCE_BYTES + LOCATOR.size + DIGEST_BYTES
     theirs = answer[NONCE_BYTES : NONCE_BYTES + LOCATOR.size]
     proof = answer[NONCE_BYTES + LOCATOR.size :]
     if not hmac.compare_digest(proof, _sign(plan, peer, rank, nonce + theirs)):
         raise WireError("authentication failed: the peer has the wrong secret")
+    _require_own_release(peer, answer[:NONCE_BYTES])
     yield place + _sign(plan, rank, peer, answer[:NONCE_BYTES] + place)
     if (yield len(ACK)) != ACK:
         raise WireError("the peer refused the handshake")
@@ -122,15 +130,26 @@ def run_server_handshake(plan: Plan, rank: int, place: bytes) -> HandshakeSteps:
     magic, generation, peer, receiver = HELLO.unpack(hello[: HELLO.size])
     if magic != MAGIC or generation != plan.generation or receiver != rank:
         raise WireError(f"unexpected handshake of generation {generation} for rank {receiver}")
-    nonce = secrets.token_bytes(NONCE_BYTES)
+    nonce = _create_nonce()
     yield nonce + place + _sign(plan, rank, peer, hello[HELLO.size :] + place)
     answer = yield LOCATOR.size + DIGEST_BYTES
     theirs = answer[: LOCATOR.size]
     proof = answer[LOCATOR.size :]
     if not hmac.compare_digest(proof, _sign(plan, peer, rank, nonce + theirs)):
         raise WireError("authentication failed: the caller has the wrong secret")
+    _require_own_release(peer, hello[HELLO.size :])
     yield ACK
     return int(peer), theirs
+
+
+def _create_nonce() -> bytes:
+    return RELEASE_TAG + secrets.token_bytes(NONCE_BYTES - len(RELEASE_TAG))
+
+
+def _require_own_release(peer: int, nonce: bytes) -> None:
+    """Raise PeerLost if an authenticated peer runs another release, whose messages this rank would misread."""
+    if not nonce.startswith(RELEASE_TAG):
+        raise PeerLost(peer, Reason.of("peer_release_differs", release=RELEASE), is_cut=True)
 
 
 def _sign(plan: Plan, sender: int, receiver: int, payload: bytes) -> bytes:
@@ -157,7 +176,7 @@ class Handshake:
         return bool(self._out)
 
     def advance(self) -> AuthenticatedPeer | None:
-        """Advance without blocking and return the peer once authenticated. May raise OSError or WireError."""
+        """Advance without blocking and return the peer once authenticated. May raise OSError or WorkerError."""
         try:
             while self._peer is None or self._out:
                 if self._out:

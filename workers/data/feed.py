@@ -138,7 +138,7 @@ class Feed:
             raise ProgramError(Reason.of("heard_samples_changed"))
 
     def sample(self, index: int) -> Any:
-        """Return one item for the digest of the data. Ranks of all releases compare it, so its form must not change."""
+        """Return one item for the digest of the data. Jobs of all releases store it, so its form must not change."""
         if isinstance(self.dataset, Columns) and isinstance(self.dataset.values[0], np.ndarray):
             return tuple(value[index] for value in self.dataset.values)
         return self.dataset[index]

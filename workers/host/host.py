@@ -11,6 +11,7 @@ import msgspec
 
 from workers.common.errors import ProgramError, StorageError, UnfitNode, WorkerError
 from workers.common.messages.reason import NOTHING, Reason
+from workers.common.release import RELEASE
 from workers.common.storage.retrying import DELAYS, RETRY_SECONDS
 from workers.common.wire.devices import VISIBLE_VARIABLES, describe_faults, is_simulated
 from workers.common.wire.features import encode_host_report, list_features
@@ -49,7 +50,9 @@ class Host(ABC):
         self._outbox = Outbox()
         self._redactor = Redactor(self._work.secrets.values())
         features = list_features(self._work)
-        self._report = HostReport(self._work.host, 1, node, 0, 0, RankReport(), None, 0, features=features)
+        self._report = HostReport(
+            self._work.host, 1, node, 0, 0, RankReport(), None, 0, features=features, release=RELEASE
+        )
 
     def report(self, after: int, wait: float) -> bytes:
         """Long-poll for a report with a sequence number above `after`, for at most `wait` seconds.

@@ -28,6 +28,7 @@ from workers.common.errors import (
     WorkerError,
 )
 from workers.common.messages.reason import Reason
+from workers.common.release import mark_release
 from workers.common.storage.disks import replace_output_streams
 from workers.common.storage.retrying import DELAYS, open_job_storage
 from workers.common.wire.activity import ActivityPage
@@ -119,6 +120,8 @@ def run(channel: HostChannel, work: Work) -> None:
         freeze_objects()  # speeds up the collection that MindSpore runs before each compilation
         with STARTUP.track("checking"):
             digests = mark_step_rules(prepared.probe(page), work, has_scaler=prepared.step.model.scaler is not None)
+    if not work.separates_releases:  # that controller then rejects a rank of another release at no cost to the job
+        digests["sample_ids"] = mark_release(digests["sample_ids"])
     if work.layout.ranks > 1 and work.execution == "graph":  # these digests depend on the partition
         digests = {f"{name} of seat {work.mesh_position}": digest for name, digest in digests.items()}
     watch.lap("probe")
@@ -142,7 +145,7 @@ def run(channel: HostChannel, work: Work) -> None:
 
 
 def mark_step_rules(digests: dict[str, str], work: Work, *, has_scaler: bool) -> dict[str, str]:
-    """Keep earlier ranks out of a job in which they would treat overflows (0.3.0) or spikes (0.4.0) differently.
+    """Make the digests differ from those of releases that treated overflows (0.3.0) or spikes (0.4.0) differently.
 
     A job with `determinism: relaxed` compares only the sample ids.
     """

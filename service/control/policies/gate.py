@@ -12,6 +12,7 @@ from statistics import median
 
 from service.control.lifecycle.draft import Draft
 from service.control.ranks.joining import joining_hosts
+from service.control.ranks.standby import would_start_other_release
 from service.control.state.job import Job, Phase
 from workers.common.wire.features import Feature
 
@@ -86,7 +87,9 @@ def is_steady(draft: Draft) -> bool:
 
 def can_reshard(draft: Draft) -> bool:
     """Return whether the job is steady and all its hosts support standby ranks."""
-    return is_steady(draft) and draft.seen.all_support(draft.live.hosts, Feature.STANDBY)
+    if not is_steady(draft) or would_start_other_release(draft):
+        return False
+    return draft.seen.all_support(draft.live.hosts, Feature.STANDBY)
 
 
 def has_stabilized(draft: Draft, since: datetime | None) -> bool:

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from service.control.scheduling.claims import Claim
 from service.control.state.observation import Capacity, Node
 from service.control.state.workers import GROUP_LABEL, Provider, WorkerBounds, WorkerGroup
+from workers.common.release import parse_release
 
 ASSUMED_MEMORY_BYTES = 1 << 44
 
@@ -16,13 +17,15 @@ ASSUMED_MEMORY_BYTES = 1 << 44
 def build_templates(provider: Provider, nodes: Iterable[Node], claims: Iterable[Claim]) -> list[Node]:
     """Return one template for each variant of each group, in the provider's order of preference."""
     seen: dict[str, dict[tuple[str, ...], Node]] = {group.name: {} for group in provider.groups}
+    releases = dict.fromkeys(seen, "")  # a group starts the newest release that any of its nodes has had
     for node in sorted(nodes, key=lambda node: node.is_alive):
         if group_name := provider.get_group_name(node):
             classes = tuple(value for key, value in node.labels.items() if key.endswith("-class"))
             seen[group_name][classes] = node
+            releases[group_name] = max(releases[group_name], node.release, key=parse_release)
     types = sorted({name for claim in claims for name in claim.constraint.device_types})
     return [
-        Node(f"new {group.name} {index}", group.name, node.total, labels=node.labels)
+        Node(f"new {group.name} {index}", group.name, node.total, labels=node.labels, release=releases[group.name])
         for group in provider.groups
         for index, node in enumerate(seen[group.name].values() or [_assume_node(group, types)])
     ]

@@ -17,6 +17,7 @@ from service.control.ranks.standby import (
     get_refusal_reason,
     hosts_to_promote,
     hosts_with_standby,
+    would_start_other_release,
 )
 from service.control.scheduling.claims import Offer
 from service.control.scheduling.degraded_layout import find_degraded_layout
@@ -36,7 +37,7 @@ def prepare_survivors(draft: Draft, offer: Offer) -> None:
     if not is_steady or not job.supports_standby:
         return
     has_divisible_replicas = layout.ranks > 1 and job.full_spec is None
-    if not has_divisible_replicas or job.spec.redundancy or draft.live.is_grid:
+    if not has_divisible_replicas or job.spec.redundancy or draft.live.is_grid or would_start_other_release(draft):
         return
     _note_refusal(draft)
     members = draft.live.full_replica_hosts

@@ -14,6 +14,15 @@ from workers.common.spec.model import Layout
 from workers.common.wire.reports import RankReport, Standby
 
 
+def would_start_other_release(draft: Draft) -> bool:
+    """Return whether a standby process would differ from its host's rank, because the node was upgraded in place."""
+    installed = draft.seen.node_releases
+    release = draft.job.rank_release
+    if not installed or draft.job.spec.execution != "graph":
+        return False
+    return any(installed.get(host.node, release) != release for host in draft.select_hosts(draft.wanted_hosts()))
+
+
 def standby_of(draft: Draft, host: Host) -> Standby | None:
     """Return the host's standby rank, once the host has started it."""
     assert host.next_layout is not None, "the host is assigned a standby"

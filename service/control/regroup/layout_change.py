@@ -22,6 +22,7 @@ from service.control.ranks.standby import (
     get_unready_reason,
     hosts_with_standby,
     standby_of,
+    would_start_other_release,
 )
 from service.control.scheduling.claims import Offer
 from service.control.scheduling.degraded_layout import degrade_job
@@ -50,7 +51,8 @@ def change_layout(draft: Draft, staying: Sequence[int], offer: Offer, secret: Ca
         return None
     if target.weights > 1 and _has_hosts_without_weight_sharding(draft):
         return None
-    if any(Feature.STANDBY not in report.features for report in draft.seen.reports(staying)):
+    lacks_standbys = any(Feature.STANDBY not in report.features for report in draft.seen.reports(staying))
+    if lacks_standbys or would_start_other_release(draft):
         if draft.job.supports_standby:
             return Reason.of("layout_unknown")
         return Reason.of("device_graph_restart", kind=draft.job.device.upper())

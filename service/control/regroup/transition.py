@@ -29,6 +29,7 @@ from service.control.ranks.joining import (
     launch_joining_hosts,
 )
 from service.control.ranks.leaving import finish_evictions, mark_evictions, reason_to_close
+from service.control.ranks.releases import accept_move, reject_other_releases
 from service.control.regroup.layout_change import abort_handover, change_layout
 from service.control.regroup.planning import plan_generation, save_from_degraded_replica, select_members
 from service.control.scheduling.claims import Offer
@@ -46,6 +47,7 @@ def regroup(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
     """Plan the next generation when members are lost, joining ranks are ready, or the target rank count changes."""
     reap_hosts(draft)
     finish_evictions(draft)
+    reject_other_releases(draft)
     if mark_evictions(draft):
         return  # capacity for replacements is computed in the next iteration, which follows immediately
 
@@ -65,6 +67,7 @@ def regroup(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
     is_broken |= staying != newest_plan.hosts or collect_peer_losses(newest_plan, staying, draft.seen) is not None
     min_ranks = min(draft.job.target, draft.job.spec.min_ranks)
     closing = handover_failure or reason_to_close(draft, newest_plan, staying, min_ranks, offer)
+    closing = closing or accept_move(draft, offer)
     # Exclude lost members first, unless the survivors are parked: they may suffice for another layout.
     may_change_layout = not is_broken or draft.live.parked_at is not None
     if closing is None and draft.next is None and may_change_layout:

@@ -14,7 +14,7 @@ A pass distinguishes four views of the capacity:
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import groupby
 
 from service.control.scheduling.admission import add_usage, find_exceeded
@@ -28,6 +28,7 @@ from service.control.scheduling.ordering import PastUsage, select_new_heads
 from service.control.scheduling.placement import VIRTUAL_PREFIX, FreeCapacity, to_units
 from service.control.scheduling.preparation import AllocationProblem
 from service.control.scheduling.shortage import Shortages
+from service.control.scheduling.upgrades import select_move
 from service.control.state.observation import Capacity
 from service.control.state.teams import SchedulerConfig
 from workers.common.collector import pause_collector
@@ -74,6 +75,9 @@ def allocate(
         for plan, nodes in zip(plans, launches, strict=True)
     }
     offers |= _build_empty_offers(rounds, shortages)
+    if (move := select_move(ledger, problem.binding.upgrades)) is not None:
+        moving_job, release = move
+        offers[moving_job] = replace(offers[moving_job], next_release=release)
     waiting = rounds.considered | {job: grant for job, grant in ledger.grants.items() if grant.claim.is_waiting}
     queue = [(grant.claim, grant.hold or "capacity") for job, grant in waiting.items() if not offers[job].nodes]
     return Allocation(offers, queue)

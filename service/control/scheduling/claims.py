@@ -58,6 +58,8 @@ class Constraint(NamedTuple):
     """The class label of the nodes on which the job has trained."""
     excluded: tuple[str, ...] = ()
     """Node names."""
+    release: str = ""
+    """The release that joining ranks need, which is also the oldest that a waiting job can start on."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +85,8 @@ class Claim:
     """Nodes of the hosts that are about to exit."""
     is_waiting: bool = False
     """Whether the job is queued, and ready to start."""
+    is_restarting: bool = False
+    """Whether the job is about to be queued again, so that the capacity it releases is not spare for long."""
     usual_min_ranks: int | None = None
     """A resizable job's usual minimum size. `min_ranks` is larger while the job starts or changes its layout."""
     bundle: int = 1
@@ -152,6 +156,8 @@ class Offer:
     """Whether the job has just reached the head of its queue."""
     node_class: str = ""
     """The class label of the nodes on which the job runs."""
+    next_release: str = ""
+    """The newer release on whose nodes the job should restart (see upgrades.py)."""
 
 
 def claim_of(snapshot: Snapshot, config: SchedulerConfig, now: datetime) -> Claim:
@@ -171,6 +177,7 @@ def claim_of(snapshot: Snapshot, config: SchedulerConfig, now: datetime) -> Clai
     if ticket is None and job.phase is not Phase.WAITING:
         ticket = job.created
     spreads_ranks = bool(spec.redundancy) or spec.goal == "plan"
+    release = "" if job.phase is Phase.LAUNCHING else job.rank_release  # a launch may change it
     claim = Claim(
         job.id,
         needs_of(spec.resources),
@@ -182,13 +189,14 @@ def claim_of(snapshot: Snapshot, config: SchedulerConfig, now: datetime) -> Clai
         leaving=tuple(sorted(host.node for host in leaving)),
         joining=len(set(numbers).difference(snapshot.generation.hosts)) if snapshot.generation else 0,
         is_waiting=job.phase is Phase.WAITING and min_ranks > 0,
+        is_restarting=_is_restarting(snapshot, now),
         usual_min_ranks=min(min_ranks, spec.min_ranks) if job.is_resizable and staying else None,
         replica=spec.layout.ranks,
         group=spec.layout.tensor * spec.layout.weights if spec.layout.weights > 1 else 1,
         uses_partial_replica=_may_change_layout(job),
         is_script=spec.depends_on_ranks,
         preferred_ranks_per_node=max(0, job.target - spec.layout.ranks) if spreads_ranks else 0,
-        constraint=constraint_of(spec, job.node_class)._replace(device=job.device),
+        constraint=constraint_of(spec, job.node_class)._replace(device=job.device, release=release),
         team=job.team,
         owner=job.owner,
         priority=PRIORITIES.index(job.priority),
@@ -278,6 +286,15 @@ def _is_stopping(snapshot: Snapshot) -> bool:
     generations = (snapshot.generation, snapshot.next)
     is_closing = any(item is not None and item.is_closing for item in generations)
     return is_closing or job.is_suspended or job.desired_paused or job.desired_run == "cancel"
+
+
+def _is_restarting(snapshot: Snapshot, now: datetime) -> bool:
+    job = snapshot.job
+    if job.desired_paused or job.desired_run == "cancel":
+        return False
+    if job.phase is Phase.WAITING:
+        return job.is_in_backoff(now)
+    return job.ending is Phase.WAITING or (job.phase in TRAINS and _is_stopping(snapshot))
 
 
 def _order_for_retention(snapshot: Snapshot) -> list[Host]:

@@ -8,6 +8,7 @@ from service.control.scheduling.ledger import Grant, Hold, Ledger
 from service.control.scheduling.placement import VIRTUAL_PREFIX, FreeCapacity, Needs
 from service.control.state.observation import Capacity
 from workers.common.messages.reason import Reason
+from workers.common.release import parse_release
 from workers.common.spec.model import UNIT
 
 GIB = 1 << 30
@@ -36,9 +37,14 @@ class Shortages:
             for node in capacity.nodes
             if node.is_alive and node.closed
         ][:MAX_NODES_LISTED]
+        self._by_release: dict[str, list[str]] = {}
+        """The names of the schedulable nodes whose release is known."""
+        for node in capacity.nodes:
+            if node.release and node.is_schedulable:
+                self._by_release.setdefault(node.release, []).append(node.name)
         self._free: dict[Needs, list[str]] = {}
         self._fitting: dict[Needs, int] = {}
-        self._texts: dict[tuple[Needs, Hold | None, str, bool, bool], Reason] = {}
+        self._texts: dict[tuple[Needs, Hold | None, str, bool, bool, str], Reason] = {}
         self._reserves = {grant.claim.job for grant in reserving}
 
     def describe(self, grant: Grant) -> Reason:
@@ -49,10 +55,20 @@ class Shortages:
             self._free[claim.needs] = self._describe_free_capacity(claim.needs, claim.bundle)
             self._fitting[claim.needs] = self._idle.count(claim.needs)
         seems_to_fit = claim.is_waiting and not grant.nodes and claim.min_ranks <= self._fitting[claim.needs]
-        key = claim.needs, grant.hold, team, claim.job in self._reserves, seems_to_fit
+        key = claim.needs, grant.hold, team, claim.job in self._reserves, seems_to_fit, claim.constraint.release
         if key not in self._texts:
-            self._texts[key] = Reason.all([*self._free[claim.needs], *self._describe_hold(grant, seems_to_fit)])
+            limits = [*self._describe_hold(grant, seems_to_fit), *self._describe_releases(claim.constraint.release)]
+            self._texts[key] = Reason.all([*self._free[claim.needs], *limits])
         return self._texts[key]
+
+    def _describe_releases(self, job_release: str) -> list[Reason]:
+        """Name the nodes that await their upgrade, if any."""
+        newest = max(job_release, *self._by_release, "", key=parse_release)
+        older = sorted(name for release, names in self._by_release.items() if release != newest for name in names)
+        if not older:
+            return []
+        nodes = ", ".join(older[:MAX_NODES_LISTED]) + (", ..." if len(older) > MAX_NODES_LISTED else "")
+        return [Reason.of("held_by_upgrade", release=newest, count=len(older), nodes=nodes)]
 
     def _describe_hold(self, grant: Grant, seems_to_fit: bool) -> list[Reason]:
         claim = grant.claim

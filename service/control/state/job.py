@@ -284,6 +284,8 @@ class Job:
     """A sweep's next rung: the ranks wait after 1/n of the steps."""
     node_class: str = ""
     """The class label of the nodes on which the job has trained. It is scheduled only on compatible nodes."""
+    rank_release: str = ""
+    """The release of the job's latest ranks. The job never starts on an older one."""
     result: Json | None = None
     failure: Json | None = None
 

@@ -11,6 +11,7 @@ from itertools import combinations
 from service.control.state.job import Generation, Job, Json
 from service.control.state.observation import Dead, HostSeen, Reporting, Seen
 from workers.common.messages.reason import Reason
+from workers.common.release import unmark_release
 from workers.common.wire.features import Feature
 from workers.common.wire.protocol import THREAD_POOL
 from workers.common.wire.reports import Exit, HostReport, RankReport
@@ -157,7 +158,7 @@ def find_numeric_mismatch(job: Job, report: RankReport) -> Reason | None:
     # The class first: a different class explains a different probe.
     pairs = (
         ("class_differs", _required_class(job), _with_defaults(report.numeric_class)),
-        ("probe_differs", _required_probe(job), report.probe),
+        ("probe_differs", _unmark_probe(_required_probe(job)), _unmark_probe(report.probe)),
     )
     for kind, required, actual in pairs:
         if parts := _differing_keys(required, actual):
@@ -177,6 +178,11 @@ def _required_probe(job: Job) -> Json:
     """Return the probe digests that a rank must match. Only the sample order is the same on any hardware."""
     is_relaxed = job.spec.determinism == "relaxed"
     return {name: digest for name, digest in job.probe.items() if not is_relaxed or name.startswith("sample_ids")}
+
+
+def _unmark_probe(probe: Json) -> Json:
+    """Remove the mark that ranks add for a controller that does not compare their releases itself."""
+    return {name: unmark_release(digest) for name, digest in probe.items()}
 
 
 def _with_defaults(numeric_class: Json) -> Json:

@@ -87,6 +87,8 @@ class Seen:
     """Whether the storage is an object store rather than a shared folder."""
     blocked_at: datetime | None = None
     """The last time at which the job could not proceed for lack of a controller, its database or a writable disk."""
+    node_releases: Mapping[str, str] = field(default_factory=dict)
+    """The known values of `Node.release`, by node id."""
 
     def host(self, number: int) -> HostSeen:
         """Return the last observation of a host."""
@@ -126,6 +128,8 @@ class Node:
     """
     devices: tuple[DeviceStatus, ...] = field(default=(), compare=False)
     """The latest telemetry of the node's accelerators. It changes constantly, so it does not count as a change."""
+    release: str = ""
+    """The release that a new host on the node would run. Unknown until any host differs from the controller."""
 
     @property
     def is_schedulable(self) -> bool:

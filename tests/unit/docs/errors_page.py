@@ -81,7 +81,7 @@ event kinds. Lowercase names are activities, states, drill faults or health chec
 | `TRANSPORT` | Whether ranks exchange tensors through the host or [with HCCL](../decisions/hccl.md), and why. |
 | `ANOMALY` | A [bad step](../guides/diagnosis.md#handling-bad-steps) was not applied. |
 | `DIVERGENCE` | A repeated step gave another result or read other samples. |
-| `UPGRADED` | The job continues under the numerics of a newer release. |
+| `UPGRADED` | The job continues on a newer release, or under its numerics. |
 | `NOTE`, `DRILL`, `TRACKING` | A warning, an injected fault, or a problem with metric export. |
 
 | Activity | The rank is |

@@ -12,6 +12,7 @@ from service.settings import ROOT
 from tests.unit.docs.errors_page import ERRORS_HEAD, render_in_context
 from tests.unit.docs.pages import PAGES
 from workers.common.messages.reason import MESSAGES, Reason
+from workers.common.release import RELEASE
 from workers.program import Context, Program
 
 DOCS = ROOT / "docs"
@@ -96,5 +97,5 @@ def test_editors_offer_exactly_the_documented_program_api():
 
 
 def test_the_version_matches_the_package_and_has_release_notes():
-    assert tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"] == VERSION
+    assert tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"] == VERSION == RELEASE
     assert re.findall(r"^## (\d\S+)", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)[0] == VERSION

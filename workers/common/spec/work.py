@@ -52,6 +52,7 @@ def build_work(spec: JobFields, job: str, host: int, storage: str, **overrides: 
         npu=spec.resources.npu,
         environment=spec.environment,
         legacy_numerics=False,
+        separates_releases=True,
         eval_on_start=spec.eval_on_start,
         gpu=spec.resources.gpu,
         is_relaxed=spec.determinism == "relaxed",

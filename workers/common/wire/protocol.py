@@ -337,6 +337,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     """The rate limit of the rank's log (workers/host/output.py)."""
     profile_events: int = PROFILE_EVENTS
     """The most operator events, and activity events, that all ranks together record in a profile."""
+    separates_releases: bool = False
+    """Whether the controller keeps ranks of different releases apart, which those of 0.4.0 and earlier do not."""
 
     @property
     def duration(self) -> tuple[int | None, float | None]:

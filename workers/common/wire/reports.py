@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import msgspec
 
 from workers.common.messages.reason import Json, Reason, kind_of
+from workers.common.release import UNREPORTED_RELEASE
 from workers.common.wire.costs import Survey
 from workers.common.wire.progress import Progress
 from workers.common.wire.protocol import Layout
@@ -298,6 +299,7 @@ class HostReport(msgspec.Struct, frozen=True):
     """The address for link measurements, or empty if unsupported."""
     message_parts: dict[str, Json] = {}
     """Codes and arguments of the texts in this report. Set only on the wire; see `message_codes`."""
+    release: str = UNREPORTED_RELEASE
 
 
 class Batch(msgspec.Struct, frozen=True):

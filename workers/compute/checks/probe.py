@@ -96,7 +96,7 @@ def mark_corrections(
 ) -> dict[str, str]:
     """Make the digests differ from those of releases that computed this program differently.
 
-    The probe itself does not show these corrections, and ranks with and without them must not train together.
+    The probe itself does not show these corrections, which an `UPGRADED` event must report.
     """
     applies = {
         "scale of the mean": model.scales_mean,

@@ -86,7 +86,7 @@ class LoadedProgram:
         code = code_digest(Path(self.work.code), "*.py" if has_data else "*")
         properties = numeric_class(code, self.feed, self.sampling, self.work.threads)
         if may_differ_from_release(self.program, self.work.shard_batch):
-            properties["data"] += ", corrected evaluation"  # ranks of 0.3.0 must not evaluate with this one
+            properties["data"] += ", corrected evaluation"  # a job of 0.3.0 then gets an UPGRADED event
         properties["data"] = ", ".join([properties["data"], *sorted(self.hooks.data_marks)])
         if path := find_noted_repeat(get_root_cells(self.program)):
             properties[REPEATED_CELL] = path

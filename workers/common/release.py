@@ -1,0 +1,28 @@
+"""The release of this installation. Only ranks of one release share a process group.
+
+The controller runs this file on its own to read a node's release, so it imports only the standard library.
+"""
+
+import re
+from typing import Final
+
+RELEASE: Final = "0.5.0"
+"""The project's version, as in pyproject.toml."""
+UNREPORTED_RELEASE: Final = "<=0.4.0"
+"""Stands for all releases whose hosts report none. Their ranks were written to train with each other."""
+PROBE_MARK: Final = " on Muster "
+
+
+def parse_release(release: str) -> tuple[int, ...]:
+    """Return a key that orders releases, oldest first. A pre-release counts as its release, and "" precedes all."""
+    return tuple(map(int, re.findall(r"\d+", release)[:3]))
+
+
+def mark_release(digest: str) -> str:
+    """Return a probe digest that a controller of 0.4.0 or earlier finds different from that of any other release."""
+    return f"{digest}{PROBE_MARK}{RELEASE}"
+
+
+def unmark_release(digest: str) -> str:
+    """Return a probe digest without the mark of any release."""
+    return digest.partition(PROBE_MARK)[0]
