@@ -83,7 +83,8 @@ def admit_joining_hosts(draft: Draft) -> tuple[int, ...]:
 def _join_timeout_start(draft: Draft, host: Host) -> datetime | None:
     """Return the start of a host's join timeout: its launch or, for a survivor, the regroup that excluded it."""
     report = get_rank_report(draft.seen, host.number)
-    return draft.live.planned_at if report is not None and report.lived > 0 else host.wanted_at
+    is_survivor = report is not None and report.lived > 0
+    return (draft.next or draft.live).planned_at if is_survivor else host.wanted_at
 
 
 def drop_late_hosts(draft: Draft) -> None:

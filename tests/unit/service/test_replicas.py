@@ -293,3 +293,11 @@ def test_lost_rank_is_replaced_before_an_evicted_one() -> None:
     evicted = replace(hosts[2], leaves=Reason.of("operator_asks"))
     decision = turn(state, current, (*hosts[:2], evicted), seen, room=1, seconds=5)
     assert [(host.number, host.mesh_position) for host in decision.hosts[3:]] == [(7, 1)]
+
+
+def test_survivor_of_a_long_generation_has_the_whole_timeout_to_park() -> None:
+    """It learns of the failure later than the controller does, if it is in the middle of a step."""
+    seen = {number: report(number, lived=1) for number in (1, 3, 4)} | {2: killed(2, applied=7)}
+    first = turn(running(), live(hosts=(1, 2, 3, 4)), FOUR, seen, seconds=86_400)
+    second = turn(first.job, first.generation, first.hosts, seen, after=first.next, seconds=86_401)
+    assert [item.number for item in second.hosts if item.state.value == "WANTED"] == [1, 3, 4]
