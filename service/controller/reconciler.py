@@ -17,6 +17,7 @@ from service.cluster.names import HostName
 from service.cluster.port import Cluster, LaunchRequest
 from service.control.decide import decide
 from service.control.effects import (
+    Effect,
     EndHost,
     LaunchHost,
     SealLineage,
@@ -29,7 +30,7 @@ from service.control.health.failure import has_hccl_failed
 from service.control.health.nodes import MISCOMPUTES, OUTVOTED
 from service.control.scheduling.claims import claim_of_unreadable
 from service.control.state.job import Event, Json, Phase, Snapshot
-from service.control.state.observation import Capacity, Reporting, SealSeen
+from service.control.state.observation import Capacity, SealSeen
 from service.control.state.workers import Provider
 from service.controller.cache import JobCache
 from service.controller.drills import FireDrills
@@ -301,12 +302,8 @@ class Reconciler:
         self._nodes.record_audits(after.snapshot)
         if not _is_progress_only(before.snapshot, after.snapshot):
             self._queue.add_now(job)
-        effects = required_effects(after.snapshot, seen, self._stores.jobs.term)
         self._status.show_ranks(after.snapshot, seen)
-        for effect in effects:
-            if not isinstance(effect, LaunchHost):
-                self._perform(effect, after.snapshot, now)
-        self._launch_hosts([effect for effect in effects if isinstance(effect, LaunchHost)], after.snapshot)
+        self._apply(required_effects(after.snapshot, seen, self._stores.jobs.term), after.snapshot, now)
         self._records.take_due(after.snapshot, seen, now)
         self._profiles.advance(after.snapshot, seen, now)
         interval = RESYNC_INTERVALS.get(after.snapshot.job.phase)
@@ -315,9 +312,28 @@ class Reconciler:
             # Reload, so that the next decision knows of the injected fault and spends no retry budget on it.
             cache.known[job] = self._stores.jobs.load(job)
 
+    def _apply(self, effects: Sequence[Effect], snapshot: Snapshot, now: datetime) -> None:
+        ends = []
+        launches = []
+        for effect in effects:
+            match effect:
+                case SendCommand(job, number, command):
+                    self._cluster.send_command(HostName(job, number), command)
+                case SealLineage(job, generation, reported):
+                    write = partial(seal, self._stores.storage, job, generation, reported)
+                    done = self._stores.tasks.poll(job, "seal", generation, write)
+                    self._cache.seals[job] = SealSeen(done.generation, done.number)
+                    self._queue.add_now(job)
+                case EndHost():
+                    ends.append(effect)
+                case LaunchHost():
+                    launches.append(effect)
+        if ends:
+            self._end_hosts(ends, snapshot, now)
+        if launches:
+            self._launch_hosts(launches, snapshot)
+
     def _launch_hosts(self, launches: Sequence[LaunchHost], snapshot: Snapshot) -> None:
-        if not launches:
-            return
         job = snapshot.job
         shared = self._load_shared_settings(snapshot)
         budgets = get_memory_budgets(snapshot)
@@ -340,36 +356,13 @@ class Reconciler:
             "secret_errors": work.secret_errors,
         }
 
-    def _perform(self, effect: EndHost | SendCommand | SealLineage, snapshot: Snapshot, now: datetime) -> None:
-        match effect:
-            case EndHost(job, number, node):
-                # Collecting the records of an unreachable host would block the loop.
-                observed = self._cluster.observe(job).get(number)
-                is_reachable = isinstance(observed, Reporting) and observed.is_reachable
-                if is_reachable and not self._collect_last_records(snapshot, number, now):
-                    self._queue.add_now(job)
-                else:
-                    self._cluster.end(HostName(job, number), node)
-            case SendCommand(job, number, command):
-                self._cluster.send_command(HostName(job, number), command)
-            case SealLineage(job, generation, reported):
-                write = partial(seal, self._stores.storage, job, generation, reported)
-                done = self._stores.tasks.poll(job, "seal", generation, write)
-                self._cache.seals[job] = SealSeen(done.generation, done.number)
-                self._queue.add_now(job)
-
-    def _collect_last_records(self, snapshot: Snapshot, number: int, now: datetime) -> bool:
-        """Collect a host's last records, and return whether it may be terminated. A failure does not prevent that."""
-        try:
-            return self._records.take(snapshot, number, now) != "some"
-        except (LeaseLost, StoreUnavailable):
-            raise
-        except Exception as error:
-            job = snapshot.job
-            log.exception("records of a host are lost", job=job.id, host=number)
-            text = Reason.of("records_lost", host=number, why=f"{type(error).__name__}: {error}"[:2000])
-            self._stores.jobs.add_events(job.id, job.generation, [Event("TROUBLE", text)], now)
-            return True
+    def _end_hosts(self, ends: Sequence[EndHost], snapshot: Snapshot, now: datetime) -> None:
+        """Terminate the hosts whose records are stored."""
+        if waiting := self._records.take_last(snapshot, [end.number for end in ends], now):
+            self._queue.add_now(snapshot.job.id)
+        for end in ends:
+            if end.number not in waiting:
+                self._cluster.end(HostName(end.job, end.number), end.node)
 
     def _end_orphans(self, now: datetime) -> None:
         """Terminate hosts whose rows are marked GONE. Actor names must be read before the rows."""

@@ -4,7 +4,7 @@ Hosts buffer records until the controller acknowledges them. Checkpoints also em
 loss of a host.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Literal
@@ -17,8 +17,10 @@ from service.cluster.names import HostName
 from service.cluster.port import Cluster
 from service.control.health.failure import CORRUPTION
 from service.control.state.job import Event, Job, Snapshot
-from service.control.state.observation import Reporting, Seen
+from service.control.state.observation import HostSeen, Reporting, Seen
 from service.controller.stores import Stores
+from service.errors import LeaseLost, StoreUnavailable
+from workers.common.messages.reason import Reason
 from workers.common.storage.completions import delete_completions
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import (
@@ -31,7 +33,7 @@ from workers.common.storage.lineage import (
     seal,
     select_valid_checkpoints,
 )
-from workers.common.wire.reports import Record
+from workers.common.wire.reports import HostReport, Record
 from workers.common.wire.untrusted import check_records
 
 log = structlog.get_logger()
@@ -39,6 +41,8 @@ RECORDS_INTERVAL = timedelta(seconds=1)
 """Collection interval per host."""
 BATCHES_PER_VISIT = 4
 """The most batches taken from a host at once, so that a burst of log lines does not stall the other jobs."""
+HOSTS_PER_VISIT = 32
+"""The most hosts of a job that are asked for records at once. Each call blocks the loop, so the others take turns."""
 Collected = Literal["all", "some", "no response"]
 
 
@@ -52,23 +56,72 @@ class Records:
         self._collection_timers: dict[str, IntervalTimer] = {}
         self._unstored: dict[str, list[Event]] = {}
         """By job: the events of acknowledged records, until the database has accepted them."""
+        self._last_visited: dict[str, int] = {}
+        """By job: the host after which the next periodic collection begins."""
+        self._emptied: dict[str, dict[int, int]] = {}
+        """By job and terminating host: the sequence number of its report when its last records were collected."""
 
     def forget(self, job: str) -> None:
         """Discard the cached state of a job that has ended."""
-        self._collection_timers.pop(job, None)
-        self._unstored.pop(job, None)
+        for part in (self._collection_timers, self._unstored, self._last_visited, self._emptied):
+            part.pop(job, None)
 
     def take_due(self, snapshot: Snapshot, seen: Seen, now: datetime) -> None:
-        """Periodically collect the pending records of every host."""
-        if not self._collection_timers.setdefault(snapshot.job.id, IntervalTimer(RECORDS_INTERVAL)).begin_if_due(now):
+        """Periodically collect the pending records of the next hosts."""
+        job = snapshot.job.id
+        if not self._collection_timers.setdefault(job, IntervalTimer(RECORDS_INTERVAL)).begin_if_due(now):
             return
         self._store_events(snapshot.job, now)
         observations = seen.hosts
-        for host in snapshot.hosts:
-            match observations.get(host.number):
-                case Reporting(report, is_reachable=True) if report.pending > 0:
-                    if self.take(snapshot, host.number, now) == "no response":  # the observations may be stale by now
-                        observations = self._cluster.observe(snapshot.job.id)
+        last = self._last_visited.pop(job, 0)
+        budget = HOSTS_PER_VISIT
+        unresponsive_nodes = set()
+        for host in sorted(snapshot.hosts, key=lambda host: host.number <= last):
+            report = _get_current_report(observations.get(host.number))
+            if report is None or not report.pending or host.node in unresponsive_nodes:
+                continue
+            collected = self.take(snapshot, host.number, now)
+            if collected == "no response":
+                unresponsive_nodes.add(host.node)
+                observations = self._cluster.observe(job)  # they may be stale by now
+            budget -= BATCHES_PER_VISIT if collected == "some" else 1
+            if budget <= 0:
+                self._last_visited[job] = host.number
+                return
+
+    def take_last(self, snapshot: Snapshot, numbers: Sequence[int], now: datetime) -> set[int]:
+        """Collect the last records of terminating hosts. Return the hosts that must wait for another call."""
+        job = snapshot.job.id
+        before = self._emptied.get(job, {})
+        emptied = {number: before[number] for number in numbers if number in before}
+        self._emptied[job] = emptied
+        observations = self._cluster.observe(job)
+        budget = HOSTS_PER_VISIT
+        waiting = set()
+        for number in numbers:
+            report = _get_current_report(observations.get(number))
+            if report is None or emptied.get(number) == report.seq:
+                continue
+            if budget > 0 and self._empty_host(snapshot, number, now):
+                emptied[number] = report.seq
+                observations = self._cluster.observe(job)  # the call may have blocked
+            else:
+                waiting.add(number)
+            budget -= 1
+        return waiting
+
+    def _empty_host(self, snapshot: Snapshot, number: int, now: datetime) -> bool:
+        """Collect a host's last records, and return whether it may be terminated. A failure does not prevent that."""
+        try:
+            return self.take(snapshot, number, now) != "some"
+        except (LeaseLost, StoreUnavailable):
+            raise
+        except Exception as error:
+            job = snapshot.job
+            log.exception("records of a host are lost", job=job.id, host=number)
+            text = Reason.of("records_lost", host=number, why=f"{type(error).__name__}: {error}"[:2000])
+            self._stores.jobs.add_events(job.id, job.generation, [Event("TROUBLE", text)], now)
+            return True
 
     def take(self, snapshot: Snapshot, number: int, now: datetime) -> Collected:
         """Collect a host's next records. Requesting a batch acknowledges the previous one."""
@@ -111,6 +164,11 @@ class Records:
             if isinstance(entry, Checkpoint):
                 published = Record("checkpoint", entry.generation, entry.step, "", float(entry.number))
                 store_embedded_records(self._stores, job, entry, now, published)
+
+
+def _get_current_report(observed: HostSeen | None) -> HostReport | None:
+    """Return the report of a host that answers. Asking another for its records would block the loop."""
+    return observed.report if isinstance(observed, Reporting) and observed.is_reachable else None
 
 
 def _clean_up_and_read_lineage(storage: Storage, snapshot: Snapshot, trusted: int | None) -> list[Entry]:

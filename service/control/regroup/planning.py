@@ -138,7 +138,8 @@ def _group_by_node(draft: Draft, members: tuple[int, ...], mesh_positions: Mappi
 
 def describe_change(draft: Draft, members: tuple[int, ...], leaving: tuple[int, ...]) -> Reason:
     """Describe a membership change: the lost, joining and leaving ranks."""
-    lost = [number for number in draft.live.hosts if number not in (*members, *leaving)]
+    remaining = {*members, *leaving}
+    lost = [number for number in draft.live.hosts if number not in remaining]
     joined = [number for number in members if number not in draft.live.hosts]
     parts = []
     if lost:

@@ -6,7 +6,7 @@ from threading import Event
 from unittest.mock import MagicMock
 
 import pytest
-from ray.exceptions import GetTimeoutError
+from ray.exceptions import ActorDiedError, GetTimeoutError
 
 from service.cluster import ray_cluster
 from service.cluster.names import HostName
@@ -121,3 +121,19 @@ def test_monitoring_survives_any_ray_exception(monkeypatch: pytest.MonkeyPatch, 
     eventually(lambda: cluster.capacity().nodes == (node,), 5)
     eventually(lambda: isinstance(cluster.observe("well")[1], Reporting), 5)
     cluster.close()
+
+
+def test_a_large_job_has_longer_polls_until_a_host_misses_one(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(ray_cluster, "list_nodes", lambda: ((), {}))
+    monkeypatch.setattr(ray_cluster, "list_live_hosts", lambda: ())
+    monkeypatch.setattr(ray_cluster, "REPORT_WAIT_SECONDS", 0.01)
+    answers = [encode(report(1).report), GetTimeoutError("no answer"), encode(report(1).report), ActorDiedError()]
+    monkeypatch.setattr(ray_cluster.ray, "get", MagicMock(side_effect=answers))
+    monkeypatch.setattr(ray_cluster, "is_alive", lambda node: True)
+    cluster = ray_cluster.RayCluster(tmp_path)
+    for number in range(1024):
+        cluster._observations.record(HostName("large", number), report(number))
+    handle = MagicMock()
+    cluster._listen(HostName("large", 1), handle)
+    cluster.close()
+    assert [call.kwargs["wait"] for call in handle.report.remote.call_args_list] == [4, 4, 0.01, 4]

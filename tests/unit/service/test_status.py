@@ -41,4 +41,6 @@ def test_joining_rank_has_a_status_but_no_rank_number(tmp_path: Path, database: 
     shown = queries.ranks("j1")
     StatusWriter(store).show_ranks(store.load("j1").snapshot, Seen(seen | {2: Starting()}))
     assert queries.ranks("j1") == shown, "a new controller says nothing of a rank before it has heard of it"
+    board.show_ranks(store.load("j1").snapshot, Seen(seen | {2: report(2, "parked")}))
+    assert [row["state"] for row in queries.ranks("j1")] == ["training", "parked"]
     databases.close()
